@@ -27,7 +27,7 @@ use crate::{
     config::{Config, ConfigError, DEFAULT_YAML, Overrides},
     net::resources,
     server::{self, Node, StartError},
-    telemetry::Telemetry,
+    telemetry::{Telemetry, stderr},
 };
 
 /// How long the runtime waits for tasks that are still running after shutdown.
@@ -115,7 +115,7 @@ pub fn main() -> ! {
     match ended {
         Ok(()) => exit(0),
         Err(failure) => {
-            eprintln!("{failure}");
+            stderr::write_failure(&failure);
             exit(failure.exit_code())
         }
     }
@@ -125,6 +125,7 @@ pub fn main() -> ! {
 /// so a thread still in a compaction or on a hung disk would abort the process.
 fn exit(code: u8) -> ! {
     let _ = std::io::stdout().flush();
+    stderr::flush();
     signal_hook::low_level::exit(code.into())
 }
 
@@ -192,6 +193,7 @@ async fn serve(node: &Node, source: &mut ConfigWatcher, signals: &mut Signals) -
 
 /// Runs `work` on a new runtime, with telemetry initialized before and flushed after.
 fn with_runtime(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+    stderr::install_panic_hook();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

@@ -77,7 +77,7 @@ const PEER_PACKAGE: &str = "holdfast.peer.v1";
 const LOADER_CONTRACT: &str = "holdfast/v1/loader.proto";
 
 /// Timeouts of the shutdown steps. They must total less than the documented 10 s: here 1.5 + 2 +
-/// 0.5 (closing connections) + 3 + 0.5 s, plus 1.5 s until the process exits. Closing watches takes
+/// 0.5 (closing connections) + 3 + 0.5 s, plus 1.9 s until the process exits. Closing watches takes
 /// negligible time.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 const CLIENTS_TIMEOUT: Duration = Duration::from_millis(2000);

@@ -7,9 +7,11 @@ mod exporter;
 mod http_client;
 pub mod methods;
 pub mod metrics;
+mod queue;
 mod recent;
 pub(crate) mod request;
 mod sampling;
+pub(crate) mod stderr;
 pub(crate) mod trace;
 
 use std::{io::IsTerminal, time::Duration};
@@ -27,7 +29,7 @@ use tracing_subscriber::{
 };
 
 pub(crate) use self::recent::recent;
-use self::{exporter::Exporter, recent::RecentLogWriter, sampling::Sampling};
+use self::{exporter::Exporter, recent::RecentLogWriter, sampling::Sampling, stderr::QueuedStderr};
 
 const SAMPLER: &str = "OTEL_TRACES_SAMPLER";
 const SAMPLER_ARGUMENT: &str = "OTEL_TRACES_SAMPLER_ARG";
@@ -51,9 +53,9 @@ pub enum TelemetryError {
     Twice(#[from] tracing_subscriber::util::TryInitError),
 }
 
-/// A handle to the span exporter, to be flushed before exit.
+/// A handle to the log and the span exporter, to be flushed before exit.
 #[derive(Debug)]
-#[must_use = "spans are lost unless it is flushed"]
+#[must_use = "log lines and spans are lost unless it is flushed"]
 pub struct Telemetry {
     spans: Option<SdkTracerProvider>,
 }
@@ -65,8 +67,9 @@ impl Telemetry {
             Ok(directives) if !directives.trim().is_empty() => EnvFilter::try_new(directives)?,
             _ => EnvFilter::try_new(LOG_DEFAULT)?,
         }
-        // Audit lines are logged regardless of the filter.
-        .add_directive("audit=info".parse()?);
+        // Audit lines, and the report of dropped lines, are logged regardless of the filter.
+        .add_directive("audit=info".parse()?)
+        .add_directive(format!("{}=warn", stderr::TARGET).parse()?);
         let mut warnings = Vec::new();
         let spans = Exporter::from_env(&mut warnings)?.map(provider);
         let exporting = spans.as_ref().map(|provider| {
@@ -95,8 +98,13 @@ impl Telemetry {
         Ok(Self { spans })
     }
 
-    /// Exports the remaining spans, within a bounded time.
+    /// Exports the remaining spans and writes the remaining log lines, within a bounded time.
     pub async fn flush(self) {
+        self.flush_spans().await;
+        let _ = holdfast_raft::task::blocking(stderr::flush).await;
+    }
+
+    async fn flush_spans(self) {
         let Some(spans) = self.spans else { return };
         let flushed =
             holdfast_raft::task::blocking(move || spans.shutdown_with_timeout(FLUSH_TIMEOUT));
@@ -111,7 +119,7 @@ impl Telemetry {
 }
 
 fn logs() -> Box<dyn Layer<Registry> + Send + Sync> {
-    let writer = std::io::stderr.and(|| RecentLogWriter);
+    let writer = QueuedStderr.and(|| RecentLogWriter);
     let to_stderr = tracing_subscriber::fmt::layer().with_writer(writer);
     if std::io::stderr().is_terminal() {
         to_stderr.boxed()

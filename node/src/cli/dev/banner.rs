@@ -3,7 +3,10 @@
 
 use std::{
     env, fmt,
+    fs::File,
+    io::{self, Write as _},
     net::SocketAddr,
+    os::fd::AsFd as _,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
@@ -43,6 +46,16 @@ impl Banner {
                 .iter()
                 .map(|upstream| (upstream.glob.clone(), upstream.url.clone()))
                 .collect(),
+        }
+    }
+
+    /// Prints the banner in the background. A closed or stalled standard output must neither stop the
+    /// cluster nor delay its exit, so this avoids the lock of [`io::stdout`].
+    pub(super) fn print(&self) {
+        let text = format!("{self}\n");
+        if let Ok(output) = io::stdout().as_fd().try_clone_to_owned() {
+            let write = move || File::from(output).write_all(text.as_bytes());
+            drop(holdfast_raft::task::blocking(write));
         }
     }
 }

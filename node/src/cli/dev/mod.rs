@@ -12,7 +12,7 @@ mod upstream;
 
 use std::{
     collections::HashMap,
-    io::{self, Write as _},
+    io,
     net::{Ipv4Addr, SocketAddr},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -162,8 +162,7 @@ async fn run_cluster(
         why = first_failure(nodes) => return Err(CliError::Ended(why)),
         () = formed => {}
     }
-    // A closed stdout must not stop the cluster.
-    let _ = writeln!(io::stdout(), "{}", Banner::new(nodes, arguments));
+    Banner::new(nodes, arguments).print();
     while !nodes.is_empty() {
         let drained = select_all(nodes.iter().map(|node| Box::pin(node.asked_to_drain())));
         let drained = tokio::select! {

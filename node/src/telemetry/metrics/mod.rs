@@ -161,6 +161,11 @@ struct Buckets(&'static [f64]);
 impl Metrics {
     pub fn new() -> Self {
         let mut add = Registrar(Registry::with_prefix("holdfast"));
+        add.0.register(
+            "log_lines_dropped",
+            "Log lines that this process dropped because standard error did not accept them in time",
+            super::stderr::dropped_lines(),
+        );
         let reload_failed_help = "1 if the last configuration reload failed and the previous configuration is still in effect";
         // A scrape lists the metrics in this order.
         Self {

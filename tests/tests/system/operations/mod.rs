@@ -9,6 +9,7 @@ mod overview;
 mod probes;
 pub(crate) mod reload;
 mod services;
+mod stalled_readers;
 pub(crate) mod tracing;
 
 use std::{net::SocketAddr, time::Duration};
