@@ -2,6 +2,7 @@
 //! and each shard's state has its own. They share a block cache and a write buffer budget.
 
 mod compaction;
+mod damage;
 mod generations;
 mod log;
 mod settings;

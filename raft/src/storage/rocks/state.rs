@@ -14,6 +14,7 @@ use rocksdb::{
 
 use super::{
     compaction::Compactor,
+    damage,
     generations::Generations,
     io_error,
     settings::{self, SharedResources},
@@ -51,9 +52,10 @@ impl RocksState {
             generation: generations.path(number),
             retired: AtomicBool::new(false),
         };
+        damage::require_current(&place.generation)?;
         let options = shared.state(&place.root, create).map_err(io_error)?;
         let db = DB::open_cf_descriptors(&options, &place.generation, shared.state_families())
-            .map_err(io_error)?;
+            .map_err(|error| damage::open_error(&place.generation, error))?;
         // RocksDB creates the first generation's directory but does not sync its parent.
         durable::sync_directory(&place.root)?;
         Ok(Self {

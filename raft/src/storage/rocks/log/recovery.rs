@@ -13,7 +13,7 @@ use crate::{
     storage::{
         LogMark,
         rocks::{
-            io_error,
+            damage, io_error,
             settings::{LOG_ENTRIES, LOG_MARKS, SharedResources},
             synced::{self, SyncedChange, SyncedFile},
             wal,
@@ -22,6 +22,7 @@ use crate::{
 };
 
 pub(super) fn open(directory: &Path, shared: &SharedResources) -> io::Result<(DB, SyncedFile)> {
+    damage::require_current(directory)?;
     if !SyncedFile::exists(directory)? {
         // Every RocksDB database has this file.
         if directory.join("CURRENT").try_exists()? {
@@ -39,7 +40,8 @@ pub(super) fn open(directory: &Path, shared: &SharedResources) -> io::Result<(DB
 
 fn open_database(directory: &Path, shared: &SharedResources) -> io::Result<DB> {
     let options = shared.log().map_err(io_error)?;
-    DB::open_cf_descriptors(&options, directory, shared.log_families()).map_err(io_error)
+    DB::open_cf_descriptors(&options, directory, shared.log_families())
+        .map_err(|error| damage::open_error(directory, error))
 }
 
 /// Returns the last sequence number before the first unreadable record. Changes no file.
