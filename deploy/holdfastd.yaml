@@ -7,8 +7,9 @@
 ## ...__HEADERS__X_API_KEY. Unknown keys are errors, except top-level `x-...` keys, which can hold YAML anchors.
 ## Durations and sizes need units: 100ms 4s 10min 1h 30d, 512MiB 1Gi 500MB. Quote IPv6 addresses: "[::1]:7400".
 ## `holdfastd check-config FILE` reports every mistake.
-## Policies, upstreams, secrets, `tls`, `auth`, `limits`, `doors`, `failover`, `logging` and `drain` are reloaded on SIGHUP
-## and when their files change. Other changes need a restart. A reload is all or nothing, and a rejected one is logged.
+## Policies, upstreams, secrets, `tls`, `auth`, `limits`, `doors`, `failover`, `logging`, `drain` and `storage.max_bytes`
+## are reloaded on SIGHUP and when their files change. Other changes need a restart. A reload is all or nothing, and a
+## rejected one is logged.
 
 node:
   ## Unique in the cluster; letters, digits, `-`, `_`, `.`. Default: the name in the data directory, or the host name

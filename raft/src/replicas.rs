@@ -225,6 +225,17 @@ impl Replicas {
         self.stores.is_durable()
     }
 
+    /// Returns the disk quota in effect. It starts as [`Options::disk_bytes_max`].
+    pub fn disk_quota(&self) -> u64 {
+        self.maintenance.space().max_bytes()
+    }
+
+    /// Changes the disk quota. Admission, eviction and the log's share follow within a second. The
+    /// engine keeps the buffer and file sizes that it was opened with.
+    pub fn set_disk_quota(&self, bytes: u64) {
+        self.maintenance.space().set_max_bytes(bytes);
+    }
+
     /// Returns the node's memory budgets.
     pub fn memory_budget(&self) -> MemoryBudget {
         self.stores.memory_budget()

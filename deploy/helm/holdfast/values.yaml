@@ -25,8 +25,8 @@ learners: []
 # such as "{{ .Release.Namespace }}" are expanded, and a request body's escapes, such as {{key}, are kept.
 # The chart sets and rejects `listen`, `advertise`, `storage.engine`, all of `node` except `zone`, and `cluster.expect`
 # unless there are `peers`.
-# Changes to upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain, doors and failover are
-# reloaded about a minute after an upgrade. Any other change causes a rolling restart.
+# Changes to upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain, doors, failover and
+# storage.max_bytes are reloaded about a minute after an upgrade. Any other change causes a rolling restart.
 config: {}
 
 # Hooks that fail an install or upgrade before it changes anything. `helm upgrade --no-hooks` skips them once.

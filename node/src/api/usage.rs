@@ -45,7 +45,7 @@ impl UsageSources {
             memory_bytes: resources::resident_bytes().unwrap_or_default(),
             memory_limit_bytes: self.replicas.memory_budget().limit as u64,
             disk_bytes: peers.map_or(0, |peers| peers.disk_used_bytes()),
-            disk_limit_bytes: self.replicas.options().disk_bytes_max,
+            disk_limit_bytes: self.replicas.disk_quota(),
             runway_ms: runways.collect(),
         }
     }

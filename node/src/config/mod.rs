@@ -267,6 +267,10 @@ impl Config {
 
     /// Returns the settings that differ in `new` and cannot change without a restart.
     pub fn needs_restart_for(&self, new: &Self) -> Vec<&'static str> {
+        let storage = Storage {
+            max_bytes: new.storage.max_bytes,
+            ..self.storage
+        };
         let changed = [
             ("`node`", self.node != new.node),
             ("`listen`", self.listen != new.listen),
@@ -275,7 +279,7 @@ impl Config {
                 "`cluster`",
                 self.cluster != new.cluster || self.slot_rule() != new.slot_rule(),
             ),
-            ("`storage`", self.storage != new.storage),
+            ("`storage`", storage != new.storage),
             (
                 "`memory`",
                 self.memory != new.memory || self.memory_limit() != new.memory_limit(),

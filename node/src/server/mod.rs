@@ -7,6 +7,7 @@
 //! Configuration errors are reported before any port opens, and shutdown takes bounded time. There
 //! is no process-global state, so many nodes can share a process.
 
+mod disk;
 mod memory;
 mod raft_threads;
 mod reload;
@@ -68,8 +69,6 @@ const PEER_WINDOWS: Http2Windows = Http2Windows {
     connection: 32 << 20,
     frame: holdfast_proto::limits::FRAME_BYTES_MAX,
 };
-/// The default for `storage.max_bytes`, as a share of the file system.
-const DISK_SHARE_PERCENT: u64 = 80;
 
 /// The Protobuf package of the peer RPCs.
 const PEER_PACKAGE: &str = "holdfast.peer.v1";
@@ -621,13 +620,6 @@ fn options(
     addresses: ListenAddresses,
     peer_links: &Arc<PeerLinks>,
 ) -> io::Result<Options> {
-    let disk_bytes_max = match (config.storage.max_bytes, engine) {
-        (Some(bytes), _) => bytes,
-        (None, holdfast_raft::Engine::Rocksdb) => {
-            resources::disk_bytes(&config.node.data_dir)? / 100 * DISK_SHARE_PERCENT
-        }
-        (None, holdfast_raft::Engine::Memory) => u64::MAX,
-    };
     Ok(Options {
         name: config.node.name.clone(),
         region: config.node.region.clone(),
@@ -647,7 +639,7 @@ fn options(
             .collect(),
         shards: u32::from(config.cluster.shards),
         memory_bytes_max: budget.values as u64,
-        disk_bytes_max,
+        disk_bytes_max: disk::quota(config, engine)?,
         log_kept: LogKept {
             entries: config.storage.log_keep_entries,
             bytes: config.storage.log_keep_bytes,

@@ -1,12 +1,12 @@
 //! Applies a new configuration to a running node: policies, upstreams, secrets, certificates,
-//! access rules, limits, failover mode and logging.
+//! access rules, limits, the disk quota, failover mode and logging.
 //!
 //! A reload is all or nothing. An invalid configuration, or one that changes a setting that needs a
 //! restart, is rejected and logged. Requests in flight finish under the rules they started with.
 
 use std::sync::Arc;
 
-use super::{Node, NodeComponents, upstreams};
+use super::{Node, NodeComponents, disk, engine, upstreams};
 use crate::{
     api::admin::DataPolicy,
     config::{Config, ConfigError},
@@ -49,6 +49,12 @@ impl Node {
             return Err(ReloadError::NeedsRestart(fixed));
         }
         let upstreams = upstreams(&new, &self.parts.shared.anew())?;
+        let disk_quota = disk::quota(&new, engine(&new)?).map_err(|error| {
+            let reason =
+                format!("cannot read the size of the data directory's file system: {error}");
+            ConfigError::at(new.places.data_dir.clone(), reason)
+        })?;
+        disk::set_quota(&self.parts.replicas, disk_quota);
         new.access = Arc::new(new.access.after(&config.access));
         let names = new.upstreams.iter().map(|upstream| upstream.name.as_str());
         self.parts.metrics.init_upstreams(names);

@@ -61,7 +61,7 @@ pub(crate) struct DiskUsage {
 pub(crate) struct DiskSpace {
     /// `None` for the memory engine, which has no file system.
     ballast: Option<Ballast>,
-    max_bytes: u64,
+    max_bytes: AtomicU64,
     used_bytes: AtomicU64,
     is_out_of_space: AtomicBool,
     density: Mutex<Option<Density>>,
@@ -97,11 +97,21 @@ impl DiskSpace {
         let ballast = directory.map(Ballast::open).transpose()?;
         Ok(Self {
             ballast,
-            max_bytes,
+            max_bytes: AtomicU64::new(max_bytes),
             used_bytes: AtomicU64::new(0),
             is_out_of_space: AtomicBool::new(false),
             density: Mutex::new(None),
         })
+    }
+
+    /// Returns the quota for the log and the states.
+    pub(crate) fn max_bytes(&self) -> u64 {
+        self.max_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Changes the quota, from the next measurement on.
+    pub(crate) fn set_max_bytes(&self, bytes: u64) {
+        self.max_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Records the latest total size of the log and the states.
@@ -123,14 +133,14 @@ impl DiskSpace {
             .store(room.is_some_and(FreeSpace::is_out), Ordering::Relaxed);
         let density = *self.density.lock();
         let capacity = density.map_or_else(DiskCapacity::default, |density| DiskCapacity {
-            quota_bytes: density.capacity(self.max_bytes),
+            quota_bytes: density.capacity(self.max_bytes()),
             file_system_bytes: room.map_or(0, |room| {
                 density.capacity(used_bytes.saturating_add(room.for_values()))
             }),
         });
         Ok(DiskUsage {
             capacity,
-            ..usage(used_bytes, self.max_bytes, room)
+            ..usage(used_bytes, self.max_bytes(), room)
         })
     }
 

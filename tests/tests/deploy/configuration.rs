@@ -37,7 +37,7 @@ const CHANGES: [(&str, &str); 17] = [
     ("reads", "config.reads.session_wait=1s"),
     ("secrets", "config.secrets.a.env=A"),
     ("security", "config.security.insecure=false"),
-    ("storage", "config.storage.max_bytes=9GiB"),
+    ("storage", "config.storage.log_keep_bytes=9GiB"),
     ("tls", "config.tls.client.mode=permissive"),
     ("upstreams", "config.upstreams.a.http.url=http://a"),
 ];
@@ -310,6 +310,7 @@ fn only_restart_settings_roll_the_pods() {
             "a change of `{section}`"
         );
     }
+    assert_eq!(pods("config.storage.max_bytes=9GiB"), before);
 }
 
 #[test]

@@ -27,7 +27,11 @@ All but what holdfastd reads again while it runs. The pods' template carries a c
 them. A section that is new to holdfastd is in it until it is left out here.
 */ -}}
 {{- define "holdfast.configOfStart" -}}
-{{- omit (include "holdfast.config" . | fromYaml) "secrets" "upstreams" "policy_defaults" "policies" "tls" "auth" "limits" "logging" "drain" "doors" "failover" | toYaml -}}
+{{- $config := include "holdfast.config" . | fromYaml -}}
+{{- $storage := omit ($config.storage | default dict) "max_bytes" -}}
+{{- $_ := unset $config "storage" -}}
+{{- if $storage }}{{ $_ = set $config "storage" $storage }}{{ end -}}
+{{- omit $config "secrets" "upstreams" "policy_defaults" "policies" "tls" "auth" "limits" "logging" "drain" "doors" "failover" | toYaml -}}
 {{- end }}
 
 {{- define "holdfast.ownConfig" -}}

@@ -110,7 +110,7 @@ impl Metrics {
         super::memory::register(&mut add, sources);
         register_refresh(&mut add, sources.refresher);
         if let Some(peers) = sources.replicas.peers() {
-            register_peers(&mut add, &peers, sources.replicas.options().disk_bytes_max);
+            register_peers(&mut add, &peers, sources.replicas.disk_quota());
         }
         register_capacity(
             &mut add,

@@ -66,6 +66,10 @@ impl NodeMaintenance {
         }
     }
 
+    pub(crate) fn space(&self) -> &DiskSpace {
+        &self.space
+    }
+
     /// Waits until the stopped tasks have released the stores.
     pub(crate) async fn released_stores(&self) {
         let _ = self.store_users.acquire_many(STORE_USERS).await;
