@@ -119,7 +119,11 @@ impl SlotTable {
 
     /// Returns the shard of a key with this xxh3_64 under [`SlotRule::WholeKey`].
     pub fn shard_of_hash(&self, hash: u64) -> ShardId {
-        self.table[usize::from(Slot::of_hash(hash).0)]
+        self.shard_of_slot(Slot::of_hash(hash))
+    }
+
+    pub fn shard_of_slot(&self, slot: Slot) -> ShardId {
+        self.table[usize::from(slot.0)]
     }
 }
 

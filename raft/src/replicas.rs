@@ -320,6 +320,11 @@ impl Replicas {
         self.local.slot_rule()
     }
 
+    /// Returns the cluster's slot table, or `None` until this node belongs to a cluster.
+    pub fn slot_table(&self) -> Option<&SlotTable> {
+        Some(&self.local.opened()?.table)
+    }
+
     /// Returns a key's slot, or `None` until this node belongs to a cluster.
     pub fn slot_of(&self, key: &[u8]) -> Option<Slot> {
         Some(self.local.slot_rule()?.slot_of(key))

@@ -515,13 +515,25 @@ impl NodeComponents {
 
     fn serve_resp(&self, listener: TcpListener) -> ServerHandle {
         let (operations, cache) = (self.operations.clone(), self.cache.clone());
-        let memory_limit = self.replicas.memory_budget().limit;
-        let resp = Resp::new(operations, cache, self.shared.clock().clone(), memory_limit);
+        let clock = self.shared.clock().clone();
+        let resp = Resp::new(operations, cache, clock, self.replicas.clone());
         let known = self.listeners.resp.clone();
         ServerHandle::start(self.metrics.clone(), |drain, close| {
+            let background = resp.clone();
             let handle_connection =
                 move |stream, caller, drain| resp.clone().handle_connection(stream, caller, drain);
-            net::accept(listener, known, handle_connection, (drain, close))
+            let accept = Box::pin(net::accept(
+                listener,
+                known,
+                handle_connection,
+                (drain, close),
+            ));
+            async move {
+                tokio::select! {
+                    () = accept => {}
+                    () = Box::pin(background.run()) => {}
+                }
+            }
         })
     }
 

@@ -105,6 +105,26 @@ impl Replica {
         }
     }
 
+    /// Returns a revision that includes every write acknowledged so far, without waiting until this
+    /// replica has applied it. Returns `None` if no leader confirms one in time.
+    pub async fn leader_revision(&self, deadline: &Deadline) -> Option<Revision> {
+        let round = || deadline.limit(self.read_rounds.join());
+        let index = round().await.ok()??.ok()?;
+        loop {
+            let applied = self.state.applied();
+            if applied.index >= index {
+                return Some(applied.revision);
+            }
+            // The response to each round carries the leader's position.
+            let view = self.peers.view(self.shard, self.leader()?.id);
+            if let Some(view) = view.filter(|view| view.applied_index >= index) {
+                return Some(view.revision);
+            }
+            self.next_leader(deadline).await;
+            round().await.ok()??.ok()?;
+        }
+    }
+
     fn is_current_within(&self, most: Duration) -> bool {
         self.lag().is_some_and(|lag| lag <= most)
     }

@@ -14,6 +14,7 @@ mod numbers;
 mod pipeline;
 mod plan;
 mod reply;
+mod restart;
 pub(crate) mod script;
 mod server;
 mod session;
@@ -21,12 +22,12 @@ mod table;
 
 use std::sync::{Arc, atomic::AtomicU64};
 
-use holdfast_raft::Clock;
+use holdfast_raft::{Clock, Replicas};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    cursors::Cursors, pipeline::Pipeline, script::Scripts, server::Stats,
+    cursors::Cursors, pipeline::Pipeline, restart::RestartGuard, script::Scripts, server::Stats,
     session::AcknowledgedWrites,
 };
 use crate::{
@@ -52,6 +53,7 @@ pub(crate) struct Resp {
     scripts: Scripts,
     stats: Stats,
     acknowledged: AcknowledgedWrites,
+    restart: RestartGuard,
     write_slots: Semaphore,
     long_mget_slots: Semaphore,
     /// Counts the write batches that ended without a timeout or an outage.
@@ -63,20 +65,26 @@ impl Resp {
         operations: Arc<Operations>,
         cache: Arc<Cache>,
         clock: Clock,
-        memory_limit: usize,
+        replicas: Arc<Replicas>,
     ) -> Arc<Self> {
         Arc::new(Self {
             operations,
             cache,
             clock,
             cursors: Cursors::default(),
-            scripts: Scripts::new(memory_limit),
+            scripts: Scripts::new(replicas.memory_budget().limit),
             stats: Stats::default(),
             acknowledged: AcknowledgedWrites::new(),
+            restart: RestartGuard::new(replicas),
             write_slots: Semaphore::new(WRITES_IN_FLIGHT_MAX),
             long_mget_slots: Semaphore::new(LONG_MGETS_MAX),
             commits: AtomicU64::new(0),
         })
+    }
+
+    /// Runs the background work that connections depend on. Never returns.
+    pub(crate) async fn run(&self) {
+        self.restart.run().await;
     }
 
     /// Serves one connection until it ends.

@@ -86,6 +86,9 @@ impl Pipeline {
             && let Some(command) = self.next_command()
         {
             match command {
+                Command::Read(_) | Command::Mget(_) if self.session.resp.restart.is_loading() => {
+                    Box::pin(self.wait_for_restart(command)).await?
+                }
                 Command::Read(read) => self.run_reads(read).await?,
                 Command::Mget(keys) => self.run_mgets(keys).await?,
                 Command::Write(write) => self.run_writes(write).await?,
@@ -102,6 +105,24 @@ impl Pipeline {
         // An idle connection keeps no buffer.
         self.output = BytesMut::new();
         Ok(!self.session.is_closing)
+    }
+
+    /// Holds back a read until the restarted node can serve it, or fails it at its deadline.
+    async fn wait_for_restart(&mut self, read: Command) -> io::Result<()> {
+        self.flush().await?;
+        let (in_flight, is_authenticated) = self.begin(CommandKind::Read);
+        let loaded = self.session.until_loaded();
+        let (loaded, started) = self.input.run(loaded, is_authenticated).await;
+        drop(in_flight);
+        self.session.has_stalled |= loaded.is_err();
+        self.account(CommandKind::Read, started);
+        match (loaded, read) {
+            (Err(error), _) => self.reply(&Reply::from(error)),
+            (Ok(()), Command::Read(read)) => self.run_reads(read).await?,
+            (Ok(()), Command::Mget(keys)) => self.run_mgets(keys).await?,
+            (Ok(()), other) => self.peeked = Some(other),
+        }
+        Ok(())
     }
 
     async fn run_reads(&mut self, first: ReadCommand) -> io::Result<()> {
@@ -283,6 +304,7 @@ impl Pipeline {
     /// Adds the replies of commands that have run. Large ones wait for buffer space, unless their
     /// command reserved it, and are sent at once.
     async fn send_replies(&mut self, mut replies: Vec<Reply>) -> io::Result<()> {
+        self.session.save_writes().await;
         let bytes: usize = replies
             .iter()
             .map(Reply::size)

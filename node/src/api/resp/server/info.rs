@@ -61,7 +61,8 @@ pub(super) async fn info(session: &mut Session, sections: &[Bytes]) -> Reply {
 
     info.section("Persistence");
     // ioredis waits for this to be 0 before it sends commands.
-    info.field("loading", u8::from(node.is_loading));
+    let is_loading = node.is_loading || resp.restart.is_loading();
+    info.field("loading", u8::from(is_loading));
     info.field("aof_enabled", u8::from(node.is_durable));
 
     info.section("Stats");

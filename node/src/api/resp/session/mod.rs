@@ -7,6 +7,7 @@ mod writes;
 
 use std::{
     borrow::Cow,
+    slice,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -51,6 +52,8 @@ pub(super) struct Session {
     token: Token,
     /// How many of the node's acknowledged writes `token` is known to cover.
     covered_writes: u64,
+    /// What the next reply must wait for, so that a restart does not forget the writes before it.
+    unsaved: u64,
     /// The token of the latest read, and its encoding.
     read_token: (Token, Bytes),
     /// The deadline of the running command.
@@ -78,6 +81,7 @@ impl Session {
             id: IDS.fetch_add(1, Ordering::Relaxed),
             token: Token::default(),
             covered_writes: 0,
+            unsaved: 0,
             read_token: (Token::default(), Bytes::new()),
             has_stalled: false,
             is_closing: false,
@@ -190,10 +194,37 @@ impl Session {
     }
 
     /// Makes later reads of `key` on every connection at least as new as `token`.
-    pub(super) fn wrote(&mut self, key: &[u8], token: &Token) {
+    pub(super) fn wrote(&mut self, key: &Bytes, token: &Token) {
         let token = session_part(token);
         self.token.merge(&token);
         self.resp.acknowledged.record(key, &token);
+        let recorded = self.resp.restart.record(Some(slice::from_ref(key)), &token);
+        self.unsaved = self.unsaved.max(recorded);
+    }
+
+    /// Like [`Self::wrote`], for a write that may have changed any key.
+    fn wrote_all(&mut self, token: &Token) {
+        let token = session_part(token);
+        self.token.merge(&token);
+        self.resp.acknowledged.record_all(&token);
+        self.unsaved = self.unsaved.max(self.resp.restart.record(None, &token));
+    }
+
+    /// Waits until the connection's writes would survive a restart. Call it before their replies.
+    pub(super) async fn save_writes(&mut self) {
+        if self.unsaved > 0 {
+            let unsaved = std::mem::take(&mut self.unsaved);
+            Box::pin(self.resp.restart.until_saved(unsaved)).await;
+        }
+    }
+
+    /// Waits until a restarted node knows what its reads require. Call it before [`Self::read_token`].
+    pub(super) async fn until_loaded(&mut self) -> Result<(), Error> {
+        // A client without credentials is refused by the read itself.
+        if self.resp.restart.is_loading() && self.is_authenticated() {
+            Box::pin(self.resp.restart.until_loaded(&self.deadline)).await?;
+        }
+        Ok(())
     }
 
     /// Adds all acknowledged writes to the session if this node has applied them. Reads then need not
@@ -217,6 +248,9 @@ impl Session {
                 Some(keys) => self.resp.acknowledged.cover(keys, token.to_mut()),
                 None => self.resp.acknowledged.cover_all(token.to_mut()),
             }
+        }
+        if !self.resp.restart.is_current() {
+            self.resp.restart.cover(keys, token.to_mut());
         }
         if token.is_empty() {
             return Bytes::new();

@@ -9,7 +9,7 @@ use holdfast_proto::{
     reason, v1,
 };
 
-use super::{Session, session_part};
+use super::Session;
 use crate::{
     api::{
         dispatch::{self, WriteBatch},
@@ -156,11 +156,7 @@ impl Session {
             (WrittenKeys::Many(keys), Ok(written)) => {
                 keys.iter().for_each(|key| self.wrote(key, &written.token));
             }
-            (WrittenKeys::All, Ok(written)) => {
-                let token = session_part(&written.token);
-                self.token.merge(&token);
-                self.resp.acknowledged.record_all(&token);
-            }
+            (WrittenKeys::All, Ok(written)) => self.wrote_all(&written.token),
             (WrittenKeys::One(key), Err(error)) if error.reason() == reason::VERSION_CONFLICT => {
                 if let Some(Ok(version)) = error.metadata(reason::VERSION).map(str::parse)
                     && let Some(token) = self.resp.cache.version_token(key, version)

@@ -6,6 +6,8 @@ mod consistency;
 mod databases;
 mod parity;
 mod pipelines;
+#[cfg(feature = "rocksdb")]
+mod restarts;
 mod scripts;
 mod transactions;
 
