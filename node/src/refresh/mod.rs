@@ -49,6 +49,7 @@ use holdfast_raft::{
 use tokio::sync::{Mutex, Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::fetch::outcome::{FetchReport, FetchTimes};
 pub(crate) use self::{
     access_times::ReadReport, breaker::GateState, fetch::queue::SoftWait,
     remote::server::FetchResponseStream,
@@ -246,7 +247,8 @@ impl Refresher {
         timeout: Duration,
         need: Need,
     ) -> FetchOutcome {
-        self.fetch_for_read(key, policy, timeout, need, false).await
+        let report = self.fetch_for_read(key, policy, timeout, need, false);
+        report.await.outcome
     }
 
     /// Like [`fetch`](Self::fetch). With `allows_overlay`, a node in failover mode fetches the key
@@ -258,17 +260,17 @@ impl Refresher {
         timeout: Duration,
         need: Need,
         allows_overlay: bool,
-    ) -> FetchOutcome {
+    ) -> FetchReport {
         let queue = self.queue(&policy.upstream);
         let Some(_place) = queue.place() else {
             queue.metrics.flight_refused();
-            return FetchOutcome::Overloaded;
+            return FetchOutcome::Overloaded.into();
         };
         let deadline = self.clock.deadline(timeout);
         let fetch = Box::pin(self.route_fetch(key, policy, &deadline, need, allows_overlay));
         tokio::select! {
-            outcome = fetch => outcome,
-            () = self.stop.cancelled() => FetchOutcome::NotLeading,
+            report = fetch => report,
+            () = self.stop.cancelled() => FetchOutcome::NotLeading.into(),
         }
     }
 

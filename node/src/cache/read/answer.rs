@@ -46,10 +46,16 @@ pub(crate) fn stored(view: &View, now: Millis, status: UpstreamStatus<'_>) -> v1
 }
 
 /// Builds the answer for a fetched value that could not be stored. Its TTL is 0.
-pub(crate) fn unstored(value: Bytes, content_type: String, upstream: &str) -> v1::Answer {
+pub(crate) fn unstored(
+    value: Bytes,
+    content_type: String,
+    age_ms: Millis,
+    upstream: &str,
+) -> v1::Answer {
     v1::Answer {
         value: Some(value),
         state: v1::State::Fresh.into(),
+        age_ms,
         ttl_ms: Some(0),
         expires_in_ms: Some(0),
         stored: false,
@@ -265,7 +271,13 @@ mod tests {
 
     #[test]
     fn unstored_value_has_zero_ttl() {
-        let answer = unstored(Bytes::from_static(b"big"), "text/plain".into(), "profiles");
+        let answer = unstored(
+            Bytes::from_static(b"big"),
+            "text/plain".into(),
+            7,
+            "profiles",
+        );
+        assert_eq!(answer.age_ms, 7);
         assert_eq!(
             (answer.state(), answer.stored, answer.version),
             (v1::State::Fresh, false, 0)

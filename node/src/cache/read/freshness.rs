@@ -158,10 +158,13 @@ impl Cache {
             WaitOutcome::Unstored {
                 value,
                 content_type,
+                times,
             } => {
                 self.refresher.note_read(key, false);
                 let upstream = policy.map_or("", |policy| &*policy.upstream);
-                answer::unstored(value, content_type, upstream)
+                let now = read.replica.now();
+                let age_ms = times.map_or(0, |times| now.saturating_sub(times.fetched_at));
+                answer::unstored(value, content_type, age_ms, upstream)
             }
             WaitOutcome::Absent => answer::miss(self.absent_upstream_status(key, policy)),
             WaitOutcome::NoUpstream => answer::miss(UpstreamStatus::default()),

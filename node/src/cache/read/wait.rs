@@ -23,12 +23,15 @@ use crate::{
     cache::Cache,
     error::{Error, UpstreamFailure},
     policy::{Policy, rules::Rules},
-    refresh::{FetchOutcome, Need, SoftWait},
+    refresh::{FetchOutcome, FetchReport, FetchTimes, Need, SoftWait},
     request::{Waiting, waiting_for},
 };
 
 /// How many fetches a read waits for, if each result is deleted or expires before it can be read.
 const FETCHES_MAX: usize = 3;
+/// A read still shares a call that ended this long before it: the time of an ordinary commit, and the
+/// difference between two replicas' times.
+const SHARED_CALL_MS: Millis = 20;
 
 /// A read of one key, on a replica that meets its consistency requirement.
 #[derive(Clone, Copy)]
@@ -45,7 +48,11 @@ pub(crate) enum WaitOutcome {
     /// The entry is on this replica or in the overlay, and is served whatever its phase is by now.
     Stored(View, FetchStatus),
     /// Fetched and not stored.
-    Unstored { value: Bytes, content_type: String },
+    Unstored {
+        value: Bytes,
+        content_type: String,
+        times: Option<FetchTimes>,
+    },
     /// The leader served the read, because this replica lags or has other policies.
     Leader(v1::BatchGetResponse),
     /// No value, although no fetch failed.
@@ -194,7 +201,7 @@ impl Cache {
         let waits = self.start_wait("soft_timeout");
         let wait_deadline = read.deadline.at_most(policy.soft_timeout);
         let (timeout, allows_overlay) = (wait_deadline.left(), read.options.fetch.allows_overlay);
-        let outcome = self
+        let FetchReport { outcome, times } = self
             .refresher
             .fetch_for_read(read.key, policy, timeout, Need::IfDue, allows_overlay)
             .instrument(waits.span())
@@ -216,6 +223,7 @@ impl Cache {
                 return Ok(WaitOutcome::Unstored {
                     value,
                     content_type,
+                    times,
                 });
             }
             FetchOutcome::Committed { revision } => {
@@ -271,13 +279,10 @@ impl Cache {
             // The fallback has to reach the client before its deadline.
             wait_deadline = wait_deadline.at_most(read.deadline.left() / 10 * 9);
         }
-        let allows_overlay = read.options.fetch.allows_overlay;
         let mut need = required.need;
         for _ in 0..FETCHES_MAX {
-            let timeout = wait_deadline.left();
-            let outcome = self
-                .refresher
-                .fetch_for_read(read.key, policy, timeout, need, allows_overlay)
+            let FetchReport { outcome, times } = self
+                .fetch_recent(read, policy, need, began, &wait_deadline)
                 .instrument(waits.span())
                 .await;
             let revision = match outcome {
@@ -290,6 +295,7 @@ impl Cache {
                     return Ok(WaitOutcome::Unstored {
                         value,
                         content_type,
+                        times,
                     });
                 }
                 FetchOutcome::NoPolicy => return self.wait_by_new_rules(read, required).await,
@@ -328,6 +334,47 @@ impl Cache {
             need = Need::Anew;
         }
         Ok(WaitOutcome::Absent)
+    }
+
+    /// Waits for a fetch whose result the read accepts. A flight lasts until its commit ends, so the
+    /// first one may hold a response from well before the read began.
+    async fn fetch_recent(
+        &self,
+        read: KeyRead<'_>,
+        policy: &Policy,
+        mut need: Need,
+        began: Millis,
+        deadline: &Deadline,
+    ) -> FetchReport {
+        let (fetch, mut is_retry) = (&read.options.fetch, false);
+        loop {
+            let report = self
+                .refresher
+                .fetch_for_read(
+                    read.key,
+                    policy,
+                    deadline.left(),
+                    need,
+                    fetch.allows_overlay,
+                )
+                .await;
+            let is_committing = match &report.outcome {
+                FetchOutcome::Committed { .. } => false,
+                FetchOutcome::Unstored { class, .. } => *class == FailureClass::Unspecified,
+                _ => return report,
+            };
+            let is_outdated = |times| is_outdated(times, fetch, began);
+            if need == Need::Newest || !report.times.is_some_and(is_outdated) {
+                return report;
+            }
+            // Only `Newest` is sure not to join the same flight, but it shares fewer calls.
+            need = if is_committing || is_retry {
+                Need::Newest
+            } else {
+                Need::Anew
+            };
+            is_retry = true;
+        }
     }
 
     /// Waits again under the new policies, if they were reloaded during the wait.
@@ -444,6 +491,14 @@ fn is_fetched(view: &View, revision: Revision, now: Millis) -> bool {
     view.is_live(now)
         || view.changed() == revision
         || (view.version() >= revision && view.changed() == view.version())
+}
+
+/// Returns whether a response arrived before the read began, and the read would not accept it as a
+/// stored value.
+fn is_outdated(times: FetchTimes, fetch: &FetchOptions, began: Millis) -> bool {
+    let age = began.saturating_sub(times.fetched_at);
+    began.saturating_sub(times.answered_at) > SHARED_CALL_MS
+        && (fetch.no_cache || fetch.max_age.is_some_and(|max_age| age > max_age))
 }
 
 /// Returns whether the entry predates the reader's wait and does not satisfy its request. This happens

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     flight::outcome_without_fetch,
-    outcome::{FetchOutcome, Need},
+    outcome::{FetchOutcome, FetchReport, Need},
     queue::{FetchCause, FlightRequest},
     waiter::FetchWaiter,
 };
@@ -35,9 +35,9 @@ impl Refresher {
         deadline: &Deadline,
         need: Need,
         allows_overlay: bool,
-    ) -> FetchOutcome {
+    ) -> FetchReport {
         let Some(replica) = self.replicas.of_key(key) else {
-            return FetchOutcome::NotLeading;
+            return FetchOutcome::NotLeading.into();
         };
         let called = CancellationToken::new();
         let is_local = || allows_overlay && self.is_failing_over(replica);
@@ -55,11 +55,11 @@ impl Refresher {
                 },
                 leader => leader,
             };
-            let outcome = match (leader, replica.leads()) {
+            let report = match (leader, replica.leads()) {
                 (Some(leader), Some(term)) if leader.is_self => {
                     self.join(in_term(term), policy, deadline, &called).await
                 }
-                (Some(leader), None) if leader.is_self => FetchOutcome::NotLeading,
+                (Some(leader), None) if leader.is_self => FetchOutcome::NotLeading.into(),
                 (Some(leader), _) => {
                     let upstream = &policy.upstream;
                     self.forward_fetch(key, need, upstream, replica, leader, deadline)
@@ -69,11 +69,11 @@ impl Refresher {
                     self.join(in_term(NO_TERM), policy, deadline, &called).await
                 }
                 // A leader has just returned.
-                (None, _) if replica.leader().is_some() => FetchOutcome::NotLeading,
-                (None, _) => return FetchOutcome::NotLeading,
+                (None, _) if replica.leader().is_some() => FetchOutcome::NotLeading.into(),
+                (None, _) => return FetchOutcome::NotLeading.into(),
             };
-            if outcome != FetchOutcome::NotLeading || deadline.has_passed() {
-                return outcome;
+            if report.outcome != FetchOutcome::NotLeading || deadline.has_passed() {
+                return report;
             }
             replica.next_leader(deadline).await;
         }
@@ -87,7 +87,7 @@ impl Refresher {
         policy: &Policy,
         deadline: &Deadline,
         called: &CancellationToken,
-    ) -> FetchOutcome {
+    ) -> FetchReport {
         let JoinRequest {
             key, replica, need, ..
         } = question;
@@ -102,7 +102,7 @@ impl Refresher {
                 Ok(found) => found,
                 Err(error) => {
                     tracing::warn!(%error, "cannot start a fetch: cannot read the state");
-                    return FetchOutcome::NotLeading;
+                    return FetchOutcome::NotLeading.into();
                 }
             };
             let live = found.as_ref().filter(|view| view.is_live(now));
@@ -111,7 +111,7 @@ impl Refresher {
                 outcome_without_fetch(&queue, key, policy, live, record.as_ref(), now, need)
                 && let Some(outcome) = question.validate(outcome, asked_at).await
             {
-                return outcome;
+                return outcome.into();
             }
             let cause = match live {
                 Some(_) => FetchCause::Requested,
@@ -127,7 +127,7 @@ impl Refresher {
             };
             let joined = self.join_queue(&queue, request);
             let Some(mut waiter) = joined else {
-                return FetchOutcome::Overloaded;
+                return FetchOutcome::Overloaded.into();
             };
             if std::mem::take(&mut is_first) && need == Need::Newest && waiter.is_called() {
                 let _ = deadline.limit(waiter.ended()).await;
@@ -137,11 +137,11 @@ impl Refresher {
                 .limit(question.wait(&mut waiter, asked_at, called))
                 .await
             {
-                Ok(Some(outcome)) => return outcome,
+                Ok(Some(report)) => return report,
                 // The flight ended without an outcome that is valid for this request.
                 Ok(None) => {}
-                Err(_) if waiter.is_called() => return FetchOutcome::TimedOut,
-                Err(_) => return FetchOutcome::Overloaded,
+                Err(_) if waiter.is_called() => return FetchOutcome::TimedOut.into(),
+                Err(_) => return FetchOutcome::Overloaded.into(),
             }
         }
     }
@@ -164,23 +164,23 @@ impl JoinRequest<'_> {
         waiter: &mut FetchWaiter,
         asked_at: Revision,
         called: &CancellationToken,
-    ) -> Option<FetchOutcome> {
+    ) -> Option<FetchReport> {
         let mut leads = self.replica.watch_leads();
         loop {
             if waiter.is_called() {
                 called.cancel();
             }
             let is_called = waiter.is_called();
-            if let Some(outcome) = waiter.reported()
+            if let Some(FetchReport { outcome, times }) = waiter.report()
                 && self.need.is_met_by(&outcome, is_called)
                 && let Some(outcome) = self.validate(outcome, asked_at).await
             {
-                return Some(outcome);
+                return Some(FetchReport { outcome, times });
             }
             tokio::select! {
                 more = waiter.another() => if !more { return None },
                 _ = leads.wait_for(|leads| *leads != Some(self.term)), if self.term != NO_TERM => {
-                    return Some(FetchOutcome::NotLeading);
+                    return Some(FetchOutcome::NotLeading.into());
                 }
             }
         }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use holdfast_proto::{
     Revision,
     peer::{FetchRefused, UnstoredValue, fetch_response},
+    timeline::Millis,
     v1::FailureClass,
 };
 
@@ -36,6 +37,32 @@ pub enum FetchOutcome {
     NoPolicy,
     /// The key's shard has no leader, or the node that got the request no longer leads.
     NotLeading,
+}
+
+/// An outcome with the times of the upstream response behind it. A waiter may join long after that
+/// response, while its commit is slow.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FetchReport {
+    pub(crate) outcome: FetchOutcome,
+    /// `None` if no response produced the outcome, or if the leader runs an older release.
+    pub(crate) times: Option<FetchTimes>,
+}
+
+/// The log times of an upstream response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FetchTimes {
+    /// The value ages from here, as it does once it is stored.
+    pub(crate) fetched_at: Millis,
+    pub(crate) answered_at: Millis,
+}
+
+impl From<FetchOutcome> for FetchReport {
+    fn from(outcome: FetchOutcome) -> Self {
+        Self {
+            outcome,
+            times: None,
+        }
+    }
 }
 
 /// How fresh a result the caller of a fetch requires.

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::outcome::FetchOutcome;
+use super::outcome::{FetchOutcome, FetchReport};
 
 /// The sending side. Most fetches have no waiter, so the first waiter creates the channel.
 #[derive(Default)]
@@ -29,7 +29,7 @@ struct FetchProgress {
     /// The number of updates so far.
     updates: u32,
     is_called: bool,
-    outcome: Option<FetchOutcome>,
+    report: Option<FetchReport>,
     /// No more updates follow.
     has_ended: bool,
 }
@@ -44,10 +44,10 @@ impl ProgressReporter {
     }
 
     /// Publishes an outcome, which supersedes any earlier one.
-    pub(crate) fn report(&self, outcome: FetchOutcome) {
+    pub(crate) fn report(&self, report: impl Into<FetchReport>) {
         self.publish(|progress| {
             progress.updates += 1;
-            progress.outcome = Some(outcome);
+            progress.report = Some(report.into());
         });
     }
 
@@ -91,9 +91,14 @@ impl ProgressReporter {
 impl FetchWaiter {
     /// Returns the latest outcome and marks it as seen.
     pub(crate) fn reported(&mut self) -> Option<FetchOutcome> {
+        self.report().map(|report| report.outcome)
+    }
+
+    /// Like [`Self::reported`], with the times of the response.
+    pub(crate) fn report(&mut self) -> Option<FetchReport> {
         let progress = self.progress.as_mut()?.borrow_and_update();
         self.known = progress.updates;
-        progress.outcome.clone()
+        progress.report.clone()
     }
 
     /// Waits for an unseen update. Returns false if none will come.

@@ -32,7 +32,7 @@ use tracing::Instrument;
 
 use crate::{
     refresh::{
-        FetchOutcome, Need, Refresher,
+        FetchOutcome, FetchReport, FetchTimes, Need, Refresher,
         access_times::own_key,
         fetch::waiter::{FetchWaiter, ProgressReporter},
         status_map::{StatusGuard, StatusMap},
@@ -101,7 +101,7 @@ impl Refresher {
         replica: &Arc<Replica>,
         leader: Leader,
         deadline: &Deadline,
-    ) -> FetchOutcome {
+    ) -> FetchReport {
         let link = self.link(upstream, replica, leader);
         let now = replica.now();
         let stored = replica.peek(key).await.ok().flatten();
@@ -112,20 +112,22 @@ impl Refresher {
             Ok(asked) => asked,
             Err(refused) => {
                 self.queue(upstream).metrics.flight_refused();
-                return refused;
+                return refused.into();
             }
         };
         let reported = async {
             loop {
-                if let Some(outcome) = waiter.reported() {
-                    return outcome;
+                if let Some(report) = waiter.report() {
+                    return report;
                 }
                 if !waiter.another().await {
-                    return FetchOutcome::NotLeading;
+                    return FetchOutcome::NotLeading.into();
                 }
             }
         };
-        let outcome = match deadline.limit(reported).await {
+        let report = deadline.limit(reported).await;
+        let times = report.as_ref().ok().and_then(|report| report.times);
+        let outcome = match report.map(|report| report.outcome) {
             // The key changed after the shared request was sent, so the value may be too old for this reader.
             Ok(FetchOutcome::Unstored { ref tags, .. })
                 if replica.changed_since(key, tags, asked_at).await =>
@@ -142,7 +144,7 @@ impl Refresher {
             let gate = &self.queue(upstream).gate;
             gate.heard(key, &outcome, replica.now());
         }
-        outcome
+        FetchReport { outcome, times }
     }
 
     fn link(
@@ -304,7 +306,14 @@ impl LeaderLink {
             None => question.reporter.called(),
             Some(result) => {
                 asked.remove(answer.id);
-                question.reporter.report(result.into());
+                let times = FetchTimes {
+                    fetched_at: answer.fetched_at_ms,
+                    answered_at: answer.answered_at_ms,
+                };
+                question.reporter.report(FetchReport {
+                    outcome: result.into(),
+                    times: (times.answered_at != 0).then_some(times),
+                });
             }
         }
     }

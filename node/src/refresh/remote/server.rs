@@ -9,7 +9,7 @@ use std::{collections::HashMap, sync::Arc};
 use holdfast_proto::{
     Key,
     limits::FETCH_TIMEOUT_MAX,
-    peer::{FetchQuestion, FetchRequest, FetchResponse, fetch_response},
+    peer::{FetchQuestion, FetchRequest, FetchResponse},
 };
 use holdfast_raft::Replica;
 use tokio::{
@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 
 use super::client::PENDING_REQUESTS_MAX;
 use crate::{
-    refresh::{FetchOutcome, Need, Refresher, fetch::join::JoinRequest},
+    refresh::{FetchOutcome, FetchReport, Need, Refresher, fetch::join::JoinRequest},
     telemetry::trace,
 };
 
@@ -73,13 +73,13 @@ impl Refresher {
         need: Need,
         replica: &Arc<Replica>,
         called: &CancellationToken,
-    ) -> FetchOutcome {
+    ) -> FetchReport {
         let rules = self.rules.load_full();
         let Some(term) = replica.leads() else {
-            return FetchOutcome::NotLeading;
+            return FetchOutcome::NotLeading.into();
         };
         let Some(policy) = rules.policy(key) else {
-            return FetchOutcome::NoPolicy;
+            return FetchOutcome::NoPolicy.into();
         };
         // The follower withdraws the request when its readers stop waiting.
         let deadline = self.clock.deadline(FETCH_TIMEOUT_MAX);
@@ -147,22 +147,25 @@ impl FollowerStream {
             Need::Anew
         };
         async move {
-            let answer = |result: Option<fetch_response::Result>| {
+            let answer = |report: Option<FetchReport>| {
+                let times = report.as_ref().and_then(|report| report.times);
                 Ok(FetchResponse {
                     header: Some(replica.reply()),
                     id,
-                    result,
+                    result: report.map(|report| report.outcome.into()),
+                    fetched_at_ms: times.map_or(0, |times| times.fetched_at),
+                    answered_at_ms: times.map_or(0, |times| times.answered_at),
                 })
             };
             let called = CancellationToken::new();
-            let outcome = match &key {
-                Some(_) if is_refused => FetchOutcome::Overloaded,
-                None => FetchOutcome::NotLeading,
+            let report: FetchReport = match &key {
+                Some(_) if is_refused => FetchOutcome::Overloaded.into(),
+                None => FetchOutcome::NotLeading.into(),
                 Some(key) => {
                     let fetch = refresher.serve_request(key, need, &replica, &called);
                     let mut fetch = Box::pin(fetch);
                     tokio::select! {
-                        outcome = &mut fetch => outcome,
+                        report = &mut fetch => report,
                         () = called.cancelled() => {
                             let _ = answers.send(answer(None)).await;
                             fetch.await
@@ -171,7 +174,7 @@ impl FollowerStream {
                 }
             };
             // Fails if the follower is gone.
-            let _ = answers.send(answer(Some(outcome.into()))).await;
+            let _ = answers.send(answer(Some(report))).await;
             id
         }
     }

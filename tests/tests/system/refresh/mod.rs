@@ -10,6 +10,8 @@ pub(crate) mod origin_headers;
 pub(crate) mod overdue;
 pub(crate) mod rejected_values;
 pub(crate) mod rules;
+#[cfg(feature = "rocksdb")]
+mod slow_commits;
 pub(crate) mod stale;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod without_leader;

@@ -37,7 +37,7 @@ use tracing::Instrument as _;
 pub(crate) use self::group::CommitGroups;
 use self::group::{GROUP_DELAY, GROUP_FLIGHTS_MIN};
 use super::{
-    outcome::{CommitOutcome, FetchOutcome, Need},
+    outcome::{CommitOutcome, FetchOutcome, FetchReport, FetchTimes, Need},
     queue::{FetchCause, FetchQueue, Flight, FlightRequest, HeldSlot, ReadyFlight},
     tags,
     waiter::FetchWaiter,
@@ -75,7 +75,7 @@ struct FlightGuard<'a> {
 }
 
 struct FlightResult {
-    outcome: FetchOutcome,
+    report: FetchReport,
     /// A failure to replicate.
     to_log: Option<CommitFetch>,
 }
@@ -222,7 +222,7 @@ impl Refresher {
         queue.metrics.flight_started();
         let fetched = async {
             let ended = Box::pin(self.rounds(&running)).await;
-            flight.report(ended.outcome);
+            flight.report(ended.report);
             // Hold the slot meanwhile, so that an upstream that fails fast cannot fill the
             // proposer's queue.
             if let Some(commit) = ended.to_log {
@@ -334,7 +334,7 @@ impl Refresher {
                     queue.gate.failures.forget(&flight.key);
                     round.measure();
                     self.extend_if_reloaded(&flight.replica, key, &rules).await;
-                    return FetchOutcome::Committed { revision }.into();
+                    return came.report(FetchOutcome::Committed { revision }).into();
                 }
                 CommitOutcome::Unstored(class) if round.is_withdrawn_by(&came) => {
                     if let Some(ended) = self.withdraw(&round, &came, class).await {
@@ -355,11 +355,9 @@ impl Refresher {
                     if held_back.is_none() {
                         round.first_is_unstored(class, came.bytes());
                     }
+                    let outcome = round.unstored(&came, class).await;
                     return FlightResult {
-                        outcome: round
-                            .unstored(&came, class)
-                            .await
-                            .unwrap_or(FetchOutcome::Overloaded),
+                        report: came.report(outcome.unwrap_or(FetchOutcome::Overloaded)),
                         to_log: held_back.and_then(|ended| ended.to_log),
                     };
                 }
@@ -415,11 +413,16 @@ impl Refresher {
         round.queue.metrics.called((&called).into(), took);
         // Log time may run slow. The fetch must not appear to begin earlier than it did, or the
         // read that triggered it would count as a read of the new value.
-        let passed = round.flight.replica.now().saturating_sub(asked_at);
+        let answered_at = round.flight.replica.now();
+        let passed = answered_at.saturating_sub(asked_at);
         let took_in_log_time = took.min(Duration::from_millis(passed));
         let mut fetched = match called {
             Err(failed) if self.accepts_not_found(upstream, round, &failed) => {
-                return Ok(CallResult::nothing(of_policy, took_in_log_time));
+                return Ok(CallResult::nothing(
+                    of_policy,
+                    took_in_log_time,
+                    answered_at,
+                ));
             }
             called => called?,
         };
@@ -468,6 +471,7 @@ impl Refresher {
             validators: validators.filter(|_| can_revalidate),
             tags,
             took: took_in_log_time,
+            answered_at,
         })
     }
 
@@ -532,7 +536,7 @@ impl Refresher {
         if let Some(FetchOutcome::Unstored { started, .. }) = &mut response {
             *started = revision;
         }
-        response.map(FlightResult::from)
+        response.map(|outcome| came.report(outcome).into())
     }
 
     /// Commits the result. If that takes longer than the soft timeout, waiters get the value
@@ -560,7 +564,7 @@ impl Refresher {
             Ok(written) => written,
             Err(_) => {
                 if let Some(late) = round.unstored(came, FailureClass::Unspecified).await {
-                    flight.report(late);
+                    flight.report(came.report(late));
                 }
                 write.await
             }
@@ -599,6 +603,8 @@ struct CallResult {
     validators: Option<Validators>,
     tags: Vec<String>,
     took: Duration,
+    /// In log time.
+    answered_at: Millis,
 }
 
 enum FetchedBody {
@@ -617,7 +623,20 @@ impl CallResult {
         }
     }
 
-    fn nothing(tags: Vec<String>, took: Duration) -> Self {
+    /// Adds this response's times to the outcome that it led to.
+    fn report(&self, outcome: FetchOutcome) -> FetchReport {
+        let age = millis(self.took.saturating_add(self.said.age));
+        let times = FetchTimes {
+            fetched_at: self.answered_at.saturating_sub(age),
+            answered_at: self.answered_at,
+        };
+        FetchReport {
+            outcome,
+            times: Some(times),
+        }
+    }
+
+    fn nothing(tags: Vec<String>, took: Duration, answered_at: Millis) -> Self {
         Self {
             body: FetchedBody::Nothing,
             said: CacheDirectives::default(),
@@ -625,6 +644,7 @@ impl CallResult {
             validators: None,
             tags,
             took,
+            answered_at,
         }
     }
 }
@@ -818,7 +838,7 @@ impl FetchAttempt<'_> {
             }))
         });
         FlightResult {
-            outcome: FetchOutcome::Failed(failure),
+            report: FetchOutcome::Failed(failure).into(),
             to_log,
         }
     }
@@ -865,8 +885,14 @@ impl FetchAttempt<'_> {
 
 impl From<FetchOutcome> for FlightResult {
     fn from(outcome: FetchOutcome) -> Self {
+        FetchReport::from(outcome).into()
+    }
+}
+
+impl From<FetchReport> for FlightResult {
+    fn from(report: FetchReport) -> Self {
         Self {
-            outcome,
+            report,
             to_log: None,
         }
     }

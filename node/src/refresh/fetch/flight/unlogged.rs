@@ -53,7 +53,7 @@ impl Refresher {
             FetchedBody::Nothing if refusal.is_some() => return round.not_found(),
             FetchedBody::Nothing => (None, ""),
         };
-        FlightResult::from(match value {
+        let outcome = match value {
             Some(value) => FetchOutcome::Unstored {
                 value,
                 content_type: content_type.to_owned(),
@@ -64,6 +64,7 @@ impl Refresher {
             None => FetchOutcome::Committed {
                 revision: round.started,
             },
-        })
+        };
+        came.report(outcome).into()
     }
 }

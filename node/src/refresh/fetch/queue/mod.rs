@@ -24,7 +24,7 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 pub(crate) use self::slots::{FetchCause, FetchRank};
 use self::slots::{SlotAdmission, Slots};
 use super::{
-    outcome::{FetchOutcome, Need},
+    outcome::{FetchOutcome, FetchReport, Need},
     waiter::{FetchWaiter, ProgressReporter},
 };
 use crate::{
@@ -651,8 +651,8 @@ impl Flight {
     }
 
     /// Reports an outcome to the waiters. A later outcome supersedes an earlier one.
-    pub(crate) fn report(&self, outcome: FetchOutcome) {
-        self.reporter.report(outcome);
+    pub(crate) fn report(&self, report: impl Into<FetchReport>) {
+        self.reporter.report(report);
     }
 
     /// Cancels the flight with `outcome`.
