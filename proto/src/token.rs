@@ -119,16 +119,25 @@ impl Token {
     /// Keeps the watch start if this token is merged into a session that has read up to `furthest`.
     /// A watch from the merged token would otherwise skip the changes that this replica lacks. A
     /// response beyond `furthest` moves the start again.
+    ///
+    /// From 2^44 on, as after a restore, a position leaves no room for the lag in one hint. The token
+    /// then requires `furthest` and rewinds from there, which clients of every release merge correctly.
     pub fn note_lag(&mut self, shard: ShardId, furthest: Revision) {
-        if self.revision(shard) < furthest
-            && shard < Self::SHARDS_MAX
-            && self.search(shard).is_ok()
-            && let Some(shifted) = furthest.checked_mul(1 << LAG_BITS)
+        if self.revision(shard) >= furthest
+            || shard >= Self::SHARDS_MAX
+            || self.search(shard).is_err()
         {
-            let lag = furthest.saturating_sub(self.watch_start(shard));
-            if lag > 0 {
-                self.raise_hint(LAGGING + shard, shifted | lag.min(LAG_MAX));
-            }
+            return;
+        }
+        let start = self.watch_start(shard);
+        if start >= furthest {
+            return;
+        }
+        if let Some(shifted) = furthest.checked_mul(1 << LAG_BITS) {
+            self.raise_hint(LAGGING + shard, shifted | (furthest - start).min(LAG_MAX));
+        } else {
+            self.raise(shard, furthest);
+            self.set_watch_start(shard, start);
         }
     }
 
@@ -428,6 +437,21 @@ mod tests {
         }
         session.see(0, far + 1);
         assert_eq!(session, read_token(far + 1, far + 1));
+    }
+
+    #[test]
+    fn lagging_watch_start_survives_large_revisions() {
+        let base: Revision = 1_800_000_000_000_000;
+        let mut session = read_token(5, base + 100);
+        for (position, expected) in [(90, 90), (100, 90), (110, 110), (105, 105)] {
+            let request = Token::decode(&session.encode_for_read()).unwrap().unwrap();
+            let mut response = read_token(request.revision(0), base + position);
+            response.note_lag(0, request.furthest_read(0));
+            let by_older_client = merged_by_older_client([&session, &response]);
+            session.merge(&Token::decode(&response.encode()).unwrap().unwrap());
+            assert_eq!(session.watch_start(0), base + expected, "at {position}");
+            assert_eq!(Token::decode(&by_older_client), Ok(Some(session.clone())));
+        }
     }
 
     #[test]
