@@ -48,6 +48,7 @@ pub struct Founded {
 
 #[derive(Debug, Clone, Copy)]
 pub struct FoundedShard {
+    /// The revision that the data had reached. The new cluster continues far beyond it.
     pub revision: Revision,
     /// The last entry of the old cluster's log that the shard has applied.
     pub last_applied: LogId,

@@ -5,13 +5,13 @@
 //! log     empty, purged up to that entry; the node has voted for itself in that term
 //! ```
 //! The result is what a leader would leave after removing all other members and purging its log.
-//! Values, versions, timestamps and log time are kept. The node gets a new incarnation and an
-//! unused ID.
+//! Values, versions, timestamps and log time are kept. Revisions skip those that the old cluster may
+//! have issued since. The node gets a new incarnation and an unused ID.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, sync::Arc};
 
 use holdfast_proto::{
-    ShardId, SlotRule,
+    Revision, ShardId, SlotRule,
     peer::{
         AppliedRecord, ClusterRecord, GroupMember, IdentityRecord, LogId, Member, Membership,
         Predecessor, RosterRecord, Vote, VoterSet,
@@ -20,7 +20,7 @@ use holdfast_proto::{
 
 use super::{Founded, FoundedShard};
 use crate::{
-    cluster::identity,
+    cluster::{identity, lineage::epoch},
     error::invalid_data,
     runtime::clock::Clock,
     state::{State, record},
@@ -54,7 +54,7 @@ pub(super) fn create_cluster(
     };
     let cluster = ClusterRecord {
         cluster_id: identity::random_cluster_id(),
-        epoch: epoch_after(epoch, clock),
+        epoch: epoch::after(epoch, clock.wall_ms()),
         shards: u32::try_from(states.len()).map_err(io::Error::other)?,
         node_id: member.id,
         founder: false,
@@ -73,6 +73,8 @@ pub(super) fn create_cluster(
             .collect::<io::Result<_>>()?,
     };
 
+    let revision = first_revision(&founded.shards, clock)?;
+
     let mut log = LogBatch::default();
     let owner = ClusterRecord {
         cluster_id: cluster.cluster_id.clone(),
@@ -81,7 +83,7 @@ pub(super) fn create_cluster(
     };
     log.set_mark(0, LogMark::Cluster, record::encode(&owner));
     for state in states {
-        let last = rewrite_membership(&state, &cluster, &member)?;
+        let last = rewrite_state(&state, &cluster, &member, revision)?;
         begin_log(&mut log, state.shard(), last, member.id);
     }
     crate::runtime::failpoint!("new_cluster.states_written");
@@ -96,11 +98,15 @@ pub(super) fn create_cluster(
     Ok((identity, founded))
 }
 
-/// Returns an epoch later than that of any token. It follows the clock because one snapshot may be
-/// restored more than once, and clients hold tokens from each restore.
-fn epoch_after(epoch: u64, clock: &Clock) -> u64 {
-    let now = Duration::from_millis(clock.wall_ms());
-    now.as_secs().max(epoch + 1)
+/// Returns the revision at which all shards continue.
+fn first_revision(shards: &[FoundedShard], clock: &Clock) -> io::Result<Revision> {
+    let highest = shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
+    let log_time = shards.iter().map(|shard| shard.log_time).max().unwrap_or(0);
+    epoch::first_revision(highest, log_time, clock.wall_ms()).ok_or_else(|| {
+        invalid_data(format!(
+            "revision {highest} is too high to continue from; export the keys and import them into a new cluster"
+        ))
+    })
 }
 
 fn shard_of(state: &State) -> io::Result<FoundedShard> {
@@ -116,11 +122,13 @@ fn no_data() -> io::Error {
     invalid_data("no cluster data found")
 }
 
-/// Durably makes `member` the state's only member. Returns the log ID given to that change.
-fn rewrite_membership(
+/// Durably makes `member` the state's only member, and advances the state to `revision`. Returns the
+/// log ID given to that change.
+fn rewrite_state(
     state: &State,
     cluster: &ClusterRecord,
     member: &Member,
+    revision: Revision,
 ) -> io::Result<LogId> {
     let applied = state.applied_record();
     let last = applied.last_applied.ok_or_else(no_data)?;
@@ -141,6 +149,10 @@ fn rewrite_membership(
         last_applied: Some(entry),
         membership_log_id: Some(entry),
         membership: Some(membership),
+        revision,
+        // Any key may have changed in the skipped revisions, so older leases and `unchanged_since`
+        // comparisons must fail.
+        unfenced_revision: revision,
         ..AppliedRecord::clone(&applied)
     };
     let owner = ClusterRecord {

@@ -4,6 +4,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod concurrent;
 pub(crate) mod heartbeats;
 pub(crate) mod identity;
+pub(crate) mod lineage;
 pub(crate) mod local;
 pub(crate) mod membership;
 pub(crate) mod membership_server;

@@ -62,7 +62,10 @@ async fn snapshot_holds_acknowledged_writes_and_cleans_up() {
 
 #[cfg(feature = "rocksdb")]
 mod durable {
-    use holdfast_proto::peer::{self, Command, LogEntry, LogId};
+    use holdfast_proto::{
+        peer::{self, Command, LogEntry, LogId, command::Op, outcome},
+        v1::{TxnCompare, txn_compare::Condition},
+    };
     use prost::Message as _;
 
     use super::{super::group::value, *};
@@ -156,5 +159,72 @@ mod durable {
         }
         assert_eq!(clusters.len(), 2);
         stop(nodes).await;
+    }
+
+    /// Returns whether `k` counts as unchanged since `revision`.
+    async fn is_unchanged_since(replica: &Replica, revision: u64) -> bool {
+        let txn = Op::Txn(peer::Txn {
+            compare: vec![TxnCompare {
+                key: "k".into(),
+                condition: Some(Condition::UnchangedSince(revision)),
+            }],
+            ..Default::default()
+        });
+        let outcome = replica.write(txn, None, &patience()).await;
+        match outcome.expect("applied").result {
+            Some(outcome::Result::Txn(txn)) => txn.succeeded,
+            other => panic!("not a transaction: {other:?}"),
+        }
+    }
+
+    /// Starts a new cluster's node, and checks that it continues beyond the revision `issued`. Returns
+    /// the last revision that it issues itself.
+    async fn continues_beyond(node: &mut Node, issued: u64) -> u64 {
+        let dir = &node.options.data_dir;
+        node.stores = Stores::open(Engine::Rocksdb, dir, Budget::default()).expect("stores");
+        node.start().await;
+        node.member().await;
+        for replica in node.replicas().replicas() {
+            let first = replica.applied().revision;
+            assert!(issued < first && first < 1 << 53, "{first} after {issued}");
+        }
+        let replica = node.replica();
+        write(&replica, "other").await;
+        assert!(!is_unchanged_since(&replica, issued).await);
+        assert!(is_unchanged_since(&replica, replica.applied().revision).await);
+        let last = replica.applied().revision;
+        drop(replica);
+        node.stop().await;
+        last
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn restores_and_recoveries_never_repeat_a_revision() {
+        let (original, _) = formed_of(nodes(1, 1, 2)).await;
+        let replica = original[0].replica();
+        let deadline = patience();
+        while replica.feature_level() < record::FEATURE_LEVEL {
+            assert!(!deadline.has_passed(), "the feature level never rose");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        write(&replica, "k").await;
+        let file = original[0].dir.path().join("saved");
+        std::fs::write(&file, saved(&original[0]).await).expect("written");
+        write(&replica, "k").await;
+        let mut issued = replica.applied().revision;
+
+        for skew_ms in [0, -86_400_000] {
+            let clock = Clock::system();
+            clock.skew_wall_ms(skew_ms);
+            let mut node = nodes(1, 1, 1).remove(0);
+            let dir = node.dir.path().join("data");
+            node.options.data_dir = dir.clone();
+            restore(&file, &dir, &node.options.name, &clock, |_, _| {}).expect("restored");
+            issued = continues_beyond(&mut node, issued).await;
+            recover(&dir, Recovery::CarriedOut, &clock, |_, _| {}).expect("recovered");
+            issued = continues_beyond(&mut node, issued).await;
+        }
+        drop(replica);
+        stop(original).await;
     }
 }

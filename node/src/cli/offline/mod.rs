@@ -240,7 +240,7 @@ fn describe_cluster(founded: &Founded) -> String {
         .iter()
         .map(|shard| shard.revision.to_string());
     format!(
-        "a new cluster: {}, epoch {}, revision {}",
+        "a new cluster: {}, epoch {}, with the data up to revision {}",
         founded.cluster_id,
         founded.epoch,
         revisions.collect::<Vec<_>>().join(", ")

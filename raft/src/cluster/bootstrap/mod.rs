@@ -29,6 +29,7 @@ use self::{
 };
 use super::{
     identity::random_cluster_id,
+    lineage::epoch,
     local::{LocalNode, Membership},
     succession,
 };
@@ -123,7 +124,8 @@ impl Bootstrap {
             match rules::decide(&self.mine(), met, &accepted) {
                 BootstrapStep::Join(address) => return Ok(self.join(address, met).await),
                 BootstrapStep::Propose(members) => {
-                    if !self.propose(members, rules::epoch(met, self.seconds()))? {
+                    let now = epoch::at(self.local.clock().wall_ms());
+                    if !self.propose(members, rules::epoch(met, now))? {
                         return Ok(None);
                     }
                 }
@@ -142,10 +144,6 @@ impl Bootstrap {
                 }
             }
         }
-    }
-
-    fn seconds(&self) -> u64 {
-        Duration::from_millis(self.local.clock().wall_ms()).as_secs()
     }
 
     fn propose(&self, members: Vec<Member>, epoch: u64) -> io::Result<bool> {

@@ -205,9 +205,9 @@ fn numbered(mut members: Vec<Member>) -> Vec<Member> {
 
 /// Returns the epoch for a new cluster. Nodes that predate feature levels are always in epoch 1 and
 /// refuse peers in any other.
-pub(super) fn epoch(met: &[DiscoveredNode], seconds: u64) -> u64 {
+pub(super) fn epoch(met: &[DiscoveredNode], now: u64) -> u64 {
     let knows = |met: &DiscoveredNode| met.hello.feature_level > 0;
-    if met.iter().all(knows) { seconds } else { 1 }
+    if met.iter().all(knows) { now } else { 1 }
 }
 
 /// Decides the next step once this node has accepted a formation.

@@ -8,7 +8,7 @@ use holdfast_proto::peer::{Member, NodeState, Successor};
 
 use super::NodeMaintenance;
 use crate::{
-    cluster::{bootstrap::discovery, succession},
+    cluster::{bootstrap::discovery, lineage::epoch, succession},
     runtime::task::every,
 };
 
@@ -30,9 +30,7 @@ impl NodeMaintenance {
             let Some(successor) = succession::announcement(&self.local) else {
                 continue;
             };
-            // An epoch is the time of the recovery, in seconds.
-            let now = Duration::from_millis(self.local.clock().wall_ms());
-            if now.saturating_sub(Duration::from_secs(successor.epoch)) > NOTIFY_FOR {
+            if epoch::age(successor.epoch, self.local.clock().wall_ms()) > NOTIFY_FOR {
                 continue;
             }
             let former = succession::former_members(&self.local);

@@ -529,12 +529,8 @@ async fn unusable_tokens_are_rejected_with_a_reason() -> anyhow::Result<()> {
     }
 
     info!("--- of another cluster");
-    // An epoch is the second in which its cluster formed, and a token has no other cluster ID.
-    let has_passed = async || cluster.clock.wall_ms() / 1_000 > seen.epoch();
-    cluster.until("the next epoch", has_passed).await?;
     let another = in_process().nodes(1, 1).start().await?;
     let other = another.client(0).set("k", "v").await?.token;
-    ensure!(other.epoch() > seen.epoch(), "{other:?} after {seen:?}");
     for node in 0..3 {
         let error = refused(node, other.clone()).await?;
         assert_eq!(error.reason(), reason::TOKEN_EPOCH, "node {node}: {error}");

@@ -1,0 +1,3 @@
+//! The rules that relate a cluster to those that came before it. They make no requests.
+
+pub(crate) mod epoch;
