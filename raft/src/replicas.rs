@@ -31,6 +31,7 @@ use crate::{
         membership::{self, ChangeCoordinator, HelloExchange, LeaderPlacement, MemberChange},
         membership_server::MembershipServer,
         replica_server::ReplicaServer,
+        succession::rivals,
         tasks::NodeMaintenance,
     },
     consensus::{election::timeouts::SharedTimeouts, log::SharedLog, snapshot},
@@ -293,6 +294,12 @@ impl Replicas {
     /// Sets the policy hash that this node reports in the cluster status.
     pub fn set_policy_hash(&self, hash: u64) {
         self.local.policy_hash().store(hash, Ordering::Relaxed);
+    }
+
+    /// Returns true while this node is in contact with another cluster that was recovered from the
+    /// same cluster as its own.
+    pub fn has_rival_successor(&self) -> bool {
+        !rivals::current(&self.local).is_empty()
     }
 
     /// Sets the time without a leader after which the status reports this node in failover mode.

@@ -8,11 +8,12 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::Arc,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use holdfast_proto::{
     ShardId, SlotRule,
-    peer::{self, ClusterRecord, IdentityRecord, LogId, Member, Predecessor},
+    peer::{self, ClusterRecord, IdentityRecord, LogId, Member, Predecessor, RecoverySource},
 };
 
 use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, new_cluster::create_cluster, staging};
@@ -55,7 +56,8 @@ pub enum Recovery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Lineage {
-    /// It supersedes that cluster, whose nodes go out of service when they learn of it.
+    /// It supersedes that cluster, whose nodes go out of service when they learn of it. If it finds
+    /// that it was made from a copy of a node that still runs, it becomes a fork.
     Successor,
     /// It is independent, and that cluster can keep running.
     Fork,
@@ -70,6 +72,8 @@ pub struct RecoveryReport {
     pub rejoining: Vec<String>,
     /// The names of the voters, which stay out of service until an operator lets them rejoin.
     pub fenced: Vec<String>,
+    /// The data directory was created after its last write, so the node itself may still exist.
+    pub is_copy: bool,
 }
 
 /// Makes the node in `data_dir` a single-node cluster that includes every entry in its log and
@@ -197,6 +201,7 @@ fn build(
     let in_state = states[0].roster();
     let me = in_state.members.iter().chain(known);
     let me = me.into_iter().find(|member| member.id == cluster.node_id);
+    let is_copy = is_copy(data_dir, &states);
     let node = Member {
         name: identity.name.clone(),
         learner_only: false,
@@ -206,7 +211,17 @@ fn build(
     if lineage == Lineage::Successor {
         former.clone_from(&in_state.members);
         former.retain(|member| member.id != cluster.node_id);
-        predecessors = predecessors_after(cluster, former.clone());
+        let source = RecoverySource {
+            member: Some(Member {
+                id: cluster.node_id,
+                incarnation: identity.incarnation,
+                ..node.clone()
+            }),
+            voters: in_state.voters.clone(),
+            is_copy,
+            ..Default::default()
+        };
+        predecessors = predecessors_after(cluster, former.clone(), source);
     }
     let names = |is_voter: bool| -> Vec<String> {
         let members = former.iter();
@@ -231,15 +246,35 @@ fn build(
         },
         rejoining: names(false),
         fenced: names(true),
+        is_copy,
     })
 }
 
+/// Returns true if the log's directory is younger than its last entry. No tool preserves a creation
+/// time, but a snapshot of the whole volume does, and some file systems record none.
+fn is_copy(data_dir: &Path, states: &[Arc<State>]) -> bool {
+    let times = states
+        .iter()
+        .map(|state| state.applied_record().log_time_ms);
+    let written = Duration::from_millis(times.max().unwrap_or(0));
+    let created = data_dir
+        .join("log")
+        .metadata()
+        .and_then(|log| log.created());
+    created.is_ok_and(|at| at.duration_since(UNIX_EPOCH).is_ok_and(|at| at > written))
+}
+
 /// Returns the predecessors of the cluster that supersedes `cluster`.
-fn predecessors_after(cluster: &ClusterRecord, members: Vec<Member>) -> Vec<Predecessor> {
+fn predecessors_after(
+    cluster: &ClusterRecord,
+    members: Vec<Member>,
+    source: RecoverySource,
+) -> Vec<Predecessor> {
     let mut predecessors = cluster.predecessors.clone();
     predecessors.push(Predecessor {
         cluster_id: cluster.cluster_id.clone(),
         members,
+        source: Some(source),
     });
     let too_many = predecessors.len().saturating_sub(PREDECESSORS_MAX);
     predecessors.split_off(too_many)

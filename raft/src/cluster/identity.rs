@@ -13,7 +13,7 @@ use std::{
 use arc_swap::ArcSwap;
 use holdfast_proto::{
     codec,
-    peer::{ClusterRecord, Formation, IdentityRecord, Retired, Superseded},
+    peer::{ClusterRecord, Formation, IdentityRecord, Predecessor, Retired, Superseded},
 };
 use parking_lot::Mutex;
 
@@ -151,6 +151,22 @@ impl IdentityFile {
             record.superseded = None;
         }
         self.store(record)
+    }
+
+    /// Durably edits the cluster's predecessors. Returns whether they changed.
+    pub(crate) fn edit_predecessors(
+        &self,
+        edit: impl FnOnce(&mut Vec<Predecessor>),
+    ) -> io::Result<bool> {
+        let _changing = self.changing.lock();
+        let mut record = self.record();
+        if let Some(cluster) = &mut record.cluster {
+            edit(&mut cluster.predecessors);
+        }
+        if record == self.record() {
+            return Ok(false);
+        }
+        self.store(record).map(|()| true)
     }
 
     /// Durably records the cluster's successor and, for a member, why it is out of service.

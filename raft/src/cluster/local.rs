@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     identity::{self, IdentityFile},
+    lineage::sightings::Sightings,
     progress::StallTracker,
 };
 use crate::{
@@ -96,6 +97,7 @@ pub(crate) struct LocalNode {
     options: Options,
     clock: Clock,
     identity: IdentityFile,
+    sightings: Sightings,
     /// A random ID of this process.
     session: u64,
     /// Set when shutdown begins. The node then declines leadership.
@@ -155,6 +157,7 @@ impl LocalNode {
             options,
             clock,
             identity,
+            sightings: Sightings::default(),
             session: identity::random_id(),
             stopping: AtomicBool::new(false),
             closing: AtomicBool::new(false),
@@ -200,6 +203,10 @@ impl LocalNode {
 
     pub(crate) fn identity(&self) -> &IdentityFile {
         &self.identity
+    }
+
+    pub(crate) fn sightings(&self) -> &Sightings {
+        &self.sightings
     }
 
     /// Returns this node's member record, as sent to peers.

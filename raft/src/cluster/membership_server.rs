@@ -5,16 +5,17 @@ use std::sync::Arc;
 use holdfast_proto::peer::{
     AcceptRequest, AcceptResponse, ChangeMemberRequest, ChangeMemberResponse, ClusterRecord,
     DrainRequest, DrainResponse, HelloRequest, HelloResponse, JoinRequest, JoinResponse, Member,
-    NodeState, ReportRequest, ReportResponse, join_response,
+    NodeState, Predecessor, ReportRequest, ReportResponse, join_response,
     membership_service_server::MembershipService,
 };
 use tonic::{Request, Response, Status};
 
 use super::{
     bootstrap::{Bootstrap, discovery::state_of},
+    lineage::source,
     local::LocalNode,
     membership::{self, Admission, ChangeCoordinator, HelloExchange, MemberChange},
-    succession,
+    succession::{self, rivals},
 };
 use crate::{state::record::FEATURE_LEVEL, transport::Peers};
 
@@ -66,18 +67,25 @@ impl MembershipServer {
         if caller.cluster_id == cluster_id {
             return String::new();
         }
-        let mut predecessors = cluster.predecessors.iter();
-        let refusal = if predecessors.any(|old| old.cluster_id == caller.cluster_id) {
+        let (name, theirs) = (&member.name, &caller.cluster_id);
+        let (pending, confirmed) = source::split(&cluster.predecessors);
+        let is_theirs = |old: &Predecessor| old.cluster_id == *theirs;
+        let known_rivals = rivals::current(&self.local);
+        let refusal = if confirmed.iter().any(is_theirs) {
             format!(
-                "`{}` belongs to cluster {}, which a recovery replaced with cluster {cluster_id}. If it keeps serving, it runs an earlier release: stop it and upgrade it",
-                member.name, caller.cluster_id
+                "`{name}` belongs to cluster {theirs}, which a recovery replaced with cluster {cluster_id}. If it keeps serving, it runs an earlier release: stop it and upgrade it"
             )
-        } else {
+        } else if pending.iter().any(is_theirs) {
             format!(
-                "cluster ID mismatch: `{}` belongs to cluster {cluster_id}, and `{other}` to {}. To join `{other}` to {cluster_id}, delete the data directory of `{other}`",
-                self.local.options().name,
-                caller.cluster_id,
-                other = member.name
+                "`{name}` belongs to cluster {theirs}, from which cluster {cluster_id} was recovered. It is fenced unless the recovery turns out to have run on a copy"
+            )
+        } else if known_rivals.iter().any(|rival| rival.cluster_id == *theirs) {
+            rivals::describe(&self.local, theirs)
+        } else {
+            // Both sides log this, so it must not tell either to give way.
+            format!(
+                "cluster ID mismatch: `{}` belongs to cluster {cluster_id}, and `{name}` to {theirs}. If the clusters are meant to be separate, correct their addresses and `cluster.discover`. Otherwise choose one to keep, and start the other's nodes with empty data directories",
+                self.local.options().name
             )
         };
         if self
@@ -103,9 +111,7 @@ impl MembershipService for MembershipServer {
         request: Request<HelloRequest>,
     ) -> Result<Response<HelloResponse>, Status> {
         let caller = request.into_inner();
-        if let Some(successor) = &caller.successor {
-            succession::learn(&self.local, successor);
-        }
+        let source_is_live = succession::handle_request(&self.local, &caller).await;
         let successor = succession::announcement(&self.local);
         let is_former_member = successor
             .as_ref()
@@ -155,6 +161,8 @@ impl MembershipService for MembershipServer {
             feature_level: FEATURE_LEVEL,
             hash_tags: self.local.configured_slot_rule().uses_hash_tags(),
             successor,
+            lineage: succession::lineage(&self.local),
+            source_is_live,
         }))
     }
 

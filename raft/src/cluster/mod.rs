@@ -10,5 +10,5 @@ pub(crate) mod membership;
 pub(crate) mod membership_server;
 mod progress;
 pub(crate) mod replica_server;
-mod succession;
+pub(crate) mod succession;
 pub(crate) mod tasks;

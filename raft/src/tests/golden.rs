@@ -193,6 +193,33 @@ fn the_hash_of_a_state() {
 }
 
 #[test]
+fn recovery_source() {
+    stored(
+        "node/predecessor.1",
+        &peer::Predecessor {
+            cluster_id: "first".into(),
+            members: vec![member(2)],
+            source: Some(peer::RecoverySource {
+                member: Some(member(3)),
+                voters: vec![2, 3],
+                is_copy: true,
+                check: peer::SourceCheck::QuorumLost.into(),
+            }),
+        },
+    );
+    stored(
+        "node/successor.1",
+        &peer::Successor {
+            cluster_id: "second".into(),
+            epoch: 1_800_000_000_000_123,
+            replaces: vec!["first".into()],
+            peer_addresses: vec!["10.0.0.3:7401".into()],
+            sources: vec![33],
+        },
+    );
+}
+
+#[test]
 fn node_identity() {
     let member = member(2);
     for (name, epoch) in [("node/identity.1", 0), ("node/identity.2", 1_800_000_000)] {
@@ -227,6 +254,7 @@ fn node_identity() {
                 predecessors: vec![peer::Predecessor {
                     cluster_id: "first".into(),
                     members: vec![member.clone()],
+                    source: None,
                 }],
                 ..cluster()
             }),
@@ -237,6 +265,7 @@ fn node_identity() {
                     epoch: 4,
                     replaces: vec!["first".into(), "second".into()],
                     peer_addresses: vec!["10.0.0.3:7401".into()],
+                    sources: Vec::new(),
                 }),
                 peers: vec![member],
                 rejoins: true,
@@ -391,6 +420,7 @@ fn peer_messages() {
                 node_id: 4,
                 roster: Some(roster()),
                 predecessors: Vec::new(),
+                pending_predecessors: Vec::new(),
                 hash_tags: false,
             })),
         },

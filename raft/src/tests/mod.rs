@@ -14,6 +14,8 @@ mod leadership;
 mod link;
 mod membership;
 mod quiet;
+#[cfg(feature = "rocksdb")]
+mod recovery;
 mod settle;
 mod slow_links;
 mod suite;

@@ -141,6 +141,11 @@ fn register_node(add: &mut Registrar, is_ready: bool) {
 fn register_voters(add: &mut Registrar, replicas: &Replicas) {
     let expected: Gauge = add.plain("voters_expected", "cluster.expect");
     expected.set(replicas.options().expect.into());
+    let has_rival: Gauge = add.plain(
+        "rival_successor",
+        "1 while the node is in contact with a second cluster recovered from the same cluster",
+    );
+    has_rival.set(replicas.has_rival_successor().into());
     let is_voter: Gauge = add.plain("is_voter", "1 if this node votes, 0 for a learner");
     if let Some(first) = replicas.replica(0) {
         let voters = first.settled_voters();

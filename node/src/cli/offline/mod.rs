@@ -127,8 +127,13 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), CliError> {
         println!("the new cluster is a fork, which does not affect cluster {old_cluster_id}");
     } else {
         println!(
-            "the new cluster supersedes cluster {old_cluster_id} and stops it even if it still has a quorum; to rehearse on a copy, use --fork"
+            "the new cluster supersedes cluster {old_cluster_id} and stops it, unless it finds this node still running there; to rehearse on a copy, use --fork"
         );
+        if report.is_copy {
+            println!(
+                "  this data directory is a copy: if the old cluster has a quorum when the new one starts, both keep running"
+            );
+        }
         print_nodes(
             "learners that set their data aside and rejoin by themselves",
             &report.rejoining,

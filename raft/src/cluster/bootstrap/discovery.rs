@@ -80,9 +80,27 @@ pub(crate) async fn announce(
     let notice = HelloRequest {
         is_probe: true,
         successor: Some(successor),
+        lineage: succession::lineage(local),
         ..Default::default()
     };
     ask(local, notice, address, timeout).await.ok()
+}
+
+/// Sends a `Hello` that asks for a node's identity, and neither fences nor invites it. A superseded
+/// node responds only to a caller that names its former cluster, `cluster_id`.
+pub(crate) async fn inquire(
+    local: &LocalNode,
+    address: &str,
+    cluster_id: &str,
+    timeout: Duration,
+) -> Option<HelloResponse> {
+    let inquiry = HelloRequest {
+        is_probe: true,
+        cluster_id: cluster_id.to_owned(),
+        lineage: succession::lineage(local),
+        ..Default::default()
+    };
+    ask(local, inquiry, address, timeout).await.ok()
 }
 
 async fn ask(
@@ -99,9 +117,7 @@ async fn ask(
     if response.standing() == Standing::LostLog && last_indexes(local) != reported {
         response.set_standing(Standing::Unspecified);
     }
-    if let Some(successor) = &response.successor {
-        succession::learn(local, successor);
-    }
+    succession::handle_response(local, &response).await;
     Ok(response)
 }
 
@@ -121,6 +137,7 @@ fn hello(local: &LocalNode) -> HelloRequest {
         last_index: last_indexes(local),
         is_probe: false,
         successor: succession::announcement(local),
+        lineage: succession::lineage(local),
     }
 }
 

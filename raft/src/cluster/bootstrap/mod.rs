@@ -331,7 +331,7 @@ fn member_of(joined: Joined) -> ClusterRecord {
         founder: false,
         caught_up: false,
         roster: joined.roster,
-        predecessors: joined.predecessors,
+        predecessors: [joined.pending_predecessors, joined.predecessors].concat(),
         hash_tags: joined.hash_tags,
     }
 }

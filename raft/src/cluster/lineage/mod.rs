@@ -1,3 +1,5 @@
 //! The rules that relate a cluster to those that came before it. They make no requests.
 
 pub(crate) mod epoch;
+pub(crate) mod sightings;
+pub(crate) mod source;

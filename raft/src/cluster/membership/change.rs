@@ -17,7 +17,10 @@ use super::{
     status::request_report, unexpected,
 };
 use crate::{
-    cluster::{bootstrap::discovery, concurrent::try_concurrently, local::LocalNode, succession},
+    cluster::{
+        bootstrap::discovery, concurrent::try_concurrently, lineage::source, local::LocalNode,
+        succession,
+    },
     error::{ChangeError, WriteError},
     replica::{ReadRequirement, Replica},
     runtime::clock::Deadline,
@@ -275,13 +278,15 @@ impl ChangeCoordinator {
         let id = self.admit_here(first, &peers, member).await?;
         let identity = peers.identity();
         let cluster = self.local.identity().record().cluster.unwrap_or_default();
+        let (pending, confirmed) = source::split(&cluster.predecessors);
         Ok(Admission::Here(Joined {
             cluster_id: identity.cluster_id.clone(),
             epoch: identity.epoch,
             shards: self.local.shards(),
             node_id: id,
             roster: Some(RosterRecord::clone(&first.state().roster())),
-            predecessors: cluster.predecessors,
+            predecessors: confirmed.to_vec(),
+            pending_predecessors: pending.to_vec(),
             hash_tags: cluster.hash_tags,
         }))
     }

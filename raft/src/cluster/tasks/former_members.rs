@@ -1,14 +1,23 @@
-//! Announces a recovered cluster to the members of the cluster that it replaced. Superseded nodes do
-//! the same, so the announcement also reaches nodes that the successor cannot.
+//! Announces a recovered cluster to the members of the cluster that it replaced, once it has looked
+//! for its source among them. Superseded nodes announce it too, so that it also reaches nodes that
+//! the successor cannot.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::join_all;
-use holdfast_proto::peer::{Member, NodeState, Successor};
+use holdfast_proto::peer::{HelloResponse, Member, NodeState, Predecessor, SourceCheck, Successor};
 
 use super::NodeMaintenance;
 use crate::{
-    cluster::{bootstrap::discovery, lineage::epoch, succession},
+    cluster::{
+        bootstrap::discovery::{self, HELLO_TIMEOUT},
+        lineage::{epoch, source},
+        succession::{self, rivals},
+    },
     runtime::task::every,
 };
 
@@ -22,17 +31,24 @@ impl NodeMaintenance {
     pub(crate) async fn notify_former_members(self: Arc<Self>) {
         let mut every = every(NOTIFY_EVERY);
         let mut membership = self.local.membership();
+        let mut contact_since = None;
         loop {
             tokio::select! {
                 _ = every.tick() => {}
                 Ok(()) = membership.changed() => {}
             }
-            let Some(successor) = succession::announcement(&self.local) else {
-                continue;
-            };
-            if epoch::age(successor.epoch, self.local.clock().wall_ms()) > NOTIFY_FOR {
-                continue;
-            }
+            self.check_sources(&mut contact_since).await;
+            tokio::join!(self.notify_all(), self.visit_rivals());
+        }
+    }
+
+    fn is_recent(&self, epoch: u64) -> bool {
+        epoch::age(epoch, self.local.clock().wall_ms()) <= NOTIFY_FOR
+    }
+
+    async fn notify_all(&self) {
+        let successor = succession::announcement(&self.local);
+        if let Some(successor) = successor.filter(|it| self.is_recent(it.epoch)) {
             let former = succession::former_members(&self.local);
             join_all(former.iter().map(|member| self.notify(member, &successor))).await;
         }
@@ -49,5 +65,110 @@ impl NodeMaintenance {
         if is_empty && succession::successor(local).is_none() {
             discovery::probe(local, address, NOTIFY_TIMEOUT).await;
         }
+    }
+
+    /// Keeps in contact with rivals, which need not run at a former member's address.
+    async fn visit_rivals(&self) {
+        let known = rivals::current(&self.local);
+        let addresses = known.iter().flat_map(|rival| &rival.peer_addresses);
+        let visits =
+            addresses.map(|address| discovery::inquire(&self.local, address, "", NOTIFY_TIMEOUT));
+        join_all(visits).await;
+    }
+
+    /// Looks for the source of each unconfirmed recovery. `contact_since` is the monotonic time since
+    /// which some node of a predecessor has responded in every round.
+    async fn check_sources(&self, contact_since: &mut Option<Duration>) {
+        let (Some(own), Some(cluster)) = (
+            succession::lineage(&self.local),
+            self.local.identity().record().cluster,
+        ) else {
+            return;
+        };
+        let (pending, _) = source::split(&cluster.predecessors);
+        if pending.is_empty() {
+            return;
+        }
+        let me = self.local.myself();
+        let sources: Vec<_> = pending.iter().filter_map(source::unconfirmed).collect();
+        let is_first = sources
+            .iter()
+            .any(|it| it.check() == SourceCheck::Unspecified);
+        // A recovery in place must fence soon. Any other must not mistake a slow node for a lost one.
+        let timeout = if sources.iter().any(|it| source::is_in_place(it, &me)) {
+            HELLO_TIMEOUT
+        } else {
+            NOTIFY_TIMEOUT
+        };
+        let mut responses = self.local.sightings().take_callers();
+        if is_first || self.is_recent(own.epoch) {
+            let surveyed = self.survey(pending, &responses, timeout).await;
+            responses.extend(surveyed);
+        }
+        // A node that is superseded or empty names no cluster.
+        let is_former = |hello: &HelloResponse| {
+            hello.cluster_id.is_empty() || own.replaces.contains(&hello.cluster_id)
+        };
+        let now = self.local.clock().monotonic();
+        let has_contact = responses.iter().any(is_former);
+        *contact_since = has_contact.then_some(contact_since.unwrap_or(now));
+        let contact = now.saturating_sub(contact_since.unwrap_or(now));
+        // Newest first, because giving one up also gives up the earlier ones.
+        for old in pending.iter().rev() {
+            if let Some(source) = source::unconfirmed(old) {
+                let is_member = |hello: &&HelloResponse| hello.cluster_id == old.cluster_id;
+                let members: Vec<_> = responses.iter().filter(is_member).collect();
+                let verdict = source::decide(source, &me, &members, contact);
+                succession::record_verdict(&self.local, &old.cluster_id, verdict);
+            }
+        }
+    }
+
+    /// Calls the predecessors' nodes at their recorded addresses, and then at those that their
+    /// members list today.
+    async fn survey(
+        &self,
+        predecessors: &[Predecessor],
+        callers: &[HelloResponse],
+        timeout: Duration,
+    ) -> Vec<HelloResponse> {
+        let mut targets = BTreeMap::new();
+        for old in predecessors {
+            let source = old.source.as_ref().and_then(|it| it.member.as_ref());
+            for member in old.members.iter().chain(source) {
+                targets.insert(member.peer_address.clone(), old.cluster_id.clone());
+            }
+        }
+        for caller in callers {
+            if let Some(member) = &caller.self_ {
+                targets.insert(member.peer_address.clone(), caller.cluster_id.clone());
+            }
+        }
+        let mut responses = self.inquire_all(&targets, timeout).await;
+        let called: BTreeSet<String> = std::mem::take(&mut targets).into_keys().collect();
+        for old in predecessors {
+            let members = responses.iter();
+            let members = members.filter(|hello| hello.cluster_id == old.cluster_id);
+            let rosters = members.filter_map(|hello| hello.roster.as_ref());
+            for member in rosters.flat_map(|roster| &roster.members) {
+                if !called.contains(&member.peer_address) {
+                    targets.insert(member.peer_address.clone(), old.cluster_id.clone());
+                }
+            }
+        }
+        responses.extend(self.inquire_all(&targets, timeout).await);
+        responses
+    }
+
+    /// Returns the responses from `targets`, which maps addresses to the clusters expected there.
+    async fn inquire_all(
+        &self,
+        targets: &BTreeMap<String, String>,
+        timeout: Duration,
+    ) -> Vec<HelloResponse> {
+        let inquiries = targets.iter().map(|(address, cluster_id)| {
+            discovery::inquire(&self.local, address, cluster_id, timeout)
+        });
+        join_all(inquiries).await.into_iter().flatten().collect()
     }
 }
