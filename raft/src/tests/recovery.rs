@@ -1,6 +1,6 @@
 //! Tests of which clusters a recovered cluster fences, and of two recoveries of one cluster.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use holdfast_proto::{peer::SourceCheck, verdict::SUPERSEDED};
 
@@ -34,14 +34,24 @@ async fn original() -> Vec<Node> {
     nodes
 }
 
+/// Stops a node, and waits until its peers' connections no longer keep its files open.
+async fn shut_down(node: &mut Node) {
+    let local = Arc::downgrade(&node.replicas().local());
+    node.stop().await;
+    until("the node is gone", || local.strong_count() == 0).await;
+}
+
 fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
+        if entry.file_name() == "ballast" || entry.file_name() == "snapshots" {
+            continue;
+        }
         let to = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
             copy_directory(&entry.path(), &to);
-        } else if entry.file_name() != "ballast" {
+        } else {
             fs::copy(entry.path(), to).unwrap();
         }
     }
@@ -91,7 +101,7 @@ async fn assert_harmless(mut drill: Node, original: &[Node]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drill_spares_a_running_quorum_while_the_source_is_down() {
     let mut original = original().await;
-    original[SOURCE].stop().await;
+    shut_down(&mut original[SOURCE]).await;
     for takes_its_address in [false, true] {
         let mut drill = recovered_copy(&original[SOURCE]).await;
         if takes_its_address {
@@ -108,7 +118,7 @@ async fn drill_spares_a_running_quorum_while_the_source_is_down() {
 async fn drill_waits_for_a_source_that_returns_last() {
     let mut original = original().await;
     for node in &mut original {
-        node.stop().await;
+        shut_down(node).await;
     }
     let mut drill = recovered_copy(&original[SOURCE]).await;
     drill.start().await;
@@ -131,7 +141,7 @@ async fn drill_waits_for_a_source_that_returns_last() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_ignore_a_successor_whose_source_runs() {
     let mut original = original().await;
-    original[SOURCE].stop().await;
+    shut_down(&mut original[SOURCE]).await;
     let mut drill = recovered_copy(&original[SOURCE]).await;
     original[SOURCE].start().await;
     // As if a clone of the whole machine had first been started in an isolated network.
@@ -149,7 +159,7 @@ async fn members_ignore_a_successor_whose_source_runs() {
 async fn recovery_on_another_machine_fences_returning_voters() {
     let mut original = original().await;
     for node in &mut original {
-        node.stop().await;
+        shut_down(node).await;
     }
     let mut successor = recovered_copy(&original[SOURCE]).await;
     successor.start().await;
@@ -172,7 +182,7 @@ async fn recovery_on_another_machine_fences_returning_voters() {
 async fn two_successors_are_unhealthy_until_one_stops() {
     let mut nodes = original().await;
     for node in &mut nodes {
-        node.stop().await;
+        shut_down(node).await;
     }
     for node in &mut nodes[1..] {
         recover_node(node);
