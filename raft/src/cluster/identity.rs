@@ -13,7 +13,7 @@ use std::{
 use arc_swap::ArcSwap;
 use holdfast_proto::{
     codec,
-    peer::{ClusterRecord, Formation, IdentityRecord, Predecessor, Retired, Superseded},
+    peer::{ClusterRecord, Formation, IdentityRecord, Retired, Superseded},
 };
 use parking_lot::Mutex;
 
@@ -153,16 +153,11 @@ impl IdentityFile {
         self.store(record)
     }
 
-    /// Durably edits the cluster's predecessors. Returns whether they changed.
-    pub(crate) fn edit_predecessors(
-        &self,
-        edit: impl FnOnce(&mut Vec<Predecessor>),
-    ) -> io::Result<bool> {
+    /// Durably edits the record. Returns whether it changed.
+    pub(crate) fn edit(&self, edit: impl FnOnce(&mut IdentityRecord)) -> io::Result<bool> {
         let _changing = self.changing.lock();
         let mut record = self.record();
-        if let Some(cluster) = &mut record.cluster {
-            edit(&mut cluster.predecessors);
-        }
+        edit(&mut record);
         if record == self.record() {
             return Ok(false);
         }

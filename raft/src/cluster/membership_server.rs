@@ -163,6 +163,7 @@ impl MembershipService for MembershipServer {
             successor,
             lineage: succession::lineage(&self.local),
             source_is_live,
+            copies: record.copies,
         }))
     }
 

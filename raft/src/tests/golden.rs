@@ -241,6 +241,7 @@ fn node_identity() {
                     reason: "it was removed".into(),
                 }),
                 superseded: None,
+                copies: Vec::new(),
             },
         );
     }
@@ -270,6 +271,7 @@ fn node_identity() {
                 peers: vec![member],
                 rejoins: true,
             }),
+            copies: Vec::new(),
         },
     );
     stored(

@@ -1,13 +1,19 @@
 //! Tests of which clusters a recovered cluster fences, and of two recoveries of one cluster.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{fs, net::TcpListener, path::Path, sync::Arc, time::Duration};
 
-use holdfast_proto::{peer::SourceCheck, verdict::SUPERSEDED};
+use holdfast_proto::{
+    peer::{SourceCheck, Successor},
+    verdict::SUPERSEDED,
+};
 
 use super::group::{Node, formed, nodes, patience, set, stop, write_on};
 use crate::{
     Clock, Recovery,
-    cluster::identity::{read_identity, write_identity},
+    cluster::{
+        bootstrap::discovery,
+        identity::{read_identity, write_identity},
+    },
     recover,
     storage::{Budget, Engine, Stores},
 };
@@ -206,4 +212,44 @@ async fn two_successors_are_unhealthy_until_one_stops() {
     })
     .await;
     stop(nodes).await;
+}
+
+/// Announces `successor` to a node. Returns true if the node rejects it as a copy.
+async fn is_rejected(from: &Node, to: &Node, successor: &Successor) -> bool {
+    let (local, address) = (from.replicas().local(), &to.options.peer_address);
+    let response = discovery::announce(&local, address, successor.clone(), patience().left()).await;
+    response.unwrap().source_is_live
+}
+
+fn knows_a_copy(node: &Node) -> bool {
+    let record = node.replicas().local().identity().record();
+    !record.copies.is_empty()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_remember_a_copy_while_its_source_is_silent() {
+    let mut original = original().await;
+    let source = original[SOURCE].replicas().local().identity().record();
+    let mut drill = Successor {
+        cluster_id: "drill".into(),
+        epoch: u64::MAX,
+        replaces: vec![source.cluster.unwrap().cluster_id],
+        sources: vec![source.incarnation],
+        ..Default::default()
+    };
+    is_rejected(&original[SOURCE], &original[0], &drill).await;
+    until("one member knows", || knows_a_copy(&original[0])).await;
+
+    shut_down(&mut original[SOURCE]).await;
+    let _silent = TcpListener::bind(original[SOURCE].address).unwrap();
+    is_rejected(&original[0], &original[1], &drill).await;
+    until("the other learns it", || knows_a_copy(&original[1])).await;
+
+    // An earlier release relays an announcement without its sources.
+    drill.sources.clear();
+    for (from, to) in [(0, 1), (1, 0)] {
+        assert!(is_rejected(&original[from], &original[to], &drill).await);
+        assert!(!is_fenced(&original[to]));
+    }
+    stop(original).await;
 }

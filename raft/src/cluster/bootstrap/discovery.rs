@@ -111,13 +111,14 @@ async fn ask(
 ) -> Result<HelloResponse, CallError> {
     let deadline = local.clock().deadline(timeout);
     let reported = hello.last_index.clone();
+    let sent = hello.successor.as_ref().map(|it| it.cluster_id.clone());
     let mut response = call_address(address, &local.options().peer_links, &deadline, hello).await?;
     // The peer may have judged the old positions against entries that this process acknowledged since:
     // a delayed handshake can make a leader attribute them to the previous process. Ask again.
     if response.standing() == Standing::LostLog && last_indexes(local) != reported {
         response.set_standing(Standing::Unspecified);
     }
-    succession::handle_response(local, &response).await;
+    succession::handle_response(local, sent.as_deref(), &response).await;
     Ok(response)
 }
 

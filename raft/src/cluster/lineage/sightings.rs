@@ -16,6 +16,8 @@ pub(crate) struct Sightings {
     rivals: Mutex<BTreeMap<String, (Successor, Duration)>>,
     /// Members of unconfirmed predecessors that called this node, by incarnation.
     callers: Mutex<BTreeMap<u64, HelloResponse>>,
+    /// The latest announced successor whose source was slow to respond.
+    undecided: Mutex<Option<Successor>>,
 }
 
 impl Sightings {
@@ -48,6 +50,15 @@ impl Sightings {
     pub(crate) fn take_callers(&self) -> Vec<HelloResponse> {
         let callers = mem::take(&mut *self.callers.lock());
         callers.into_values().collect()
+    }
+
+    /// Keeps an announcement for a longer search for its source. One that this displaces is repeated.
+    pub(crate) fn note_undecided(&self, successor: &Successor) {
+        *self.undecided.lock() = Some(successor.clone());
+    }
+
+    pub(crate) fn take_undecided(&self) -> Option<Successor> {
+        self.undecided.lock().take()
     }
 }
 

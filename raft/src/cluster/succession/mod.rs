@@ -6,7 +6,8 @@
 //!
 //! A recovery from a copy must fence nothing, and both sides check for one. The successor announces
 //! itself only after it has looked for its source (`lineage::source`), which protects members that
-//! run an older version. A member that is told anyway looks for the source too.
+//! run an older version. A member that is told anyway looks for the source too, and remembers a copy
+//! for good (`lineage::copies`).
 //!
 //! ```text
 //! member ─► superseded: out of service ─► data set aside (backup::rejoin) ─► joins the successor
@@ -22,13 +23,20 @@ use holdfast_proto::peer::{
 };
 
 use super::{
-    lineage::source::{self, SOURCE_IS_LIVE, SourceVerdict},
+    lineage::{
+        copies,
+        source::{self, SOURCE_IS_LIVE, SourceVerdict},
+    },
     local::LocalNode,
 };
 use crate::transport::call_address;
 
-/// Shorter than the timeout of any `Hello`, whose response waits for this probe.
-const SOURCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the response to a `Hello` waits for the source. It is shorter than the timeouts of a
+/// `Hello` and of a connection attempt, so a probe that fails sooner was refused.
+const SOURCE_WAIT: Duration = Duration::from_millis(400);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of further probes before a silent source counts as gone.
+const SOURCE_RETRIES: usize = 3;
 
 /// Returns the cluster that superseded this node's, until this node has joined it.
 pub(super) fn successor(local: &LocalNode) -> Option<Successor> {
@@ -39,8 +47,9 @@ pub(super) fn successor(local: &LocalNode) -> Option<Successor> {
 /// node's own cluster if it may fence a predecessor.
 pub(super) fn announcement(local: &LocalNode) -> Option<Successor> {
     let record = local.identity().record();
-    if let Some(superseded) = record.superseded {
-        return superseded.successor;
+    if let Some(superseded) = &record.superseded {
+        let successor = superseded.successor.clone();
+        return successor.filter(|successor| !copies::is_known(&record, successor));
     }
     let cluster = record.cluster?;
     describe(local, &cluster, source::split(&cluster.predecessors).1)
@@ -104,12 +113,23 @@ pub(super) async fn handle_request(local: &LocalNode, hello: &HelloRequest) -> b
     }
 }
 
-/// Handles what the response to a `Hello` says about recoveries.
-pub(super) async fn handle_response(local: &LocalNode, hello: &HelloResponse) {
+/// Handles what the response to a `Hello` says about recoveries. `sent` is the cluster that the
+/// request announced.
+pub(super) async fn handle_response(local: &LocalNode, sent: Option<&str>, hello: &HelloResponse) {
     let announced = hello.successor.as_ref();
-    if hello.source_is_live {
-        let verdict = SourceVerdict::Copy(SOURCE_IS_LIVE);
-        record_verdict(local, &hello.cluster_id, verdict);
+    let own = local.identity().record().cluster.map(|it| it.cluster_id);
+    if let Some(sent) = sent.filter(|_| hello.source_is_live) {
+        if own.as_deref() == Some(sent) {
+            let verdict = SourceVerdict::Copy(SOURCE_IS_LIVE);
+            record_verdict(local, &hello.cluster_id, verdict);
+        } else {
+            note_copy(local, sent);
+        }
+    }
+    if own.as_ref() == Some(&hello.cluster_id) {
+        for cluster_id in &hello.copies {
+            note_copy(local, cluster_id);
+        }
     }
     meet(local, &hello.cluster_id, hello.lineage.as_ref(), announced);
     if let Some(successor) = announced {
@@ -120,7 +140,11 @@ pub(super) async fn handle_response(local: &LocalNode, hello: &HelloResponse) {
 /// Durably records a verdict on the recovery from `cluster_id`. After one on a copy, this cluster is
 /// a fork: it gives up that predecessor and the earlier ones.
 pub(super) fn record_verdict(local: &LocalNode, cluster_id: &str, verdict: SourceVerdict) {
-    let edited = local.identity().edit_predecessors(|all| {
+    let edited = local.identity().edit(|record| {
+        let Some(cluster) = &mut record.cluster else {
+            return;
+        };
+        let all = &mut cluster.predecessors;
         let Some(index) = all.iter().position(|old| old.cluster_id == cluster_id) else {
             return;
         };
@@ -185,20 +209,57 @@ async fn learn(local: &LocalNode, successor: &Successor) -> bool {
     if !applies_to(&record, successor) {
         return false;
     }
-    if record.superseded.is_none()
-        && let Some(name) = live_source(local, successor).await
-    {
-        let news = format!(
-            "cluster {} was recovered from a copy of `{name}`, which still runs, so it does not supersede this cluster",
-            successor.cluster_id
-        );
-        if local.peers().is_some_and(|peers| peers.is_news(&news)) {
-            tracing::warn!("{news}");
-        }
+    if copies::is_known(&record, successor) {
         return true;
     }
-    obey(local, successor);
+    if record.superseded.is_some() {
+        obey(local, successor);
+        return false;
+    }
+    let wait = local.clock().deadline(SOURCE_WAIT);
+    match wait.limit(live_source(local, successor)).await {
+        Ok(Some(name)) => {
+            refute(local, successor, &name);
+            return true;
+        }
+        Ok(None) => obey(local, successor),
+        Err(_) => local.sightings().note_undecided(successor),
+    }
     false
+}
+
+/// Decides on an announcement whose source was slow to respond.
+pub(super) async fn settle(local: &LocalNode, successor: &Successor) {
+    for _ in 0..SOURCE_RETRIES {
+        if let Some(name) = live_source(local, successor).await {
+            refute(local, successor, &name);
+            return;
+        }
+    }
+    obey(local, successor);
+}
+
+/// Records that `successor` fences nothing, because its source `name` runs.
+fn refute(local: &LocalNode, successor: &Successor, name: &str) {
+    let news = format!(
+        "cluster {} was recovered from a copy of `{name}`, which still runs, so it does not supersede this cluster",
+        successor.cluster_id
+    );
+    if local.peers().is_some_and(|peers| peers.is_news(&news)) {
+        tracing::warn!("{news}");
+    }
+    note_copy(local, &successor.cluster_id);
+}
+
+fn note_copy(local: &LocalNode, cluster_id: &str) {
+    let identity = local.identity();
+    match identity.edit(|record| copies::note(record, cluster_id)) {
+        Ok(false) => {}
+        Ok(true) => {
+            tracing::info!("cluster {cluster_id} is a fork, and fences no node from now on")
+        }
+        Err(error) => tracing::error!(%error, "cannot record that cluster {cluster_id} is a fork"),
+    }
 }
 
 /// Returns the name of the successor's source, if it runs as a member of this node's cluster.
@@ -224,7 +285,8 @@ async fn live_source(local: &LocalNode, successor: &Successor) -> Option<String>
 /// Takes this node out of service durably, if `successor` supersedes its cluster.
 fn obey(local: &LocalNode, successor: &Successor) {
     let record = local.identity().record();
-    if local.is_closing() || !applies_to(&record, successor) {
+    if local.is_closing() || !applies_to(&record, successor) || copies::is_known(&record, successor)
+    {
         return;
     }
     let Some(mut superseded) = record.superseded.or_else(|| fence(local)) else {
@@ -289,7 +351,7 @@ fn remedy(local: &LocalNode, rejoins: bool) -> &'static str {
     }
 }
 
-fn other_members(local: &LocalNode) -> Vec<Member> {
+pub(super) fn other_members(local: &LocalNode) -> Vec<Member> {
     let Some(peers) = local.peers() else {
         return Vec::new();
     };

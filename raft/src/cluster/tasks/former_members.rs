@@ -37,6 +37,10 @@ impl NodeMaintenance {
                 _ = every.tick() => {}
                 Ok(()) = membership.changed() => {}
             }
+            if let Some(successor) = self.local.sightings().take_undecided() {
+                self.consult_members().await;
+                succession::settle(&self.local, &successor).await;
+            }
             self.check_sources(&mut contact_since).await;
             tokio::join!(self.notify_all(), self.visit_rivals());
         }
@@ -65,6 +69,15 @@ impl NodeMaintenance {
         if is_empty && succession::successor(local).is_none() {
             discovery::probe(local, address, NOTIFY_TIMEOUT).await;
         }
+    }
+
+    /// Learns from the other members which clusters they know to be copies.
+    async fn consult_members(&self) {
+        let members = succession::other_members(&self.local);
+        let inquiries = members
+            .iter()
+            .map(|member| discovery::inquire(&self.local, &member.peer_address, "", HELLO_TIMEOUT));
+        join_all(inquiries).await;
     }
 
     /// Keeps in contact with rivals, which need not run at a former member's address.
