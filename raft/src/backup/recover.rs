@@ -18,7 +18,10 @@ use holdfast_proto::{
 
 use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, new_cluster::create_cluster, staging};
 use crate::{
-    cluster::identity::{STAGING_DIR, lock, read_identity},
+    cluster::{
+        identity::{LOCK, STAGING_DIR, lock, read_identity},
+        lineage::directory,
+    },
     error::invalid_data,
     runtime::clock::Clock,
     state::{Committed, State, owner, record},
@@ -72,7 +75,7 @@ pub struct RecoveryReport {
     pub rejoining: Vec<String>,
     /// The names of the voters, which stay out of service until an operator lets them rejoin.
     pub fenced: Vec<String>,
-    /// The data directory was created after its last write, so the node itself may still exist.
+    /// The data directory is not the one in which the node ran, so the node itself may still exist.
     pub is_copy: bool,
 }
 
@@ -201,7 +204,7 @@ fn build(
     let in_state = states[0].roster();
     let me = in_state.members.iter().chain(known);
     let me = me.into_iter().find(|member| member.id == cluster.node_id);
-    let is_copy = is_copy(data_dir, &states);
+    let is_copy = directory::is_copy(&data_dir.join(LOCK)) || is_younger(data_dir, &states);
     let node = Member {
         name: identity.name.clone(),
         learner_only: false,
@@ -250,9 +253,9 @@ fn build(
     })
 }
 
-/// Returns true if the log's directory is younger than its last entry. No tool preserves a creation
-/// time, but a snapshot of the whole volume does, and some file systems record none.
-fn is_copy(data_dir: &Path, states: &[Arc<State>]) -> bool {
+/// Returns true if the log's directory is younger than its last entry. This reveals most copies that
+/// have no marked lock file, because no tool preserves a creation time.
+fn is_younger(data_dir: &Path, states: &[Arc<State>]) -> bool {
     let times = states
         .iter()
         .map(|state| state.applied_record().log_time_ms);

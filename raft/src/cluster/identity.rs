@@ -17,6 +17,7 @@ use holdfast_proto::{
 };
 use parking_lot::Mutex;
 
+use super::lineage::directory;
 use crate::{
     state::record,
     storage::{durable::replace_file, permissions},
@@ -57,6 +58,7 @@ pub(crate) struct IdentityFile {
 }
 
 pub(crate) const IDENTITY: &str = "identity";
+pub(crate) const LOCK: &str = "lock";
 /// The format byte of an identity in a cluster with hash tags. Older versions would ignore the field
 /// and look for keys in the wrong shards, but they stop at an unknown format.
 const HASH_TAGS_FORMAT: u8 = 2;
@@ -108,6 +110,10 @@ impl IdentityFile {
                 record
             }
         };
+        // A node must also start on a full disk.
+        if let Err(error) = directory::mark(&lock.0, &dir.join(LOCK)) {
+            tracing::warn!(%error, "cannot mark the data directory as this node's own");
+        }
         Ok(Self {
             dir: Some(dir.into()),
             record: ArcSwap::from_pointee(record),
@@ -265,7 +271,7 @@ pub(crate) fn lock(dir: &Path) -> Result<DirectoryLock, IdentityError> {
         dir: dir.into(),
         error,
     };
-    let file = permissions::open_file(&dir.join("lock")).map_err(failed)?;
+    let file = permissions::open_file(&dir.join(LOCK)).map_err(failed)?;
     rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)
         .map_err(|_| IdentityError::InUse { dir: dir.into() })?;
     Ok(DirectoryLock(file))

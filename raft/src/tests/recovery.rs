@@ -9,12 +9,12 @@ use holdfast_proto::{
 
 use super::group::{Node, formed, nodes, patience, set, stop, write_on};
 use crate::{
-    Clock, Recovery,
+    Clock, Lineage, Recovery,
     cluster::{
         bootstrap::discovery,
         identity::{read_identity, write_identity},
     },
-    recover,
+    recover, recover_as,
     storage::{Budget, Engine, Stores},
 };
 
@@ -250,6 +250,23 @@ async fn members_remember_a_copy_while_its_source_is_silent() {
     for (from, to) in [(0, 1), (1, 0)] {
         assert!(is_rejected(&original[from], &original[to], &drill).await);
         assert!(!is_fenced(&original[to]));
+    }
+    stop(original).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refreshed_copy_is_recognized() {
+    let copy = tempfile::tempdir().unwrap();
+    fs::create_dir(copy.path().join("log")).unwrap();
+    fs::write(copy.path().join("lock"), "").unwrap();
+    let mut original = original().await;
+    shut_down(&mut original[SOURCE]).await;
+    let own = original[SOURCE].dir.path();
+    copy_directory(own, copy.path());
+    for (dir, expected) in [(copy.path(), true), (own, false)] {
+        let clock = Clock::system();
+        let report = recover_as(dir, Lineage::Successor, Recovery::Tried, &clock, |_, _| {});
+        assert_eq!(report.unwrap().is_copy, expected);
     }
     stop(original).await;
 }

@@ -1,6 +1,7 @@
 //! The rules that relate a cluster to those that came before it. They make no requests.
 
 pub(crate) mod copies;
+pub(crate) mod directory;
 pub(crate) mod epoch;
 pub(crate) mod sightings;
 pub(crate) mod source;
