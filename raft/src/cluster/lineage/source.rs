@@ -17,7 +17,7 @@ const WAIT_WITH_QUORUM: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SourceVerdict {
-    /// The recovery ran on a copy, for the given reason.
+    /// The recovery ran on a copy, or on data that the predecessor had given up, for the given reason.
     Copy(&'static str),
     /// The check has come this far.
     Reached(SourceCheck),
@@ -65,8 +65,10 @@ pub(crate) fn decide(
             let has_quorum =
                 source.voters.iter().filter(responds).count() > source.voters.len() / 2;
             let mut rosters = members.iter().filter_map(|hello| hello.roster.as_ref());
-            let went_on = has_quorum || rosters.any(|roster| has_removed(roster, &node));
-            return first_verdict(source, me, went_on);
+            if rosters.any(|roster| has_removed(roster, &node)) {
+                return SourceVerdict::Copy("it has removed the node whose data was recovered");
+            }
+            return first_verdict(source, me, has_quorum);
         }
         SourceCheck::QuorumLost => WAIT_WITHOUT_QUORUM,
         SourceCheck::QuorumRunning => WAIT_WITH_QUORUM,
@@ -79,10 +81,10 @@ pub(crate) fn decide(
     })
 }
 
-fn first_verdict(source: &RecoverySource, me: &Member, went_on: bool) -> SourceVerdict {
+fn first_verdict(source: &RecoverySource, me: &Member, has_quorum: bool) -> SourceVerdict {
     if is_in_place(source, me) {
         SourceVerdict::Reached(SourceCheck::Confirmed)
-    } else if !went_on {
+    } else if !has_quorum {
         SourceVerdict::Reached(SourceCheck::QuorumLost)
     } else if source.is_copy {
         SourceVerdict::Copy("it still runs, and the recovered data directory is a copy")
@@ -172,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_of_a_removed_member_fences_nothing() {
+    fn removed_member_fences_nothing() {
         let hello = HelloResponse {
             self_: Some(member(1)),
             roster: Some(RosterRecord {
@@ -182,8 +184,12 @@ mod tests {
             }),
             ..Default::default()
         };
-        let found = decide(&source(true, Unspecified), &moved(), &[&hello], HOUR);
-        assert!(matches!(found, SourceVerdict::Copy(_)));
+        for is_copy in [false, true] {
+            for me in [member(3), moved()] {
+                let found = decide(&source(is_copy, Unspecified), &me, &[&hello], HOUR);
+                assert!(matches!(found, SourceVerdict::Copy(_)));
+            }
+        }
     }
 
     #[test]
