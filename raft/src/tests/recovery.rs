@@ -176,10 +176,23 @@ async fn recovery_on_another_machine_fences_returning_voters() {
     for node in &mut original[..SOURCE] {
         node.start().await;
     }
+    let is_reported = async || {
+        let status = successor.replicas().status().await.nodes.remove(0);
+        status
+            .problems
+            .iter()
+            .any(|it| it.contains("not fenced yet"))
+    };
+    let deadline = patience();
+    while !is_reported().await {
+        assert!(!deadline.has_passed(), "the old voters are never reported");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     until("the old voters are fenced", || {
         original[..SOURCE].iter().all(is_fenced)
     })
     .await;
+    assert!(!is_reported().await);
     successor.stop().await;
     stop(original).await;
 }

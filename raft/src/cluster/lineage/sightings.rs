@@ -1,6 +1,10 @@
 //! Remembers, in memory, the nodes of related clusters that this node has met.
 
-use std::{collections::BTreeMap, mem, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
 
 use holdfast_proto::peer::{HelloResponse, Successor};
 use parking_lot::Mutex;
@@ -16,6 +20,8 @@ pub(crate) struct Sightings {
     rivals: Mutex<BTreeMap<String, (Successor, Duration)>>,
     /// Members of unconfirmed predecessors that called this node, by incarnation.
     callers: Mutex<BTreeMap<u64, HelloResponse>>,
+    /// The clusters whose members responded in the latest search for a source.
+    responding: Mutex<BTreeSet<String>>,
     /// The latest announced successor whose source was slow to respond.
     undecided: Mutex<Option<Successor>>,
 }
@@ -50,6 +56,15 @@ impl Sightings {
     pub(crate) fn take_callers(&self) -> Vec<HelloResponse> {
         let callers = mem::take(&mut *self.callers.lock());
         callers.into_values().collect()
+    }
+
+    pub(crate) fn set_responding(&self, responses: &[HelloResponse]) {
+        let clusters = responses.iter().map(|hello| hello.cluster_id.clone());
+        *self.responding.lock() = clusters.collect();
+    }
+
+    pub(crate) fn is_responding(&self, cluster_id: &str) -> bool {
+        self.responding.lock().contains(cluster_id)
     }
 
     /// Keeps an announcement for a longer search for its source. One that this displaces is repeated.

@@ -14,6 +14,8 @@ use holdfast_proto::peer::{
 const WAIT_WITHOUT_QUORUM: Duration = Duration::from_secs(10);
 /// The same if they had one. Such a cluster needed no recovery.
 const WAIT_WITH_QUORUM: Duration = Duration::from_secs(60);
+/// The most that the time between two responses adds to either wait.
+const CONTACT_STEP_MAX: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SourceVerdict {
@@ -24,6 +26,26 @@ pub(crate) enum SourceVerdict {
 }
 
 pub(crate) const SOURCE_IS_LIVE: &str = "the node whose data was recovered is still its member";
+
+/// The time for which a predecessor's nodes have responded. A break in contact pauses it.
+#[derive(Default)]
+pub(crate) struct ContactTime {
+    total: Duration,
+    last: Option<Duration>,
+}
+
+impl ContactTime {
+    /// Records a response at monotonic time `now`.
+    pub(crate) fn note(&mut self, now: Duration) {
+        if let Some(last) = self.last.replace(now) {
+            self.total += now.saturating_sub(last).min(CONTACT_STEP_MAX);
+        }
+    }
+
+    pub(crate) fn total(&self) -> Duration {
+        self.total
+    }
+}
 
 /// Returns the predecessor's source, unless it is known to be gone.
 pub(crate) fn unconfirmed(old: &Predecessor) -> Option<&RecoverySource> {
@@ -213,5 +235,17 @@ mod tests {
         let all = [None, Some(QuorumLost), Some(Confirmed), None].map(old);
         assert_eq!(split(&all), all.split_at(2));
         assert_eq!(split(&all[2..]).1.len(), 2);
+    }
+
+    #[test]
+    fn broken_contact_adds_up_without_its_breaks() {
+        let mut contact = ContactTime::default();
+        contact.note(HOUR);
+        assert_eq!(contact.total(), Duration::ZERO);
+        contact.note(HOUR * 2);
+        assert!(contact.total() < WAIT_WITHOUT_QUORUM);
+        contact.note(HOUR * 3);
+        contact.note(HOUR * 4);
+        assert!(contact.total() >= WAIT_WITHOUT_QUORUM);
     }
 }

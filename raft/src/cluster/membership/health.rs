@@ -11,7 +11,7 @@ use super::CAUGHT_UP_ENTRIES;
 use crate::{
     cluster::{
         local::{LocalNode, OpenReplicas},
-        succession::rivals,
+        succession,
     },
     replica::Replica,
 };
@@ -27,7 +27,7 @@ const FULL_PERMILLE: u32 = 1000;
 /// Describes this node's own problems.
 pub(crate) fn own_problems(local: &LocalNode, opened: &OpenReplicas) -> Vec<String> {
     let mut problems: Vec<String> = local.why_retired().into_iter().collect();
-    problems.extend(rivals::problems(local));
+    problems.extend(succession::problems(local));
     let peers = &opened.peers;
     if peers.disk_used_permille() >= FULL_PERMILLE || peers.file_system_is_full() {
         problems.push("its disk is full; values are refused until space is freed".into());

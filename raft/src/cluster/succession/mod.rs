@@ -101,6 +101,21 @@ pub(super) fn former_members(local: &LocalNode) -> Vec<Member> {
     former.filter(|member| !has_joined(member)).collect()
 }
 
+/// Describes the conflicts with rivals, and with predecessors that run and are not fenced yet.
+pub(super) fn problems(local: &LocalNode) -> Vec<String> {
+    let mut problems = rivals::problems(local);
+    let cluster = local.identity().record().cluster.unwrap_or_default();
+    for old in source::split(&cluster.predecessors).0 {
+        if local.sightings().is_responding(&old.cluster_id) {
+            problems.push(format!(
+                "cluster {}, from which this one was recovered, still runs and is not fenced yet; keep clients away from it",
+                old.cluster_id
+            ));
+        }
+    }
+    problems
+}
+
 /// Handles what a `Hello` says about recoveries. Returns true if this node ignored its announcement
 /// because the successor's source is live.
 pub(super) async fn handle_request(local: &LocalNode, hello: &HelloRequest) -> bool {

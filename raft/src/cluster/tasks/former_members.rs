@@ -15,7 +15,10 @@ use super::NodeMaintenance;
 use crate::{
     cluster::{
         bootstrap::discovery::{self, HELLO_TIMEOUT},
-        lineage::{epoch, source},
+        lineage::{
+            epoch,
+            source::{self, ContactTime},
+        },
         succession::{self, rivals},
     },
     runtime::task::every,
@@ -31,7 +34,7 @@ impl NodeMaintenance {
     pub(crate) async fn notify_former_members(self: Arc<Self>) {
         let mut every = every(NOTIFY_EVERY);
         let mut membership = self.local.membership();
-        let mut contact_since = None;
+        let mut contact = ContactTime::default();
         loop {
             tokio::select! {
                 _ = every.tick() => {}
@@ -41,7 +44,7 @@ impl NodeMaintenance {
                 self.consult_members().await;
                 succession::settle(&self.local, &successor).await;
             }
-            self.check_sources(&mut contact_since).await;
+            self.check_sources(&mut contact).await;
             tokio::join!(self.notify_all(), self.visit_rivals());
         }
     }
@@ -89,9 +92,8 @@ impl NodeMaintenance {
         join_all(visits).await;
     }
 
-    /// Looks for the source of each unconfirmed recovery. `contact_since` is the monotonic time since
-    /// which some node of a predecessor has responded in every round.
-    async fn check_sources(&self, contact_since: &mut Option<Duration>) {
+    /// Looks for the source of each unconfirmed recovery.
+    async fn check_sources(&self, contact: &mut ContactTime) {
         let (Some(own), Some(cluster)) = (
             succession::lineage(&self.local),
             self.local.identity().record().cluster,
@@ -122,16 +124,16 @@ impl NodeMaintenance {
         let is_former = |hello: &HelloResponse| {
             hello.cluster_id.is_empty() || own.replaces.contains(&hello.cluster_id)
         };
-        let now = self.local.clock().monotonic();
-        let has_contact = responses.iter().any(is_former);
-        *contact_since = has_contact.then_some(contact_since.unwrap_or(now));
-        let contact = now.saturating_sub(contact_since.unwrap_or(now));
+        if responses.iter().any(is_former) {
+            contact.note(self.local.clock().monotonic());
+        }
+        self.local.sightings().set_responding(&responses);
         // Newest first, because giving one up also gives up the earlier ones.
         for old in pending.iter().rev() {
             if let Some(source) = source::unconfirmed(old) {
                 let is_member = |hello: &&HelloResponse| hello.cluster_id == old.cluster_id;
                 let members: Vec<_> = responses.iter().filter(is_member).collect();
-                let verdict = source::decide(source, &me, &members, contact);
+                let verdict = source::decide(source, &me, &members, contact.total());
                 succession::record_verdict(&self.local, &old.cluster_id, verdict);
             }
         }
