@@ -5,13 +5,22 @@ use holdfast_proto::peer::{IdentityRecord, Successor};
 
 const REMEMBERED_MAX: usize = 256;
 
-/// Records that cluster `cluster_id` was recovered from a copy.
+/// Records that cluster `cluster_id` was recovered from a copy. If that is the node's own cluster
+/// or one of its predecessors, the node gives up the predecessors before it.
 pub(crate) fn note(record: &mut IdentityRecord, cluster_id: &str) {
     if !record.copies.iter().any(|known| known == cluster_id) {
         if record.copies.len() >= REMEMBERED_MAX {
             record.copies.remove(0);
         }
         record.copies.push(cluster_id.to_owned());
+    }
+    if let Some(cluster) = &mut record.cluster {
+        let all = &mut cluster.predecessors;
+        if cluster.cluster_id == cluster_id {
+            all.clear();
+        } else if let Some(index) = all.iter().position(|old| old.cluster_id == cluster_id) {
+            *all = all.split_off(index);
+        }
     }
 }
 
@@ -26,7 +35,7 @@ pub(crate) fn is_known(record: &IdentityRecord, successor: &Successor) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_proto::peer::ClusterRecord;
+    use holdfast_proto::peer::{ClusterRecord, Predecessor};
 
     use super::*;
 
@@ -56,6 +65,20 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(is_known(&record, &successor), expected, "{successor:?}");
+        }
+    }
+
+    #[test]
+    fn member_that_learns_of_a_fork_gives_up_the_earlier_predecessors() {
+        let all = ["a", "b"].map(|id| Predecessor {
+            cluster_id: id.into(),
+            ..Default::default()
+        });
+        for (copy, given_up) in [("other", 0), ("a", 0), ("b", 1), ("c", 2)] {
+            let mut record = member_of("c");
+            record.cluster.as_mut().unwrap().predecessors = all.to_vec();
+            note(&mut record, copy);
+            assert_eq!(record.cluster.unwrap().predecessors, all[given_up..]);
         }
     }
 }

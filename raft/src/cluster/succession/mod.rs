@@ -164,7 +164,11 @@ pub(super) fn record_verdict(local: &LocalNode, cluster_id: &str, verdict: Sourc
             return;
         };
         match verdict {
-            SourceVerdict::Copy(_) => *all = all.split_off(index + 1),
+            SourceVerdict::Copy(_) => {
+                let next = all.get(index + 1).map(|next| next.cluster_id.clone());
+                let copy = next.unwrap_or_else(|| cluster.cluster_id.clone());
+                copies::note(record, &copy);
+            }
             SourceVerdict::Reached(check) => {
                 if let Some(source) = &mut all[index].source {
                     source.set_check(check);

@@ -117,7 +117,9 @@ impl NodeMaintenance {
         };
         let mut responses = self.local.sightings().take_callers();
         if is_first || self.is_recent(own.epoch) {
-            let surveyed = self.survey(pending, &responses, timeout).await;
+            // Another member may have seen the source while this node could not.
+            let survey = self.survey(pending, &responses, timeout);
+            let (surveyed, ()) = tokio::join!(survey, self.consult_members());
             responses.extend(surveyed);
         }
         // A node that is superseded or empty names no cluster.
