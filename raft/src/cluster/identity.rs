@@ -17,7 +17,7 @@ use holdfast_proto::{
 };
 use parking_lot::Mutex;
 
-use super::lineage::directory;
+use super::lineage::{directory, source};
 use crate::{
     state::record,
     storage::{durable::replace_file, permissions},
@@ -229,7 +229,13 @@ pub(crate) fn read_identity(dir: &Path) -> io::Result<Option<IdentityRecord>> {
             if let Some(format @ &mut HASH_TAGS_FORMAT) = bytes.first_mut() {
                 *format = record::FORMAT;
             }
-            Ok(Some(record::decode("identity", &bytes.into())?))
+            let mut identity: IdentityRecord = record::decode("identity", &bytes.into())?;
+            let mut all = std::mem::take(&mut identity.pending_predecessors);
+            if let Some(cluster) = &mut identity.cluster {
+                all.append(&mut cluster.predecessors);
+                cluster.predecessors = all;
+            }
+            Ok(Some(identity))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -293,11 +299,18 @@ pub(crate) fn write_identity(dir: &Path, record: &IdentityRecord) -> io::Result<
     } else {
         record::FORMAT
     };
-    replace_file(&dir.join(IDENTITY), &codec::encoded(&[format], record))
+    let mut stored = record.clone();
+    if let Some(cluster) = &mut stored.cluster {
+        let pending = source::split(&cluster.predecessors).0.len();
+        stored.pending_predecessors = cluster.predecessors.drain(..pending).collect();
+    }
+    replace_file(&dir.join(IDENTITY), &codec::encoded(&[format], &stored))
 }
 
 #[cfg(test)]
 mod tests {
+    use holdfast_proto::peer::{Predecessor, RecoverySource};
+
     use super::*;
 
     #[test]
@@ -366,5 +379,29 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
+    }
+
+    #[test]
+    fn older_versions_see_no_pending_predecessor() {
+        let dir = tempfile::tempdir().unwrap();
+        let pending = Predecessor {
+            source: Some(RecoverySource::default()),
+            ..Default::default()
+        };
+        let identity = IdentityRecord {
+            cluster: Some(ClusterRecord {
+                predecessors: vec![pending, Predecessor::default()],
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        write_identity(dir.path(), &identity).unwrap();
+        assert_eq!(read_identity(dir.path()).unwrap(), Some(identity));
+        let bytes = std::fs::read(dir.path().join(IDENTITY)).unwrap();
+        let stored: IdentityRecord = record::decode("identity", &bytes.into()).unwrap();
+        assert_eq!(
+            stored.cluster.unwrap().predecessors,
+            [Predecessor::default()]
+        );
     }
 }

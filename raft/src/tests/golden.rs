@@ -242,6 +242,7 @@ fn node_identity() {
                 }),
                 superseded: None,
                 copies: Vec::new(),
+                pending_predecessors: Vec::new(),
             },
         );
     }
@@ -272,6 +273,7 @@ fn node_identity() {
                 rejoins: true,
             }),
             copies: Vec::new(),
+            pending_predecessors: Vec::new(),
         },
     );
     stored(
