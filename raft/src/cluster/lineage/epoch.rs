@@ -16,6 +16,8 @@ const FIRST_REVISION_MAX: Revision = EXACT_LIMIT - (1 << 49);
 const CLOCK_MAX: u64 = EXACT_LIMIT - (1 << 50);
 /// The revisions that are skipped if the clock is wrong: 12 days of changes at the highest rate.
 const BLIND_GAP: u64 = 1 << 40;
+/// Revisions that are further than this ahead of their log time did not start at the true time.
+const LEAD_MAX: u64 = 60_000_000;
 /// Earlier releases count epochs in seconds, which stay below this.
 const SECONDS_MAX: u64 = 1 << 40;
 
@@ -54,9 +56,13 @@ pub(crate) fn first_revision(
     wall_ms: Millis,
 ) -> Option<Revision> {
     let plausible = |ms: Millis| Some(micros(ms)).filter(|&time| time <= CLOCK_MAX);
-    let known = highest.max(plausible(log_time).unwrap_or(0));
+    let written = plausible(log_time).unwrap_or(0);
+    let known = highest.max(written);
+    // The clock does not bound a cluster that was ahead of it, until it has passed the gap too.
+    let is_ahead = highest > written + LEAD_MAX;
+    let bound = known.saturating_add(if is_ahead { BLIND_GAP } else { 0 });
     let first = match plausible(wall_ms) {
-        Some(now) if now > known => now,
+        Some(now) if now > bound => now,
         // This clock is wrong, or an earlier one was. It still orders the restores of one backup.
         _ => known.saturating_add(BLIND_GAP + micros(wall_ms) % BLIND_GAP),
     };
@@ -147,5 +153,17 @@ mod tests {
         }
         assert!(recoveries > 3_000, "{recoveries}");
         assert_eq!(first_revision(u64::MAX, u64::MAX, u64::MAX), None);
+    }
+
+    #[test]
+    fn revisions_pass_a_cluster_that_was_ahead_of_the_clock() {
+        let ahead = first(7, NOW, NOW - 1_000);
+        let issued = ahead + 10 * DAY * RATE;
+        for days in [0, 5, 13] {
+            let clock = ahead / 1_000 + 1_000 + days * DAY;
+            assert!(first(ahead + 1, NOW, clock) > issued, "{days}");
+        }
+        let later = NOW + 40 * DAY;
+        assert_eq!(first(ahead + 1, NOW, later), micros(later));
     }
 }
