@@ -1,13 +1,16 @@
 //! Derives a cluster's problems and their remedies from what its nodes report. The CLI and the web
-//! page both show this verdict. Makes no requests.
+//! page both show this verdict. Every finding takes its severity from a [`Condition`], as the alerts
+//! do. Makes no requests.
 
-mod advice;
+mod condition;
+mod problem;
 #[cfg(test)]
 mod tests;
 
-use std::{cmp::Reverse, time::Duration};
+use std::{cmp::Reverse, collections::HashSet, time::Duration};
 
-use self::advice::{DEFAULT_ADVICE, advice};
+pub use self::condition::Condition;
+use self::problem::{DEFAULT_ADVICE, Effect, LAG_ADVICE, Problem};
 use crate::v1::{BreakerState, LastError, NodeStatus, Role, ShardStatus, StatusResponse, Upstream};
 
 /// The start of the problem that a node reports after a recovered cluster has replaced its own.
@@ -19,6 +22,8 @@ pub const LAG_MAX: u64 = 1_000;
 
 /// Smaller differences between log time and the clocks are not reported.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
+/// A replica that was current more recently is not reported, unless it lacks many entries.
+const REPLICA_LAG_MAX_MS: u64 = 30_000;
 
 /// Ordered as the exit codes of a Nagios plugin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,9 +34,9 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
 )]
 pub enum Severity {
     Ok,
-    /// Something needs attention, but requests still succeed.
+    /// Something needs attention today.
     Warning,
-    /// Writes or refreshes fail.
+    /// Users are affected, or soon will be.
     Critical,
 }
 
@@ -61,44 +66,19 @@ impl Severity {
     }
 }
 
-impl Finding {
-    fn warning(problem: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self {
-            severity: Severity::Warning,
-            problem: problem.into(),
-            advice: advice.into(),
-        }
-    }
-
-    fn critical(problem: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self {
-            severity: Severity::Critical,
-            ..Self::warning(problem, advice)
-        }
-    }
-}
+/// A finding, and the condition that it is a case of.
+type Detected = (Condition, Finding);
 
 /// Returns all findings, the worst first.
 pub fn findings(status: &StatusResponse, upstreams: &[Upstream], lag_max: u64) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = quorum_finding(status).into_iter().collect();
-    let has_leaders = leaderless(status).next().is_none();
-    // The quorum finding already describes a node that lists only itself as superseded.
-    let nodes = status.nodes.iter();
-    let nodes = nodes.filter(|node| !status.per_shard.is_empty() || superseded(node).is_none());
-    findings.extend(nodes.flat_map(|node| node_findings(node, lag_max, has_leaders)));
-    findings.extend(clock_finding(status));
-    findings.extend(upstreams.iter().filter_map(upstream_finding));
-    findings.sort_by_key(|finding| Reverse(finding.severity));
-    findings
+    let detected = detect(status, upstreams, lag_max).into_iter();
+    detected.map(|(_, finding)| finding).collect()
 }
 
 /// Returns the finding about the cluster as a whole: the queried node is not part of it, a shard
 /// has no leader, or voters are missing.
 pub fn quorum_finding(status: &StatusResponse) -> Option<Finding> {
-    if status.per_shard.is_empty() {
-        return Some(non_member_finding(status));
-    }
-    leader_finding(status).or_else(|| voter_finding(status))
+    membership_finding(status).map(|(_, finding)| finding)
 }
 
 /// Summarizes a cluster without findings: `3 of 3 nodes are healthy, 1 shard has a leader`.
@@ -133,6 +113,11 @@ pub fn healthy_voters(status: &StatusResponse, shard: &ShardStatus) -> usize {
     shard.voters.iter().filter(is_healthy).count()
 }
 
+/// Counts the shard's voters that respond and vote. One with a full disk or a lag still does.
+pub fn reachable_voters(status: &StatusResponse, shard: &ShardStatus) -> usize {
+    voters_up_to(status, shard, Effect::NotReady)
+}
+
 /// Returns whether the upstream's breaker is open or its calls fail. An upstream that is rarely
 /// called never opens its breaker, so its last response counts.
 pub fn is_failing(upstream: &Upstream) -> bool {
@@ -161,27 +146,84 @@ fn superseded(node: &NodeStatus) -> Option<&String> {
     problems.find(|problem| problem.starts_with(SUPERSEDED))
 }
 
-/// Explains the status of a node that has no shards to report.
-fn non_member_finding(status: &StatusResponse) -> Finding {
+fn found(condition: Condition, problem: impl Into<String>, advice: impl Into<String>) -> Detected {
+    let finding = Finding {
+        severity: condition.severity(),
+        problem: problem.into(),
+        advice: advice.into(),
+    };
+    (condition, finding)
+}
+
+fn detect(status: &StatusResponse, upstreams: &[Upstream], lag_max: u64) -> Vec<Detected> {
+    let mut detected: Vec<Detected> = membership_finding(status).into_iter().collect();
+    let has_leaders = leaderless(status).next().is_none();
+    if has_leaders {
+        detected.extend(risk_finding(status));
+    }
+    // The membership finding already describes a node that lists only itself as superseded.
+    let nodes = status.nodes.iter();
+    let nodes = nodes.filter(|node| !status.per_shard.is_empty() || superseded(node).is_none());
+    detected.extend(nodes.flat_map(|node| node_findings(node, lag_max, has_leaders)));
+    detected.extend(clock_finding(status));
+    detected.extend(upstreams.iter().filter_map(upstream_finding));
+    // Several nodes may report the same upstream or policy.
+    let mut subjects = HashSet::new();
+    detected.retain(|(condition, finding)| {
+        let subject = finding.problem.split(": ").next().map(str::to_owned);
+        !condition.is_cluster_wide() || subjects.insert((*condition, subject))
+    });
+    detected.sort_by_key(|(_, finding)| Reverse(finding.severity));
+    detected
+}
+
+/// Counts the shard's voters whose problems have at most the effect `worst`.
+fn voters_up_to(status: &StatusResponse, shard: &ShardStatus, worst: Effect) -> usize {
+    let effect = |node: &NodeStatus| {
+        // Only a node that responded has a version.
+        if !node.healthy && node.version.is_empty() {
+            return Effect::NotVoting;
+        }
+        let effects = node.problems.iter().map(|text| Problem::parse(text).effect);
+        effects.max().unwrap_or(Effect::Serving)
+    };
+    let nodes = status.nodes.iter();
+    nodes
+        .filter(|node| shard.voters.contains(&node.name) && effect(node) <= worst)
+        .count()
+}
+
+fn membership_finding(status: &StatusResponse) -> Option<Detected> {
+    if status.per_shard.is_empty() {
+        return Some(non_member_finding(status));
+    }
+    leader_finding(status).or_else(|| voter_finding(status))
+}
+
+/// Explains the status of a node that has no shards to report, and so knows no leader.
+fn non_member_finding(status: &StatusResponse) -> Detected {
     let Some(node) = status.nodes.first() else {
-        return Finding::critical(
+        return found(
+            Condition::NoLeader,
             "the queried node has not joined a cluster yet",
             "Start the other nodes. The node's log and /readyz on its admin port show which ones it is waiting for.",
         );
     };
     match superseded(node) {
-        Some(problem) => Finding::critical(
+        Some(problem) => found(
+            Condition::NoLeader,
             format!("node {}: {problem}", node.name),
-            advice(problem, &node.name, true),
+            Problem::parse(problem).advice(&node.name, true),
         ),
-        None => Finding::critical(
+        None => found(
+            Condition::NoLeader,
             "the queried node is not participating in its cluster",
             "Query another node.",
         ),
     }
 }
 
-fn leader_finding(status: &StatusResponse) -> Option<Finding> {
+fn leader_finding(status: &StatusResponse) -> Option<Detected> {
     let first = leaderless(status).next()?;
     let numbers: Vec<String> = leaderless(status)
         .map(|shard| shard.shard.to_string())
@@ -190,20 +232,38 @@ fn leader_finding(status: &StatusResponse) -> Option<Finding> {
         [number] => format!("shard {number} has no leader"),
         _ => format!("shards {} have no leader", numbers.join(", ")),
     };
-    let (voters, healthy) = (first.voters.len(), healthy_voters(status, first));
+    let (voters, reachable) = (first.voters.len(), reachable_voters(status, first));
     let needed = voters / 2 + 1;
-    let advice = if healthy < needed {
+    let advice = if reachable < needed {
         format!(
-            "{healthy} of {voters} voters are healthy and {needed} are needed: start the others, or restore the network between them. \
+            "{reachable} of {voters} voters are reachable and {needed} are needed: start the others, or restore the network between them. \
              If they are lost permanently, stop a surviving node and run `holdfastd recover` there; without --yes it only shows what would be lost."
         )
     } else {
-        "An election is in progress. If it does not finish, check the voters' logs.".to_owned()
+        format!(
+            "{reachable} of {voters} voters are reachable, which is a quorum. An election is in progress, or the leader cannot reach the queried node. \
+             If this lasts, query another node and check the voters' logs."
+        )
     };
-    Some(Finding::critical(problem, advice))
+    Some(found(Condition::NoLeader, problem, advice))
 }
 
-fn voter_finding(status: &StatusResponse) -> Option<Finding> {
+/// Reports a shard that has lost a voter and cannot afford to lose another.
+fn risk_finding(status: &StatusResponse) -> Option<Detected> {
+    let count = |shard: &ShardStatus| {
+        let ready = voters_up_to(status, shard, Effect::Serving);
+        (ready, shard.voters.len())
+    };
+    let mut counts = status.per_shard.iter().map(count);
+    let (ready, voters) = counts.find(|&(ready, all)| ready < all && ready <= all / 2 + 1)?;
+    Some(found(
+        Condition::QuorumAtRisk,
+        format!("the cluster is down to {ready} of {voters} voters"),
+        "It still has a quorum, but writes may stop if one more voter fails. Restore the others before you restart or upgrade any node.",
+    ))
+}
+
+fn voter_finding(status: &StatusResponse) -> Option<Detected> {
     let voters = status.per_shard.iter().map(|shard| shard.voters.len());
     let problem = missing_voters(voters, status.expect)?;
     let mut nodes = status.nodes.iter();
@@ -218,10 +278,10 @@ fn voter_finding(status: &StatusResponse) -> Option<Finding> {
         None => "Start more nodes with empty data directories and `node.role: voter`.".to_owned(),
     };
     let advice = format!("{remedy} If the smaller size is intended, lower `cluster.expect`.");
-    Some(Finding::warning(problem, advice))
+    Some(found(Condition::VotersMissing, problem, advice))
 }
 
-fn node_findings(node: &NodeStatus, lag_max: u64, has_leaders: bool) -> Vec<Finding> {
+fn node_findings(node: &NodeStatus, lag_max: u64, has_leaders: bool) -> Vec<Detected> {
     let name = &node.name;
     let role = match node.role() {
         Role::Leader => "leader",
@@ -229,39 +289,65 @@ fn node_findings(node: &NodeStatus, lag_max: u64, has_leaders: bool) -> Vec<Find
         Role::Learner => "learner",
         Role::Unspecified => "node",
     };
-    let warning = |problem: &str, advice: String| {
-        Finding::warning(format!("{role} {name}: {problem}"), advice)
+    let of_node = |condition: Condition, text: &str, advice: &str| match condition {
+        _ if condition.is_cluster_wide() => found(condition, text, advice),
+        // Only the voters' disks limit what the cluster stores.
+        Condition::DiskFull if node.role() == Role::Learner => found(
+            Condition::LearnerDiskFull,
+            format!("{role} {name}: {text}"),
+            advice,
+        ),
+        _ => found(condition, format!("{role} {name}: {text}"), advice),
     };
-    let with_advice = |problem: &String| warning(problem, advice(problem, name, has_leaders));
-    let mut findings: Vec<Finding> = node.problems.iter().map(with_advice).collect();
+    let problems = node.problems.iter().map(|text| Problem::parse(text));
+    let mut findings: Vec<Detected> = problems
+        .map(|it| of_node(it.condition, it.text, &it.advice(name, has_leaders)))
+        .collect();
     if !node.healthy && findings.is_empty() {
-        findings.push(warning("it is not healthy", DEFAULT_ADVICE.to_owned()));
+        let text = "it is not healthy";
+        findings.push(of_node(Condition::NodeDown, text, DEFAULT_ADVICE));
     }
-    if node.healthy && node.lag > lag_max {
-        findings.push(with_advice(&format!("it is {} entries behind", node.lag)));
+    if let Some(text) = lag(node, lag_max, has_leaders).filter(|_| node.healthy) {
+        findings.push(of_node(Condition::ReplicationLag, &text, LAG_ADVICE));
     }
     if node.policies_differ {
-        findings.push(warning(
+        findings.push(of_node(
+            Condition::PoliciesDiffer,
             "its policies differ from the leader's",
-            "Give all nodes the same configuration. This is expected during a rollout.".to_owned(),
+            "Give all nodes the same configuration. This is expected during a rollout.",
         ));
+    }
+    // The cause is known, so the advice to wait or restart would mislead.
+    if findings.iter().any(|it| it.0 == Condition::ReplicaStuck) {
+        findings.retain(|it| it.0 != Condition::ReplicationLag);
     }
     findings
 }
 
+fn lag(node: &NodeStatus, lag_max: u64, has_leaders: bool) -> Option<String> {
+    if node.lag > lag_max {
+        return Some(format!("it is {} entries behind", node.lag));
+    }
+    let ms = node.replica_lag_ms?;
+    (has_leaders && ms > REPLICA_LAG_MAX_MS)
+        .then(|| format!("it was last current {} s ago", ms / 1000))
+}
+
 /// Reports only the shard with the largest skew.
-fn clock_finding(status: &StatusResponse) -> Option<Finding> {
+fn clock_finding(status: &StatusResponse) -> Option<Detected> {
     let skews = status.per_shard.iter().map(|shard| shard.log_time_ahead_ms);
-    Some(Finding::warning(
+    Some(found(
+        Condition::ClockSkewed,
         clock_skew(skews.max_by_key(|ms| ms.unsigned_abs())?)?,
         "Values become stale too early or too late by this much. Check that NTP is running on all nodes.",
     ))
 }
 
-fn upstream_finding(upstream: &Upstream) -> Option<Finding> {
+fn upstream_finding(upstream: &Upstream) -> Option<Detected> {
     let name = &upstream.name;
     if upstream.paused {
-        return Some(Finding::warning(
+        return Some(found(
+            Condition::UpstreamPaused,
             format!("upstream {name} is paused"),
             format!("Its keys are not refreshed. To resume, run: holdfast upstream resume {name}"),
         ));
@@ -271,7 +357,8 @@ fn upstream_finding(upstream: &Upstream) -> Option<Finding> {
     }
     let failure = upstream.ongoing_failure();
     let cause = failure.map_or_else(String::new, |last| format!(" ({})", failure_class(last)));
-    Some(Finding::warning(
+    Some(found(
+        Condition::UpstreamFailing,
         format!("upstream {name} is failing{cause}"),
         format!(
             "Stale values are served until their stale windows end. For the cause, run: holdfast upstream show {name}"

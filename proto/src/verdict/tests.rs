@@ -1,5 +1,7 @@
 //! Tests of the findings and their advice.
 
+use std::collections::BTreeSet;
+
 use super::*;
 use crate::v1::{FailureClass, UpstreamAtNode};
 
@@ -14,6 +16,7 @@ fn status() -> StatusResponse {
             Role::Voter
         }),
         healthy: true,
+        version: "1".to_owned(),
         ..Default::default()
     };
     StatusResponse {
@@ -84,7 +87,7 @@ fn lost_quorum_is_critical_and_listed_first() {
     assert!(
         found[0]
             .advice
-            .starts_with("1 of 3 voters are healthy and 2 are needed")
+            .starts_with("1 of 3 voters are reachable and 2 are needed")
     );
     assert!(found[0].advice.contains("holdfastd recover"));
     for finding in &found {
@@ -100,10 +103,10 @@ fn member_replace_is_advised_only_with_a_quorum() {
         "its log of shard 0 lost acknowledged entries",
         "its log of shard 0 lost entries that it had acknowledged",
     ] {
-        let without_quorum = advice(problem, "b", false);
+        let without_quorum = Problem::parse(problem).advice("b", false);
         assert!(!without_quorum.contains("replace"), "{without_quorum}");
         assert!(!without_quorum.contains("delete"), "{without_quorum}");
-        let advice = advice(problem, "b", true);
+        let advice = Problem::parse(problem).advice("b", true);
         assert!(advice.ends_with("holdfast member replace b"), "{advice}");
     }
 }
@@ -150,7 +153,7 @@ fn failing_and_paused_upstreams_are_reported() {
     let found = |change: &dyn Fn(&mut Upstream)| {
         let mut upstream = upstream("p");
         change(&mut upstream);
-        upstream_finding(&upstream).map(|finding| finding.problem)
+        upstream_finding(&upstream).map(|(_, finding)| finding.problem)
     };
     let some = |text: &str| Some(text.to_owned());
     assert_eq!(
@@ -282,4 +285,113 @@ fn node_in_failover_mode_is_reported_and_counts_as_healthy() {
         [(Severity::Warning, expected.as_str())]
     );
     assert_eq!(healthy_voters(&status, &status.per_shard[0]), 3);
+}
+
+/// Returns the status with these problems on node `b`.
+fn with_problems(problems: &[&str]) -> StatusResponse {
+    let mut status = status();
+    let node = node(&mut status, "b");
+    node.healthy = false;
+    node.problems = problems.iter().map(|&text| text.to_owned()).collect();
+    status
+}
+
+fn conditions(status: &StatusResponse, upstreams: &[Upstream]) -> Vec<Condition> {
+    let detected = detect(status, upstreams, LAG_MAX).into_iter();
+    detected.map(|(condition, _)| condition).collect()
+}
+
+#[test]
+fn every_condition_has_a_finding_with_its_own_advice() {
+    let named = problem::BY_CONDITION.iter().map(|row| row.0.report("text"));
+    let texts = [
+        IN_FAILOVER,
+        "it does not respond",
+        "its disk is full",
+        "its disk is slow",
+        "its state of shard 0 has diverged from the majority",
+        "it is 2000 entries behind",
+    ];
+    let texts = named.chain(texts.map(str::to_owned));
+    let mut statuses: Vec<_> = texts.map(|text| with_problems(&[&text])).collect();
+    let mut learner = with_problems(&["its disk is full"]);
+    node(&mut learner, "b").role = Role::Learner.into();
+    node(&mut learner, "c").policies_differ = true;
+    learner.expect = 5;
+    statuses.extend([learner, StatusResponse::default()]);
+    let mut upstreams = [upstream("paused"), upstream("failing")];
+    upstreams[0].paused = true;
+    upstreams[1].breaker = BreakerState::Open.into();
+
+    let mut seen = BTreeSet::new();
+    for (condition, finding) in statuses.iter().flat_map(|it| detect(it, &upstreams, 0)) {
+        assert_ne!(finding.advice, DEFAULT_ADVICE, "{condition:?}");
+        seen.insert(condition);
+    }
+    assert_eq!(Vec::from_iter(seen), Condition::ALL);
+}
+
+#[test]
+fn missing_voter_is_critical_only_without_a_spare() {
+    let mut status = with_problems(&["it does not respond"]);
+    let expected = [Condition::QuorumAtRisk, Condition::NodeDown];
+    assert_eq!(conditions(&status, &[]), expected);
+    for name in ["d", "e"] {
+        let spare = NodeStatus {
+            name: name.to_owned(),
+            ..node(&mut status, "c").clone()
+        };
+        status.nodes.push(spare);
+        status.per_shard[0].voters.push(name.to_owned());
+    }
+    assert_eq!(conditions(&status, &[]), [Condition::NodeDown]);
+}
+
+#[test]
+fn full_disks_are_critical_but_no_lost_quorum() {
+    let mut status = status();
+    for node in &mut status.nodes {
+        (node.healthy, node.problems) = (false, vec!["its disk is full".to_owned()]);
+    }
+    assert_eq!(conditions(&status, &[]), [Condition::DiskFull; 3]);
+    assert_eq!(reachable_voters(&status, &status.per_shard[0]), 3);
+    status.per_shard[0].leader.clear();
+    let during_election = &findings(&status, &[], 0)[0];
+    assert!(!during_election.advice.contains("recover"));
+}
+
+#[test]
+fn stuck_replica_is_reported_by_its_cause_alone() {
+    let cause = "it cannot catch up with shard 0: the disk is full, and files were removed";
+    let stuck = Condition::ReplicaStuck.report(cause);
+    let status = with_problems(&[&stuck, "it has received no entries of shard 0 for 9 s"]);
+    assert_eq!(
+        problems(&findings(&status, &[], 0)),
+        [
+            (Severity::Critical, "the cluster is down to 2 of 3 voters"),
+            (Severity::Warning, format!("voter b: {cause}").as_str()),
+        ]
+    );
+}
+
+#[test]
+fn policy_that_all_nodes_report_is_one_finding() {
+    let mut status = status();
+    for node in &mut status.nodes {
+        let report = |policy| format!("policy {policy}: full at {}", node.name);
+        let reports = ["a/*", "b [x]"].map(|it| Condition::PolicyQuotaFull.report(report(it)));
+        node.problems = reports.to_vec();
+    }
+    let expected = ["policy a/*: full at a", "policy b [x]: full at a"];
+    let expected = expected.map(|problem| (Severity::Warning, problem));
+    assert_eq!(problems(&findings(&status, &[], 0)), expected);
+}
+
+#[test]
+fn old_replica_is_reported_only_while_there_is_a_leader() {
+    let mut status = status();
+    node(&mut status, "b").replica_lag_ms = Some(31_000);
+    assert_eq!(conditions(&status, &[]), [Condition::ReplicationLag]);
+    status.per_shard[0].leader.clear();
+    assert_eq!(conditions(&status, &[]), [Condition::NoLeader]);
 }
