@@ -175,6 +175,7 @@ impl Replicas {
         self.duty("compare the clock", node, NodeMaintenance::compare_clock);
         self.duty("watch groups", node, NodeMaintenance::watch_groups);
         self.duty("await the leader", node, NodeMaintenance::await_leader);
+        self.duty("withdraw", node, NodeMaintenance::withdraw_while_stuck);
         self.duty(
             "notify former members",
             node,
@@ -289,6 +290,22 @@ impl Replicas {
     /// a leader that has not reached it. Once `None` for a member, it stays `None`.
     pub fn why_awaiting_leader(&self) -> Option<String> {
         self.maintenance.why_awaiting_leader()
+    }
+
+    /// Returns why this node's replica of `shard` cannot catch up with the leader that it hears.
+    pub fn why_stuck(&self, shard: ShardId) -> Option<String> {
+        self.local.catch_up().cause(shard)
+    }
+
+    /// Returns true if a snapshot has been replacing the state of `shard` for more than a moment.
+    pub fn is_installing_slowly(&self, shard: ShardId) -> bool {
+        self.local.catch_up().is_installing_slowly(shard)
+    }
+
+    /// Returns the reason this node should get no traffic while another has newer data: one of its
+    /// replicas cannot catch up, and not every member is in that situation.
+    pub fn why_withdrawn(&self) -> Option<String> {
+        self.maintenance.why_withdrawn()
     }
 
     /// Sets the policy hash that this node reports in the cluster status.

@@ -2,7 +2,8 @@
 //!
 //! Reads need only a member that has caught up, not a leader, a quorum or an upstream. Writes also
 //! need a leader and enough disk space. If the cluster has a leader, a starting node is not ready
-//! until that leader has reached it.
+//! until that leader has reached it. A node that hears a leader and cannot catch up is not ready
+//! either.
 
 use std::{
     fmt,
@@ -81,7 +82,8 @@ impl Readiness {
         let behind = self.shards_where(Replica::must_catch_up);
         let caught_up = (!behind.is_empty())
             .then(|| format!("not caught up with the leader since joining: {behind}"));
-        let replaced = self.shards_where(Replica::is_installing);
+        let replaced =
+            self.shards_where(|replica| self.replicas.is_installing_slowly(replica.shard()));
         let installing =
             (!replaced.is_empty()).then(|| format!("a snapshot is being installed: {replaced}"));
         Checks(vec![
@@ -90,6 +92,7 @@ impl Readiness {
             Check::new("caught_up", caught_up),
             Check::new("installing", installing),
             Check::new("reachable", self.replicas.why_awaiting_leader()),
+            Check::new("current", self.replicas.why_withdrawn()),
         ])
     }
 

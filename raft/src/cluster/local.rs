@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    catch_up::CatchUpTracker,
     identity::{self, IdentityFile},
     lineage::sightings::Sightings,
     progress::StallTracker,
@@ -110,6 +111,7 @@ pub(crate) struct LocalNode {
     /// Whether `membership` is `Retired`. Every request asks, and must not take the channel's lock.
     is_out_of_service: AtomicBool,
     progress: StallTracker,
+    catch_up: CatchUpTracker,
     opened: OnceLock<OpenReplicas>,
     /// The hash of this node's configured policies, set by the caller.
     policy_hash: AtomicU64,
@@ -165,6 +167,7 @@ impl LocalNode {
             membership: watch::Sender::new(Membership::Forming("starting".into())),
             is_out_of_service: AtomicBool::new(false),
             progress: StallTracker::default(),
+            catch_up: CatchUpTracker::default(),
             opened: OnceLock::new(),
             policy_hash: AtomicU64::new(0),
             failover_after: Mutex::default(),
@@ -358,6 +361,10 @@ impl LocalNode {
 
     pub(crate) fn progress(&self) -> &StallTracker {
         &self.progress
+    }
+
+    pub(crate) fn catch_up(&self) -> &CatchUpTracker {
+        &self.catch_up
     }
 
     // ---- replicas ----

@@ -1,6 +1,7 @@
 //! Bootstraps a cluster, maintains its membership and this node's identity, and serves peer RPCs.
 
 pub(crate) mod bootstrap;
+mod catch_up;
 pub(crate) mod concurrent;
 pub(crate) mod heartbeats;
 pub(crate) mod identity;

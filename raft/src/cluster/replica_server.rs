@@ -292,6 +292,7 @@ impl ReplicaService for ReplicaServer {
             ));
         };
         let replica = self.raft_replica(header.header.as_ref())?;
+        let attempt = self.local.catch_up().begin_snapshot(replica.shard());
         let sender_vote = header.vote;
         let vote = vote_from(header.vote).map_err(missing)?;
         if header.repair
@@ -304,6 +305,7 @@ impl ReplicaService for ReplicaServer {
         }
         // The old state keeps serving reads until it is replaced.
         let received = replica.snapshots().receive(&header, &mut parts).await;
+        attempt.record(received.as_ref().err());
         let (dir, applied, bytes) =
             received.map_err(|error| Status::data_loss(error.to_string()))?;
         if header.repair {

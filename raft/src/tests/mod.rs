@@ -18,6 +18,7 @@ mod quiet;
 mod recovery;
 mod settle;
 mod slow_links;
+mod stuck;
 mod suite;
 mod ticks;
 mod unreachable;

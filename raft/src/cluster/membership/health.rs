@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use holdfast_proto::peer::Accusation;
+use holdfast_proto::{peer::Accusation, verdict::Condition};
 
 use super::CAUGHT_UP_ENTRIES;
 use crate::{
@@ -39,6 +39,11 @@ pub(crate) fn own_problems(local: &LocalNode, opened: &OpenReplicas) -> Vec<Stri
     }
     let now = local.clock().monotonic();
     for replica in opened.replicas() {
+        let shard = replica.shard();
+        if let Some(cause) = local.catch_up().cause(shard) {
+            let problem = format!("it cannot catch up with shard {shard}: {cause}");
+            problems.push(Condition::ReplicaStuck.report(problem));
+        }
         problems.extend(of_replica(local, opened, replica, now));
     }
     problems

@@ -32,7 +32,7 @@ pub(crate) use self::{
     contact::HelloExchange,
     placement::LeaderPlacement,
     reconcile::Reconciler,
-    status::{members, report, status},
+    status::{members, report, request_report, status},
 };
 use super::local::LocalNode;
 use crate::{error::ChangeError, replica::Replica, transport::Peers};

@@ -235,7 +235,7 @@ fn of_shard(replica: &Replica, name: impl Fn(u64) -> String) -> v1::ShardStatus 
 }
 
 /// Requests a report from a member, which may be this node. Returns `None` if it does not respond.
-pub(super) async fn request_report(
+pub(crate) async fn request_report(
     local: &LocalNode,
     peers: &Peers,
     member: &Member,
@@ -268,6 +268,9 @@ pub(crate) fn report(local: &LocalNode) -> ReportResponse {
             .map(|opened| health::own_problems(local, opened))
             .unwrap_or_default(),
         in_failover: health::in_failover(local),
+        is_stuck: local
+            .replicas()
+            .any(|replica| local.catch_up().cause(replica.shard()).is_some()),
         accusations: local
             .opened()
             .map(|opened| health::peer_problems(local, opened))

@@ -7,6 +7,7 @@ mod measure;
 mod reclaim;
 mod startup;
 mod upkeep;
+mod withdrawal;
 
 use std::{
     io,
@@ -15,6 +16,7 @@ use std::{
 };
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use self::{measure::Measurement, startup::StartupGate};
@@ -43,6 +45,8 @@ pub(crate) struct NodeMaintenance {
     /// Whether a group's members or leader have changed since the groups were last examined.
     groups_changed: AtomicBool,
     startup: StartupGate,
+    /// Why the node is not ready although it could serve its old state.
+    withdrawal: Mutex<Option<String>>,
     /// The latest size of the log and the states.
     measured: watch::Sender<Measurement>,
     /// Asks for a measurement ahead of time.
@@ -57,6 +61,7 @@ impl NodeMaintenance {
             reconciler: Reconciler::new(local.clone()),
             groups_changed: AtomicBool::new(false),
             startup: StartupGate::default(),
+            withdrawal: Mutex::default(),
             local,
             log,
             space,
