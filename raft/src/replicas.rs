@@ -324,6 +324,12 @@ impl Replicas {
         *self.local.failover_after().lock() = after;
     }
 
+    /// Adds the problems that `list` returns to this node's status, without making it unhealthy.
+    /// `list` runs for each status and must not block. Only the first call has an effect.
+    pub fn report_conditions(&self, list: impl Fn() -> Vec<String> + Send + Sync + 'static) {
+        self.local.conditions().get_or_init(|| Box::new(list));
+    }
+
     /// Sets the slot rule with which this node forms a cluster. Call it before the peer listener is
     /// served. A cluster that exists keeps its own rule.
     pub fn configure_slot_rule(&self, rule: SlotRule) {

@@ -60,8 +60,8 @@ pub struct NodeStatus {
     pub healthy: bool,
     pub client_address: String,
     pub peer_address: String,
-    /// Human-readable reasons why the node is unhealthy. Failover mode is also listed here, although
-    /// it does not make a node unhealthy.
+    /// Human-readable reasons why the node is unhealthy. Also listed, although they do not make
+    /// a node unhealthy, are failover mode and conditions such as a rejected reload.
     pub problems: Vec<String>,
     /// A hash of the node's configured policies, or 0 if it does not respond.
     pub policy_hash: u64,

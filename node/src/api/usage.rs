@@ -5,18 +5,14 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use futures::future::join_all;
 use holdfast_proto::{
     peer::{NodeUsage, ReportUsageRequest},
-    timeline::{FOREVER, Millis},
-    v1::Origin,
+    timeline::FOREVER,
 };
-use holdfast_raft::{Replica, Replicas};
+use holdfast_raft::Replicas;
 
 use crate::{net::resources, refresh::Refresher, request::Operations};
 
 /// A member that does not respond in time is left out.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many due entries an estimate of the runways reads, over all shards.
-const SAMPLED_ENTRIES: usize = 256;
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The components that usage is read from.
 #[derive(Clone)]
@@ -75,51 +71,5 @@ impl UsageSources {
         let reported = join_all(calls).await;
         usages.extend(reported.into_iter().flatten());
         usages
-    }
-
-    /// Estimates the runway of upstreams that are not called, because they are paused or a shard has
-    /// no leader. No failed fetch records an expiry then, so this reads the entries that have been
-    /// due the longest. An upstream may be listed more than once.
-    pub(super) async fn idle_runways(&self) -> Vec<(String, Millis)> {
-        let replicas: Vec<Arc<Replica>> = self.replicas.replicas().cloned().collect();
-        let limit = SAMPLED_ENTRIES.div_ceil(replicas.len().max(1));
-        let deadline = self.replicas.clock().deadline(SAMPLE_TIMEOUT);
-        let mut runways = Vec::new();
-        for replica in &replicas {
-            match deadline.limit(self.sample_runways(replica, limit)).await {
-                Ok(sampled) => runways.extend(sampled),
-                Err(_) => break,
-            }
-        }
-        runways
-    }
-
-    async fn sample_runways(&self, replica: &Replica, limit: usize) -> Vec<(String, Millis)> {
-        let is_leaderless = replica.leader().is_none();
-        let mut idle = self.refresher.upstream_names();
-        idle.retain(|name| {
-            is_leaderless || replica.upstream(name).is_some_and(|record| record.paused)
-        });
-        if idle.is_empty() {
-            return Vec::new();
-        }
-        let (rules, now) = (self.refresher.current_rules(), replica.now());
-        let due = replica.due_for_refresh(0, None, now, limit).await;
-        let mut runways = Vec::new();
-        for (_, key) in due.unwrap_or_default() {
-            let Some(upstream) = rules.policy(&key).map(|policy| policy.upstream.to_string())
-            else {
-                continue;
-            };
-            if idle.contains(&upstream)
-                && let Ok(Some(view)) = replica.peek(&key).await
-                && view.origin() != Origin::Plain
-                && !view.is_negative()
-                && let Some(left) = view.timeline().expires_in(now)
-            {
-                runways.push((upstream, left));
-            }
-        }
-        runways
     }
 }

@@ -1,10 +1,10 @@
 //! Point-in-time statistics of the refresh engine, for metrics and the admin API.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
     ShardId,
-    timeline::{Millis, timestamp},
+    timeline::{FOREVER, Millis, timestamp},
     v1,
 };
 use holdfast_raft::Replica;
@@ -14,6 +14,7 @@ use super::{
     breaker::GateState,
     fetch::queue::{FetchQueue, UpstreamBacklog},
 };
+use crate::upstream::Upstream;
 
 /// The scheduler's backlog in a shard that this node leads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -22,6 +23,24 @@ pub(crate) struct DueBacklog {
     pub(crate) overdue: usize,
     /// How far the scan of the due index lags.
     pub(crate) behind_ms: Millis,
+}
+
+/// What this node knows about the protection of one upstream's values.
+pub(crate) struct UpstreamHealth {
+    pub(crate) name: String,
+    /// This node calls the upstream, and half of its recent calls or else its last one failed.
+    pub(crate) is_failing: bool,
+    /// The time until the first value expires, if the upstream as a whole is not refreshed.
+    pub(crate) runway: Option<Duration>,
+    /// The pattern of a policy whose `stale_if_error` the origin's `no-store` cancels.
+    pub(crate) unprotected_policy: Option<String>,
+    /// Why change notifications cannot arrive.
+    pub(crate) notification_problem: Option<String>,
+}
+
+/// Returns true unless another node leads the shard, and so knows its fetches better.
+fn is_in_charge(replica: &Replica) -> bool {
+    replica.leader().is_none_or(|leader| leader.is_self)
 }
 
 impl Refresher {
@@ -90,12 +109,55 @@ impl Refresher {
             .any(|replica| replica.leads().is_some());
         let of = |queue: &Arc<FetchQueue>| {
             let backlog = queue.backlog();
+            let (failed_end, idle_end) =
+                (backlog.first_end.filter(|_| leads), *queue.idle_end.lock());
             UpstreamBacklog {
-                first_end: backlog.first_end.filter(|_| leads),
+                first_end: failed_end.into_iter().chain(idle_end).min(),
                 ..backlog
             }
         };
         self.queues.load().values().map(of).collect()
+    }
+
+    /// Returns the health of each configured upstream.
+    pub(crate) fn upstream_health(&self) -> Vec<UpstreamHealth> {
+        let (rules, now) = (self.rules.load_full(), self.now());
+        let (calls, backlogs) = (self.upstreams_here(), self.upstream_backlogs());
+        let replicas = || self.replicas.replicas();
+        let is_caller = replicas().any(|replica| is_in_charge(replica));
+        let health = |upstream: &Arc<Upstream>| {
+            let name = upstream.name();
+            let own = calls.iter().filter(|at| at.upstream == name && is_caller);
+            let seen = v1::Upstream {
+                nodes: own.cloned().collect(),
+                ..Default::default()
+            };
+            let is_failing = seen.ongoing_failure().is_some();
+            let is_blocked = |replica: &Arc<Replica>| {
+                let record = self.upstream_record(replica, name);
+                replica.leader().is_none()
+                    || record.is_some_and(|record| record.paused || record.probe_at_ms != 0)
+            };
+            // A single key that always fails is no outage.
+            let is_out = is_failing
+                || seen.nodes.iter().any(|at| at.calls_failed * 10 > at.calls)
+                || is_caller && replicas().any(is_blocked);
+            let backlog = backlogs.iter().find(|backlog| backlog.upstream == name);
+            let end = backlog.and_then(|backlog| backlog.first_end);
+            let end = end.filter(|&end| is_out && end != FOREVER);
+            let key = upstream.no_store.unprotected_key(self.clock.monotonic());
+            let key =
+                key.filter(|key| self.replicas.of_key(key).is_some_and(|it| is_in_charge(it)));
+            let policy = key.and_then(|key| rules.policy(&key));
+            UpstreamHealth {
+                name: name.to_owned(),
+                is_failing,
+                runway: end.map(|end| Duration::from_millis(end.saturating_sub(now))),
+                unprotected_policy: policy.map(|policy| policy.pattern.as_str().to_owned()),
+                notification_problem: upstream.notification_problem(),
+            }
+        };
+        rules.upstreams().map(health).collect()
     }
 
     pub(crate) fn due_backlog(&self, shard: ShardId) -> Option<DueBacklog> {

@@ -6,6 +6,7 @@
 //! - `remote` carries followers' fetch requests and read reports to the leader.
 //! - `eviction` removes the entries that are read least when space runs out.
 //! - `events` wakes the background tasks, which sleep while there is nothing to do.
+//! - `runway` estimates when values expire while their upstream is not called.
 //! - `failover` lets a node that has long had no leader fetch into a local overlay.
 //!
 //! Outside failover mode, only the leader of a key's shard calls the upstream, with at most one flight
@@ -20,6 +21,7 @@ mod eviction;
 mod failover;
 mod fetch;
 mod remote;
+mod runway;
 mod scheduler;
 mod status_map;
 #[cfg(test)]
@@ -204,6 +206,7 @@ impl Refresher {
         self.duty("refresh.extend", Self::extend_stale_windows);
         self.duty("refresh.changes", Self::follow_changes);
         self.duty("refresh.evict", Self::evict);
+        self.duty("refresh.runway", Self::estimate_idle_runways);
         self.duty("refresh.failover", Self::follow_failover);
         self.duty("refresh.start", |this| async move {
             if !this.wait_for_membership().await {

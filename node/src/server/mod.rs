@@ -41,7 +41,7 @@ pub use self::reload::ReloadError;
 use crate::{
     api::{
         FrontEnd, OperationLayer, OperationService, ProtocolRouter,
-        admin::{AdminService, AdminState, DataPolicy, GuardedFrontEnd},
+        admin::{AdminService, AdminState, ConditionMonitor, DataPolicy, GuardedFrontEnd},
         diagnosis::Diagnosis,
         grpc,
         http::{Http, HttpHandler, cachish::CachishPaths},
@@ -423,6 +423,8 @@ impl NodeComponents {
         tasks.duty("health", Span::current(), move || {
             readiness.clone().report(reporter.clone())
         });
+        let monitor = ConditionMonitor::attach(self.shown.clone());
+        tasks.duty("conditions", Span::current(), move || monitor.clone().run());
         let operations = self.operations.clone();
         tasks.duty("untaken answers", Span::current(), move || {
             operations.clone().disconnect_slow_clients()

@@ -47,6 +47,11 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
         Some(self.changes()?.map(ChangeEvent::Changed).boxed())
     }
+
+    /// See [`Source::notification_problem`].
+    fn notification_problem(&self) -> Option<String> {
+        None
+    }
 }
 
 /// One key of a batch.
@@ -158,6 +163,10 @@ impl<S: BatchSource> Source for Batches<S> {
 
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
         self.0.source.change_events()
+    }
+
+    fn notification_problem(&self) -> Option<String> {
+        self.0.source.notification_problem()
     }
 }
 

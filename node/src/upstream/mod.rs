@@ -28,6 +28,7 @@ mod body;
 mod coding;
 mod fetched;
 mod limits;
+mod no_store;
 mod pointer;
 
 use std::{
@@ -58,6 +59,7 @@ use self::{
     grpc::{GrpcSpec, InvalidGrpc},
     http::{HttpSpec, InvalidHttp, OwnListeners},
     limits::CallSlots,
+    no_store::NoStoreTracker,
     postgres::{InvalidPostgres, PostgresSpec},
     redis::{InvalidRedis, RedisSpec},
     secret::Secrets,
@@ -144,6 +146,11 @@ pub trait Source: fmt::Debug + Send + Sync {
         Some(self.changes()?.map(ChangeEvent::Changed).boxed())
     }
 
+    /// Returns why the stream of `change_events` can deliver nothing at present, if so.
+    fn notification_problem(&self) -> Option<String> {
+        None
+    }
+
     /// Lets the next fetch retry a dependency that is in backoff, such as a token issuer.
     fn cut_backoff_short(&self) {}
 
@@ -215,6 +222,8 @@ pub struct Upstream {
     kind: &'static str,
     source: Arc<dyn Source>,
     has_notifications: AtomicBool,
+    /// A reload builds a new upstream, and so forgets what the old policies lost.
+    pub(crate) no_store: NoStoreTracker,
     /// As configured, in calls.
     limits: Limits,
     share: Arc<Mutex<LimitShare>>,
@@ -346,6 +355,7 @@ impl Upstream {
         Ok(Self {
             source: kind.build(parts)?,
             has_notifications: AtomicBool::new(false),
+            no_store: NoStoreTracker::default(),
             kind: kind.name(),
             limits,
             share: shared.share.clone(),
@@ -395,6 +405,11 @@ impl Upstream {
     /// Returns whether this node has subscribed to the upstream's change notifications.
     pub(crate) fn has_notifications(&self) -> bool {
         self.has_notifications.load(Ordering::Relaxed)
+    }
+
+    /// See [`Source::notification_problem`].
+    pub(crate) fn notification_problem(&self) -> Option<String> {
+        self.source.notification_problem()
     }
 
     /// See [`Source::cut_backoff_short`].

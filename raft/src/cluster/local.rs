@@ -117,9 +117,13 @@ pub(crate) struct LocalNode {
     policy_hash: AtomicU64,
     /// The time without a leader after which failover mode begins, set by the caller.
     failover_after: Mutex<Option<Duration>>,
+    /// Lists the problems that only the caller can see, set by the caller.
+    conditions: OnceLock<ConditionSource>,
     /// The rule with which this node would form a cluster, set by the caller.
     configured_slot_rule: Mutex<SlotRule>,
 }
+
+type ConditionSource = Box<dyn Fn() -> Vec<String> + Send + Sync>;
 
 /// The peers, replicas and slot table of a node that belongs to a cluster.
 pub(crate) struct OpenReplicas {
@@ -171,6 +175,7 @@ impl LocalNode {
             opened: OnceLock::new(),
             policy_hash: AtomicU64::new(0),
             failover_after: Mutex::default(),
+            conditions: OnceLock::new(),
             configured_slot_rule: Mutex::default(),
         }
     }
@@ -181,6 +186,10 @@ impl LocalNode {
 
     pub(crate) fn failover_after(&self) -> &Mutex<Option<Duration>> {
         &self.failover_after
+    }
+
+    pub(crate) fn conditions(&self) -> &OnceLock<ConditionSource> {
+        &self.conditions
     }
 
     pub(crate) fn configured_slot_rule(&self) -> SlotRule {

@@ -73,6 +73,13 @@ impl DiskRelief {
 }
 
 impl Replica {
+    /// Returns true if this node has refused a write at the quota of a class of [`Quotas`], and the
+    /// class has been full since. All of a node's replicas give the same answer.
+    pub fn quota_refuses(&self, class: usize) -> bool {
+        let quotas = self.quota.classes.load();
+        quotas.as_deref().is_some_and(|it| it.refuses(class))
+    }
+
     /// Returns the error for each command that a quota refuses, or nothing if all are admitted. Waits
     /// for room for at most `patience`.
     pub(super) async fn check_quotas(
@@ -138,8 +145,11 @@ impl Replica {
             let fits_disk = (is_replacement || is_evicting) && takes_replacements;
             refusals[index] = if is_disk_full && !fits_disk {
                 Some(WriteError::DiskFull)
+            } else if let Some(class) = class.filter(|&class| !fits(class)) {
+                class.note_refusal();
+                Some(WriteError::quota_exceeded())
             } else {
-                (!class.is_none_or(fits)).then(WriteError::quota_exceeded)
+                None
             };
         }
         refusals

@@ -4,6 +4,7 @@
 //! lacking a leader or quorum. These routes expose no keys, values or credentials. The UI reads
 //! data through the same REST front end as on the client port, behind [`guard`].
 
+mod conditions;
 mod guard;
 mod memory;
 mod page;
@@ -29,7 +30,10 @@ use holdfast_raft::Replicas;
 use hyper::body::Incoming;
 use tower::Service;
 
-pub(crate) use self::guard::{DataPolicy, GuardedFrontEnd};
+pub(crate) use self::{
+    conditions::ConditionMonitor,
+    guard::{DataPolicy, GuardedFrontEnd},
+};
 use crate::{
     api::ready::{Checks, Readiness},
     net::Listeners,

@@ -117,6 +117,7 @@ impl Metrics {
             sources.replicas,
             &sources.refresher.current_rules(),
         );
+        register_conditions(&mut add, sources.replicas, sources.refresher);
         let gauges = ReplicaGauges::register(&mut add);
         for replica in sources.replicas.replicas() {
             gauges.read(replica, sources.refresher);
@@ -278,6 +279,41 @@ fn register_refresh(add: &mut Registrar, refresher: &Refresher) {
     );
 }
 
+/// Registers the inputs of the alerts that no other metric implies.
+fn register_conditions(add: &mut Registrar, replicas: &Replicas, refresher: &Refresher) {
+    let stuck: ByShard = add.plain(
+        "replica_is_stuck",
+        "1 if this replica hears a leader and cannot catch up with it",
+    );
+    for shard in 0..replicas.shards() {
+        let is_stuck = replicas.why_stuck(shard).is_some();
+        stuck
+            .get_or_create(&ShardLabel { shard })
+            .set(is_stuck.into());
+    }
+    let failing = add.plain(
+        "upstream_failing",
+        "1 if half of this node's recent calls failed or, without recent calls, its last one did",
+    );
+    let no_store = add.plain(
+        "upstream_forbids_storing",
+        "1 if the origin's no-store cancels a configured stale_if_error",
+    );
+    let unnotified = add.plain(
+        "upstream_notifications_lost",
+        "1 if the upstream's change notifications cannot reach this node",
+    );
+    for health in refresher.upstream_health() {
+        let label = UpstreamLabel::of(&health.name);
+        let set = |gauges: &Family<UpstreamLabel, Gauge>, holds: bool| {
+            gauges.get_or_create(&label).set(holds.into());
+        };
+        set(&failing, health.is_failing);
+        set(&no_store, health.unprotected_policy.is_some());
+        set(&unnotified, health.notification_problem.is_some());
+    }
+}
+
 fn register_peers(add: &mut Registrar, peers: &Peers, disk_bytes_max: u64) {
     let used: Gauge = add.bytes("disk_used", "Disk space used by the state and the Raft log");
     used.set(signed(peers.disk_used_bytes()));
@@ -286,6 +322,11 @@ fn register_peers(add: &mut Registrar, peers: &Peers, disk_bytes_max: u64) {
         "Disk space used, in thousandths of storage.max_bytes",
     );
     permille.set(signed(peers.disk_used_permille()));
+    let is_full: Gauge = add.plain(
+        "file_system_is_full",
+        "1 if the file system has no space left for values, whoever filled it",
+    );
+    is_full.set(peers.file_system_is_full().into());
     let limit: Gauge = add.bytes("disk_limit", "storage.max_bytes");
     limit.set(signed(disk_bytes_max));
     let offsets = add.seconds(
@@ -316,6 +357,10 @@ fn register_capacity(add: &mut Registrar, replicas: &Replicas, rules: &Rules) {
     );
     let policy_limit: Family<PolicyLabel, Gauge> =
         add.bytes("policy_limit", "The policy's max_bytes");
+    let policy_refuses: Family<PolicyLabel, Gauge> = add.plain(
+        "policy_refuses_writes",
+        "1 if this node refused a write at the policy's max_bytes, and the policy has been full since",
+    );
     let mut usages = Vec::new();
     let mut capacities = Vec::new();
     for replica in replicas.replicas() {
@@ -351,6 +396,10 @@ fn register_capacity(add: &mut Registrar, replicas: &Replicas, rules: &Rules) {
             policy: policy.pattern.as_str().to_owned(),
         };
         policy_limit.get_or_create(&label).set(signed(max_bytes));
+        let refuses = replicas
+            .replica(0)
+            .is_some_and(|it| it.quota_refuses(class));
+        policy_refuses.get_or_create(&label).set(refuses.into());
         let bytes: Option<u64> = usages
             .iter()
             .map(|usage| usage.as_ref()?.class_bytes.get(class).copied())

@@ -35,6 +35,12 @@ impl DurationHistogram {
         self.buckets[bucket].1.fetch_add(count, Relaxed);
         self.sum_seconds.inc_by(seconds * count as f64);
     }
+
+    /// Counts the requests in the buckets whose upper bound exceeds `seconds`.
+    pub(super) fn count_above(&self, seconds: f64) -> u64 {
+        let above = self.buckets.iter().filter(|(bound, _)| *bound > seconds);
+        above.map(|(_, count)| count.load(Relaxed)).sum()
+    }
 }
 
 impl TypedMetric for DurationHistogram {

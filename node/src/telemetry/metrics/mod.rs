@@ -7,6 +7,7 @@
 mod durations;
 mod eviction;
 mod failover;
+mod tallies;
 pub(crate) mod upstream;
 
 use std::time::Duration;
@@ -23,11 +24,11 @@ use prometheus_client::{
     registry::{Metric, Registry, Unit},
 };
 
-pub(crate) use self::upstream::UpstreamMetrics;
 use self::{
     durations::DurationHistogram, eviction::EvictionFamilies, failover::FailoverFamilies,
     upstream::UpstreamFamilies,
 };
+pub(crate) use self::{tallies::Tally, upstream::UpstreamMetrics};
 use super::methods::{METHODS, Method};
 use crate::error::Code;
 

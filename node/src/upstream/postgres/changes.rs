@@ -10,6 +10,7 @@ use futures::{Stream, stream};
 use holdfast_postgres::{ConnectError, Connection, drive};
 use holdfast_proto::{InvalidKey, Key};
 use holdfast_raft::task;
+use parking_lot::Mutex;
 use tokio_postgres::{AsyncMessage, Client};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -26,11 +27,15 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
 const PROBE_CHANNEL: &str = "holdfast_listen_probe";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Why a listener can receive nothing at present, if so.
+pub(super) type ListenProblem = Arc<Mutex<Option<String>>>;
+
 /// The listener of one channel.
 pub(super) struct Listener {
     upstream: String,
     channel: String,
     dialer: Arc<Dialer>,
+    problem: ListenProblem,
     subscription: Option<Subscription>,
     /// The delay before the next connection attempt; zero for the first.
     pause: Duration,
@@ -42,16 +47,22 @@ struct Subscription {
     /// Dropping the client closes the connection.
     _client: Client,
     connection: Connection,
-    /// Logs a warning unless a notification arrives first and aborts it.
+    /// Reports a problem unless a notification arrives first and aborts it.
     probe: Option<AbortOnDropHandle<()>>,
 }
 
 impl Listener {
-    pub(super) fn new(upstream: String, channel: String, dialer: Arc<Dialer>) -> Self {
+    pub(super) fn new(
+        upstream: String,
+        channel: String,
+        dialer: Arc<Dialer>,
+        problem: ListenProblem,
+    ) -> Self {
         Self {
             upstream,
             channel,
             dialer,
+            problem,
             subscription: None,
             pause: Duration::ZERO,
             ignored: 0,
@@ -71,6 +82,7 @@ impl Listener {
             match poll_fn(|context| subscription.connection.poll_message(context)).await {
                 Some(Ok(AsyncMessage::Notification(notification))) => {
                     subscription.probe = None;
+                    *self.problem.lock() = None;
                     if notification.channel() == self.channel {
                         match Key::new(notification.payload().to_owned()) {
                             Ok(key) => return ChangeEvent::Changed(key),
@@ -99,9 +111,16 @@ impl Listener {
         for attempt in 1_u64.. {
             tokio::time::sleep(self.pause.mul_f64(rand::random_range(0.5..=1.0))).await;
             self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-            let subscribing = Box::pin(subscribe(&self.upstream, &self.dialer, &self.channel));
+            let subscribing = Box::pin(subscribe(
+                &self.upstream,
+                &self.dialer,
+                &self.channel,
+                &self.problem,
+            ));
             let subscribed = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribing).await;
-            match subscribed.unwrap_or(Err(CallError::Connect(ConnectError::Timeout))) {
+            let subscribed = subscribed.unwrap_or(Err(CallError::Connect(ConnectError::Timeout)));
+            *self.problem.lock() = subscribed.as_ref().err().map(ToString::to_string);
+            match subscribed {
                 Ok(subscription) => {
                     tracing::info!(
                         upstream = self.upstream,
@@ -138,11 +157,12 @@ async fn subscribe(
     upstream: &str,
     dialer: &Arc<Dialer>,
     channel: &str,
+    problem: &ListenProblem,
 ) -> Result<Subscription, CallError> {
     let (client, mut connection) = dialer.dial().await?;
     let listen = format!("LISTEN {}; LISTEN {PROBE_CHANNEL}", quoted(channel));
     drive(&mut connection, client.batch_execute(&listen)).await?;
-    let probe = task::spawn(probe(upstream.to_owned(), dialer.clone()));
+    let probe = task::spawn(probe(upstream.to_owned(), dialer.clone(), problem.clone()));
     Ok(Subscription {
         _client: client,
         connection,
@@ -152,7 +172,7 @@ async fn subscribe(
 
 /// Sends a test notification. It needs a second connection: a pooler does deliver a notification
 /// to the client that sent it.
-async fn probe(upstream: String, dialer: Arc<Dialer>) {
+async fn probe(upstream: String, dialer: Arc<Dialer>, problem: ListenProblem) {
     let notify = async {
         let (client, mut connection) = dialer.dial().await?;
         let notify = format!("NOTIFY {PROBE_CHANNEL}");
@@ -165,6 +185,8 @@ async fn probe(upstream: String, dialer: Arc<Dialer>) {
         return;
     }
     tokio::time::sleep(PROBE_TIMEOUT).await;
+    let cause = "a test notification did not arrive, as happens behind a transaction pooler";
+    *problem.lock() = Some(cause.to_owned());
     tracing::warn!(
         upstream,
         "a test notification did not arrive, so changes are noticed only after the ttl: LISTEN does not work \

@@ -32,7 +32,7 @@ use http::HeaderMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
-    changes::Listener,
+    changes::{ListenProblem, Listener},
     connection::Dialer,
     failure::CallError,
     parameters::TextParam,
@@ -95,6 +95,7 @@ struct Postgres {
     /// Hash of the server and queries. It is stored, so their `Debug` output must not change.
     config_hash: u64,
     listen: Option<String>,
+    listen_problem: ListenProblem,
     dialer: Arc<Dialer>,
     sessions: Arc<SessionPool>,
     /// Consecutive failed calls.
@@ -166,6 +167,7 @@ impl Postgres {
             version_query: spec.version_query.as_ref().map(|of| query(of, Shape::Rows)),
             config_hash: xxh3_64(format!("{settings:?}").as_bytes()),
             listen: spec.listen.clone(),
+            listen_problem: ListenProblem::default(),
             sessions: Arc::new(SessionPool::new(
                 dialer.clone(),
                 parts.limits.max_concurrent,
@@ -295,8 +297,13 @@ impl BatchSource for Postgres {
 
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
         let channel = self.listen.clone()?;
-        let listener = Listener::new(self.name.clone(), channel, self.dialer.clone());
+        let (dialer, problem) = (self.dialer.clone(), self.listen_problem.clone());
+        let listener = Listener::new(self.name.clone(), channel, dialer, problem);
         Some(listener.events().boxed())
+    }
+
+    fn notification_problem(&self) -> Option<String> {
+        self.listen_problem.lock().clone()
     }
 }
 

@@ -186,6 +186,7 @@ fn nodes(
         if answer.as_ref().is_some_and(|answer| answer.in_failover) {
             problems.push(IN_FAILOVER.to_owned());
         }
+        problems.extend(answer.iter().flat_map(|answer| answer.conditions.clone()));
         v1::NodeStatus {
             name: member.name.clone(),
             id: member.id,
@@ -268,6 +269,10 @@ pub(crate) fn report(local: &LocalNode) -> ReportResponse {
             .map(|opened| health::own_problems(local, opened))
             .unwrap_or_default(),
         in_failover: health::in_failover(local),
+        conditions: local
+            .conditions()
+            .get()
+            .map_or_else(Vec::new, |list| list()),
         is_stuck: local
             .replicas()
             .any(|replica| local.catch_up().cause(replica.shard()).is_some()),

@@ -53,6 +53,8 @@ pub(crate) struct ClassQuota {
     used_bytes: AtomicI64,
     /// A write waited for eviction in vain, and the class has been full since.
     is_stuck: AtomicBool,
+    /// A write was refused, and the class has been full since.
+    has_refused: AtomicBool,
     /// The monotonic time until which an eviction in this class is likely to make room.
     evicting_until: Mutex<Duration>,
 }
@@ -104,6 +106,7 @@ impl Quotas {
             max_bytes,
             used_bytes: AtomicI64::new(0),
             is_stuck: AtomicBool::new(false),
+            has_refused: AtomicBool::new(false),
             evicting_until: Mutex::default(),
         };
         Self {
@@ -126,6 +129,11 @@ impl Quotas {
         self.classes.iter().any(|class| class.is_at(100))
     }
 
+    pub(crate) fn refuses(&self, class: usize) -> bool {
+        let class = self.classes.get(class);
+        class.is_some_and(|class| class.has_refused.load(Ordering::Relaxed) && class.is_at(100))
+    }
+
     /// Returns the key's class, if that has a quota.
     pub(crate) fn class_of(&self, key: &[u8]) -> Option<(usize, &ClassQuota)> {
         let index = (self.classify)(key)?;
@@ -138,6 +146,7 @@ impl Quotas {
             class.used_bytes.fetch_add(bytes, Ordering::Relaxed);
             if !class.is_at(100) {
                 class.is_stuck.store(false, Ordering::Relaxed);
+                class.has_refused.store(false, Ordering::Relaxed);
             }
         }
     }
@@ -161,6 +170,10 @@ impl ClassQuota {
 
     pub(crate) fn is_stuck(&self) -> bool {
         self.is_stuck.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_refusal(&self) {
+        self.has_refused.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn set_stuck(&self) {

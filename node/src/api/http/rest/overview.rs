@@ -26,7 +26,6 @@ struct Overview {
     list: v1::ListResponse,
     /// By node name.
     usages: HashMap<String, NodeUsage>,
-    idle_runways: Vec<(String, Millis)>,
 }
 
 impl Answered for Overview {}
@@ -43,11 +42,10 @@ pub(super) async fn get(
 
 impl Overview {
     async fn gather(handler: &HttpHandler, call: &Call) -> Result<Self, Error> {
-        let (mut status, list, usages, idle_runways) = tokio::join!(
+        let (mut status, list, usages) = tokio::join!(
             Box::pin(handler.replicas.status()),
             Box::pin(handler.cache.list_upstreams(call)),
             Box::pin(handler.usage.of_members()),
-            Box::pin(handler.usage.idle_runways()),
         );
         let node = handler.replicas.options().name.clone();
         // A node that is out of service cannot reach its peers, so they would all appear to be down.
@@ -70,7 +68,6 @@ impl Overview {
             status,
             list,
             usages,
-            idle_runways,
         })
     }
 
@@ -128,9 +125,7 @@ impl Overview {
     /// Returns the shortest runway of an upstream that any node knows.
     fn runway(&self, upstream: &str) -> Option<Millis> {
         let reported = self.usages.values().flat_map(|usage| &usage.runway_ms);
-        let sampled = self.idle_runways.iter().map(|(name, left)| (name, left));
         reported
-            .chain(sampled)
             .filter(|(name, _)| name.as_str() == upstream)
             .map(|(_, &left)| left)
             .min()

@@ -44,8 +44,8 @@ use super::{
 };
 use crate::{
     policy::{
-        ExplicitSettings, Matched, OnNotFound, Policy, accept::PreviousValue, directives, millis,
-        rules::Rules,
+        ExplicitSettings, Matched, OnNotFound, Policy, Window, accept::PreviousValue, directives,
+        millis, rules::Rules,
     },
     refresh::{Refresher, failover::NO_TERM, is_due},
     telemetry::trace,
@@ -322,6 +322,7 @@ impl Refresher {
                 Ok(came) => came,
                 Err(failed) => return round.failed(failed, &causes.of(&failed)),
             };
+            self.note_no_store(upstream, &round, &came);
             if flight.term == NO_TERM {
                 return self.store_in_overlay(&round, &came);
             }
@@ -473,6 +474,27 @@ impl Refresher {
             took: took_in_log_time,
             answered_at,
         })
+    }
+
+    /// Records whether `no-store` cancels a `stale_if_error` that the operator has asked for.
+    fn note_no_store(&self, upstream: &Upstream, round: &FetchAttempt<'_>, came: &CallResult) {
+        let is_cancelled = came.said.no_store
+            && round.explicit.stale_if_error
+            && round.policy.stale_if_error != Window::For(Duration::ZERO);
+        let (key, now) = (&round.flight.key, self.clock.monotonic());
+        if upstream.no_store.record(key, is_cancelled, now)
+            && round
+                .queue
+                .gate
+                .may_warn(round.flight.replica.now())
+                .is_some()
+        {
+            tracing::warn!(
+                upstream = upstream.name(),
+                policy = round.policy.pattern.as_str(),
+                "the origin's no-store cancels stale_if_error, so reads fail as soon as the upstream does; set `origin: ignore` to store its values"
+            );
+        }
     }
 
     /// Returns whether `failed` is a "not found" that counts as a result rather than a failure.
@@ -789,7 +811,7 @@ impl FetchAttempt<'_> {
         }
         let (key, now) = (&self.flight.key, self.flight.replica.now());
         let failure = self.queue.gate.failures.note_unstored(key, class, now);
-        // `no-store` is the upstream's choice and deserves no warning.
+        // `no-store` is the upstream's choice, and matters only to `note_no_store`.
         if class == FailureClass::TooLarge
             && failure.count.is_power_of_two()
             && let Some(not_told) = self.queue.gate.may_warn(now)

@@ -58,6 +58,8 @@ pub(crate) struct FetchQueue {
     upstream: Arc<str>,
     pub(crate) gate: UpstreamGate,
     pub(crate) metrics: UpstreamMetrics,
+    /// The estimated first expiry of a value, while the upstream is not called.
+    pub(in crate::refresh) idle_end: Mutex<Option<Millis>>,
     /// When each key's fetch began, on the monotonic clock. Includes fetches forwarded to the leader.
     pub(in crate::refresh) in_flight: Arc<StatusMap<Duration>>,
     /// One permit for each reader of this node that waits for this upstream.
@@ -213,6 +215,7 @@ impl FetchQueue {
             upstream: upstream.into(),
             gate: UpstreamGate::default(),
             metrics,
+            idle_end: Mutex::default(),
             in_flight: Arc::default(),
             readers: Semaphore::new(READERS_MAX),
             commits: Semaphore::new(commit_units),

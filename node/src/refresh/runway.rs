@@ -1,0 +1,66 @@
+//! Estimates the runway of upstreams that are not called, because they are paused or a shard has no
+//! leader. No failed fetch records an expiry then, so this reads the entries that have been due the
+//! longest.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use holdfast_proto::{timeline::Millis, v1::Origin};
+use holdfast_raft::{Replica, task};
+
+use super::Refresher;
+
+const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+/// How many due entries an estimate reads, over all shards.
+const SAMPLED_ENTRIES: usize = 256;
+
+impl Refresher {
+    pub(super) async fn estimate_idle_runways(self: Arc<Self>) {
+        loop {
+            task::until_next(SAMPLE_EVERY).await;
+            let names = self.upstream_names();
+            if names.is_empty() {
+                continue;
+            }
+            let mut first_ends = HashMap::new();
+            for replica in self.replicas.replicas() {
+                self.sample_ends(replica, &names, &mut first_ends).await;
+            }
+            for name in &names {
+                *self.queue(name).idle_end.lock() = first_ends.remove(name);
+            }
+        }
+    }
+
+    /// Lowers `first_ends` to the earliest expiry that the shard's sample has for each idle upstream.
+    async fn sample_ends(
+        &self,
+        replica: &Replica,
+        names: &[String],
+        first_ends: &mut HashMap<String, Millis>,
+    ) {
+        let is_leaderless = replica.leader().is_none();
+        let is_idle =
+            |name: &str| is_leaderless || replica.upstream(name).is_some_and(|it| it.paused);
+        if !names.iter().any(|name| is_idle(name)) {
+            return;
+        }
+        let limit = SAMPLED_ENTRIES.div_ceil(self.replicas.shards().max(1) as usize);
+        let rules = self.current_rules();
+        let due = replica.due_for_refresh(0, None, replica.now(), limit).await;
+        for (_, key) in due.unwrap_or_default() {
+            let Some(upstream) = rules.policy(&key).map(|policy| policy.upstream.to_string())
+            else {
+                continue;
+            };
+            if is_idle(&upstream)
+                && let Ok(Some(view)) = replica.peek(&key).await
+                && view.origin() != Origin::Plain
+                && !view.is_negative()
+            {
+                let end = view.timeline().expires_at();
+                let first = first_ends.entry(upstream).or_insert(end);
+                *first = end.min(*first);
+            }
+        }
+    }
+}

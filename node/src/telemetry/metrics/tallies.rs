@@ -1,0 +1,132 @@
+//! Reads back the counters from which a node derives its own conditions. Each tally counts what the
+//! alert rule of that condition does.
+
+use holdfast_proto::ShardId;
+
+use super::{DurationLabels, Metrics, RequestLabels, ShardLabel};
+use crate::{error::Code, telemetry::methods::METHODS};
+
+/// The values of the `state` label of a request that succeeded.
+const STATES: [&str; 8] = [
+    "",
+    "UNSPECIFIED",
+    "FRESH",
+    "STALE",
+    "STALE_ON_ERROR",
+    "NEGATIVE",
+    "PLACEHOLDER",
+    "MISS",
+];
+/// The errors that are not the client's fault.
+const FAILURES: [Code; 5] = [
+    Code::Unavailable,
+    Code::DeadlineExceeded,
+    Code::Internal,
+    Code::DataLoss,
+    Code::Unknown,
+];
+const SLOW_WRITE_SECONDS: f64 = 1.0;
+
+/// The number of events since the node started, and of the bad ones among them.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Tally {
+    pub(crate) all: u64,
+    pub(crate) bad: u64,
+}
+
+impl Metrics {
+    /// Returns each API method's requests, and those that failed.
+    pub(crate) fn failed_requests(&self) -> Vec<(&'static str, Tally)> {
+        let tally = |method: &'static str| {
+            let failed = |code: Code| {
+                let (state, code) = ("ERROR", code.name());
+                let labels = RequestLabels {
+                    method,
+                    state,
+                    code,
+                };
+                self.requests.get(&labels).map_or(0, |count| count.get())
+            };
+            Tally {
+                all: self.successes(method) + self.slower_than(f64::MIN, method, "ERROR"),
+                bad: FAILURES.into_iter().map(failed).sum(),
+            }
+        };
+        let methods = METHODS.iter().map(|method| method.name);
+        methods
+            .filter(|method| !["health", "reflection", "other"].contains(method))
+            .map(|method| (method, tally(method)))
+            .collect()
+    }
+
+    /// Returns the successful Gets, and those that got a `STALE_ON_ERROR` value.
+    pub(crate) fn old_values_served(&self) -> Tally {
+        Tally {
+            all: self.successes("Get"),
+            bad: self.slower_than(f64::MIN, "Get", "STALE_ON_ERROR"),
+        }
+    }
+
+    /// Returns the successful writes, and those that took over a second.
+    pub(crate) fn slow_writes(&self) -> Tally {
+        let slower_than = |seconds: f64| -> u64 {
+            let methods = ["Set", "Delete", "Invalidate"].into_iter();
+            let counts = methods.map(|method| self.slower_than(seconds, method, ""));
+            counts.sum()
+        };
+        Tally {
+            all: slower_than(f64::MIN),
+            bad: slower_than(SLOW_WRITE_SECONDS),
+        }
+    }
+
+    pub(crate) fn leader_change_count(&self, shard: ShardId) -> u64 {
+        let count = self.leader_changes.get(&ShardLabel { shard });
+        count.map_or(0, |count| count.get())
+    }
+
+    pub(crate) fn is_reload_rejected(&self) -> bool {
+        self.config_reload_failed.get() != 0
+    }
+
+    fn successes(&self, method: &'static str) -> u64 {
+        let count = |state: &'static str| self.slower_than(f64::MIN, method, state);
+        STATES.into_iter().map(count).sum()
+    }
+
+    fn slower_than(&self, seconds: f64, method: &'static str, state: &'static str) -> u64 {
+        let durations = self.request_duration.get(&DurationLabels { method, state });
+        durations.map_or(0, |durations| durations.count_above(seconds))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::telemetry::methods::Method;
+
+    #[test]
+    fn tallies_count_what_the_alerts_count() {
+        let metrics = Metrics::new();
+        for (method, state, code, seconds, count) in [
+            ("Get", "FRESH", Code::Ok, 0, 10),
+            ("Get", "STALE_ON_ERROR", Code::Ok, 0, 2),
+            ("Get", "", Code::InvalidArgument, 0, 4),
+            ("Get", "", Code::Unavailable, 0, 1),
+            ("Set", "", Code::Ok, 1, 5),
+            ("Set", "", Code::Ok, 2, 3),
+        ] {
+            let method = Method::of(&format!("/holdfast.v1.CacheService/{method}"));
+            metrics.requests(method, state, code, Duration::from_secs(seconds), count);
+        }
+        let (method, gets) = metrics.failed_requests()[0];
+        let tallies = [gets, metrics.old_values_served(), metrics.slow_writes()];
+        assert_eq!(method, "Get");
+        assert_eq!(
+            tallies.map(|tally| (tally.bad, tally.all)),
+            [(1, 17), (2, 12), (3, 8)]
+        );
+    }
+}
