@@ -87,6 +87,7 @@ impl Overview {
             ("verdict", json!(Severity::of(&findings))),
             ("summary", json!(summary)),
             ("findings", json!(findings)),
+            ("quorum", self.quorum_json()),
             ("nodes", Value::Array(nodes.collect())),
             ("upstreams", Value::Array(runways.collect())),
             (
@@ -102,6 +103,20 @@ impl Overview {
         fields
             .map(|(name, value)| (name.to_owned(), value))
             .collect()
+    }
+
+    /// Describes the shard that is closest to losing its quorum.
+    fn quorum_json(&self) -> Value {
+        let shards = self.status.per_shard.iter().map(|shard| {
+            let reachable = verdict::reachable_voters(&self.status, shard);
+            let (voters, needed) = (shard.voters.len(), shard.voters.len() / 2 + 1);
+            // A leader proves a quorum, even of voters that this node cannot reach.
+            let is_intact = reachable >= needed || !shard.leader.is_empty();
+            (is_intact, reachable, voters, needed)
+        });
+        shards.min().map_or(Value::Null, |(intact, reachable, voters, needed)| {
+            json!({"voters": voters, "reachable": reachable, "needed": needed, "intact": intact})
+        })
     }
 
     fn node_json(&self, node: &v1::NodeStatus) -> Value {

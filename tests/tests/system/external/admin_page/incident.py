@@ -57,6 +57,7 @@ with open_page(f"{url}/ui/") as page:
     expect(page.get_by_text(f"Served by {name}")).to_be_visible()
     expect(view.get_by_role("rowgroup", name="eu-west").get_by_text("healthy", exact=True)).to_have_count(3)
     expect(view.get_by_role("rowgroup", name="us-east").get_by_text("learner")).to_have_count(2)
+    expect(view.get_by_text("the quorum is intact")).to_be_visible()
     expect(view.get_by_text("of 512 MiB")).to_have_count(5)
     expect(view.get_by_role("meter", name="Disk")).to_have_count(5)
     for title in ["Hit ratio", "Reads per second", "Refreshes per second"]:
@@ -79,7 +80,8 @@ with open_page(f"{url}/ui/") as page:
     expect(verdict).to_contain_text("holdfastd recover")
     expect(verdict).to_contain_text("has no leader")
     expect(badge).to_have_text("CRITICAL")
-    expect(figure("Healthy voters")).to_have_text("1 of 3")
+    expect(figure("Reachable voters")).to_have_text("1 of 3")
+    expect(view.get_by_text("a quorum needs 2")).to_be_visible()
     survivor = view.get_by_role("row").filter(has=page.get_by_role("cell", name=name, exact=True)).first
     expect(survivor).to_contain_text("no leader")
     assert green_elements() == []

@@ -15,6 +15,7 @@ const SAMPLES_MAX = 150;
  * @property {"OK" | "WARNING" | "CRITICAL"} verdict
  * @property {string} summary
  * @property {{severity: string, problem: string, advice: string}[]} findings
+ * @property {{voters: number, reachable: number, needed: number, intact: boolean} | null} quorum
  * @property {{name: string, usage: Usage | null}[]} nodes
  * @property {{name: string, runway_ms: number | null}[]} upstreams
  * @property {{nodes: NodeStatus[], per_shard: {leader: string | null, voters: string[]}[]}} cluster
@@ -95,14 +96,13 @@ export class OverviewFeed {
 }
 
 /**
- * Returns whether every shard has a working leader. A node may still name a leader that has stopped
- * or lost its quorum, so the leader and a majority of the voters must also respond.
+ * Returns whether every shard has a working leader. A node may still name a leader that has stopped,
+ * so the leader must also respond. It stops leading within a lease if it loses its quorum.
  * @param {Pick<Overview, "cluster">} overview
  * @returns {boolean}
  */
 export function hasLeaders({ cluster }) {
   // Only a node that responded has a version.
   const responding = new Set(cluster.nodes.filter((node) => node.version).map((node) => node.name));
-  return cluster.per_shard.length > 0 && cluster.per_shard.every(({ leader, voters }) => (
-    leader !== null && responding.has(leader) && voters.filter((name) => responding.has(name)).length > voters.length / 2));
+  return cluster.per_shard.length > 0 && cluster.per_shard.every(({ leader }) => leader !== null && responding.has(leader));
 }

@@ -65,17 +65,11 @@ function tiles(latest, samples) {
  * @param {import("./feed.js").Overview} latest
  * @returns {HTMLElement}
  */
-function voters({ cluster }) {
-  const healthy = new Set(cluster.nodes.filter((node) => node.healthy).map((node) => node.name));
-  const shards = cluster.per_shard.map(({ voters: names }) => ({
-    all: names.length,
-    up: names.filter((name) => healthy.has(name)).length,
-    quorum: Math.floor(names.length / 2) + 1,
-  }));
-  const worst = shards.sort((a, b) => a.up - a.quorum - (b.up - b.quorum)).at(0);
-  if (!worst) return tile("Healthy voters", null, "this node is not in a cluster");
-  const level = worst.up < worst.quorum ? "bad" : worst.up < worst.all ? "warn" : "";
-  return tile("Healthy voters", `${worst.up} of ${worst.all}`, `a quorum needs ${worst.quorum}`, level);
+function voters({ quorum }) {
+  if (!quorum) return tile("Reachable voters", null, "this node is not in a cluster");
+  const { voters: all, reachable, needed, intact } = quorum;
+  const level = !intact ? "bad" : reachable < all ? "warn" : "";
+  return tile("Reachable voters", `${reachable} of ${all}`, intact ? "the quorum is intact" : `a quorum needs ${needed}`, level);
 }
 
 /**
