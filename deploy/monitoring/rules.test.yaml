@@ -568,6 +568,396 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastInsecure", alertstate="firing", instance="node1:7402", job="holdfast", severity="info"}', value: 1}
 
+  - name: ReplicaStuck ignores a large snapshot and ends when the replica has caught up
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_replica_is_stuck{instance="node1:7402", job="holdfast", shard="0"}', values: "0x5 1x7 0x5 1x20 0x5"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastReplicaStuck", alertstate="firing"}
+        eval_time: 13m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastReplicaStuck", alertstate="firing"}
+        eval_time: 35m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastReplicaStuck", alertstate="firing", job="holdfast", instance="node1:7402", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastReplicaStuck", alertstate="firing"}
+        eval_time: 42m
+        exp_samples: []
+
+  - name: PolicyQuotaFull lasts from a refused write until the policy has room
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_policy_refuses_writes{instance="node1:7402", job="holdfast", policy="user/*"}', values: "0x5 1x20 0x5"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing"}
+        eval_time: 25m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing", job="holdfast", policy="user/*", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing"}
+        eval_time: 28m
+        exp_samples: []
+
+  - name: UpstreamPaused ignores a short repair
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_upstream_paused{instance="node1:7402", job="holdfast", shard="0", upstream="users"}', values: "0x5 1x40 0x5"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastUpstreamPaused", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastUpstreamPaused", alertstate="firing"}
+        eval_time: 45m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamPaused", alertstate="firing", job="holdfast", upstream="users", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastUpstreamPaused", alertstate="firing"}
+        eval_time: 48m
+        exp_samples: []
+
+  - name: UpstreamFailing goes by the last call while there are no others
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_upstream_calls_total{instance="node1:7402", job="holdfast", upstream="users", code="503"}', values: "0 1x60"}
+      - {series: 'holdfast_upstream_calls_total{instance="node1:7402", job="holdfast", upstream="users", code="200"}', values: "0x30 1x30"}
+      - {series: 'holdfast_upstream_failing{instance="node1:7402", job="holdfast", upstream="users"}', values: "0 1x29 0x30"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastUpstreamFailing", alertstate="firing"}
+        eval_time: 25m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamFailing", alertstate="firing", job="holdfast", upstream="users", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastUpstreamFailing", alertstate="firing"}
+        eval_time: 32m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastUpstreamFailing", alertstate="firing"}
+        eval_time: 50m
+        exp_samples: []
+
+  - name: UpstreamForbidsStoring fires while the origin sends no-store
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_upstream_forbids_storing{instance="node1:7402", job="holdfast", upstream="users"}', values: "0x5 1x10 0x5"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastUpstreamForbidsStoring", alertstate="firing"}
+        eval_time: 14m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamForbidsStoring", alertstate="firing", job="holdfast", upstream="users", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastUpstreamForbidsStoring", alertstate="firing"}
+        eval_time: 18m
+        exp_samples: []
+
+  - name: NotificationsLost ignores a restart of the database
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_upstream_notifications_lost{instance="node1:7402", job="holdfast", upstream="users"}', values: "0x5 1x3 0x5 1x20"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastNotificationsLost", alertstate="firing"}
+        eval_time: 9m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastNotificationsLost", alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastNotificationsLost", alertstate="firing", job="holdfast", upstream="users", severity="warning"}', value: 1}
+
+  - name: PoliciesDiffer ignores a rollout
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_policies_info{instance="node1:7402", job="holdfast", hash="1"}', values: "1x90"}
+      - {series: 'holdfast_policies_info{instance="node2:7402", job="holdfast", hash="2"}', values: "1x90"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastPoliciesDiffer", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastPoliciesDiffer", alertstate="firing"}
+        eval_time: 70m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastPoliciesDiffer", alertstate="firing", job="holdfast", severity="warning"}', value: 1}
+
+  - name: ClockSkewed fires when log time is far from a clock
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_log_time_ahead_seconds{instance="node1:7402", job="holdfast", shard="0"}', values: "1x20 -3x20"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastClockSkewed", alertstate="firing"}
+        eval_time: 20m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastClockSkewed", alertstate="firing"}
+        eval_time: 40m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastClockSkewed", alertstate="firing", job="holdfast", instance="node1:7402", shard="0", severity="warning"}', value: 1}
+
+  - name: DiskFull fires when other files fill the file system
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_disk_used_permille{instance="node1:7402", job="holdfast"}', values: "900x20"}
+      - {series: 'holdfast_file_system_is_full{instance="node1:7402", job="holdfast"}', values: "1x10 0x10"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastDiskFull", alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastDiskFull", alertstate="firing", job="holdfast", instance="node1:7402", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastDiskFull", alertstate="firing"}
+        eval_time: 12m
+        exp_samples: []
+
+  # ---- critical alerts whose inputs become NaN or absent ----
+
+  - name: NoLeader lasts while the survivors stop, disappear and start
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x10 0x1 stale _x30 1x20"}
+      - {series: 'holdfast_has_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "0x10 stale _x32 0x5 1x10"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastNoLeader", alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastNoLeader", alertstate="firing", job="holdfast", shard="0", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastNoLeader", alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastNoLeader", alertstate="firing", job="holdfast", shard="0", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastNoLeader", alertstate="firing"}
+        eval_time: 44m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastNoLeader", alertstate="firing", job="holdfast", shard="0", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastNoLeader", alertstate="firing"}
+        eval_time: 52m
+        exp_samples: []
+
+  - name: NoLeader fires while no node has joined a cluster
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x20"}
+      - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "0x10 1x10"}
+      - {series: 'holdfast_has_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "_x11 1x10"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastNoLeader", alertstate="firing"}
+        eval_time: 8m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastNoLeader", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastNoLeader", alertstate="firing"}
+        eval_time: 12m
+        exp_samples: []
+
+  - name: QuorumAtRisk lasts when no voter is ready
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x20 0x30 1x10"}
+      - {series: 'up{instance="node2:7402", job="holdfast"}', values: "1x20 0x30 1x10"}
+      - {series: 'up{instance="node3:7402", job="holdfast"}', values: "0x51 1x10"}
+      - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "1x20 stale _x30 1x10"}
+      - {series: 'holdfast_is_voter{instance="node1:7402", job="holdfast"}', values: "1x20 stale _x30 1x10"}
+      - {series: 'holdfast_voters{instance="node1:7402", job="holdfast"}', values: "3x20 stale _x30 3x10"}
+      - {series: 'holdfast_ready{instance="node2:7402", job="holdfast"}', values: "1x20 stale _x30 1x10"}
+      - {series: 'holdfast_is_voter{instance="node2:7402", job="holdfast"}', values: "1x20 stale _x30 1x10"}
+      - {series: 'holdfast_voters{instance="node2:7402", job="holdfast"}', values: "3x20 stale _x30 3x10"}
+      - {series: 'holdfast_ready{instance="node3:7402", job="holdfast"}', values: "_x52 1x10"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 21m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 55m
+        exp_samples: []
+
+  - name: QuorumAtRisk fires for a ready voter that is cut off from the leader
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "1x30"}
+      - {series: 'holdfast_has_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "1x30"}
+      - {series: 'holdfast_ready{instance="node2:7402", job="holdfast"}', values: "1x30"}
+      - {series: 'holdfast_has_leader{instance="node2:7402", job="holdfast", shard="0"}', values: "1x30"}
+      - {series: 'holdfast_ready{instance="node3:7402", job="holdfast"}', values: "1x30"}
+      - {series: 'holdfast_has_leader{instance="node3:7402", job="holdfast", shard="0"}', values: "0x20 1x10"}
+      - {series: 'holdfast_voters{instance="node1:7402", job="holdfast"}', values: "3x30"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 22m
+        exp_samples: []
+
+  - name: StateDiverged lasts while the node is down
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x10 0x30 1x5"}
+      - {series: 'holdfast_state_is_diverged{instance="node1:7402", job="holdfast", shard="0"}', values: "1x10 stale _x30 0x5"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastStateDiverged", alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastStateDiverged", alertstate="firing", job="holdfast", instance="node1:7402", shard="0", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastStateDiverged", alertstate="firing"}
+        eval_time: 40m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastStateDiverged", alertstate="firing", job="holdfast", instance="node1:7402", shard="0", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastStateDiverged", alertstate="firing"}
+        eval_time: 43m
+        exp_samples: []
+
+  - name: DiskFull lasts while the node is down, until its target is removed
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x10 0x30 stale"}
+      - {series: 'holdfast_disk_used_permille{instance="node1:7402", job="holdfast"}', values: "1000x10 stale"}
+      - {series: 'up{instance="node4:7402", job="holdfast"}', values: "1x10 0x30"}
+      - {series: 'holdfast_disk_used_permille{instance="node4:7402", job="holdfast"}', values: "1000x10 stale"}
+      - {series: 'holdfast_is_voter{instance="node4:7402", job="holdfast"}', values: "0x10 stale"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastDiskFull", alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastDiskFull", alertstate="firing", job="holdfast", instance="node1:7402", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastDiskFull", alertstate="firing"}
+        eval_time: 40m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastDiskFull", alertstate="firing", job="holdfast", instance="node1:7402", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastDiskFull", alertstate="firing"}
+        eval_time: 43m
+        exp_samples: []
+
+  - name: CertificateExpiresSoon lasts when the expiry ends the scrapes
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x10 0x30 1x5"}
+      - {series: 'holdfast_tls_certificate_expiry_timestamp_seconds{instance="node1:7402", job="holdfast", listener="admin"}', values: "630x10 stale _x30 9000000x5"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastCertificateExpiresSoon", alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastCertificateExpiresSoon", alertstate="firing", job="holdfast", instance="node1:7402", listener="admin", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastCertificateExpiresSoon", alertstate="firing"}
+        eval_time: 40m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastCertificateExpiresSoon", alertstate="firing", job="holdfast", instance="node1:7402", listener="admin", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastCertificateExpiresSoon", alertstate="firing"}
+        eval_time: 43m
+        exp_samples: []
+
+  - name: RequestsFailing lasts while clients have given up, until requests succeed
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_requests_total{instance="node1:7402", job="holdfast", method="Set", state="ERROR", code="UNAVAILABLE"}', values: "0+60x20 1200x40"}
+      - {series: 'holdfast_requests_total{instance="node1:7402", job="holdfast", method="Set", state="", code="OK"}', values: "0x50 0+60x10"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastRequestsFailing", alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastRequestsFailing", alertstate="firing", job="holdfast", method="Set", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastRequestsFailing", alertstate="firing"}
+        eval_time: 26m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastRequestsFailing", alertstate="firing", job="holdfast", method="Set", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastRequestsFailing", alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastRequestsFailing", alertstate="firing", job="holdfast", method="Set", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastRequestsFailing", alertstate="firing"}
+        eval_time: 54m
+        exp_samples: []
+
+  - name: RequestsFailing ignores the one failure of a rare method
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_requests_total{instance="node1:7402", job="holdfast", method="Promote", state="ERROR", code="UNAVAILABLE"}', values: "0x5 1x40"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastRequestsFailing", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: []
+
+  - name: UpstreamRunwayEnds lasts while the upstream is paused
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_upstream_calls_total{instance="node1:7402", job="holdfast", upstream="users", code="503"}', values: "0+6x10 60x50"}
+      - {series: 'holdfast_upstream_calls_total{instance="node1:7402", job="holdfast", upstream="users", code="200"}', values: "0x41 0+60x20"}
+      - {series: 'holdfast_is_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "1x60"}
+      - {series: 'holdfast_upstream_paused{instance="node1:7402", job="holdfast", shard="0", upstream="users"}', values: "0x10 1x30 0x20"}
+      - {series: 'holdfast_upstream_runway_seconds{instance="node1:7402", job="holdfast", upstream="users"}', values: "3000-60x41 stale"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing", job="holdfast", upstream="users", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 17m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing", job="holdfast", upstream="users", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 40m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing", job="holdfast", upstream="users", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 44m
+        exp_samples: []
+
+  - name: UpstreamRunwayEnds lasts without calls, and ends when the runway is extended
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_upstream_calls_total{instance="node1:7402", job="holdfast", upstream="users", code="503"}', values: "0+6x10 60x50"}
+      - {series: 'holdfast_is_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "1x60"}
+      - {series: 'holdfast_upstream_failing{instance="node1:7402", job="holdfast", upstream="users"}', values: "1x60"}
+      - {series: 'holdfast_upstream_runway_seconds{instance="node1:7402", job="holdfast", upstream="users"}', values: "3000-60x30 90000x30"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing", job="holdfast", upstream="users", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 32m
+        exp_samples: []
+
+  - name: UpstreamRunwayEnds lasts while a new leader waits for the circuit breaker
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_upstream_calls_total{instance="node1:7402", job="holdfast", upstream="users", code="503"}', values: "0+6x10 60x20"}
+      - {series: 'holdfast_is_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "1x10 0x20"}
+      - {series: 'holdfast_is_leader{instance="node2:7402", job="holdfast", shard="0"}', values: "0x10 1x20"}
+      - {series: 'holdfast_upstream_breaker_open{instance="node2:7402", job="holdfast", shard="0", upstream="users"}', values: "1x30"}
+      - {series: 'holdfast_upstream_runway_seconds{instance="node1:7402", job="holdfast", upstream="users"}', values: "3000-60x10 stale"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing", job="holdfast", upstream="users", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing", job="holdfast", upstream="users", severity="critical"}', value: 1}
+
+  - name: UpstreamRunwayEnds fires without a leader, and lasts when the last node stops
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x20 0x30 1x10"}
+      - {series: 'holdfast_is_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "0x20 stale _x30 1x10"}
+      - {series: 'holdfast_has_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "0x20 stale _x30 1x10"}
+      - {series: 'holdfast_upstream_runway_seconds{instance="node1:7402", job="holdfast", upstream="users"}', values: "4200-60x20 stale"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 10m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing", job="holdfast", upstream="users", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing", job="holdfast", upstream="users", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing"}
+        eval_time: 54m
+        exp_samples: []
+
+  # ---- no alert ----
+
   - name: a rolling restart of five nodes, each the leader in turn, fires no alert
     interval: 1m
     input_series:

@@ -16,6 +16,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
+use holdfast_proto::verdict::Condition;
 use serde_json::{Value, json};
 
 use self::{
@@ -125,6 +126,37 @@ fn every_alert_has_tests_and_annotations() -> anyhow::Result<()> {
             }
         }
     }
+    Ok(())
+}
+
+/// `holdfast check` and the web page take their findings and severities from the same table.
+#[test]
+fn alerts_and_manual_match_the_conditions_of_check() -> anyhow::Result<()> {
+    let severity = |condition: &Condition| condition.severity().as_str().to_lowercase();
+    let conditions = Condition::ALL.iter();
+    let mut expected: BTreeMap<String, String> = conditions
+        .map(|condition| (condition.alert(), severity(condition)))
+        .collect();
+    // Advice only, which must not change the exit code of `check`.
+    expected.insert("HoldfastInsecure".to_owned(), "info".to_owned());
+
+    let alert = |rule: &Value| {
+        let (name, severity) = (&rule["alert"], &rule["labels"]["severity"]);
+        Some((name.as_str()?.to_owned(), severity.as_str()?.to_owned()))
+    };
+    let alerts: BTreeMap<_, _> = rules()?.iter().filter_map(alert).collect();
+    assert_eq!(alerts, expected, "rules.yaml");
+
+    let manual = fs::read_to_string(directory().join("../../docs/monitoring.md"))?;
+    let row = |line: &str| {
+        let (name, rest) = line.strip_prefix("| `")?.split_once("` | ")?;
+        let severity = rest.split_once(" | ")?.0;
+        ["critical", "warning", "info"]
+            .contains(&severity)
+            .then(|| (format!("Holdfast{name}"), severity.to_owned()))
+    };
+    let documented: BTreeMap<_, _> = manual.lines().filter_map(row).collect();
+    assert_eq!(documented, expected, "docs/monitoring.md");
     Ok(())
 }
 

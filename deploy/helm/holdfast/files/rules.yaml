@@ -7,17 +7,36 @@
 #
 # No alert fires during a rolling restart: each `for` and each counting window allows for a restart and an election.
 # deploy/monitoring/rules.test.yaml tests this.
+#
+# A critical alert ends only on evidence that its cause has: it outlasts a node that cannot be scraped, and a ratio
+# without events. A rule named `holdfast:…:last` keeps a node's last value while its target is down, by reading itself.
+#
+# `holdfast check` and the web page report the same conditions at the same severity, except `info`.
 groups:
   - name: holdfast
     rules:
       # ---- the cluster ----
 
-      # An election takes less than a second, but a cluster that starts up replays its log first.
-      - alert: HoldfastNoLeader
+      # A node outside a cluster has no `holdfast_has_leader`.
+      - record: holdfast:leaderless
         expr: |
           max by (cluster, namespace, job, shard) (holdfast_has_leader) == 0
           or
           max by (cluster, namespace, job) (up{job=~".*holdfast.*"}) == 0
+          or
+          (max by (cluster, namespace, job) (holdfast_ready) == 0 unless on (cluster, namespace, job) holdfast_has_leader)
+
+      # An election takes less than a second, but a cluster that starts up replays its log first. The second clause holds
+      # the alert while nodes stop and start, and for a day after the last target is gone.
+      - alert: HoldfastNoLeader
+        expr: |
+          holdfast:leaderless
+          or
+          (
+            max by (cluster, namespace, job, shard) (ALERTS{alertname="HoldfastNoLeader", alertstate="firing"})
+            and on (cluster, namespace, job) last_over_time(up{job=~".*holdfast.*"}[1d])
+            unless on (cluster, namespace, job) holdfast_has_leader == 1
+          )
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -35,7 +54,7 @@ groups:
           summary: "{{ $labels.instance }} is not serving reads"
           description: >-
             The other nodes serve its clients. Check its `/readyz` and its log: it may be stopped, unreachable, removed
-            from the cluster or installing a snapshot. If its disk is lost, start it with an empty data directory and
+            from the cluster or unable to catch up. If its disk is lost, start it with an empty data directory and
             run `holdfast member replace NAME`.
 
       # Voters and learners. A leader reports a clock offset for each peer it has heard from. Peers lost before its
@@ -56,8 +75,20 @@ groups:
           or
           holdfast:members:known
 
+      - record: holdfast:is_voter:last
+        expr: holdfast_is_voter or (holdfast:is_voter:last and on (cluster, namespace, job, instance) up == 0)
+
+      # A voter that does not hear the leader of the others is of no use to them.
       - record: holdfast:voters:ready
-        expr: count by (cluster, namespace, job) (holdfast_ready == 1 unless holdfast_is_voter == 0)
+        expr: |
+          count by (cluster, namespace, job) (
+            holdfast_ready == 1
+            unless holdfast_is_voter == 0
+            unless on (cluster, namespace, job, instance)
+            (holdfast_has_leader == 0 and on (cluster, namespace, job, shard) holdfast_has_leader == 1)
+          )
+          or
+          0 * count by (cluster, namespace, job) (holdfast:is_voter:last == 1)
 
       - alert: HoldfastQuorumAtRisk
         expr: |
@@ -105,6 +136,17 @@ groups:
             Each change briefly delays writes and refreshes. Common causes are slow disks, CPU saturation and packet
             loss. Start by comparing the log sync latency of the nodes on the dashboard.
 
+      - alert: HoldfastReplicaStuck
+        expr: max by (cluster, namespace, job, instance) (holdfast_replica_is_stuck) == 1
+        # A large snapshot takes minutes.
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} hears its leader but cannot catch up"
+          description: >-
+            The node is not ready, and clients that still use it read old values. Run `holdfast check` for the cause,
+            such as a snapshot that has no room on its disk.
+
       # Such reads are correct, but unexpected while the cluster has a leader.
       - alert: HoldfastReplicationLag
         expr: |
@@ -119,8 +161,14 @@ groups:
             Reads from this node may be out of date by this much. Check that it can reach the leader on the peer port,
             and that its disk and CPU keep up.
 
+      - record: holdfast:state_differs:last
+        expr: |
+          holdfast_state_is_diverged == 1 or holdfast_states_are_split == 1
+          or
+          (holdfast:state_differs:last and on (cluster, namespace, job, instance) up == 0)
+
       - alert: HoldfastStateDiverged
-        expr: holdfast_state_is_diverged == 1 or holdfast_states_are_split == 1
+        expr: holdfast:state_differs:last == 1
         # A snapshot normally repairs the replica sooner.
         for: 5m
         labels: {severity: critical}
@@ -131,9 +179,9 @@ groups:
             agrees, it cannot be repaired automatically. The cause is a hardware fault or a bug in Holdfast: check the
             machine's memory and disk, keep the node's log, and report it.
 
-      # Off by more than a second.
+      # A leader's clock is off by more than a second, or any clock is two seconds from log time.
       - alert: HoldfastClockSkewed
-        expr: holdfast_clock_is_skewed == 1
+        expr: holdfast_clock_is_skewed == 1 or abs(holdfast_log_time_ahead_seconds) >= 2
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -144,13 +192,23 @@ groups:
 
       # ---- requests ----
 
-      # Client errors are not counted. A restart causes far fewer failures than this threshold.
+      # Client errors are not counted. A restart causes far fewer failures than this threshold. If clients stop
+      # calling a failing method, the second clause holds the alert until they return, for at most an hour.
       - alert: HoldfastRequestsFailing
         expr: |
           sum by (cluster, namespace, job, method) (rate(holdfast_requests_total{method!~"health|reflection|other", code=~"UNAVAILABLE|DEADLINE_EXCEEDED|INTERNAL|DATA_LOSS|UNKNOWN"}[5m]))
           /
           sum by (cluster, namespace, job, method) (rate(holdfast_requests_total{method!~"health|reflection|other"}[5m]))
           > 0.05
+          or
+          (
+            sum by (cluster, namespace, job, method) (rate(holdfast_requests_total{code=~"UNAVAILABLE|DEADLINE_EXCEEDED|INTERNAL|DATA_LOSS|UNKNOWN"}[1h]))
+            /
+            sum by (cluster, namespace, job, method) (rate(holdfast_requests_total[1h]))
+            > 0
+            and on (cluster, namespace, job, method) ALERTS{alertname="HoldfastRequestsFailing", alertstate="firing"}
+            unless sum by (cluster, namespace, job, method) (rate(holdfast_requests_total[5m])) > 0
+          )
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -209,8 +267,14 @@ groups:
             a policy with `eviction: all`. Allow that, delete unused keys, or enlarge the disks and raise
             `storage.max_bytes`. If the state and the log are small, other files are filling the file system.
 
+      - record: holdfast:disk_full:last
+        expr: |
+          holdfast_disk_used_permille >= 1000 or holdfast_file_system_is_full == 1
+          or
+          (holdfast:disk_full:last and on (cluster, namespace, job, instance) up == 0)
+
       - alert: HoldfastDiskFull
-        expr: holdfast_disk_used_permille >= 1000 unless holdfast_is_voter == 0
+        expr: holdfast:disk_full:last unless holdfast:is_voter:last == 0
         # After a Delete it clears within a minute.
         for: 5m
         labels: {severity: critical}
@@ -223,7 +287,7 @@ groups:
 
       # Only the voters' disks limit what the cluster stores.
       - alert: HoldfastLearnerDiskFull
-        expr: holdfast_disk_used_permille >= 1000 and holdfast_is_voter == 0
+        expr: holdfast:disk_full:last and holdfast:is_voter:last == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -232,9 +296,11 @@ groups:
             The cluster still accepts new values, and this node must store them too. Give it as much disk space and as
             large a `storage.max_bytes` as the voters have, or remove other files from its file system.
 
-      # A policy that evicts stays near its quota without refusing anything.
+      # A policy that evicts stays near its quota without refusing anything. The second clause is for older nodes.
       - alert: HoldfastPolicyQuotaFull
         expr: |
+          max by (cluster, namespace, job, policy) (holdfast_policy_refuses_writes) == 1
+          or
           (
             max by (cluster, namespace, job, policy) (holdfast_policy_stored_bytes / holdfast_policy_limit_bytes) > 0.95
             unless
@@ -259,9 +325,18 @@ groups:
           /
           sum by (cluster, namespace, job, upstream) (rate(holdfast_upstream_calls_total[5m]))
 
+      - record: holdfast:upstream:paused
+        expr: max by (cluster, namespace, job, upstream) (holdfast_upstream_paused) == 1
+
+      # Without recent calls, the ratio is NaN, and the last call or the circuit breaker decides.
+      - record: holdfast:upstream:last_failed
+        expr: |
+          max by (cluster, namespace, job, upstream) (holdfast_upstream_failing or holdfast_upstream_breaker_open) == 1
+          unless holdfast:upstream_failures:ratio >= 0
+
       # The circuit breaker opens at the same ratio by default.
       - alert: HoldfastUpstreamFailing
-        expr: holdfast:upstream_failures:ratio > 0.5
+        expr: holdfast:upstream_failures:ratio > 0.5 or (holdfast:upstream:last_failed unless holdfast:upstream:paused)
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -271,22 +346,65 @@ groups:
             list` to see the error. The runway panel of the dashboard shows how long you have until the first value
             expires.
 
-      # An hour leaves time to repair the upstream or raise `stale_if_error`. The failure ratio excludes a single key
-      # that always fails. Only the leader refreshes, so other nodes' runway values are out of date.
-      - alert: HoldfastUpstreamRunwayEnds
+      - alert: HoldfastUpstreamPaused
+        expr: holdfast:upstream:paused
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Upstream {{ $labels.upstream }} is paused"
+          description: >-
+            Its values are not refreshed, and keys without a value fail. Run `holdfast upstream resume NAME` once it can
+            take calls again.
+
+      # Only the leader refreshes, so while there is one, other nodes' values may be out of date. Without one, the
+      # last value counts until a node reports another.
+      - record: holdfast:upstream_runway:seconds
         expr: |
           min by (cluster, namespace, job, upstream) (
-            holdfast_upstream_runway_seconds and on (cluster, namespace, job, instance) holdfast_is_leader == 1
-          ) < 3600
-          and
-          holdfast:upstream_failures:ratio > 0.1
+            (holdfast_upstream_runway_seconds and on (cluster, namespace, job, instance) holdfast_is_leader == 1)
+            or
+            (holdfast_upstream_runway_seconds unless on (cluster, namespace, job) holdfast_is_leader == 1)
+          )
+          or
+          (holdfast:upstream_runway:seconds and on (cluster, namespace, job) holdfast:leaderless)
+
+      # An hour leaves time to repair the upstream or raise `stale_if_error`. The failure ratio excludes a single key
+      # that always fails. A new leader knows no runway until its own fetches fail, so the last one counts meanwhile.
+      - alert: HoldfastUpstreamRunwayEnds
+        expr: |
+          last_over_time(holdfast:upstream_runway:seconds[15m]) < 3600
+          and on (cluster, namespace, job, upstream)
+          (holdfast:upstream_failures:ratio > 0.1 or holdfast:upstream:last_failed or holdfast:upstream:paused)
+          or
+          holdfast:upstream_runway:seconds < 3600 and on (cluster, namespace, job) holdfast:leaderless
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "Stale values of upstream {{ $labels.upstream }} start to expire in {{ $value | humanizeDuration }}"
           description: >-
-            The upstream is failing, so reads of these keys will fail once their last good values expire. Repair the
-            upstream, or raise `stale_if_error` in its policies, which needs no restart.
+            The upstream is failing or paused, or there is no leader, so reads of these keys will fail once their last
+            good values expire. Repair or resume the upstream, or raise `stale_if_error` in its policies, which needs no
+            restart.
+
+      - alert: HoldfastUpstreamForbidsStoring
+        expr: max by (cluster, namespace, job, upstream) (holdfast_upstream_forbids_storing) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The `no-store` of upstream {{ $labels.upstream }} cancels `stale_if_error`"
+          description: >-
+            Nothing is stored, so reads fail as soon as the upstream does. Run `holdfast check` for the policy. If its
+            values may be stored, set `origin: ignore` in it. Otherwise remove `stale_if_error`, or set it to 0s.
+
+      - alert: HoldfastNotificationsLost
+        expr: max by (cluster, namespace, job, upstream) (holdfast_upstream_notifications_lost) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Change notifications of upstream {{ $labels.upstream }} cannot arrive"
+          description: >-
+            Changed values stay FRESH until their `ttl` ends. Run `holdfast check` for the cause. `listen` needs the
+            primary, directly or through session pooling.
 
       # Counts values served after their `stale_while_revalidate` window.
       - alert: HoldfastOldValuesServed
@@ -329,6 +447,13 @@ groups:
 
       # ---- certificates and configuration ----
 
+      # An expired `admin` certificate ends the scrapes that report it.
+      - record: holdfast:tls_certificate_expiry_timestamp_seconds:last
+        expr: |
+          holdfast_tls_certificate_expiry_timestamp_seconds
+          or
+          (holdfast:tls_certificate_expiry_timestamp_seconds:last and on (cluster, namespace, job, instance) up == 0)
+
       # Certificates are usually renewed a month before they expire. Lower both thresholds for short-lived ones.
       - alert: HoldfastCertificateExpires
         expr: holdfast_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400 >= 2 * 86400
@@ -341,7 +466,7 @@ groups:
             reloads new files without a restart.
 
       - alert: HoldfastCertificateExpiresSoon
-        expr: holdfast_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
+        expr: holdfast:tls_certificate_expiry_timestamp_seconds:last - time() < 2 * 86400
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -361,6 +486,17 @@ groups:
           description: >-
             The node keeps its previous configuration, so new policies, certificates and tokens are not in effect there.
             Its log names the line. Run `holdfastd check-config` to list all errors.
+
+      - alert: HoldfastPoliciesDiffer
+        expr: count by (cluster, namespace, job) (count by (cluster, namespace, job, hash) (holdfast_policies_info)) > 1
+        # Long enough for a rollout.
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes of {{ $labels.job }} have {{ $value }} different sets of policies"
+          description: >-
+            A key's policy then depends on which node leads. Run `holdfast check` to see which nodes differ, and give all
+            of them the same configuration and version.
 
       - alert: HoldfastInsecure
         expr: holdfast_insecure == 1
