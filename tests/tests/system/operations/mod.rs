@@ -1,6 +1,7 @@
 //! Operating a cluster: health, probes, services and reflection, metrics, logs, deadlines and
 //! shutdown.
 
+pub(crate) mod conditions;
 mod deadlines;
 mod exposition;
 mod logs;

@@ -186,6 +186,10 @@ async fn full_disks_fail_write_readiness_and_health() -> anyhow::Result<()> {
         probed(&cluster, node, "/readyz", 200, "ready").await?;
     }
     ensure!(refused, "{stored} values were stored and none was refused");
+    super::conditions::reports(&cluster, 0, "CRITICAL", "its disk is full").await?;
+    let overview: serde_json::Value =
+        serde_json::from_str(&cluster.admin(0, "/v1/overview").await?.1)?;
+    assert_eq!(overview["quorum"]["intact"], true, "{overview}");
 
     info!("--- there is space again");
     for key in 0..stored {

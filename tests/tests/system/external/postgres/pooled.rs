@@ -6,7 +6,7 @@ use holdfast_raft::Clock;
 use holdfast_tests::{cluster::until, servers::PgBouncer};
 
 use super::{Database, class, text};
-use crate::processes;
+use crate::{operations::conditions::reports, processes};
 
 /// Custom types matter: the driver looks them up with prepared statements of its own.
 const TABLES: &str = "CREATE DOMAIN user_id AS int; CREATE TYPE plan AS ENUM ('free', 'gold');
@@ -106,6 +106,8 @@ async fn listen_warns_only_behind_a_transaction_pooler() -> anyhow::Result<()> {
         })
         .await?;
     assert!(!session.log_of(0).contains(WARNING));
+    reports(&transaction, 0, "WARNING", WARNING).await?;
+    reports(&session, 0, "OK", "").await?;
     session.stop().await?;
     transaction.stop().await
 }

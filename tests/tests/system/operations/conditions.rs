@@ -1,0 +1,161 @@
+//! `holdfast check` on any node, the overview and the metrics report a condition while its cause
+//! lasts, and no longer.
+
+use std::{fs, time::Duration};
+
+use anyhow::Context as _;
+use holdfast_client::Error;
+use holdfast_tests::{
+    cluster::Cluster,
+    origin::{Answer, Behaviour, Origin},
+};
+use serde_json::Value;
+
+use super::reload::change;
+use crate::{in_process, processes, stored, users};
+
+/// Waits until `check` and the overview on `node` both give `verdict` and mention `text`.
+pub(crate) async fn reports(
+    cluster: &Cluster,
+    node: usize,
+    verdict: &str,
+    text: &str,
+) -> anyhow::Result<()> {
+    let (what, mut last) = (format!("{verdict}: {text}"), String::new());
+    let reported = cluster.until(&what, async || {
+        let (Ok(check), Ok((200, overview))) = (
+            cluster.holdfast(node, &["check"]),
+            cluster.admin(node, "/v1/overview").await,
+        ) else {
+            return false;
+        };
+        last = String::from_utf8_lossy(&check.stdout).into_owned();
+        let overview: Value = serde_json::from_str(&overview).unwrap();
+        check.status.code() == Some(if verdict == "OK" { 0 } else { 8 })
+            && last.starts_with(verdict)
+            && last.contains(text)
+            && overview["verdict"] == verdict
+            && overview["findings"].to_string().contains(text)
+    });
+    let result = reported.await;
+    result.with_context(|| last)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn policy_at_its_quota_is_reported_until_it_has_room() -> anyhow::Result<()> {
+    let policy = "policies: [{match: 'q/*', max_bytes: 1MiB}]";
+    let cluster = in_process().in_memory().extra(policy).start().await?;
+    let (leader, follower) = (cluster.leader().await?, cluster.follower().await?);
+    let (client, mut keys) = (cluster.client(follower), 0);
+    cluster
+        .until("a Set is refused", async || {
+            keys += 1;
+            let set = client.set(format!("q/{keys}"), vec![0u8; 600_000]).await;
+            matches!(set, Err(Error::DiskFull { .. }))
+        })
+        .await?;
+    reports(&cluster, follower, "WARNING", "policy q/*: writes").await?;
+    let refuses = cluster.metric(leader, "holdfast_policy_refuses_writes", &[]);
+    assert_eq!(refuses.await?, 1.0);
+    // A rolling restart must not wait for it.
+    assert_eq!(cluster.health(follower)?.0, Some(0));
+
+    for key in 1..keys {
+        client.delete(format!("q/{key}")).await?;
+    }
+    reports(&cluster, follower, "OK", "").await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_store_and_a_rejected_reload_last_until_a_good_reload() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::compute(|_, _| {
+        Answer::text("secret").header("cache-control", "no-store")
+    }));
+    let extra = users(&origin, "", ", stale_if_error: forever");
+    let setup = processes().in_memory().nodes(1, 1).extra(extra);
+    let cluster = setup.start().await?;
+    cluster.client(0).get("user/1").await?;
+    reports(&cluster, 0, "WARNING", "no-store cancels").await?;
+    let forbids = cluster.metric(0, "holdfast_upstream_forbids_storing", &[]);
+    assert_eq!(forbids.await?, 1.0);
+
+    change(&cluster, "forever", "forever, origin: ignored")?;
+    cluster.hang_up(0)?;
+    reports(&cluster, 0, "WARNING", "rejected its last reload").await?;
+
+    change(&cluster, "origin: ignored", "origin: ignore")?;
+    cluster.hang_up(0)?;
+    reports(&cluster, 0, "OK", "").await?;
+    stored(&cluster.client(0), "user/1").await?;
+    reports(&cluster, 0, "OK", "").await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn paused_upstream_with_a_short_runway_is_critical() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text("Ada"));
+    let extra = users(&origin, "", ", ttl: 2s, stale_if_error: 50min");
+    let setup = in_process().in_memory().nodes(1, 1).extra(extra);
+    let cluster = setup.start().await?;
+    let client = cluster.client(0);
+    stored(&client, "user/1").await?;
+
+    client.upstreams().pause("users").await?;
+    reports(&cluster, 0, "CRITICAL", "start to run out in").await?;
+    let runway = cluster.metric(0, "holdfast_upstream_runway_seconds", &[]);
+    let runway = runway.await?;
+    assert!((2_900.0..3_003.0).contains(&runway), "{runway}");
+
+    client.upstreams().resume("users").await?;
+    reports(&cluster, 0, "OK", "").await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_is_not_ready_while_its_snapshots_fail() -> anyhow::Result<()> {
+    let extra = "storage: {log_keep_entries: 10}";
+    let mut cluster = processes().extra(extra).start().await?;
+    cluster.until_level(2).await?;
+    let (leader, stuck) = (cluster.leader().await?, cluster.follower().await?);
+    cluster.stop_node(stuck).await?;
+    // These writes span several of the purges that run twice a second.
+    let client = cluster.client(leader);
+    for _ in 0..100 {
+        client.set("k", "v").await?;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+
+    // A node recreates the directory when it starts, and no snapshot may arrive before it is broken.
+    let others = [(stuck + 1) % 3, (stuck + 2) % 3];
+    others.iter().try_for_each(|&node| cluster.pause(node))?;
+    cluster.start_node(stuck).await?;
+    cluster.ready(stuck).await?;
+    let snapshots = cluster.data_dir(stuck).join("snapshots");
+    fs::remove_dir_all(&snapshots)?;
+    fs::write(&snapshots, "a file in place of the directory")?;
+    others.iter().try_for_each(|&node| cluster.resume(node))?;
+
+    let cause = "shard 0: cannot access the snapshot files";
+    reports(&cluster, leader, "CRITICAL", cause).await?;
+    let is_ready = async |expected: bool| {
+        let probe = cluster.admin(stuck, "/readyz").await;
+        let health = cluster.holdfast(stuck, &["cluster", "health", "--self"]);
+        probe.is_ok_and(|(code, body)| (code == 200, body.contains(cause)) == (expected, !expected))
+            && health.is_ok_and(|health| health.status.success() == expected)
+    };
+    cluster
+        .until("it is not ready", async || is_ready(false).await)
+        .await?;
+    let gauge = cluster.metric(stuck, "holdfast_replica_is_stuck", &[]);
+    assert_eq!(gauge.await?, 1.0);
+
+    fs::remove_file(&snapshots)?;
+    cluster
+        .until("it is ready", async || is_ready(true).await)
+        .await?;
+    reports(&cluster, leader, "OK", "").await?;
+    cluster.stop().await
+}
