@@ -956,6 +956,20 @@ tests:
         eval_time: 54m
         exp_samples: []
 
+  - name: RivalSuccessor lasts while the node is down, and ends when it reports no rival
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x5 0x10 1x5"}
+      - {series: 'holdfast_rival_successor{instance="node1:7402", job="holdfast"}', values: "0x1 1x3 stale _x10 0x5"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastRivalSuccessor", alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastRivalSuccessor", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastRivalSuccessor", alertstate="firing"}
+        eval_time: 18m
+        exp_samples: []
+
   # ---- no alert ----
 
   - name: a rolling restart of five nodes, each the leader in turn, fires no alert

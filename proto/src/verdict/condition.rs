@@ -36,6 +36,7 @@ conditions! {
     NoLeader: Critical,
     QuorumAtRisk: Critical,
     StateDiverged: Critical,
+    RivalSuccessor: Critical,
     RequestsFailing: Critical,
     DiskFull: Critical,
     UpstreamRunwayEnds: Critical,

@@ -36,6 +36,12 @@ const BY_TEXT: &[(&[&str], Condition, Effect, &str)] = &[
         "A recovered cluster has replaced this node's cluster. Send clients to the recovered cluster. A learner rejoins by itself; on a former voter, run: holdfastd rejoin",
     ),
     (
+        &["another successor runs at"],
+        Condition::RivalSuccessor,
+        Effect::Serving,
+        "Both clusters accept writes. Copy what you need from the one that you give up before you delete its data.",
+    ),
+    (
         &[IN_FAILOVER],
         Condition::FailoverActive,
         Effect::Serving,

@@ -309,6 +309,7 @@ fn every_condition_has_a_finding_with_its_own_advice() {
         "it does not respond",
         "its disk is full",
         "its disk is slow",
+        "another successor runs at b:7401",
         "its state of shard 0 has diverged from the majority",
         "it is 2000 entries behind",
     ];

@@ -179,6 +179,22 @@ groups:
             agrees, it cannot be repaired automatically. The cause is a hardware fault or a bug in Holdfast: check the
             machine's memory and disk, keep the node's log, and report it.
 
+      - record: holdfast:rival_successor:last
+        expr: |
+          holdfast_rival_successor == 1
+          or
+          (holdfast:rival_successor:last and on (cluster, namespace, job, instance) up == 0)
+
+      - alert: HoldfastRivalSuccessor
+        expr: max by (cluster, namespace, job) (holdfast:rival_successor:last)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} is one of two clusters that were recovered from the same one"
+          description: >-
+            Both accept writes, and each lacks those of the other. Run `holdfast check` to see where the other runs. Choose
+            one, send all clients to it, and stop the nodes of the other.
+
       # A leader's clock is off by more than a second, or any clock is two seconds from log time.
       - alert: HoldfastClockSkewed
         expr: holdfast_clock_is_skewed == 1 or abs(holdfast_log_time_ahead_seconds) >= 2
