@@ -424,6 +424,10 @@ impl NodeComponents {
             readiness.clone().report(reporter.clone())
         });
         let monitor = ConditionMonitor::attach(self.shown.clone());
+        let watcher = monitor.clone();
+        tasks.duty("voter outages", Span::current(), move || {
+            watcher.clone().watch_voters()
+        });
         tasks.duty("conditions", Span::current(), move || monitor.clone().run());
         let operations = self.operations.clone();
         tasks.duty("untaken answers", Span::current(), move || {

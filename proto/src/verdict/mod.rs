@@ -19,6 +19,8 @@ pub const SUPERSEDED: &str = "superseded by epoch ";
 pub const IN_FAILOVER: &str = "it is in failover mode, and serves reads without a leader";
 /// The default number of log entries that a node may lag without a warning.
 pub const LAG_MAX: u64 = 1_000;
+/// A voter that the quorum depends on may be down this long, as for a restart, before that is critical.
+pub const VOTER_OUTAGE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Smaller differences between log time and the clocks are not reported.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
@@ -118,6 +120,27 @@ pub fn reachable_voters(status: &StatusResponse, shard: &ShardStatus) -> usize {
     voters_up_to(status, shard, Effect::NotReady)
 }
 
+/// Returns the names of the shard's voters that are not ready, if it cannot afford to lose another.
+pub fn needed_voters(status: &StatusResponse, shard: &ShardStatus) -> Vec<String> {
+    if voters_up_to(status, shard, Effect::Serving) > shard.voters.len() / 2 + 1 {
+        return Vec::new();
+    }
+    let nodes = status.nodes.iter();
+    nodes
+        .filter(|node| shard.voters.contains(&node.name) && effect(node) > Effect::Serving)
+        .map(|node| node.name.clone())
+        .collect()
+}
+
+/// Returns the problem that a node reports once `voter` has been among the [`needed_voters`] for
+/// [`VOTER_OUTAGE_MAX`].
+pub fn long_outage(voter: &str) -> String {
+    let minutes = VOTER_OUTAGE_MAX.as_secs() / 60;
+    Condition::QuorumAtRisk.report(format!(
+        "voter {voter} has not been ready for over {minutes} minutes"
+    ))
+}
+
 /// Returns whether the upstream's breaker is open or its calls fail. An upstream that is rarely
 /// called never opens its breaker, so its last response counts.
 pub fn is_failing(upstream: &Upstream) -> bool {
@@ -177,16 +200,18 @@ fn detect(status: &StatusResponse, upstreams: &[Upstream], lag_max: u64) -> Vec<
     detected
 }
 
+/// Returns the worst effect of a node's problems.
+fn effect(node: &NodeStatus) -> Effect {
+    // Only a node that responded has a version.
+    if !node.healthy && node.version.is_empty() {
+        return Effect::NotVoting;
+    }
+    let effects = node.problems.iter().map(|text| Problem::parse(text).effect);
+    effects.max().unwrap_or(Effect::Serving)
+}
+
 /// Counts the shard's voters whose problems have at most the effect `worst`.
 fn voters_up_to(status: &StatusResponse, shard: &ShardStatus, worst: Effect) -> usize {
-    let effect = |node: &NodeStatus| {
-        // Only a node that responded has a version.
-        if !node.healthy && node.version.is_empty() {
-            return Effect::NotVoting;
-        }
-        let effects = node.problems.iter().map(|text| Problem::parse(text).effect);
-        effects.max().unwrap_or(Effect::Serving)
-    };
     let nodes = status.nodes.iter();
     nodes
         .filter(|node| shard.voters.contains(&node.name) && effect(node) <= worst)
@@ -248,14 +273,18 @@ fn leader_finding(status: &StatusResponse) -> Option<Detected> {
     Some(found(Condition::NoLeader, problem, advice))
 }
 
-/// Reports a shard that has lost a voter and cannot afford to lose another.
+/// Reports a shard that has long lacked a voter and cannot afford to lose another. Until then, the
+/// voter's own finding is a warning.
 fn risk_finding(status: &StatusResponse) -> Option<Detected> {
-    let count = |shard: &ShardStatus| {
-        let ready = voters_up_to(status, shard, Effect::Serving);
-        (ready, shard.voters.len())
+    let is_long_down = |voter: &String| {
+        let outage = long_outage(voter);
+        let mut nodes = status.nodes.iter();
+        nodes.any(|node| node.problems.contains(&outage))
     };
-    let mut counts = status.per_shard.iter().map(count);
-    let (ready, voters) = counts.find(|&(ready, all)| ready < all && ready <= all / 2 + 1)?;
+    let mut shards = status.per_shard.iter();
+    let shard = shards.find(|shard| needed_voters(status, shard).iter().any(is_long_down))?;
+    let ready = voters_up_to(status, shard, Effect::Serving);
+    let voters = shard.voters.len();
     Some(found(
         Condition::QuorumAtRisk,
         format!("the cluster is down to {ready} of {voters} voters"),
@@ -301,6 +330,8 @@ fn node_findings(node: &NodeStatus, lag_max: u64, has_leaders: bool) -> Vec<Dete
     };
     let problems = node.problems.iter().map(|text| Problem::parse(text));
     let mut findings: Vec<Detected> = problems
+        // This concerns another node, and `risk_finding` checks that it still holds.
+        .filter(|it| it.condition != Condition::QuorumAtRisk)
         .map(|it| of_node(it.condition, it.text, &it.advice(name, has_leaders)))
         .collect();
     if !node.healthy && findings.is_empty() {

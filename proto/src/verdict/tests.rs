@@ -319,7 +319,9 @@ fn every_condition_has_a_finding_with_its_own_advice() {
     node(&mut learner, "b").role = Role::Learner.into();
     node(&mut learner, "c").policies_differ = true;
     learner.expect = 5;
-    statuses.extend([learner, StatusResponse::default()]);
+    let mut at_risk = with_problems(&["it does not respond"]);
+    node(&mut at_risk, "a").problems = vec![long_outage("b")];
+    statuses.extend([learner, at_risk, StatusResponse::default()]);
     let mut upstreams = [upstream("paused"), upstream("failing")];
     upstreams[0].paused = true;
     upstreams[1].breaker = BreakerState::Open.into();
@@ -333,8 +335,19 @@ fn every_condition_has_a_finding_with_its_own_advice() {
 }
 
 #[test]
-fn missing_voter_is_critical_only_without_a_spare() {
+fn restarting_voter_is_a_warning() {
     let mut status = with_problems(&["it does not respond"]);
+    assert_eq!(needed_voters(&status, &status.per_shard[0]), ["b"]);
+    assert_eq!(conditions(&status, &[]), [Condition::NodeDown]);
+    // The report of another voter's outage lasts until the next sample.
+    node(&mut status, "a").problems = vec![long_outage("c")];
+    assert_eq!(conditions(&status, &[]), [Condition::NodeDown]);
+}
+
+#[test]
+fn long_missing_voter_is_critical_only_without_a_spare() {
+    let mut status = with_problems(&["it does not respond"]);
+    node(&mut status, "a").problems = vec![long_outage("b")];
     let expected = [Condition::QuorumAtRisk, Condition::NodeDown];
     assert_eq!(conditions(&status, &[]), expected);
     for name in ["d", "e"] {
@@ -368,10 +381,7 @@ fn stuck_replica_is_reported_by_its_cause_alone() {
     let status = with_problems(&[&stuck, "it has received no entries of shard 0 for 9 s"]);
     assert_eq!(
         problems(&findings(&status, &[], 0)),
-        [
-            (Severity::Critical, "the cluster is down to 2 of 3 voters"),
-            (Severity::Warning, format!("voter b: {cause}").as_str()),
-        ]
+        [(Severity::Warning, format!("voter b: {cause}").as_str())]
     );
 }
 

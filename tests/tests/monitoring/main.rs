@@ -16,7 +16,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use holdfast_proto::verdict::Condition;
+use holdfast_proto::verdict::{Condition, VOTER_OUTAGE_MAX};
 use serde_json::{Value, json};
 
 use self::{
@@ -157,6 +157,15 @@ fn alerts_and_manual_match_the_conditions_of_check() -> anyhow::Result<()> {
     };
     let documented: BTreeMap<_, _> = manual.lines().filter_map(row).collect();
     assert_eq!(documented, expected, "docs/monitoring.md");
+    Ok(())
+}
+
+#[test]
+fn check_waits_for_a_voter_as_long_as_the_alert() -> anyhow::Result<()> {
+    let (rules, alert) = (rules()?, Condition::QuorumAtRisk.alert());
+    let rule = rules.iter().find(|rule| rule["alert"] == alert.as_str());
+    let wait = format!("{}m", VOTER_OUTAGE_MAX.as_secs() / 60);
+    assert_eq!(rule.context("no such alert")?["for"], wait.as_str());
     Ok(())
 }
 

@@ -310,9 +310,9 @@ mod tests {
             "REQUESTS TO           REQ/S  FRESH  STALE ON ERROR   MISS FAILED OVERDUE EVICTED",
             "127.0.0.1:7402         1200   1000      0        0    2.0      0       0      40",
             "",
-            "the cluster is down to 2 of 3 voters",
             "voter c: it does not answer",
             "upstream orders is paused",
+            "",
             "",
             "",
             "",
@@ -340,9 +340,9 @@ mod tests {
             "orders       paused         3/32        2        1",
             "profiles     ok             3/32        2        1",
             "",
-            "the cluster is down to 2 of 3 voters",
             "voter c: it does not answer",
             "upstream orders is paused",
+            "",
             KEYS,
         ];
         assert_eq!(lines, expected, "\n{}", lines.join("\n"));

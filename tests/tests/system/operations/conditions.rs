@@ -139,7 +139,7 @@ async fn follower_is_not_ready_while_its_snapshots_fail() -> anyhow::Result<()> 
     others.iter().try_for_each(|&node| cluster.resume(node))?;
 
     let cause = "shard 0: cannot access the snapshot files";
-    reports(&cluster, leader, "CRITICAL", cause).await?;
+    reports(&cluster, leader, "WARNING", cause).await?;
     let is_ready = async |expected: bool| {
         let probe = cluster.admin(stuck, "/readyz").await;
         let health = cluster.holdfast(stuck, &["cluster", "health", "--self"]);

@@ -2,19 +2,22 @@
 //! check` and the web page. The thresholds are those of the alert rules. None of these conditions
 //! makes the node unhealthy; replication reports those that do.
 
+mod outages;
 mod trends;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use holdfast_proto::verdict::Condition;
+use holdfast_proto::verdict::{self, Condition};
 use holdfast_raft::task;
 use parking_lot::Mutex;
 
-use self::trends::Trends;
+use self::{outages::VoterOutages, trends::Trends};
 use super::AdminState;
 use crate::telemetry::methods::KINDS;
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
+/// A sample of the voters calls every member.
+const SAMPLE_VOTERS_EVERY: Duration = Duration::from_secs(60);
 /// The samples in 15 minutes.
 const LEADER_CHANGE_SAMPLES: usize = 90;
 const LEADER_CHANGES_MAX: u64 = 6;
@@ -33,6 +36,7 @@ pub(crate) struct ConditionMonitor {
 #[derive(Default)]
 struct History {
     trends: Trends,
+    outages: VoterOutages,
     requests_shed: u64,
     /// Each shard's count at each recent sample, the oldest first.
     leader_changes: VecDeque<Vec<u64>>,
@@ -59,6 +63,21 @@ impl ConditionMonitor {
         }
     }
 
+    /// Samples which voters are missing. Never returns.
+    pub(crate) async fn watch_voters(self: Arc<Self>) {
+        let replicas = &self.node.replicas;
+        loop {
+            task::until_next(SAMPLE_VOTERS_EVERY).await;
+            let status = Box::pin(replicas.status()).await;
+            let mut missing = Vec::new();
+            for shard in &status.per_shard {
+                missing.extend(verdict::needed_voters(&status, shard));
+            }
+            let now = replicas.clock().monotonic();
+            self.history.lock().outages.sample(missing, now);
+        }
+    }
+
     /// Returns the present problems. Reads only memory.
     fn problems(&self) -> Vec<String> {
         let mut problems: Problems = self.history.lock().trends.problems().collect();
@@ -79,7 +98,9 @@ impl ConditionMonitor {
             problems.push((Condition::ConfigReloadFailed, text.to_owned()));
         }
         let problems = problems.into_iter();
-        problems.map(|(it, text)| it.report(text)).collect()
+        let reports = problems.map(|(it, text)| it.report(text));
+        let outages = self.history.lock().outages.problems();
+        reports.chain(outages).collect()
     }
 
     fn check_upstreams(&self, problems: &mut Problems) {
