@@ -303,7 +303,7 @@ impl Replicas {
     }
 
     /// Returns the reason this node should get no traffic while another has newer data: one of its
-    /// replicas cannot catch up, and not every member is in that situation.
+    /// replicas cannot catch up, and a member that can take its clients is not in that situation.
     pub fn why_withdrawn(&self) -> Option<String> {
         self.maintenance.why_withdrawn()
     }
