@@ -1,6 +1,6 @@
 //! Estimates the runway of upstreams that are not called, because they are paused or a shard has no
 //! leader. No failed fetch records an expiry then, so this reads the entries that have been due the
-//! longest.
+//! longest. Also drops the expiries that failed fetches recorded for values that are gone.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -12,6 +12,8 @@ use super::Refresher;
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// How many due entries an estimate reads, over all shards.
 const SAMPLED_ENTRIES: usize = 256;
+/// How many outdated expiries of one upstream a round drops.
+const DROPPED_MAX: usize = 1024;
 
 impl Refresher {
     pub(super) async fn estimate_idle_runways(self: Arc<Self>) {
@@ -27,6 +29,28 @@ impl Refresher {
             }
             for name in &names {
                 *self.queue(name).idle_end.lock() = first_ends.remove(name);
+                self.drop_outdated_ends(name).await;
+            }
+        }
+    }
+
+    /// Drops recorded expiries until the first is that of a value at risk. Only a successful fetch
+    /// clears a failure, and a key that is not read again gets none.
+    async fn drop_outdated_ends(&self, upstream: &str) {
+        let queue = self.queue(upstream);
+        let failures = &queue.gate.failures;
+        for _ in 0..DROPPED_MAX {
+            let Some(key) = failures.first_to_end() else {
+                return;
+            };
+            let Some(replica) = self.replicas.of_key(&key) else {
+                return;
+            };
+            let Ok(stored) = replica.peek(&key).await else {
+                return;
+            };
+            if !failures.drop_outdated_end(&key, stored.as_ref(), replica.now()) {
+                return;
             }
         }
     }

@@ -38,6 +38,8 @@ const RETRY_AFTER_CAPS: u32 = 10;
 /// How long past its next attempt the failure of a key without a value is still reported. A later
 /// leader may have fetched the key since, and lost it again.
 const ABSENT_REPORTED_FOR_MS: Millis = 600_000;
+/// How long a value that expired without a refresh still counts as the end of the runway.
+const EXPIRED_REPORTED_FOR_MS: Millis = 300_000;
 
 /// Consecutive failed fetches of one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,6 +74,8 @@ struct FailureIndex {
     by_next_attempt: BTreeSet<(Millis, Key)>,
     /// Keys with a value that `retries` has not returned yet.
     pending_retries: BTreeSet<(Millis, Key)>,
+    /// The failures that have an `expires_at`.
+    by_end: BTreeSet<(Millis, Key)>,
 }
 
 #[derive(Clone, Copy)]
@@ -218,19 +222,35 @@ impl FailureTracker {
 
     /// Returns the earliest expiry among the values that cannot be refreshed.
     pub(crate) fn first_end(&self) -> Option<Millis> {
-        let known = self.known.lock();
-        let ends = known
-            .failures
-            .values()
-            .filter_map(|(held, _)| held.expires_at);
-        ends.min()
+        self.known.lock().by_end.first().map(|(end, _)| *end)
+    }
+
+    /// Returns the key whose value expires at [`first_end`](Self::first_end).
+    pub(crate) fn first_to_end(&self) -> Option<Key> {
+        self.known.lock().by_end.first().map(|(_, key)| key.clone())
+    }
+
+    /// Stops counting the expiry of a key's value if it was deleted or replaced, or expired a while
+    /// ago. `stored` is the key's present entry. Returns whether it did.
+    pub(crate) fn drop_outdated_end(&self, key: &Key, stored: Option<&View>, now: Millis) -> bool {
+        let mut known = self.known.lock();
+        let Some(held) = known.failures.get(key).map(|(held, _)| *held) else {
+            return false;
+        };
+        let is_outdated = held.expires_at.is_some_and(|end| match stored {
+            Some(view) if held.of != Some(ValueIdentity::from(view)) => true,
+            None if now < end => true,
+            _ => now >= after(end, EXPIRED_REPORTED_FOR_MS),
+        });
+        if is_outdated {
+            known.move_end(key, None);
+        }
+        is_outdated
     }
 
     /// Records the new expiry of a value that cannot be refreshed. The lock-free copy does not need it.
     pub(crate) fn extended(&self, key: &Key, expires_at: Millis) {
-        if let Some((held, _)) = self.known.lock().failures.get_mut(key) {
-            held.expires_at = held.expires_at.and(Some(expires_at));
-        }
+        self.known.lock().move_end(key, Some(expires_at));
     }
 
     /// Clears the key's failure after a successful fetch.
@@ -286,10 +306,11 @@ impl FailureIndex {
         self.remove(key);
         if self.failures.len() >= keys_max
             && let Some((_, soonest)) = self.by_next_attempt.pop_first()
-            && let Some((forgotten, _)) = self.failures.remove(&soonest)
         {
-            let attempt = (forgotten.failure.next_attempt_ms, soonest);
-            self.pending_retries.remove(&attempt);
+            self.remove(&soonest);
+        }
+        if let Some(end) = held.expires_at {
+            self.by_end.insert((end, key.clone()));
         }
         let attempt = (held.failure.next_attempt_ms, key.clone());
         if held.of.is_some() {
@@ -304,6 +325,20 @@ impl FailureIndex {
             let attempt = (held.failure.next_attempt_ms, key.clone());
             self.by_next_attempt.remove(&attempt);
             self.pending_retries.remove(&attempt);
+            if let Some(end) = held.expires_at {
+                self.by_end.remove(&(end, key.clone()));
+            }
+        }
+    }
+
+    /// Changes or clears the expiry of a failure that has one.
+    fn move_end(&mut self, key: &Key, to: Option<Millis>) {
+        if let Some((held, _)) = self.failures.get_mut(key)
+            && let Some(from) = held.expires_at
+        {
+            held.expires_at = to;
+            self.by_end.remove(&(from, key.clone()));
+            self.by_end.extend(to.map(|end| (end, key.clone())));
         }
     }
 }
@@ -535,6 +570,34 @@ mod tests {
     }
 
     #[test]
+    fn expiry_counts_only_while_its_value_is_at_risk() {
+        let policy = policy();
+        let version = |version: Revision| {
+            View::from(EntryRecord {
+                version,
+                fresh_until_ms: 8_000,
+                stale_if_error_ms: 1_000,
+                ..Default::default()
+            })
+        };
+        let (failed, newer) = (version(7), version(8));
+        let end_with = |stored: Option<&View>, now: Millis| {
+            let failures = FailureTracker::default();
+            failures.note(&key(0), Some(&failed), &policy, &REFUSED, 0, 1.0);
+            assert_eq!(failures.first_to_end(), Some(key(0)));
+            failures.drop_outdated_end(&key(0), stored, now);
+            failures.first_end()
+        };
+        assert_eq!(end_with(Some(&failed), 1_000), Some(9_000));
+        assert_eq!(end_with(None, 1_000), None, "deleted");
+        assert_eq!(end_with(Some(&newer), 1_000), None, "replaced");
+        assert_eq!(end_with(None, 10_000), Some(9_000), "just expired");
+        let later = 9_000 + EXPIRED_REPORTED_FOR_MS;
+        assert_eq!(end_with(None, later), None);
+        assert_eq!(end_with(Some(&failed), later), None);
+    }
+
+    #[test]
     fn success_resets_the_count() {
         let (failures, policy, record) = (FailureTracker::default(), policy(), value(7));
         (0..5).for_each(|_| _ = failures.note(&key(0), Some(&record), &policy, &REFUSED, 0, 1.0));
@@ -546,6 +609,18 @@ mod tests {
                 .count,
             1
         );
+    }
+
+    #[test]
+    fn evicted_failure_leaves_no_expiry() {
+        let failures = FailureTracker {
+            keys_max: 1,
+            ..Default::default()
+        };
+        failures.note(&key(0), Some(&value(7)), &policy(), &REFUSED, 0, 1.0);
+        assert_eq!(failures.first_to_end(), Some(key(0)));
+        failures.note(&key(1), None, &policy(), &REFUSED, 0, 1.0);
+        assert_eq!(failures.first_end(), None);
     }
 
     #[test]

@@ -472,7 +472,6 @@ impl FetchQueue {
     }
 
     pub(crate) fn backlog(&self) -> UpstreamBacklog {
-        // This scans all failures, so do it before taking the lock.
         let first_end = self.gate.failures.first_end();
         let flights = self.flights.lock();
         UpstreamBacklog {
