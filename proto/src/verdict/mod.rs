@@ -190,6 +190,16 @@ fn detect(status: &StatusResponse, upstreams: &[Upstream], lag_max: u64) -> Vec<
     detected.extend(nodes.flat_map(|node| node_findings(node, lag_max, has_leaders)));
     detected.extend(clock_finding(status));
     detected.extend(upstreams.iter().filter_map(upstream_finding));
+    // A node that is cut off, or whose own last call failed, does not see that the others refresh.
+    detected.retain(|(condition, finding)| {
+        let is_refuted = |upstream: &Upstream| {
+            let subject = format!("upstream {}: ", upstream.name);
+            finding.problem.starts_with(&subject) && is_refreshed(upstream)
+        };
+        !(has_leaders
+            && *condition == Condition::UpstreamRunwayEnds
+            && upstreams.iter().any(is_refuted))
+    });
     // Several nodes may report the same upstream or policy.
     let mut subjects = HashSet::new();
     detected.retain(|(condition, finding)| {
@@ -198,6 +208,16 @@ fn detect(status: &StatusResponse, upstreams: &[Upstream], lag_max: u64) -> Vec<
     });
     detected.sort_by_key(|(_, finding)| Reverse(finding.severity));
     detected
+}
+
+/// Returns whether the upstream is called, and at most a tenth of all nodes' recent calls failed.
+fn is_refreshed(upstream: &Upstream) -> bool {
+    let calls: u64 = upstream.nodes.iter().map(|at| at.calls).sum();
+    let failed: u64 = upstream.nodes.iter().map(|at| at.calls_failed).sum();
+    !upstream.paused
+        && upstream.breaker() != BreakerState::HalfOpen
+        && !is_failing(upstream)
+        && failed <= calls / 10
 }
 
 /// Returns the worst effect of a node's problems.

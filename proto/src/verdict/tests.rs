@@ -406,3 +406,21 @@ fn old_replica_is_reported_only_while_there_is_a_leader() {
     status.per_shard[0].leader.clear();
     assert_eq!(conditions(&status, &[]), [Condition::NoLeader]);
 }
+
+#[test]
+fn short_runway_on_one_node_needs_a_cause_in_the_cluster() {
+    let mut status = status();
+    let runway = Condition::UpstreamRunwayEnds;
+    node(&mut status, "b").problems = vec![runway.report("upstream p: its values run out")];
+    let is_reported = |status: &StatusResponse, change: fn(&mut Upstream)| {
+        let mut upstreams = [upstream("p"), upstream("other")];
+        change(&mut upstreams[0]);
+        conditions(status, &upstreams).contains(&runway)
+    };
+    assert!(!is_reported(&status, |p| p.nodes[0].calls_failed = 4));
+    assert!(is_reported(&status, |p| p.nodes[0].calls_failed = 5));
+    assert!(is_reported(&status, |p| p.paused = true));
+    assert!(is_reported(&status, |p| p.set_breaker(BreakerState::Open)));
+    status.per_shard[0].leader.clear();
+    assert!(is_reported(&status, |_| {}));
+}

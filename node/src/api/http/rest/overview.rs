@@ -137,10 +137,16 @@ impl Overview {
         json!({"name": node.name, "usage": usage})
     }
 
-    /// Returns the shortest runway of an upstream that any node knows.
+    /// Returns the shortest runway of an upstream that a leader knows, or any node while a shard has
+    /// no leader that responds.
     fn runway(&self, upstream: &str) -> Option<Millis> {
-        let reported = self.usages.values().flat_map(|usage| &usage.runway_ms);
-        reported
+        let shards = &self.status.per_shard;
+        let has_leaders = shards.iter().all(|it| self.usages.contains_key(&it.leader));
+        let leads = |node: &str| shards.iter().any(|it| it.leader == node);
+        self.usages
+            .iter()
+            .filter(|(node, _)| !has_leaders || leads(node.as_str()))
+            .flat_map(|(_, usage)| &usage.runway_ms)
             .filter(|(name, _)| name.as_str() == upstream)
             .map(|(_, &left)| left)
             .min()
