@@ -542,6 +542,24 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastCertificateExpiresSoon", alertstate="firing", instance="node1:7402", job="holdfast", listener="peer", severity="critical"}', value: 1}
 
+  - name: A certificate for one day alerts only when its renewal is late
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_tls_certificate_expiry_timestamp_seconds{instance="node1:7402", job="holdfast", listener="peer"}', values: "28800x330"}
+      - {series: 'holdfast_tls_certificate_lifetime_seconds{instance="node1:7402", job="holdfast", listener="peer"}', values: "86400x330"}
+    promql_expr_test:
+      - expr: ALERTS{alertname=~"HoldfastCertificate.*"}
+        eval_time: 119m
+        exp_samples: []
+      - expr: ALERTS{alertname=~"HoldfastCertificate.*"}
+        eval_time: 4h
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastCertificateExpires", alertstate="firing", instance="node1:7402", job="holdfast", listener="peer", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname=~"HoldfastCertificate.*"}
+        eval_time: 320m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastCertificateExpiresSoon", alertstate="firing", instance="node1:7402", job="holdfast", listener="peer", severity="critical"}', value: 1}
+
   - name: ConfigReloadFailed fires unless the file is corrected in time
     interval: 1m
     input_series:

@@ -204,9 +204,12 @@ impl Connections {
         }
     }
 
-    /// Returns the Unix time at which this listener's certificate expires.
-    pub(crate) fn certificate_expires_at(&self) -> Option<i64> {
-        self.tls.load().as_ref().map(|tls| tls.expires_at)
+    /// Returns the Unix time at which this listener's certificate expires, and its lifetime in seconds.
+    pub(crate) fn certificate_expiry(&self) -> Option<(i64, u64)> {
+        self.tls
+            .load()
+            .as_ref()
+            .map(|tls| (tls.expires_at, tls.lifetime))
     }
 
     /// Performs the TLS handshake, if any. Returns `None` if it fails.

@@ -470,9 +470,26 @@ groups:
           or
           (holdfast:tls_certificate_expiry_timestamp_seconds:last and on (cluster, namespace, job, instance) up == 0)
 
-      # Certificates are usually renewed a month before they expire. Lower both thresholds for short-lived ones.
+      - record: holdfast:tls_certificate_lifetime_seconds:last
+        expr: |
+          holdfast_tls_certificate_lifetime_seconds
+          or
+          (holdfast:tls_certificate_lifetime_seconds:last and on (cluster, namespace, job, instance) up == 0)
+
+      # Certificates are usually renewed with a third of their lifetime left. Older nodes report no lifetime.
+      - record: holdfast:tls_certificate_nearly_expired:seconds
+        expr: |
+          holdfast:tls_certificate_expiry_timestamp_seconds:last - time() < 2 * 86400
+          unless
+          holdfast:tls_certificate_expiry_timestamp_seconds:last - time() > holdfast:tls_certificate_lifetime_seconds:last / 8
+
       - alert: HoldfastCertificateExpires
-        expr: holdfast_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400 >= 2 * 86400
+        expr: |
+          holdfast_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          unless
+          holdfast_tls_certificate_expiry_timestamp_seconds - time() > holdfast_tls_certificate_lifetime_seconds / 4
+          unless
+          holdfast:tls_certificate_nearly_expired:seconds
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -482,7 +499,7 @@ groups:
             reloads new files without a restart.
 
       - alert: HoldfastCertificateExpiresSoon
-        expr: holdfast:tls_certificate_expiry_timestamp_seconds:last - time() < 2 * 86400
+        expr: holdfast:tls_certificate_nearly_expired:seconds
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -174,6 +174,11 @@ fn register_connections(add: &mut Registrar, listeners: &Listeners) {
         "Unix time at which a listener's certificate or one of its issuers expires",
         Family::<ListenerLabel, Gauge>::default(),
     );
+    let lifetime = add.seconds(
+        "tls_certificate_lifetime",
+        "Length of the validity period of the certificate in a listener's chain that expires first",
+        Family::<ListenerLabel, Gauge>::default(),
+    );
     for connections in [
         &listeners.client,
         &listeners.peer,
@@ -191,8 +196,9 @@ fn register_connections(add: &mut Registrar, listeners: &Listeners) {
         unproven
             .get_or_create(&label)
             .inc_by(connections.handshake_failures());
-        if let Some(at) = connections.certificate_expires_at() {
+        if let Some((at, seconds)) = connections.certificate_expiry() {
             expiry.get_or_create(&label).set(at);
+            lifetime.get_or_create(&label).set(signed(seconds));
         }
     }
     if let Some(count) = resources::descriptors_open() {

@@ -11,6 +11,8 @@ pub struct Certificate {
     pub(crate) names: Vec<String>,
     /// Unix time in seconds.
     pub(crate) expires_at: i64,
+    /// The length of the validity period in seconds.
+    pub(crate) lifetime: u64,
 }
 
 /// A pattern for certificate names: an exact name, or `*.` and a domain, where `*` matches one
@@ -26,9 +28,11 @@ impl Certificate {
             format!("cannot read the certificate's subject alternative names: {error}")
         })?;
         let names = names.iter().flat_map(|names| &names.value.general_names);
+        let expires_at = parsed.validity().not_after.timestamp();
         Ok(Self {
             names: names.filter_map(name).collect(),
-            expires_at: parsed.validity().not_after.timestamp(),
+            expires_at,
+            lifetime: expires_at.abs_diff(parsed.validity().not_before.timestamp()),
         })
     }
 
@@ -130,11 +134,13 @@ mod tests {
         let mut params =
             rcgen::CertificateParams::new(vec!["Jobs.cache.svc".to_owned(), "10.0.0.1".to_owned()])
                 .unwrap();
+        params.not_before = rcgen::date_time_ymd(2039, 12, 31);
         params.not_after = rcgen::date_time_ymd(2040, 1, 1);
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = Certificate::parse(params.self_signed(&key).unwrap().der()).unwrap();
         assert_eq!(certificate.names, ["jobs.cache.svc", "10.0.0.1"]);
         assert_eq!(certificate.expires_at, 2_208_988_800);
+        assert_eq!(certificate.lifetime, 86_400);
         assert!(Certificate::parse(b"nonsense").is_err());
     }
 }

@@ -39,6 +39,8 @@ pub struct ListenerTls {
     pub(crate) or_plain: bool,
     /// The Unix time at which our certificate or one of its issuers first expires.
     pub(crate) expires_at: i64,
+    /// The length of that certificate's validity period in seconds.
+    pub(crate) lifetime: u64,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
@@ -120,10 +122,12 @@ impl ListenerTls {
             })
             .map_err(|error| error.to_string())?;
         server.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+        let first = identity.first_to_expire()?;
         Ok(Self {
             server: Arc::new(server),
             or_plain,
-            expires_at: identity.expires_at()?,
+            expires_at: first.expires_at,
+            lifetime: first.lifetime,
             verifier,
         })
     }

@@ -35,14 +35,16 @@ impl Identity {
         Certificate::parse(own)
     }
 
-    /// Returns the earliest expiry in the chain, as Unix time in seconds.
-    pub(super) fn expires_at(&self) -> Result<i64, String> {
-        let ends = self
-            .chain
-            .iter()
-            .map(|der| Certificate::parse(der).map(|certificate| certificate.expires_at));
-        let ends: Result<Vec<i64>, String> = ends.collect();
-        ends.map(|ends| ends.into_iter().min().unwrap_or(i64::MAX))
+    /// Parses the certificate of the chain that expires first.
+    pub(super) fn first_to_expire(&self) -> Result<Certificate, String> {
+        let mut first = self.certificate()?;
+        for der in self.chain.iter().skip(1) {
+            let issuer = Certificate::parse(der)?;
+            if issuer.expires_at < first.expires_at {
+                first = issuer;
+            }
+        }
+        Ok(first)
     }
 }
 

@@ -506,6 +506,7 @@ mod tests {
         let certificate = Certificate {
             names: vec!["jobs.svc".into()],
             expires_at: 0,
+            lifetime: 0,
         };
         let mut shown = Credentials {
             authorization: None,
@@ -517,6 +518,7 @@ mod tests {
         let stranger = Certificate {
             names: vec!["other.svc".into()],
             expires_at: 0,
+            lifetime: 0,
         };
         let shown = Credentials {
             authorization: None,

@@ -157,14 +157,12 @@ impl ConditionMonitor {
         let now = self.node.replicas.clock().wall_ms() / 1000;
         // The Redis listener uses the client listener's certificate.
         for connections in [&listeners.client, &listeners.peer, &listeners.admin] {
-            let Some(expires_at) = connections.certificate_expires_at() else {
+            let Some((expires_at, lifetime)) = connections.certificate_expiry() else {
                 continue;
             };
             let left = u64::try_from(expires_at).map_or(0, |at| at.saturating_sub(now));
-            let condition = match left / DAY_SECONDS {
-                0..2 => Condition::CertificateExpiresSoon,
-                2..14 => Condition::CertificateExpires,
-                _ => continue,
+            let Some(condition) = certificate_condition(left, lifetime) else {
+                continue;
             };
             let listener = connections.listener();
             let text = match left {
@@ -234,6 +232,18 @@ impl ConditionMonitor {
     }
 }
 
+/// Judges a certificate by its remaining and total seconds. A short-lived one is usually renewed with
+/// a third of its lifetime left.
+fn certificate_condition(left: u64, lifetime: u64) -> Option<Condition> {
+    if left < 2 * DAY_SECONDS && left <= lifetime / 8 {
+        Some(Condition::CertificateExpiresSoon)
+    } else if left < 14 * DAY_SECONDS && left <= lifetime / 4 {
+        Some(Condition::CertificateExpires)
+    } else {
+        None
+    }
+}
+
 /// Formats a time span, in whole minutes if it has any.
 fn span(seconds: u64) -> humantime::FormattedDuration {
     let rounded = if seconds < 60 {
@@ -242,4 +252,21 @@ fn span(seconds: u64) -> humantime::FormattedDuration {
         seconds - seconds % 60
     };
     humantime::format_duration(Duration::from_secs(rounded))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_lived_certificate_is_reported_only_when_its_renewal_is_late() {
+        let of = |hours: u64, days: u64| certificate_condition(hours * 3600, days * DAY_SECONDS);
+        let late = Some(Condition::CertificateExpires);
+        let soon = Some(Condition::CertificateExpiresSoon);
+        assert_eq!([8, 5, 2, 0].map(|it| of(it, 1)), [None, late, soon, soon]);
+        assert_eq!(
+            [336, 335, 48, 47].map(|it| of(it, 90)),
+            [None, late, late, soon]
+        );
+    }
 }
