@@ -43,7 +43,7 @@ use crate::{
         task::{DUTY, Tasks, every},
     },
     state::SharedBudgets,
-    storage::{MemoryBudget, Stores, space::DiskSpace},
+    storage::{MemoryBudget, Stores, copies::SNAPSHOTS_DIR, space::DiskSpace},
     transport::{Identity, Peers},
 };
 
@@ -97,7 +97,7 @@ impl Replicas {
             stores.memory_budget().log_tail,
         );
         let scratch = match durable {
-            Some(dir) => dir.join("snapshots"),
+            Some(dir) => dir.join(SNAPSHOTS_DIR),
             None => std::env::temp_dir().join(format!(
                 "holdfast-{}-{:x}",
                 options.name,

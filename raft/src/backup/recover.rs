@@ -322,6 +322,11 @@ fn copy(
     old.open_state(shard)?.checkpoint(&copy)?;
     drop(new.install_state(shard, &copy)?);
     let state = State::unloaded(new, shard, MEMORY_BYTES)?;
+    if state.is_discarded() {
+        return Err(invalid_data(format!(
+            "this node gave up its state of shard {shard} to make room for a snapshot, which it has not installed. Recover another node, or restore a backup"
+        )));
+    }
     owner::claim(state.generation().store.as_ref(), &cluster.cluster_id)?;
     Ok(state)
 }

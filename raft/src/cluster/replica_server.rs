@@ -116,12 +116,13 @@ impl ReplicaService for ReplicaServer {
             } else {
                 packed::unpack(&message.packed_entries)?
             };
-            append_request(
+            let rpc = append_request(
                 message.vote,
                 message.prev_log_id,
                 entries,
                 message.leader_commit,
-            )
+            )?;
+            target.check_append(&rpc).map(|()| rpc)
         });
         Ok(Response::new(answers(replica, requests).boxed()))
     }
@@ -144,6 +145,7 @@ impl ReplicaService for ReplicaServer {
             message.entries,
             message.leader_commit,
         )?;
+        replica.check_append(&rpc)?;
         let response = replica.raft().append_entries(rpc).await.map_err(fatal)?;
         let result = match response {
             AppendEntriesResponse::Success => append_response::Result::Success(wire::Appended {}),
@@ -247,9 +249,9 @@ impl ReplicaService for ReplicaServer {
         if !is_target {
             replica.campaign().yield_to_transfer(vote.leader_id.term);
         }
-        if replica.is_diverged() {
+        if !replica.state().is_usable() {
             return Err(Status::unavailable(
-                "this replica has diverged from the majority and cannot lead",
+                "this replica's state is diverged or discarded, so it cannot lead",
             ));
         }
         Self::may_vote(&replica)?;
@@ -296,14 +298,22 @@ impl ReplicaService for ReplicaServer {
         let sender_vote = header.vote;
         let vote = vote_from(header.vote).map_err(missing)?;
         if header.repair
-            && !(replica.is_diverged()
-                && replica.is_from_leader(sender_vote.as_ref(), header.header.as_ref()))
+            && (replica.state().is_usable()
+                || !replica.is_from_leader(sender_vote.as_ref(), header.header.as_ref()))
         {
             return Err(Status::failed_precondition(
                 "this replica does not need a snapshot from this node",
             ));
         }
-        // The old state keeps serving reads until it is replaced.
+        if !header.repair
+            && let Some(vote) = replica.snapshots().decline(vote, &header).await?
+        {
+            return Ok(Response::new(wire::InstallSnapshotResponse {
+                header: Some(replica.reply()),
+                vote: Some(vote_to(&vote)),
+            }));
+        }
+        // The old state keeps serving reads until it is replaced, if there is room for both.
         let received = replica.snapshots().receive(&header, &mut parts).await;
         attempt.record(received.as_ref().err());
         let (dir, applied, bytes) =
@@ -332,10 +342,13 @@ impl ReplicaService for ReplicaServer {
         }
         let _installing = replica.begin_install();
         tracing::info!(shard = replica.shard(), bytes, "installing a snapshot");
-        let snapshot = Snapshot {
-            meta,
-            snapshot: SnapshotData::Received { dir, bytes },
+        let snapshot = if replica.state().is_usable() {
+            SnapshotData::Received { dir, bytes }
+        } else {
+            replica.repair(dir).await.map_err(fatal)?;
+            SnapshotData::Installed { bytes }
         };
+        let snapshot = Snapshot { meta, snapshot };
         let response = replica
             .raft()
             .install_full_snapshot(vote, snapshot)

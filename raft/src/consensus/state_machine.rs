@@ -41,6 +41,8 @@ pub(crate) enum SnapshotData {
     Promise(Arc<State>),
     /// Received files, verified and synced. They are removed unless they are installed.
     Received { dir: ScratchDir, bytes: u64 },
+    /// A snapshot that has already replaced an unusable state. Only the log remains to be reset.
+    Installed { bytes: u64 },
 }
 
 pub(crate) struct StateMachine {
@@ -100,8 +102,8 @@ impl RaftStateMachine<Types> for StateMachine {
                 committed.push(entry_to(&entry).into());
                 responders.push(responder);
             }
-            self.state.may_apply().await;
             while !committed.is_empty() {
+                self.state.may_apply().await?;
                 let is_awaited = responders.iter().any(Option::is_some);
                 let outcomes = apply_batch(&self.state, &mut committed, is_awaited).await?;
                 for (responder, outcomes) in responders.drain(..outcomes.len()).zip(outcomes) {
@@ -127,19 +129,26 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn install_snapshot(
         &mut self,
-        _meta: &SnapshotMeta,
+        meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
         let (dir, bytes) = match snapshot {
-            SnapshotData::Received { dir, bytes } => (dir, bytes),
+            SnapshotData::Received { dir, bytes } => (Some(dir), bytes),
+            SnapshotData::Installed { bytes } => (None, bytes),
             // This replica's own state needs no install.
             SnapshotData::Promise(source) if Arc::ptr_eq(&source, &self.state) => return Ok(()),
-            SnapshotData::Promise(source) => (self.snapshots.copy(source).await?, 0),
+            SnapshotData::Promise(source) => (Some(self.snapshots.copy(source).await?), 0),
         };
-        let state = self.state.clone();
-        let record =
-            task::blocking_io(move || state.install(dir.path(), InstallMode::Newer)).await?;
-        if let Some(meta) = snapshot_meta(&record)? {
+        // A repair may have taken the state beyond the snapshot.
+        let applied = self.state.applied_record().last_applied.map(log_id_from);
+        let is_beyond = self.state.is_usable() && applied > meta.last_log_id;
+        let (state, mut installed) = (self.state.clone(), Some(meta.clone()));
+        if let Some(dir) = dir.filter(|_| !is_beyond) {
+            let install = move || state.install(dir.path(), InstallMode::Newer);
+            let record = task::blocking_io(install).await?;
+            installed = snapshot_meta(&record)?;
+        }
+        if let Some(meta) = installed {
             announce(&self.current, meta);
         }
         self.events.snapshot_installed(self.state.shard(), bytes);
@@ -240,6 +249,10 @@ async fn apply_batch(
 /// Applies the committed log to the state before openraft starts. openraft's own replay would hold
 /// 64 entries at once, whatever their size.
 pub(crate) async fn replay(state: &Arc<State>, log: &mut ShardLog) -> io::Result<()> {
+    if state.is_discarded() {
+        // Otherwise openraft would not start before it has applied the committed entries.
+        return log.forget_committed().await;
+    }
     let committed = log.read_committed().await?;
     let end = committed.map_or(0, |committed| committed.index + 1);
     loop {

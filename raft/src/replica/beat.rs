@@ -8,7 +8,7 @@ use openraft::{ServerState, type_config::async_runtime::watch::WatchReceiver as 
 use smallvec::SmallVec;
 
 use super::Replica;
-use crate::consensus::types::vote_to;
+use crate::{consensus::types::vote_to, state::State};
 
 impl Replica {
     /// On the leader, passes each follower and its part of the next Beat to `add`.
@@ -59,7 +59,10 @@ impl Replica {
             };
             self.check_majority_hash(Some(&vote), Some(&header));
         }
-        let applied = self.state.applied();
+        let applied = self
+            .reported_state()
+            .map(State::applied)
+            .unwrap_or_default();
         Some(ShardBeatAck {
             shard: self.shard,
             term: beat.term,
@@ -67,7 +70,7 @@ impl Replica {
             revision: applied.revision,
             mark: self.leader_clock.mark(),
             state_hash: self.state.hash(),
-            diverged: self.is_diverged(),
+            diverged: !self.state.is_usable(),
         })
     }
 

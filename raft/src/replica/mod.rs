@@ -5,6 +5,7 @@
 mod beat;
 pub(crate) mod evict;
 mod forward;
+mod install;
 mod leader;
 mod lookup;
 mod open;
@@ -111,8 +112,8 @@ pub struct Replica {
     leads: watch::Sender<Option<u64>>,
     /// The cached `Role`, updated whenever Raft reports a change.
     noted_role: AtomicI32,
-    /// The state differs from the majority's.
-    diverged: Arc<AtomicBool>,
+    /// The last snapshot that was offered is older than the unusable state.
+    leader_is_behind: AtomicBool,
     /// On the leader: no majority of the voters has the same state.
     split: AtomicBool,
     agreed: Arc<MajorityHash>,
@@ -280,9 +281,9 @@ impl Replica {
         self.leader_clock.read_index_time()
     }
 
-    /// Returns true if the replica is catching up or has diverged. It must not serve local reads.
+    /// Returns true if the replica is catching up, or has no usable state. It must not serve local reads.
     pub fn must_catch_up(&self) -> bool {
-        self.must_catch_up.load(Ordering::Relaxed) || self.is_diverged()
+        self.must_catch_up.load(Ordering::Relaxed) || !self.state.is_usable()
     }
 
     /// Returns true if the log lost acknowledged entries. Until it has caught up, the replica does
@@ -432,10 +433,6 @@ impl Replica {
         &self.raft
     }
 
-    pub(crate) fn snapshots(&self) -> &snapshot::Sender {
-        &self.snapshots
-    }
-
     /// Returns the header for a request to a peer about this shard.
     pub fn header(&self, to: u64) -> Header {
         self.peers.header(to, self.shard)
@@ -445,9 +442,15 @@ impl Replica {
     pub fn reply(&self) -> ReplyHeader {
         ReplyHeader {
             mark: Some(self.leader_clock.mark()),
-            diverged: self.is_diverged(),
-            ..self.peers.reply(Some(&self.state))
+            diverged: !self.state.is_usable(),
+            ..self.peers.reply(self.reported_state())
         }
+    }
+
+    /// Returns the state whose position peers are told. A discarded one reports as diverged at index 0,
+    /// so that leaders of every release repair it.
+    fn reported_state(&self) -> Option<&State> {
+        (!self.is_discarded()).then_some(&*self.state)
     }
 
     pub(crate) fn campaign(&self) -> &Campaign {

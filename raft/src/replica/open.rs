@@ -144,7 +144,6 @@ impl Replica {
             leader_clock: leader_clock.clone(),
             log_is_short: log_is_short.clone(),
         });
-        let diverged = Arc::new(AtomicBool::new(state.is_held()));
         let campaign = Arc::new(Campaign::new(
             shard,
             raft.clone(),
@@ -152,7 +151,7 @@ impl Replica {
             peers.clone(),
             leader_clock.clone(),
             log_is_short.clone(),
-            diverged.clone(),
+            state.unusable_flag(),
         ));
         let tasks = Tasks::new(events.clone());
         let leader = watch::Sender::new(None);
@@ -190,7 +189,7 @@ impl Replica {
             leader,
             leads: watch::Sender::new(None),
             noted_role: AtomicI32::default(),
-            diverged,
+            leader_is_behind: AtomicBool::new(false),
             split: AtomicBool::new(false),
             agreed,
             refuses_values,

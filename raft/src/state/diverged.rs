@@ -1,5 +1,8 @@
-//! Marks a state as diverged from the majority. The mark is stored in the state, so it survives a
-//! restart and disappears when a snapshot replaces the state.
+//! Marks a state as unusable: diverged from the majority, or discarded. The mark is stored in the
+//! state, so it survives a restart and disappears when a snapshot replaces the state.
+//!
+//! Both marks have the same key. A release that knows only divergence therefore neither serves nor
+//! leads with a discarded state, and has it repaired.
 
 use std::io;
 
@@ -8,15 +11,40 @@ use bytes::Bytes;
 use super::record::{self, FORMAT};
 use crate::storage::{Family, StateBatch, StateStore};
 
+const DIVERGED: &[u8] = &[FORMAT];
+const DISCARDED: &[u8] = &[FORMAT, 1];
+
+/// The reason a state is unusable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum UnusableMark {
+    Diverged,
+    Discarded,
+}
+
 /// Marks the state as diverged, durably.
 pub(super) fn mark(store: &dyn StateStore) -> io::Result<()> {
     let mut batch = StateBatch::default();
-    let mark = Bytes::from_static(&[FORMAT]);
-    batch.put(Family::System, record::DIVERGED, mark);
+    batch.put(
+        Family::System,
+        record::DIVERGED,
+        Bytes::from_static(DIVERGED),
+    );
     store.write(batch)?;
     store.flush()
 }
 
-pub(super) fn is_marked(store: &dyn StateStore) -> io::Result<bool> {
-    Ok(store.get(Family::System, record::DIVERGED)?.is_some())
+pub(super) fn mark_discarded(batch: &mut StateBatch) {
+    batch.put(
+        Family::System,
+        record::DIVERGED,
+        Bytes::from_static(DISCARDED),
+    );
+}
+
+pub(super) fn read_mark(store: &dyn StateStore) -> io::Result<Option<UnusableMark>> {
+    let mark = store.get(Family::System, record::DIVERGED)?;
+    Ok(mark.map(|mark| match &mark[..] {
+        DISCARDED => UnusableMark::Discarded,
+        _ => UnusableMark::Diverged,
+    }))
 }

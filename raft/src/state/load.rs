@@ -20,6 +20,9 @@ use crate::storage::{Family, StateStore};
 impl State {
     /// Starts loading the stored entries into memory. Until that ends, misses read the disk.
     pub(super) fn load_memory(self: &Arc<Self>) {
+        if self.is_discarded() {
+            return;
+        }
         let (budgets, shard) = (self.budgets.clone(), self.shard);
         self.read_through(move |generation, keys| {
             if let Err(error) = load(generation, keys, &budgets, shard) {

@@ -16,6 +16,7 @@ mod barriers;
 mod bench_support;
 mod budgets;
 mod closed;
+mod discard;
 mod diverged;
 mod feed;
 pub(crate) mod hash;
@@ -38,7 +39,7 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -69,6 +70,8 @@ pub use self::{
 use self::{
     barriers::Barriers,
     closed::ClosedStore,
+    discard::DiscardedStore,
+    diverged::UnusableMark,
     feed::Feed,
     leases::Leases,
     memory::Memory,
@@ -173,8 +176,12 @@ pub struct State {
     writer: Mutex<Writer>,
     published: ArcSwap<PublishedState>,
     hashes: Mutex<VecDeque<StateHash>>,
-    /// Whether apply is suspended until a snapshot replaces this diverged state.
+    /// Whether apply is suspended until a snapshot replaces this state. The next two flags change only
+    /// under this channel's lock.
     held: watch::Sender<bool>,
+    /// Whether the state is diverged or discarded.
+    unusable: Arc<AtomicBool>,
+    discarded: AtomicBool,
     feed: Feed,
     /// The earliest time of a row added to the due index retroactively; `FOREVER` if none.
     due_behind: AtomicU64,
@@ -215,6 +222,18 @@ impl Generation {
             usage: Default::default(),
             store,
         })
+    }
+
+    /// Creates a generation that passes every lookup to `store`, which fails it.
+    fn unreadable(store: Arc<dyn StateStore>, revision: Revision) -> Self {
+        Self {
+            store,
+            memory: Memory::new(0),
+            barriers: Barriers::default(),
+            leases: Leases::default(),
+            removals: Removals::after(revision),
+            usage: Default::default(),
+        }
     }
 }
 
@@ -258,8 +277,13 @@ impl State {
         let store = stores.open_state(shard)?;
         let writer = Writer::load(store.as_ref())?;
         let applied = applied_of(&writer.published.applied);
-        let is_diverged = diverged::is_marked(store.as_ref())?;
-        let generation = Generation::new(store, applied.revision, memory_bytes_max)?;
+        let mark = diverged::read_mark(store.as_ref())?;
+        let is_discarded = mark == Some(UnusableMark::Discarded);
+        let generation = if is_discarded {
+            Generation::unreadable(Arc::new(DiscardedStore(store)), applied.revision)
+        } else {
+            Generation::new(store, applied.revision, memory_bytes_max)?
+        };
         Ok(Arc::new(Self {
             shard,
             stores: stores.clone(),
@@ -273,7 +297,9 @@ impl State {
             published: ArcSwap::from_pointee(writer.published.clone()),
             writer: Mutex::new(writer),
             hashes: Mutex::default(),
-            held: watch::Sender::new(is_diverged),
+            held: watch::Sender::new(mark.is_some()),
+            unusable: Arc::new(AtomicBool::new(mark.is_some())),
+            discarded: AtomicBool::new(is_discarded),
             feed: Feed::new(applied.revision, budgets.clone()),
             budgets,
             due_behind: AtomicU64::new(FOREVER),
@@ -296,21 +322,55 @@ impl State {
         *self.held.borrow()
     }
 
+    /// Returns false if the state is diverged or discarded. It must then neither serve nor lead.
+    #[inline]
+    pub(crate) fn is_usable(&self) -> bool {
+        !self.unusable.load(Ordering::Acquire)
+    }
+
+    /// Returns a flag that is set unless the state [is usable](Self::is_usable).
+    pub(crate) fn unusable_flag(&self) -> Arc<AtomicBool> {
+        self.unusable.clone()
+    }
+
+    /// Makes the state unusable and suspends apply. Returns false if it was already unusable.
+    pub(crate) fn set_diverged(&self) -> bool {
+        self.held.send_if_modified(|held| {
+            let is_news = !self.unusable.swap(true, Ordering::AcqRel);
+            *held |= is_news;
+            is_news
+        })
+    }
+
+    /// Resumes after a snapshot has replaced the state.
+    fn set_usable(&self) {
+        self.held.send_modify(|held| {
+            *held = false;
+            self.unusable.store(false, Ordering::Release);
+            self.discarded.store(false, Ordering::Release);
+        });
+    }
+
     /// Durably marks generation `of` as diverged, unless it has been replaced, so that apply stays
     /// suspended after a restart.
     pub(crate) fn remember_divergence(&self, of: &Arc<Generation>) -> io::Result<()> {
         // The lock keeps a snapshot from replacing the generation meanwhile.
         let _writer = self.writer.lock();
-        if Arc::ptr_eq(&self.generation.load(), of) {
+        if Arc::ptr_eq(&self.generation.load(), of) && !self.is_discarded() {
             diverged::mark(of.store.as_ref())?;
         }
         Ok(())
     }
 
-    /// Waits until apply is not suspended.
-    pub(crate) async fn may_apply(&self) {
-        // Cannot fail, because `self` owns the sender.
-        let _ = self.held.subscribe().wait_for(|held| !held).await;
+    /// Waits until apply is not suspended. Fails if the replica closes with a discarded state.
+    pub(crate) async fn may_apply(&self) -> io::Result<()> {
+        let mut held = self.held.subscribe();
+        // Cannot fail, because `self` owns the sender. The result holds the channel's lock.
+        let _resumed = held.wait_for(|held| !held).await;
+        if self.is_discarded() {
+            return closed::closed();
+        }
+        Ok(())
     }
 
     // ---- reads; see also `read/` ----
@@ -410,14 +470,8 @@ impl State {
     /// Releases the store so that it can be reopened. Later reads fail rather than see another
     /// state.
     pub(crate) fn close(&self) {
-        self.generation.store(Arc::new(Generation {
-            store: Arc::new(ClosedStore),
-            memory: Memory::new(0),
-            barriers: Barriers::default(),
-            leases: Leases::default(),
-            removals: Removals::after(self.visible()),
-            usage: Default::default(),
-        }));
+        let closed = Generation::unreadable(Arc::new(ClosedStore), self.visible());
+        self.generation.store(Arc::new(closed));
     }
 }
 

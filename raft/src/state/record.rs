@@ -54,7 +54,7 @@ pub(crate) const TAG_INDEX_SINCE_LEVEL: u32 = 9;
 
 pub(crate) const APPLIED: &[u8] = b"applied";
 pub(crate) const ROSTER: &[u8] = b"roster";
-/// Present if the state has diverged from the majority.
+/// Present if the state has diverged from the majority, or was discarded.
 pub(crate) const DIVERGED: &[u8] = b"diverged";
 pub(crate) const CLUSTER: &[u8] = b"cluster";
 pub(crate) const TAG_INDEX: &[u8] = b"tag-index";

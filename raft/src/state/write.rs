@@ -29,7 +29,7 @@ pub(super) struct Writer {
     pub(super) clients: ClientTable,
 }
 
-/// Whether a snapshot advances a state or replaces a diverged one.
+/// Whether a snapshot advances a state, or replaces a diverged or discarded one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InstallMode {
     /// The snapshot's revision must not be lower than the state's.
@@ -88,6 +88,7 @@ impl State {
         self.hashes.lock().clear();
         self.publish(&writer);
         self.feed.restart(record.revision);
+        self.set_usable();
         drop(writer);
         self.load_memory();
         Ok(record)

@@ -25,6 +25,7 @@
 //! ```
 
 mod budget;
+pub(crate) mod copies;
 #[cfg_attr(
     not(feature = "rocksdb"),
     allow(dead_code, reason = "the memory engine needs only some of it")

@@ -17,7 +17,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{durable, permissions};
+use super::{
+    copies::{self, KeptCopies},
+    durable, permissions,
+};
 #[cfg(holdfast_sim)]
 pub(crate) use crate::runtime::sim::{free_bytes, total_bytes};
 
@@ -30,8 +33,12 @@ const RESERVE_BYTES_MAX: u64 = 256 << 20;
 const BALLAST_BYTES_MAX: u64 = 64 << 20;
 /// The share of a limit for live data. The rest is for the log, garbage and compactions.
 const LIVE_SHARE: f64 = 0.62;
+/// Kept copies are deleted when less than this fraction of the limit is free, which compactions need.
+const FREE_SHARE_MIN: u64 = 8;
+/// Copies below this fraction of the limit stay, because deleting them would not help.
+const COPIES_SHARE_MIN: u64 = 64;
 /// A database's manifest, options and own log, and the unused ends of its files' last blocks.
-const DATABASE_BYTES: u64 = 384 << 10;
+pub(crate) const DATABASE_BYTES: u64 = 384 << 10;
 
 /// How many logical bytes (keys, values and an overhead per entry) a node can hold before eviction
 /// must start. Zero means unknown.
@@ -65,6 +72,8 @@ pub(crate) struct DiskSpace {
     used_bytes: AtomicU64,
     is_out_of_space: AtomicBool,
     density: Mutex<Option<Density>>,
+    /// The space that only copies take. They are temporary, so they do not lower the capacity.
+    copies_bytes: AtomicU64,
 }
 
 /// How the node's entries take up disk space.
@@ -101,6 +110,7 @@ impl DiskSpace {
             used_bytes: AtomicU64::new(0),
             is_out_of_space: AtomicBool::new(false),
             density: Mutex::new(None),
+            copies_bytes: AtomicU64::new(0),
         })
     }
 
@@ -135,7 +145,8 @@ impl DiskSpace {
         let capacity = density.map_or_else(DiskCapacity::default, |density| DiskCapacity {
             quota_bytes: density.capacity(self.max_bytes()),
             file_system_bytes: room.map_or(0, |room| {
-                density.capacity(used_bytes.saturating_add(room.for_values()))
+                let taken = used_bytes + self.copies_bytes.load(Ordering::Relaxed);
+                density.capacity(taken.saturating_add(room.for_values()))
             }),
         });
         Ok(DiskUsage {
@@ -149,15 +160,45 @@ impl DiskSpace {
         self.is_out_of_space.load(Ordering::Relaxed)
     }
 
-    /// Returns the bytes available for new values, such as a snapshot's.
+    /// Returns the bytes available for a second copy of a state: on the file system, or under the quota
+    /// of the memory engine.
     pub(crate) fn room_bytes(&self) -> io::Result<u64> {
-        match &self.ballast {
-            None => Ok(u64::MAX),
-            Some(ballast) => {
-                let held = *ballast.held.lock();
-                Ok(ballast.room(held)?.for_values())
-            }
+        let Some(ballast) = &self.ballast else {
+            let usage = self.measure()?;
+            return Ok(usage.limit_bytes.saturating_sub(usage.used_bytes));
+        };
+        #[cfg(test)]
+        if let Some(room) = small_volume::room_bytes(&ballast.directory) {
+            return room;
         }
+        let held = *ballast.held.lock();
+        Ok(ballast.room(held)?.for_values())
+    }
+
+    /// Returns the data directory, or `None` for the memory engine.
+    pub(crate) fn directory(&self) -> Option<&Path> {
+        Some(&self.ballast.as_ref()?.directory)
+    }
+
+    /// Measures the [`copies`]. If `may_delete`, deletes a kept one when the cache needs its space.
+    /// Blocks, so call it off the async threads.
+    pub(crate) fn limit_copies(&self, limit_bytes: u64, may_delete: bool) -> io::Result<()> {
+        let Some(directory) = self.directory() else {
+            return Ok(());
+        };
+        let kept = KeptCopies::find(directory)?.all();
+        let kept_bytes = copies::freed_by(&kept)?;
+        let transit_bytes = copies::freed_by(&[directory.join(copies::SNAPSHOTS_DIR)])?;
+        self.copies_bytes
+            .store(kept_bytes + transit_bytes, Ordering::Relaxed);
+        if let Some(first) = kept.first()
+            && may_delete
+            && kept_bytes > limit_bytes / COPIES_SHARE_MIN
+            && self.room_bytes()?.saturating_add(transit_bytes) < limit_bytes / FREE_SHARE_MIN
+        {
+            copies::delete(first)?;
+        }
+        Ok(())
     }
 }
 
@@ -296,6 +337,27 @@ pub(super) fn total_bytes(directory: &Path) -> io::Result<u64> {
     Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
 }
 
+/// Lets a test limit the room for copies, as a small volume would.
+#[cfg(test)]
+pub(crate) mod small_volume {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    static SIZES: Mutex<BTreeMap<PathBuf, u64>> = Mutex::new(BTreeMap::new());
+
+    /// Makes the volume of `directory` as large as its present files and `room_bytes`.
+    pub(crate) fn leave(directory: &Path, room_bytes: u64) {
+        let used = copies::freed_by(&[directory.to_owned()]).expect("it can be listed");
+        SIZES.lock().insert(directory.to_owned(), used + room_bytes);
+    }
+
+    pub(super) fn room_bytes(directory: &Path) -> Option<io::Result<u64>> {
+        let size = *SIZES.lock().get(directory)?;
+        Some(copies::freed_by(&[directory.to_owned()]).map(|used| size.saturating_sub(used)))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -373,6 +435,27 @@ mod tests {
             );
             assert_eq!(capacity.file_system_bytes, 0);
         }
+    }
+
+    #[test]
+    fn kept_copy_is_deleted_only_when_the_cache_needs_its_space() {
+        let home = tempfile::tempdir().unwrap();
+        let space = DiskSpace::open(Some(home.path()), u64::MAX).unwrap();
+        let kept = home.path().join("epoch-7");
+        fs::create_dir(home.path().join(copies::SNAPSHOTS_DIR)).unwrap();
+        fs::create_dir(&kept).unwrap();
+        fs::write(kept.join("file"), [0; 1000]).unwrap();
+        for (room_bytes, limit_bytes, may_delete, stays) in [
+            (1000, 8000, true, true),
+            (999, 8000, false, true),
+            (0, 64_000, true, true),
+            (999, 8000, true, false),
+        ] {
+            small_volume::leave(home.path(), room_bytes);
+            space.limit_copies(limit_bytes, may_delete).unwrap();
+            assert_eq!(kept.exists(), stays, "{room_bytes} of {limit_bytes}");
+        }
+        assert_eq!(space.room_bytes().unwrap(), 1999);
     }
 
     #[test]

@@ -1,6 +1,10 @@
 //! Opens a node's log and state stores with the configured engine.
 
-use std::{io, path::Path, sync::Arc};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use holdfast_proto::ShardId;
@@ -8,7 +12,7 @@ use holdfast_proto::ShardId;
 #[cfg(feature = "rocksdb")]
 use super::rocks::{self, RocksDisk};
 use super::{
-    Family, LogStore, StateStore,
+    Family, LogStore, StateBatch, StateStore,
     budget::{Budget, MemoryBudget},
     memory::{self, MemoryDisk},
     write_behind::{WriteBehind, WriteBehindBudget},
@@ -223,6 +227,31 @@ impl Stores {
             Disk::Rocks(disk) => disk
                 .install_state(shard, from_dir)
                 .map(|engine| self.buffered(engine)),
+        }
+    }
+
+    /// Like [`install_state`](Self::install_state), with a new state that holds only `records`.
+    pub(crate) fn reset_state(
+        &self,
+        shard: ShardId,
+        records: StateBatch,
+    ) -> io::Result<Arc<dyn StateStore>> {
+        match &self.disk {
+            Disk::Memory(disk) => Ok(disk.reset_state(shard, records)?),
+            #[cfg(feature = "rocksdb")]
+            Disk::Rocks(disk) => Ok(disk.reset_state(shard, records)?),
+        }
+    }
+
+    /// Returns the directory with a shard's state, or `None` for the memory engine.
+    pub(crate) fn state_dir(&self, shard: ShardId) -> Option<PathBuf> {
+        match &self.disk {
+            Disk::Memory(_) => {
+                let _ = shard;
+                None
+            }
+            #[cfg(feature = "rocksdb")]
+            Disk::Rocks(disk) => Some(disk.root(shard)),
         }
     }
 

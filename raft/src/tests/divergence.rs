@@ -14,7 +14,7 @@ use super::group::{
 use crate::{Clock, Replica, consensus::types::vote_to};
 
 /// Writes until `so`: past indexes at which states are compared.
-async fn write_until(nodes: &[Node], so: impl Fn() -> bool) {
+pub(super) async fn write_until(nodes: &[Node], so: impl Fn() -> bool) {
     let writing = async {
         let mut n = 0u64;
         while !so() {
@@ -51,7 +51,7 @@ async fn write_until(nodes: &[Node], so: impl Fn() -> bool) {
 }
 
 /// All have the same hash at an index that was reached after `index`.
-fn are_level(replicas: &[Arc<Replica>], index: u64) -> bool {
+pub(super) fn are_level(replicas: &[Arc<Replica>], index: u64) -> bool {
     let Some(newest) = replicas[0].state().hash() else {
         return false;
     };

@@ -7,6 +7,8 @@ mod broken_links;
 mod crash;
 mod divergence;
 mod forwarding;
+#[cfg(feature = "rocksdb")]
+mod full_disk;
 mod golden;
 mod group;
 mod leader_removal;

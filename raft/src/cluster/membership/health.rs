@@ -66,6 +66,11 @@ fn of_replica(
             "its state of shard {shard} has diverged from the majority; it serves no data until it is restored from the leader"
         ));
     }
+    if replica.is_discarded() {
+        return Some(format!(
+            "it gave up its state of shard {shard} to make room for a snapshot; it serves no data until that is installed"
+        ));
+    }
     if replica.states_are_split() {
         return Some(format!(
             "the voters' states of shard {shard} have diverged with no majority; choose one voter to keep and replace the others"

@@ -168,7 +168,13 @@ impl NodeMaintenance {
                 outdated.push((replica.state().clone(), applied));
             }
         }
+        let (space, limit_bytes) = (self.space.clone(), self.measured.borrow().usage.limit_bytes);
+        // Until the node has caught up, an earlier epoch may be the only data that it has.
+        let may_delete = limit_bytes > 0 && opened.replicas().all(|one| !one.must_catch_up());
         let listed = self.on_stores(move || {
+            if let Err(error) = space.limit_copies(limit_bytes, may_delete) {
+                tracing::debug!(%error, "cannot measure or delete the kept copies");
+            }
             let mut sizes = Vec::with_capacity(outdated.len());
             for (state, applied) in outdated {
                 sizes.push((state.shard(), applied, state.disk_bytes()?));

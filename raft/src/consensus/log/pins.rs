@@ -69,6 +69,12 @@ impl LogPins {
         }
     }
 
+    /// Returns true while a snapshot is in flight to the follower.
+    pub(crate) fn is_sending(&self, follower: u64) -> bool {
+        let pins = self.pins.lock();
+        pins.get(&follower).is_some_and(|pin| pin.sending > 0)
+    }
+
     /// Advances a follower's pin to its match index.
     pub(crate) fn moved(&self, follower: u64, index: u64) {
         if let Some(pin) = self.pins.lock().get_mut(&follower)

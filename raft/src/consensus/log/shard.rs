@@ -115,6 +115,18 @@ impl ShardLog {
             .map_err(|_| io::Error::other("the log cannot be written"))
     }
 
+    /// Clears the stored commit index, which the next leader sends again.
+    pub(crate) async fn forget_committed(&self) -> io::Result<()> {
+        let (shard, committed) = (self.shard, None);
+        let forget = Write::Committed { shard, committed };
+        self.log.enqueue(forget).await?;
+        let (done, durable) = oneshot::channel();
+        self.log.enqueue(Write::Barrier { done }).await?;
+        durable
+            .await
+            .map_err(|_| io::Error::other("the log cannot be written"))
+    }
+
     /// Returns the acknowledged entries that this log has lost. The loss is reported across
     /// restarts until [`ShardLog::clear_lost`]. It does not include the vote, which was restored.
     ///

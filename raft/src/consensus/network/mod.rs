@@ -328,7 +328,10 @@ impl PeerClient {
         let sent = network
             .snapshots
             .send(&network.state, client, header, install_timeout);
-        let response = sent.await.map_err(|error| match error {
+        let sent = sent.await.inspect_err(|error| {
+            tracing::warn!(%error, shard = network.shard, node = self.target, "cannot send a snapshot");
+        });
+        let response = sent.map_err(|error| match error {
             SnapshotError::Peer(status) => self.stream_failed(*status),
             other => network_error(other),
         })?;

@@ -6,14 +6,16 @@
 //! which may be newer than the snapshot that openraft announced.
 //!
 //! At most two snapshots are sent and two received at a time, each with a timeout sized for a slow
-//! link. A snapshot that does not fit on the disk is rejected.
+//! link. A shard receives one at a time. `room` finds the disk space for it.
 
 mod receive;
+mod room;
 mod send;
 #[cfg(test)]
 mod tests;
 
 use std::{
+    collections::BTreeMap,
     io,
     path::{Path, PathBuf},
     sync::{
@@ -24,23 +26,30 @@ use std::{
 };
 
 use futures::StreamExt;
-use holdfast_proto::peer::{
-    AppliedRecord, InstallSnapshotRequest, InstallSnapshotResponse, SnapshotFile, SnapshotHeader,
-    install_snapshot_request::Part, replica_service_client::ReplicaServiceClient,
+use holdfast_proto::{
+    ShardId,
+    peer::{
+        AppliedRecord, InstallSnapshotRequest, InstallSnapshotResponse, SnapshotFile,
+        SnapshotHeader, install_snapshot_request::Part,
+        replica_service_client::ReplicaServiceClient,
+    },
 };
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 pub(crate) use self::{receive::is_plain_name, send::read_chunk};
 use self::{
     receive::receive_files,
+    room::{Reservation, SnapshotRoom},
     send::{TransferProgress, chunks, fill_checksums, list_files, stalled},
 };
 use crate::{
     error::invalid_data,
     runtime::{events::Events, task},
     state::{State, owner, record},
-    storage::{Family, Stores, permissions, space::DiskSpace},
+    storage::{Family, Stores, copies, permissions, space::DiskSpace},
     transport::pacing::PeerChannel,
 };
 
@@ -59,15 +68,17 @@ const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 pub(crate) enum SnapshotError {
     #[error("cannot access the snapshot files: {0}")]
     Io(#[from] io::Error),
-    #[error("peer error: {0}")]
+    #[error("peer error: {}", .0.message())]
     Peer(Box<Status>),
     #[error("the peer accepted no snapshot data for {} s", STALLED.as_secs())]
     Stalled,
     #[error("the snapshot was not transferred within {} s", .0.as_secs())]
     TooSlow(Duration),
-    #[error("the snapshot needs {bytes} bytes, but the disk has room for {room}")]
+    #[error(
+        "the snapshot needs {bytes} bytes, but the disk has room for {room}; enlarge the disk or remove other files from it"
+    )]
     NoRoom { bytes: u64, room: u64 },
-    #[error("already receiving {AT_A_TIME} snapshots")]
+    #[error("the snapshot must wait for others that are being received")]
     TooMany,
     #[error("the peer did not install the snapshot within {} s", .0.as_secs())]
     NotInstalled(Duration),
@@ -86,11 +97,16 @@ pub(crate) struct Sender {
     stores: Stores,
     scratch: PathBuf,
     events: Arc<dyn Events>,
-    space: Arc<DiskSpace>,
+    room: Arc<SnapshotRoom>,
     sending: Semaphore,
     receiving: Semaphore,
+    /// Each shard's latest incoming transfer. Its token is cancelled when it ends, or to end it.
+    incoming: Mutex<BTreeMap<ShardId, (Precedence, CancellationToken)>>,
     serial: AtomicU64,
 }
+
+/// The sender's term, and whether the snapshot also resets the log, which a repair does not.
+type Precedence = (u64, bool);
 
 /// A point-in-time copy of a state, as files.
 pub(crate) struct Checkpoint {
@@ -102,21 +118,29 @@ pub(crate) struct Checkpoint {
 
 /// A directory that is removed on drop. Move it into any blocking task that writes to it: the task
 /// continues when its caller is cancelled, and would otherwise leave files behind.
-pub(crate) struct ScratchDir(PathBuf);
+pub(crate) struct ScratchDir {
+    path: PathBuf,
+    /// Released once the files are gone.
+    reservation: Option<Reservation>,
+}
 
 impl ScratchDir {
     pub(crate) fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 }
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        let dir = std::mem::take(&mut self.0);
+        let (dir, reservation) = (std::mem::take(&mut self.path), self.reservation.take());
+        let clean_up = move || {
+            remove(&dir);
+            drop(reservation);
+        };
         // This may delete gigabytes, so keep it off the async threads.
         match tokio::runtime::Handle::try_current() {
-            Ok(_) => drop(task::blocking(move || remove(&dir))),
-            Err(_) => remove(&dir),
+            Ok(_) => drop(task::blocking(clean_up)),
+            Err(_) => clean_up(),
         }
     }
 }
@@ -148,21 +172,23 @@ impl Sender {
         }
         permissions::create_directories(&scratch)?;
         Ok(Self {
+            room: SnapshotRoom::new(stores.clone(), space),
             stores,
             scratch,
             events,
-            space,
             sending: Semaphore::new(AT_A_TIME),
             receiving: Semaphore::new(AT_A_TIME),
+            incoming: Mutex::default(),
             serial: AtomicU64::new(0),
         })
     }
 
     fn scratch(&self, what: &str) -> ScratchDir {
-        ScratchDir(self.scratch.join(format!(
-            "{what}-{}",
-            self.serial.fetch_add(1, Ordering::Relaxed)
-        )))
+        let serial = self.serial.fetch_add(1, Ordering::Relaxed);
+        ScratchDir {
+            path: self.scratch.join(format!("{what}-{serial}")),
+            reservation: None,
+        }
     }
 
     /// Sends a snapshot, adding the checkpoint's description to `header`. The follower then has
@@ -223,7 +249,9 @@ impl Sender {
         let Some(data) = self.scratch.parent().filter(|_| self.stores.is_durable()) else {
             return Ok(());
         };
-        let dir = data.join("diverged").join(state.shard().to_string());
+        let dir = data
+            .join(copies::DIVERGED_DIR)
+            .join(state.shard().to_string());
         task::blocking_io(move || {
             remove(&dir);
             permissions::create_directories(dir.parent().unwrap_or(&dir))?;
@@ -252,9 +280,11 @@ impl Sender {
         task::blocking_io(move || state.checkpoint(scratch.path()).map(|()| scratch)).await
     }
 
-    /// Receives a snapshot into a directory. The caller has already read and checked `header`.
+    /// Receives a snapshot into a directory, and may discard `state` to make room. The caller has
+    /// already read `header`, and checked that the snapshot is needed.
     pub(crate) async fn receive(
         &self,
+        state: &Arc<State>,
         header: &SnapshotHeader,
         parts: &mut Streaming<InstallSnapshotRequest>,
     ) -> Result<(ScratchDir, AppliedRecord, u64), SnapshotError> {
@@ -272,9 +302,43 @@ impl Sender {
             );
             return Err(SnapshotError::Unusable(message));
         }
+        let superseded = self.supersede(state.shard(), header)?;
+        let _ended = superseded.clone().drop_guard();
+        let received = Box::pin(self.receive_checked(state, header, parts));
+        let received = superseded.run_until_cancelled(received).await;
+        received.unwrap_or(Err(SnapshotError::TooMany))
+    }
+
+    /// Ends the shard's transfer in progress, whose sender may be dead, unless that one takes precedence.
+    /// Returns the token that ends the new one.
+    fn supersede(
+        &self,
+        shard: ShardId,
+        header: &SnapshotHeader,
+    ) -> Result<CancellationToken, SnapshotError> {
+        let precedence = (header.vote.map_or(0, |vote| vote.term), !header.repair);
+        let mut incoming = self.incoming.lock();
+        if let Some((earlier, token)) = incoming.get(&shard) {
+            if *earlier > precedence && !token.is_cancelled() {
+                return Err(SnapshotError::TooMany);
+            }
+            token.cancel();
+        }
+        let token = CancellationToken::new();
+        incoming.insert(shard, (precedence, token.clone()));
+        Ok(token)
+    }
+
+    async fn receive_checked(
+        &self,
+        state: &Arc<State>,
+        header: &SnapshotHeader,
+        parts: &mut Streaming<InstallSnapshotRequest>,
+    ) -> Result<(ScratchDir, AppliedRecord, u64), SnapshotError> {
         let _turn = self.begin_receiving()?;
-        let bytes = self.room_for(header).await?;
-        let scratch = self.scratch("receive");
+        let reservation = self.room.reserve(state, header).await?;
+        let (mut scratch, bytes) = (self.scratch("receive"), reservation.bytes);
+        scratch.reservation = Some(reservation);
         let made = task::blocking_io(move || {
             permissions::create_directories(scratch.path()).map(|()| scratch)
         });
@@ -307,20 +371,6 @@ impl Sender {
         self.receiving
             .try_acquire()
             .map_err(|_| SnapshotError::TooMany)
-    }
-
-    /// Returns the snapshot's announced size, or an error if the disk lacks the space.
-    async fn room_for(&self, header: &SnapshotHeader) -> Result<u64, SnapshotError> {
-        let bytes = header
-            .files
-            .iter()
-            .fold(0u64, |sum, file| sum.saturating_add(file.size_bytes));
-        let space = self.space.clone();
-        let room = task::blocking_io(move || space.room_bytes()).await?;
-        if bytes > room {
-            return Err(SnapshotError::NoRoom { bytes, room });
-        }
-        Ok(bytes)
     }
 }
 

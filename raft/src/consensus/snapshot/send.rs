@@ -20,7 +20,7 @@ use tokio::io::AsyncReadExt;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{CHUNK_BYTES, SnapshotError};
-use crate::runtime::File;
+use crate::runtime::{File, task};
 
 /// The progress of a transfer.
 #[derive(Default)]
@@ -51,7 +51,8 @@ pub(super) async fn stalled(
     }
 }
 
-/// Streams the files' contents in order.
+/// Streams the files' contents in order. Each file is removed as it is sent, so that the checkpoint
+/// holds on to less of what compactions replace meanwhile.
 pub(super) fn chunks(
     dir: PathBuf,
     files: Vec<SnapshotFile>,
@@ -60,7 +61,11 @@ pub(super) fn chunks(
     let chunks =
         futures::stream::iter(files.into_iter().enumerate()).flat_map(move |(number, file)| {
             let path = dir.join(&file.name);
-            let open = async move { File::open(path).await };
+            let open = async move {
+                let file = File::open(path.clone()).await?;
+                task::blocking_io(move || std::fs::remove_file(path)).await?;
+                io::Result::Ok(file)
+            };
             futures::stream::once(open).flat_map(move |opened| match opened {
                 Ok(file) => read_chunks(file, number).left_stream(),
                 Err(error) => {

@@ -1,7 +1,7 @@
 //! Tests of snapshot transfer: cleanup, rejection and timeouts.
 
 use futures::FutureExt;
-use holdfast_proto::peer::SnapshotFile;
+use holdfast_proto::peer::Vote;
 
 use super::*;
 use crate::storage::Engine;
@@ -17,33 +17,35 @@ fn sender(home: &Path) -> (Sender, Arc<State>) {
     (sender.expect("a sender"), state)
 }
 
-fn announced(sizes_bytes: &[u64]) -> SnapshotHeader {
-    let files = sizes_bytes.iter().map(|size_bytes| SnapshotFile {
-        size_bytes: *size_bytes,
-        ..Default::default()
-    });
-    SnapshotHeader {
-        files: files.collect(),
-        ..Default::default()
-    }
-}
-
-#[tokio::test]
-async fn a_snapshot_for_which_the_disk_has_no_room_is_refused() {
+#[test]
+fn later_transfer_to_a_shard_ends_the_earlier_unless_that_takes_precedence() {
     let home = tempfile::tempdir().expect("a directory");
-    let (sender, _state) = sender(home.path());
-    let bytes = sender
-        .room_for(&announced(&[1000, 24]))
-        .await
-        .expect("room");
-    assert_eq!(bytes, 1024);
-    for sizes in [&[u64::MAX / 2][..], &[u64::MAX, u64::MAX]] {
-        let refused = sender.room_for(&announced(sizes)).await;
-        assert!(
-            matches!(refused, Err(SnapshotError::NoRoom { .. })),
-            "{refused:?}"
-        );
-    }
+    let stores = Stores::memory();
+    let space = Arc::new(DiskSpace::open(None, u64::MAX).expect("a disk"));
+    let sender = Sender::new(stores, home.path().join("snapshots"), Arc::new(()), space).unwrap();
+    let begin = |shard, term, repair| {
+        let vote = Vote {
+            term,
+            ..Default::default()
+        };
+        let header = SnapshotHeader {
+            vote: Some(vote),
+            repair,
+            ..Default::default()
+        };
+        sender.supersede(shard, &header)
+    };
+    let (repair, other_shard) = (begin(0, 5, true).unwrap(), begin(1, 5, true).unwrap());
+    let catch_up = begin(0, 5, false).unwrap();
+    assert!(repair.is_cancelled() && !other_shard.is_cancelled());
+    assert!(begin(0, 5, true).is_err() && begin(0, 4, false).is_err());
+    let from_next_leader = begin(0, 6, true).unwrap();
+    assert!(catch_up.is_cancelled());
+    from_next_leader.cancel();
+    assert!(
+        begin(0, 5, true).is_ok(),
+        "an ended transfer blocks nothing"
+    );
 }
 
 #[tokio::test]
@@ -137,6 +139,10 @@ async fn an_installation_is_not_taken_for_a_stalled_transfer() {
     assert_eq!(
         (sent.len(), progress.chunks.load(Ordering::Relaxed)),
         (2, 2)
+    );
+    assert!(
+        !home.path().join("file").exists(),
+        "a sent file is released"
     );
     let installing = stalled(progress.clone(), STALL, Duration::from_secs(3600));
     assert!(

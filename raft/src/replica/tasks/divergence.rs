@@ -9,8 +9,12 @@
 //! A replica trusts only a member that leads its current term. The log is correct on all replicas,
 //! so a diverged one keeps acknowledging and voting. It does not campaign, and it stops applying
 //! entries so that the leader's state overtakes its own.
+//!
+//! A replica that has discarded its state is repaired in the same way if the leader's log reaches it.
+//! That needs neither a majority hash nor a lease, which the leader may lack without this replica.
 
 use std::{
+    pin::pin,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -22,22 +26,25 @@ use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 use crate::{
     consensus::{
         majority_hash::{HashTally, HashVerdict},
-        snapshot::ScratchDir,
+        snapshot::SnapshotError,
         types::vote_to,
     },
     replica::Replica,
     runtime::task,
-    state::InstallMode,
-    transport::ChannelPurpose,
+    transport::{ChannelPurpose, PeerView},
 };
 
 /// The time that a follower has to install a repair snapshot.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause after a failed repair, because each attempt reads the whole state.
+const REPAIR_PAUSE: Duration = Duration::from_secs(2);
+/// A repair has its own timeouts. Until one expires, it counts as progress at this interval.
+const REPAIR_PROGRESS_AFTER: Duration = Duration::from_secs(5);
 
 impl Replica {
     /// Returns true if the state differs from the majority's. The replica then serves no reads.
     pub fn is_diverged(&self) -> bool {
-        self.diverged.load(Ordering::Relaxed)
+        !self.state.is_usable() && !self.is_discarded()
     }
 
     /// Returns true if no majority of the voters has the same state. An operator must choose one.
@@ -47,6 +54,9 @@ impl Replica {
 
     /// Wakes `judge_states` if there is a hash to tally, a replica to repair or a verdict to clear.
     pub(super) fn check_hashes(&self, is_leader: bool) {
+        if self.raft.is_leader() && !self.members_to_repair(is_discarded).is_empty() {
+            self.wakeups.judge.notify_one();
+        }
         let agreed = self.agreed.get();
         if !is_leader {
             if agreed.is_some() || self.states_are_split() {
@@ -74,6 +84,9 @@ impl Replica {
         let mut judging: Option<(u64, HashTally)> = None;
         loop {
             self.wakeups.judge.notified().await;
+            if self.raft.is_leader() {
+                self.repair_others(is_discarded).await;
+            }
             let leader = self.leader().filter(|leader| leader.is_self);
             let Some(leader) = leader else {
                 judging = None;
@@ -90,8 +103,9 @@ impl Replica {
             if let Some((_, judge)) = &mut judging {
                 self.judge(judge).await;
             }
-            if !self.is_diverged() && self.agreed.get().is_some() {
-                self.repair_others().await;
+            if self.agreed.get().is_some() {
+                self.repair_others(|view| view.diverged && !is_discarded(view))
+                    .await;
             }
         }
     }
@@ -163,8 +177,7 @@ impl Replica {
     fn compare(&self, agreed: StateHash) -> bool {
         let own = self.state.hash_at(agreed.index);
         let differs = own.is_some_and(|own| own.version == agreed.version && own != agreed);
-        if differs && !self.diverged.swap(true, Ordering::Acquire) {
-            self.state.hold(true);
+        if differs && self.state.set_diverged() {
             self.remember_divergence();
             tracing::error!(
                 shard = self.shard,
@@ -186,60 +199,73 @@ impl Replica {
         }));
     }
 
-    /// Repairs diverged replicas one at a time, because each repair needs a checkpoint.
-    async fn repair_others(&self) {
-        let me = self.peers.identity().node_id;
-        let members = self.voters().into_iter().chain(self.learners());
-        for id in members.filter(|&id| id != me) {
+    /// Returns the other members whose last report satisfies `needs_repair`.
+    fn members_to_repair(&self, needs_repair: fn(&PeerView) -> bool) -> Vec<u64> {
+        let mut members = self.voters();
+        members.extend(self.learners());
+        members.retain(|&id| {
             let view = self.peers.view(self.shard, id);
-            let Some(member) = self.peers.member(id) else {
-                continue;
-            };
-            if !view.is_some_and(|view| view.diverged) {
+            view.is_some_and(|view| needs_repair(&view))
+                && id != self.node_id()
+                && !self.peers.is_unreachable(id)
+                // A snapshot for a follower that is behind the log repairs it too.
+                && !self.pins.is_sending(id)
+        });
+        members
+    }
+
+    /// Repairs replicas one at a time, because each repair needs a checkpoint.
+    async fn repair_others(&self, needs_repair: fn(&PeerView) -> bool) {
+        for id in self.members_to_repair(needs_repair) {
+            if !self.state.is_usable() || !self.members_to_repair(needs_repair).contains(&id) {
                 continue;
             }
-            tracing::warn!(
-                shard = self.shard,
-                node = id,
-                "sending a snapshot to a diverged replica"
-            );
-            let vote = self.raft.metrics().borrow_watched().vote;
-            let client = self
-                .peers
-                .replica_client(&member.peer_address, ChannelPurpose::Bulk);
-            let header = peer::SnapshotHeader {
-                header: Some(self.header(id)),
-                vote: Some(vote_to(&vote)),
-                repair: true,
-                ..Default::default()
-            };
-            let sent = self
-                .snapshots
-                .send(&self.state, client, header, REPAIR_TIMEOUT);
-            match sent.await {
-                Ok(response) => self.peers.heard(self.shard, id, response.header.as_ref()),
-                Err(error) => {
-                    tracing::warn!(%error, shard = self.shard, node = id, "cannot repair a diverged replica")
-                }
+            if let Err(error) = self.send_repair(id).await {
+                tracing::warn!(%error, shard = self.shard, node = id, "cannot repair a replica");
+                tokio::time::sleep(REPAIR_PAUSE).await;
             }
         }
     }
 
-    /// Replaces the local state with the leader's, and keeps a copy of the old one for diagnosis.
-    pub(crate) async fn repair(&self, dir: ScratchDir) -> std::io::Result<()> {
-        if let Err(error) = self.snapshots.set_aside(self.state.clone()).await {
-            tracing::warn!(%error, shard = self.shard, "cannot keep a copy of the diverged state");
-        }
-        let state = self.state.clone();
-        task::blocking_io(move || state.install(dir.path(), InstallMode::Repair)).await?;
-        self.leader_clock.reset_lag();
-        // In this order, so that a newly detected divergence pauses apply again.
-        self.state.hold(false);
-        self.diverged.store(false, Ordering::Release);
-        tracing::info!(
+    async fn send_repair(&self, id: u64) -> Result<(), SnapshotError> {
+        let Some(member) = self.peers.member(id) else {
+            return Ok(());
+        };
+        tracing::warn!(
             shard = self.shard,
-            "replaced the diverged state with the leader's"
+            node = id,
+            "sending a snapshot to a diverged or discarded replica"
         );
+        // A replica that discards its state accepts no entries, and resumes from its log afterwards.
+        let matched = self.matched().into_iter().find(|&(of, _)| of == id);
+        let pinned = self.pins.pin(id, matched.map_or(0, |(_, index)| index));
+        let vote = self.raft.metrics().borrow_watched().vote;
+        let client = self
+            .peers
+            .replica_client(&member.peer_address, ChannelPurpose::Bulk);
+        let header = peer::SnapshotHeader {
+            header: Some(self.header(id)),
+            vote: Some(vote_to(&vote)),
+            repair: true,
+            ..Default::default()
+        };
+        let mut sending = pin!(
+            self.snapshots
+                .send(&self.state, client, header, REPAIR_TIMEOUT)
+        );
+        let response = loop {
+            match tokio::time::timeout(REPAIR_PROGRESS_AFTER, &mut sending).await {
+                Ok(sent) => break sent?,
+                Err(_) => self.monitor.transferring(id, self.clock.monotonic()),
+            }
+        };
+        self.peers.heard(self.shard, id, response.header.as_ref());
+        pinned.arrived();
         Ok(())
     }
+}
+
+/// Returns true if the peer reports that it has given up its state.
+fn is_discarded(view: &PeerView) -> bool {
+    view.diverged && view.applied_index == 0
 }

@@ -92,6 +92,10 @@ impl Replica {
     }
 
     async fn purge_before(&self, keep_from: u64) {
+        // The flush would queue behind the suspended apply, and hold up the purges of other shards.
+        if !self.state.is_usable() {
+            return;
+        }
         // Followers that need older entries get a snapshot: their append streams end here.
         if let Err(error) =
             keeping_from(&self.keep_from, keep_from, self.flush_and_purge(keep_from)).await

@@ -70,20 +70,30 @@ impl State {
         let mut outcomes = Vec::with_capacity(run.len());
         while outcomes.len() < run.len() {
             let rest = &run[outcomes.len()..];
-            outcomes.append(&mut self.apply_batch(rest, true)?);
+            let resident = ResidentEntries::default();
+            outcomes.append(&mut self.apply_locked(
+                &mut self.writer.lock(),
+                rest,
+                resident,
+                true,
+            )?);
         }
         Ok(outcomes)
     }
 
     /// Applies as many leading entries of `run` as fit in one batch, and returns their outcomes.
     /// Unless they are awaited, the results of transactions lack the values that nothing retains.
+    /// Applies none to a discarded state.
     pub(crate) fn apply_batch(
         self: &Arc<Self>,
         run: &[Committed],
         is_awaited: bool,
     ) -> Result<Vec<Vec<Outcome>>, ApplyError> {
-        let resident = ResidentEntries::default();
-        self.apply_locked(&mut self.writer.lock(), run, resident, is_awaited)
+        let mut writer = self.writer.lock();
+        if self.is_discarded() {
+            return Ok(Vec::new());
+        }
+        self.apply_locked(&mut writer, run, ResidentEntries::default(), is_awaited)
     }
 
     fn apply_locked(

@@ -339,6 +339,9 @@ impl State {
     /// early if the store is replaced or closed.
     pub(crate) fn count_usage(&self, quotas: Option<Arc<Quotas>>) -> io::Result<()> {
         let writer = self.writer.lock();
+        if self.is_discarded() {
+            return Ok(());
+        }
         let generation = self.generation();
         let mut counts = generation.usage.0.lock();
         let had_total = counts.has_total;

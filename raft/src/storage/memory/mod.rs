@@ -89,6 +89,19 @@ impl MemoryDisk {
         };
         Ok(slot.open_anew())
     }
+
+    pub(super) fn reset_state(
+        &self,
+        shard: ShardId,
+        records: StateBatch,
+    ) -> io::Result<Arc<MemoryState>> {
+        let mut slot = StateSlot::default();
+        let state = slot.open_anew();
+        state.write(records)?;
+        state.flush()?;
+        self.states.lock().insert(shard, slot);
+        Ok(state)
+    }
 }
 
 pub(super) fn read_checkpoint(dir: &Path, family: Family, key: &[u8]) -> io::Result<Option<Bytes>> {

@@ -84,10 +84,16 @@ impl Generations {
         }
     }
 
+    /// Returns the number of the next generation, after removing what a failed attempt left there.
+    pub(super) fn vacate_next(&self, current: Option<u64>) -> io::Result<u64> {
+        let next = current.map_or(Self::FIRST, |current| current + 1);
+        self.discard(next)?;
+        Ok(next)
+    }
+
     /// Moves a received directory in as the next generation, without making it current.
     pub(super) fn adopt(&self, from_dir: &Path, current: Option<u64>) -> io::Result<u64> {
-        let next = current.map_or(Self::FIRST, |current| current + 1);
-        durable::remove_directory(&self.path(next))?;
+        let next = self.vacate_next(current)?;
         fs::rename(from_dir, self.path(next))
             .map_err(|error| durable::named(error, "install", from_dir))?;
         crate::runtime::failpoint!("install.adopted");

@@ -25,7 +25,7 @@ use std::{
 use holdfast_proto::ShardId;
 use parking_lot::Mutex;
 
-use super::{budget::MemoryBudget, durable, space};
+use super::{StateBatch, StateStore as _, budget::MemoryBudget, durable, space};
 use generations::Generations;
 use log::RocksLog;
 use settings::SharedResources;
@@ -160,11 +160,34 @@ impl RocksDisk {
         Ok(Arc::new(state))
     }
 
+    pub(super) fn reset_state(
+        &self,
+        shard: ShardId,
+        records: StateBatch,
+    ) -> io::Result<Arc<RocksState>> {
+        let latest = self.latest_state(shard);
+        let mut latest = latest.lock();
+        let generations = Generations::at(self.root(shard))?;
+        let next = generations.vacate_next(generations.current()?)?;
+        // After an error, the next open or install removes the unfinished generation.
+        let state = Arc::new(RocksState::open(&generations, next, true, &self.shared)?);
+        state.write(records)?;
+        state.flush()?;
+        crate::runtime::failpoint!("discard.prepared");
+        generations.point_to(next)?;
+        crate::runtime::failpoint!("discard.switched");
+        if let Some(old) = latest.upgrade() {
+            old.retire();
+        }
+        *latest = Arc::downgrade(&state);
+        Ok(state)
+    }
+
     fn latest_state(&self, shard: ShardId) -> Arc<LatestState> {
         self.states.lock().entry(shard).or_default().clone()
     }
 
-    fn root(&self, shard: ShardId) -> PathBuf {
+    pub(super) fn root(&self, shard: ShardId) -> PathBuf {
         self.data_dir.join("state").join(shard.to_string())
     }
 }

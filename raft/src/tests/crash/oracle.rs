@@ -171,6 +171,10 @@ fn check_stores(cluster: &Cluster, node: usize, acknowledged: Acknowledged) -> C
             continue;
         }
         let state = State::unloaded(&stores, shard, 1 << 20)?;
+        // It serves nothing, and the restart checks that it gets the data back.
+        if state.is_discarded() {
+            continue;
+        }
         check_hash(&state)?;
         if matching_prefixes(&state, cluster.shards, acknowledged.writes + 1)?.is_empty() {
             return Err(format!("the flushed state of shard {shard} matches no log prefix").into());

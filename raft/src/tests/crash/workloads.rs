@@ -19,7 +19,7 @@ use crate::{
     },
     recover, restore,
     runtime::failpoint::mark,
-    state::record,
+    state::{InstallMode, State, record},
     storage::LogBatch,
 };
 
@@ -33,7 +33,8 @@ pub(super) enum Workload {
     Resume,
     /// One node writes to so many shards that a record in `SYNCED` spans several sectors.
     Sharded,
-    /// Three nodes truncate a log, install a snapshot and grant a vote.
+    /// Three nodes truncate a log, install a snapshot with and without room for two copies, and grant
+    /// a vote.
     Replicated,
     /// Three nodes start on the data directories of the first release.
     Migrate,
@@ -77,6 +78,8 @@ impl Workload {
             Self::Replicated => &[
                 "log.truncate.staged",
                 "log.vote.staged",
+                "discard.prepared",
+                "discard.switched",
                 "snapshot.received",
                 "install.adopted",
                 "install.opened",
@@ -130,7 +133,9 @@ impl Workload {
                     Self::Single => maintain(&mut cluster, &mut writes).await?,
                     Self::Replicated => {
                         truncate_log(&mut cluster, &mut writes).await?;
-                        install_snapshot(&mut cluster, &mut writes).await?;
+                        for discards in [false, true] {
+                            install_snapshot(&mut cluster, &mut writes, discards).await?;
+                        }
                         grant_vote(&mut cluster).await?;
                     }
                     Self::Backup => save(&cluster, &backup).await?,
@@ -193,11 +198,15 @@ async fn truncate_log(cluster: &mut Cluster, writes: &mut u64) -> Checked {
     cluster.settle().await
 }
 
-async fn install_snapshot(cluster: &mut Cluster, writes: &mut u64) -> Checked {
+async fn install_snapshot(cluster: &mut Cluster, writes: &mut u64, discards: bool) -> Checked {
     let follower = (cluster.leader(0).await?.0 + 1) % 3;
     cluster.stop(follower).await;
     write(cluster, writes, 15).await?;
     purge(cluster).await?;
+    if discards {
+        let state = State::unloaded(&cluster.stores(follower)?, 0, 1 << 20)?;
+        state.discard(u64::MAX, InstallMode::Newer)?;
+    }
     cluster.start(follower).await?;
     write(cluster, writes, 5).await?;
     cluster.settle().await?;

@@ -274,6 +274,45 @@ async fn leader_with_full_disk_transfers_leadership() -> anyhow::Result<()> {
     until("it leads again", leads_there).await
 }
 
+/// With the default quota, a full cache takes about half of its volume, so two copies do not fit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_of_a_full_cache_catches_up() -> anyhow::Result<()> {
+    const VALUE_BYTES: usize = 250_000;
+    let cluster = on_small_disks(processes().extra("policy_defaults: {eviction: all}")).await?;
+    let leader = cluster.leader().await?;
+    let (client, follower) = (cluster.client(leader), (leader + 1) % 3);
+    let write = async |keys: std::ops::Range<usize>| {
+        for key in keys {
+            let mut value = vec![0_u8; VALUE_BYTES];
+            rand::fill(&mut value[..]);
+            until("a value is stored", async || {
+                client.set(format!("k{key}"), value.clone()).await.is_ok()
+            })
+            .await?;
+        }
+        anyhow::Ok(())
+    };
+    write(0..140).await?;
+    cluster.pause(follower)?;
+    let written = write(140..240).await;
+    cluster.resume(follower)?;
+    written?;
+    client.set("last", "v").await?;
+
+    let reader = cluster.client(follower);
+    cluster
+        .until("the follower has the last write", async || {
+            let read = reader.get("last").consistency(Consistency::Local).await;
+            let is_ready = cluster.admin(follower, "/readyz").await;
+            read.is_ok_and(|read| read.answer.is_hit())
+                && is_ready.is_ok_and(|(status, _)| status == 200)
+                && cluster
+                    .log_of(follower)
+                    .contains("replaced the discarded state")
+        })
+        .await
+}
+
 /// The newest write-ahead file of a node's log.
 fn log_file(cluster: &Cluster, node: usize) -> anyhow::Result<PathBuf> {
     let files = fs::read_dir(cluster.data_dir(node).join("log"))?

@@ -1,0 +1,172 @@
+//! Finds disk space for incoming snapshots. If one does not fit beside the state that it replaces, the
+//! node gives up as little as makes it fit, in this order:
+//!
+//! 1. the copies of diverged states;
+//! 2. the shard's own state, which the snapshot supersedes;
+//! 3. the data of earlier epochs, which nothing else holds.
+//!
+//! It gives up nothing if the snapshot would still not fit, or while another one takes up space.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use holdfast_proto::peer::SnapshotHeader;
+use parking_lot::Mutex;
+
+use super::SnapshotError;
+use crate::{
+    runtime::task,
+    state::{InstallMode, State},
+    storage::{
+        Stores,
+        copies::{self, KeptCopies},
+        space::{DATABASE_BYTES, DiskSpace},
+    },
+};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The wait for space must end well before the sender takes the transfer for stalled.
+const ATTEMPTS: u32 = 100;
+
+/// The space for a node's incoming snapshots.
+pub(super) struct SnapshotRoom {
+    stores: Stores,
+    space: Arc<DiskSpace>,
+    reserved_bytes: Arc<AtomicU64>,
+    deciding: Mutex<()>,
+}
+
+/// The space of one snapshot, which is reserved until this is dropped.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    pub(super) bytes: u64,
+    total: Arc<AtomicU64>,
+}
+
+/// What the header announces.
+#[derive(Clone, Copy)]
+struct Incoming {
+    bytes: u64,
+    index: u64,
+    mode: InstallMode,
+}
+
+enum Attempt {
+    Reserved(Reservation),
+    /// Space is about to be freed. The error applies if that takes too long.
+    Pending(SnapshotError),
+}
+
+impl SnapshotRoom {
+    pub(super) fn new(stores: Stores, space: Arc<DiskSpace>) -> Arc<Self> {
+        Arc::new(Self {
+            stores,
+            space,
+            reserved_bytes: Arc::default(),
+            deciding: Mutex::default(),
+        })
+    }
+
+    /// Reserves space for the snapshot that is to replace `state`, and may discard that state.
+    pub(super) async fn reserve(
+        self: &Arc<Self>,
+        state: &Arc<State>,
+        header: &SnapshotHeader,
+    ) -> Result<Reservation, SnapshotError> {
+        let sizes = header.files.iter().map(|file| file.size_bytes);
+        let incoming = Incoming {
+            bytes: sizes.fold(0, u64::saturating_add),
+            index: header.last_log_id.map_or(0, |last| last.index),
+            mode: if header.repair {
+                InstallMode::Repair
+            } else {
+                InstallMode::Newer
+            },
+        };
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let (room, state) = (self.clone(), state.clone());
+            let attempt = task::blocking(move || room.try_reserve(&state, incoming));
+            match attempt.await.map_err(io::Error::other)?? {
+                Attempt::Reserved(reservation) => return Ok(reservation),
+                Attempt::Pending(error) if attempts == ATTEMPTS => return Err(error),
+                Attempt::Pending(_) => tokio::time::sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+
+    fn try_reserve(&self, state: &State, incoming: Incoming) -> Result<Attempt, SnapshotError> {
+        let _alone = self.deciding.lock();
+        let Incoming { bytes, index, mode } = incoming;
+        let others = self.reserved_bytes.load(Ordering::Acquire);
+        let room = self.space.room_bytes()?;
+        if bytes > room.saturating_sub(others) {
+            if others > 0 {
+                return Ok(Attempt::Pending(SnapshotError::TooMany));
+            }
+            if let Some(data_dir) = self.space.directory() {
+                self.free_space(data_dir, state, incoming, room)?;
+                return Ok(Attempt::Pending(SnapshotError::NoRoom { bytes, room }));
+            }
+            // The memory engine's quota may be exceeded, but not by a second copy.
+            state.discard(index, mode)?;
+        }
+        self.reserved_bytes.fetch_add(bytes, Ordering::AcqRel);
+        let total = self.reserved_bytes.clone();
+        Ok(Attempt::Reserved(Reservation { bytes, total }))
+    }
+
+    /// Gives up the least that makes the snapshot fit. Fails, and changes nothing, if nothing does.
+    fn free_space(
+        &self,
+        data_dir: &Path,
+        state: &State,
+        Incoming { bytes, index, mode }: Incoming,
+        room: u64,
+    ) -> Result<(), SnapshotError> {
+        let (kept, may_discard) = (KeptCopies::find(data_dir)?, state.may_discard(index, mode));
+        let mut most = room;
+        for epochs in 0..=kept.epochs.len() {
+            let dirs = kept.first(epochs);
+            let keeping_state = room.saturating_add(copies::freed_by(&dirs)?);
+            most = keeping_state;
+            if most < bytes && may_discard {
+                most = most.max(room.saturating_add(self.freed_with(state, dirs.clone())?));
+            }
+            if most >= bytes {
+                dirs.iter().try_for_each(|dir| copies::delete(dir))?;
+                if keeping_state < bytes {
+                    state.discard(index, mode)?;
+                }
+                return Ok(());
+            }
+        }
+        Err(SnapshotError::NoRoom { bytes, room: most })
+    }
+
+    /// Returns the space that discarding `state` and removing `dirs` would free.
+    fn freed_with(&self, state: &State, mut dirs: Vec<PathBuf>) -> io::Result<u64> {
+        let Some(state_dir) = self.stores.state_dir(state.shard()) else {
+            return Ok(copies::freed_by(&dirs)? + state.disk_bytes()?);
+        };
+        dirs.push(state_dir);
+        Ok(copies::freed_by(&dirs)?.saturating_sub(DATABASE_BYTES))
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::AcqRel);
+    }
+}
+
+#[cfg(test)]
+mod tests;

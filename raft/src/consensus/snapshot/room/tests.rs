@@ -1,0 +1,168 @@
+//! Tests of what a node gives up to fit a snapshot.
+
+use std::fs;
+
+use holdfast_proto::peer::{AppliedRecord, LogId, SnapshotFile};
+
+use super::*;
+use crate::{
+    state::record,
+    storage::{Budget, Engine, Family, StateBatch, space::small_volume},
+};
+
+const MIB: u64 = 1 << 20;
+const APPLIED_INDEX: u64 = 10;
+
+/// Opens a state of 4 MiB at a feature level.
+fn state_at(stores: &Stores, feature_level: u32) -> Arc<State> {
+    let applied = AppliedRecord {
+        last_applied: Some(LogId {
+            term: 1,
+            index: APPLIED_INDEX,
+        }),
+        feature_level,
+        hash_version: crate::state::hash::VERSION,
+        ..Default::default()
+    };
+    let mut value = vec![0; 4 * MIB as usize];
+    rand::fill(&mut value[..]);
+    let mut batch = StateBatch::default();
+    batch.put(Family::System, record::APPLIED, record::encode(&applied));
+    batch.put(Family::Value, "k", value);
+    let store = stores.open_state(0).unwrap();
+    store.write(batch).unwrap();
+    store.flush().unwrap();
+    drop(store);
+    State::unloaded(stores, 0, MIB).unwrap()
+}
+
+/// A volume with 1 MiB free, beside a diverged copy of 1 MiB and two epochs of 8 MiB.
+struct Volume {
+    room: Arc<SnapshotRoom>,
+    state: Arc<State>,
+    home: tempfile::TempDir,
+}
+
+impl Volume {
+    const COPIES: [(&str, u64); 3] = [
+        ("diverged", MIB),
+        ("epoch-1", 8 * MIB),
+        ("epoch-2", 8 * MIB),
+    ];
+
+    fn new(feature_level: u32) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let stores = Stores::open(Engine::DEFAULT, home.path(), Budget::default()).unwrap();
+        let state = state_at(&stores, feature_level);
+        let space = Arc::new(DiskSpace::open(Some(home.path()), u64::MAX).unwrap());
+        fs::create_dir(home.path().join(copies::SNAPSHOTS_DIR)).unwrap();
+        for (name, bytes) in Self::COPIES {
+            fs::create_dir(home.path().join(name)).unwrap();
+            let file = fs::File::create(home.path().join(name).join("file"));
+            file.unwrap().set_len(bytes).unwrap();
+        }
+        small_volume::leave(home.path(), MIB);
+        let room = SnapshotRoom::new(stores, space);
+        Self { room, state, home }
+    }
+
+    async fn reserve(&self, header: SnapshotHeader) -> Result<Reservation, SnapshotError> {
+        self.room.reserve(&self.state, &header).await
+    }
+
+    fn given_up(&self) -> Vec<&'static str> {
+        let names = Self::COPIES.into_iter().map(|(name, _)| name);
+        let deleted = names.filter(|name| !self.home.path().join(name).exists());
+        let state = self.state.is_discarded().then_some("state");
+        deleted.chain(state).collect()
+    }
+}
+
+fn snapshot(size_bytes: u64) -> SnapshotHeader {
+    let file = SnapshotFile {
+        size_bytes,
+        ..Default::default()
+    };
+    SnapshotHeader {
+        last_log_id: Some(LogId {
+            term: 1,
+            index: APPLIED_INDEX + 1,
+        }),
+        files: vec![file],
+        ..Default::default()
+    }
+}
+
+#[cfg(feature = "rocksdb")]
+#[tokio::test]
+async fn node_gives_up_the_least_that_makes_the_snapshot_fit() {
+    for (mib, given_up) in [
+        (1, &[][..]),
+        (2, &["diverged"]),
+        (5, &["diverged", "state"]),
+        (10, &["diverged", "epoch-1"]),
+        (13, &["diverged", "epoch-1", "state"]),
+        (21, &["diverged", "epoch-1", "epoch-2", "state"]),
+    ] {
+        let volume = Volume::new(record::FEATURE_LEVEL);
+        volume.reserve(snapshot(mib * MIB - 1000)).await.unwrap();
+        assert_eq!(volume.given_up(), given_up, "{mib} MiB");
+    }
+}
+
+#[tokio::test]
+async fn nothing_is_given_up_for_a_snapshot_that_cannot_fit() {
+    let volume = Volume::new(record::FEATURE_LEVEL);
+    let mut overflowing = snapshot(u64::MAX);
+    overflowing.files.extend(snapshot(2).files);
+    for header in [snapshot(23 * MIB), snapshot(u64::MAX / 2), overflowing] {
+        let refused = volume.reserve(header).await;
+        assert!(
+            matches!(refused, Err(SnapshotError::NoRoom { .. })),
+            "{refused:?}"
+        );
+    }
+    assert!(volume.given_up().is_empty());
+}
+
+#[tokio::test]
+async fn state_stays_if_the_snapshot_cannot_replace_it_or_a_rollback_would_misread_it() {
+    let needs_state = || snapshot(21 * MIB);
+    let (mut older, mut repair) = (needs_state(), needs_state());
+    older.last_log_id = Some(LogId {
+        term: 1,
+        index: APPLIED_INDEX - 1,
+    });
+    repair.repair = true;
+    let current = record::FEATURE_LEVEL;
+    for (level, header) in [(current, older), (current, repair), (1, needs_state())] {
+        let volume = Volume::new(level);
+        assert!(volume.reserve(header).await.is_err());
+        assert!(volume.given_up().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn snapshot_waits_for_the_space_of_another() {
+    let volume = Volume::new(record::FEATURE_LEVEL);
+    let first = volume.reserve(snapshot(MIB * 3 / 4)).await.unwrap();
+    let second = tokio::time::timeout(RETRY_PAUSE * 3, volume.reserve(snapshot(MIB / 2)));
+    assert!(second.await.is_err(), "both were admitted");
+    drop(first);
+    volume.reserve(snapshot(MIB / 2)).await.unwrap();
+    assert!(volume.given_up().is_empty());
+}
+
+#[tokio::test]
+async fn memory_engine_holds_two_copies_only_within_its_quota() {
+    let stores = Stores::memory();
+    let state = state_at(&stores, record::FEATURE_LEVEL);
+    let space = Arc::new(DiskSpace::open(None, 6 * MIB).unwrap());
+    space.set_used(4 * MIB);
+    let room = SnapshotRoom::new(stores, space);
+    for (bytes, discards) in [(2 * MIB, false), (7 * MIB, true)] {
+        room.reserve(&state, &snapshot(bytes)).await.unwrap();
+        assert_eq!(state.is_discarded(), discards);
+    }
+    assert!(state.disk_bytes().unwrap() < 1000);
+}

@@ -1,0 +1,166 @@
+//! Tests of followers whose disk has no room for a second copy of the state.
+
+use std::{io, time::Duration};
+
+use holdfast_proto::{Key, peer::SnapshotHeader, v1::Role};
+use openraft::type_config::async_runtime::watch::WatchReceiver as _;
+use rand::{RngExt as _, distr::Alphanumeric};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    divergence::{are_level, write_until},
+    group::{Node, PATIENCE, formed, patience, set, stop, value, write_on},
+};
+use crate::{
+    Clock, ReadRequirement, Recovery, Replica, consensus::log::SpacePurge, recover,
+    state::InstallMode, storage::space::small_volume,
+};
+
+const KEYS: usize = 20;
+const VALUE_BYTES: usize = 100_000;
+/// Half of the state.
+const TOO_LITTLE: u64 = (KEYS * VALUE_BYTES / 2) as u64;
+
+async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+    let waiting = async {
+        while !holds().await {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(PATIENCE, waiting).await.expect(what);
+}
+
+async fn catch_up(replica: &Replica) {
+    until("it catches up", async || {
+        let (everything, deadline) = (ReadRequirement::Everything, patience());
+        let seen = replica.wait_until_seen(&everything, PATIENCE, &deadline);
+        seen.await.is_ok() && !replica.must_catch_up()
+    })
+    .await;
+}
+
+async fn write(replica: &Replica, key: &str, value: &str) {
+    let written = replica.write(set(key, value), None, &patience()).await;
+    written.expect("written");
+}
+
+/// Forms three nodes that have flushed the same values. Returns the leader and the two followers.
+async fn filled() -> (Vec<Node>, [usize; 3]) {
+    let (nodes, leader) = formed(3).await;
+    let leads = nodes[leader].replica();
+    until("the feature level rises", async || leads.can_txn()).await;
+    for key in 0..KEYS {
+        let letters = rand::rng().sample_iter(Alphanumeric).take(VALUE_BYTES);
+        let letters: String = letters.map(char::from).collect();
+        write(&leads, &format!("k{key}"), &letters).await;
+    }
+    for node in &nodes {
+        catch_up(&node.replica()).await;
+        node.replica().state().flush().expect("flushed");
+    }
+    (nodes, [leader, (leader + 1) % 3, (leader + 2) % 3])
+}
+
+fn assert_same_values(replica: &Replica, leader: &Replica) {
+    for key in (0..KEYS).map(|key| format!("k{key}")) {
+        let found = value(replica, &key);
+        assert!(found.is_some() && found == value(leader, &key), "{key}");
+    }
+}
+
+/// Returns the number of the state's generation. A discard and an install each add one.
+fn generation(node: &Node) -> String {
+    let pointer = node.dir.path().join("state/0/GENERATION");
+    let number = std::fs::read_to_string(pointer).expect("a pointer");
+    number.trim().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_discards_its_state_only_without_room_for_two() {
+    let (mut nodes, [leader, follower, _]) = filled().await;
+    let leads = nodes[leader].replica();
+    for (room_bytes, expected) in [(4 * TOO_LITTLE, "2"), (TOO_LITTLE, "4")] {
+        let behind = nodes[follower].replica().log_last_index();
+        nodes[follower].stop().await;
+        until("the log is purged", async || {
+            write(&leads, "k0", &"new".repeat(1000)).await;
+            leads.purge_for_space(SpacePurge::default()).await;
+            let metrics = leads.raft().metrics();
+            let purged = metrics.borrow_watched().purged;
+            purged.is_some_and(|purged| purged.index() > behind + 5)
+        })
+        .await;
+        // Opening the log may free space, so the snapshot is held back until then.
+        nodes[follower].calls.lock().unknown = Some("InstallSnapshot");
+        nodes[follower].start().await;
+        small_volume::leave(nodes[follower].dir.path(), room_bytes);
+        nodes[follower].calls.lock().unknown = None;
+        catch_up(&nodes[follower].replica()).await;
+        assert_same_values(&nodes[follower].replica(), &leads);
+        assert_eq!(generation(&nodes[follower]), expected);
+    }
+    drop(leads);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn diverged_follower_is_repaired_without_room_for_two() {
+    let (nodes, [leader, follower, _]) = filled().await;
+    let replicas: Vec<_> = nodes.iter().map(Node::replica).collect();
+    small_volume::leave(nodes[follower].dir.path(), TOO_LITTLE * 3 / 2);
+    replicas[follower].state().spoil(42);
+    write_until(&nodes, || generation(&nodes[follower]) == "3").await;
+    let index = replicas[leader].applied().index;
+    write_until(&nodes, || are_level(&replicas, index)).await;
+    assert_same_values(&replicas[follower], &replicas[leader]);
+    drop(replicas);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn discarded_replica_votes_but_neither_serves_nor_leads_nor_acknowledges() {
+    let (mut nodes, [leader, empty, other]) = filled().await;
+    nodes[empty].calls.lock().unknown = Some("InstallSnapshot");
+    let state = nodes[empty].replica().state().clone();
+    state.discard(u64::MAX, InstallMode::Newer).unwrap();
+    drop(state);
+    write(&nodes[leader].replica(), "k0", "new").await;
+    catch_up(&nodes[other].replica()).await;
+
+    // The leader dies before its snapshot has arrived, and the replica restarts.
+    nodes[leader].stop().await;
+    nodes[empty].stop().await;
+    let (dir, clock) = (nodes[empty].dir.path(), Clock::system());
+    let refused = recover(dir, Recovery::Tried, &clock, |_, _| {}).unwrap_err();
+    assert!(
+        refused.to_string().contains("gave up its state"),
+        "{refused}"
+    );
+    nodes[empty].start().await;
+    let (replica, survivor) = (nodes[empty].replica(), nodes[other].replica());
+    assert!(replica.is_discarded() && !replica.is_diverged());
+    assert!(!replica.has_seen(&ReadRequirement::Anything));
+    let read = replica.read(&Key::new("k1".to_owned()).unwrap()).await;
+    assert!(read.is_err_and(|error| error.kind() == io::ErrorKind::NotConnected));
+    assert!(nodes[empty].replicas().save_snapshot().is_err());
+
+    until("the complete replica is elected", async || {
+        survivor.role() == Role::Leader
+    })
+    .await;
+    let soon = clock.deadline(Duration::from_secs(1));
+    let written = survivor.write(set("early", "v"), None, &soon).await;
+    assert!(written.is_err(), "a write was committed on one copy");
+
+    // A leader whose own state is too old for a repair could otherwise never advance it.
+    let too_old = SnapshotHeader::default();
+    assert!(replica.snapshots().check_position(&too_old).is_err());
+    write_on(&survivor, set("late", "v")).await;
+    assert!(replica.is_discarded());
+
+    nodes[empty].calls.lock().unknown = None;
+    catch_up(&replica).await;
+    assert_same_values(&replica, &survivor);
+    drop((replica, survivor));
+    stop(nodes).await;
+}
