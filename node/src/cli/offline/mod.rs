@@ -161,7 +161,7 @@ pub(crate) fn rejoin(data_dir: &DataDir) -> Result<(), CliError> {
     let config = load_durable_config(data_dir, &data_dir.overrides())?;
     let successor = as_owner(&config.node.data_dir, holdfast_raft::request_rejoin)?;
     println!(
-        "the node joins cluster {successor}: now if it is running, or else when it starts. Its previous data is kept in a directory named `epoch-N` in {}.",
+        "the node joins cluster {successor}: now if it is running, or else when it starts. Its previous data is kept in a directory named `epoch-N` in {}, until the cache needs that disk space.",
         config.node.data_dir.display()
     );
     Ok(())
