@@ -120,7 +120,7 @@ impl Cache {
         let request = LeaseRequest::check(request, &rules)?;
         let (replica, deadline) = (self.replica_of(&request.key)?, &call.deadline);
         if replica.must_catch_up() {
-            let why = "this replica has not caught up since it joined; retry on another node";
+            let why = "this replica has not caught up with its leader; retry on another node";
             return Err(Error::not_ready(Some(why.to_owned())));
         }
         let requirement = &request.options.requirement;

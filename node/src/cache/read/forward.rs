@@ -59,7 +59,7 @@ impl Cache {
             if hop == Hop::Forwarded {
                 return Err(Error::new(
                     reason::NOT_READY,
-                    "this replica has not caught up since it joined; retry on another node",
+                    "this replica has not caught up with its leader; retry on another node",
                 ));
             }
             let route = self.route_to_leader(replica, keys, options, LEADER_TIMEOUT, deadline);

@@ -170,7 +170,7 @@ impl Cache {
         }
         let error = Error::new(
             holdfast_proto::reason::NOT_READY,
-            "this replica has not caught up since it joined; retry on another node",
+            "this replica has not caught up with its leader; retry on another node",
         );
         Err(self.with_leader_hint(replica, error))
     }

@@ -413,7 +413,7 @@ async fn wait_for_session(
     let caught_up_by = deadline.at_most(CATCH_UP_TIMEOUT);
     while replica.must_catch_up() {
         if caught_up_by.has_passed() {
-            let message = "this replica has not caught up since it joined; retry on another node";
+            let message = "this replica has not caught up with its leader; retry on another node";
             return Err(Error::new(reason::NOT_READY, message));
         }
         tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
