@@ -170,6 +170,7 @@ impl Replicas {
             NodeMaintenance::guard_against_stalls,
         );
         self.duty("measure the disk", node, NodeMaintenance::measure_disk);
+        self.duty("count holders", node, NodeMaintenance::count_holders);
         self.duty("keep space", node, NodeMaintenance::keep_space);
         self.duty("maintain membership", node, NodeMaintenance::maintain);
         self.duty("compare the clock", node, NodeMaintenance::compare_clock);

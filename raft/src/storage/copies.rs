@@ -15,6 +15,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
 use super::durable;
 
 pub(crate) const SNAPSHOTS_DIR: &str = "snapshots";
@@ -58,6 +61,31 @@ impl KeptCopies {
 
     pub(crate) fn all(&self) -> Vec<PathBuf> {
         self.first(usize::MAX)
+    }
+}
+
+/// The number of other members with a complete copy of the data, which is counted on demand. An epoch
+/// may be deleted only while two members have one.
+#[derive(Default)]
+pub(crate) struct OtherHolders {
+    count: Mutex<Option<usize>>,
+    wanted: Notify,
+}
+
+impl OtherHolders {
+    /// Returns the count if there is a recent one, and requests the next.
+    pub(crate) fn request(&self) -> Option<usize> {
+        self.wanted.notify_one();
+        *self.count.lock()
+    }
+
+    /// Waits for a [request](Self::request).
+    pub(crate) async fn requested(&self) {
+        self.wanted.notified().await;
+    }
+
+    pub(crate) fn set(&self, count: Option<usize>) {
+        *self.count.lock() = count;
     }
 }
 

@@ -18,7 +18,7 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    copies::{self, KeptCopies},
+    copies::{self, KeptCopies, OtherHolders},
     durable, permissions,
 };
 #[cfg(holdfast_sim)]
@@ -74,6 +74,7 @@ pub(crate) struct DiskSpace {
     density: Mutex<Option<Density>>,
     /// The space that only copies take. They are temporary, so they do not lower the capacity.
     copies_bytes: AtomicU64,
+    pub(crate) other_holders: OtherHolders,
 }
 
 /// How the node's entries take up disk space.
@@ -111,6 +112,7 @@ impl DiskSpace {
             is_out_of_space: AtomicBool::new(false),
             density: Mutex::new(None),
             copies_bytes: AtomicU64::new(0),
+            other_holders: OtherHolders::default(),
         })
     }
 
@@ -180,24 +182,32 @@ impl DiskSpace {
         Some(&self.ballast.as_ref()?.directory)
     }
 
-    /// Measures the [`copies`]. If `may_delete`, deletes a kept one when the cache needs its space.
+    /// Measures the [`copies`]. If `may_delete`, because this node holds the data, deletes a kept one
+    /// when the cache needs its space. An epoch stays unless another member holds the data too.
     /// Blocks, so call it off the async threads.
     pub(crate) fn limit_copies(&self, limit_bytes: u64, may_delete: bool) -> io::Result<()> {
         let Some(directory) = self.directory() else {
             return Ok(());
         };
-        let kept = KeptCopies::find(directory)?.all();
-        let kept_bytes = copies::freed_by(&kept)?;
+        let found = KeptCopies::find(directory)?;
+        let kept = found.all();
+        let mut kept_bytes = copies::freed_by(&kept)?;
         let transit_bytes = copies::freed_by(&[directory.join(copies::SNAPSHOTS_DIR)])?;
-        self.copies_bytes
-            .store(kept_bytes + transit_bytes, Ordering::Relaxed);
         if let Some(first) = kept.first()
             && may_delete
             && kept_bytes > limit_bytes / COPIES_SHARE_MIN
             && self.room_bytes()?.saturating_add(transit_bytes) < limit_bytes / FREE_SHARE_MIN
         {
-            copies::delete(first)?;
+            let holders = self.other_holders.request();
+            if found.diverged.is_some() || holders.is_some_and(|count| count > 0) {
+                copies::delete(first)?;
+            } else if holders.is_some() {
+                // The epochs must stay, so eviction has to make the room.
+                kept_bytes = 0;
+            }
         }
+        self.copies_bytes
+            .store(kept_bytes + transit_bytes, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -445,12 +455,15 @@ mod tests {
         fs::create_dir(home.path().join(copies::SNAPSHOTS_DIR)).unwrap();
         fs::create_dir(&kept).unwrap();
         fs::write(kept.join("file"), [0; 1000]).unwrap();
-        for (room_bytes, limit_bytes, may_delete, stays) in [
-            (1000, 8000, true, true),
-            (999, 8000, false, true),
-            (0, 64_000, true, true),
-            (999, 8000, true, false),
+        for (room_bytes, limit_bytes, may_delete, holders, stays) in [
+            (1000, 8000, true, Some(1), true),
+            (999, 8000, false, Some(1), true),
+            (0, 64_000, true, Some(1), true),
+            (999, 8000, true, None, true),
+            (999, 8000, true, Some(0), true),
+            (999, 8000, true, Some(1), false),
         ] {
+            space.other_holders.set(holders);
             small_volume::leave(home.path(), room_bytes);
             space.limit_copies(limit_bytes, may_delete).unwrap();
             assert_eq!(kept.exists(), stays, "{room_bytes} of {limit_bytes}");

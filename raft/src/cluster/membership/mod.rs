@@ -9,6 +9,7 @@
 //! placement   every leader ─► leadership spreads over the voters of the preferred regions
 //! contact     the `Hello` handshake: verifies members and tracks their addresses
 //! health      problems of this node and of its followers
+//! holders     the other members that have a complete copy of the data
 //! status      the cluster status, from local state and the members' reports
 //! rules       safety checks and the next step, as pure functions
 //! ```
@@ -17,6 +18,7 @@ mod caught_up;
 mod change;
 mod contact;
 pub(crate) mod health;
+pub(crate) mod holders;
 mod placement;
 mod promotions;
 mod reconcile;

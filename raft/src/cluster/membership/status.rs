@@ -292,6 +292,7 @@ fn of(replica: &Replica) -> ShardReport {
         revision: applied.revision,
         leader: replica.leader().map_or(0, |leader| leader.id),
         role: replica.role().into(),
+        holds_data: !replica.must_catch_up(),
         lag_ms: replica
             .lag()
             .and_then(|lag| u64::try_from(lag.as_millis()).ok()),

@@ -8,7 +8,7 @@ use holdfast_proto::ShardId;
 
 use super::NodeMaintenance;
 use crate::{
-    cluster::local::OpenReplicas,
+    cluster::{local::OpenReplicas, membership::holders},
     runtime::task::{self, every},
     state::Applied,
     storage::space::DiskUsage,
@@ -31,6 +31,8 @@ const LIST_IDLE_EVERY: Duration = Duration::from_secs(60);
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 /// A disk with syncs this slow is probed twice as often, so that its recovery shows sooner.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
+/// The pause between two counts of the members that hold the data.
+const COUNT_PAUSE: Duration = Duration::from_millis(500);
 
 /// The disk usage after the files were last listed.
 #[derive(Debug, Clone, Copy, Default)]
@@ -75,6 +77,22 @@ impl StateListing {
 impl NodeMaintenance {
     pub(crate) async fn measure_disk(self: Arc<Self>) {
         tokio::join!(self.measure_usage(), self.probe_idle_log());
+    }
+
+    /// Counts the other members that hold the data, for as long as an epoch's space is needed.
+    pub(crate) async fn count_holders(self: Arc<Self>) {
+        let others = &self.space.other_holders;
+        loop {
+            // A count must last until the next listing, which may use it.
+            let requested = tokio::time::timeout(LISTING_PAUSE_MAX * 2, others.requested());
+            if requested.await.is_err() {
+                others.set(None);
+                others.requested().await;
+            }
+            let count = holders::count_others(&self.local).await;
+            others.set(Some(count));
+            tokio::time::sleep(COUNT_PAUSE).await;
+        }
     }
 
     /// Syncs an idle log. Stall detection, health and the Raft timeouts all rest on recent syncs.

@@ -78,6 +78,11 @@ pub(crate) enum SnapshotError {
         "the snapshot needs {bytes} bytes, but the disk has room for {room}; enlarge the disk or remove other files from it"
     )]
     NoRoom { bytes: u64, room: u64 },
+    #[error(
+        "the snapshot needs the space of {}, which may be the cluster's only other copy of the data; move it to another volume, or delete it on one node at a time",
+        .0.display()
+    )]
+    LastCopy(PathBuf),
     #[error("the snapshot must wait for others that are being received")]
     TooMany,
     #[error("the peer did not install the snapshot within {} s", .0.as_secs())]

@@ -3,7 +3,7 @@
 //!
 //! 1. the copies of diverged states;
 //! 2. the shard's own state, which the snapshot supersedes;
-//! 3. the data of earlier epochs, which nothing else holds.
+//! 3. the data of earlier epochs, but only while two other members hold the cluster's data.
 //!
 //! It gives up nothing if the snapshot would still not fit, or while another one takes up space.
 
@@ -34,6 +34,8 @@ use crate::{
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The wait for space must end well before the sender takes the transfer for stalled.
 const ATTEMPTS: u32 = 100;
+/// With fewer other members that hold the data, an epoch may be all that survives the loss of one.
+const HOLDERS_MIN: usize = 2;
 
 /// The space for a node's incoming snapshots.
 pub(super) struct SnapshotRoom {
@@ -125,6 +127,7 @@ impl SnapshotRoom {
     }
 
     /// Gives up the least that makes the snapshot fit. Fails, and changes nothing, if nothing does.
+    /// Leaves it to a later attempt if that takes an epoch, and it is too early to decide.
     fn free_space(
         &self,
         data_dir: &Path,
@@ -142,6 +145,14 @@ impl SnapshotRoom {
                 most = most.max(room.saturating_add(self.freed_with(state, dirs.clone())?));
             }
             if most >= bytes {
+                if let Some(epoch) = dirs.last().filter(|_| epochs > 0) {
+                    let Some(holders) = self.space.other_holders.request() else {
+                        return Ok(());
+                    };
+                    if holders < HOLDERS_MIN {
+                        return Err(SnapshotError::LastCopy(epoch.clone()));
+                    }
+                }
                 dirs.iter().try_for_each(|dir| copies::delete(dir))?;
                 if keeping_state < bytes {
                     state.discard(index, mode)?;

@@ -62,6 +62,7 @@ impl Volume {
             file.unwrap().set_len(bytes).unwrap();
         }
         small_volume::leave(home.path(), MIB);
+        space.other_holders.set(Some(HOLDERS_MIN));
         let room = SnapshotRoom::new(stores, space);
         Self { room, state, home }
     }
@@ -108,6 +109,19 @@ async fn node_gives_up_the_least_that_makes_the_snapshot_fit() {
         volume.reserve(snapshot(mib * MIB - 1000)).await.unwrap();
         assert_eq!(volume.given_up(), given_up, "{mib} MiB");
     }
+}
+
+#[tokio::test]
+async fn epoch_stays_while_it_may_be_the_only_other_copy() {
+    let volume = Volume::new(record::FEATURE_LEVEL);
+    let holders = &volume.room.space.other_holders;
+    holders.set(Some(1));
+    let refused = volume.reserve(snapshot(9 * MIB)).await;
+    assert!(
+        matches!(refused, Err(SnapshotError::LastCopy(_))),
+        "{refused:?}"
+    );
+    assert!(volume.given_up().is_empty());
 }
 
 #[tokio::test]
