@@ -448,7 +448,7 @@ impl Replica {
     }
 
     /// Returns the state whose position peers are told. A discarded one reports as diverged at index 0,
-    /// so that leaders of every release repair it.
+    /// by which the leader recognizes it.
     fn reported_state(&self) -> Option<&State> {
         (!self.is_discarded()).then_some(&*self.state)
     }

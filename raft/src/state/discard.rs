@@ -12,11 +12,11 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Generation, InstallMode, State, diverged};
+use super::{
+    Generation, InstallMode, State, diverged,
+    record::{self, DISCARDS_SINCE_LEVEL},
+};
 use crate::storage::{Family, Scan, StateBatch, StateStore};
-
-/// A release that can open a state of a lower level ignores the mark, and would serve an empty cache.
-const DISCARDS_SINCE_LEVEL: u32 = 7;
 
 impl State {
     /// Returns true if the entries were given up, and no snapshot has replaced them yet.
@@ -26,13 +26,11 @@ impl State {
 
     /// Returns true if the entries may be given up for a snapshot at log index `index`.
     pub(crate) fn may_discard(&self, index: u64, mode: InstallMode) -> bool {
-        self.applied_record().feature_level >= DISCARDS_SINCE_LEVEL
-            && index >= self.applied().index
-            && (mode == InstallMode::Newer || !self.is_usable())
+        index >= self.applied().index && (mode == InstallMode::Newer || !self.is_usable())
     }
 
     /// Durably gives up the entries, if [`may_discard`](Self::may_discard) still holds. Their space is
-    /// free once the last reader has finished.
+    /// free once the last reader has finished. The cluster must be at [`DISCARDS_SINCE_LEVEL`].
     pub(crate) fn discard(&self, index: u64, mode: InstallMode) -> io::Result<()> {
         let _writer = self.writer.lock();
         if self.is_discarded() || !self.may_discard(index, mode) {
@@ -44,9 +42,15 @@ impl State {
         );
         let (old, mut kept) = (self.generation(), StateBatch::default());
         for row in old.store.scan(Family::System, b"", None) {
-            let (key, record) = row?;
-            kept.put(Family::System, key, record);
+            let (key, value) = row?;
+            if key != record::APPLIED {
+                kept.put(Family::System, key, value);
+            }
         }
+        // This replica may have missed the rise of the level, which keeps older releases out.
+        let mut applied = Arc::unwrap_or_clone(self.applied_record());
+        applied.feature_level = applied.feature_level.max(DISCARDS_SINCE_LEVEL);
+        kept.put(Family::System, record::APPLIED, record::encode(&applied));
         diverged::mark_discarded(&mut kept);
         let store = DiscardedStore(self.stores.reset_state(self.shard, kept)?);
         self.held.send_modify(|held| {

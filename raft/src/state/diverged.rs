@@ -1,8 +1,5 @@
 //! Marks a state as unusable: diverged from the majority, or discarded. The mark is stored in the
 //! state, so it survives a restart and disappears when a snapshot replaces the state.
-//!
-//! Both marks have the same key. A release that knows only divergence therefore neither serves nor
-//! leads with a discarded state, and has it repaired.
 
 use std::io;
 
@@ -47,4 +44,16 @@ pub(super) fn read_mark(store: &dyn StateStore) -> io::Result<Option<UnusableMar
         DISCARDED => UnusableMark::Discarded,
         _ => UnusableMark::Diverged,
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::test_support::golden;
+
+    use super::*;
+
+    #[test]
+    fn discarded_mark_keeps_its_format() {
+        assert_eq!(golden("state/discarded.12", DISCARDED), DISCARDED);
+    }
 }

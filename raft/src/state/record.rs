@@ -45,7 +45,10 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 9     | `Evict`, the tag index and `IndexTags`, more prefix barriers, their early retirement |
 /// | 10    | `Txn`, databases other than 0, hash tags |
 /// | 11    | `Beat`, ticks on demand, hashes by log time, breakers in shard 0 |
-pub(crate) const FEATURE_LEVEL: u32 = 11;
+/// | 12    | discarded states |
+pub(crate) const FEATURE_LEVEL: u32 = 12;
+/// The first feature level at which a replica may discard its state to make room for a snapshot.
+pub(crate) const DISCARDS_SINCE_LEVEL: u32 = 12;
 /// The first feature level at which states are also hashed by log time, so that idle shards need few
 /// ticks.
 pub(crate) const IDLE_TICKS_SINCE_LEVEL: u32 = 11;

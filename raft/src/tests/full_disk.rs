@@ -12,8 +12,11 @@ use super::{
     group::{Node, PATIENCE, formed, patience, set, stop, value, write_on},
 };
 use crate::{
-    Clock, ReadRequirement, Recovery, Replica, consensus::log::SpacePurge, recover,
-    state::InstallMode, storage::space::small_volume,
+    Clock, ReadRequirement, Recovery, Replica,
+    consensus::log::SpacePurge,
+    recover,
+    state::{InstallMode, record::DISCARDS_SINCE_LEVEL},
+    storage::space::small_volume,
 };
 
 const KEYS: usize = 20;
@@ -48,7 +51,10 @@ async fn write(replica: &Replica, key: &str, value: &str) {
 async fn filled() -> (Vec<Node>, [usize; 3]) {
     let (nodes, leader) = formed(3).await;
     let leads = nodes[leader].replica();
-    until("the feature level rises", async || leads.can_txn()).await;
+    until("the feature level rises", async || {
+        leads.feature_level() >= DISCARDS_SINCE_LEVEL
+    })
+    .await;
     for key in 0..KEYS {
         let letters = rand::rng().sample_iter(Alphanumeric).take(VALUE_BYTES);
         let letters: String = letters.map(char::from).collect();

@@ -396,24 +396,28 @@ fn peer_messages() {
             leadership_transfer: true,
         },
     );
-    sent(
-        "peer/snapshot-header.1",
-        &peer::SnapshotHeader {
-            header: Some(header()),
-            vote: Some(vote()),
-            format: 1,
-            engine: "rocksdb 11.8.1".into(),
-            last_log_id: Some(log_id(7)),
-            membership_log_id: Some(log_id(3)),
-            membership: Some(membership()),
-            files: vec![peer::SnapshotFile {
-                name: "000007.sst".into(),
-                size_bytes: 1_000,
-                checksum: 11,
-            }],
-            repair: true,
-        },
-    );
+    let snapshot = peer::SnapshotHeader {
+        header: Some(header()),
+        vote: Some(vote()),
+        format: 1,
+        engine: "rocksdb 11.8.1".into(),
+        last_log_id: Some(log_id(7)),
+        membership_log_id: Some(log_id(3)),
+        membership: Some(membership()),
+        files: vec![peer::SnapshotFile {
+            name: "000007.sst".into(),
+            size_bytes: 1_000,
+            checksum: 11,
+        }],
+        repair: true,
+        feature_level: 12,
+    };
+    sent("peer/snapshot-header.12", &snapshot);
+    let of_level_1 = peer::SnapshotHeader {
+        feature_level: 0,
+        ..snapshot
+    };
+    sent("peer/snapshot-header.1", &of_level_1);
     sent(
         "peer/joined.1",
         &peer::JoinResponse {

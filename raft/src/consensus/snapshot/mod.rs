@@ -230,6 +230,7 @@ impl Sender {
             last_log_id: applied.last_applied,
             membership_log_id: applied.membership_log_id,
             membership: applied.membership,
+            feature_level: applied.feature_level,
             files: files.clone(),
             ..header
         };

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use super::SnapshotError;
 use crate::{
     runtime::task,
-    state::{InstallMode, State},
+    state::{InstallMode, State, record::DISCARDS_SINCE_LEVEL},
     storage::{
         Stores,
         copies::{self, KeptCopies},
@@ -58,6 +58,8 @@ struct Incoming {
     bytes: u64,
     index: u64,
     mode: InstallMode,
+    /// Whether every member supports discarded states. This replica's own level may be outdated.
+    allows_discard: bool,
 }
 
 enum Attempt {
@@ -91,6 +93,7 @@ impl SnapshotRoom {
             } else {
                 InstallMode::Newer
             },
+            allows_discard: header.feature_level >= DISCARDS_SINCE_LEVEL,
         };
         let mut attempts = 0;
         loop {
@@ -107,7 +110,7 @@ impl SnapshotRoom {
 
     fn try_reserve(&self, state: &State, incoming: Incoming) -> Result<Attempt, SnapshotError> {
         let _alone = self.deciding.lock();
-        let Incoming { bytes, index, mode } = incoming;
+        let bytes = incoming.bytes;
         let others = self.reserved_bytes.load(Ordering::Acquire);
         let room = self.space.room_bytes()?;
         if bytes > room.saturating_sub(others) {
@@ -119,7 +122,9 @@ impl SnapshotRoom {
                 return Ok(Attempt::Pending(SnapshotError::NoRoom { bytes, room }));
             }
             // The memory engine's quota may be exceeded, but not by a second copy.
-            state.discard(index, mode)?;
+            if incoming.allows_discard {
+                state.discard(incoming.index, incoming.mode)?;
+            }
         }
         self.reserved_bytes.fetch_add(bytes, Ordering::AcqRel);
         let total = self.reserved_bytes.clone();
@@ -132,10 +137,12 @@ impl SnapshotRoom {
         &self,
         data_dir: &Path,
         state: &State,
-        Incoming { bytes, index, mode }: Incoming,
+        incoming: Incoming,
         room: u64,
     ) -> Result<(), SnapshotError> {
-        let (kept, may_discard) = (KeptCopies::find(data_dir)?, state.may_discard(index, mode));
+        let (bytes, index, mode) = (incoming.bytes, incoming.index, incoming.mode);
+        let may_discard = incoming.allows_discard && state.may_discard(index, mode);
+        let kept = KeptCopies::find(data_dir)?;
         let mut most = room;
         for epochs in 0..=kept.epochs.len() {
             let dirs = kept.first(epochs);

@@ -90,6 +90,7 @@ fn snapshot(size_bytes: u64) -> SnapshotHeader {
             index: APPLIED_INDEX + 1,
         }),
         files: vec![file],
+        feature_level: DISCARDS_SINCE_LEVEL,
         ..Default::default()
     }
 }
@@ -148,12 +149,30 @@ async fn state_stays_if_the_snapshot_cannot_replace_it_or_a_rollback_would_misre
         index: APPLIED_INDEX - 1,
     });
     repair.repair = true;
-    let current = record::FEATURE_LEVEL;
-    for (level, header) in [(current, older), (current, repair), (1, needs_state())] {
-        let volume = Volume::new(level);
+    let mut during_upgrade = needs_state();
+    during_upgrade.feature_level = DISCARDS_SINCE_LEVEL - 1;
+    for header in [older, repair, during_upgrade] {
+        let volume = Volume::new(DISCARDS_SINCE_LEVEL - 1);
         assert!(volume.reserve(header).await.is_err());
         assert!(volume.given_up().is_empty());
     }
+}
+
+#[tokio::test]
+async fn replica_that_missed_the_new_level_discards_and_records_it() {
+    let stores = Stores::memory();
+    let state = state_at(&stores, DISCARDS_SINCE_LEVEL - 1);
+    let space = Arc::new(DiskSpace::open(None, MIB).unwrap());
+    let room = SnapshotRoom::new(stores.clone(), space);
+    room.reserve(&state, &snapshot(2 * MIB)).await.unwrap();
+    drop(state);
+    let reopened = State::unloaded(&stores, 0, MIB).unwrap();
+    assert!(reopened.is_discarded());
+    assert_eq!(reopened.applied().index, APPLIED_INDEX);
+    assert_eq!(
+        reopened.applied_record().feature_level,
+        DISCARDS_SINCE_LEVEL
+    );
 }
 
 #[tokio::test]
