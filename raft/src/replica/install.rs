@@ -50,12 +50,19 @@ impl Replica {
         let conflicts = rpc
             .prev_log_id
             .is_some_and(|prev| prev.index() > self.log_last_index());
-        if conflicts || self.leader_is_behind.load(Ordering::Relaxed) {
+        let leader_commit = rpc.leader_commit.map_or(0, |commit| commit.index());
+        if conflicts || self.must_help_leader(leader_commit) {
             return Ok(());
         }
         Err(Status::unavailable(
             "this replica has given up its state, and accepts no entries until it has a snapshot",
         ))
+    }
+
+    /// Returns true if the leader offered too old a snapshot, and has not yet committed enough for a
+    /// newer one.
+    pub(crate) fn must_help_leader(&self, leader_commit: u64) -> bool {
+        self.leader_is_behind.load(Ordering::Relaxed) && leader_commit < self.applied().index
     }
 
     pub(crate) fn snapshots(self: &Arc<Self>) -> IncomingSnapshots<'_> {

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     divergence::{are_level, write_until},
-    group::{Node, PATIENCE, formed, patience, set, stop, value, write_on},
+    group::{Node, PATIENCE, formed, patience, set, stop, value},
 };
 use crate::{
     Clock, ReadRequirement, Recovery, Replica,
@@ -159,10 +159,11 @@ async fn discarded_replica_votes_but_neither_serves_nor_leads_nor_acknowledges()
     assert!(written.is_err(), "a write was committed on one copy");
 
     // A leader whose own state is too old for a repair could otherwise never advance it.
-    let too_old = SnapshotHeader::default();
+    let (too_old, applied) = (SnapshotHeader::default(), replica.applied().index);
+    assert!(!replica.must_help_leader(applied - 1));
     assert!(replica.snapshots().check_position(&too_old).is_err());
-    write_on(&survivor, set("late", "v")).await;
-    assert!(replica.is_discarded());
+    assert!(replica.must_help_leader(applied - 1));
+    assert!(!replica.must_help_leader(applied));
 
     nodes[empty].calls.lock().unknown = None;
     catch_up(&replica).await;
