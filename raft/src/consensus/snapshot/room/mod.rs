@@ -34,6 +34,9 @@ use crate::{
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The wait for space must end well before the sender takes the transfer for stalled.
 const ATTEMPTS: u32 = 100;
+/// An epoch is deleted only after this many attempts without space, because a file system may free the
+/// blocks of deleted files late.
+const ATTEMPTS_PER_EPOCH: u32 = 30;
 /// With fewer other members that hold the data, an epoch may be all that survives the loss of one.
 const HOLDERS_MIN: usize = 2;
 
@@ -95,20 +98,28 @@ impl SnapshotRoom {
             },
             allows_discard: header.feature_level >= DISCARDS_SINCE_LEVEL,
         };
-        let mut attempts = 0;
+        let (mut attempts, mut shortages) = (0, 0);
         loop {
             attempts += 1;
             let (room, state) = (self.clone(), state.clone());
-            let attempt = task::blocking(move || room.try_reserve(&state, incoming));
+            let has_waited = shortages == ATTEMPTS_PER_EPOCH;
+            let attempt = task::blocking(move || room.try_reserve(&state, incoming, has_waited));
             match attempt.await.map_err(io::Error::other)?? {
                 Attempt::Reserved(reservation) => return Ok(reservation),
                 Attempt::Pending(error) if attempts == ATTEMPTS => return Err(error),
-                Attempt::Pending(_) => tokio::time::sleep(RETRY_PAUSE).await,
+                Attempt::Pending(SnapshotError::NoRoom { .. }) if !has_waited => shortages += 1,
+                Attempt::Pending(_) => shortages = 0,
             }
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
-    fn try_reserve(&self, state: &State, incoming: Incoming) -> Result<Attempt, SnapshotError> {
+    fn try_reserve(
+        &self,
+        state: &State,
+        incoming: Incoming,
+        has_waited: bool,
+    ) -> Result<Attempt, SnapshotError> {
         let _alone = self.deciding.lock();
         let bytes = incoming.bytes;
         let others = self.reserved_bytes.load(Ordering::Acquire);
@@ -118,7 +129,7 @@ impl SnapshotRoom {
                 return Ok(Attempt::Pending(SnapshotError::TooMany));
             }
             if let Some(data_dir) = self.space.directory() {
-                self.free_space(data_dir, state, incoming, room)?;
+                self.free_space(data_dir, state, incoming, room, has_waited)?;
                 return Ok(Attempt::Pending(SnapshotError::NoRoom { bytes, room }));
             }
             // The memory engine's quota may be exceeded, but not by a second copy.
@@ -139,6 +150,7 @@ impl SnapshotRoom {
         state: &State,
         incoming: Incoming,
         room: u64,
+        has_waited: bool,
     ) -> Result<(), SnapshotError> {
         let (bytes, index, mode) = (incoming.bytes, incoming.index, incoming.mode);
         let may_discard = incoming.allows_discard && state.may_discard(index, mode);
@@ -153,7 +165,8 @@ impl SnapshotRoom {
             }
             if most >= bytes {
                 if let Some(epoch) = dirs.last().filter(|_| epochs > 0) {
-                    let Some(holders) = self.space.other_holders.request() else {
+                    let holders = self.space.other_holders.request();
+                    let Some(holders) = holders.filter(|_| has_waited) else {
                         return Ok(());
                     };
                     if holders < HOLDERS_MIN {

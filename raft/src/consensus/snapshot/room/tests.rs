@@ -98,18 +98,34 @@ fn snapshot(size_bytes: u64) -> SnapshotHeader {
 #[cfg(feature = "rocksdb")]
 #[tokio::test]
 async fn node_gives_up_the_least_that_makes_the_snapshot_fit() {
-    for (mib, given_up) in [
-        (1, &[][..]),
+    let cases: [(u64, &[&str]); 6] = [
+        (1, &[]),
         (2, &["diverged"]),
         (5, &["diverged", "state"]),
         (10, &["diverged", "epoch-1"]),
         (13, &["diverged", "epoch-1", "state"]),
         (21, &["diverged", "epoch-1", "epoch-2", "state"]),
-    ] {
+    ];
+    // Each deletion of an epoch waits, so the cases run at the same time.
+    let checks = cases.map(|(mib, given_up)| async move {
         let volume = Volume::new(record::FEATURE_LEVEL);
         volume.reserve(snapshot(mib * MIB - 1000)).await.unwrap();
         assert_eq!(volume.given_up(), given_up, "{mib} MiB");
-    }
+    });
+    futures::future::join_all(checks).await;
+}
+
+#[tokio::test]
+async fn epoch_stays_if_space_is_freed_late() {
+    let volume = Volume::new(record::FEATURE_LEVEL);
+    let free_late = async {
+        volume.room.space.other_holders.requested().await;
+        tokio::time::sleep(RETRY_PAUSE * 2).await;
+        small_volume::leave(volume.home.path(), 10 * MIB);
+    };
+    let (reserved, ()) = tokio::join!(volume.reserve(snapshot(9 * MIB)), free_late);
+    reserved.unwrap();
+    assert!(volume.given_up().is_empty());
 }
 
 #[tokio::test]
