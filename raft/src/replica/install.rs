@@ -15,13 +15,14 @@ use std::{
 
 use holdfast_proto::peer::{AppliedRecord, InstallSnapshotRequest, SnapshotHeader};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use tokio::sync::oneshot;
 use tonic::{Status, Streaming};
 
 use super::Replica;
 use crate::{
     consensus::{
         log::SpacePurge,
-        snapshot::{ScratchDir, SnapshotError},
+        snapshot::{STALLED, ScratchDir, SnapshotError},
         types::{Types, Vote, log_id_from},
     },
     runtime::task,
@@ -144,17 +145,28 @@ impl IncomingSnapshots<'_> {
     ) -> Result<(ScratchDir, AppliedRecord, u64), SnapshotError> {
         let replica = self.replica;
         self.check_position(header)?;
-        let received = replica
+        self.purge_unless_fits(header).await?;
+        replica
             .snapshots
             .receive(&replica.state, header, parts)
-            .await;
-        if matches!(received, Err(SnapshotError::NoRoom { .. })) {
-            // The snapshot supersedes the log, whose space may let the next attempt succeed.
-            let purging = replica.clone();
-            replica.tasks.detach("purge for a snapshot", async move {
-                purging.purge_for_space(SpacePurge::default()).await;
-            });
+            .await
+    }
+
+    /// Purges the log, which the snapshot supersedes, if space is short. A discarded replica could not.
+    pub(crate) async fn purge_unless_fits(&self, header: &SnapshotHeader) -> io::Result<()> {
+        if self.replica.snapshots.fits(header).await? {
+            return Ok(());
         }
-        received
+        // Detached, because a cancelled purge would leave its bound raised.
+        let (purging, (done, purged)) = (self.replica.clone(), oneshot::channel::<()>());
+        self.replica
+            .tasks
+            .detach("purge for a snapshot", async move {
+                purging.purge_for_space(SpacePurge::default()).await;
+                drop(done);
+            });
+        // A slow purge must not make the sender give up.
+        let _ = tokio::time::timeout(STALLED / 3, purged).await;
+        Ok(())
     }
 }

@@ -2,7 +2,11 @@
 
 use std::{io, time::Duration};
 
-use holdfast_proto::{Key, peer::SnapshotHeader, v1::Role};
+use holdfast_proto::{
+    Key,
+    peer::{SnapshotFile, SnapshotHeader},
+    v1::Role,
+};
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 use rand::{RngExt as _, distr::Alphanumeric};
 use tokio::time::{sleep, timeout};
@@ -169,5 +173,34 @@ async fn discarded_replica_votes_but_neither_serves_nor_leads_nor_acknowledges()
     catch_up(&replica).await;
     assert_same_values(&replica, &survivor);
     drop((replica, survivor));
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_is_purged_before_the_state_is_discarded() {
+    let (nodes, [_, follower, _]) = filled().await;
+    let replica = nodes[follower].replica();
+    let file = SnapshotFile {
+        size_bytes: u64::MAX,
+        ..Default::default()
+    };
+    let header = SnapshotHeader {
+        files: vec![file],
+        ..Default::default()
+    };
+    replica
+        .snapshots()
+        .purge_unless_fits(&header)
+        .await
+        .unwrap();
+    replica
+        .state()
+        .discard(u64::MAX, InstallMode::Newer)
+        .unwrap();
+    until("the log is purged", async || {
+        replica.log_bytes() < TOO_LITTLE
+    })
+    .await;
+    drop(replica);
     stop(nodes).await;
 }

@@ -286,6 +286,11 @@ impl Sender {
         task::blocking_io(move || state.checkpoint(scratch.path()).map(|()| scratch)).await
     }
 
+    /// Returns true if the snapshot fits beside the state that it replaces.
+    pub(crate) async fn fits(&self, header: &SnapshotHeader) -> io::Result<bool> {
+        self.room.fits(header).await
+    }
+
     /// Receives a snapshot into a directory, and may discard `state` to make room. The caller has
     /// already read `header`, and checked that the snapshot is needed.
     pub(crate) async fn receive(

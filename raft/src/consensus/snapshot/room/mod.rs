@@ -81,15 +81,21 @@ impl SnapshotRoom {
         })
     }
 
+    /// Returns true if the snapshot fits without giving up anything.
+    pub(super) async fn fits(&self, header: &SnapshotHeader) -> io::Result<bool> {
+        let space = self.space.clone();
+        let room = task::blocking_io(move || space.room_bytes()).await?;
+        Ok(size_bytes(header) <= room)
+    }
+
     /// Reserves space for the snapshot that is to replace `state`, and may discard that state.
     pub(super) async fn reserve(
         self: &Arc<Self>,
         state: &Arc<State>,
         header: &SnapshotHeader,
     ) -> Result<Reservation, SnapshotError> {
-        let sizes = header.files.iter().map(|file| file.size_bytes);
         let incoming = Incoming {
-            bytes: sizes.fold(0, u64::saturating_add),
+            bytes: size_bytes(header),
             index: header.last_log_id.map_or(0, |last| last.index),
             mode: if header.repair {
                 InstallMode::Repair
@@ -191,6 +197,11 @@ impl SnapshotRoom {
         dirs.push(state_dir);
         Ok(copies::freed_by(&dirs)?.saturating_sub(DATABASE_BYTES))
     }
+}
+
+fn size_bytes(header: &SnapshotHeader) -> u64 {
+    let sizes = header.files.iter().map(|file| file.size_bytes);
+    sizes.fold(0, u64::saturating_add)
 }
 
 impl Drop for Reservation {
