@@ -14,7 +14,10 @@ use std::{
 };
 
 use holdfast_proto::peer::{AppliedRecord, InstallSnapshotRequest, SnapshotHeader};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::{
+    raft::{AppendEntriesRequest, AppendEntriesResponse},
+    type_config::async_runtime::watch::WatchReceiver as _,
+};
 use tokio::sync::oneshot;
 use tonic::{Status, Streaming};
 
@@ -145,11 +148,40 @@ impl IncomingSnapshots<'_> {
     ) -> Result<(ScratchDir, AppliedRecord, u64), SnapshotError> {
         let replica = self.replica;
         self.check_position(header)?;
-        self.purge_unless_fits(header).await?;
-        replica
-            .snapshots
-            .receive(&replica.state, header, parts)
-            .await
+        let received = Box::pin(async {
+            self.purge_unless_fits(header).await?;
+            replica
+                .snapshots
+                .receive(&replica.state, header, parts)
+                .await
+        });
+        self.unless_deposed(header, received).await
+    }
+
+    /// Runs `transfer` until a later term begins. Its leader may commit with this replica, which voids the
+    /// proof that allows a discard. A repair needs no such proof.
+    pub(crate) async fn unless_deposed<T>(
+        &self,
+        header: &SnapshotHeader,
+        transfer: impl Future<Output = Result<T, SnapshotError>>,
+    ) -> Result<T, SnapshotError> {
+        let term = header.vote.map_or(0, |vote| vote.term);
+        let mut metrics = self.replica.raft.metrics();
+        let deposed = async move {
+            loop {
+                let current = metrics.borrow_watched().vote.leader_id.term;
+                if current > term || metrics.changed().await.is_err() {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = deposed, if !header.repair => {
+                Err(SnapshotError::Unusable("its sender no longer leads".to_owned()))
+            }
+            received = transfer => received,
+        }
     }
 
     /// Purges the log, which the snapshot supersedes, if space is short. A discarded replica could not.

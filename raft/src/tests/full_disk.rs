@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use holdfast_proto::{
     Key,
-    peer::{SnapshotFile, SnapshotHeader},
+    peer::{SnapshotFile, SnapshotHeader, Vote},
     v1::Role,
 };
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
@@ -201,6 +201,30 @@ async fn log_is_purged_before_the_state_is_discarded() {
         replica.log_bytes() < TOO_LITTLE
     })
     .await;
+    drop(replica);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfer_ends_when_its_sender_is_deposed() {
+    let (mut nodes, leader) = formed(3).await;
+    let replica = nodes[(leader + 1) % 3].replica();
+    let vote = Vote {
+        term: nodes[leader].replica().term(),
+        ..Default::default()
+    };
+    let header = SnapshotHeader {
+        vote: Some(vote),
+        ..Default::default()
+    };
+    {
+        let incoming = replica.snapshots();
+        let quick = incoming.unless_deposed(&header, std::future::ready(Ok(())));
+        assert!(quick.await.is_ok());
+        let waiting = incoming.unless_deposed::<()>(&header, std::future::pending());
+        let (ended, ()) = tokio::join!(timeout(PATIENCE, waiting), nodes[leader].stop());
+        assert!(ended.expect("it ends").is_err());
+    }
     drop(replica);
     stop(nodes).await;
 }
