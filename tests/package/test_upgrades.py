@@ -8,6 +8,7 @@ from installation import (
     assert_service_owns,
     back_up_and_restore,
     blocks,
+    configure_cluster,
     copy_from_tarball,
     install_deb,
     install_tarball,
@@ -28,11 +29,15 @@ def start_with_data(machine):
     assert machine.run(f"readlink {DATA}") == "private/holdfast"
 
 
-def assert_upgraded(machine, directory=DATA):
+def assert_runs_new_unit(machine, directory=DATA):
     assert value(machine, "kept") == "yes"
     machine.run(f"grep ^holdfast: /etc/passwd && test ! -L {DATA}")
     assert machine.run("systemctl show --property=DynamicUser holdfastd") == "DynamicUser=no"
     assert_service_owns(machine, directory)
+
+
+def assert_upgraded(machine, directory=DATA):
+    assert_runs_new_unit(machine, directory)
     back_up_and_restore(machine, directory)
 
 
@@ -105,15 +110,21 @@ def test_runbooks_work_before_the_first_start(machine, earlier_deb, deb, runbook
     assert_service_owns(machine)
 
 
-def test_package_rolls_back_and_upgrades_again(machine, earlier_deb, deb):
-    install_deb(machine, earlier_deb)
+def test_package_rolls_back_and_upgrades_again(new_machine, earlier_deb, deb):
+    # The others stay on the earlier release, so that the feature level does not rise.
+    machines = [new_machine() for _ in range(3)]
+    for member in machines:
+        install_deb(member, earlier_deb)
+    configure_cluster(machines)
+    start(*machines)
+    machine = machines[0]
     start_with_data(machine)
     for number, package in enumerate([deb, earlier_deb, deb]):
         machine.run(f"holdfast set step {number} && systemctl stop holdfastd")
-        install_deb(machine, package)
+        install_deb(machine, package, KEEP)
         start(machine)
         assert value(machine, "step") == str(number)
-    assert_upgraded(machine)
+    assert_runs_new_unit(machine)
 
 
 def test_tarball_upgrades_over_the_old_configuration(machine, earlier_tarball, tarball):
