@@ -2,7 +2,7 @@
 //! `getrandom`, so that `Instant`, `SystemTime`, `rand` and the order of hash maps are simulated in
 //! every crate. Other threads get the real calls.
 //!
-//! Time moves only between two [`step`]s, so all hosts agree on it.
+//! Time moves only between two steps of the scheduler, so all hosts agree on true time.
 
 #![allow(unsafe_code, reason = "replaces functions of the C library")]
 
@@ -18,15 +18,19 @@ use anyhow::{Context as _, anyhow, ensure};
 use libc::{c_int, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::clocks::Offsets;
+
 /// The true wall time at the start of every run.
 pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
-const TICK: Duration = Duration::from_millis(1);
+pub(super) const TICK: Duration = Duration::from_millis(1);
 /// Lightly optimized futures need more than the default.
 const STACK_BYTES: usize = 64 << 20;
 
 thread_local! {
     /// `None` on the threads that are not simulated.
     static NOW: Cell<Option<Duration>> = const { Cell::new(None) };
+    /// The clocks of the machine whose turn it is.
+    static OFFSETS: Cell<Option<Offsets>> = const { Cell::new(None) };
     /// The seed, and the number of words drawn from it.
     static ENTROPY: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
     static ALARMS: RefCell<BTreeMap<Duration, Vec<Waker>>> = const { RefCell::new(BTreeMap::new()) };
@@ -50,20 +54,8 @@ pub(crate) fn run<T: Send + 'static>(
         .map_err(|_| anyhow!("the simulation panicked"))?
 }
 
-/// Builds a simulation that runs its hosts in a seeded order.
-pub(crate) fn sim<'a>(seed: u64) -> turmoil::Sim<'a> {
-    turmoil::Builder::new()
-        .rng_seed(seed)
-        .epoch(UNIX_EPOCH + Duration::from_millis(EPOCH_MS))
-        .tick_duration(TICK)
-        .simulation_duration(Duration::MAX)
-        .enable_random_order()
-        .build()
-}
-
-/// Runs every host until it is idle, then advances time. Returns true once all clients have ended.
-pub(crate) fn step(sim: &mut turmoil::Sim<'_>) -> turmoil::Result<bool> {
-    let is_finished = sim.step();
+/// Advances true time by one tick.
+pub(super) fn advance() {
     let next = now() + TICK;
     NOW.set(Some(next));
     while let Some(wakers) = ALARMS.with_borrow_mut(|alarms| {
@@ -72,7 +64,20 @@ pub(crate) fn step(sim: &mut turmoil::Sim<'_>) -> turmoil::Result<bool> {
     }) {
         wakers.into_iter().for_each(Waker::wake);
     }
-    is_finished
+}
+
+/// Runs `work` with the clocks of a machine.
+pub(super) fn with_offsets<T>(offsets: Offsets, work: impl FnOnce() -> T) -> T {
+    let outer = OFFSETS.replace(Some(offsets));
+    let result = work();
+    OFFSETS.set(outer);
+    result
+}
+
+/// Reads a clock that is `offset_ms` ahead of true time. The monotonic clocks have the wall clock's
+/// origin, which leaves room to subtract from an `Instant`.
+pub(super) fn reading(offset_ms: i64) -> Duration {
+    Duration::from_millis(EPOCH_MS.saturating_add_signed(offset_ms)) + now()
 }
 
 /// Returns the true time since the start.
@@ -109,12 +114,16 @@ fn simulate_this_thread(seed: u64) -> anyhow::Result<()> {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
-    let Some(now) = NOW.get() else {
+    if NOW.get().is_none() {
         // SAFETY: the system call has the same contract as this function.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) } as c_int;
-    };
-    // The monotonic clocks get the same origin, which leaves room to subtract from an `Instant`.
-    let now = Duration::from_millis(EPOCH_MS) + now;
+    }
+    let offsets = OFFSETS.get().unwrap_or_default();
+    let now = reading(match clock {
+        libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => offsets.wall_ms,
+        libc::CLOCK_BOOTTIME => offsets.boot_ms,
+        _ => offsets.monotonic_ms,
+    });
     // SAFETY: the caller passes a pointer that is valid for writes.
     unsafe {
         (*time).tv_sec = now.as_secs().cast_signed();

@@ -1,10 +1,12 @@
-//! Simulated machines, which run the real server. Turmoil schedules and crashes their runtimes; this
-//! module supplies their clocks, entropy, disks and network.
+//! Simulated machines, which run the real server. This module schedules their runtimes, and
+//! supplies their clocks, entropy, disks and network.
 
+mod clocks;
 pub(crate) mod determinism;
 mod disk;
 mod network;
 mod node;
+mod scheduler;
 mod stream;
 
 use std::{
@@ -26,15 +28,18 @@ use rand::{RngExt as _, rngs::StdRng};
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use self::clocks::Clocks;
 pub(crate) use self::{
+    clocks::Freeze,
     disk::{Disk, Space},
     network::Network,
     node::{Handles, RunningNode},
+    scheduler::{Scheduler, on_task_end},
 };
 
 const PEER_PORT: u16 = 7001;
 
-/// The state that survives a restart: the address, disk and clock skew. Clones share one machine.
+/// The state that survives a restart: the address, disk and clocks. Clones share one machine.
 #[derive(Clone)]
 pub(crate) struct Machine(Rc<Hardware>);
 
@@ -42,6 +47,7 @@ struct Hardware {
     index: usize,
     network: Network,
     disk: Disk,
+    clocks: RefCell<Clocks>,
     skew_ms: Cell<i64>,
     /// The clock of the node that started last.
     clock: RefCell<Option<Clock>>,
@@ -56,6 +62,7 @@ impl Machine {
             index,
             network: network.clone(),
             disk: Disk::new(xxh3_64_with_seed(&index.to_le_bytes(), seed)),
+            clocks: RefCell::default(),
             skew_ms: Cell::new(0),
             clock: RefCell::default(),
             lost_power: Cell::new(false),
@@ -85,6 +92,25 @@ impl Machine {
 
     pub(crate) fn clock_skew_ms(&self) -> i64 {
         self.0.skew_ms.get()
+    }
+
+    /// Makes the clocks run faster than true time, or slower if `ppm` is negative.
+    pub(crate) fn set_drift(&self, ppm: i64) {
+        self.0.clocks.borrow_mut().drift_ppm = ppm;
+    }
+
+    /// Returns the time that drift has added to the clocks or dropped from them so far.
+    pub(crate) fn drifted(&self) -> Duration {
+        Duration::from_millis(self.0.clocks.borrow().drifted_ms)
+    }
+
+    /// Freezes the machine, or resumes it. Its connections stay open.
+    pub(crate) fn set_freeze(&self, freeze: Option<Freeze>) {
+        self.0.clocks.borrow_mut().freeze = freeze;
+    }
+
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.0.clocks.borrow().freeze.is_some()
     }
 
     pub(crate) fn disk(&self) -> &Disk {

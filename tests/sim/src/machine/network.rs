@@ -1,6 +1,5 @@
 //! The simulated network: ordered byte streams over links that can be slow or blocked in one
-//! direction. It replaces turmoil's, which can hold only both directions of a link, and whose
-//! partitions drop bytes from the middle of a connection.
+//! direction.
 
 use std::{
     collections::BTreeMap, io, net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration,

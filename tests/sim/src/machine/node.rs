@@ -64,7 +64,7 @@ impl Machine {
         Ok(config)
     }
 
-    /// Starts a node on the current turmoil host, and returns once it listens. A host's runtime can
+    /// Starts a node on the current host, and returns once it listens. A host's runtime can
     /// start only one node.
     pub(crate) async fn start(&self, config: Config) -> Result<RunningNode, StartError> {
         let machine = &self.0;

@@ -3,7 +3,7 @@
 use std::{
     fmt,
     io::{self, IsTerminal as _},
-    panic::{self, AssertUnwindSafe},
+    panic,
     sync::atomic::{AtomicU64, Ordering},
     thread,
     time::Duration,
@@ -16,7 +16,7 @@ use tracing_subscriber::{
 
 use super::{Case, Report, phases};
 use crate::{
-    machine::determinism,
+    machine::{Scheduler, determinism},
     world::{Journal, World, node_name},
 };
 
@@ -66,23 +66,15 @@ fn simulate(case: &Case, prints_trace: bool) -> Report {
     let world = World::new(case.seed());
     world.print_trace(prints_trace);
     let (main, workloads) = phases::prepare(case, world);
-    let mut sim = determinism::sim(case.seed());
-    sim.client("clients", async {
-        main.await;
-        Ok(())
-    });
-    while !world.has_violation() && PANICS.lock().is_empty() {
-        match panic::catch_unwind(AssertUnwindSafe(|| determinism::step(&mut sim))) {
-            Ok(Ok(false)) => {}
-            Ok(Ok(true)) | Err(_) => break,
-            Ok(Err(error)) => world.violation(error),
-        }
-        world.run_commands(&mut sim);
+    let mut scheduler = Scheduler::new(case.seed(), main);
+    while !scheduler.have_clients_ended() && !world.has_violation() && PANICS.lock().is_empty() {
+        scheduler.step();
+        world.run_commands(&mut scheduler);
         world.sample_replicas();
         STEPS.fetch_add(1, Ordering::Relaxed);
     }
     // The process is about to exit, and hosts may have been interrupted by a panic.
-    std::mem::forget(sim);
+    std::mem::forget(scheduler);
     world.trace(format_args!(
         "network digest {:x}",
         world.network().digest()
@@ -150,7 +142,6 @@ fn print_logs(filter: Targets) {
     let layer = tracing_subscriber::fmt::layer()
         .with_timer(timer)
         .with_ansi(io::stdout().is_terminal());
-    let filter = filter.with_target("turmoil", tracing::Level::WARN);
     tracing_subscriber::registry()
         .with(layer)
         .with(filter)

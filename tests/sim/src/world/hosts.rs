@@ -1,4 +1,4 @@
-//! Runs each node on a turmoil host, and starts, stops and crashes it.
+//! Runs each node on a host of its own, and starts, stops and crashes it.
 //!
 //! Hosts can be changed only between two steps of the simulation, so tasks queue [`Command`]s.
 
@@ -10,10 +10,9 @@ use tokio::{
     runtime::{self, Handle},
     sync::{Notify, mpsc},
 };
-use turmoil::Sim;
 
 use super::{FaultKind, Node, NodeId, Setup, World};
-use crate::machine::{Machine, Network, RunningNode};
+use crate::machine::{Machine, Network, RunningNode, Scheduler};
 
 /// The calls that may reach a node within one millisecond.
 const JOBS_MAX: usize = 16_384;
@@ -32,8 +31,6 @@ struct Host {
     machine: Machine,
     process: Process,
     member_state: MemberState,
-    /// Whether turmoil knows this host.
-    is_registered: bool,
     runtime: Option<runtime::Id>,
 }
 
@@ -84,7 +81,6 @@ impl World {
             machine: Machine::new(node, &network, self.range(0..u64::MAX)),
             process: Process::Down,
             member_state: MemberState::NeverStarted,
-            is_registered: false,
             runtime: None,
         };
         HOSTS.set(Some(ManuallyDrop::new(Hosts {
@@ -212,26 +208,19 @@ impl World {
     }
 
     /// Carries out the queued commands. Call it between steps.
-    pub(crate) fn run_commands(self, sim: &mut Sim<'_>) {
+    pub(crate) fn run_commands(self, scheduler: &mut Scheduler) {
         for command in with_hosts(|hosts| std::mem::take(&mut hosts.commands)) {
             match command {
                 Command::Start(node) => {
-                    let is_registered = with_host(node, |host| {
-                        host.process = Process::Starting;
-                        std::mem::replace(&mut host.is_registered, true)
-                    });
-                    if is_registered {
-                        sim.bounce(node_name(node));
-                    } else {
-                        sim.host(node_name(node), move || self.run_host(node));
-                    }
+                    with_host(node, |host| host.process = Process::Starting);
+                    scheduler.start(&self.machine(node), self.run_host(node));
                 }
                 Command::Kill(node) | Command::CutPower(node) => {
                     if matches!(command, Command::CutPower(_)) {
                         self.machine(node).cut_power();
                     }
                     set_process(node, Process::Down);
-                    sim.crash(node_name(node));
+                    scheduler.kill(&self.machine(node));
                 }
             }
         }
@@ -262,7 +251,7 @@ impl World {
         }
     }
 
-    async fn run_host(self, node: NodeId) -> turmoil::Result {
+    async fn run_host(self, node: NodeId) {
         with_host(node, |host| host.runtime = Some(Handle::current().id()));
         let result = match self.boot(node).await {
             Ok(running) => self.serve(node, running).await,
@@ -281,9 +270,7 @@ impl World {
                 Vec::new()
             }
         };
-        // turmoil drops a host's remaining tasks only if its main task is still running.
         with_hosts(|hosts| hosts.commands.extend(commands));
-        pending().await
     }
 
     async fn boot(self, node: NodeId) -> anyhow::Result<RunningNode> {
