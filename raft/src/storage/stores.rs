@@ -132,6 +132,16 @@ impl Stores {
         }
     }
 
+    /// Returns the bytes that the states take on a simulated disk.
+    #[cfg(holdfast_sim)]
+    pub fn state_bytes(&self) -> u64 {
+        match &self.disk {
+            Disk::Memory(disk) => disk.state_bytes(),
+            #[cfg(feature = "rocksdb")]
+            Disk::Rocks(_) => unreachable!("the simulation uses the memory engine"),
+        }
+    }
+
     /// Returns the node's memory budgets.
     pub fn memory_budget(&self) -> MemoryBudget {
         self.budget

@@ -25,6 +25,15 @@ impl Journal {
 }
 
 impl MemoryDisk {
+    /// Returns the size of the flushed states.
+    pub(in crate::storage) fn state_bytes(&self) -> u64 {
+        let states = self.states.lock();
+        states
+            .values()
+            .map(|slot| slot.flushed.lock().size_bytes)
+            .sum()
+    }
+
     /// Copies what survives a crash: the flushed states, and the log without its last batches.
     /// `lose` gets the number of unsynced batches and returns how many of them are lost.
     pub(in crate::storage) fn after_crash(&self, lose: impl FnOnce(usize) -> usize) -> Self {

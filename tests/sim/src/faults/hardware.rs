@@ -1,9 +1,9 @@
-//! Disk and clock faults. They belong to the machine, so they outlast a restart of its node.
+//! Disk and clock faults, and freezes. They belong to the machine, so they outlast a restart of its node.
 
 use std::time::Duration;
 
 use crate::{
-    machine::Space,
+    machine::{Freeze, Space},
     world::{FaultKind, NodeId, World},
 };
 
@@ -12,9 +12,10 @@ impl World {
     pub(crate) fn slow_disk(self, node: NodeId, sync_time: Option<Duration>) {
         let machine = self.machine(node);
         machine.disk().set_stalled(false);
-        self.end_faults(&[FaultKind::SlowDisk], Some(node));
+        self.end_faults(&[FaultKind::SlowDisk, FaultKind::Stall], Some(node));
         if let Some(time) = sync_time {
             self.begin_fault(FaultKind::SlowDisk, &[node], format_args!("{time:?}"));
+            self.record_sync_time(time);
             machine.disk().set_latency(time..=time);
         } else {
             machine.disk().set_latency(self.plan().sync_time.clone());
@@ -24,7 +25,7 @@ impl World {
     /// Makes all disk operations of a node hang, or restores the planned sync time.
     pub(crate) fn stall_disk(self, node: NodeId, is_stalled: bool) {
         if is_stalled {
-            self.begin_fault(FaultKind::SlowDisk, &[node], "stalled");
+            self.begin_fault(FaultKind::Stall, &[node], "stalled");
             self.machine(node).disk().set_stalled(true);
         } else {
             self.slow_disk(node, None);
@@ -33,12 +34,8 @@ impl World {
 
     /// Fails the next sync of a node's log. The node must then stop, and its machine reboots.
     pub(crate) fn fail_next_sync(self, node: NodeId) {
-        // A node that fails during its start would look like one that cannot recover.
-        if self.node(node).is_none() {
-            return;
-        }
         self.begin_fault(FaultKind::Crash, &[node], "the next sync fails");
-        self.machine(node).disk().fail_next_sync();
+        self.machine(node).disk().set_next_sync_fails(true);
     }
 
     /// Leaves so little space that the node refuses values, or frees the space.
@@ -48,10 +45,13 @@ impl World {
 
     pub(crate) fn set_space(self, node: NodeId, space: Space) {
         self.machine(node).disk().set_space(space);
-        self.end_faults(&[FaultKind::FullDisk], Some(node));
-        if space != Space::Plenty {
-            self.begin_fault(FaultKind::FullDisk, &[node], format_args!("{space:?}"));
-        }
+        self.end_faults(FaultKind::FULL_DISKS, Some(node));
+        let kind = match space {
+            Space::Plenty => return,
+            Space::NearlyFull => FaultKind::NearlyFullDisk,
+            Space::Low | Space::Exhausted => FaultKind::FullDisk,
+        };
+        self.begin_fault(kind, &[node], format_args!("{space:?}"));
     }
 
     /// Steps a node's wall clock to an offset from true time.
@@ -66,8 +66,34 @@ impl World {
         }
     }
 
-    pub(super) fn repair_disks(self) {
+    /// Makes all clocks of a node run faster than true time, or slower if `ppm` is negative.
+    pub(crate) fn set_drift(self, node: NodeId, ppm: i64) {
+        if ppm != 0 {
+            self.begin_fault(FaultKind::ClockDrift, &[node], format_args!("{ppm} ppm"));
+            self.record_drift(ppm);
+        }
+        self.machine(node).set_drift(ppm);
+    }
+
+    pub(crate) fn freeze(self, node: NodeId, freeze: Freeze) {
+        let kind = match freeze {
+            Freeze::Process => FaultKind::Pause,
+            Freeze::System | Freeze::Hypervisor => FaultKind::Suspend,
+        };
+        self.begin_fault(kind, &[node], format_args!("{freeze:?}"));
+        self.machine(node).set_freeze(Some(freeze));
+    }
+
+    pub(crate) fn resume(self, node: NodeId) {
+        self.machine(node).set_freeze(None);
+        self.end_faults(&[FaultKind::Pause, FaultKind::Suspend], Some(node));
+    }
+
+    pub(super) fn repair_machines(self) {
         for node in 0..self.plan().node_count() {
+            self.resume(node);
+            self.set_drift(node, 0);
+            self.machine(node).disk().set_next_sync_fails(false);
             self.slow_disk(node, None);
             self.fill_disk(node, false);
         }

@@ -24,6 +24,13 @@ impl World {
         }
     }
 
+    /// Blocks both directions between two nodes.
+    pub(crate) fn break_link(self, a: NodeId, b: NodeId) {
+        self.begin_fault(FaultKind::BrokenLink, &[a, b], "both directions");
+        self.network().block(a, b);
+        self.network().block(b, a);
+    }
+
     /// Blocks one direction of a link.
     pub(crate) fn cut(self, from: NodeId, to: NodeId) {
         self.begin_fault(FaultKind::OneWayPartition, &[from, to], "first to second");
@@ -37,6 +44,7 @@ impl World {
 
     pub(crate) fn delay_one_way(self, from: NodeId, to: NodeId, latency: Duration) {
         self.begin_fault(FaultKind::Delay, &[from, to], format_args!("{latency:?}"));
+        self.record_latency(latency);
         self.set_latency(from, to, latency);
     }
 
@@ -59,6 +67,7 @@ impl World {
         }
         let kinds = [
             FaultKind::Partition,
+            FaultKind::BrokenLink,
             FaultKind::OneWayPartition,
             FaultKind::Delay,
         ];

@@ -36,6 +36,31 @@ impl World {
         Ok(())
     }
 
+    /// Follows the runbook for a lost disk: starts the wiped node, removes the member `old_id` that
+    /// it was, and waits until it has joined again. Retries for as long as that takes.
+    pub(crate) async fn replace_wiped(self, node: NodeId, old_id: u64) {
+        self.start(node).await;
+        let has_joined = || self.member_id(node).is_some();
+        while !has_joined() {
+            let remove = async move |replicas: Arc<Replicas>, name: String| {
+                replicas.remove(&name, Some(old_id)).await
+            };
+            let via = self.any_node();
+            let is_listed = self.node(via).is_some_and(|via| {
+                let members = via.replicas.members();
+                members.iter().any(|member| member.id == old_id)
+            });
+            if is_listed {
+                _ = self
+                    .command(FaultKind::Membership, "replace", via, node, remove)
+                    .await;
+            }
+            self.pause(50..300).await;
+        }
+        self.count("cluster.replacements");
+        self.end_faults(&[FaultKind::Wipe], Some(node));
+    }
+
     /// Transfers the leadership of all shards.
     pub(crate) async fn transfer_leader(self, via: NodeId, to: NodeId) -> Result<(), String> {
         let transfer = async |replicas: Arc<Replicas>, name: String| {

@@ -14,7 +14,7 @@ impl World {
     /// Gives the links, disks and clocks their planned properties.
     pub(crate) fn prepare_hardware(self) {
         self.heal();
-        self.repair_disks();
+        self.repair_machines();
         if self.plan().small_buffers {
             (0..self.plan().node_count()).for_each(|node| self.machine(node).shrink_buffers());
         }
@@ -26,13 +26,13 @@ impl World {
     /// Ends every fault and starts the members that are down. Clocks keep their offsets.
     pub(crate) async fn end_all_faults(self) {
         self.heal();
-        self.repair_disks();
+        self.repair_machines();
         self.set_upstream_health(UpstreamHealth::Up);
         // Lets a crash that is already queued happen first.
         self.pause(2..3).await;
         join_all(self.nodes().into_iter().map(|node| self.start(node))).await;
         let mut kinds = FaultKind::ALL.to_vec();
-        kinds.retain(|&kind| kind != FaultKind::ClockStep);
+        kinds.retain(|kind| !FaultKind::CLOCKS.contains(kind));
         self.end_faults(&kinds, None);
     }
 }

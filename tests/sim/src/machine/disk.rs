@@ -9,8 +9,9 @@ use tokio::sync::watch;
 
 use super::draw_millis;
 
-/// The size of the file system. It gets the smallest reserve, of 8 MiB.
+/// The size of the file system. It gets the smallest reserve.
 pub(super) const TOTAL_BYTES: u64 = 512 << 20;
+const RESERVE_BYTES: u64 = 8 << 20;
 /// The time that a blocking thread takes to start work, and again to report its result.
 const HANDOFF: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(1);
 /// The share of writes to a state that the engine flushes unasked.
@@ -26,6 +27,8 @@ pub(crate) struct Disk {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Space {
     Plenty,
+    /// The states can grow by only half, which leaves no room for a copy of them.
+    NearlyFull,
     /// Only the reserve is left, so the node refuses values.
     Low,
     /// Nothing is left, so writes to the log wait too.
@@ -37,11 +40,15 @@ struct State {
     stores: Stores,
     latency: RangeInclusive<Duration>,
     fails_next_sync: bool,
+    /// The bytes that the states may take while the disk is nearly full.
+    state_bytes_max: u64,
     lost_writes: u64,
 }
 
 struct Health {
     is_stalled: bool,
+    /// Whether a sync has failed since the node started.
+    has_failed: bool,
     space: Space,
 }
 
@@ -52,12 +59,14 @@ impl Disk {
             stores: Stores::memory(),
             latency: Duration::from_millis(1)..=Duration::from_millis(3),
             fails_next_sync: false,
+            state_bytes_max: 0,
             lost_writes: 0,
         };
         Self {
             state: Arc::new(Mutex::new(state)),
             health: watch::Sender::new(Health {
                 is_stalled: false,
+                has_failed: false,
                 space: Space::Plenty,
             }),
         }
@@ -74,12 +83,34 @@ impl Disk {
     }
 
     pub(crate) fn set_space(&self, space: Space) {
+        let state = &mut *self.state.lock();
+        state.state_bytes_max = state.stores.state_bytes() * 3 / 2;
         self.health.send_modify(|now| now.space = space);
     }
 
+    /// Returns true unless the disk is stalled or short of space. It may be slow.
+    pub(crate) fn is_working(&self) -> bool {
+        let health = self.health.borrow();
+        !health.is_stalled && !health.has_failed && health.space == Space::Plenty
+    }
+
     /// Makes the next sync of the log fail, which must stop the node.
-    pub(crate) fn fail_next_sync(&self) {
-        self.state.lock().fails_next_sync = true;
+    pub(crate) fn set_next_sync_fails(&self, fails: bool) {
+        self.state.lock().fails_next_sync = fails;
+    }
+
+    /// Returns whether a sync has failed since the node started.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.health.borrow().has_failed
+    }
+
+    /// Waits until a sync fails.
+    pub(crate) async fn failed(&self) {
+        self.until(|health| health.has_failed).await;
+    }
+
+    pub(super) fn wipe(&self) {
+        self.state.lock().stores = Stores::memory();
     }
 
     /// Returns the number of unsynced log batches that power losses have discarded.
@@ -91,8 +122,7 @@ impl Disk {
     /// unsynced writes.
     pub(super) fn reopen(&self, budget: MemoryBudget, quota: u64, lost_power: bool) -> Stores {
         let state = &mut *self.state.lock();
-        // A node that cannot sync at its start would exit before the harness can tell why.
-        state.fails_next_sync = false;
+        self.health.send_modify(|now| now.has_failed = false);
         state.stores = state.stores.after_crash(budget, quota, |unsynced| {
             let lost = if !lost_power {
                 0
@@ -110,6 +140,10 @@ impl Disk {
     pub(super) fn free_bytes(&self) -> u64 {
         match self.health.borrow().space {
             Space::Plenty => TOTAL_BYTES - (16 << 20),
+            Space::NearlyFull => {
+                let state = self.state.lock();
+                (RESERVE_BYTES + state.state_bytes_max).saturating_sub(state.stores.state_bytes())
+            }
             Space::Low => 6 << 20,
             Space::Exhausted => 0,
         }
@@ -138,6 +172,7 @@ impl Disk {
         pause(latency).await;
         self.until(|health| !health.is_stalled).await;
         if std::mem::take(&mut self.state.lock().fails_next_sync) {
+            self.health.send_modify(|now| now.has_failed = true);
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         Ok(())

@@ -11,7 +11,7 @@ mod stream;
 
 use std::{
     cell::{Cell, RefCell},
-    io,
+    fs, io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     ops::RangeInclusive,
     path::PathBuf,
@@ -80,6 +80,12 @@ impl Machine {
     pub(crate) fn cut_power(&self) {
         self.0.lost_power.set(true);
         self.0.network.set_powered(self.0.index, false);
+    }
+
+    /// Replaces the disk with an empty one. The node must be down.
+    pub(crate) fn wipe(&self) -> io::Result<()> {
+        self.0.disk.wipe();
+        fs::remove_dir_all(self.data_dir())
     }
 
     /// Steps the wall clock. The skew survives restarts.

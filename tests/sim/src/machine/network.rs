@@ -75,6 +75,11 @@ impl Network {
             .for_each(Endpoint::wake);
     }
 
+    /// Returns whether both machines have power, and their link works in both directions.
+    pub(crate) fn connects(&self, a: usize, b: usize) -> bool {
+        self.0.lock().connects(a, b)
+    }
+
     /// Resets all connections between two machines, and returns their number.
     pub(crate) fn reset(&self, a: usize, b: usize) -> usize {
         let mut count = 0;

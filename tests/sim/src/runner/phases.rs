@@ -84,7 +84,11 @@ async fn run_workloads(world: World, phases: Vec<Phases>) {
     let duration = world.plan().duration;
     let faults = async {
         _ = timeout(duration - RECOVERY_TIME, nemesis::run(world)).await;
-        join(world.end_all_faults(), sleep(RECOVERY_TIME)).await;
+        let recover = async {
+            world.end_all_faults().await;
+            world.check_liveness().await;
+        };
+        join(recover, sleep(RECOVERY_TIME)).await;
         world.set_running(false);
     };
     world.set_running(true);

@@ -14,7 +14,10 @@ const MINIMUMS: &[(&str, u64)] = &[
     ("cluster.equal_hashes", 1000),
     ("cluster.lost_writes", 1),
     ("cluster.removals", 1),
+    ("cluster.replacements", 1),
     ("cluster.snapshots", 2),
+    ("liveness.checks", 50),
+    ("liveness.pauses", 10),
 ];
 
 #[derive(Default)]

@@ -40,9 +40,7 @@ impl World {
     }
 
     async fn settle_shard(self, shard: u32) {
-        let keys = (0..u32::MAX).map(|number| Bytes::from(format!("settle/{number}")));
-        let mut keys = keys.filter(|key| self.shard_of(key) == shard);
-        let key = keys.next().expect("every shard has slots");
+        let key = self.key_in("settle", shard);
         let value = Bytes::from(self.now().seq.to_string());
         let write = async || self.write_probe(shard, &key, &value).await;
         let index = self.retry(SETTLE_TIMEOUT, RETRY_PAUSE, write).await;

@@ -16,15 +16,29 @@ pub(crate) enum FaultKind {
     Crash,
     /// A graceful stop.
     Restart,
+    /// A node loses its disk, and is replaced.
+    Wipe,
+    /// A process is stopped, as by SIGSTOP.
+    Pause,
+    /// A machine is suspended, and its monotonic clock with it.
+    Suspend,
     Partition,
+    /// Two nodes cannot reach each other, but reach all others.
+    BrokenLink,
     OneWayPartition,
     Delay,
     /// Open connections are reset, and the bytes in flight are lost.
     Reset,
     SlowDisk,
+    /// A disk hangs, and is then as fast as before.
+    Stall,
     FullDisk,
+    /// A disk has no room for a second copy of the state.
+    NearlyFullDisk,
     /// Never ends, because log time can stay ahead after the clock is corrected.
     ClockStep,
+    /// Never ends, because the clock keeps the offset that it has gained.
+    ClockDrift,
     Membership,
     Transfer,
     UpstreamOutage,
@@ -54,6 +68,8 @@ thread_local! {
     static UPSTREAM_HEALTH: Cell<UpstreamHealth> = const { Cell::new(UpstreamHealth::Up) };
     /// The smallest and the largest offset of any wall clock so far, in milliseconds.
     static CLOCK_OFFSETS: Cell<(i64, i64)> = const { Cell::new((0, 0)) };
+    /// The largest drift of any clock so far, in parts per million.
+    static DRIFT_MAX: Cell<u64> = const { Cell::new(0) };
     static AWAIT_ACK: RefCell<Vec<oneshot::Sender<NodeId>>> = RefCell::default();
 }
 
@@ -61,30 +77,62 @@ impl FaultKind {
     pub(crate) const ALL: &'static [Self] = &[
         Self::Crash,
         Self::Restart,
+        Self::Wipe,
+        Self::Pause,
+        Self::Suspend,
         Self::Partition,
+        Self::BrokenLink,
         Self::OneWayPartition,
         Self::Delay,
         Self::Reset,
         Self::SlowDisk,
+        Self::Stall,
         Self::FullDisk,
+        Self::NearlyFullDisk,
         Self::ClockStep,
+        Self::ClockDrift,
         Self::Membership,
         Self::Transfer,
         Self::UpstreamOutage,
     ];
+    pub(crate) const CLOCKS: &'static [Self] = &[Self::ClockStep, Self::ClockDrift];
+    pub(crate) const FULL_DISKS: &'static [Self] = &[Self::FullDisk, Self::NearlyFullDisk];
+    /// The kinds that make messages arrive late.
+    pub(crate) const DELAYS: &'static [Self] = &[
+        Self::Pause,
+        Self::Suspend,
+        Self::Partition,
+        Self::BrokenLink,
+        Self::OneWayPartition,
+        Self::Delay,
+    ];
+
+    /// Returns the kinds that can hold up a commit.
+    pub(crate) fn disruptive() -> Vec<Self> {
+        let mut kinds = Self::ALL.to_vec();
+        kinds.retain(|kind| !Self::CLOCKS.contains(kind) && *kind != Self::UpstreamOutage);
+        kinds
+    }
 
     /// Returns the name of the counter of these faults.
     pub(crate) fn counter(self) -> &'static str {
         match self {
             Self::Crash => "faults.crash",
             Self::Restart => "faults.restart",
+            Self::Wipe => "faults.wipe",
+            Self::Pause => "faults.pause",
+            Self::Suspend => "faults.suspend",
             Self::Partition => "faults.partition",
+            Self::BrokenLink => "faults.broken_link",
             Self::OneWayPartition => "faults.one_way_partition",
             Self::Delay => "faults.delay",
             Self::Reset => "faults.reset",
             Self::SlowDisk => "faults.slow_disk",
+            Self::Stall => "faults.stall",
             Self::FullDisk => "faults.full_disk",
+            Self::NearlyFullDisk => "faults.nearly_full_disk",
             Self::ClockStep => "faults.clock_step",
+            Self::ClockDrift => "faults.clock_drift",
             Self::Membership => "faults.membership",
             Self::Transfer => "faults.transfer",
             Self::UpstreamOutage => "faults.upstream_outage",
@@ -149,7 +197,21 @@ impl World {
     /// Returns the largest difference so far between any two wall clocks, counting true time.
     pub(crate) fn clock_spread(self) -> Duration {
         let (min, max) = CLOCK_OFFSETS.get();
-        Duration::from_millis(max.abs_diff(min))
+        let drifted = (0..self.plan().node_count()).map(|node| self.machine(node).drifted());
+        Duration::from_millis(max.abs_diff(min)) + drifted.sum::<Duration>()
+    }
+
+    /// Returns the longest true time that a node's clock may have measured as `measured`.
+    pub(crate) fn true_duration_max(self, measured: Duration) -> Duration {
+        match DRIFT_MAX.get() {
+            0 => measured,
+            // Clocks drift by whole milliseconds.
+            ppm => measured.div_f64(1.0 - ppm as f64 / 1e6) + Duration::from_millis(1),
+        }
+    }
+
+    pub(crate) fn record_drift(self, ppm: i64) {
+        DRIFT_MAX.set(DRIFT_MAX.get().max(ppm.unsigned_abs()));
     }
 
     pub(crate) fn record_clock_offset(self, offset_ms: i64) {

@@ -16,6 +16,8 @@ use crate::machine::{Machine, Network, RunningNode, Scheduler};
 
 /// The calls that may reach a node within one millisecond.
 const JOBS_MAX: usize = 16_384;
+/// How long a node may run after a sync has failed.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Work that runs on a node's host.
 pub(super) type Job = Box<dyn FnOnce(Node) -> LocalBoxFuture<'static, ()>>;
@@ -60,6 +62,7 @@ enum Command {
     Start(NodeId),
     Kill(NodeId),
     CutPower(NodeId),
+    Wipe(NodeId),
 }
 
 thread_local! {
@@ -116,14 +119,25 @@ impl World {
         nodes
     }
 
-    /// Returns a random node, which is running unless none is.
+    /// Returns a random node, which is running unless none is. It is rarely a frozen one, because a
+    /// client waits there until the node resumes.
     pub(crate) fn any_node(self) -> NodeId {
-        let running = self.running_nodes();
+        let mut running = self.running_nodes();
+        let is_frozen = |&node: &NodeId| self.machine(node).is_frozen();
+        if running.iter().any(is_frozen) && !running.iter().all(is_frozen) && self.chance(0.9) {
+            running.retain(|node| !is_frozen(node));
+        }
         if running.is_empty() {
             self.pick(&self.nodes())
         } else {
             self.pick(&running)
         }
+    }
+
+    /// Returns whether the outcome of a removal is unknown.
+    pub(crate) fn has_leaving_node(self) -> bool {
+        let mut nodes = self.nodes().into_iter();
+        nodes.any(|node| self.member_state(node) == MemberState::Leaving)
     }
 
     pub(crate) fn next_spare(self) -> Option<NodeId> {
@@ -137,6 +151,11 @@ impl World {
             Process::Up { node, .. } | Process::Stopping(node) => Some(node.clone()),
             _ => None,
         })
+    }
+
+    /// Returns the ID of a node that is running and has joined the cluster.
+    pub(crate) fn member_id(self, node: NodeId) -> Option<u64> {
+        Some(self.node(node)?.replicas.replica(0)?.node_id())
     }
 
     /// Returns the running node that leads a shard in the highest term.
@@ -196,6 +215,14 @@ impl World {
         self.end_processes(nodes, Command::Kill, "kill -9").await;
     }
 
+    /// Cuts a node's power, and gives it an empty disk, at the end of this millisecond.
+    pub(crate) fn wipe(self, node: NodeId) {
+        self.begin_fault(FaultKind::Wipe, &[node], "a new disk");
+        self.begin_fault(FaultKind::Crash, &[node], "power loss");
+        let commands = [Command::CutPower(node), Command::Wipe(node)];
+        with_hosts(|hosts| hosts.commands.extend(commands));
+    }
+
     async fn end_processes(self, nodes: &[NodeId], command: fn(NodeId) -> Command, what: &str) {
         for &node in nodes {
             if with_host(node, |host| !matches!(host.process, Process::Down)) {
@@ -221,6 +248,11 @@ impl World {
                     }
                     set_process(node, Process::Down);
                     scheduler.kill(&self.machine(node));
+                }
+                Command::Wipe(node) => {
+                    if let Err(error) = self.machine(node).wipe() {
+                        self.violation(format_args!("cannot wipe n{node}: {error}"));
+                    }
                 }
             }
         }
@@ -253,16 +285,36 @@ impl World {
 
     async fn run_host(self, node: NodeId) {
         with_host(node, |host| host.runtime = Some(Handle::current().id()));
-        let result = match self.boot(node).await {
-            Ok(running) => self.serve(node, running).await,
-            Err(error) => Err(format!("cannot start: {error:#}")),
+        let disk = self.machine(node).disk().clone();
+        let run = async {
+            match self.boot(node).await {
+                Ok(running) => self.serve(node, running).await,
+                Err(error) => Err(format!("cannot start: {error:#}")),
+            }
+        };
+        let is_overdue = async {
+            disk.failed().await;
+            tokio::time::sleep(FAILURE_TIMEOUT).await;
+            // A graceful stop may wait for other things, and serves no requests meanwhile.
+            wait_while(node, |process| matches!(process, Process::Stopping(_))).await;
+        };
+        let result = tokio::select! {
+            biased;
+            result = run => result,
+            () = is_overdue => {
+                self.violation(format_args!("n{node} keeps running after a failed sync"));
+                return;
+            }
         };
         let injected = io::Error::from_raw_os_error(libc::EIO).to_string();
+        let is_starting = with_host(node, |host| matches!(host.process, Process::Starting));
         let commands = match result {
             Ok(()) => vec![Command::Kill(node)],
-            Err(why) if why.contains(&injected) => {
+            // A start may fail at the next use of the log, which does not know the cause.
+            Err(why) if disk.has_failed() && (is_starting || why.contains(&injected)) => {
                 self.begin_fault(FaultKind::Crash, &[node], why);
                 self.count("cluster.failed_syncs");
+                self.add("cluster.failed_starts", is_starting.into());
                 vec![Command::CutPower(node), Command::Start(node)]
             }
             Err(why) => {

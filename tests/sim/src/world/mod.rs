@@ -7,6 +7,7 @@ mod convergence;
 mod history;
 mod hosts;
 mod journal;
+mod liveness;
 mod monitor;
 mod plan;
 mod setup;
@@ -18,6 +19,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use holdfast_proto::{SlotRule, SlotTable};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
@@ -60,6 +62,13 @@ impl World {
 
     pub(crate) fn shard_of(self, key: &[u8]) -> u32 {
         PLAN.with_borrow(|(_, slots)| slots.shard_of(key))
+    }
+
+    /// Returns a key under `prefix` that belongs to a shard.
+    pub(crate) fn key_in(self, prefix: &str, shard: u32) -> Bytes {
+        let mut keys = (0..u32::MAX).map(|number| Bytes::from(format!("{prefix}/{number}")));
+        let key = keys.find(|key| self.shard_of(key) == shard);
+        key.expect("every shard has slots")
     }
 
     /// Returns true while clients should send new requests.

@@ -38,8 +38,10 @@ pub(crate) struct Plan {
     pub(crate) clock_offsets: Vec<i64>,
     /// How long clients send requests.
     pub(crate) duration: Duration,
-    /// The kinds that the nemesis picks from. A membership change may bring link faults with it.
+    /// The kinds that the nemesis picks from. Some bring faults of other kinds with them.
     pub(crate) faults: Vec<FaultKind>,
+    /// Whether each fault lasts until writes have resumed. Otherwise faults also hit elections.
+    pub(crate) checks_liveness: bool,
 }
 
 impl Plan {
@@ -65,6 +67,7 @@ impl Plan {
             clock_offsets: Vec::new(),
             duration: Duration::from_secs(20),
             faults: Vec::new(),
+            checks_liveness: false,
         }
     }
 
@@ -73,6 +76,7 @@ impl Plan {
         let learners = world.pick(&[0, 0, 0, 1, 1, 2]);
         let faults = random_faults(world, voters, learners);
         let changes_members = faults.contains(&FaultKind::Membership);
+        let needs_snapshots = faults.contains(&FaultKind::NearlyFullDisk);
         let spares = if changes_members { world.index(3) } else { 0 };
         let region_count = world.pick(&[1, 1, 1, 1, 2, 3]);
         let regions = (0..voters + learners + spares).map(|_| world.index(region_count));
@@ -88,7 +92,11 @@ impl Plan {
             hash_tags: shards > 1 && world.chance(0.8),
             failover_after: world.chance(0.35).then(|| world.millis(1000..3000)),
             auto_promote: world.chance(0.7),
-            log_keep_entries: world.pick(&[2, 8, 32, 100_000]),
+            log_keep_entries: if needs_snapshots {
+                world.pick(&[2, 8])
+            } else {
+                world.pick(&[2, 8, 32, 100_000])
+            },
             memory_bytes: world.pick(&[None, None, Some(4 << 10), Some(64 << 10)]),
             small_buffers: world.chance(0.5),
             latency: ms(world.pick(&[0, 1, 1, 2, 5])),
@@ -98,6 +106,7 @@ impl Plan {
             clock_offsets: Vec::new(),
             duration: Duration::from_secs(world.range(20..31)),
             faults,
+            checks_liveness: world.chance(0.5),
         }
     }
 
@@ -111,6 +120,13 @@ impl Plan {
 
     pub(crate) fn region(&self, node: NodeId) -> usize {
         self.regions.get(node).copied().unwrap_or(0)
+    }
+
+    /// Returns the longest one-way latency of any healthy link, with jitter.
+    pub(crate) fn latency_max(&self) -> Duration {
+        let has_regions = self.regions.iter().any(|&region| region != 0);
+        let between_regions = self.region_latency * u32::from(has_regions);
+        self.latency.max(between_regions) + self.jitter
     }
 
     /// Returns the one-way latency of a healthy link, without jitter.
@@ -134,6 +150,11 @@ fn random_faults(world: World, voters: usize, learners: usize) -> Vec<FaultKind>
         FaultKind::Transfer if voters > 1 => 0.3,
         FaultKind::Restart | FaultKind::SlowDisk | FaultKind::Membership => 0.3,
         FaultKind::FullDisk | FaultKind::ClockStep => 0.25,
+        FaultKind::BrokenLink if voters > 2 => 0.35,
+        FaultKind::Wipe if voters > 2 => 0.25,
+        FaultKind::NearlyFullDisk if has_links => 0.2,
+        FaultKind::Pause | FaultKind::Suspend | FaultKind::Stall => 0.25,
+        FaultKind::ClockDrift => 0.15,
         FaultKind::UpstreamOutage => 0.7,
         _ => 0.0,
     };

@@ -137,7 +137,7 @@ impl Read {
         };
         let observe = |key: usize| {
             let answer = answers.iter().find(|(own, _)| *own == group.keys[key].0);
-            let floor = self.floor(group, key, &pages);
+            let floor = self.floor(world, group, key, &pages);
             Observation::new(key, span, floor, answer.map(|(_, answer)| answer))
         };
         let observations: Vec<_> = keys.map(observe).collect();
@@ -165,7 +165,7 @@ impl Read {
         next
     }
 
-    fn floor(&self, group: &KeyGroup, key: usize, pages: &[Page]) -> Floor {
+    fn floor(&self, world: World, group: &KeyGroup, key: usize, pages: &[Page]) -> Floor {
         let mut revision = match (self.method, pages) {
             (Method::Get(_), [page]) => page.replica.revision,
             _ => 0,
@@ -175,7 +175,7 @@ impl Read {
             revision = revision.max(self.session.revision(group.keys[key].1));
         }
         let current_at = |page: &Page| {
-            let lag = Duration::from_millis(page.replica.replica_lag_ms?);
+            let lag = world.true_duration_max(Duration::from_millis(page.replica.replica_lag_ms?));
             page.span.start.time.checked_sub(lag + LAG_RESOLUTION)
         };
         let current_at = pages.iter().map(current_at).min().flatten();

@@ -11,11 +11,6 @@ pub(crate) const DELAYED_MESSAGE_HOLD: Duration = Duration::from_secs(2);
 /// A leader uses a voter's clock sample, which may have been delayed, for this long.
 const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(10);
 
-const DELAYS: [FaultKind; 3] = [
-    FaultKind::Delay,
-    FaultKind::Partition,
-    FaultKind::OneWayPartition,
-];
 const STARTS: [FaultKind; 3] = [FaultKind::Crash, FaultKind::Restart, FaultKind::Membership];
 
 /// The interval in which an operation took effect.
@@ -71,15 +66,8 @@ impl std::fmt::Display for Span {
 
 impl ClusterTime {
     pub(crate) fn of(world: World) -> Self {
-        let plan = world.plan();
-        let has_regions = plan.regions.iter().any(|&region| region != 0);
         Self {
-            latency: plan.jitter
-                + if has_regions {
-                    plan.latency.max(plan.region_latency)
-                } else {
-                    plan.latency
-                },
+            latency: world.plan().latency_max(),
             clock_spread: world.clock_spread(),
             faults: world.faults(),
         }
@@ -90,12 +78,12 @@ impl ClusterTime {
         // Time travels from the voters to the leader, and from there to the followers.
         let mut error = millis(self.latency * 3 + RESOLUTION);
         let since = from.start.time.saturating_sub(CLOCK_SAMPLE_TTL);
-        if self.had(&DELAYS, since, to) {
+        if self.had(FaultKind::DELAYS, since, to) {
             error += millis(DELAYED_MESSAGE_HOLD);
         }
         let mut least = millis(to.start.time) - millis(from.end.time);
         let mut most = millis(to.end.time) - millis(from.start.time);
-        if self.had(&[FaultKind::ClockStep], Duration::ZERO, to) {
+        if self.had(FaultKind::CLOCKS, Duration::ZERO, to) {
             let spread = millis(self.clock_spread);
             most += spread;
             least -= if self.may_go_back(to) || least < 0 {
@@ -111,8 +99,7 @@ impl ClusterTime {
     /// Returns whether time may have gone back by the end of `span`, because a node that starts has only
     /// the wall clocks.
     pub(crate) fn may_go_back(&self, span: Span) -> bool {
-        self.had(&[FaultKind::ClockStep], Duration::ZERO, span)
-            && self.had(&STARTS, Duration::ZERO, span)
+        self.had(FaultKind::CLOCKS, Duration::ZERO, span) && self.had(&STARTS, Duration::ZERO, span)
     }
 
     fn had(&self, kinds: &[FaultKind], since: Duration, until: Span) -> bool {

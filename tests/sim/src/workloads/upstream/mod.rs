@@ -172,40 +172,29 @@ async fn read_new_values(
 
 /// Returns how far the nodes' times may be from true time between `from` and `to`.
 fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> Tolerance {
-    const DISK_FAULTS: [FaultKind; 2] = [FaultKind::SlowDisk, FaultKind::FullDisk];
     /// After a fault, the leader may take this long to reconnect to its quorum.
     const RECONNECT: Duration = Duration::from_secs(1);
     /// A leader with a full disk notices free space only after its attempt to hand over has ended.
     const HAND_OVER: Duration = Duration::from_secs(4);
     let plan = world.plan();
     let usual = Duration::from_millis(200) + 4 * (plan.latency + plan.region_latency);
-    let disturbed = |kinds: &[FaultKind]| world.disturbed(from.saturating_sub(usual), to, kinds);
-    let commit = |is_slow: bool| {
-        usual
-            + if is_slow {
-                COMMIT_TIMEOUT
-            } else {
-                Duration::ZERO
-            }
-    };
-    // A value's age counts from its log entry's stamp, which waits for disks and quotas. A replica's
-    // time lags by the delay of the leader's messages.
-    let is_late =
-        profile.quota.is_some() || disturbed(&DISK_FAULTS) || disturbed(&[FaultKind::Delay]);
-    let mut cluster_faults = FaultKind::ALL.to_vec();
-    cluster_faults.retain(|kind| ![FaultKind::UpstreamOutage, FaultKind::ClockStep].contains(kind));
-    let is_recovering = world.disturbed(from.saturating_sub(RECONNECT), to, &cluster_faults)
-        || world.disturbed(from.saturating_sub(HAND_OVER), to, &[FaultKind::FullDisk]);
-    // The end of a partition delivers delayed messages.
-    let partitions = [FaultKind::Partition, FaultKind::OneWayPartition];
-    let hold = if world.disturbed(to.saturating_sub(2 * DELAYED_MESSAGE_HOLD), to, &partitions) {
-        DELAYED_MESSAGE_HOLD
-    } else {
-        Duration::ZERO
-    };
+    let had = |kinds: &[FaultKind], before| world.disturbed(from.saturating_sub(before), to, kinds);
+    let may_commit_late = profile.quota.is_some()
+        || had(&FaultKind::disruptive(), RECONNECT)
+        || had(FaultKind::FULL_DISKS, HAND_OVER);
+    // A replica's time stands still after a delayed message from its leader.
+    let since = to.saturating_sub(2 * DELAYED_MESSAGE_HOLD);
+    let may_hold = world.disturbed(since, to, FaultKind::DELAYS) || had(&[FaultKind::Delay], usual);
+    let stops_reads = [
+        FaultKind::SlowDisk,
+        FaultKind::Stall,
+        FaultKind::Pause,
+        FaultKind::Suspend,
+    ];
+    let has_slow_reads = had(&stops_reads, usual) || had(FaultKind::FULL_DISKS, usual);
     Tolerance {
-        clock: commit(is_late) + hold + 2 * world.clock_spread(),
-        commit: commit(is_late || is_recovering),
-        disk_read: (!disturbed(&DISK_FAULTS)).then_some(Duration::from_millis(30)),
+        clock: usual + DELAYED_MESSAGE_HOLD * u32::from(may_hold) + 2 * world.clock_spread(),
+        commit: usual + COMMIT_TIMEOUT * u32::from(may_commit_late),
+        disk_read: (!has_slow_reads).then_some(Duration::from_millis(30)),
     }
 }

@@ -75,7 +75,12 @@ impl Client<'_> {
         world.trace(format_args!("{call}: {:?} {replica:?}", response.found));
         self.check_response(query, &response);
         // A stale response is outside the guarantees of its level, but its lag must be true.
-        let level = if replica.stale { Level::Local } else { level };
+        let level = match level {
+            _ if replica.stale => Level::Local,
+            Level::Bounded(bound) => Level::Bounded(world.true_duration_max(bound)),
+            level => level,
+        };
+        let lag = replica.replica_lag_ms.map(Duration::from_millis);
         let sent = query.token.as_ref().filter(|_| level == Level::Session);
         let results = response.found.iter().map(|(key, found)| KeyRead {
             key: key.clone(),
@@ -91,7 +96,7 @@ impl Client<'_> {
             end: reply.end,
             level,
             isolation: query.isolation(),
-            lag: replica.replica_lag_ms.map(Duration::from_millis),
+            lag: lag.map(|lag| world.true_duration_max(lag)),
             revision: if is_one_shard { replica.revision } else { 0 },
             results: results.collect(),
         });

@@ -1,0 +1,106 @@
+//! Random membership changes, and lost disks.
+
+use std::time::Duration;
+
+use futures::future::join;
+use tokio::time::{sleep, timeout};
+
+use super::{Nemesis, aim::AIM_TIMEOUT};
+use crate::world::{FaultKind, NodeId};
+
+impl Nemesis {
+    pub(super) async fn change_members(self) {
+        let world = self.world;
+        // Without the wiped node, another change could leave the voters without a quorum for good.
+        if world.disturbed(world.time(), world.time(), &[FaultKind::Wipe]) {
+            return;
+        }
+        if world.chance(0.4)
+            && let Some(node) = world.add_member().await
+        {
+            if world.chance(0.6) {
+                world.pause(200..2000).await;
+                _ = world.promote(world.any_node(), node).await;
+            }
+            return;
+        }
+        let node = match world.leader(0) {
+            Some(leader) if world.chance(0.7) => leader,
+            _ => world.any_node(),
+        };
+        // A node that has yet to join could do so after its removal.
+        let has_joined = world
+            .node(node)
+            .is_some_and(|node| node.replicas.shards() > 0);
+        if !has_joined || world.nodes().len() == 1 {
+            _ = world.promote(world.any_node(), node).await;
+            return;
+        }
+        let removal = world.remove_member(world.any_node(), node);
+        let (removed, ()) = join(removal, self.interrupt_removal(node)).await;
+        if removed.is_ok() && world.chance(0.5) {
+            world.kill(&[node]).await;
+        }
+    }
+
+    /// Often loses the messages of a voter just as it appends the membership that excludes it.
+    async fn interrupt_removal(self, node: NodeId) {
+        let world = self.world;
+        let shard = world.index(world.plan().shards.into()) as u32;
+        let is_voter = || {
+            let replica = world.node(node).and_then(|up| up.replicas.replica(shard));
+            replica.is_some_and(|replica| replica.voters().contains(&replica.node_id()))
+        };
+        if !is_voter() || world.chance(0.3) {
+            return;
+        }
+        // Keeps the entry in flight for longer than it takes to notice it.
+        for other in self.shuffled_without(node) {
+            world.delay(node, other, world.millis(10..40));
+        }
+        let excluded = async {
+            while is_voter() {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        if timeout(3 * AIM_TIMEOUT, excluded).await.is_ok() {
+            world.partition(&[node]);
+            world.reset_connections(node);
+            world.pause(500..4000).await;
+        }
+        world.heal();
+    }
+
+    /// Replaces a node's disk with an empty one, if the other voters still have a quorum then.
+    pub(super) async fn wipe(self) {
+        let world = self.world;
+        let node = self.target().await;
+        let is_changing = [FaultKind::Wipe, FaultKind::Membership];
+        let has_all_joined = world
+            .nodes()
+            .into_iter()
+            .all(|one| world.member_id(one).is_some());
+        let (Some(voters), Some(old_id)) = (world.agreed_voters(), world.member_id(node)) else {
+            return;
+        };
+        if voters.len() < 3
+            || !has_all_joined
+            || world.has_leaving_node()
+            || world.disturbed(world.time(), world.time(), &is_changing)
+        {
+            return;
+        }
+        world.wipe(node);
+        // A task of its own, because the replacement must finish even if the nemesis ends first.
+        let replacement = tokio::task::spawn_local(async move {
+            world.pause(5..1500).await;
+            world.replace_wiped(node, old_id).await;
+        });
+        self.await_writes().await;
+        _ = replacement.await;
+        if voters.contains(&old_id) && !world.plan().auto_promote {
+            world.pause(200..2000).await;
+            _ = world.promote(world.any_node(), node).await;
+        }
+    }
+}

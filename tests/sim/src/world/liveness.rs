@@ -1,0 +1,257 @@
+//! Checks that writes succeed during faults, wherever enough of the cluster works.
+//!
+//! A voter *works* if it runs, has its data, and its disk is neither stalled nor short of space. A *hub*
+//! is a working voter that reaches a majority of the voters, counting itself and only working ones.
+//! If one hub reaches every voter that any hub reaches, writes must succeed through all of those.
+//! Otherwise no leader suits everyone, and they must succeed through a majority.
+
+use std::{cell::Cell, collections::BTreeSet, future::pending, time::Duration};
+
+use futures::{StreamExt as _, future::try_join_all, stream::FuturesUnordered};
+use holdfast_node::error::Error;
+use holdfast_proto::v1;
+use tokio::time::sleep;
+
+use super::{Failure, FaultKind, Moment, NodeId, World};
+
+/// The bound with sound disks and links: the default deadline of a client's call.
+const WRITE_BOUND: Duration = Duration::from_secs(5);
+/// The timeouts grow with slow syncs and slow links, and stay long for the rest of a run.
+const SYNCS_PER_FAILOVER: u32 = 16;
+const LATENCIES_PER_FAILOVER: u32 = 20;
+/// A check that takes longer has seen writes pause.
+const PAUSE_MIN: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+thread_local! {
+    /// The slowest sync and the longest one-way latency that faults have caused so far.
+    static SYNC_TIME_MAX: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    static LATENCY_MAX: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// Writes must succeed through `needed` of the `voters`.
+#[derive(Debug, PartialEq, Eq)]
+struct Writable {
+    voters: Vec<NodeId>,
+    needed: usize,
+}
+
+impl World {
+    /// Waits until every shard has taken a write through each voter that must accept them, and reports
+    /// a violation after the bound. Starts again whenever a fault begins or ends.
+    pub(crate) async fn check_liveness(self) {
+        loop {
+            let observe = || (self.last_disruption(), self.writable_voters());
+            let (before, began) = (observe(), self.time());
+            let changes = async {
+                while observe() == before {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            let (voters, shards) = (&before.1.voters, 0..u32::from(self.plan().shards));
+            let writes = try_join_all(shards.map(|shard| self.write_through(&before.1, shard)));
+            let result = tokio::select! {
+                biased;
+                () = changes => continue,
+                result = writes => result,
+            };
+            match result {
+                Err(_) if observe() != before => continue,
+                Err(error) => {
+                    self.violation(format_args!("{error}, although the voters {voters:?} work"));
+                    pending::<()>().await;
+                }
+                Ok(_) if voters.is_empty() => {}
+                Ok(_) => {
+                    let took = self.time() - began;
+                    self.trace(format_args!("writes through {voters:?} took {took:?}"));
+                    self.count("liveness.checks");
+                    self.add("liveness.pauses", (took >= PAUSE_MIN).into());
+                }
+            }
+            return;
+        }
+    }
+
+    /// Returns the IDs of the voters, unless a running replica disagrees or is changing them.
+    pub(crate) fn agreed_voters(self) -> Option<BTreeSet<u64>> {
+        let mut views: BTreeSet<BTreeSet<u64>> = BTreeSet::new();
+        for node in self.nodes().into_iter().filter_map(|node| self.node(node)) {
+            for replica in node.replicas.replicas() {
+                views.extend([
+                    BTreeSet::from_iter(replica.voters()),
+                    replica.settled_voters(),
+                ]);
+            }
+        }
+        // A replica that is joining knows no voters yet.
+        views.remove(&BTreeSet::new());
+        views.pop_first().filter(|_| views.is_empty())
+    }
+
+    pub(crate) fn record_sync_time(self, time: Duration) {
+        SYNC_TIME_MAX.set(SYNC_TIME_MAX.get().max(time));
+    }
+
+    pub(crate) fn record_latency(self, latency: Duration) {
+        LATENCY_MAX.set(LATENCY_MAX.get().max(latency));
+    }
+
+    /// Returns when a fault that can hold up writes last began or ended.
+    fn last_disruption(self) -> Option<Moment> {
+        let (kinds, faults) = (FaultKind::disruptive(), self.faults().into_iter());
+        let faults = faults.filter(|fault| kinds.contains(&fault.kind));
+        faults.map(|fault| fault.end.unwrap_or(fault.start)).max()
+    }
+
+    fn writable_voters(self) -> Writable {
+        let voters = self.agreed_voters().unwrap_or_default();
+        let mut working = self.running_nodes();
+        working.retain(|&node| {
+            let machine = self.machine(node);
+            let has_data = self
+                .node(node)
+                .is_some_and(|up| up.replicas.replicas().all(|one| !one.must_catch_up()));
+            self.member_id(node).is_some_and(|id| voters.contains(&id))
+                && has_data
+                && !machine.is_frozen()
+                && machine.disk().is_working()
+        });
+        let network = self.network();
+        writable(voters.len(), &working, |a, b| network.connects(a, b))
+    }
+
+    async fn write_through(self, writable: &Writable, shard: u32) -> Result<(), String> {
+        let writes = writable
+            .voters
+            .iter()
+            .map(|&node| self.write_within_bound(node, shard));
+        let mut writes: FuturesUnordered<_> = writes.collect();
+        let mut succeeded = 0;
+        while succeeded < writable.needed
+            && let Some(result) = writes.next().await
+        {
+            match result {
+                Ok(()) => succeeded += 1,
+                Err(error) if succeeded + writes.len() < writable.needed => return Err(error),
+                Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_within_bound(self, node: NodeId, shard: u32) -> Result<(), String> {
+        let bound = WRITE_BOUND
+            + SYNC_TIME_MAX.get() * SYNCS_PER_FAILOVER
+            + LATENCY_MAX.get() * LATENCIES_PER_FAILOVER;
+        let deadline = self.time() + bound;
+        loop {
+            let Err(failure) = self.write_once(node, shard, deadline - self.time()).await else {
+                return Ok(());
+            };
+            sleep(RETRY_PAUSE).await;
+            if self.time() >= deadline {
+                return Err(format!(
+                    "shard {shard} took no write through n{node} for {bound:?} ({failure})"
+                ));
+            }
+        }
+    }
+
+    async fn write_once(self, node: NodeId, shard: u32, timeout: Duration) -> Result<(), Failure> {
+        let key = self.key_in("liveness", shard);
+        // One full voter makes the whole cluster refuse values, by design.
+        let refuses_values = self.disturbed(
+            self.time().saturating_sub(RETRY_PAUSE),
+            self.time(),
+            FaultKind::FULL_DISKS,
+        );
+        let reply = self.on(node, move |node| async move {
+            let call = node.call(timeout);
+            if refuses_values {
+                let request = v1::DeleteRequest {
+                    target: Some(v1::delete_request::Target::Key(key)),
+                    request_id: None,
+                };
+                node.cache.delete(request, &call).await.map(drop)
+            } else {
+                let request = v1::SetRequest {
+                    value: key.clone(),
+                    key,
+                    ..Default::default()
+                };
+                node.cache.set(request, &call).await.map(drop)
+            }
+        });
+        let reply = tokio::time::timeout(timeout + RETRY_PAUSE, reply).await;
+        reply.map_or_else(
+            |_| Err(Failure::Error(Error::deadline())),
+            |reply| reply.result,
+        )
+    }
+}
+
+fn writable(
+    voter_count: usize,
+    working: &[NodeId],
+    connects: impl Fn(NodeId, NodeId) -> bool,
+) -> Writable {
+    let reach = |&node: &NodeId| -> BTreeSet<NodeId> {
+        let others = working.iter().copied();
+        others
+            .filter(|&other| other == node || connects(node, other))
+            .collect()
+    };
+    let hubs = working.iter().map(reach);
+    let hubs: Vec<_> = hubs
+        .filter(|reached| reached.len() > voter_count / 2)
+        .collect();
+    let voters: BTreeSet<NodeId> = hubs.iter().flatten().copied().collect();
+    let needed = if hubs.is_empty() || hubs.contains(&voters) {
+        voters.len()
+    } else {
+        voter_count / 2 + 1
+    };
+    Writable {
+        voters: voters.into_iter().collect(),
+        needed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn without_links(
+        voters: usize,
+        working: &[NodeId],
+        broken: &[[NodeId; 2]],
+    ) -> (Vec<NodeId>, usize) {
+        let writable = writable(voters, working, |a, b| {
+            !broken.contains(&[a.min(b), a.max(b)])
+        });
+        (writable.voters, writable.needed)
+    }
+
+    #[test]
+    fn one_broken_link_excuses_no_voter() {
+        assert_eq!(without_links(3, &[0, 1, 2], &[[0, 2]]), (vec![0, 1, 2], 3));
+    }
+
+    #[test]
+    fn minority_is_excused() {
+        assert_eq!(
+            without_links(3, &[0, 1, 2], &[[0, 1], [0, 2]]),
+            (vec![1, 2], 2)
+        );
+        assert_eq!(without_links(3, &[0, 2], &[[0, 2]]), (vec![], 0));
+        assert_eq!(without_links(4, &[0, 1], &[]), (vec![], 0));
+    }
+
+    #[test]
+    fn majority_suffices_if_no_leader_suits_all() {
+        let all = vec![0, 1, 2, 3];
+        assert_eq!(without_links(4, &all, &[[0, 1], [2, 3]]), (all.clone(), 3));
+    }
+}
