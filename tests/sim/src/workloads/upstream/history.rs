@@ -26,6 +26,8 @@ pub(crate) struct Fetch {
     pub(crate) start: Duration,
     /// `None` while the call is in flight.
     pub(crate) end: Option<Duration>,
+    /// When the node had committed the response, or had given that up. Until then, reads can join.
+    pub(crate) commit_end: Option<Duration>,
     pub(crate) response: Response,
 }
 

@@ -176,6 +176,8 @@ fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> To
     const RECONNECT: Duration = Duration::from_secs(1);
     /// A leader with a full disk notices free space only after its attempt to hand over has ended.
     const HAND_OVER: Duration = Duration::from_secs(4);
+    /// A node may see a message only in the step after it arrives.
+    const STEP: Duration = Duration::from_millis(1);
     let plan = world.plan();
     let usual = Duration::from_millis(200) + 4 * (plan.latency + plan.region_latency);
     let had = |kinds: &[FaultKind], before| world.disturbed(from.saturating_sub(before), to, kinds);
@@ -195,6 +197,7 @@ fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> To
     Tolerance {
         clock: usual + DELAYED_MESSAGE_HOLD * u32::from(may_hold) + 2 * world.clock_spread(),
         commit: usual + COMMIT_TIMEOUT * u32::from(may_commit_late),
+        delivery: plan.latency_max() + STEP,
         disk_read: (!has_slow_reads).then_some(Duration::from_millis(30)),
     }
 }

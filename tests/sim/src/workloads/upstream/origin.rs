@@ -12,7 +12,10 @@ use holdfast_proto::{peer::Validators, v1::FailureClass};
 use parking_lot::Mutex;
 
 use super::history::{Fetch, Response, Role};
-use crate::world::{NodeId, Setup, UpstreamHealth, World};
+use crate::{
+    machine::on_task_end,
+    world::{NodeId, Setup, UpstreamHealth, World},
+};
 
 /// How long a call to a hung upstream takes to fail. A source enforces its own timeout.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -177,6 +180,7 @@ impl OriginClient {
             revision: replica.applied().revision,
             start: world.time(),
             end: None,
+            commit_end: None,
             response: Response::Failed,
         };
         world.trace(format_args!(
@@ -185,9 +189,12 @@ impl OriginClient {
         ));
         let mut state = self.origin.state.lock();
         state.fetches.push(fetch);
+        let (index, shared) = (state.fetches.len() - 1, self.origin.state.clone());
+        // One task calls the upstream and commits its response.
+        on_task_end(move || shared.lock().fetches[index].commit_end = Some(world.time()));
         CallGuard {
             origin: &self.origin,
-            index: state.fetches.len() - 1,
+            index,
         }
     }
 }

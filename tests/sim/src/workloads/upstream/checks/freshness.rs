@@ -25,7 +25,14 @@ impl Checker<'_> {
         let age = Duration::from_millis(answer.age_ms);
         let age_min = read.start.saturating_sub(producer.end);
         let age_max = read.end.saturating_sub(producer.start);
-        let was_awaited = age_min <= tolerance.commit;
+        // On another node, a commit ends when its result arrives there.
+        let commit_end = match producer.fetch {
+            Some(fetch) if fetch.node == read.node => fetch.commit_end,
+            Some(fetch) => fetch.commit_end.map(|end| end + tolerance.delivery),
+            None => Some(producer.end),
+        };
+        let was_awaited =
+            commit_end.is_none_or(|end| read.start <= end) && age_min <= tolerance.commit;
         let is_accepted = match read.mode {
             ReadMode::NoCache => false,
             // A read that waits may fall back to the value that was young enough when it began.
@@ -43,13 +50,13 @@ impl Checker<'_> {
                 "the read needs a new value, and got one from {age_min:?} earlier"
             ));
         }
-        if is_unstored {
-            return Ok(());
-        }
         if age + tolerance.clock < age_min || age > age_max + tolerance.clock {
             return Err(format!(
                 "the true age is between {age_min:?} and {age_max:?}"
             ));
+        }
+        if is_unstored {
+            return Ok(());
         }
         let ttl_ms = answer.ttl_ms.ok_or("the value never becomes stale")?;
         self.check_lifetime(read, answer.age_ms.saturating_add_signed(ttl_ms), producer)?;

@@ -31,8 +31,10 @@ pub(super) struct Checker<'a> {
 pub(super) struct Tolerance {
     /// The largest error of a reported age.
     pub(super) clock: Duration,
-    /// How long after the upstream's response a reader can still join its fetch.
+    /// The longest commit of an upstream's response.
     pub(super) commit: Duration,
+    /// The longest time that a message takes without faults.
+    pub(super) delivery: Duration,
     /// The longest local read; `None` if the disk is faulty.
     pub(super) disk_read: Option<Duration>,
 }

@@ -20,6 +20,7 @@ fn history() -> KeyHistory {
         revision: 1,
         start: ms(100),
         end: Some(ms(200)),
+        commit_end: Some(ms(205)),
         response: Response::Value(VALUE),
     };
     let answer = Answer {
@@ -62,11 +63,16 @@ fn response(history: &mut KeyHistory) -> &mut (Answer, Revision) {
 }
 
 fn check(edit: impl FnOnce(&mut KeyHistory)) -> Result<(), String> {
+    check_with(ms(50), edit)
+}
+
+fn check_with(commit: Duration, edit: impl FnOnce(&mut KeyHistory)) -> Result<(), String> {
     let mut history = history();
     edit(&mut history);
     let tolerance = Tolerance {
         clock: ms(50),
-        commit: ms(50),
+        commit,
+        delivery: ms(5),
         disk_read: Some(ms(10)),
     };
     let checker = Checker {
@@ -145,9 +151,38 @@ fn labels_must_be_true() {
     assert_rejected("contradicts", |history| {
         response(history).0.set_state(State::Stale)
     });
-    assert_rejected("needs a new value", |history| {
-        history.reads[0].mode = ReadMode::NoCache
-    });
+}
+
+/// Checks a history during a fault that may delay commits.
+fn check_disturbed(edit: impl FnOnce(&mut KeyHistory)) -> Result<(), String> {
+    check_with(ms(5_000), edit)
+}
+
+#[test]
+fn only_a_read_that_began_during_the_commit_may_share_the_fetch() {
+    for mode in [ReadMode::NoCache, ReadMode::MaxAge(ms(100))] {
+        let check = |commit_end| {
+            check_disturbed(|history| {
+                history.reads[0].mode = mode;
+                history.fetches[0].commit_end = Some(commit_end);
+            })
+        };
+        assert_eq!(check(ms(795)), Ok(()));
+        assert!(check(ms(794)).unwrap_err().contains("needs a new value"));
+    }
+}
+
+#[test]
+fn read_that_joins_a_slow_commit_reports_the_true_age() {
+    let check = |age_ms| {
+        check_disturbed(|history| {
+            history.fetches[0].commit_end = None;
+            let answer = &mut response(history).0;
+            (answer.stored, answer.ttl_ms, answer.age_ms) = (false, Some(0), age_ms);
+        })
+    };
+    assert_eq!(check(600), Ok(()));
+    assert!(check(500).unwrap_err().contains("true age"));
 }
 
 #[test]
