@@ -13,7 +13,10 @@ use super::{
     requests::{answer, get, get_request, read, set, set_request, succeeded},
     script, transfer,
 };
-use crate::world::{NodeId, Script, Setup, World};
+use crate::{
+    machine::Freeze,
+    world::{NodeId, Script, Setup, World},
+};
 
 pub(super) const HOUR_MS: i64 = 3_600_000;
 pub(super) const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
@@ -42,6 +45,75 @@ pub(super) fn one_wrong_clock(setup: &mut Setup, world: World, offset_ms: i64) -
         }
         Ok(())
     })
+}
+
+/// Two clocks that disagree are no evidence that time is ahead. A leader that slowed down for them
+/// would end TTLs early by catching up when the third voter returns.
+pub(super) async fn slow_clock_and_absent_voter(world: World) -> anyhow::Result<()> {
+    const ABSENCE: Duration = Duration::from_secs(20);
+    const ERROR_MAX: Duration = ms(50);
+    let leader = leader(world).await;
+    let (slow, absent) = (all_but(leader)[0], all_but(leader)[1]);
+    world.set_clock(slow, -60_000);
+    world.kill(&[absent]).await;
+    sleep(ABSENCE).await;
+    succeeded(set(world, leader, set_request("lock", Some(SHORT_TTL))).await)?;
+    let began = world.time();
+    world.start(absent).await;
+    while read(world, leader, "lock").await?.state() == State::Fresh {
+        sleep(ms(10)).await;
+    }
+    let lived = world.time() - began;
+    ensure!(
+        lived.abs_diff(SHORT_TTL) <= ERROR_MAX,
+        "a TTL of {SHORT_TTL:?} lasted {lived:?}"
+    );
+    Ok(())
+}
+
+/// Freezes a follower and then the leader, each while a value expires. They resume before their
+/// network does.
+pub(super) async fn frozen_node(world: World, freeze: Freeze) -> anyhow::Result<()> {
+    const FROZEN_FOR: Duration = Duration::from_secs(4);
+    for is_leader in [false, true] {
+        let leader = leader(world).await;
+        let node = if is_leader {
+            leader
+        } else {
+            all_but(leader)[0]
+        };
+        succeeded(set(world, node, set_request("short", Some(SHORT_TTL))).await)?;
+        sleep(ms(300)).await;
+        let state = read(world, node, "short").await?.state();
+        ensure!(state == State::Fresh, "the value is {state:?} on n{node}");
+        world.partition(&[node]);
+        world.freeze(node, freeze);
+        sleep(FROZEN_FOR).await;
+        world.resume(node);
+
+        let local = get(world, node, get_request("short", Consistency::Local));
+        let bounded = get(world, node, get_request("short", Consistency::Bounded));
+        let (local, bounded) = join(local, bounded).await;
+        ensure!(bounded.result.is_err(), "n{node} served a BOUNDED read");
+        let local = succeeded(local)?;
+        let state = answer(&local).state();
+        // A jump of the wall clock may as well be a step, which must not expire anything.
+        ensure!(
+            state == State::Miss || freeze == Freeze::Hypervisor,
+            "the expired value is {state:?} on n{node}"
+        );
+        let lag = local
+            .replica
+            .and_then(|replica| replica.replica_lag_ms)
+            .map(ms);
+        ensure!(
+            lag.is_none_or(|lag| lag >= FROZEN_FOR),
+            "n{node} states a lag of {lag:?}"
+        );
+        world.heal();
+        world.settle().await;
+    }
+    Ok(())
 }
 
 /// Log time must not stand still until the corrected clocks have caught up with it.

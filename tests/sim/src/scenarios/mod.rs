@@ -1,19 +1,26 @@
 //! Named scenarios: scripted faults with exact limits on simulated time.
 
 mod clocks;
+mod disks;
 mod failover;
 mod forwarding;
 mod leaders;
 mod leases;
+mod links;
 mod members;
 mod partitions;
 mod requests;
 mod upstreams;
+mod write_pause;
 mod writers;
 
 use std::time::Duration;
 
-use crate::world::{NodeId, Scenario, Script, UpstreamHealth, World};
+use self::write_pause::LeaderFault;
+use crate::{
+    machine::Freeze,
+    world::{NodeId, Scenario, Script, UpstreamHealth, World},
+};
 
 pub(crate) const ALL: &[Scenario] = &[
     Scenario {
@@ -38,6 +45,58 @@ pub(crate) const ALL: &[Scenario] = &[
         build: |_, world| script(world, failover::slow_disks(world, ms(1_000), ms(16_000))),
     },
     Scenario {
+        name: "write_pause_after_a_leader_is_killed",
+        build: |_, world| {
+            script(
+                world,
+                write_pause::measure(world, LeaderFault::Kill, ms(700)),
+            )
+        },
+    },
+    Scenario {
+        name: "write_pause_after_a_leader_loses_power",
+        build: |_, world| {
+            script(
+                world,
+                write_pause::measure(world, LeaderFault::PowerLoss, ms(1_000)),
+            )
+        },
+    },
+    // A commit that needs the disk waits until the leader gives up after 2 s, and for an election.
+    Scenario {
+        name: "write_pause_while_a_leaders_disk_stalls",
+        build: |_, world| {
+            script(
+                world,
+                write_pause::measure(world, LeaderFault::Stall, ms(3_200)),
+            )
+        },
+    },
+    Scenario {
+        name: "past_stall_does_not_slow_a_failover",
+        build: |_, world| script(world, write_pause::after_a_past_stall(world, ms(1_000))),
+    },
+    Scenario {
+        name: "sole_voter_leads_at_once_after_a_stall",
+        build: write_pause::sole_voter_restarts,
+    },
+    Scenario {
+        name: "leadership_leaves_a_broken_link",
+        build: |_, world| script(world, links::leader_loses_a_follower(world)),
+    },
+    Scenario {
+        name: "balancing_avoids_a_broken_link",
+        build: links::voter_returns_without_a_link,
+    },
+    Scenario {
+        name: "failed_sync_during_a_start_loses_nothing",
+        build: |_, world| script(world, disks::failed_sync_during_a_start(world)),
+    },
+    Scenario {
+        name: "nearly_full_follower_catches_up",
+        build: disks::nearly_full_follower,
+    },
+    Scenario {
         name: "leaders_spread_again_after_a_restart",
         build: leaders::spread_after_a_restart,
     },
@@ -60,6 +119,22 @@ pub(crate) const ALL: &[Scenario] = &[
     Scenario {
         name: "one_clock_a_year_behind_is_ignored",
         build: |setup, world| clocks::one_wrong_clock(setup, world, -clocks::YEAR_MS),
+    },
+    Scenario {
+        name: "one_slow_clock_is_ignored_while_a_voter_is_absent",
+        build: |_, world| script(world, clocks::slow_clock_and_absent_voter(world)),
+    },
+    Scenario {
+        name: "paused_node_knows_that_it_is_behind",
+        build: |_, world| script(world, clocks::frozen_node(world, Freeze::Process)),
+    },
+    Scenario {
+        name: "suspended_node_knows_that_it_is_behind",
+        build: |_, world| script(world, clocks::frozen_node(world, Freeze::System)),
+    },
+    Scenario {
+        name: "paused_virtual_machine_knows_that_it_is_behind",
+        build: |_, world| script(world, clocks::frozen_node(world, Freeze::Hypervisor)),
     },
     Scenario {
         name: "time_advances_after_all_clocks_were_a_year_ahead",

@@ -1,10 +1,7 @@
 //! Background writers that record each outcome. Every write has its own key, so that one cannot hide
 //! the loss of another.
 
-use std::{
-    cell::{Cell, RefCell},
-    time::Duration,
-};
+use std::{cell::RefCell, time::Duration};
 
 use anyhow::{bail, ensure};
 use futures::future::{join_all, try_join_all};
@@ -20,7 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Writers {
     world: World,
-    sent: Cell<u64>,
+    /// The nodes that the writers use.
+    nodes: Vec<NodeId>,
     /// In the order of the acknowledgements.
     acknowledged: RefCell<Vec<AcknowledgedWrite>>,
     not_applied: RefCell<Vec<String>>,
@@ -34,9 +32,13 @@ struct AcknowledgedWrite {
 
 impl Writers {
     pub(super) fn new(world: World) -> Self {
+        Self::through(world, NODES.into())
+    }
+
+    pub(super) fn through(world: World, nodes: Vec<NodeId>) -> Self {
         Self {
             world,
-            sent: Cell::new(0),
+            nodes,
             acknowledged: RefCell::default(),
             not_applied: RefCell::default(),
         }
@@ -100,8 +102,8 @@ impl Writers {
     /// Writes forever. Like a client library, it moves to the next node after a failure.
     async fn write(&self, mut turn: usize) {
         loop {
-            let key = format!("writers/{}", self.sent.replace(self.sent.get() + 1));
-            let node = NODES[turn % NODES.len()];
+            let key = format!("writers/{}", self.world.now().seq);
+            let node = self.nodes[turn % self.nodes.len()];
             let reply = set(self.world, node, set_request(&key, None)).await;
             match reply.result {
                 Ok(_) => self.acknowledged.borrow_mut().push(AcknowledgedWrite {

@@ -1,0 +1,59 @@
+//! A node recovers by itself from a failed sync, and catches up on a disk that is nearly full.
+
+use anyhow::ensure;
+
+use super::{NODES, TIMEOUT, all_but, leader, ms, script, writers::Writers};
+use crate::{
+    machine::Space,
+    world::{Script, Setup, World},
+};
+
+/// Fails the first sync of each node after a power loss. It must stop, and its next start must work.
+pub(super) async fn failed_sync_during_a_start(world: World) -> anyhow::Result<()> {
+    let writers = Writers::new(world);
+    let steps = async {
+        writers.more(10).await;
+        world.crash(&NODES).await;
+        for node in NODES {
+            world.fail_next_sync(node);
+            world.start(node).await;
+        }
+        writers.more(10).await;
+        let failed = world.counted("cluster.failed_syncs");
+        ensure!(failed == NODES.len() as u64, "{failed} nodes stopped");
+        writers.check(leader(world).await).await
+    };
+    writers.during(2, steps).await
+}
+
+/// The follower needs a snapshot, which does not fit beside its old state.
+pub(super) fn nearly_full_follower(setup: &mut Setup, world: World) -> Script {
+    setup.plan.log_keep_entries = 2;
+    script(world, async move {
+        let leader = leader(world).await;
+        let follower = all_but(leader)[0];
+        let writers = Writers::through(world, vec![leader]);
+        let steps = async {
+            writers.more(400).await;
+            world.stop(follower).await;
+            writers.more(40).await;
+            Ok(())
+        };
+        writers.during(4, steps).await?;
+        // Lets the leader purge its log.
+        tokio::time::sleep(ms(3_000)).await;
+        let snapshots = world.counted("cluster.snapshots");
+        world.set_space(follower, Space::NearlyFull);
+        world.start(follower).await;
+        let applied = |node| Some(world.node(node)?.replicas.replica(0)?.applied().revision);
+        let has_caught_up = || applied(follower) == applied(leader);
+        world
+            .until("the follower to catch up", TIMEOUT, has_caught_up)
+            .await;
+        ensure!(
+            world.counted("cluster.snapshots") > snapshots,
+            "the follower needed no snapshot"
+        );
+        writers.check(follower).await
+    })
+}
