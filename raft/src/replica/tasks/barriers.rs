@@ -22,6 +22,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// After a pass, pause for this multiple of its read time, in case barriers keep arriving.
 const PAUSE_FACTOR: u32 = 9;
+/// The most that one read or commit adds to a pause. A longer one spanned a freeze or a suspend.
+const MAX_STEP: Duration = Duration::from_secs(1);
 /// Barriers retired in one commit.
 const RETIRE_BATCH: usize = 1_000;
 /// The time that one round spends on the tag index's backfill, so that barriers do not wait for it.
@@ -121,7 +123,7 @@ impl Replica {
             let read = blocking_io(move || pass.next_keys(&state).map(|keys| (pass, keys)));
             let (rest, keys) = read.await?;
             pass = rest;
-            read_for += self.monotonic().saturating_sub(began);
+            read_for += self.monotonic().saturating_sub(began).min(MAX_STEP);
             if !keys.is_empty() {
                 let settle = peer::Settle {
                     keys,
@@ -177,7 +179,7 @@ impl Replica {
             match self.propose_own(op.clone(), SETTLE_TIMEOUT).await {
                 Ok(_) => {
                     let took = self.monotonic().saturating_sub(began);
-                    tokio::time::sleep(took).await;
+                    tokio::time::sleep(took.min(MAX_STEP)).await;
                     return Ok(());
                 }
                 Err(error) if self.leads().is_none() => return Err(io::Error::other(error)),
