@@ -80,8 +80,8 @@ impl Readiness {
             }
         };
         let behind = self.shards_where(Replica::must_catch_up);
-        let caught_up = (!behind.is_empty())
-            .then(|| format!("not caught up with the leader: {behind}"));
+        let caught_up =
+            (!behind.is_empty()).then(|| format!("not caught up with the leader: {behind}"));
         let replaced =
             self.shards_where(|replica| self.replicas.is_installing_slowly(replica.shard()));
         let installing =

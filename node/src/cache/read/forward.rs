@@ -4,7 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, peer::ReadRequest, reason, v1};
+use holdfast_proto::{Key, Token, peer::ReadRequest, reason, v1};
 use holdfast_raft::{CallError, Deadline, Leader, ReadError, ReadRequirement, Replica};
 use tracing::{Instrument as _, Span};
 
@@ -115,6 +115,27 @@ impl Cache {
             && is_own_epoch()
     }
 
+    /// Returns whether the replica of `key` lacks what `token` requires, and is not worth waiting for.
+    pub(crate) fn is_far_behind(&self, key: &[u8], token: &[u8]) -> bool {
+        let replica = self.replicas.of_key(key);
+        replica.is_some_and(|replica| {
+            let lacks = |token: Token| token.revision(replica.shard()) > replica.applied().revision;
+            is_replaying(replica) && Token::decode(token).ok().flatten().is_some_and(lacks)
+        })
+    }
+
+    /// Returns the part of `token` for the shards whose replicas are worth waiting for.
+    pub(crate) fn without_replaying_shards(&self, token: &Token) -> Token {
+        let mut rest = Token::new(token.epoch());
+        for (shard, revision) in token.seen() {
+            let replica = self.replicas.replica(shard);
+            if replica.is_none_or(|replica| !is_replaying(&replica)) {
+                rest.see(shard, revision);
+            }
+        }
+        rest
+    }
+
     /// Handles a read for which this replica is behind and forwarding failed.
     fn without_leader(
         &self,
@@ -141,11 +162,15 @@ impl Cache {
         options: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
+        let mut patience = self.settings.session_wait;
         let waits = match &options.requirement {
             ReadRequirement::Anything => return Ok(()),
             ReadRequirement::Token(token)
                 if token.revision(replica.shard()) > replica.applied().revision =>
             {
+                if is_replaying(replica) {
+                    patience = Duration::ZERO;
+                }
                 Some(self.start_wait("token"))
             }
             ReadRequirement::Token(_) => None,
@@ -155,7 +180,7 @@ impl Cache {
             }
         };
         replica
-            .wait_until_seen(&options.requirement, self.settings.session_wait, deadline)
+            .wait_until_seen(&options.requirement, patience, deadline)
             .instrument(waits.as_ref().map_or_else(Span::none, Waiting::span))
             .await
     }
@@ -251,6 +276,12 @@ impl Cache {
             )),
         }
     }
+}
+
+/// Returns whether the replica follows a leader, and has not been current since it was opened. It may
+/// then need minutes for a log or a snapshot.
+fn is_replaying(replica: &Replica) -> bool {
+    replica.lag().is_none() && replica.leader().is_some_and(|leader| !leader.is_self)
 }
 
 fn is_led_here(replica: &Replica) -> bool {

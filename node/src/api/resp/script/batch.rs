@@ -44,7 +44,13 @@ enum Verdict {
 
 /// Runs and commits jobs, and advances `token`. Returns those that have not finished, in order.
 pub(super) async fn run(resp: &Arc<Resp>, jobs: Vec<Job>, token: &mut Token) -> Vec<Job> {
-    let floor = (!token.is_empty()).then(|| token.encode());
+    // The commit checks what the jobs read, so only a conflict proves that they need a newer state.
+    let floor = if jobs.iter().any(|job| job.conflicts > 0) {
+        token.clone()
+    } else {
+        resp.cache.without_replaying_shards(token)
+    };
+    let floor = (!floor.is_empty()).then(|| floor.encode());
     let speculation = resp.cache.speculate(floor.unwrap_or_default());
     let (shared, runtime) = (resp.clone(), Handle::current());
     let work = move || speculate(&shared, &runtime, speculation, jobs);

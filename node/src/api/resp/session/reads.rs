@@ -171,7 +171,7 @@ impl Session {
     }
 
     /// Runs operations that only read, without observing part of a transaction. This needs no quorum
-    /// unless transactions keep changing the shard meanwhile.
+    /// unless the replica is far behind, or transactions keep changing the shard meanwhile.
     pub(in crate::api::resp) async fn read_atomically(
         &mut self,
         ops: Vec<TxnOp>,
@@ -256,7 +256,7 @@ impl Session {
     }
 }
 
-/// Returns `None` if transactions were applied during every attempt.
+/// Returns `None` if the replica is far behind, or transactions were applied during every attempt.
 async fn read_locally(
     cache: &Cache,
     keys: &[Bytes],
@@ -264,6 +264,10 @@ async fn read_locally(
     token: Bytes,
     deadline: &Deadline,
 ) -> Result<Option<TxnOutcome>, Error> {
+    let is_far_behind = |key: &Bytes| cache.is_far_behind(key, &token);
+    if keys.first().is_some_and(is_far_behind) && cache.supports_txn() {
+        return Ok(None);
+    }
     let sequence = || match keys {
         [first, _, ..] => cache.txn_sequence(first),
         _ => 0,

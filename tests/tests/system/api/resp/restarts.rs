@@ -150,3 +150,56 @@ async fn without_a_leader_only_reads_of_missing_writes_fail() -> anyhow::Result<
     .await?;
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_do_not_wait_for_a_replica_that_is_far_behind() -> anyhow::Result<()> {
+    // A read that waits for the replica misses its deadline.
+    let extra = "storage: {log_keep_entries: 10}\nreads: {session_wait: 60s}";
+    let mut cluster = processes().resp().extra(extra).start().await?;
+    cluster.until_level(10).await?;
+    let (leader, behind) = (cluster.leader().await?, cluster.follower().await?);
+    let address = cluster.addresses(behind).resp;
+    let mut redis = connected(address).await?;
+    run(&mut redis, "SET kept old").await?;
+    assert_eq!(run(&mut redis, "DBSIZE").await?, Value::Int(1));
+    cluster.stop_node(behind).await?;
+    // These writes span several purges of the log, so the replica needs a snapshot.
+    let client = cluster.client(leader);
+    for _ in 0..100 {
+        client.set("missed", "new").await?;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+
+    // No snapshot may arrive before its directory is broken.
+    let others = [(behind + 1) % 3, (behind + 2) % 3];
+    others.iter().try_for_each(|&node| cluster.pause(node))?;
+    cluster.start_node(behind).await?;
+    cluster.ready(behind).await?;
+    let snapshots = cluster.data_dir(behind).join("snapshots");
+    std::fs::remove_dir_all(&snapshots)?;
+    std::fs::write(&snapshots, "a file in place of the directory")?;
+    others.iter().try_for_each(|&node| cluster.resume(node))?;
+
+    let bulk = |text: &str| Value::BulkString(text.into());
+    let mut redis = connected(address).await?;
+    until("the leader serves the replica's reads", async || {
+        let reply = run(&mut redis, "GET missed").await;
+        reply.is_ok_and(|reply| reply == bulk("new"))
+    })
+    .await?;
+    for (read, expected) in [
+        ("GET kept", bulk("old")),
+        ("MULTI; GET missed; EXEC", Value::Array(vec![bulk("new")])),
+        ("EVAL return(redis.call('GET',KEYS[1])) 1 kept", bulk("old")),
+        (
+            "EVAL return(redis.call('STRLEN',KEYS[1])) 1 kept",
+            Value::Int(3),
+        ),
+    ] {
+        assert_eq!(run(&mut redis, read).await?, expected, "{read}");
+    }
+    let local = cluster.client(behind).get("missed").await?;
+    assert_eq!(local.answer.value, None, "the replica has caught up");
+    std::fs::remove_file(&snapshots)?;
+    cluster.stop().await
+}
