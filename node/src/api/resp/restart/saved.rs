@@ -43,7 +43,7 @@ pub(super) struct SavedWrites {
     is_changed: Notify,
     /// How many of the table's changes are in the file.
     written: watch::Sender<u64>,
-    /// The last write has failed or is overdue.
+    /// The last write has failed or was slow, or the current one is overdue.
     is_stalled: AtomicBool,
 }
 
@@ -150,9 +150,15 @@ impl SavedWrites {
                 continue;
             };
             let (open, path, start) = (file.borrow().clone(), self.path.clone(), range.start);
-            let written = blocking(move || write(open, &path, start, &bytes)).await;
+            let mut writing = blocking(move || write(open, &path, start, &bytes));
+            let timely = tokio::time::timeout(WRITE_TIMEOUT, &mut writing).await;
+            let (written, was_slow) = match timely {
+                Ok(written) => (written, false),
+                Err(_) => (writing.await, true),
+            };
             let written = written.unwrap_or_else(|panic| Err(io::Error::other(panic)));
-            self.is_stalled.store(written.is_err(), Ordering::Relaxed);
+            self.is_stalled
+                .store(was_slow || written.is_err(), Ordering::Relaxed);
             match written {
                 Ok(open) => {
                     has_failed = false;
@@ -217,6 +223,8 @@ fn write(
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     async fn save(saved: &SavedWrites, epoch: u64, writes: &[(u16, Revision)]) {
@@ -249,13 +257,27 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_disk_delays_only_the_first_reply() {
-        use futures::FutureExt as _;
-
         let dir = tempfile::tempdir().unwrap();
         let saved = SavedWrites::open(dir.path());
         let write = |revision| saved.until_written(saved.record(1, Slot(0), revision));
         assert!(write(1).now_or_never().is_none());
         write(2).await;
         assert!(write(3).now_or_never().is_some());
+    }
+
+    #[test]
+    fn slow_write_does_not_end_a_stall() {
+        let dir = tempfile::tempdir().unwrap();
+        let saved = SavedWrites::open(dir.path());
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_time().max_blocking_threads(1).build();
+        runtime.unwrap().block_on(async {
+            // The write queues behind this task.
+            let (_sender, never) = std::sync::mpsc::channel::<()>();
+            let _busy = blocking(move || never.recv_timeout(4 * WRITE_TIMEOUT));
+            save(&saved, 1, &[(0, 1)]).await;
+            let next = saved.until_written(saved.record(1, Slot(0), 2));
+            assert!(next.now_or_never().is_some());
+        });
     }
 }
