@@ -9,7 +9,8 @@
 //!
 //! Reads first wait for the leader's revision, unless no leader can be expected. As with any session,
 //! the leader serves a read that the replica cannot. Without a leader, only the slots fail whose last
-//! write the replica lacks, as they would have without the restart.
+//! write the replica lacks. That includes a write that it had applied, if the process was killed before
+//! the commit index reached the log.
 
 mod saved;
 
