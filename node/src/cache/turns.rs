@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Cache;
+use super::{Cache, read::is_replaying};
 
 /// The keys that one turn covers.
 const KEYS_MAX: usize = 64;
@@ -50,6 +50,10 @@ impl Cache {
         let hashes = keys.iter().take(KEYS_MAX).map(|key| xxh3_64(key)).collect();
         if leader.is_self {
             return deadline.limit(self.turns.take(hashes)).await.ok()?;
+        }
+        if is_replaying(replica) {
+            // It would hold up the other nodes while it waits for the earlier turns' writes.
+            return None;
         }
         self.borrow_turn(replica, leader, hashes, &deadline).await
     }

@@ -280,7 +280,7 @@ impl Cache {
 
 /// Returns whether the replica follows a leader, and has not been current since it was opened. It may
 /// then need minutes for a log or a snapshot.
-fn is_replaying(replica: &Replica) -> bool {
+pub(in crate::cache) fn is_replaying(replica: &Replica) -> bool {
     replica.lag().is_none() && replica.leader().is_some_and(|leader| !leader.is_self)
 }
 

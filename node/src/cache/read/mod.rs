@@ -29,6 +29,7 @@ use bytes::Bytes;
 use holdfast_proto::{Key, Revision, ShardId, Token, timeline::Millis, v1};
 use holdfast_raft::{InMemory, ReadPosition, ReadRequirement, Replica};
 
+pub(super) use self::forward::is_replaying;
 use self::{
     options::{ConsistencyParams, FetchOptions, ReadOptions},
     provenance::{ForwardReason, Provenance},
