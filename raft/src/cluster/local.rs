@@ -262,8 +262,13 @@ impl LocalNode {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Returns the reason a leader should not choose `replica` as its successor.
-    pub(crate) fn why_declining_leadership(&self, replica: &Replica) -> Option<&'static str> {
+    /// Returns the reason a leader should not choose `replica` as its successor. A leader `insists`
+    /// if it was asked to hand over, or must, and has found no willing voter.
+    pub(crate) fn why_declining_leadership(
+        &self,
+        replica: &Replica,
+        insists: bool,
+    ) -> Option<&'static str> {
         if self.is_stopping() {
             return Some("this node is stopping");
         }
@@ -273,8 +278,8 @@ impl LocalNode {
             return Some("this node's disk is not responding");
         }
         // Placement would otherwise return leadership to this node, and stop the shard's writes.
-        replica
-            .stalled_recently()
+        let has_preference = self.shards() > 1 || !self.options.leader_regions.is_empty();
+        (replica.stalled_recently() && (has_preference || !insists))
             .then_some("this node recently failed to replicate as leader")
     }
 

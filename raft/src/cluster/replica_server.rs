@@ -220,9 +220,11 @@ impl ReplicaService for ReplicaServer {
         Self::may_vote(&replica)?;
         let candidate = vote_from(message.vote).map_err(missing)?;
         let last = message.last_log_id.map(log_id_from);
-        // A committed vote comes from a leader that looks for a successor.
+        // A committed vote comes from a leader that looks for a successor. It omits its log to insist.
         if candidate.committed
-            && let Some(why) = self.local.why_declining_leadership(&replica)
+            && let Some(why) = self
+                .local
+                .why_declining_leadership(&replica, last.is_none())
         {
             return Err(Status::unavailable(why));
         }

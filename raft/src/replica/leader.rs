@@ -137,7 +137,17 @@ impl Replica {
     /// Transfers leadership to `to`, or else to the best placed voter, and waits briefly for it
     /// to take over. Returns the new leader.
     pub async fn hand_over(&self, to: Option<u64>) -> Option<u64> {
-        let to = tokio::time::timeout(HAND_OVER, self.successor(to))
+        self.transfer_leadership(to, true).await
+    }
+
+    /// Like [`hand_over`](Self::hand_over), for a leader that can stay: it never chooses a voter that
+    /// recently failed to replicate.
+    pub(crate) async fn offer_leadership(&self, to: u64) -> Option<u64> {
+        self.transfer_leadership(Some(to), false).await
+    }
+
+    async fn transfer_leadership(&self, to: Option<u64>, is_required: bool) -> Option<u64> {
+        let to = tokio::time::timeout(HAND_OVER, self.successor(to, is_required))
             .await
             .ok()?;
         self.raft.trigger().transfer_leader(to).await.ok()?;
@@ -154,15 +164,20 @@ impl Replica {
 
     /// Waits for a voter that can take over. A transfer stops writes even if the target refuses, as it
     /// does if it has just started or lacks log entries; then the first voter to campaign is elected.
-    async fn successor(&self, to: Option<u64>) -> u64 {
+    async fn successor(&self, to: Option<u64>, is_required: bool) -> u64 {
         let last = self.campaign.last_log_id();
+        // The first round prefers a voter that has not failed as leader.
+        let mut insists = false;
         loop {
             let candidates = to.map_or_else(|| self.best_voters(), |to| vec![to]);
             for voter in candidates {
-                if self.has_log_until(voter, last) && self.campaign.could_lead(voter).await {
+                if self.has_log_until(voter, last)
+                    && self.campaign.probe_successor(voter, insists).await
+                {
                     return voter;
                 }
             }
+            insists = is_required;
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }

@@ -172,7 +172,7 @@ async fn block_replication(leader: &Replica, uplink: &Uplink) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_that_cannot_replicate_is_replaced_and_not_placed_back() {
+async fn leader_that_cannot_replicate_is_replaced_and_returns_only_on_request() {
     let (nodes, uplinks, leader) = start(nodes(3, 3, 1)).await;
     let old = nodes[leader].replica();
     block_replication(&old, &uplinks[leader]).await;
@@ -184,6 +184,13 @@ async fn leader_that_cannot_replicate_is_replaced_and_not_placed_back() {
     let new = nodes[leader_of(&nodes).await].replica();
     assert_eq!(value(&new, "blocked"), None);
     assert!(!new.campaign().could_lead(old.node_id()).await);
+    assert_eq!(new.offer_leadership(old.node_id()).await, None);
+
+    // The operator repairs the link, and does not have to wait.
+    uplinks[leader].state.lock().drops = None;
+    let name = nodes[leader].options.name.clone();
+    let elected = nodes[leader].replicas().transfer_leader(&name).await;
+    assert_eq!(elected.expect("transferred"), name);
     stop(nodes).await;
 }
 

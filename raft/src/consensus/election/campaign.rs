@@ -335,16 +335,24 @@ impl Campaign {
 
     /// Returns true if `voter` knows this leader and would campaign on a leadership transfer.
     pub(crate) async fn could_lead(&self, voter: u64) -> bool {
+        self.probe_successor(voter, false).await
+    }
+
+    /// Like [`could_lead`](Self::could_lead). If this leader `insists`, a voter may overlook that it
+    /// recently failed to replicate.
+    pub(crate) async fn probe_successor(&self, voter: u64, insists: bool) -> bool {
         let voters = Voters::of(&self.raft, &self.peers);
         let Some(address) = voters.addresses.get(&voter) else {
             return false;
         };
         let vote = vote_to(&self.vote());
         // Only a probe: the vote is the current one. A voter that may not vote yet refuses.
+        // A leader's log is never empty, so omitting it signals insistence. Older voters ignore that.
+        let last = self.log.last_id().filter(|_| !insists);
         let request = PreVoteRequest {
             header: None,
             vote: Some(vote),
-            last_log_id: self.log.last_id().as_ref().map(log_id_to),
+            last_log_id: last.as_ref().map(log_id_to),
         };
         let answer = self
             .request_pre_vote(voter, address, request, self.own_pace())

@@ -137,7 +137,7 @@ impl Replica {
                 to,
                 "the disk is full; transferring leadership to a voter with free space"
             );
-            self.hand_over(Some(to)).await;
+            self.offer_leadership(to).await;
         }
     }
 

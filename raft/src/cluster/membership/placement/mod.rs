@@ -235,7 +235,7 @@ async fn attempt(opened: &OpenReplicas, transfer: Transfer) {
     let Some(group) = opened.replica(shard) else {
         return;
     };
-    let leader = group.hand_over(Some(voter)).await;
+    let leader = group.offer_leadership(voter).await;
     if leader != Some(voter) {
         tracing::warn!(shard, voter, leader, "leadership transfer failed");
     } else if motive != Motive::Preference {
