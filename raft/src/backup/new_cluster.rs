@@ -73,7 +73,7 @@ pub(super) fn create_cluster(
             .collect::<io::Result<_>>()?,
     };
 
-    let revision = first_revision(&founded.shards, clock)?;
+    let revision = first_revision(&founded.shards, epoch, clock)?;
 
     let mut log = LogBatch::default();
     let owner = ClusterRecord {
@@ -98,11 +98,11 @@ pub(super) fn create_cluster(
     Ok((identity, founded))
 }
 
-/// Returns the revision at which all shards continue.
-fn first_revision(shards: &[FoundedShard], clock: &Clock) -> io::Result<Revision> {
+/// Returns the revision at which all shards of the cluster in `epoch` continue.
+fn first_revision(shards: &[FoundedShard], epoch: u64, clock: &Clock) -> io::Result<Revision> {
     let highest = shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
     let log_time = shards.iter().map(|shard| shard.log_time).max().unwrap_or(0);
-    epoch::first_revision(highest, log_time, clock.wall_ms()).ok_or_else(|| {
+    epoch::first_revision(highest, log_time, epoch, clock.wall_ms()).ok_or_else(|| {
         invalid_data(format!(
             "revision {highest} is too high to continue from; export the keys and import them into a new cluster"
         ))

@@ -49,17 +49,19 @@ pub(crate) fn age(epoch: u64, wall_ms: Millis) -> Duration {
 }
 
 /// Returns the revision at which a new cluster continues data that had reached revision `highest` at
-/// `log_time`. Returns `None` if too few revisions are left.
+/// `log_time` in `epoch`. Returns `None` if too few revisions are left.
 pub(crate) fn first_revision(
     highest: Revision,
     log_time: Millis,
+    epoch: u64,
     wall_ms: Millis,
 ) -> Option<Revision> {
     let plausible = |ms: Millis| Some(micros(ms)).filter(|&time| time <= CLOCK_MAX);
     let written = plausible(log_time).unwrap_or(0);
     let known = highest.max(written);
-    // The clock does not bound a cluster that was ahead of it, until it has passed the gap too.
-    let is_ahead = highest > written + LEAD_MAX;
+    // The clock does not bound a cluster that was ahead of it, until it has passed the gap too. One that
+    // has not run yet still has its predecessor's log time, but its epoch shows the clock.
+    let is_ahead = highest > written + LEAD_MAX && highest.abs_diff(epoch) > LEAD_MAX;
     let bound = known.saturating_add(if is_ahead { BLIND_GAP } else { 0 });
     let first = match plausible(wall_ms) {
         Some(now) if now > bound => now,
@@ -86,7 +88,7 @@ mod tests {
     const WRONG_CLOCKS: [Millis; 4] = [0, NOW - 400 * DAY, NOW - 1_000, NOW + 200_000 * DAY];
 
     fn first(highest: Revision, log_time: Millis, wall_ms: Millis) -> Revision {
-        first_revision(highest, log_time, wall_ms).unwrap()
+        first_revision(highest, log_time, 1, wall_ms).unwrap()
     }
 
     #[test]
@@ -147,12 +149,12 @@ mod tests {
     fn revisions_stay_exact_or_run_out() {
         let mut highest = first(7, NOW, NOW + 1);
         let mut recoveries = 0;
-        while let Some(next) = first_revision(highest, NOW, NOW - DAY) {
+        while let Some(next) = first_revision(highest, NOW, 1, NOW - DAY) {
             assert!(highest < next && next < EXACT_LIMIT);
             (highest, recoveries) = (next, recoveries + 1);
         }
         assert!(recoveries > 3_000, "{recoveries}");
-        assert_eq!(first_revision(u64::MAX, u64::MAX, u64::MAX), None);
+        assert_eq!(first_revision(u64::MAX, u64::MAX, 1, u64::MAX), None);
     }
 
     #[test]
@@ -165,5 +167,13 @@ mod tests {
         }
         let later = NOW + 40 * DAY;
         assert_eq!(first(ahead + 1, NOW, later), micros(later));
+    }
+
+    #[test]
+    fn recovery_repeated_before_the_first_start_follows_the_clock() {
+        let (written, again) = (NOW - DAY, NOW + 1_000);
+        let (highest, epoch) = (first(7, written, NOW), after(1, NOW));
+        let start = first_revision(highest, written, epoch, again);
+        assert_eq!(start, Some(micros(again)));
     }
 }
