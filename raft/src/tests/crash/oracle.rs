@@ -3,7 +3,10 @@
 //! Writes are numbered from 1 and made one at a time, so the data must equal the result of all
 //! acknowledged writes and perhaps the next one.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -217,7 +220,6 @@ async fn restart(cluster: &mut Cluster, workload: Workload, writes: u64) -> Chec
     }
     cluster.settle().await?;
 
-    let mut hashes = BTreeMap::new();
     for replicas in cluster.running() {
         let name = &replicas.options().name;
         for replica in replicas.replicas() {
@@ -229,14 +231,29 @@ async fn restart(cluster: &mut Cluster, workload: Workload, writes: u64) -> Chec
                 )
                 .into());
             }
-            let hash = check_hash(state)?;
-            if *hashes.entry(shard).or_insert(hash) != hash {
-                return Err(format!("shard {shard} of {name} differs from its peers").into());
-            }
         }
         if workload == Workload::Migrate {
             check_release_keys(replicas)?;
         }
+    }
+    for shard in 0..cluster.shards {
+        check_replicas_agree(cluster, shard).await?;
+    }
+    Ok(())
+}
+
+/// Compares the replicas at one log index, because the leader's sweeps keep changing the shard.
+async fn check_replicas_agree(cluster: &Cluster, shard: ShardId) -> Checked {
+    let replicas = || cluster.running().filter_map(|node| node.replica(shard));
+    let indexes = || BTreeSet::from_iter(replicas().map(|replica| replica.applied().index));
+    let attempt = async || {
+        let before = indexes();
+        let hashes = replicas().map(|replica| check_hash(replica.state()));
+        let hashes: Checked<BTreeSet<u64>> = hashes.collect();
+        (before.len() == 1 && indexes() == before).then_some(hashes)
+    };
+    if cluster.until("one log index", attempt).await??.len() > 1 {
+        return Err(format!("the replicas of shard {shard} differ").into());
     }
     Ok(())
 }
