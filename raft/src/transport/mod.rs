@@ -377,7 +377,8 @@ impl Peers {
             return;
         };
         let round_trip = took.saturating_sub(Duration::from_micros(held_us.into()));
-        self.round_trips.add(peer, round_trip);
+        self.round_trips
+            .add(peer, round_trip, self.clock.monotonic());
     }
 
     /// Returns the round-trip time to a peer, or zero if it was never measured.

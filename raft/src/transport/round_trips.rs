@@ -1,7 +1,8 @@
 //! Round-trip times to peers.
 //!
 //! The estimate is the median of the latest samples. A dial or a brief load spike does not affect
-//! it, but sustained load counts as distance.
+//! it, but sustained load counts as distance. Responses that arrive together are one sample: after a
+//! pause of either node, all those in flight are late.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -12,14 +13,27 @@ use parking_lot::Mutex;
 
 /// Samples per peer. A longer route shows within this many heartbeats.
 const KEPT: usize = 8;
+/// The least time between two samples: a little less than the shortest heartbeat interval.
+const SAMPLE_EVERY: Duration = Duration::from_millis(40);
 
 #[derive(Default)]
-pub(super) struct RoundTrips(Mutex<HashMap<u64, VecDeque<Duration>>>);
+pub(super) struct RoundTrips(Mutex<HashMap<u64, Samples>>);
+
+#[derive(Default)]
+struct Samples {
+    latest: VecDeque<Duration>,
+    /// The monotonic time from which the next sample counts.
+    next_at: Duration,
+}
 
 impl RoundTrips {
-    pub(super) fn add(&self, peer: u64, round_trip: Duration) {
+    pub(super) fn add(&self, peer: u64, round_trip: Duration, now: Duration) {
         let mut all = self.0.lock();
-        let latest = all.entry(peer).or_default();
+        let Samples { latest, next_at } = all.entry(peer).or_default();
+        if now < *next_at {
+            return;
+        }
+        *next_at = now + SAMPLE_EVERY;
         if latest.len() == KEPT {
             latest.pop_front();
         }
@@ -28,7 +42,10 @@ impl RoundTrips {
 
     /// Returns zero if the peer was never measured.
     pub(super) fn to(&self, peer: u64) -> Duration {
-        self.0.lock().get(&peer).map(median).unwrap_or_default()
+        let all = self.0.lock();
+        all.get(&peer)
+            .map(|samples| median(&samples.latest))
+            .unwrap_or_default()
     }
 }
 
@@ -49,14 +66,27 @@ mod tests {
         let round_trips = RoundTrips::default();
         let ms = Duration::from_millis;
         assert_eq!(round_trips.to(2), ms(0));
-        for took in [900, 300, 310, 2000] {
-            round_trips.add(2, ms(took));
+        for (second, took) in [(1, 900), (2, 300), (3, 310), (4, 2000)] {
+            round_trips.add(2, ms(took), Duration::from_secs(second));
         }
-        round_trips.add(3, ms(80));
+        round_trips.add(3, ms(80), ms(4000));
         assert_eq!((round_trips.to(2), round_trips.to(3)), (ms(310), ms(80)));
-        for _ in 0..KEPT {
-            round_trips.add(2, ms(500));
+        for beat in 0..8 {
+            round_trips.add(2, ms(500), ms(5000 + beat * 50));
         }
         assert_eq!(round_trips.to(2), ms(500));
+    }
+
+    #[test]
+    fn backlog_after_a_pause_is_not_distance() {
+        let round_trips = RoundTrips::default();
+        let ms = Duration::from_millis;
+        for beat in 0..8 {
+            round_trips.add(2, ms(3), ms(beat * 50));
+        }
+        for response in 0..64 {
+            round_trips.add(2, ms(1400), ms(1800 + response));
+        }
+        assert_eq!(round_trips.to(2), ms(3));
     }
 }

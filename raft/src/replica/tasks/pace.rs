@@ -34,8 +34,8 @@ impl Replica {
             }
             let (now, pace) = (self.clock.monotonic(), self.leader_clock.pace());
             let latest = self.measured_pace(now);
-            // A voter answers a backlog of Beats after a pause, which briefly looks like distance. A
-            // leader with a lease can afford to measure twice.
+            // A voter that works off a backlog after a pause can briefly look distant. A leader with a
+            // lease can afford to measure twice.
             let measured = if self.leader().is_some() {
                 latest.min(previous)
             } else {
