@@ -197,7 +197,7 @@ impl ReplicaService for ReplicaServer {
         let response = if refused {
             VoteResponse::new(campaign.vote(), campaign.last_log_id(), false)
         } else {
-            campaign.promise(&candidate, last);
+            campaign.on_vote_request(&candidate, last);
             let asked = replica
                 .raft()
                 .vote(vote_request_bypassing_lease(candidate, last));

@@ -379,10 +379,14 @@ impl Campaign {
 
     /// Decides a pre-vote. Granting it promises this voter to the candidate for one election.
     pub(crate) fn would_vote(&self, candidate: &Vote, last: Option<LogId>) -> bool {
+        let (now, pace) = (self.leader_clock.monotonic(), self.own_pace());
         candidate.leader_id > self.vote().leader_id
             && last >= self.log.last_id()
             && self.is_free()
-            && self.promise(candidate, last)
+            && self
+                .election
+                .lock()
+                .promise(now, candidate_of(candidate, last), pace)
     }
 
     /// Returns true if no leader holds a lease here, or the leader is transferring leadership.
@@ -392,13 +396,11 @@ impl Campaign {
     }
 
     /// Gives a candidate time to win before this voter campaigns itself.
-    pub(crate) fn promise(&self, candidate: &Vote, last: Option<LogId>) -> bool {
-        let candidate = Candidate {
-            last_log_id: last,
-            id: candidate.leader_id.voted_for,
-        };
+    pub(crate) fn on_vote_request(&self, candidate: &Vote, last: Option<LogId>) {
         let (now, pace) = (self.leader_clock.monotonic(), self.own_pace());
-        self.election.lock().promise(now, candidate, pace)
+        self.election
+            .lock()
+            .on_vote_request(now, candidate_of(candidate, last), pace);
     }
 
     /// Returns true if no leader holds a lease here.
@@ -425,4 +427,11 @@ pub(crate) fn vote_request_bypassing_lease(vote: Vote, last: Option<LogId>) -> V
     let mut request = VoteRequest::new(vote, last);
     request.leadership_transfer = true;
     request
+}
+
+fn candidate_of(vote: &Vote, last_log_id: Option<LogId>) -> Candidate {
+    Candidate {
+        last_log_id,
+        id: vote.leader_id.voted_for,
+    }
 }

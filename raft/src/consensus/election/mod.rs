@@ -9,6 +9,9 @@
 //! candidate has had time to win. This prevents split votes on slow disks. If two candidates send
 //! each other pre-votes at once, the one with the shorter log yields, or with equal logs the one
 //! with the lower ID. This prevents split votes between distant voters.
+//!
+//! Pre-votes that fail must not keep out a candidate that could win. So until a candidate asks for
+//! the vote itself, a promise yields to a greater candidate, and no pre-vote extends it.
 
 pub(crate) mod campaign;
 pub(crate) mod timeouts;
@@ -61,8 +64,19 @@ pub(crate) struct Candidate {
 struct VotePromise {
     candidate: Candidate,
     until: Duration,
-    /// The promise is to this replica itself, during its pre-vote, so it may still yield.
-    in_pre_vote: bool,
+    stage: CampaignStage,
+}
+
+/// How far the candidate of a promise is known to have come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CampaignStage {
+    /// The candidate is this replica, which awaits the result of its pre-vote. A rival's pre-vote
+    /// counts as simultaneous until `contested_until`. After that, this one is unlikely to succeed.
+    OwnPreVote {
+        contested_until: Duration,
+    },
+    PreVote,
+    Election,
 }
 
 #[derive(Debug, Default)]
@@ -145,27 +159,47 @@ impl ElectionTimer {
         candidate: Candidate,
         pace: RaftTimeouts,
     ) -> bool {
-        let is_kept =
-            |kept: &VotePromise| kept.candidate.id != candidate.id && !kept.gives_way_to(candidate);
-        if self.promised(now).as_ref().is_some_and(is_kept) {
+        let kept = self.promised(now);
+        let is_taken = |kept: VotePromise| {
+            kept.candidate.id != candidate.id && !kept.gives_way_to(candidate, now)
+        };
+        if kept.is_some_and(is_taken) {
             return false;
         }
-        self.keep(candidate, now + pace.vote_timeout());
+        let until = kept
+            .filter(|kept| kept.stage == CampaignStage::PreVote)
+            .map_or(now + pace.vote_timeout(), |kept| kept.until);
+        self.keep(candidate, until, CampaignStage::PreVote);
         true
+    }
+
+    /// Records that `candidate` has asked for the vote itself, and gives it time to win.
+    pub(crate) fn on_vote_request(
+        &mut self,
+        now: Duration,
+        candidate: Candidate,
+        pace: RaftTimeouts,
+    ) {
+        if self.promise(now, candidate, pace) {
+            self.keep(
+                candidate,
+                now + pace.vote_timeout(),
+                CampaignStage::Election,
+            );
+        }
     }
 
     /// Starts a pre-vote, during which this replica is promised to itself.
     pub(crate) fn start_pre_vote(&mut self, now: Duration, me: Candidate, pace: RaftTimeouts) {
-        self.promised = Some(VotePromise {
-            candidate: me,
-            until: now + pace.pre_vote_timeout() * 2,
-            in_pre_vote: true,
-        });
+        let until = now + pace.pre_vote_timeout() * 2;
+        let contested_until = now + pace.election(0.0) + pace.round_trip;
+        self.keep(me, until, CampaignStage::OwnPreVote { contested_until });
     }
 
     /// Returns true if this replica has not yielded to another candidate since its pre-vote began.
     pub(crate) fn may_campaign(&self) -> bool {
-        self.promised.is_some_and(|promise| promise.in_pre_vote)
+        self.promised
+            .is_some_and(|promise| matches!(promise.stage, CampaignStage::OwnPreVote { .. }))
     }
 
     /// Records a failed pre-vote.
@@ -187,15 +221,15 @@ impl ElectionTimer {
         let least = pace.vote_timeout();
         let patience = (least * 2u32.pow(self.lost.min(DOUBLINGS_MAX))).min(least.max(BACKOFF_MAX));
         self.lost = self.lost.saturating_add(1);
-        self.keep(me, now + patience);
+        self.keep(me, now + patience, CampaignStage::Election);
         self.next = Some(now + patience + pace.election(jitter));
     }
 
-    fn keep(&mut self, candidate: Candidate, until: Duration) {
+    fn keep(&mut self, candidate: Candidate, until: Duration, stage: CampaignStage) {
         self.promised = Some(VotePromise {
             candidate,
             until,
-            in_pre_vote: false,
+            stage,
         });
     }
 
@@ -205,8 +239,14 @@ impl ElectionTimer {
 }
 
 impl VotePromise {
-    fn gives_way_to(&self, candidate: Candidate) -> bool {
-        self.in_pre_vote && candidate > self.candidate
+    fn gives_way_to(&self, candidate: Candidate, now: Duration) -> bool {
+        match self.stage {
+            CampaignStage::OwnPreVote { contested_until } => {
+                candidate > self.candidate || now >= contested_until
+            }
+            CampaignStage::PreVote => candidate > self.candidate,
+            CampaignStage::Election => false,
+        }
     }
 }
 
@@ -220,6 +260,13 @@ mod tests {
     const fn candidate(id: u64) -> Candidate {
         Candidate {
             last_log_id: None,
+            id,
+        }
+    }
+
+    fn with_log(id: u64, index: u64) -> Candidate {
+        Candidate {
+            last_log_id: Some(LogId::new(CommittedLeaderId::new(1), index)),
             id,
         }
     }
@@ -305,18 +352,18 @@ mod tests {
     fn voter_promises_one_candidate_and_defers_campaign() {
         let (mut election, pace) = (ElectionTimer::default(), slow());
         election.is_due(at(0), ElectionRole::Leaderless, pace, 0.0);
-        assert!(election.promise(at(100), candidate(2), pace));
+        assert!(election.promise(at(100), candidate(3), pace));
         assert!(
-            election.promise(at(110), candidate(2), pace),
+            election.promise(at(110), candidate(3), pace),
             "again to the same"
         );
-        assert!(!election.promise(at(120), candidate(3), pace));
+        assert!(!election.promise(at(120), candidate(2), pace));
         assert!(!election.is_due(at(1000), ElectionRole::Leaderless, pace, 0.0));
-        let over = at(110) + pace.vote_timeout();
+        let over = at(100) + pace.vote_timeout();
         assert_eq!(election.due_at(), Some(over));
         assert!(election.is_due(over, ElectionRole::Leaderless, pace, 0.0));
         assert!(
-            election.promise(over, candidate(3), pace),
+            election.promise(over, candidate(2), pace),
             "the other had its time"
         );
     }
@@ -369,16 +416,12 @@ mod tests {
         assert!(greater.may_campaign());
         assert!(!lesser.may_campaign(), "though a third may have said yes");
         lesser.on_refused(at(2), pace, 0.0);
-        assert!(!lesser.promise(at(3), candidate(3), pace), "it keeps to it");
+        assert!(!lesser.promise(at(3), candidate(0), pace), "it keeps to it");
     }
 
     #[test]
     fn candidate_with_shorter_log_yields() {
         let pace = slow();
-        let with_log = |id, index| Candidate {
-            last_log_id: Some(LogId::new(CommittedLeaderId::new(1), index)),
-            id,
-        };
         let (longer, shorter) = (with_log(1, 8), with_log(2, 7));
         let (mut of_longer, mut of_shorter) = (ElectionTimer::default(), ElectionTimer::default());
         of_longer.start_pre_vote(at(0), longer, pace);
@@ -386,6 +429,49 @@ mod tests {
         assert!(!of_longer.promise(at(1), shorter, pace));
         assert!(of_shorter.promise(at(1), longer, pace));
         assert!(of_longer.may_campaign() && !of_shorter.may_campaign());
+    }
+
+    #[test]
+    fn greatest_of_three_simultaneous_candidates_gets_every_promise() {
+        let pace = RaftTimeouts::default();
+        let [mut first, mut second, mut third] = [1, 2, 3].map(|id| {
+            let mut election = ElectionTimer::default();
+            election.start_pre_vote(at(0), candidate(id), pace);
+            election
+        });
+        assert!(first.promise(at(5), candidate(2), pace));
+        assert!(!third.promise(at(5), candidate(2), pace));
+        assert!(first.promise(at(6), candidate(3), pace));
+        assert!(second.promise(at(6), candidate(3), pace));
+        assert!(third.may_campaign() && !second.may_campaign() && !first.may_campaign());
+    }
+
+    #[test]
+    fn unanswered_pre_vote_yields_to_a_lesser_candidate() {
+        let (mut election, pace) = (ElectionTimer::default(), RaftTimeouts::default());
+        election.start_pre_vote(at(0), candidate(2), pace);
+        assert!(!election.promise(at(199), candidate(1), pace));
+        assert!(election.promise(at(200), candidate(1), pace));
+        assert!(!election.may_campaign());
+    }
+
+    #[test]
+    fn repeated_pre_votes_do_not_keep_out_a_longer_log() {
+        let (mut election, pace) = (ElectionTimer::default(), slow());
+        let (longer, shorter) = (with_log(2, 8), with_log(3, 7));
+        assert!(election.promise(at(0), shorter, pace));
+        assert!(election.promise(at(300), shorter, pace));
+        assert!(election.promise(at(310), longer, pace));
+        assert!(!election.promise(at(600), shorter, pace));
+    }
+
+    #[test]
+    fn running_election_is_not_disturbed_by_a_longer_log() {
+        let (mut election, pace) = (ElectionTimer::default(), slow());
+        let (longer, shorter) = (with_log(2, 8), with_log(3, 7));
+        election.on_vote_request(at(0), shorter, pace);
+        assert!(!election.promise(at(10), longer, pace));
+        assert!(election.promise(pace.vote_timeout(), longer, pace));
     }
 
     #[test]
