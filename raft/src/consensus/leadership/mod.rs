@@ -382,7 +382,7 @@ impl LeaderClock {
             return self.record_read_index_time();
         }
         let at = self.clock.monotonic();
-        if self.time.read().for_followers(at) < leader_time {
+        if self.time.read().for_reads(at) < Some(leader_time) {
             self.time.update(|time| time.follow(leader_time, at));
         }
         self.read_index_time

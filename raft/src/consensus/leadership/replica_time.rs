@@ -71,12 +71,10 @@ impl ReplicaTime {
         self.for_reads(now).filter(|&time| time <= most)
     }
 
+    /// Returns the time to send as leader. A new leader sends messages before its first step, when its
+    /// log time may still be that of a delayed message.
     pub(super) fn for_followers(&self, now: Duration) -> Millis {
-        if self.is_known {
-            self.log.at(now)
-        } else {
-            UNKNOWN
-        }
+        self.running(now).unwrap_or(UNKNOWN)
     }
 
     /// Adopts the time in a leader's message.
@@ -202,6 +200,23 @@ mod tests {
             before
         );
         assert_eq!(time.for_followers(at(1_000)), before);
+    }
+
+    #[test]
+    fn new_leader_does_not_spread_the_time_of_a_delayed_message() {
+        let mut leader = ReplicaTime::new(0, at(0));
+        leader.follow(NOW, at(0));
+        leader.follow(NOW + 50, at(HOUR));
+        let mut restarted = ReplicaTime::new(NOW, at(HOUR));
+        for ms in [HOUR + 400, HOUR + 3_000] {
+            restarted.follow(leader.for_followers(at(ms)), at(ms));
+            assert_eq!(restarted.for_reads(at(ms)), None);
+        }
+
+        let ms = HOUR + 3_005;
+        leader.advance(at(ms), TimeBounds::exactly(NOW + ms), NOW);
+        restarted.follow(leader.for_followers(at(ms)), at(ms));
+        assert_eq!(restarted.for_reads(at(ms)), Some(NOW + ms));
     }
 
     #[test]
