@@ -132,7 +132,7 @@ impl Replica {
         timeout: Duration,
     ) -> Outcomes {
         let deadline = self.clock.deadline(timeout);
-        let delay = FetchDelay::begin(&commands, || self.clock.monotonic());
+        let delay = FetchDelay::begin(&commands, || self.clock.monotonic()).with_timeout(timeout);
         let wait = || (self.pace().round_trip, timeout);
         let _lane = match self.throttles.proposed.enter(&commands, wait).await {
             Ok(permit) => permit,

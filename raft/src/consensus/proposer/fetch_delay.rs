@@ -9,17 +9,35 @@ use crate::runtime::clock::millis;
 
 /// The start of a wait, on the monotonic clock. Other commands are not timed, to spare them the clock.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct FetchDelay(Option<Duration>);
+pub(crate) struct FetchDelay {
+    began: Option<Duration>,
+    timeout: Option<Duration>,
+}
 
 impl FetchDelay {
     pub(crate) fn begin(commands: &[Command], now: impl FnOnce() -> Duration) -> Self {
         let is_fetch = |command: &Command| matches!(command.op, Some(Op::CommitFetch(_)));
-        Self(commands.iter().any(is_fetch).then(now))
+        Self {
+            began: commands.iter().any(is_fetch).then(now),
+            timeout: None,
+        }
+    }
+
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
+        Self {
+            timeout: Some(timeout),
+            ..self
+        }
+    }
+
+    pub(super) fn is_overdue(self, now: Duration) -> bool {
+        let wait = self.began.zip(self.timeout);
+        wait.is_some_and(|(began, timeout)| now.saturating_sub(began) > timeout)
     }
 
     /// Adds the wait so far to each fetch among `commands`.
     pub(crate) fn add_to(self, commands: &mut [Command], now: impl FnOnce() -> Duration) {
-        let Some(began) = self.0 else {
+        let Some(began) = self.began else {
             return;
         };
         let waited_ms = millis(now().saturating_sub(began));

@@ -29,7 +29,7 @@ use self::{
     pacer::{Pacer, SentEntry},
     queue::{
         Caller, CommandQueue, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch, fail_all,
-        respond_each,
+        fail_overdue_fetches, respond_each,
     },
     spans::{EntrySpans, SpanHandle},
     waves::{ShardWaves, WavePermit},
@@ -184,7 +184,7 @@ async fn propose(
     raft: &RaftHandle,
     leader_clock: &Arc<LeaderClock>,
     pacing: &Arc<Pacing>,
-    (mut commands, callers): (Vec<Command>, Vec<Caller>),
+    (mut commands, mut callers): (Vec<Command>, Vec<Caller>),
     (in_flight, wave): (OwnedSemaphorePermit, Option<WavePermit>),
     answering: &Tasks,
 ) {
@@ -194,8 +194,13 @@ async fn propose(
         fail_all(callers, &WriteError::NoQuorum);
         return;
     }
+    let at = leader_clock.monotonic();
+    fail_overdue_fetches(&mut commands, &mut callers, at);
+    if callers.is_empty() {
+        return;
+    }
     let sent = SentEntry {
-        at: leader_clock.monotonic(),
+        at,
         callers: callers.len(),
         commands: commands.len(),
         round_trip: leader_clock.pace().round_trip,

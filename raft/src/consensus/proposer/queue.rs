@@ -204,9 +204,31 @@ pub(crate) fn fail_all(callers: Vec<Caller>, error: &WriteError) {
     respond_each(callers, std::iter::empty(), || error.clone());
 }
 
+/// Removes and fails the callers whose fetched values have waited beyond their timeout. A value is
+/// fresh for a moment after its stamp, however old it is, and after a pause of the process a caller's
+/// timer may not fire first.
+pub(super) fn fail_overdue_fetches(
+    commands: &mut Vec<Command>,
+    callers: &mut Vec<Caller>,
+    now: Duration,
+) {
+    let mut start = 0;
+    let overdue = callers.extract_if(.., |caller| {
+        let is_overdue = caller.delay.is_overdue(now);
+        if is_overdue {
+            commands.drain(start..start + caller.commands);
+        } else {
+            start += caller.commands;
+        }
+        is_overdue
+    });
+    fail_all(overdue.collect(), &WriteError::DeadlineBefore);
+}
+
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use holdfast_proto::peer::{CommitFetch, command::Op};
 
     use super::*;
 
@@ -248,6 +270,31 @@ mod tests {
         let [two, one, _] = callers;
         assert!(matches!(two.await[..], [Ok(_), Err(WriteError::DiskFull)]));
         assert!(matches!(one.await[..], [Err(WriteError::Stopped)]));
+    }
+
+    #[tokio::test]
+    async fn overdue_fetch_is_not_proposed_before_its_timer_fires() {
+        let (queue, mut waiting) = CommandQueue::new();
+        let fetch = Command {
+            op: Some(Op::CommitFetch(CommitFetch::default())),
+            ..Command::default()
+        };
+        let ask = |commands: Vec<Command>, seconds| {
+            let timeout = Duration::from_secs(seconds);
+            let delay = FetchDelay::begin(&commands, || Duration::ZERO).with_timeout(timeout);
+            queue.timed_outcomes_of(commands, timeout, delay)
+        };
+        let _other = ask(vec![Command::default()], 5);
+        let overdue = ask(vec![fetch.clone()], 5);
+        let _in_time = ask(vec![fetch.clone(); 2], 7);
+        let first = waiting.recv().await.unwrap();
+        let mut taken = ProposalBatch::all(first, &mut waiting);
+
+        let now = Duration::from_secs(6);
+        fail_overdue_fetches(&mut taken.commands, &mut taken.callers, now);
+        assert_eq!(taken.commands, [Command::default(), fetch.clone(), fetch]);
+        assert_eq!(taken.callers.len(), 2);
+        assert_eq!(overdue.await[0], Err(WriteError::DeadlineBefore));
     }
 
     #[tokio::test]
