@@ -40,10 +40,15 @@ impl Hold {
     /// delayed, so time runs on from where reads were.
     fn at(self, now: Duration) -> Millis {
         if now > self.last_contact + CONTACT_TIMEOUT {
-            LogTime::new(self.reached, self.since).at(now)
+            self.run_on(now)
         } else {
             self.reached
         }
+    }
+
+    /// Returns the time that reads would have reached without the hold.
+    fn run_on(self, now: Duration) -> Millis {
+        LogTime::new(self.reached, self.since).at(now)
     }
 }
 
@@ -90,13 +95,16 @@ impl ReplicaTime {
 
     /// Takes a leader's step, as [`LogTime::advance`], and returns its stamp. A leader resumes from the
     /// time that its reads have reached, because its predecessor's messages may have been delayed.
+    /// No message will end the hold, so the time that it stood still counts, as far as the clocks allow.
     pub(super) fn advance(
         &mut self,
         now: Duration,
         voters: Option<TimeBounds>,
         applied: Millis,
     ) -> Millis {
-        let reached = self.hold.take().map_or(0, |hold| hold.at(now));
+        let latest = voters.map_or(Millis::MAX, |voters| voters.latest);
+        let resumed = |hold: Hold| hold.run_on(now).min(latest).max(hold.at(now));
+        let reached = self.hold.take().map_or(0, resumed);
         self.log.advance(now, voters, applied.max(reached));
         self.is_known |= voters.is_some();
         self.log.at(now)
@@ -217,6 +225,27 @@ mod tests {
         leader.advance(at(ms), TimeBounds::exactly(NOW + ms), NOW);
         restarted.follow(leader.for_followers(at(ms)), at(ms));
         assert_eq!(restarted.for_reads(at(ms)), Some(NOW + ms));
+    }
+
+    #[test]
+    fn new_leader_counts_the_time_of_a_hold_unless_the_clocks_contradict_it() {
+        let late_clock = Some(TimeBounds {
+            earliest: NOW,
+            latest: NOW + HOUR + 1_900,
+        });
+        let cases = [
+            (None, 1_900),
+            (late_clock, 1_900),
+            (TimeBounds::exactly(NOW + HOUR + 500), 500),
+            (TimeBounds::exactly(NOW), 0),
+        ];
+        for (voters, counted) in cases {
+            let mut time = ReplicaTime::new(0, at(0));
+            time.follow(NOW, at(0));
+            time.follow(NOW + 50, at(HOUR));
+            let stamp = time.advance(at(HOUR + 1_900), voters, NOW);
+            assert_eq!(stamp, NOW + HOUR + counted, "{voters:?}");
+        }
     }
 
     #[test]
