@@ -86,9 +86,7 @@ impl Replica {
         let mut last = None;
         while !deadline.has_passed() {
             if let Some(leader) = self.leader() {
-                let mut attempt = commands.to_vec();
-                delay.add_to(&mut attempt, || self.clock.monotonic());
-                let outcomes = self.send(leader, attempt, deadline).await;
+                let outcomes = self.send(leader, commands.to_vec(), delay, deadline).await;
                 if !is_retryable(&outcomes) {
                     return outcomes;
                 }
@@ -109,8 +107,9 @@ impl Replica {
         deadline: &Deadline,
     ) -> Outcomes {
         let commands = batch(commands.into_iter().map(command));
+        let delay = FetchDelay::begin(&commands, || self.clock.monotonic());
         let outcomes = match self.leader() {
-            Some(leader) => self.send(leader, commands, deadline).await,
+            Some(leader) => self.send(leader, commands, delay, deadline).await,
             None => vec![Err(WriteError::NoLeader); commands.len()],
         };
         refuse_deferred(outcomes, &WriteError::Overloaded)
@@ -163,12 +162,19 @@ impl Replica {
         outcomes
     }
 
-    async fn send(&self, leader: Leader, commands: Vec<Command>, deadline: &Deadline) -> Outcomes {
+    async fn send(
+        &self,
+        leader: Leader,
+        mut commands: Vec<Command>,
+        delay: FetchDelay,
+        deadline: &Deadline,
+    ) -> Outcomes {
         let wait = || (self.pace().round_trip, deadline.left());
         let _lane = match self.throttles.sent.enter(&commands, wait).await {
             Ok(permit) => permit,
             Err(error) => return vec![Err(error); commands.len()],
         };
+        delay.add_to(&mut commands, || self.clock.monotonic());
         if leader.is_self {
             return self.propose_together(commands, deadline.left()).await;
         }

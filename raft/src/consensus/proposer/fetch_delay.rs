@@ -32,7 +32,7 @@ impl FetchDelay {
 
     pub(super) fn is_overdue(self, now: Duration) -> bool {
         let wait = self.began.zip(self.timeout);
-        wait.is_some_and(|(began, timeout)| now.saturating_sub(began) > timeout)
+        wait.is_some_and(|(began, timeout)| now.saturating_sub(began) >= timeout)
     }
 
     /// Adds the wait so far to each fetch among `commands`.

@@ -9,13 +9,13 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use futures::future::{BoxFuture, join_all};
 use holdfast_proto::{
     ShardId,
-    peer::{Outcome, command::Op},
+    peer::{Outcome, command::Op, commit_fetch},
 };
-use holdfast_raft::{Replica, WriteError};
+use holdfast_raft::{Deadline, Replica, WriteError};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::COMMIT_TIMEOUT;
+use super::{COMMIT_TIMEOUT, millis};
 use crate::refresh::Refresher;
 
 /// How long a group stays open.
@@ -26,7 +26,13 @@ pub(super) const GROUP_FLIGHTS_MIN: u64 = 32;
 const BATCH_COMMANDS: usize = 256;
 
 type CommitResult = Result<Outcome, WriteError>;
-type GroupedCommit = (Op, oneshot::Sender<CommitResult>);
+
+struct GroupedCommit {
+    op: Op,
+    /// The monotonic time at which it joined the group.
+    added_at: Duration,
+    done: oneshot::Sender<CommitResult>,
+}
 
 /// The open group of each shard.
 #[derive(Clone, Default)]
@@ -40,14 +46,20 @@ impl Refresher {
         op: Op,
     ) -> BoxFuture<'static, CommitResult> {
         let (done, result) = oneshot::channel();
-        if self.commit_groups.add(replica.shard(), (op, done)) {
+        let added_at = self.clock.monotonic();
+        if self
+            .commit_groups
+            .add(replica.shard(), GroupedCommit { op, added_at, done })
+        {
             let (groups, replica) = (self.commit_groups.clone(), replica.clone());
-            let stop = self.stop.clone();
+            let (stop, clock) = (self.stop.clone(), self.clock.clone());
+            // Set before the delay, so that a pause of the process during it counts.
+            let deadline = replica.deadline(COMMIT_TIMEOUT);
             self.tasks.spawn_apart("commit group", async move {
                 tokio::time::sleep(GROUP_DELAY).await;
                 let mut batches = Vec::new();
                 for batch in groups.take(replica.shard()) {
-                    batches.push(write(&replica, batch));
+                    batches.push(write(&replica, batch, clock.monotonic(), &deadline));
                 }
                 tokio::select! {
                     _ = join_all(batches) => {}
@@ -74,7 +86,7 @@ impl CommitGroups {
     /// Closes a shard's group and splits it into batches, without the commits of ended flights.
     fn take(&self, shard: ShardId) -> Vec<Vec<GroupedCommit>> {
         let group = self.0.lock().remove(&shard).unwrap_or_default();
-        let mut wanted = group.into_iter().filter(|(_, done)| !done.is_closed());
+        let mut wanted = group.into_iter().filter(|commit| !commit.done.is_closed());
         let next_batch = || {
             let batch: Vec<_> = wanted.by_ref().take(BATCH_COMMANDS).collect();
             (!batch.is_empty()).then_some(batch)
@@ -83,15 +95,27 @@ impl CommitGroups {
     }
 }
 
-async fn write(replica: &Replica, batch: Vec<GroupedCommit>) {
+impl GroupedCommit {
+    /// Counts the wait in the group as part of the fetch, or the value would seem younger than it is.
+    fn count_wait(&mut self, now: Duration) {
+        if let Op::CommitFetch(commit) = &mut self.op
+            && let Some(commit_fetch::Result::Revalidated(revalidated)) = &mut commit.result
+        {
+            let waited_ms = millis(now.saturating_sub(self.added_at));
+            revalidated.took_ms = revalidated.took_ms.saturating_add(waited_ms);
+        }
+    }
+}
+
+async fn write(replica: &Replica, batch: Vec<GroupedCommit>, now: Duration, deadline: &Deadline) {
     let mut commands = Vec::with_capacity(batch.len());
     let mut senders = Vec::with_capacity(batch.len());
-    for (op, done) in batch {
-        commands.push((op, None));
-        senders.push(done);
+    for mut commit in batch {
+        commit.count_wait(now);
+        commands.push((commit.op, None));
+        senders.push(commit.done);
     }
-    let deadline = replica.deadline(COMMIT_TIMEOUT);
-    let outcomes = replica.write_batch(commands, &deadline).await;
+    let outcomes = replica.write_batch(commands, deadline).await;
     for (done, outcome) in senders.into_iter().zip(outcomes) {
         let _ = done.send(outcome);
     }
@@ -99,9 +123,30 @@ async fn write(replica: &Replica, batch: Vec<GroupedCommit>) {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_proto::peer::CommitFetch;
+    use holdfast_proto::peer::{CommitFetch, Revalidated};
 
     use super::*;
+
+    #[test]
+    fn wait_in_the_group_counts_as_part_of_the_fetch() {
+        let revalidation = |took_ms| {
+            let revalidated = Revalidated {
+                took_ms,
+                ..Revalidated::default()
+            };
+            Op::CommitFetch(CommitFetch {
+                result: Some(commit_fetch::Result::Revalidated(revalidated)),
+                ..CommitFetch::default()
+            })
+        };
+        let mut commit = GroupedCommit {
+            op: revalidation(30),
+            added_at: Duration::from_secs(1),
+            done: oneshot::channel().0,
+        };
+        commit.count_wait(Duration::from_secs(3));
+        assert_eq!(commit.op, revalidation(2_030));
+    }
 
     #[test]
     fn group_is_split_into_batches_without_ended_flights() {
@@ -109,7 +154,11 @@ mod tests {
         let add = |shard| {
             let (done, result) = oneshot::channel();
             let op = Op::CommitFetch(CommitFetch::default());
-            (groups.add(shard, (op, done)), result)
+            let added_at = Duration::ZERO;
+            (
+                groups.add(shard, GroupedCommit { op, added_at, done }),
+                result,
+            )
         };
         let mut added: Vec<_> = (0..BATCH_COMMANDS + 3).map(|_| add(1)).collect();
         assert_eq!(added.iter().filter(|(is_first, _)| *is_first).count(), 1);

@@ -328,9 +328,10 @@ impl Refresher {
             }
             // Reserve before releasing the slot, so that an upstream that responds faster than a
             // quorum commits cannot fill the memory.
+            let answered = self.clock.monotonic();
             let _room = queue.reserve_commit_budget(came.bytes()).await;
             running.answered();
-            match self.store(&round, &came).await {
+            match self.store(&round, &came, answered).await {
                 CommitOutcome::Stored(revision) => {
                     queue.gate.failures.forget(&flight.key);
                     round.measure();
@@ -562,14 +563,20 @@ impl Refresher {
     }
 
     /// Commits the result. If that takes longer than the soft timeout, waiters get the value
-    /// unstored in the meantime.
-    async fn store(&self, round: &FetchAttempt<'_>, came: &CallResult) -> CommitOutcome {
+    /// unstored in the meantime. `answered` is the monotonic time of the upstream's response.
+    async fn store(
+        &self,
+        round: &FetchAttempt<'_>,
+        came: &CallResult,
+        answered: Duration,
+    ) -> CommitOutcome {
         let (flight, policy) = (round.flight, round.policy);
         if let Some(class) = round.refusal(came) {
             self.metrics.commit("unstored");
             return CommitOutcome::Unstored(class);
         }
-        let (result, stored_as) = round.result(came);
+        let waited = self.clock.monotonic().saturating_sub(answered);
+        let (result, stored_as) = round.result(came, waited);
         let commit = Op::CommitFetch(round.commit(result));
         let deadline = self.clock.deadline(COMMIT_TIMEOUT);
         let mut patience = policy.soft_timeout.max(COMMIT_WAIT_MIN);
@@ -719,8 +726,8 @@ impl FetchAttempt<'_> {
     }
 
     /// Builds the commit's payload and its metric label. An unchanged value only gets a new
-    /// lifetime.
-    fn result(&self, came: &CallResult) -> (commit_fetch::Result, &'static str) {
+    /// lifetime. The value has aged by `waited` since the upstream's response.
+    fn result(&self, came: &CallResult, waited: Duration) -> (commit_fetch::Result, &'static str) {
         let usual = self.queue.usual_fetch();
         let mut lifetime =
             self.policy
@@ -733,7 +740,7 @@ impl FetchAttempt<'_> {
         if came.validators.is_none() && known.is_none() {
             lifetime.keep_ms = 0;
         }
-        let took_ms = millis(came.took);
+        let took_ms = millis(came.took.saturating_add(waited));
         let age_ms = millis(came.said.age);
         match &came.body {
             FetchedBody::Same(stored) => {

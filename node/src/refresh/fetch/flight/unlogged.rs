@@ -1,5 +1,7 @@
 //! Ends a flight in failover mode, whose result goes to the overlay instead of the log.
 
+use std::time::Duration;
+
 use holdfast_proto::{
     peer::{Withdrawn, commit_fetch},
     v1::FailureClass,
@@ -32,9 +34,9 @@ impl Refresher {
             }
             is_kept
         };
-        let refusal = round
-            .refusal(came)
-            .or_else(|| (!put(round.result(came).0)).then_some(FailureClass::TooLarge));
+        let refusal = round.refusal(came).or_else(|| {
+            (!put(round.result(came, Duration::ZERO).0)).then_some(FailureClass::TooLarge)
+        });
         match refusal {
             None => round.measure(),
             Some(class) if round.is_withdrawn_by(came) => {
