@@ -26,7 +26,7 @@ const IN_FLIGHT_MAX: usize = 64;
 /// How often a peer that does not implement Beats is asked again.
 const UNIMPLEMENTED_RETRY: Duration = Duration::from_secs(5);
 /// How long a failed connection marks a peer as unreachable. It outlasts the next dial.
-const UNREACHABLE_FOR: Duration = Duration::from_secs(1);
+const UNREACHABLE_FOR: Duration = Duration::from_millis(2500);
 /// How often a peer that follows this node in no shard gets an empty Beat.
 const PROBE_EVERY: Duration = Duration::from_millis(250);
 /// A link is down once a response is overdue by this much, plus two round trips.

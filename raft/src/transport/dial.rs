@@ -16,10 +16,11 @@ use tower::BoxError;
 #[cfg(holdfast_sim)]
 use crate::runtime::sim::{self, TcpStream};
 
-/// The TCP connect timeout, across all addresses of a name.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The TCP connect timeout, across all addresses of a name. A peer whose round trip is longer can never
+/// be reached, so it is twice the longest one that the Raft timeouts allow for.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The TLS handshake timeout, for one or two more round trips.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1000);
+const HANDSHAKE_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_mul(2);
 
 /// How this node dials its peers.
 #[derive(Debug, Default)]

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures::future::try_join_all;
+use holdfast_proto::v1::Consistency;
 use tokio::time::sleep;
 
 use super::{
     NODES, all_but, leader, ms,
-    requests::{read, set, set_request, succeeded},
+    requests::{answer, get, get_request, read, set, set_request, succeeded},
     script,
     writers::Writers,
 };
@@ -38,6 +39,21 @@ pub(super) fn distant_voters(setup: &mut Setup, world: World, round_trip: Durati
         };
         writers.during(1, steps).await
     })
+}
+
+pub(super) async fn distant_follower_reconnects(world: World) -> anyhow::Result<()> {
+    let leader = leader(world).await;
+    let follower = all_but(leader)[0];
+    for other in all_but(follower) {
+        world.delay_one_way(follower, other, ms(700));
+    }
+    world.reset_connections(follower);
+    timed_write(world, leader, "after").await?;
+    sleep(IDLE * 2).await;
+    let reply = get(world, follower, get_request("after", Consistency::Local)).await;
+    let value = answer(&succeeded(reply)?).value;
+    ensure!(value.is_some(), "n{follower} has not caught up");
+    Ok(())
 }
 
 pub(super) async fn slow_disks(

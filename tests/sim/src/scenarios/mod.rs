@@ -36,6 +36,10 @@ pub(crate) const ALL: &[Scenario] = &[
         build: |setup, world| failover::distant_voters(setup, world, ms(300)),
     },
     Scenario {
+        name: "follower_700_ms_away_reconnects",
+        build: |_, world| script(world, failover::distant_follower_reconnects(world)),
+    },
+    Scenario {
         name: "syncs_of_400_ms_fail_over_within_6_s",
         build: |_, world| script(world, failover::slow_disks(world, ms(400), ms(6_000))),
     },
