@@ -162,8 +162,7 @@ impl Cache {
             } => {
                 self.refresher.note_read(key, false);
                 let upstream = policy.map_or("", |policy| &*policy.upstream);
-                let now = read.replica.now();
-                let age_ms = times.map_or(0, |times| now.saturating_sub(times.fetched_at));
+                let age_ms = times.map_or(0, |times| times.age_at(read.replica.now()));
                 answer::unstored(value, content_type, age_ms, upstream)
             }
             WaitOutcome::Absent => answer::miss(self.absent_upstream_status(key, policy)),

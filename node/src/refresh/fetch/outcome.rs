@@ -56,6 +56,13 @@ pub(crate) struct FetchTimes {
     pub(crate) answered_at: Millis,
 }
 
+impl FetchTimes {
+    /// Returns the value's age. A follower's time may still be before the response's.
+    pub(crate) fn age_at(self, now: Millis) -> Millis {
+        now.max(self.answered_at).saturating_sub(self.fetched_at)
+    }
+}
+
 impl From<FetchOutcome> for FetchReport {
     fn from(outcome: FetchOutcome) -> Self {
         Self {
