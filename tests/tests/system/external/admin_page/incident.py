@@ -70,7 +70,7 @@ with open_page(f"{url}/ui/") as page:
     screenshot(page, "healthy")
 
     inject("upstream")
-    prices = view.get_by_role("row").filter(has_text="prices")
+    prices = view.get_by_role("row").filter(has=page.get_by_role("cell", name="prices", exact=True))
     expect(prices).to_contain_text("Bad Gateway")
     expect(prices).to_contain_text(re.compile(r"in 4\d min"))
     expect(verdict).to_contain_text("prices")
