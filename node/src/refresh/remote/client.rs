@@ -7,6 +7,9 @@
 //! ```
 //! An upstream that hangs fills only its own stream. A request ends when the leader changes or, unless
 //! it is a refresh, when its last reader leaves.
+//!
+//! Callers that require a new response share a request only within one millisecond. Later, its result
+//! may already be on the way, and only the leader knows whether the flight is still running.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -78,7 +81,8 @@ struct PendingRequests {
 }
 
 /// Requests are coalesced only if their `Need` is equal, since a weaker one cannot serve a stronger one.
-type RequestKey = (Key, Need);
+/// The last field is the monotonic millisecond of a request that requires a new response.
+type RequestKey = (Key, Need, Option<u128>);
 
 struct PendingRequest {
     id: u64,
@@ -86,8 +90,9 @@ struct PendingRequest {
     since: Duration,
     /// The applied revision at the time of the request. The response may predate later changes.
     asked_at: Revision,
-    /// A reader has no value, so the request is withdrawn when all readers have left.
-    is_missed: AtomicBool,
+    /// The request is withdrawn when all waiters have left, because a reader has no value or an
+    /// earlier request already refreshes the key.
+    needs_waiters: AtomicBool,
     reporter: ProgressReporter,
 }
 
@@ -252,8 +257,13 @@ impl LeaderLink {
         if asked.is_closed {
             return Err(FetchOutcome::NotLeading);
         }
+        let millisecond = (need != Need::IfDue).then_some(now.as_millis());
         // Copy the key, so that the request does not keep the whole message alive.
-        let want = (own_key(key).unwrap_or_else(|| key.clone()), need);
+        let want = (
+            own_key(key).unwrap_or_else(|| key.clone()),
+            need,
+            millisecond,
+        );
         let question = match asked.by_key.get(&want) {
             // Its upstream call began too early. A new request can be sent once it has ended.
             Some(question) if need == Need::Newest && question.reporter.is_called() => {
@@ -264,22 +274,24 @@ impl LeaderLink {
                 return Err(FetchOutcome::Overloaded);
             }
             None => {
+                let is_extra = need != Need::IfDue && self.in_flight.read(key).is_some();
                 let question = asked.add(want, asked_at, now, self.in_flight.post(key, now));
+                question.needs_waiters.store(is_extra, Ordering::Relaxed);
                 self.wake.notify_one();
                 question
             }
         };
         if is_missed {
-            question.is_missed.store(true, Ordering::Relaxed);
+            question.needs_waiters.store(true, Ordering::Relaxed);
         }
         let (link, left) = (self.clone(), question.clone());
         let waiter = question.reporter.waiter(move || link.left(&left));
         Ok((waiter, question.asked_at))
     }
 
-    /// Withdraws a request for a miss when its last waiter leaves.
+    /// Withdraws a request that needs waiters when the last one leaves.
     fn left(&self, question: &Arc<PendingRequest>) {
-        if !question.is_missed.load(Ordering::Relaxed) || question.reporter.has_waiters() {
+        if !question.needs_waiters.load(Ordering::Relaxed) || question.reporter.has_waiters() {
             return;
         }
         let mut asked = self.asked.lock();
@@ -381,7 +393,7 @@ impl PendingRequests {
             id: self.last_id,
             since,
             asked_at,
-            is_missed: AtomicBool::new(false),
+            needs_waiters: AtomicBool::new(false),
             reporter: ProgressReporter::default(),
         });
         self.unsent.push(FetchQuestion {
@@ -409,5 +421,54 @@ impl PendingRequests {
         }
         self.withdrawn.push(id);
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link() -> Arc<LeaderLink> {
+        Arc::new(LeaderLink {
+            leader: Leader {
+                id: 1,
+                term: 1,
+                is_self: false,
+            },
+            is_open: AtomicBool::new(true),
+            asked: Mutex::default(),
+            in_flight: Arc::default(),
+            wake: Notify::new(),
+        })
+    }
+
+    fn request(link: &Arc<LeaderLink>, need: Need, at_ms: u64) -> FetchWaiter {
+        let key = Key::new("key").unwrap();
+        let now = Duration::from_millis(at_ms);
+        link.request(&key, need, false, 0, now).unwrap().0
+    }
+
+    #[test]
+    fn delayed_result_is_not_shared_with_a_later_caller_that_needs_a_new_one() {
+        for need in [Need::IfDue, Need::Anew, Need::Newest] {
+            let link = link();
+            let mut waiters = [0, 0, 400].map(|at_ms| request(&link, need, at_ms));
+            link.answered(FetchResponse {
+                id: link.unsent().questions[0].id,
+                result: Some(FetchOutcome::Committed { revision: 7 }.into()),
+                ..FetchResponse::default()
+            });
+            let has_result = waiters.each_mut().map(|waiter| waiter.report().is_some());
+            assert_eq!(has_result, [true, true, need == Need::IfDue], "{need:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_first_request_outlives_its_waiters() {
+        let link = link();
+        let waiters = [0, 1, 2].map(|at_ms| request(&link, Need::Anew, at_ms));
+        assert_eq!(link.len(), 3);
+        drop(waiters);
+        assert_eq!(link.unsent().withdrawn, [2, 3]);
     }
 }
