@@ -194,10 +194,14 @@ fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> To
         FaultKind::Suspend,
     ];
     let has_slow_reads = had(&stops_reads, usual) || had(FaultKind::FULL_DISKS, usual);
+    let delivery = plan.latency_max() + STEP;
+    let may_reply_late = had(&FaultKind::disruptive(), RECONNECT);
     Tolerance {
         clock: usual + DELAYED_MESSAGE_HOLD * u32::from(may_hold) + 2 * world.clock_spread(),
         commit: usual + COMMIT_TIMEOUT * u32::from(may_commit_late),
-        delivery: plan.latency_max() + STEP,
+        delivery,
+        // The ReadIndex round in progress, the leader's own round, and the reply.
+        unstored_reply: 5 * delivery + COMMIT_TIMEOUT * u32::from(may_reply_late),
         disk_read: (!has_slow_reads).then_some(Duration::from_millis(30)),
     }
 }

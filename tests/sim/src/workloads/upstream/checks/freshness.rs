@@ -25,14 +25,6 @@ impl Checker<'_> {
         let age = Duration::from_millis(answer.age_ms);
         let age_min = read.start.saturating_sub(producer.end);
         let age_max = read.end.saturating_sub(producer.start);
-        // On another node, a commit ends when its result arrives there.
-        let commit_end = match producer.fetch {
-            Some(fetch) if fetch.node == read.node => fetch.commit_end,
-            Some(fetch) => fetch.commit_end.map(|end| end + tolerance.delivery),
-            None => Some(producer.end),
-        };
-        let was_awaited =
-            commit_end.is_none_or(|end| read.start <= end) && age_min <= tolerance.commit;
         let is_accepted = match read.mode {
             ReadMode::NoCache => false,
             // A read that waits may fall back to the value that was young enough when it began.
@@ -42,6 +34,20 @@ impl Checker<'_> {
             }
             ReadMode::Plain | ReadMode::OnlyIfCached | ReadMode::AsyncMiss => true,
         };
+        // On another node, a commit ends when its result arrives there. A read that accepts the
+        // value may join that node's request for as long as the leader's reply is outstanding.
+        let transit = if is_accepted {
+            tolerance.unstored_reply
+        } else {
+            tolerance.delivery
+        };
+        let commit_end = match producer.fetch {
+            Some(fetch) if fetch.node == read.node => fetch.commit_end,
+            Some(fetch) => fetch.commit_end.map(|end| end + transit),
+            None => Some(producer.end),
+        };
+        let was_awaited =
+            commit_end.is_none_or(|end| read.start <= end) && age_min <= tolerance.commit;
         // A value that could not be stored has no lifetime.
         let is_unstored =
             !answer.stored && answer.state() == State::Fresh && answer.ttl_ms == Some(0);

@@ -35,6 +35,8 @@ pub(super) struct Tolerance {
     pub(super) commit: Duration,
     /// The longest time that a message takes without faults.
     pub(super) delivery: Duration,
+    /// The longest time for a leader to confirm its leadership and deliver an unstored value.
+    pub(super) unstored_reply: Duration,
     /// The longest local read; `None` if the disk is faulty.
     pub(super) disk_read: Option<Duration>,
 }

@@ -73,6 +73,7 @@ fn check_with(commit: Duration, edit: impl FnOnce(&mut KeyHistory)) -> Result<()
         clock: ms(50),
         commit,
         delivery: ms(5),
+        unstored_reply: ms(25),
         disk_read: Some(ms(10)),
     };
     let checker = Checker {
@@ -169,6 +170,26 @@ fn only_a_read_that_began_during_the_commit_may_share_the_fetch() {
         };
         assert_eq!(check(ms(795)), Ok(()));
         assert!(check(ms(794)).unwrap_err().contains("needs a new value"));
+    }
+}
+
+#[test]
+fn follower_shares_an_unstored_value_until_the_reply_arrives() {
+    let check = |node, mode, commit_end| {
+        check_disturbed(|history| {
+            (history.reads[0].node, history.reads[0].mode) = (node, mode);
+            history.fetches[0].commit_end = Some(ms(commit_end));
+            let answer = &mut response(history).0;
+            (answer.stored, answer.ttl_ms) = (false, Some(0));
+        })
+    };
+    assert_eq!(check(1, ReadMode::Plain, 775), Ok(()));
+    for rejected in [
+        check(1, ReadMode::Plain, 774),
+        check(0, ReadMode::Plain, 775),
+        check(1, ReadMode::NoCache, 775),
+    ] {
+        assert!(rejected.unwrap_err().contains("needs a new value"));
     }
 }
 
