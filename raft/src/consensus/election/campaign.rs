@@ -165,7 +165,10 @@ impl Campaign {
     /// Advances the election timer. Returns the time left, if it expires before the next check.
     fn expires_in(&self, now: Duration, was_paused: bool) -> Option<Duration> {
         let situation = self.situation(now);
-        if situation.has_leader(now) {
+        // A stalled node sends no vote requests, so its election would only depose the leader. It also
+        // gives up one that it has begun, or it would refuse other candidates after it recovers.
+        let is_cut_off = self.peers.is_stalled() && situation != ElectionRole::Alone;
+        if situation.has_leader(now) || is_cut_off {
             *self.election.lock() = ElectionTimer::default();
             return None;
         }

@@ -57,3 +57,26 @@ pub(super) fn nearly_full_follower(setup: &mut Setup, world: World) -> Script {
         writers.check(follower).await
     })
 }
+
+/// The follower cannot finish an election, so it must not start one.
+pub(super) fn full_follower_of_two_voters(setup: &mut Setup, world: World) -> Script {
+    setup.plan.voters = 2;
+    script(world, async move {
+        let leader = leader(world).await;
+        let follower = all_but(leader)[0];
+        let writers = Writers::through(world, vec![leader]);
+        let steps = async {
+            writers.more(10).await;
+            world.set_space(follower, Space::Exhausted);
+            tokio::time::sleep(ms(4_000)).await;
+            world.set_space(follower, Space::Plenty);
+            let freed = world.time();
+            writers.more(1).await;
+            let pause = writers.longest_gap_since(freed);
+            ensure!(pause < ms(5_000), "writes resumed after {pause:?}");
+            Ok(())
+        };
+        writers.during(4, steps).await?;
+        writers.check(leader).await
+    })
+}

@@ -101,6 +101,10 @@ pub(crate) const ALL: &[Scenario] = &[
         build: disks::nearly_full_follower,
     },
     Scenario {
+        name: "writes_resume_after_a_follower_had_no_space",
+        build: disks::full_follower_of_two_voters,
+    },
+    Scenario {
         name: "leaders_spread_again_after_a_restart",
         build: leaders::spread_after_a_restart,
     },
