@@ -22,7 +22,7 @@ use super::{
 use crate::{
     cache::Cache,
     error::{Error, UpstreamFailure},
-    policy::{Policy, rules::Rules},
+    policy::{Policy, millis, rules::Rules},
     refresh::{FetchOutcome, FetchReport, FetchTimes, Need, SoftWait},
     request::{Waiting, waiting_for},
 };
@@ -82,6 +82,13 @@ struct FetchRequirement {
     known: Option<View>,
     /// Whether the stored value is served if the fetch fails.
     falls_back: bool,
+}
+
+/// When a read began to wait, in the replica's time and on the monotonic clock.
+#[derive(Clone, Copy)]
+struct WaitStart {
+    time: Millis,
+    monotonic: Duration,
 }
 
 impl Cache {
@@ -273,7 +280,10 @@ impl Cache {
         required: &FetchRequirement,
     ) -> Result<WaitOutcome, Error> {
         let waits = self.start_wait("miss");
-        let began = read.replica.now();
+        let start = WaitStart {
+            time: read.replica.now(),
+            monotonic: self.replicas.clock().monotonic(),
+        };
         let mut wait_deadline = read.deadline.at_most(policy.hard_timeout);
         if required.falls_back {
             // The fallback has to reach the client before its deadline.
@@ -282,7 +292,7 @@ impl Cache {
         let mut need = required.need;
         for _ in 0..FETCHES_MAX {
             let FetchReport { outcome, times } = self
-                .fetch_recent(read, policy, need, began, &wait_deadline)
+                .fetch_recent(read, policy, need, start, &wait_deadline)
                 .instrument(waits.span())
                 .await;
             let revision = match outcome {
@@ -302,6 +312,7 @@ impl Cache {
                 failed => {
                     // Whether a timeout is due to the request's deadline rather than the policy's.
                     let is_client_deadline = !wait_deadline.is_before(read.deadline);
+                    let began = self.wait_began(read, start);
                     return self
                         .handle_failed_fetch(
                             read,
@@ -322,6 +333,7 @@ impl Cache {
             let Some(view) = view.filter(|view| is_fetched(view, revision, now)) else {
                 continue;
             };
+            let began = self.wait_began(read, start);
             if !is_too_old(&view, &read.options.fetch, need, revision, began) {
                 return Ok(WaitOutcome::Stored(view, FetchStatus::Succeeded));
             }
@@ -336,6 +348,11 @@ impl Cache {
         Ok(WaitOutcome::Absent)
     }
 
+    /// Returns the log time at which a wait began, as far as this replica knows by now.
+    fn wait_began(&self, read: KeyRead<'_>, start: WaitStart) -> Millis {
+        start.revised(read.replica.now(), self.replicas.clock().monotonic())
+    }
+
     /// Waits for a fetch whose result the read accepts. A flight lasts until its commit ends, so the
     /// first one may hold a response from well before the read began.
     async fn fetch_recent(
@@ -343,7 +360,7 @@ impl Cache {
         read: KeyRead<'_>,
         policy: &Policy,
         mut need: Need,
-        began: Millis,
+        start: WaitStart,
         deadline: &Deadline,
     ) -> FetchReport {
         let (fetch, mut is_retry) = (&read.options.fetch, false);
@@ -363,6 +380,7 @@ impl Cache {
                 FetchOutcome::Unstored { class, .. } => *class == FailureClass::Unspecified,
                 _ => return report,
             };
+            let began = self.wait_began(read, start);
             let is_outdated = |times| is_outdated(times, fetch, began);
             if need == Need::Newest || !report.times.is_some_and(is_outdated) {
                 return report;
@@ -475,6 +493,16 @@ impl Cache {
             ),
             _ => Err(self.with_leader_hint(read.replica, why.error(outcome))),
         }
+    }
+}
+
+impl WaitStart {
+    /// Dates the start back from `now`. A follower's time lags on a delayed link, and if it has caught up
+    /// during the wait, the read began later than it seemed.
+    fn revised(self, now: Millis, monotonic: Duration) -> Millis {
+        // Rounded up, so that the read's own fetch never seems to precede it.
+        let waited = millis(monotonic.saturating_sub(self.monotonic)).saturating_add(1);
+        self.time.max(now.saturating_sub(waited))
     }
 }
 
@@ -597,6 +625,28 @@ mod tests {
             is_fetched(&view(3, 5, 2_000), 5, 2_000),
             "expired, and found to be the same by its own"
         );
+    }
+
+    #[test]
+    fn max_age_rejects_a_response_once_a_lagging_time_catches_up() {
+        let fetch = FetchOptions {
+            max_age: Some(100),
+            ..FetchOptions::default()
+        };
+        let times = FetchTimes {
+            fetched_at: 990,
+            answered_at: 1_000,
+        };
+        let start = WaitStart {
+            time: 1_000,
+            monotonic: Duration::from_millis(7_000),
+        };
+        // The wait takes 50 ms, in which the replica's time stands still, runs, or gains 400 ms.
+        for (now, expected) in [(1_000, 1_000), (1_051, 1_000), (1_450, 1_399)] {
+            let began = start.revised(now, Duration::from_millis(7_050));
+            assert_eq!(began, expected);
+            assert_eq!(is_outdated(times, &fetch, began), now == 1_450);
+        }
     }
 
     const READER: FailedRead<'_> = FailedRead {
