@@ -175,7 +175,8 @@ impl Campaign {
         let pace = self.own_pace();
         let mut election = self.election.lock();
         if situation != ElectionRole::Alone {
-            election.set_handicap(pace.handicap(self.leader_clock.pace()));
+            let stalled = pace.allowing_for(self.peers.sync_time());
+            election.set_handicap(stalled.handicap(self.leader_clock.pace()));
         }
         if was_paused {
             election.on_pause(now, situation, pace, rand::random());
@@ -188,13 +189,17 @@ impl Campaign {
     }
 
     /// Returns the cluster's timeouts, or longer ones if local measurements call for them: a
-    /// cluster without a leader cannot update its timeouts.
-    fn own_pace(&self) -> RaftTimeouts {
+    /// cluster without a leader cannot update its timeouts. A sync in flight does not count, because a
+    /// promise that is sized by a stall would keep out other candidates long after it.
+    pub(crate) fn own_pace(&self) -> RaftTimeouts {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let voters = metrics.membership_config.voter_ids();
         let farthest = voters.map(|id| self.peers.round_trip(id)).max();
-        let own = RaftTimeouts::new(self.peers.sync_time(), farthest.unwrap_or_default());
+        let own = RaftTimeouts::new(
+            self.peers.completed_sync_time(),
+            farthest.unwrap_or_default(),
+        );
         self.leader_clock.pace().max(own)
     }
 
