@@ -64,17 +64,25 @@ impl KeptCopies {
     }
 }
 
-/// The number of other members with a complete copy of the data, which is counted on demand. An epoch
-/// may be deleted only while two members have one.
+/// What the other members report about their copies of the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct HolderCount {
+    /// The number of other members with a complete copy.
+    pub(crate) members: usize,
+    /// Every durable member with a lower ID has a complete copy, so it is this node's turn to get one.
+    pub(crate) is_next: bool,
+}
+
+/// The latest [`HolderCount`], which is taken on demand. It decides whether an epoch may be deleted.
 #[derive(Default)]
 pub(crate) struct OtherHolders {
-    count: Mutex<Option<usize>>,
+    count: Mutex<Option<HolderCount>>,
     wanted: Notify,
 }
 
 impl OtherHolders {
     /// Returns the count if there is a recent one, and requests the next.
-    pub(crate) fn request(&self) -> Option<usize> {
+    pub(crate) fn request(&self) -> Option<HolderCount> {
         self.wanted.notify_one();
         *self.count.lock()
     }
@@ -84,7 +92,7 @@ impl OtherHolders {
         self.wanted.notified().await;
     }
 
-    pub(crate) fn set(&self, count: Option<usize>) {
+    pub(crate) fn set(&self, count: Option<HolderCount>) {
         *self.count.lock() = count;
     }
 }

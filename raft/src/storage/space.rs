@@ -199,7 +199,7 @@ impl DiskSpace {
             && self.room_bytes()?.saturating_add(transit_bytes) < limit_bytes / FREE_SHARE_MIN
         {
             let holders = self.other_holders.request();
-            if found.diverged.is_some() || holders.is_some_and(|count| count > 0) {
+            if found.diverged.is_some() || holders.is_some_and(|count| count.members > 0) {
                 copies::delete(first)?;
             } else if holders.is_some() {
                 // The epochs must stay, so eviction has to make the room.
@@ -463,7 +463,11 @@ mod tests {
             (999, 8000, true, Some(0), true),
             (999, 8000, true, Some(1), false),
         ] {
-            space.other_holders.set(holders);
+            let count = holders.map(|members| copies::HolderCount {
+                members,
+                is_next: true,
+            });
+            space.other_holders.set(count);
             small_volume::leave(home.path(), room_bytes);
             space.limit_copies(limit_bytes, may_delete).unwrap();
             assert_eq!(kept.exists(), stays, "{room_bytes} of {limit_bytes}");

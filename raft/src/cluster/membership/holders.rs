@@ -4,24 +4,48 @@ use futures::future::join_all;
 use holdfast_proto::peer::ReportResponse;
 
 use super::status::request_report;
-use crate::cluster::local::LocalNode;
+use crate::{cluster::local::LocalNode, storage::copies::HolderCount};
 
-/// Returns the number of other members that respond and hold the data of every shard.
-pub(crate) async fn count_others(local: &LocalNode) -> usize {
+/// Counts the other members that respond and hold the data of every shard.
+pub(crate) async fn count_others(local: &LocalNode) -> HolderCount {
     let Some(peers) = local.peers() else {
-        return 0;
+        return HolderCount {
+            members: 0,
+            is_next: false,
+        };
     };
-    let (members, mut requests) = (peers.members(), Vec::new());
+    let me = peers.identity().node_id;
+    let (members, mut ids, mut requests) = (peers.members(), Vec::new(), Vec::new());
     for member in &members {
         // A volatile member loses its copy when it restarts.
-        if member.id != peers.identity().node_id && !member.volatile {
+        if member.id != me && !member.volatile {
+            ids.push(member.id);
             requests.push(request_report(local, &peers, member));
         }
     }
     let reports = join_all(requests).await;
     let shards = local.replicas().count();
-    let responded = reports.iter().flatten();
-    responded.filter(|report| holds_all(report, shards)).count()
+    tally(me, &ids, &reports, shards)
+}
+
+/// Evaluates the `reports` of the members `ids` for node `me`.
+fn tally(me: u64, ids: &[u64], reports: &[Option<ReportResponse>], shards: usize) -> HolderCount {
+    let mut count = HolderCount {
+        members: 0,
+        is_next: true,
+    };
+    for (&id, report) in ids.iter().zip(reports) {
+        if report
+            .as_ref()
+            .is_some_and(|report| holds_all(report, shards))
+        {
+            count.members += 1;
+        } else if id < me {
+            // A silent member keeps its turn, because it may have deleted its epoch already.
+            count.is_next = false;
+        }
+    }
+    count
 }
 
 fn holds_all(report: &ReportResponse, shards: usize) -> bool {
@@ -51,6 +75,30 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(holds_all(&report, 2), counts, "{held:?}");
+        }
+    }
+
+    #[test]
+    fn members_without_the_data_take_turns_in_id_order() {
+        let report = |holds_data: bool| ReportResponse {
+            shards: vec![ShardReport {
+                holds_data,
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let (holds, waits, silent) = (Some(true), Some(false), None);
+        for (me, ids, states, members, is_next) in [
+            (2, [1, 3], [holds, waits], 1, true),
+            (2, [1, 3], [holds, silent], 1, true),
+            (3, [1, 2], [holds, waits], 1, false),
+            (3, [1, 2], [holds, silent], 1, false),
+            (3, [1, 2], [holds, holds], 2, true),
+            (2, [1, 3], [silent, waits], 0, false),
+        ] {
+            let reports = states.map(|state: Option<bool>| state.map(report));
+            let expected = HolderCount { members, is_next };
+            assert_eq!(tally(me, &ids, &reports, 1), expected, "{me}: {states:?}");
         }
     }
 }

@@ -79,7 +79,7 @@ pub(crate) enum SnapshotError {
     )]
     NoRoom { bytes: u64, room: u64 },
     #[error(
-        "the snapshot needs the space of {}, which may be the cluster's only other copy of the data; move it to another volume, or delete it on one node at a time",
+        "the snapshot needs the space of {}, which may be the cluster's only other copy of the data; the node waits until the members with lower IDs have caught up. If one of them cannot, repair or remove it, or move this directory to another volume",
         .0.display()
     )]
     LastCopy(PathBuf),

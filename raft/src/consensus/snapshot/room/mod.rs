@@ -3,7 +3,8 @@
 //!
 //! 1. the copies of diverged states;
 //! 2. the shard's own state, which the snapshot supersedes;
-//! 3. the data of earlier epochs, but only while two other members hold the cluster's data.
+//! 3. the data of earlier epochs, but only while another member holds the cluster's data. If just one
+//!    does, only the waiting member with the lowest ID goes ahead, so that the rest keep their epochs.
 //!
 //! It gives up nothing if the snapshot would still not fit, or while another one takes up space.
 
@@ -26,7 +27,7 @@ use crate::{
     state::{InstallMode, State, record::DISCARDS_SINCE_LEVEL},
     storage::{
         Stores,
-        copies::{self, KeptCopies},
+        copies::{self, HolderCount, KeptCopies},
         space::{DATABASE_BYTES, DiskSpace},
     },
 };
@@ -175,7 +176,7 @@ impl SnapshotRoom {
                     let Some(holders) = holders.filter(|_| has_waited) else {
                         return Ok(());
                     };
-                    if holders < HOLDERS_MIN {
+                    if !may_delete_epoch(holders) {
                         return Err(SnapshotError::LastCopy(epoch.clone()));
                     }
                 }
@@ -197,6 +198,12 @@ impl SnapshotRoom {
         dirs.push(state_dir);
         Ok(copies::freed_by(&dirs)?.saturating_sub(DATABASE_BYTES))
     }
+}
+
+/// Returns true if this node may delete an epoch before it has the cluster's data. A sole holder gets a
+/// second one only if some member does so, even when no other is left to keep an epoch.
+fn may_delete_epoch(holders: HolderCount) -> bool {
+    holders.members >= HOLDERS_MIN || (holders.members > 0 && holders.is_next)
 }
 
 fn size_bytes(header: &SnapshotHeader) -> u64 {

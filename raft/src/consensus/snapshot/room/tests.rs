@@ -62,7 +62,10 @@ impl Volume {
             file.unwrap().set_len(bytes).unwrap();
         }
         small_volume::leave(home.path(), MIB);
-        space.other_holders.set(Some(HOLDERS_MIN));
+        space.other_holders.set(Some(HolderCount {
+            members: HOLDERS_MIN,
+            is_next: false,
+        }));
         let room = SnapshotRoom::new(stores, space);
         Self { room, state, home }
     }
@@ -130,15 +133,30 @@ async fn epoch_stays_if_space_is_freed_late() {
 
 #[tokio::test]
 async fn epoch_stays_while_it_may_be_the_only_other_copy() {
+    let cases: [(usize, bool); 2] = [(1, false), (0, true)];
+    let checks = cases.map(|(members, is_next)| async move {
+        let volume = Volume::new(record::FEATURE_LEVEL);
+        let holders = &volume.room.space.other_holders;
+        holders.set(Some(HolderCount { members, is_next }));
+        let refused = volume.reserve(snapshot(9 * MIB)).await;
+        assert!(
+            matches!(refused, Err(SnapshotError::LastCopy(_))),
+            "{members} holders: {refused:?}"
+        );
+        assert!(volume.given_up().is_empty());
+    });
+    futures::future::join_all(checks).await;
+}
+
+#[tokio::test]
+async fn next_member_gives_up_its_epoch_to_copy_a_sole_holder() {
     let volume = Volume::new(record::FEATURE_LEVEL);
-    let holders = &volume.room.space.other_holders;
-    holders.set(Some(1));
-    let refused = volume.reserve(snapshot(9 * MIB)).await;
-    assert!(
-        matches!(refused, Err(SnapshotError::LastCopy(_))),
-        "{refused:?}"
-    );
-    assert!(volume.given_up().is_empty());
+    volume.room.space.other_holders.set(Some(HolderCount {
+        members: 1,
+        is_next: true,
+    }));
+    volume.reserve(snapshot(9 * MIB)).await.unwrap();
+    assert_eq!(volume.given_up(), ["diverged", "epoch-1"]);
 }
 
 #[tokio::test]
