@@ -17,7 +17,7 @@ export function cluster() {
     async update() {
       const status = await ask("/v1/cluster");
       const led = hasLeaders({ cluster: status });
-      const warning = (node) => node.problems.join("; ") || (led ? null : "no leader");
+      const warning = (node) => [...(led ? [] : ["no leader"]), ...node.problems].join("; ") || null;
       const nodes = table([
         ["Node", (node) => node.name],
         ["Role", (node) => (node.role === "leader" ? "♛ leader" : node.role)],
