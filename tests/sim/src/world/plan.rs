@@ -152,7 +152,7 @@ fn random_faults(world: World, voters: usize, learners: usize) -> Vec<FaultKind>
         FaultKind::FullDisk | FaultKind::ClockStep => 0.25,
         FaultKind::BrokenLink if voters > 2 => 0.35,
         FaultKind::Wipe if voters > 2 => 0.25,
-        FaultKind::NearlyFullDisk if has_links => 0.2,
+        FaultKind::NearlyFullDisk if has_links => 0.4,
         FaultKind::Pause | FaultKind::Suspend | FaultKind::Stall => 0.25,
         FaultKind::ClockDrift => 0.15,
         FaultKind::UpstreamOutage => 0.7,
