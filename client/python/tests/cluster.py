@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import random
-import signal
+import shutil
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -39,7 +37,7 @@ class Cluster:
             command += ["--config", str(place / "configuration.yaml")]
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=_end_with_parent
+                _end_with_parent(command), stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         try:
             self._wait(client)
@@ -70,11 +68,9 @@ class Cluster:
         self._directory.cleanup()
 
 
-def _end_with_parent() -> None:
-    """Where tests are killed, nothing is left running. Only Linux can."""
-    if sys.platform == "linux":
-        pr_set_pdeathsig = 1
-        ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGTERM)
+def _end_with_parent(command: list[str]) -> list[str]:
+    """Makes the server stop if the tests are killed. `preexec_fn` would run gRPC's fork handlers, which can abort."""
+    return ["setpriv", "--pdeathsig", "TERM", *command] if shutil.which("setpriv") else command
 
 
 def _free_ports() -> int:
