@@ -40,11 +40,16 @@ async fn original() -> Vec<Node> {
     nodes
 }
 
-/// Stops a node, and waits until its peers' connections no longer keep its files open.
-async fn shut_down(node: &mut Node) {
-    let local = Arc::downgrade(&node.replicas().local());
-    node.stop().await;
-    until("the node is gone", || local.strong_count() == 0).await;
+/// Stops nodes, and waits until their peers' connections no longer keep their files open. All stop first,
+/// because a peer without a quorum keeps its streams to the last leader.
+async fn shut_down(nodes: &mut [Node]) {
+    let mut locals = Vec::new();
+    for node in nodes {
+        locals.push(Arc::downgrade(&node.replicas().local()));
+        node.stop().await;
+    }
+    let are_gone = || locals.iter().all(|local| local.strong_count() == 0);
+    until("the nodes are gone", are_gone).await;
 }
 
 fn copy_directory(from: &Path, to: &Path) {
@@ -107,7 +112,7 @@ async fn assert_harmless(mut drill: Node, original: &[Node]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drill_spares_a_running_quorum_while_the_source_is_down() {
     let mut original = original().await;
-    shut_down(&mut original[SOURCE]).await;
+    shut_down(&mut original[SOURCE..]).await;
     for takes_its_address in [false, true] {
         let mut drill = recovered_copy(&original[SOURCE]).await;
         if takes_its_address {
@@ -123,9 +128,7 @@ async fn drill_spares_a_running_quorum_while_the_source_is_down() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drill_waits_for_a_source_that_returns_last() {
     let mut original = original().await;
-    for node in &mut original {
-        shut_down(node).await;
-    }
+    shut_down(&mut original).await;
     let mut drill = recovered_copy(&original[SOURCE]).await;
     drill.start().await;
     until("it has looked", || {
@@ -147,7 +150,7 @@ async fn drill_waits_for_a_source_that_returns_last() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_ignore_a_successor_whose_source_runs() {
     let mut original = original().await;
-    shut_down(&mut original[SOURCE]).await;
+    shut_down(&mut original[SOURCE..]).await;
     let mut drill = recovered_copy(&original[SOURCE]).await;
     original[SOURCE].start().await;
     // As if a clone of the whole machine had first been started in an isolated network.
@@ -164,9 +167,7 @@ async fn members_ignore_a_successor_whose_source_runs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_on_another_machine_fences_returning_voters() {
     let mut original = original().await;
-    for node in &mut original {
-        shut_down(node).await;
-    }
+    shut_down(&mut original).await;
     let mut successor = recovered_copy(&original[SOURCE]).await;
     successor.start().await;
     until("it has looked", || {
@@ -200,9 +201,7 @@ async fn recovery_on_another_machine_fences_returning_voters() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_successors_are_unhealthy_until_one_stops() {
     let mut nodes = original().await;
-    for node in &mut nodes {
-        shut_down(node).await;
-    }
+    shut_down(&mut nodes).await;
     for node in &mut nodes[1..] {
         recover_node(node);
         node.start().await;
@@ -253,7 +252,7 @@ async fn members_remember_a_copy_while_its_source_is_silent() {
     is_rejected(&original[SOURCE], &original[0], &drill).await;
     until("one member knows", || knows_a_copy(&original[0])).await;
 
-    shut_down(&mut original[SOURCE]).await;
+    shut_down(&mut original[SOURCE..]).await;
     let _silent = TcpListener::bind(original[SOURCE].address).unwrap();
     is_rejected(&original[0], &original[1], &drill).await;
     until("the other learns it", || knows_a_copy(&original[1])).await;
@@ -273,7 +272,7 @@ async fn refreshed_copy_is_recognized() {
     fs::create_dir(copy.path().join("log")).unwrap();
     fs::write(copy.path().join("lock"), "").unwrap();
     let mut original = original().await;
-    shut_down(&mut original[SOURCE]).await;
+    shut_down(&mut original[SOURCE..]).await;
     let own = original[SOURCE].dir.path();
     copy_directory(own, copy.path());
     for (dir, expected) in [(copy.path(), true), (own, false)] {
