@@ -109,6 +109,14 @@ impl Testbed {
         let mut client = run.route.connect(&self.cluster, node, &run.client).await?;
         let before = self.snapshot(node).await?;
         let responses = client.send(&run.requests).await?;
+        // The node writes its log from a queue.
+        let expected = run.expected();
+        until("the run is logged", async || {
+            let logs = logged(&self.cluster.log_of(node)[before.log.len()..]);
+            logs.iter()
+                .all(|(effect, lines)| lines.len() >= expected.get(effect).map_or(0, Vec::len))
+        })
+        .await?;
         tokio::time::sleep(PAUSE).await;
         let after = self.snapshot(node).await?;
 
@@ -124,16 +132,14 @@ impl Testbed {
             counters.extend(iter::repeat_n(labels, delta));
         }
         let stale = after.stale_served - before.stale_served;
-        let log = &after.log[before.log.len()..];
-        let audit = log_lines(log, "audit", ["message", "method", "client", "key", "code"]);
-        let requests = log_lines(log, "request", ["method", "client", "key", "state", "code"]);
+        let [audit, requests] = logged(&after.log[before.log.len()..]);
         Ok(Effects::from([
             (Effect::Responses, responses),
             (Effect::StoredValues, stored),
             (Effect::RequestCounters, counters),
             (Effect::StaleServed, vec![stale.to_string()]),
-            (Effect::AuditLog, audit),
-            (Effect::RequestLog, requests),
+            audit,
+            requests,
         ]))
     }
 
@@ -246,12 +252,20 @@ async fn cached(
     response.answer.context("a Get has no answer")
 }
 
-/// Returns the given fields of each log line with this target, sorted.
+fn logged(log: &str) -> [(Effect, Vec<String>); 2] {
+    let audit = log_lines(log, "audit", ["message", "method", "client", "key", "code"]);
+    let requests = log_lines(log, "request", ["method", "client", "key", "state", "code"]);
+    [(Effect::AuditLog, audit), (Effect::RequestLog, requests)]
+}
+
+/// Returns the given fields of each log line with this target, sorted. It leaves out the requests that
+/// prepare a run, whose lines can be written after the run has begun.
 fn log_lines(log: &str, target: &str, fields: [&str; 5]) -> Vec<String> {
     let mut lines: Vec<String> = log
         .lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok())
         .filter(|event| event["target"] == target)
+        .filter(|event| event["client"] != OPERATOR && event["key"] != "public/warm-up")
         .filter(|event| METHODS.iter().any(|method| event["method"] == *method))
         .map(|event| {
             fields
