@@ -64,7 +64,7 @@ impl KeptCopies {
     }
 }
 
-/// What the other members report about their copies of the data.
+/// A summary of the other members' reports on their copies of the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HolderCount {
     /// The number of other members with a complete copy.
