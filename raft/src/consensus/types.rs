@@ -127,6 +127,26 @@ pub(crate) fn vote_to(vote: &Vote) -> peer::Vote {
     }
 }
 
+/// Returns the vote for openraft to adopt when `peer` responds with `theirs` to the replica `sender`.
+///
+/// A later vote for the sender itself is from a campaign that it has forgotten, as after a rollback of
+/// its disk. openraft does not step down for such a vote: it would hold off elections without
+/// replicating, or lead that term without its entries. So the vote is attributed to `peer`, which cannot
+/// use it, because it has already voted in that term.
+pub(crate) fn vote_to_adopt(theirs: Vote, peer: NodeId, sender: LeaderId) -> Vote {
+    let LeaderId { term, voted_for } = theirs.leader_id;
+    if term <= sender.term || voted_for != sender.voted_for {
+        return theirs;
+    }
+    Vote {
+        leader_id: LeaderId {
+            term,
+            voted_for: peer,
+        },
+        committed: false,
+    }
+}
+
 pub(crate) fn membership_from(membership: peer::Membership) -> Result<Membership, MissingField> {
     let configs: Vec<BTreeSet<NodeId>> = membership
         .configs

@@ -1,11 +1,17 @@
-//! Tests of how a follower tracks its leader.
+//! Tests of how a follower tracks its leader, and of when a leader steps down.
 
 use std::time::Duration;
 
 use holdfast_proto::peer::{Header, Vote};
 
-use super::group::{formed, formed_of, nodes, stop};
-use crate::storage::Stores;
+use super::group::{
+    PATIENCE, formed, formed_of, leader_of, nodes, patience, set, stop, value, write_on,
+};
+use crate::{
+    ReadRequirement,
+    state::record,
+    storage::{LogBatch, LogMark, Stores},
+};
 
 /// A round that proves who leads asks followers with messages of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -44,5 +50,56 @@ async fn stalled_sync_does_not_lengthen_the_vote_timeout() {
     let pace = follower.replica().campaign().own_pace();
     assert!(pace.sync < stall, "{pace}");
     drop(peers);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_steps_down_for_its_own_forgotten_campaign() {
+    rejoin_with_later_vote_for_the_leader(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_does_not_resume_its_own_forgotten_term() {
+    rejoin_with_later_vote_for_the_leader(true).await;
+}
+
+/// Restarts a follower that has voted for the leader in a term that the leader does not remember.
+async fn rejoin_with_later_vote_for_the_leader(committed: bool) {
+    let mut nodes = nodes(3, 3, 1);
+    for node in &mut nodes {
+        node.stores = Stores::lasting();
+    }
+    let (mut nodes, first_leader) = formed_of(nodes).await;
+    let late = (first_leader + 1) % 3;
+    nodes[late].stop().await;
+    // With a shorter log, the follower cannot resolve the conflict by winning an election.
+    write_on(&nodes[first_leader].replica(), set("key", "missed")).await;
+
+    let leader = nodes[leader_of(&nodes).await].replica();
+    let vote = Vote {
+        term: leader.term() + 10,
+        voted_for: Some(leader.node_id()),
+        committed,
+    };
+    let mut batch = LogBatch::default();
+    batch.set_mark(0, LogMark::Vote, record::encode(&vote));
+    let log = nodes[late].stores.open_log().expect("the log is closed");
+    log.write(batch, true).expect("the vote is stored");
+    drop(log);
+
+    nodes[late].start().await;
+    nodes[late].member().await;
+    let follower = nodes[late].replica();
+    follower
+        .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
+        .await
+        .expect("the follower catches up");
+    assert_eq!(
+        value(&follower, "key").as_deref(),
+        Some(b"missed".as_slice())
+    );
+    let elected = follower.some_leader(PATIENCE).await.expect("a leader");
+    assert!(elected.term > vote.term, "{elected:?} was not elected");
+    drop((leader, follower));
     stop(nodes).await;
 }

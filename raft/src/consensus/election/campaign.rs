@@ -31,7 +31,7 @@ use crate::{
         leadership::LeaderClock,
         log::ShardLog,
         quorum::Voters,
-        types::{LeaderId, LogId, Types, Vote, log_id_to, vote_from, vote_to},
+        types::{LeaderId, LogId, Types, Vote, log_id_to, vote_from, vote_to, vote_to_adopt},
     },
     transport::Peers,
 };
@@ -270,7 +270,11 @@ impl Campaign {
 
     /// Asks the other voters until a quorum grants the pre-vote. A sole voter asks nobody.
     async fn pre_vote(&self, me: Candidate, voters: &Voters, pace: RaftTimeouts) -> PreVoteTally {
-        let term = self.raft.metrics().borrow_watched().current_term + 1;
+        let sender = LeaderId {
+            term: self.raft.metrics().borrow_watched().current_term,
+            voted_for: me.id,
+        };
+        let term = sender.term + 1;
         let vote = Vote {
             leader_id: LeaderId {
                 term,
@@ -307,7 +311,8 @@ impl Campaign {
             if let Ok(theirs) = vote_from(answer.vote)
                 && theirs.leader_id.term >= term
             {
-                newer = newer.max(Some((theirs.leader_id.term, theirs.leader_id.voted_for)));
+                let theirs = vote_to_adopt(theirs, id, sender).leader_id;
+                newer = newer.max(Some((theirs.term, theirs.voted_for)));
             }
         }
         let newer = newer.map(|(term, voted_for)| Vote {

@@ -53,7 +53,7 @@ use super::{
     proposer::waves::ShardWaves,
     snapshot::SnapshotError,
     state_machine::SnapshotData,
-    types::{Types, Vote, entry_to, log_id_from, log_id_to, vote_from, vote_to},
+    types::{Types, Vote, entry_to, log_id_from, log_id_to, vote_from, vote_to, vote_to_adopt},
 };
 use crate::{
     state::State,
@@ -224,6 +224,12 @@ impl PeerClient {
         failed(&error)
     }
 
+    /// Converts the vote in the response to a request that carried `sent`.
+    fn vote_of(&self, theirs: Option<wire::Vote>, sent: Vote) -> Rpc<Vote> {
+        let theirs = vote_from(theirs).map_err(network_error)?;
+        Ok(vote_to_adopt(theirs, self.target, sent.leader_id))
+    }
+
     /// Returns the timeouts for this peer, whose disk may be slower than the quorum's.
     fn pace(&self) -> RaftTimeouts {
         let view = self.network.peers.view(self.network.shard, self.target);
@@ -286,7 +292,8 @@ impl PeerClient {
             ),
             Some(append_response::Result::Conflict(_)) => Ok(AppendEntriesResponse::Conflict),
             Some(append_response::Result::HigherVote(vote)) => {
-                Ok(AppendEntriesResponse::HigherVote(vote_of(Some(vote))?))
+                let higher = self.vote_of(Some(vote), rpc.vote)?;
+                Ok(AppendEntriesResponse::HigherVote(higher))
             }
             None => Err(network_error("the response has no result")),
         }
@@ -336,7 +343,7 @@ impl PeerClient {
             other => network_error(other),
         })?;
         self.heard(response.header.as_ref());
-        let vote = vote_of(response.vote)?;
+        let vote = self.vote_of(response.vote, *vote)?;
         pinned.arrived();
         Ok(SnapshotResponse { vote })
     }
@@ -396,9 +403,9 @@ impl RaftNetworkV2<Types> for PeerClient {
                 return Ok(futures::stream::iter([Ok(answer)]).boxed());
             }
             // openraft would build a deposed leader's next request from the new leader's log.
-            let (term, voted_term) = (first.vote.leader_id.term, self.network.voted_term.clone());
+            let (vote, voted_term) = (first.vote, self.network.voted_term.clone());
             let input = futures::stream::poll_fn(move |context| {
-                if voted_term.load(Ordering::Acquire) > term {
+                if voted_term.load(Ordering::Acquire) > vote.leader_id.term {
                     return Poll::Ready(None);
                 }
                 input.poll_next_unpin(context)
@@ -421,7 +428,9 @@ impl RaftNetworkV2<Types> for PeerClient {
                         if ended {
                             return None;
                         }
-                        let answer = this.next_answer(&mut responses, &progress, &upload).await?;
+                        let answer = this
+                            .next_answer(vote, &mut responses, &progress, &upload)
+                            .await?;
                         let ended = !matches!(answer, Ok(Ok(_)));
                         Some((answer, (responses, ended)))
                     }
@@ -444,7 +453,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         };
         let response = self.call(request, VOTE_TIMEOUT).await?;
         Ok(VoteResponse::new(
-            vote_of(response.vote)?,
+            self.vote_of(response.vote, rpc.vote)?,
             response.last_log_id.map(log_id_from),
             response.granted,
         ))
@@ -621,6 +630,7 @@ impl PeerClient {
 
     async fn next_answer(
         &self,
+        sent: Vote,
         responses: &mut tonic::Streaming<wire::StreamAppendResponse>,
         progress: &StreamProgress,
         upload: &Upload,
@@ -636,13 +646,34 @@ impl PeerClient {
             Ok(Some(response)) => {
                 progress.answered.fetch_add(1, Ordering::Relaxed);
                 self.heard(response.header.as_ref());
-                Some(append_answer(response.result).inspect(|answer| self.move_pin(answer)))
+                let answer = self.append_answer(response.result, sent);
+                Some(answer.inspect(|answer| self.move_pin(answer)))
             }
             Ok(None) if progress.behind.load(Ordering::Relaxed) => Some(Err(network_error(
                 "the follower needs log entries that are about to be purged",
             ))),
             Ok(None) => self.open().err().map(Err),
             Err(status) => Some(Err(self.stream_failed(status))),
+        }
+    }
+
+    fn append_answer(
+        &self,
+        result: Option<stream_append_response::Result>,
+        sent: Vote,
+    ) -> Rpc<StreamAppendResult<Types>> {
+        match result {
+            Some(stream_append_response::Result::Matched(matched)) => {
+                Ok(Ok(matched.log_id.map(log_id_from)))
+            }
+            Some(stream_append_response::Result::Conflict(log_id)) => {
+                Ok(Err(StreamAppendError::Conflict(log_id_from(log_id))))
+            }
+            Some(stream_append_response::Result::HigherVote(vote)) => {
+                let higher = self.vote_of(Some(vote), sent)?;
+                Ok(Err(StreamAppendError::HigherVote(higher)))
+            }
+            None => Err(network_error("the response has no result")),
         }
     }
 }
@@ -675,25 +706,6 @@ fn is_acknowledged(result: Option<&append_response::Result>) -> bool {
         ) => true,
         Some(append_response::Result::HigherVote(_)) | None => false,
     }
-}
-
-fn append_answer(result: Option<stream_append_response::Result>) -> Rpc<StreamAppendResult<Types>> {
-    match result {
-        Some(stream_append_response::Result::Matched(matched)) => {
-            Ok(Ok(matched.log_id.map(log_id_from)))
-        }
-        Some(stream_append_response::Result::Conflict(log_id)) => {
-            Ok(Err(StreamAppendError::Conflict(log_id_from(log_id))))
-        }
-        Some(stream_append_response::Result::HigherVote(vote)) => {
-            Ok(Err(StreamAppendError::HigherVote(vote_of(Some(vote))?)))
-        }
-        None => Err(network_error("the response has no result")),
-    }
-}
-
-fn vote_of(vote: Option<wire::Vote>) -> Rpc<Vote> {
-    vote_from(vote).map_err(network_error)
 }
 
 fn network_error(error: impl ToString) -> RPCError<Types> {
