@@ -18,6 +18,8 @@ pub mod input;
 pub mod json;
 pub mod limits;
 pub mod reason;
+#[doc(hidden)]
+pub mod service;
 pub mod timeline;
 pub mod timeout;
 pub mod tls;

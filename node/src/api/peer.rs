@@ -95,10 +95,22 @@ impl PeerServer {
     }
 }
 
-#[tonic::async_trait]
-impl RefreshService for PeerServer {
-    type FetchStream = FetchResponseStream;
+holdfast_proto::serve! {
+    impl RefreshService for PeerServer {
+        type FetchStream = FetchResponseStream;
 
+        fn fetch(Streaming<FetchRequest>) -> FetchResponseStream;
+        fn report_reads(ReportReadsRequest) -> ReportReadsResponse;
+        fn forward_set(ForwardSetRequest) -> ForwardSetResponse;
+        fn report_upstreams(ReportUpstreamsRequest) -> ReportUpstreamsResponse;
+        fn report_usage(ReportUsageRequest) -> ReportUsageResponse;
+        fn take_turn(TakeTurnRequest) -> TakeTurnResponse;
+        fn end_turn(EndTurnRequest) -> EndTurnResponse;
+        fn read(ReadRequest) -> ReadResponse;
+    }
+}
+
+impl PeerServer {
     async fn fetch(
         &self,
         request: Request<Streaming<FetchRequest>>,

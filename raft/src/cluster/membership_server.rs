@@ -104,8 +104,18 @@ fn is_replaced(member: &Member, caller: &Member) -> bool {
     member.volatile && caller.volatile && member.name == caller.name
 }
 
-#[tonic::async_trait]
-impl MembershipService for MembershipServer {
+holdfast_proto::serve! {
+    impl MembershipService for MembershipServer {
+        fn hello(HelloRequest) -> HelloResponse;
+        fn accept(AcceptRequest) -> AcceptResponse;
+        fn join(JoinRequest) -> JoinResponse;
+        fn change_member(ChangeMemberRequest) -> ChangeMemberResponse;
+        fn report(ReportRequest) -> ReportResponse;
+        fn drain(DrainRequest) -> DrainResponse;
+    }
+}
+
+impl MembershipServer {
     async fn hello(
         &self,
         request: Request<HelloRequest>,

@@ -90,14 +90,35 @@ fn missing(missing: crate::consensus::types::MissingField) -> Status {
     Status::invalid_argument(missing.to_string())
 }
 
-#[tonic::async_trait]
-impl ReplicaService for ReplicaServer {
-    type StreamAppendStream = BoxStream<'static, Result<wire::StreamAppendResponse, Status>>;
+type StreamAppendStream = BoxStream<'static, Result<wire::StreamAppendResponse, Status>>;
+type BeatStream = BoxStream<'static, Result<wire::BeatResponse, Status>>;
+type StreamProposeStream = BoxStream<'static, Result<wire::StreamProposeResponse, Status>>;
 
+holdfast_proto::serve! {
+    impl ReplicaService for ReplicaServer {
+        type StreamAppendStream = StreamAppendStream;
+        type BeatStream = BeatStream;
+        type StreamProposeStream = StreamProposeStream;
+
+        fn stream_append(Streaming<wire::StreamAppendRequest>) -> StreamAppendStream;
+        fn append(wire::AppendRequest) -> wire::AppendResponse;
+        fn beat(Streaming<wire::BeatRequest>) -> BeatStream;
+        fn vote(wire::VoteRequest) -> wire::VoteResponse;
+        fn pre_vote(wire::PreVoteRequest) -> wire::PreVoteResponse;
+        fn transfer_leader(wire::TransferLeaderRequest) -> wire::TransferLeaderResponse;
+        fn install_snapshot(Streaming<wire::InstallSnapshotRequest>) -> wire::InstallSnapshotResponse;
+        fn propose(wire::ProposeRequest) -> wire::ProposeResponse;
+        fn propose_many(wire::ProposeManyRequest) -> wire::ProposeManyResponse;
+        fn stream_propose(Streaming<wire::StreamProposeRequest>) -> StreamProposeStream;
+        fn read_index(wire::ReadIndexRequest) -> wire::ReadIndexResponse;
+    }
+}
+
+impl ReplicaServer {
     async fn stream_append(
         &self,
         request: Request<Streaming<wire::StreamAppendRequest>>,
-    ) -> Result<Response<Self::StreamAppendStream>, Status> {
+    ) -> Result<Response<StreamAppendStream>, Status> {
         let mut messages = request.into_inner();
         let Some(first) = messages.message().await? else {
             return Ok(Response::new(futures::stream::empty().boxed()));
@@ -171,12 +192,10 @@ impl ReplicaService for ReplicaServer {
         }))
     }
 
-    type BeatStream = BoxStream<'static, Result<wire::BeatResponse, Status>>;
-
     async fn beat(
         &self,
         request: Request<Streaming<wire::BeatRequest>>,
-    ) -> Result<Response<Self::BeatStream>, Status> {
+    ) -> Result<Response<BeatStream>, Status> {
         let local = self.local.clone();
         let requests = request.into_inner();
         let responses = requests.map(move |message| heartbeats::answer(&local, &message?));
@@ -393,12 +412,10 @@ impl ReplicaService for ReplicaServer {
         }))
     }
 
-    type StreamProposeStream = BoxStream<'static, Result<wire::StreamProposeResponse, Status>>;
-
     async fn stream_propose(
         &self,
         request: Request<Streaming<wire::StreamProposeRequest>>,
-    ) -> Result<Response<Self::StreamProposeStream>, Status> {
+    ) -> Result<Response<StreamProposeStream>, Status> {
         let server = self.clone();
         // Check every message, because the sender may have been removed since the previous one.
         let (proposals, refusal) = until_refused(request.into_inner().map(move |message| {

@@ -36,12 +36,32 @@ pub struct CacheServer {
     operations: Arc<Operations>,
 }
 
-#[tonic::async_trait]
-impl CacheService for CacheServer {
-    type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
-    type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
-    type ExchangeStream = Exchange;
+type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
+type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
 
+holdfast_proto::serve! {
+    impl CacheService for CacheServer {
+        type ScanStream = ScanStream;
+        type WatchStream = WatchStream;
+        type ExchangeStream = Exchange;
+
+        fn get(v1::GetRequest) -> v1::GetResponse;
+        fn batch_get(v1::BatchGetRequest) -> v1::BatchGetResponse;
+        fn set(v1::SetRequest) -> v1::SetResponse;
+        fn touch(v1::TouchRequest) -> v1::TouchResponse;
+        fn delete(v1::DeleteRequest) -> v1::DeleteResponse;
+        fn invalidate(v1::InvalidateRequest) -> v1::InvalidateResponse;
+        fn inspect(v1::InspectRequest) -> v1::InspectResponse;
+        fn refresh(v1::RefreshRequest) -> v1::RefreshResponse;
+        fn complete_lease(v1::CompleteLeaseRequest) -> v1::CompleteLeaseResponse;
+        fn abandon_lease(v1::AbandonLeaseRequest) -> v1::AbandonLeaseResponse;
+        fn scan(v1::ScanRequest) -> ScanStream;
+        fn watch(v1::WatchRequest) -> WatchStream;
+        fn exchange(Streaming<v1::ExchangeRequest>) -> Exchange;
+    }
+}
+
+impl CacheServer {
     async fn get(
         &self,
         request: Request<v1::GetRequest>,
@@ -149,7 +169,7 @@ impl CacheService for CacheServer {
     async fn scan(
         &self,
         request: Request<v1::ScanRequest>,
-    ) -> Result<Response<Self::ScanStream>, Status> {
+    ) -> Result<Response<ScanStream>, Status> {
         let mut session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, mut request) = authorized(request)?;
         session.merge_into(&mut request.token);
@@ -161,7 +181,7 @@ impl CacheService for CacheServer {
     async fn watch(
         &self,
         request: Request<v1::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    ) -> Result<Response<WatchStream>, Status> {
         let mut session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, mut request) = authorized(request)?;
         // A resumed watch keeps its position: a later session token would skip changes.

@@ -70,12 +70,29 @@ impl ClusterServer {
     }
 }
 
-#[tonic::async_trait]
-impl ClusterService for ClusterServer {
-    type WatchMembersStream = BoxStream<'static, Result<v1::WatchMembersResponse, Status>>;
-    type SaveSnapshotStream = BoxStream<'static, Result<v1::SaveSnapshotResponse, Status>>;
-    type DiagnoseStream = BoxStream<'static, Result<v1::DiagnoseResponse, Status>>;
+type WatchMembersStream = BoxStream<'static, Result<v1::WatchMembersResponse, Status>>;
+type SaveSnapshotStream = BoxStream<'static, Result<v1::SaveSnapshotResponse, Status>>;
+type DiagnoseStream = BoxStream<'static, Result<v1::DiagnoseResponse, Status>>;
 
+holdfast_proto::serve! {
+    impl ClusterService for ClusterServer {
+        type WatchMembersStream = WatchMembersStream;
+        type SaveSnapshotStream = SaveSnapshotStream;
+        type DiagnoseStream = DiagnoseStream;
+
+        fn status(v1::StatusRequest) -> v1::StatusResponse;
+        fn watch_members(v1::WatchMembersRequest) -> WatchMembersStream;
+        fn add_member(v1::AddMemberRequest) -> v1::AddMemberResponse;
+        fn promote(v1::PromoteRequest) -> v1::PromoteResponse;
+        fn remove(v1::RemoveRequest) -> v1::RemoveResponse;
+        fn transfer_leader(v1::TransferLeaderRequest) -> v1::TransferLeaderResponse;
+        fn drain(v1::DrainRequest) -> v1::DrainResponse;
+        fn save_snapshot(v1::SaveSnapshotRequest) -> SaveSnapshotStream;
+        fn diagnose(v1::DiagnoseRequest) -> DiagnoseStream;
+    }
+}
+
+impl ClusterServer {
     async fn status(
         &self,
         request: Request<v1::StatusRequest>,
@@ -88,7 +105,7 @@ impl ClusterService for ClusterServer {
     async fn watch_members(
         &self,
         request: Request<v1::WatchMembersRequest>,
-    ) -> Result<Response<Self::WatchMembersStream>, Status> {
+    ) -> Result<Response<WatchMembersStream>, Status> {
         let (operation, v1::WatchMembersRequest {}) = authorized(request)?;
         let told = async { Ok(members::told(self.replicas.clone(), self.stopping.clone())) };
         let told = operation.run_stream(told).await?;
@@ -174,7 +191,7 @@ impl ClusterService for ClusterServer {
     async fn save_snapshot(
         &self,
         request: Request<v1::SaveSnapshotRequest>,
-    ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
+    ) -> Result<Response<SaveSnapshotStream>, Status> {
         let (operation, v1::SaveSnapshotRequest {}) = authorized(request)?;
         let saved = async {
             let parts = self.replicas.save_snapshot().map_err(not_saved)?;
@@ -191,7 +208,7 @@ impl ClusterService for ClusterServer {
     async fn diagnose(
         &self,
         request: Request<v1::DiagnoseRequest>,
-    ) -> Result<Response<Self::DiagnoseStream>, Status> {
+    ) -> Result<Response<DiagnoseStream>, Status> {
         let (operation, v1::DiagnoseRequest {}) = authorized(request)?;
         let told = async {
             let parts = self.diagnosis.tell().await;

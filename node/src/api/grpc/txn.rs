@@ -24,8 +24,15 @@ pub(crate) struct TxnServer {
     cache: Arc<Cache>,
 }
 
-#[tonic::async_trait]
-impl TxnService for TxnServer {
+holdfast_proto::serve! {
+    impl TxnService for TxnServer {
+        fn txn(v1::TxnRequest) -> v1::TxnResponse;
+        fn incr(v1::IncrRequest) -> v1::IncrResponse;
+        fn atomic_get(v1::AtomicGetRequest) -> v1::AtomicGetResponse;
+    }
+}
+
+impl TxnServer {
     async fn txn(
         &self,
         request: Request<v1::TxnRequest>,

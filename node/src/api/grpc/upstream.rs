@@ -21,8 +21,16 @@ pub struct UpstreamServer {
     cache: Arc<Cache>,
 }
 
-#[tonic::async_trait]
-impl UpstreamService for UpstreamServer {
+holdfast_proto::serve! {
+    impl UpstreamService for UpstreamServer {
+        fn list(v1::ListRequest) -> v1::ListResponse;
+        fn pause(v1::PauseRequest) -> v1::PauseResponse;
+        fn resume(v1::ResumeRequest) -> v1::ResumeResponse;
+        fn preview(v1::PreviewRequest) -> v1::PreviewResponse;
+    }
+}
+
+impl UpstreamServer {
     async fn list(
         &self,
         request: Request<v1::ListRequest>,
