@@ -87,17 +87,21 @@ fn generation(node: &Node) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_discards_its_state_only_without_room_for_two() {
-    let (mut nodes, [leader, follower, _]) = filled().await;
+    let (mut nodes, [leader, follower, other]) = filled().await;
     let leads = nodes[leader].replica();
     for (room_bytes, expected) in [(4 * TOO_LITTLE, "2"), (TOO_LITTLE, "4")] {
         let behind = nodes[follower].replica().log_last_index();
         nodes[follower].stop().await;
         until("the log is purged", async || {
             write(&leads, "k0", &"new".repeat(1000)).await;
-            leads.purge_for_space(SpacePurge::default()).await;
-            let metrics = leads.raft().metrics();
-            let purged = metrics.borrow_watched().purged;
-            purged.is_some_and(|purged| purged.index() > behind + 5)
+            // On both, because either may lead when the follower returns.
+            let mut are_purged = true;
+            for replica in [&leads, &nodes[other].replica()] {
+                replica.purge_for_space(SpacePurge::default()).await;
+                let purged = replica.raft().metrics().borrow_watched().purged;
+                are_purged &= purged.is_some_and(|purged| purged.index() > behind + 5);
+            }
+            are_purged
         })
         .await;
         // Opening the log may free space, so the snapshot is held back until then.
