@@ -654,22 +654,24 @@ async fn hanging_upstream_serves_stale_and_fails_misses() {
     node.until(|node| async { get(node, "u/a").await.state() == State::StaleOnError })
         .await;
 
-    let (code, reason, metadata) = told(
-        &node
-            .get("u/new", Consistency::Local, &[])
-            .await
-            .unwrap_err(),
-    );
-    assert_eq!(
-        (code, reason.as_str(), metadata["class"].as_str()),
-        (Code::Unavailable, reason::UPSTREAM_FAILED, "TIMEOUT")
-    );
     let mut hurried = Request::new(v1::GetRequest {
         key: "u/other".into(),
         ..Default::default()
     });
-    hurried.set_timeout(Duration::from_millis(200));
-    let (code, reason, _) = told(&node.client().get(hurried).await.unwrap_err());
+    // A timeout is the upstream's only once it has been called, and that may take an election.
+    hurried.set_timeout(policy().hard_timeout / 2);
+    let mut client = node.client_without_timer();
+    let (patient, hurried) = tokio::join!(
+        node.get("u/new", Consistency::Local, &[]),
+        client.get(hurried)
+    );
+    let (code, reason, metadata) = told(&patient.unwrap_err());
+    let class = metadata.get("class").map(String::as_str);
+    assert_eq!(
+        (code, reason.as_str(), class),
+        (Code::Unavailable, reason::UPSTREAM_FAILED, Some("TIMEOUT"))
+    );
+    let (code, reason, _) = told(&hurried.unwrap_err());
     assert_eq!(
         (code, reason.as_str()),
         (Code::DeadlineExceeded, reason::DEADLINE)
@@ -889,7 +891,7 @@ async fn quorum_loss_keeps_local_reads_and_rejects_writes() {
     };
     let (code, _, metadata) = told(
         &left
-            .client()
+            .client_without_timer()
             .set(hurried(Request::new(set("k", "w"))))
             .await
             .unwrap_err(),
@@ -906,7 +908,7 @@ async fn quorum_loss_keeps_local_reads_and_rejects_writes() {
     let mut strict = Request::new(strict);
     strict.set_timeout(Duration::from_millis(400));
     assert_eq!(
-        told(&left.client().get(strict).await.unwrap_err()).0,
+        told(&left.client_without_timer().get(strict).await.unwrap_err()).0,
         Code::Unavailable
     );
     let mut ahead = Token::decode(&written.token).unwrap().unwrap();

@@ -17,11 +17,16 @@ use axum::{
 use futures::future::{join_all, select_all};
 use holdfast_proto::v1::{self, Consistency, cache_service_client::CacheServiceClient};
 use holdfast_raft::{Clock, LogKept, Membership, Options, Replicas, Stores};
+use hyper_util::{
+    client::legacy::{Client, connect::HttpConnector},
+    rt::TokioExecutor,
+};
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{
     Status,
+    body::Body,
     transport::{Channel, Endpoint, Server},
 };
 
@@ -255,6 +260,16 @@ impl Node {
         CacheServiceClient::new(self.channel.clone())
     }
 
+    /// Returns a client that sends a request's timeout but leaves it to the node. A [`Channel`] also
+    /// enforces it, and cancels the call if the node's error takes more than 50 ms to arrive.
+    pub(super) fn client_without_timer(&self) -> CacheServiceClient<Client<HttpConnector, Body>> {
+        let http = Client::builder(TokioExecutor::new())
+            .http2_only(true)
+            .build_http::<Body>();
+        let origin: Uri = format!("http://{}", self.address).parse().unwrap();
+        CacheServiceClient::with_origin(http, origin)
+    }
+
     pub(super) fn channel(&self) -> Channel {
         self.channel.clone()
     }
@@ -296,11 +311,13 @@ impl Node {
 }
 
 /// Values for a minute without chance, stale for ten more.
+///
+/// `hard_timeout` keeps its default. It also bounds a miss's wait for a leader and for the fetch stream
+/// to it, so it must outlast an election on a busy machine.
 pub(super) fn policy() -> Policy {
     Policy {
         ttl_jitter: 0.0,
         stale_if_error: Window::Forever,
-        hard_timeout: Duration::from_millis(500),
         ..Policy::new(Glob::parse("u/*").unwrap(), "u")
     }
 }
