@@ -148,7 +148,8 @@ async fn prepare(
             "ERR Number of keys can't be greater than number of args",
         ))?;
     let script = if name.starts_with(b"EVALSHA") {
-        let cached = session.resp.scripts.cache.get(script);
+        let is_anonymous = session.admission().principal().is_anonymous();
+        let cached = session.resp.scripts.cache.get(script, is_anonymous);
         cached.ok_or(CommandError::Message(
             "NOSCRIPT No matching script. Please use EVAL.",
         ))?
@@ -181,13 +182,15 @@ async fn manage(session: &mut Session, arguments: &[Bytes]) -> Result<Reply, Com
     Ok(match (name.to_ascii_lowercase().as_str(), arguments) {
         ("load", [text]) => Reply::text(load(session, text).await?.sha.clone()),
         ("exists", [_, ..]) => {
-            let is_cached = |sha: &Bytes| resp.scripts.cache.get(sha).is_some();
+            let is_anonymous = session.admission().principal().is_anonymous();
+            let is_cached = |sha: &Bytes| resp.scripts.cache.get(sha, is_anonymous).is_some();
             let replies = arguments
                 .iter()
                 .map(|sha| Reply::Integer(is_cached(sha).into()));
             Reply::Array(replies.collect())
         }
         ("flush", [] | [_]) if arguments.iter().all(|mode| is_mode(mode)) => {
+            session.admission().require_credentials(Method::TXN)?;
             resp.scripts.cache.clear();
             Reply::OK
         }
@@ -217,15 +220,17 @@ async fn load(session: &mut Session, text: &Bytes) -> Result<Arc<Script>, Comman
             lua::SOURCE_BYTES_MAX
         )));
     }
+    let is_anonymous = session.admission().principal().is_anonymous();
     let (scripts, sha) = (&session.resp.scripts, lua::sha1_hex(text));
-    if let Some(script) = scripts.cache.get(sha.as_bytes()) {
+    if let Some(script) = scripts.cache.get(sha.as_bytes(), is_anonymous) {
         return Ok(script);
     }
     let text = text.clone();
     let compile = scripts.interpret(move || Script::compile(sha, &text));
     let compiled = session.deadline.limit(compile).await;
     let script = compiled.map_err(|_| job::timed_out())??;
-    Ok(scripts.cache.insert(script.map_err(CommandError::Text)?))
+    let script = script.map_err(CommandError::Text)?;
+    Ok(scripts.cache.insert(script, is_anonymous))
 }
 
 impl Scripts {

@@ -275,6 +275,31 @@ async fn grants_apply_to_undeclared_keys() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_without_credentials_cannot_flush_scripts() -> anyhow::Result<()> {
+    let mut setup = in_process().in_memory().nodes(1, 1).resp().extra(format!(
+        "auth: {{clients: {{root: {{token_sha256: ['{}'], read: ['*'], write: ['*'], admin: true}}}}, \
+         public: {{read: ['public/*']}}}}",
+        hash("root-token")
+    ));
+    setup.token = "root-token".into();
+    let cluster = setup.start().await?;
+    let root = &mut connect(&cluster, 0).await?;
+    let stranger = &mut connect(&cluster, 0).await?;
+    assert_eq!(root.call("AUTH root-token").await?, RespReply::Ok);
+    assert_eq!(eval(root, "return 1", &[]).await?, RespReply::Integer(1));
+    let evalsha = "EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 0";
+
+    assert_error(&stranger.call("SCRIPT FLUSH").await?, "NOAUTH");
+    let queued = ["MULTI", "SCRIPT FLUSH", "EXEC"];
+    let replies = format!("{:?}", stranger.pipeline(&queued).await?);
+    ensure!(replies.contains("NOAUTH"), "{replies}");
+    assert_eq!(root.call(evalsha).await?, RespReply::Integer(1));
+    assert_eq!(root.call("SCRIPT FLUSH").await?, RespReply::Ok);
+    assert_error(&root.call(evalsha).await?, "NOSCRIPT");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disconnected_clients_strand_no_script() -> anyhow::Result<()> {
     let cluster = node("").await?;
     cluster.until_level(10).await?;
