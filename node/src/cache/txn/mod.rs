@@ -9,7 +9,7 @@ mod service;
 mod speculation;
 
 use bytes::Bytes;
-use holdfast_proto::{peer::txn_modify::Change, reason, v1};
+use holdfast_proto::{Key, peer::txn_modify::Change, reason, v1};
 use holdfast_raft::Deadline;
 use prost::Message as _;
 
@@ -94,6 +94,16 @@ impl Cache {
         } else {
             Err(unsupported())
         }
+    }
+
+    /// Returns whether this node has a value for a key. Neither reads the value nor counts an access.
+    pub(crate) async fn has_value(&self, key: Bytes) -> Result<bool, Error> {
+        let key = Key::new(key).map_err(|invalid| Error::key("key", invalid))?;
+        let replica = self.replicas.of_key(&key);
+        let replica = replica.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))?;
+        let view = replica.peek(&key).await;
+        let view = view.map_err(|error| Error::disk(&error))?;
+        Ok(view.is_some_and(|view| view.is_live(replica.now()) && !view.is_negative()))
     }
 
     /// Returns a counter that is odd while the key's replica publishes a transaction of several keys.

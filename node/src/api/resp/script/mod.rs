@@ -1,19 +1,25 @@
 //! EVAL, EVALSHA and SCRIPT.
 //!
 //! ```text
-//! connection ─► job ─► queue ─► batch ─► execution ─► lua
-//!                                 └► one Txn, conditional on what the scripts read
+//! connection ─► job ─► queue ─► batch ─► execution ─► runner ─► lua
+//!                │                └► one Txn, conditional on what the scripts read
+//!                └► bulk ─► runner ─► lua
+//!                    └► batches of deletes
 //! ```
 //! A script runs outside the state machine, on a `Speculation`. If a key that it read has changed by the
 //! time it commits, it runs again. No reply leaves before the reads behind it are confirmed.
+//! A script that only lists and deletes keys, and cannot be one transaction, runs again in `bulk`.
 
 mod batch;
+mod bulk;
 mod execution;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod job;
+mod listing;
 mod lua;
 mod queue;
+mod runner;
 mod source;
 
 use std::sync::Arc;
@@ -24,6 +30,7 @@ use holdfast_raft::task;
 use tokio::sync::Semaphore;
 
 use self::{
+    bulk::BulkSlots,
     job::{Invocation, JobStep, RunningJobs},
     queue::Queues,
     source::{Script, ScriptCache},
@@ -70,6 +77,7 @@ pub(super) struct Scripts {
     /// The Lua heap of each interpreter.
     memory_bytes: usize,
     batches: Semaphore,
+    bulk: BulkSlots,
 }
 
 /// A queued command of a transaction that contains a script.
@@ -244,6 +252,7 @@ impl Scripts {
             interpreters: Arc::new(Semaphore::new(interpreters)),
             memory_bytes: (memory_limit / 16).clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX),
             batches: Semaphore::new(BATCHES_MAX),
+            bulk: BulkSlots::new(),
         }
     }
 

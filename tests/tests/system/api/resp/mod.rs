@@ -8,6 +8,7 @@ mod parity;
 mod pipelines;
 #[cfg(feature = "rocksdb")]
 mod restarts;
+mod script_limits;
 mod scripts;
 mod transactions;
 

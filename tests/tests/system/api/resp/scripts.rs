@@ -22,11 +22,11 @@ const RATE_LIMITER: &str = "local used = tonumber(redis.call('get', KEYS[1]) or 
     if used >= tonumber(ARGV[1]) then return 0 end \
     redis.call('set', KEYS[1], used + 1, 'ex', 600) return used + 1";
 
-async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<RespConnection> {
+pub(super) async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<RespConnection> {
     RespConnection::open(cluster.addresses(node).resp).await
 }
 
-async fn eval(
+pub(super) async fn eval(
     connection: &mut RespConnection,
     script: &str,
     keys: &[&str],
@@ -41,7 +41,7 @@ fn bulk(text: &str) -> RespReply {
 }
 
 #[track_caller]
-fn assert_error(reply: &RespReply, part: &str) {
+pub(super) fn assert_error(reply: &RespReply, part: &str) {
     assert!(
         matches!(reply, RespReply::Error(message) if message.contains(part)),
         "expected an error with {part:?}, got {reply:?}"

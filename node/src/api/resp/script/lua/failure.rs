@@ -1,11 +1,13 @@
 //! Converts the errors that Rust functions raise into the strings that Redis scripts expect.
 
-use mlua::{Error, Lua, Value};
+use mlua::{Error, Lua, Value, debug::Debug as Frame};
 
 use super::budget::{Budget, Stop};
 
 /// The name of a script in error messages.
 pub(super) const CHUNK_NAME: &str = "@user_script";
+/// The name of the chunk that defines `redis.call` and `redis.pcall`.
+pub(super) const COMMAND_CHUNK_NAME: &str = "=redis";
 /// The error value of a failed allocation.
 const OUT_OF_MEMORY: &str = "not enough memory";
 /// The bytes of a raised error that are kept.
@@ -16,6 +18,11 @@ const FRAMES_MAX: usize = 8;
 /// A complete Redis error message, including its code.
 #[derive(Debug)]
 struct RedisError(String);
+
+/// The name of a library function's limit. It stops the script when it is caught or reported.
+#[derive(Debug, thiserror::Error)]
+#[error("the script exceeded the limit on {0}")]
+struct LibraryLimit(&'static str);
 
 /// The text of a raised error.
 pub(super) enum Failure {
@@ -39,6 +46,16 @@ pub(super) fn redis_error(message: impl Into<String>) -> Error {
     Error::external(RedisError(message.into()))
 }
 
+/// Returns an error that the script cannot catch. `what` completes "the limit on".
+pub(super) fn library_limit(what: &'static str) -> Error {
+    Error::external(LibraryLimit(what))
+}
+
+/// Returns whether a frame is that of `redis.call` or `redis.pcall`.
+pub(super) fn is_command(frame: &Frame<'_>) -> bool {
+    frame.source().source.as_deref() == Some(COMMAND_CHUNK_NAME)
+}
+
 /// Returns the line that the script is running.
 pub(super) fn current_line(lua: &Lua) -> Option<usize> {
     (0..FRAMES_MAX).find_map(|level| {
@@ -51,7 +68,7 @@ pub(super) fn current_line(lua: &Lua) -> Option<usize> {
 }
 
 impl Failure {
-    /// Describes a raised value. Stops the script if it reports a failed allocation.
+    /// Describes a raised value. Stops the script if it reports a failed allocation or another limit.
     pub(super) fn of(raised: &Value, budget: &Budget) -> Self {
         let failure = match raised {
             Value::Error(error) => Self::of_error(error, budget),
@@ -72,6 +89,11 @@ impl Failure {
     }
 
     fn of_error(error: &Error, budget: &Budget) -> Self {
+        if let Some(limit) = error.downcast_ref::<LibraryLimit>() {
+            budget.stop(Stop::Library(limit.0));
+        } else if matches!(error, Error::StackError) {
+            budget.stop(Stop::Library("the values of one library call"));
+        }
         match error {
             Error::CallbackError { cause, traceback } => {
                 // The traceback stays outside the Lua heap until the error is collected.
