@@ -346,10 +346,11 @@ cluster:
 #     tags: ["user:{1}"]
 
 storage:
-  ## rocksdb: stores data on disk. memory: loses all data when the node stops; for development and tests.
+  ## rocksdb: stores data on disk. memory: keeps it within `memory.limit`, and loses it when the node stops.
   engine: rocksdb
   ## Disk budget for state and log together. Beyond it, new values are rejected. Default: 80% of the file system. Free
-  ## space also counts, whatever filled the disk; the tighter limit applies.
+  ## space also counts, whatever filled the disk; the tighter limit applies. With the memory engine, the default is
+  ## about a third of `memory.limit`.
   # max_bytes: 100GiB
   ## How much Raft log to keep for lagging nodes. A node that is further behind receives a snapshot.
   ## `log_keep_entries` applies to each shard, and `log_keep_bytes` to all shards together.

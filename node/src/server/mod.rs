@@ -178,6 +178,7 @@ impl Node {
     ) -> Result<Self, StartError> {
         let engine = engine(&config)?;
         let budget = memory_budget(&config);
+        let budget = disk::fit_memory_tier(&config, engine, budget).map_err(StartError::Storage)?;
         let shared = Shared::new(clock.clone()).with_body_bytes(budget.requests);
         let upstreams = upstreams(&config, &shared)?;
         if engine == holdfast_raft::Engine::Rocksdb
