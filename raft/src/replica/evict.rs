@@ -18,7 +18,7 @@ use crate::{
     runtime::task::blocking_io,
     state::{
         record,
-        usage::{KeyCount, Quotas, Usage, entry_bytes},
+        usage::{KeyCount, Quotas, Usage, record_bytes},
     },
     storage::Family,
 };
@@ -38,6 +38,8 @@ pub struct EntryInfo {
     pub changed_at: Millis,
     /// Whether its last fetch failed.
     pub has_failure: bool,
+    /// Whether it records that the upstream has no such key.
+    pub is_negative: bool,
 }
 
 /// Entries in key order.
@@ -154,11 +156,12 @@ impl Replica {
 impl EntryInfo {
     fn new(key: Key, entry: &EntryRecord) -> Self {
         Self {
-            bytes: entry_bytes(&key, entry.size_bytes),
+            bytes: record_bytes(&key, entry),
             origin: entry.origin(),
             changed: entry.changed,
             changed_at: entry.changed_at_ms,
             has_failure: entry.failure.is_some(),
+            is_negative: entry.is_negative,
             key,
         }
     }

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use super::Replica;
 use crate::{
     error::WriteError,
-    state::usage::{ClassQuota, Quotas},
+    state::usage::{ClassQuota, Quotas, RowKind},
 };
 
 /// Replacements are accepted up to this share of a quota.
@@ -31,6 +31,8 @@ const RECLAIM_TIME: Duration = Duration::from_secs(3);
 const EVICTION_COUNTS_FOR: Duration = Duration::from_secs(10);
 /// How long a write waits for eviction in its class.
 const CLASS_WAIT: Duration = Duration::from_secs(2);
+/// New leases are refused at this multiple of their allowance. They cannot be retired early.
+const LEASE_ALLOWANCES: u64 = 4;
 const POLL_EVERY: Duration = Duration::from_millis(5);
 
 /// The quotas of one replica, and its progress in making room.
@@ -126,7 +128,11 @@ impl Replica {
         let is_disk_full = was_disk_full && self.disk_full();
         let (takes_replacements, now) = (self.takes_replacements(), self.clock.monotonic());
         let is_evicting = self.quota.disk.lock().is_evicting(now);
-        let mut refusals: Vec<Option<WriteError>> = vec![None; commands.len()];
+        let overloaded = |command: &Command| {
+            self.refuses_lease(command)
+                .then_some(WriteError::Overloaded)
+        };
+        let mut refusals: Vec<Option<WriteError>> = commands.iter().map(overloaded).collect();
         for ((index, value), class) in values.into_iter().zip(full_classes) {
             let class = class.filter(|class| class.is_at(100));
             if refusals[index].is_some() || !is_disk_full && class.is_none() {
@@ -155,11 +161,22 @@ impl Replica {
         refusals
     }
 
-    /// Returns whether a command stores a value while some quota is full.
+    /// Returns whether a command stores a value while some quota is full, or takes a lease too many.
     pub(super) fn is_at_a_quota(&self, commands: &[Command]) -> bool {
         let quotas = self.quota.classes.load();
         commands.iter().any(stores_value)
             && (quotas.as_deref().is_some_and(Quotas::has_full_class) || self.disk_full())
+            || commands.iter().any(|command| self.refuses_lease(command))
+    }
+
+    /// Returns whether the command would add a lease to far too many.
+    fn refuses_lease(&self, command: &Command) -> bool {
+        let Some(Op::AcquireLease(acquire)) = &command.op else {
+            return false;
+        };
+        let limit = self.state.allowance().saturating_mul(LEASE_ALLOWANCES);
+        self.state.bytes_of(RowKind::Lease) > limit
+            && Key::new(acquire.key.clone()).is_ok_and(|key| self.state.lease(&key, None).is_none())
     }
 
     /// Returns true if the disks are full, but compaction or eviction is likely to change that soon.

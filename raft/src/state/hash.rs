@@ -81,6 +81,11 @@ impl HashSum {
         if applied.unfenced_revision != 0 {
             fields.number(applied.unfenced_revision);
         }
+        if applied.absent_fence_revision != 0 {
+            fields
+                .number(u64::from(b'a'))
+                .number(applied.absent_fence_revision);
+        }
         if applied.settled_revision != 0 {
             fields
                 .number(u64::from(b's'))

@@ -136,6 +136,11 @@ fn the_state() {
             }
             Family::System => {
                 let applied = applied_record();
+                let of_level_13 = peer::AppliedRecord {
+                    absent_fence_revision: 4,
+                    ..applied.clone()
+                };
+                stored("state/applied.13", &of_level_13);
                 stored("state/applied.3", &applied);
                 let of_level_2 = peer::AppliedRecord {
                     settled_revision: 0,
@@ -968,6 +973,7 @@ fn applied_record() -> peer::AppliedRecord {
         pace: Some(pace()),
         hash_version: 1,
         unfenced_revision: 2,
+        absent_fence_revision: 0,
         settled_revision: 3,
         upstreams: vec![peer::UpstreamRecord {
             name: "profiles".into(),

@@ -1,5 +1,5 @@
 //! One round of eviction over the shards that this node leads. A first pass over the entries finds
-//! the cutoff, and a second evicts those beyond it. A round frees at least a twentieth of what it
+//! the cutoff, and a second evicts those beyond it. A round frees a fixed share of what it
 //! scans if enough is evictable, so its cost per evicted entry does not grow with the cache.
 
 use std::{
@@ -23,6 +23,8 @@ use crate::{
 
 /// The keys per commit. Each one that is not in memory is read from disk while other writes wait.
 const KEYS_PER_COMMIT: usize = 256;
+/// A round spares all values if negative entries make up this fraction of what it has to free.
+const NEGATIVE_SHARE: u64 = 4;
 
 pub(super) struct EvictionRound<'a> {
     refresher: &'a Refresher,
@@ -72,8 +74,8 @@ impl<'a> EvictionRound<'a> {
         }
     }
 
-    /// Evicts `bytes`, but leaves `kept_bytes` of evictable entries. Returns false if there were not
-    /// enough.
+    /// Evicts `bytes`, but leaves `kept_bytes` of evictable values. Returns false if there were not
+    /// enough. May evict only negative entries, and leave the rest to another round.
     pub(super) async fn run(&self, bytes: u64, kept_bytes: u64) -> io::Result<bool> {
         let mut histogram = RankHistogram::default();
         for shard in &self.shards {
@@ -88,8 +90,14 @@ impl<'a> EvictionRound<'a> {
                 next = page.next;
             }
         }
-        let available = histogram.total_bytes().saturating_sub(kept_bytes);
-        let mut cutoff = histogram.cutoff(bytes.min(available));
+        let negative = histogram.negative_bytes();
+        let available = histogram
+            .total_bytes()
+            .saturating_sub(kept_bytes)
+            .max(negative);
+        let spares_values = negative > bytes / NEGATIVE_SHARE;
+        let mut cutoff =
+            histogram.cutoff(bytes.min(if spares_values { negative } else { available }));
         for shard in &self.shards {
             let (mut next, mut chosen) = (Some(Bytes::new()), Vec::new());
             while let Some(from) = next.filter(|_| !cutoff.is_reached()) {
@@ -120,8 +128,8 @@ impl<'a> EvictionRound<'a> {
         }
         let policy: &Policy = self.rules.leased(&entry.key);
         let is_failing = entry.has_failure || shard.failing.contains(&&*policy.upstream);
-        let is_protected =
-            entry.origin == Origin::Fetched && is_failing || self.warm.contains(&entry.key);
+        let is_fetched_value = entry.origin == Origin::Fetched && !entry.is_negative;
+        let is_protected = is_fetched_value && is_failing || self.warm.contains(&entry.key);
         let access = || self.refresher.marks.access(KeyHash::of(&entry.key));
         let eviction = self.rules.policy_set().retention(&entry.key).eviction;
         Rank::of(

@@ -6,7 +6,10 @@ use holdfast_proto::{
 };
 
 use super::{applied, empty};
-use crate::state::usage::{Quotas, entry_bytes};
+use crate::state::{
+    record::RETIRES_TOMBSTONES_SINCE_LEVEL,
+    usage::{Quotas, RowKind, entry_bytes, row_bytes},
+};
 
 fn set(key: &'static str, bytes: usize) -> Op {
     Op::Set(peer::Set {
@@ -52,6 +55,58 @@ async fn eviction_never_lets_an_older_fetch_undo_a_write() {
         assert_eq!(matches!(other, outcome::Result::Done(_)), has_tombstone);
         assert!(matches!(apply(fetched("k", 1)), outcome::Result::Done(_)));
     }
+}
+
+fn delete(key: &'static str) -> Op {
+    Op::Delete(peer::Delete { key: key.into() })
+}
+
+fn retire(key: &'static str, changed: u64) -> Op {
+    let key = key.into();
+    Op::Sweep(peer::Sweep {
+        tombstones: vec![peer::SweepKey { key, changed }],
+        ..Default::default()
+    })
+}
+
+#[tokio::test]
+async fn retired_tombstone_still_fences_and_spares_stored_keys() {
+    let since = RETIRES_TOMBSTONES_SINCE_LEVEL;
+    for level in [since - 1, since] {
+        let (state, key) = (empty(), Key::new("k").unwrap());
+        let apply = |op| applied(&state, 1, 1_000, op).unwrap();
+        apply(Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level }));
+        apply(set("stored", 1));
+        apply(delete("k"));
+        apply(retire("k", 2));
+        assert_eq!(state.tombstone(&key).unwrap().is_some(), level < since);
+        assert_eq!(state.fence_of_absent(&key).unwrap(), 2);
+
+        assert!(matches!(apply(fetched("k", 1)), outcome::Result::Fenced(_)));
+        assert!(matches!(
+            apply(fetched("stored", 1)),
+            outcome::Result::Done(_)
+        ));
+        assert!(matches!(apply(fetched("k", 2)), outcome::Result::Done(_)));
+    }
+}
+
+#[tokio::test]
+async fn tombstones_and_tags_count_as_stored() {
+    let state = empty();
+    let apply = |op| applied(&state, 1, 1_000, op).unwrap();
+    apply(delete("a"));
+    state.count_usage(None).unwrap();
+    apply(delete("a"));
+    apply(delete("b"));
+    assert_eq!(state.bytes_of(RowKind::Tombstone), 2 * row_bytes(b"a"));
+    assert_eq!(state.stored_bytes(), Some(state.bookkeeping_bytes()));
+    apply(Op::Set(peer::Set {
+        key: "c".into(),
+        tags: vec!["t".repeat(200)],
+        ..Default::default()
+    }));
+    assert!(state.usage(None).unwrap().total_bytes > entry_bytes(b"c", 400));
 }
 
 #[tokio::test]
