@@ -48,6 +48,8 @@ pub(super) struct QuotaState {
 struct DiskRelief {
     full_since: Option<Duration>,
     evicting_until: Duration,
+    /// The number of entries that this replica had evicted when it last looked.
+    evicted_entries: u64,
 }
 
 /// A value that a command may store.
@@ -71,6 +73,22 @@ impl<'c> NewValue<'c> {
 impl DiskRelief {
     fn is_evicting(&self, now: Duration) -> bool {
         now < self.evicting_until
+    }
+
+    /// Takes the number of evictions that have been applied, and returns whether it has grown.
+    fn observe(&mut self, is_full: bool, evicted_entries: u64, now: Duration) -> bool {
+        self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
+        let has_evicted =
+            std::mem::replace(&mut self.evicted_entries, evicted_entries) < evicted_entries;
+        if has_evicted {
+            self.evicting_until = now + EVICTION_COUNTS_FOR;
+        }
+        has_evicted
+    }
+
+    fn expects_space(&self, now: Duration) -> bool {
+        self.full_since
+            .is_some_and(|since| now < since + RECLAIM_TIME || self.is_evicting(now))
     }
 }
 
@@ -180,13 +198,17 @@ impl Replica {
     }
 
     /// Returns true if the disks are full, but compaction or eviction is likely to change that soon.
-    /// Also tracks how long they have been full, so call it regularly.
+    /// Also tracks how long they have been full and when entries were evicted, so call it regularly.
+    /// A follower does too, and therefore knows of its predecessor's eviction when it is elected.
     pub(super) fn expects_disk_space(&self) -> bool {
         let (is_full, now) = (self.disk_full(), self.clock.monotonic());
         let mut disk = self.quota.disk.lock();
-        disk.full_since = is_full.then(|| disk.full_since.unwrap_or(now));
-        disk.full_since
-            .is_some_and(|since| now < since + RECLAIM_TIME || disk.is_evicting(now))
+        if disk.observe(is_full, self.state.evicted_entries(), now)
+            && let Some(quotas) = &*self.quota.classes.load()
+        {
+            quotas.observe_evictions(now + EVICTION_COUNTS_FOR);
+        }
+        disk.expects_space(now)
     }
 
     /// Records that these keys are being evicted, which makes room on disk and in their classes.
@@ -256,5 +278,21 @@ fn each_txn_value<'c>(op: &'c TxnOp, each: &mut impl FnMut(NewValue<'c>)) {
     };
     for set in sets {
         each(NewValue::new(&set.key, set.value.len()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn applied_evictions_count_as_progress_without_leading() {
+        let (mut disk, at) = (DiskRelief::default(), Duration::from_secs);
+        disk.observe(true, 0, at(0));
+        assert!(disk.expects_space(at(1)) && !disk.expects_space(at(5)));
+        assert!(disk.observe(true, 7, at(5)));
+        assert!(!disk.observe(true, 7, at(6)));
+        assert!(disk.expects_space(at(6)));
+        assert!(!disk.expects_space(at(5) + EVICTION_COUNTS_FOR));
     }
 }

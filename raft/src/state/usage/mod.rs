@@ -66,6 +66,8 @@ pub(crate) struct ClassQuota {
     has_refused: AtomicBool,
     /// The monotonic time until which an eviction in this class is likely to make room.
     evicting_until: Mutex<Duration>,
+    /// Apply, which has no clock, has evicted an entry since `evicting_until` was set from this flag.
+    has_evicted: AtomicBool,
 }
 
 /// The counts of one generation.
@@ -131,6 +133,7 @@ impl Quotas {
             is_stuck: AtomicBool::new(false),
             has_refused: AtomicBool::new(false),
             evicting_until: Mutex::default(),
+            has_evicted: AtomicBool::new(false),
         };
         Self {
             classify: Box::new(classify),
@@ -146,6 +149,15 @@ impl Quotas {
 
     pub(crate) fn signal_pressure(&self) {
         self.pressure.notify_one();
+    }
+
+    /// Counts the evictions that were applied since the last call as in progress until `until`.
+    pub(crate) fn observe_evictions(&self, until: Duration) {
+        for class in &self.classes {
+            if class.has_evicted.swap(false, Ordering::Relaxed) {
+                class.set_evicting_until(until);
+            }
+        }
     }
 
     pub(crate) fn has_full_class(&self) -> bool {
@@ -303,8 +315,11 @@ impl UsageDelta {
         self.expired_entries += entries as u64;
     }
 
-    pub(crate) fn count_evictions(&mut self, entries: usize) {
-        self.evicted_entries += entries as u64;
+    pub(crate) fn count_eviction(&mut self, key: &[u8]) {
+        self.evicted_entries += 1;
+        if let Some((_, class)) = self.quotas.as_ref().and_then(|quotas| quotas.class_of(key)) {
+            class.has_evicted.store(true, Ordering::Relaxed);
+        }
     }
 
     #[inline]
