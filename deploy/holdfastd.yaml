@@ -433,8 +433,10 @@ security:
 ## Limits that keep slow or hostile clients from locking others out. The handshake timeout and the header limit also
 ## apply to peers and probes.
 limits:
-  ## Lowered if the process cannot open twice as many files. At the limit, the longest-idle connection is closed.
-  max_connections: 10000
+  ## For the client port, and again for the Redis port. The default follows the memory limit: 1,024 with 256 MiB, and
+  ## 10,000 from 2 GiB on. Lowered if the process cannot open twice as many files. At the limit, the longest-idle
+  ## connection is closed.
+  # max_connections: 10000
   ## Concurrent requests per connection.
   max_concurrent_streams: 2048
   ## Header size per request.

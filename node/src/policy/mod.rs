@@ -54,6 +54,8 @@ pub struct Policies {
 #[derive(Clone, Default)]
 pub(crate) struct NodeSettings {
     pub(crate) memory_limit: Option<u64>,
+    /// If false, `limits.max_connections` follows the memory limit.
+    pub(crate) sets_max_connections: bool,
     pub(crate) failover: FailoverSettings,
     pub(crate) slot_rule: holdfast_proto::SlotRule,
     /// The upstreams with `limits_per: node`.

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::{Node, NodeComponents, disk, engine, upstreams};
+use super::{Node, NodeComponents, disk, engine, memory, upstreams};
 use crate::{
     api::admin::DataPolicy,
     config::{Config, ConfigError},
@@ -76,7 +76,7 @@ impl NodeComponents {
         let rules = self.rules.load_full();
         self.cachish.set(config.cachish.clone());
         self.replicas.set_failover_after(config.failover_after());
-        self.listeners.allow(&config.limits);
+        self.listeners.allow(&memory::listener_limits(config));
         self.operations.allow(config.limits);
         let tls = &config.tls;
         let (accepted, dialled) = tls.peer.clone().unzip();

@@ -14,6 +14,7 @@ mod dache;
 pub(crate) mod fuzz;
 mod headers;
 mod json_body;
+mod json_text;
 mod problem;
 mod rest;
 
@@ -45,7 +46,7 @@ use super::{EarlyResponse, FrontEnd, ProtocolAdapter, layer::RequestBody, usage:
 use crate::{
     cache::Cache,
     error::{Code, Error, error_of},
-    request::{Operation, auth::ClientRequest},
+    request::{Operation, UPLOAD_PAUSE, auth::ClientRequest},
     telemetry::methods::Method,
 };
 
@@ -242,13 +243,24 @@ impl AdmittedRequest {
         let capacity = declared.unwrap_or(usize::MAX).min(CLIENT_MESSAGE_BYTES_MAX);
         let mut whole = BytesMut::new();
         loop {
-            // A body without a declared length counts as small until it has grown.
-            let is_sized = declared.is_some() || whole.len() > GROWING_BODY_BYTES_MAX;
-            if is_sized && self.head.version < Version::HTTP_2 {
-                let missing = capacity.saturating_sub(whole.len());
-                self.operation.pace_upload(missing).await?;
+            // A body without a declared length counts as small until it has grown, and then reserves
+            // in steps.
+            let steps = whole.len() / GROWING_BODY_BYTES_MAX;
+            let expected = declared.or((steps > 0).then_some((steps + 1) * GROWING_BODY_BYTES_MAX));
+            if let Some(expected) = expected
+                && self.head.version < Version::HTTP_2
+            {
+                self.operation.pace_upload(expected.min(capacity)).await?;
             }
-            let Some(frame) = self.body.frame().await else {
+            let frame = loop {
+                if let Ok(frame) = tokio::time::timeout(UPLOAD_PAUSE, self.body.frame()).await {
+                    break frame;
+                }
+                if let Some(permit) = self.operation.call().permit() {
+                    permit.shrink_upload(whole.len());
+                }
+            };
+            let Some(frame) = frame else {
                 return Ok(whole.freeze());
             };
             let frame = frame.map_err(|status| {

@@ -9,3 +9,4 @@ mod fairness;
 pub(crate) mod fill;
 mod invalidation;
 mod memory;
+mod reservations;

@@ -413,7 +413,13 @@ pub(super) async fn batch(
     let mut response = batch_get(&handler.cache, &admitted.operation, &request).await?;
     let results = std::mem::take(&mut response.results);
     let fields = contract::of("BatchGetResponse", &response);
-    Ok(list_response("results", "BatchGetResult", results, fields))
+    Ok(list_response(
+        "results",
+        "BatchGetResult",
+        results,
+        fields,
+        &admitted.operation,
+    ))
 }
 
 pub(super) async fn refresh(
