@@ -96,6 +96,9 @@ impl HashSum {
                 .bytes(upstream.name.as_bytes())
                 .number(upstream.paused.into())
                 .number(upstream.probe_at_ms);
+            if upstream.held_until_ms != 0 {
+                fields.number(upstream.held_until_ms);
+            }
         }
         fields.digest()
     }

@@ -36,6 +36,7 @@ fn log_entries() {
         ("log/commands.1", ops_of_level_1()),
         ("log/commands.2", ops_of_level_2()),
         ("log/commands.3", ops_of_level_3()),
+        ("log/upstream-commands.13", upstream_ops_of_level_13()),
         ("log/commands.5", ops_of_level_5()),
         ("log/commands.6", ops_of_level_6()),
         ("log/commands.7", ops_of_level_7()),
@@ -142,6 +143,9 @@ fn the_state() {
                 };
                 stored("state/applied.13", &of_level_13);
                 stored("state/applied.3", &applied);
+                let mut limited = applied.clone();
+                limited.upstreams[0].held_until_ms = 1_800_000_060_000;
+                stored("state/applied-upstreams.13", &limited);
                 let of_level_2 = peer::AppliedRecord {
                     settled_revision: 0,
                     upstreams: Vec::new(),
@@ -581,6 +585,13 @@ fn ops_of_level_3() -> Vec<Op> {
     ]
 }
 
+fn upstream_ops_of_level_13() -> Vec<Op> {
+    vec![Op::HoldUpstream(peer::HoldUpstream {
+        upstream: "profiles".into(),
+        until_ms: 1_800_000_060_000,
+    })]
+}
+
 fn ops_of_level_10() -> Vec<Op> {
     use peer::{txn_modify::Change, txn_op::Op as TxnOp};
     use v1::txn_compare::Condition;
@@ -980,6 +991,7 @@ fn applied_record() -> peer::AppliedRecord {
             paused: true,
             probe_at_ms: 1_800_000_000_007,
             failing_since_ms: 1_800_000_000_008,
+            held_until_ms: 0,
         }],
     }
 }

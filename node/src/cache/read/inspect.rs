@@ -255,6 +255,10 @@ fn describe_upstream(record: &UpstreamRecord, now: Millis) -> Option<String> {
         _ if record.paused => {
             format!("upstream `{name}` is paused: it receives no calls until it is resumed")
         }
+        _ if now < record.held_until_ms => format!(
+            "upstream `{name}` sent Retry-After: calls resume {}",
+            until(now, record.held_until_ms)
+        ),
         0 => return None,
         at if now < at => format!(
             "upstream `{name}` is failing: its circuit breaker is open, and the next probe is due {}",

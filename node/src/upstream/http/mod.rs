@@ -361,7 +361,7 @@ impl Http {
             self.client.drain((response, connection)).await;
             return Ok((fetched(Content::Unchanged), directives));
         }
-        let body_info = match response::check_head(&response, &self.spec) {
+        let body_info = match response::check_head(&response, &self.spec, &self.clock) {
             Ok(body_info) => body_info,
             Err(failed) => {
                 self.client.drain((response, connection)).await;

@@ -1,9 +1,9 @@
-//! Applies the commands that open circuit breakers and pause upstreams. An upstream has a record
-//! only while its circuit is open or it is paused.
+//! Applies the commands that restrict calls to upstreams. An upstream has a record only while its
+//! circuit is open, or it is paused or held. A hold that has ended goes with the next such command.
 
 use holdfast_proto::{
     limits::{UPSTREAM_NAME_BYTES_MAX, UPSTREAMS_MAX},
-    peer::{Outcome, PauseUpstream, SetBreaker, UpstreamRecord},
+    peer::{HoldUpstream, Outcome, PauseUpstream, SetBreaker, UpstreamRecord},
     reason,
     timeline::after,
 };
@@ -24,12 +24,19 @@ impl ApplyBatch<'_> {
         })
     }
 
-    /// Pauses or resumes an upstream. Resuming also closes its circuit.
+    pub(crate) fn hold_upstream(&mut self, hold: &HoldUpstream) -> Outcome {
+        self.change_upstream(&hold.upstream, |record| {
+            record.held_until_ms = record.held_until_ms.max(hold.until_ms);
+        })
+    }
+
+    /// Pauses or resumes an upstream. Resuming also closes its circuit and ends its hold.
     pub(crate) fn pause_upstream(&mut self, pause: &PauseUpstream) -> Outcome {
         self.change_upstream(&pause.upstream, |record| {
             record.paused = pause.paused;
             if !pause.paused {
                 closes(record);
+                record.held_until_ms = 0;
             }
         })
     }
@@ -38,7 +45,12 @@ impl ApplyBatch<'_> {
         if !(1..=UPSTREAM_NAME_BYTES_MAX).contains(&name.len()) {
             return rejected(reason::INVALID_FIELD, "upstream: no name of one");
         }
+        let now = self.applied.log_time_ms;
+        let restricts = |record: &UpstreamRecord| {
+            record.paused || record.probe_at_ms != 0 || record.held_until_ms > now
+        };
         let known = &mut self.applied.upstreams;
+        known.retain(restricts);
         let place = known.binary_search_by(|record| record.name.as_str().cmp(name));
         let mut record = match place {
             Ok(place) => known.remove(place),
@@ -51,7 +63,7 @@ impl ApplyBatch<'_> {
             },
         };
         change(&mut record);
-        if record.paused || record.probe_at_ms != 0 {
+        if restricts(&record) {
             let place = place.unwrap_or_else(|place| place);
             known.insert(place, record);
         }
@@ -69,6 +81,21 @@ mod tests {
 
     use super::*;
     use crate::state::tests::{applied, empty};
+
+    #[tokio::test]
+    async fn hold_only_grows_and_is_removed_after_its_end() {
+        let state = empty();
+        let hold = |now, upstream: &str, until_ms| {
+            let upstream = upstream.into();
+            let op = Op::HoldUpstream(HoldUpstream { upstream, until_ms });
+            applied(&state, 1, now, op);
+            let known = state.applied_record().upstreams.clone();
+            Vec::from_iter(known.iter().map(|record| record.held_until_ms))
+        };
+        assert_eq!(hold(1_000, "a", 5_000), [5_000]);
+        assert_eq!(hold(2_000, "a", 3_000), [5_000]);
+        assert_eq!(hold(5_000, "b", 9_000), [9_000]);
+    }
 
     #[tokio::test]
     async fn only_paused_or_tripped_upstreams_are_stored() {
@@ -91,6 +118,7 @@ mod tests {
             paused,
             probe_at_ms,
             failing_since_ms,
+            held_until_ms: 0,
         };
         applied(&state, 1, 1_000, breaker("b", 500));
         applied(&state, 1, 2_000, pause("a", true));

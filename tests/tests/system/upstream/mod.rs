@@ -7,5 +7,6 @@ pub(crate) mod http;
 pub(crate) mod http_requests;
 pub(crate) mod loader_examples;
 pub(crate) mod outages;
+pub(crate) mod rate_limited;
 pub(crate) mod secrets;
 pub(crate) mod shards;

@@ -320,7 +320,13 @@ impl Refresher {
             }
             let came = match called {
                 Ok(came) => came,
-                Err(failed) => return round.failed(failed, &causes.of(&failed)),
+                Err(failed) => {
+                    let FlightGuard {
+                        refresher, queue, ..
+                    } = running;
+                    refresher.hold_if_requested(queue, &failed, policy).await;
+                    return round.failed(failed, &causes.of(&failed));
+                }
             };
             self.note_no_store(upstream, &round, &came);
             if flight.term == NO_TERM {

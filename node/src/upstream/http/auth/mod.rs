@@ -106,6 +106,10 @@ impl Auth {
         request: &mut OriginRequest,
     ) -> Option<Credentials> {
         let is_worth_it = match (self, refused) {
+            // The origin throttles this client, and has no complaint about its credentials.
+            _ if status == StatusCode::FORBIDDEN && response.contains_key(header::RETRY_AFTER) => {
+                false
+            }
             (Self::TokenSource(tokens), Credentials::Token(token)) => {
                 tokens.on_rejected(token, status)
             }

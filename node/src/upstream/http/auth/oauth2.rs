@@ -308,7 +308,7 @@ impl TokenSource {
         let (answer, connection) = asked.await?;
         let status = answer.status();
         if !status.is_success() {
-            let refused = refusal(status, answer.headers());
+            let refused = refusal(status, answer.headers(), &self.clock);
             let body =
                 tokio::time::timeout(ERROR_BODY_TIMEOUT, self.read((answer, connection))).await;
             let body = body.ok().and_then(Result::ok).unwrap_or_default();
@@ -386,13 +386,13 @@ fn request(auth: &OAuth2, secret: Option<&str>) -> Result<OriginRequest, Invalid
 
 /// Converts an issuer's error status into a fetch failure. Permanent errors become 401, so that an
 /// issuer's 404 is not mistaken for a missing key.
-fn refusal(status: StatusCode, headers: &HeaderMap) -> FetchFailed {
+fn refusal(status: StatusCode, headers: &HeaderMap, clock: &Clock) -> FetchFailed {
     let is_for_now = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
     let shown = if is_for_now {
         status
     } else {
         StatusCode::UNAUTHORIZED
     };
-    let retry_after = response::retry_after(status, headers);
+    let retry_after = response::retry_after(status, headers, clock.wall_ms());
     FetchFailed::from_status(shown.as_u16().into(), retry_after)
 }

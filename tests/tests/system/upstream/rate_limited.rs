@@ -1,0 +1,106 @@
+//! Upstreams that limit how often they may be called.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use holdfast_client::BreakerState;
+use holdfast_tests::{
+    cluster::Cluster,
+    origin::{Answer, Behaviour, Origin},
+};
+
+use super::{
+    outages::until_breaker,
+    shards::{keys_of, three_leaders},
+};
+use crate::users;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const FAILOVER: &str = "failover: {after: 1s}";
+
+/// Returns `count` keys of each of the three shards, taking the shards in turn.
+async fn spread_keys(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<String>> {
+    let mut shards = Vec::new();
+    for shard in 0..3 {
+        shards.push(keys_of(cluster, shard, count).await?);
+    }
+    let keys = (0..3 * count).map(|n| shards[n % 3][n / 3].clone());
+    Ok(keys.collect())
+}
+
+async fn until_node_0_has(cluster: &Cluster, metric: &str, wanted: f64) -> anyhow::Result<()> {
+    let has_value = async || {
+        let value = cluster.metric(0, metric, &[]).await;
+        value.is_ok_and(|value| value == wanted)
+    };
+    cluster.until(metric, has_value).await
+}
+
+/// Leaves node 0 alone, serving all shards in failover mode.
+async fn cut_off(cluster: &mut Cluster) -> anyhow::Result<()> {
+    for node in 1..3 {
+        if cluster.is_running(node) {
+            cluster.stop_node(node).await?;
+        }
+    }
+    until_node_0_has(cluster, "holdfast_failover_active", 3.0).await
+}
+
+async fn ensure_held(cluster: &Cluster, keys: &[String]) -> anyhow::Result<()> {
+    for key in keys {
+        let read = cluster.client(0).get(key).timeout(PATIENCE).await;
+        let error = read.err().context("the read was refused")?.to_string();
+        ensure!(error.contains("BREAKER"), "{error}");
+    }
+    Ok(())
+}
+
+async fn throttled(status: u16) -> anyhow::Result<(Origin, Cluster, Vec<String>)> {
+    let origin = Origin::start().await?;
+    let answer = Answer::status(status).header("retry-after", "600");
+    origin.respond(Behaviour::Answer(answer));
+    let rules = users(&origin, ", breaker: off", ", hard_timeout: 60s");
+    let cluster = three_leaders(format!("{rules}\n{FAILOVER}")).await?;
+    let keys = spread_keys(&cluster, 3).await?;
+    Ok((origin, cluster, keys))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retry_after_holds_back_every_leader_and_its_successors() -> anyhow::Result<()> {
+    let (origin, mut cluster, keys) = throttled(429).await?;
+    let first = cluster.client(0).get(&keys[1]).timeout(PATIENCE).await;
+    ensure!(first.is_err());
+    until_breaker(&cluster, BreakerState::Open).await?;
+    ensure_held(&cluster, &keys[3..]).await?;
+    cluster.stop_node(2).await?;
+    ensure_held(&cluster, &keys[3..]).await?;
+    cut_off(&mut cluster).await?;
+    ensure_held(&cluster, &keys[3..]).await?;
+    assert_eq!(origin.calls(), 1);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retry_after_holds_back_a_node_in_failover_mode() -> anyhow::Result<()> {
+    let (origin, mut cluster, keys) = throttled(403).await?;
+    cut_off(&mut cluster).await?;
+    let first = cluster.client(0).get(&keys[0]).timeout(PATIENCE).await;
+    ensure!(first.is_err());
+    ensure_held(&cluster, &keys[1..]).await?;
+    assert_eq!(origin.calls(), 1);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resume_ends_the_hold_of_retry_after() -> anyhow::Result<()> {
+    let (origin, cluster, keys) = throttled(429).await?;
+    let client = cluster.client(0);
+    ensure!(client.get(&keys[0]).timeout(PATIENCE).await.is_err());
+    until_breaker(&cluster, BreakerState::Open).await?;
+    origin.respond(Behaviour::text("v"));
+    client.upstreams().resume("users").await?;
+    until_breaker(&cluster, BreakerState::Closed).await?;
+    client.get(&keys[1]).timeout(PATIENCE).await?;
+    assert_eq!(origin.calls(), 2);
+    cluster.stop().await
+}
