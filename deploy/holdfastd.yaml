@@ -159,7 +159,10 @@ cluster:
 #     max_concurrent: 32
 #     max_backlog: 10000
 #     # rate_limit: 100/s
-#     ## With `cluster`, each node gets a share of max_concurrent, rate_limit and the breaker's probes in proportion to
+#     ## A limit per minute or hour is never exceeded within that period, by all leaders together. It lets `burst` calls
+#     ## start at once. Default: a tenth of the limit, at least 10, and at most the limit.
+#     # burst: 500
+#     ## With `cluster`, each node gets a share of max_concurrent, a limit per second and the breaker's probes by
 #     ## the shards that it leads, and at least one call. With `node`, each node gets them in full.
 #     limits_per: cluster
 #     ## The breaker opens when, within `window`, `share` of the calls failed (no connection, timeout, 5xx, 429) for at least

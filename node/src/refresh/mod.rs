@@ -542,6 +542,7 @@ impl Refresher {
             }
             every.tick().await;
             for queue in queues.values() {
+                self.reserve_calls(queue);
                 self.run_flights(queue, queue.turns());
             }
         }

@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 
 use super::{
-    Bounds, ChangeEvent, Content, FetchFailed, FetchParams, Fetched, Limits, Parts, Source, cause,
-    limits::CallSlots,
+    Bounds, CallAllowance, ChangeEvent, Content, FetchFailed, FetchParams, Fetched, Limits, Parts,
+    Source, cause, limits::CallSlots,
 };
 #[doc(hidden)]
 pub use crate::compat::renamed::Wanted;
@@ -75,6 +75,7 @@ struct BatchQueue<S> {
     limits: Limits,
     clock: Clock,
     calls: CallSlots,
+    allowance: Arc<CallAllowance>,
     state: Mutex<QueueState>,
     /// Wakes the dispatcher when a batch is full or the flush time moves earlier.
     wake: Notify,
@@ -122,6 +123,7 @@ impl<S: BatchSource> Batches<S> {
             limits: parts.limits,
             clock: parts.shared.clock.clone(),
             calls: parts.call_slots(),
+            allowance: parts.allowance(),
             state: Mutex::default(),
             wake: Notify::new(),
         }))
@@ -243,6 +245,9 @@ impl<S: BatchSource> BatchQueue<S> {
     async fn wait_for_rate_limit(&self) {
         const RECHECK_EVERY: Duration = Duration::from_secs(1);
         let Some(rate) = self.limits.rate else { return };
+        if self.allowance.take(&self.clock).await {
+            return;
+        }
         let last = self.state.lock().last_call_at;
         let mut now = self.clock.monotonic();
         loop {

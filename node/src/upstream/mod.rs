@@ -23,6 +23,7 @@ pub mod secret;
 pub mod template;
 pub mod tls;
 
+mod allowance;
 mod bodies;
 mod body;
 mod coding;
@@ -46,13 +47,13 @@ use futures::{StreamExt as _, future::BoxFuture, stream::BoxStream};
 use holdfast_proto::{
     Key,
     limits::FETCH_TIMEOUT_MAX,
-    peer::{Directives, Validators},
+    peer::{CallQuota, Directives, Validators},
 };
 use holdfast_raft::Clock;
 use parking_lot::Mutex;
 use tracing::Span;
 
-pub(crate) use self::limits::LimitShare;
+pub(crate) use self::{allowance::CallAllowance, limits::LimitShare};
 use self::{
     bodies::{BUDGET_BYTES, BodyBudget, BodyWorkers},
     file::{FileSpec, InvalidFile},
@@ -196,6 +197,8 @@ pub struct Shared {
     workers: BodyWorkers,
     /// The budget of each upstream for large bodies.
     body_bytes: u64,
+    /// By upstream name.
+    allowances: Arc<Mutex<BTreeMap<String, Arc<CallAllowance>>>>,
     /// This node's share of the limits. Each upstream is built with its own.
     share: Arc<Mutex<LimitShare>>,
 }
@@ -227,6 +230,7 @@ pub struct Upstream {
     /// As configured, in calls.
     limits: Limits,
     share: Arc<Mutex<LimitShare>>,
+    pub(crate) allowance: Arc<CallAllowance>,
 }
 
 /// Every upstream of this node, by name.
@@ -267,6 +271,11 @@ impl Parts<'_> {
     fn call_slots(&self) -> CallSlots {
         CallSlots::new(self.limits.max_concurrent, self.shared.share.clone())
     }
+
+    fn allowance(&self) -> Arc<CallAllowance> {
+        let mut allowances = self.shared.allowances.lock();
+        allowances.entry(self.name.to_owned()).or_default().clone()
+    }
 }
 
 impl Kind for Embedded {
@@ -299,6 +308,7 @@ impl Shared {
             system_roots: SystemRoots::default(),
             workers: BodyWorkers::default(),
             body_bytes: BUDGET_BYTES,
+            allowances: Arc::default(),
             share: Arc::default(),
         }
     }
@@ -359,6 +369,7 @@ impl Upstream {
             kind: kind.name(),
             limits,
             share: shared.share.clone(),
+            allowance: parts.allowance(),
             name,
         })
     }
@@ -376,6 +387,11 @@ impl Upstream {
     /// Returns this node's share of [`Self::limits`].
     pub(crate) fn own_limits(&self) -> Limits {
         self.share().of(self.limits).in_keys()
+    }
+
+    /// Returns the limit per minute or hour, counted in calls.
+    pub(crate) fn quota(&self) -> Option<CallQuota> {
+        self.limits.rate?.quota
     }
 
     pub(crate) fn share(&self) -> LimitShare {

@@ -100,6 +100,19 @@ impl HashSum {
                 fields.number(upstream.held_until_ms);
             }
         }
+        for limit in &applied.rate_limits {
+            fields
+                .bytes(limit.upstream.as_bytes())
+                .number(limit.node_id);
+            if let Some(ledger) = &limit.ledger {
+                fields
+                    .number(ledger.updated_at_ms)
+                    .number(ledger.burst_used);
+                for group in &ledger.groups {
+                    fields.number(group.calls).number(group.started_by_ms);
+                }
+            }
+        }
         fields.digest()
     }
 }

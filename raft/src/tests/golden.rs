@@ -145,6 +145,11 @@ fn the_state() {
                 stored("state/applied.3", &applied);
                 let mut limited = applied.clone();
                 limited.upstreams[0].held_until_ms = 1_800_000_060_000;
+                limited.rate_limits.push(peer::RateLimitRecord {
+                    upstream: "profiles".into(),
+                    node_id: 2,
+                    ledger: Some(call_ledger()),
+                });
                 stored("state/applied-upstreams.13", &limited);
                 let of_level_2 = peer::AppliedRecord {
                     settled_revision: 0,
@@ -586,10 +591,36 @@ fn ops_of_level_3() -> Vec<Op> {
 }
 
 fn upstream_ops_of_level_13() -> Vec<Op> {
-    vec![Op::HoldUpstream(peer::HoldUpstream {
-        upstream: "profiles".into(),
-        until_ms: 1_800_000_060_000,
-    })]
+    vec![
+        Op::HoldUpstream(peer::HoldUpstream {
+            upstream: "profiles".into(),
+            until_ms: 1_800_000_060_000,
+        }),
+        Op::ReserveCalls(peer::ReserveCalls {
+            upstream: "profiles".into(),
+            node_id: 2,
+            quota: Some(peer::CallQuota {
+                calls: 100,
+                period_ms: 60_000,
+                burst: 10,
+            }),
+            wanted: 3,
+            valid_ms: 1_000,
+            unreserved: Some(call_ledger()),
+        }),
+    ]
+}
+
+fn call_ledger() -> peer::CallLedger {
+    peer::CallLedger {
+        updated_at_ms: 1_800_000_000_009,
+        burst_used: 1_500_000,
+        groups: vec![peer::CallGroup {
+            calls: 2,
+            started_by_ms: 1_800_000_001_000,
+        }],
+        period_ms: 60_000,
+    }
 }
 
 fn ops_of_level_10() -> Vec<Op> {
@@ -993,6 +1024,7 @@ fn applied_record() -> peer::AppliedRecord {
             failing_since_ms: 1_800_000_000_008,
             held_until_ms: 0,
         }],
+        rate_limits: Vec::new(),
     }
 }
 

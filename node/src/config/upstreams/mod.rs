@@ -11,7 +11,7 @@ mod redis;
 
 use std::{collections::BTreeSet, ops::RangeInclusive, path::PathBuf, time::Duration};
 
-use holdfast_proto::limits::FETCH_TIMEOUT_MAX;
+use holdfast_proto::{limits::FETCH_TIMEOUT_MAX, peer::CallQuota};
 
 #[cfg(test)]
 pub(super) use self::{
@@ -46,6 +46,7 @@ pub(super) const UPSTREAM: SectionKeys = SectionKeys {
         "max_body_bytes",
         "max_concurrent",
         "rate_limit",
+        "burst",
         "limits_per",
         "max_backlog",
         "breaker",
@@ -97,6 +98,9 @@ const BREAKER_TIMES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duratio
 const CONCURRENT_MAX: u64 = 10_000;
 /// Each queued fetch holds a key and its waiters.
 const BACKLOG_MAX: u64 = 1_000_000;
+/// By default, a burst is a tenth of the period's calls, but no fewer than this.
+const DEFAULT_BURST_MIN: u64 = 10;
+const BURST_MAX: u64 = 1_000_000_000;
 const BATCH_KEYS_MAX: u64 = 1_000;
 const BATCH_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -254,12 +258,57 @@ fn limits(fields: &mut Fields<'_>) -> Limits {
     Limits {
         max_concurrent: max_concurrent.unwrap_or(default.max_concurrent),
         max_backlog: max_backlog.unwrap_or(default.max_backlog),
-        rate: fields
-            .parsed("rate_limit", parse_rate)
-            .map(|rate| Rate::per_second(rate.value)),
+        rate: rate(fields),
         breaker: breaker(fields),
         batch: batch(fields),
     }
+}
+
+fn rate(fields: &mut Fields<'_>) -> Option<Rate> {
+    let (place, has_limit) = (fields.value_place("burst"), fields.has("rate_limit"));
+    let burst: Option<u64> = fields.count("burst", BURST_MAX);
+    let mut rate = fields
+        .parsed("rate_limit", parse_limit)
+        .map(|rate| rate.value);
+    // An invalid limit has been reported already.
+    let is_valid = rate.is_some() || !has_limit;
+    match (burst, rate.as_mut().and_then(|rate| rate.quota.as_mut())) {
+        (Some(burst), Some(quota)) if burst > quota.calls => {
+            let reason = format!(
+                "is {burst}, more than `rate_limit` allows in its period; set it to at most {}",
+                quota.calls
+            );
+            fields.report(&place, "burst", &reason);
+        }
+        (Some(burst), Some(quota)) => quota.burst = burst,
+        (Some(_), None) if is_valid => {
+            let reason = "needs a `rate_limit` per minute or hour, such as `600/min`";
+            fields.report(&place, "burst", reason);
+        }
+        _ => {}
+    }
+    rate
+}
+
+/// Parses a rate. One per minute or hour gets a quota with the default burst.
+fn parse_limit(text: &str) -> Result<Rate, String> {
+    let per_second = parse_rate(text)?;
+    let mut rate = Rate::per_second(per_second);
+    let seconds = match text.rsplit('/').next().map(str::trim) {
+        Some("min") => 60.0,
+        Some("h") => 3_600.0,
+        _ => return Ok(rate),
+    };
+    // A limit below one call per period is one call in a longer period.
+    let period: f64 = per_second.recip().max(seconds);
+    // The addend makes up for the rounding error of the division in `parse_rate`.
+    let calls = ((per_second * seconds + 1e-6) as u64).max(1);
+    rate.quota = Some(CallQuota {
+        calls,
+        period_ms: (period * 1_000.0).round() as u64,
+        burst: (calls / 10).max(DEFAULT_BURST_MIN).min(calls),
+    });
+    Ok(rate)
 }
 
 fn batch(fields: &mut Fields<'_>) -> Batch {

@@ -299,6 +299,7 @@ impl ApplyBatch<'_> {
             Op::IndexTags(index) => self.index_tags(log_id, index),
             Op::SetBreaker(breaker) => Ok(self.set_breaker(breaker)),
             Op::HoldUpstream(hold) => Ok(self.hold_upstream(hold)),
+            Op::ReserveCalls(reserve) => Ok(self.reserve_calls(reserve)),
             Op::PauseUpstream(pause) => Ok(self.pause_upstream(pause)),
             Op::AcquireLease(acquire) => self.acquire_lease(log_id, acquire),
             Op::CompleteLease(complete) => self.complete_lease(log_id, complete),

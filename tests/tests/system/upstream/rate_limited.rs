@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use futures::future::join_all;
 use holdfast_client::BreakerState;
+use holdfast_node::config::Config;
 use holdfast_tests::{
     cluster::Cluster,
     origin::{Answer, Behaviour, Origin},
@@ -13,7 +15,7 @@ use super::{
     outages::until_breaker,
     shards::{keys_of, three_leaders},
 };
-use crate::users;
+use crate::{in_process, users};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const FAILOVER: &str = "failover: {after: 1s}";
@@ -103,4 +105,81 @@ async fn resume_ends_the_hold_of_retry_after() -> anyhow::Result<()> {
     client.get(&keys[1]).timeout(PATIENCE).await?;
     assert_eq!(origin.calls(), 2);
     cluster.stop().await
+}
+
+async fn read_all(cluster: &Cluster, keys: &[String], timeout: Duration) -> usize {
+    let client = cluster.client(0);
+    let reads = keys
+        .iter()
+        .map(|key| client.get(key).timeout(timeout).into_future());
+    join_all(reads).await.iter().flatten().count()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hourly_limit_allows_a_burst_and_outlasts_reloads_and_leaders() -> anyhow::Result<()> {
+    const BRIEFLY: Duration = Duration::from_secs(1);
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text("v"));
+    let rules = users(&origin, ", rate_limit: 9/h", ", ttl: 5h, hard_timeout: 60s");
+    let mut cluster = three_leaders(format!("{rules}\n{FAILOVER}")).await?;
+    // One leader may use the whole burst.
+    let burst = keys_of(&cluster, 1, 9).await?;
+    let others: Vec<String> = (0..9).map(|n| format!("user/other-{n}")).collect();
+    assert_eq!(read_all(&cluster, &burst, PATIENCE).await, 9);
+    assert_eq!(read_all(&cluster, &others, BRIEFLY).await, 0);
+
+    // Half of the burst has been refilled, but the hour's calls are used up.
+    cluster.advance(Duration::from_secs(1_800)).await?;
+    reload(&cluster)?;
+    assert_eq!(read_all(&cluster, &others, BRIEFLY).await, 0);
+    cluster.stop_node(2).await?;
+    assert_eq!(read_all(&cluster, &others, BRIEFLY).await, 0);
+    cut_off(&mut cluster).await?;
+    assert_eq!(read_all(&cluster, &others, BRIEFLY).await, 0);
+    assert_eq!(origin.calls(), 9);
+
+    cluster.clock.advance(Duration::from_secs(3_600));
+    assert_eq!(read_all(&cluster, &others, PATIENCE).await, 9);
+    let one_more = ["user/last".to_owned()];
+    assert_eq!(read_all(&cluster, &one_more, BRIEFLY).await, 0);
+    assert_eq!(origin.calls(), 18);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_is_configurable_and_refills_at_the_rate() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text("v"));
+    let rules = users(
+        &origin,
+        ", rate_limit: 6/h, burst: 2",
+        ", ttl: 5h, hard_timeout: 60s",
+    );
+    let cluster = in_process()
+        .in_memory()
+        .nodes(1, 1)
+        .extra(rules)
+        .start()
+        .await?;
+    cluster.until_level(13).await?;
+    let keys: Vec<String> = (0..3).map(|n| format!("user/{n}")).collect();
+    assert_eq!(read_all(&cluster, &keys[..2], PATIENCE).await, 2);
+    assert_eq!(
+        read_all(&cluster, &keys[2..], Duration::from_secs(1)).await,
+        0
+    );
+    cluster.advance(Duration::from_secs(600)).await?;
+    assert_eq!(read_all(&cluster, &keys[2..], PATIENCE).await, 1);
+    assert_eq!(origin.calls(), 3);
+    cluster.stop().await
+}
+
+/// Reloads the unchanged configuration on every node.
+fn reload(cluster: &Cluster) -> anyhow::Result<()> {
+    for node in 0..cluster.len() {
+        let file = Some(cluster.config_file(node));
+        let config = Config::load(file, std::iter::empty(), &Default::default())?;
+        cluster.here(node)?.reload(config)?;
+    }
+    Ok(())
 }

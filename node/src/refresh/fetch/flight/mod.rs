@@ -100,7 +100,9 @@ impl Drop for FlightGuard<'_> {
 impl FlightGuard<'_> {
     /// Marks the start of an upstream call. The first uses the flight's initial slot; a retry takes one.
     fn asks(&self) {
-        self.has_asked.store(true, Ordering::Relaxed);
+        if !self.has_asked.swap(true, Ordering::Relaxed) {
+            self.queue.asked();
+        }
         if !self.has_slot.swap(true, Ordering::Relaxed) {
             self.queue.retake_slot(self.cause);
         }
@@ -304,6 +306,10 @@ impl Refresher {
                 stored: stored.as_ref(),
                 live: live.as_ref(),
             };
+            if !queue.take_call().await {
+                queue.give_back(flight);
+                break;
+            }
             running.asks();
             if need == Need::Newest {
                 upstream.cut_backoff_short();
