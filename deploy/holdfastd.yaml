@@ -298,6 +298,8 @@ cluster:
 #     ## refresh_ahead: reads get the stored value, and the leader refreshes it in time. network_first: every read calls
 #     ## the upstream and falls back to the stored value. Concurrent reads share one call.
 #     read: refresh_ahead
+#     ## For this long after a fetch, network_first and no_cache reads get the stored value while it is fresh.
+#     min_recheck_interval: 0s
 #     ## What a read does if the key has no value. sync: waits for the fetch. async: returns the placeholder at once,
 #     ## even with network_first.
 #     fetch_on_miss: sync

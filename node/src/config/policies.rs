@@ -42,6 +42,7 @@ pub(super) const POLICY: SectionKeys = SectionKeys::new(&[
     "refresh",
     "priority",
     "read",
+    "min_recheck_interval",
     "fetch_on_miss",
     "placeholder",
     "stale_while_revalidate",
@@ -66,13 +67,14 @@ pub(super) const POLICY: SectionKeys = SectionKeys::new(&[
 pub(super) const POLICY_DEFAULTS: SectionKeys = SectionKeys::new(POLICY.built.split_at(6).1);
 
 /// Keys that apply only to a policy with an upstream.
-const OF_UPSTREAMS: [&str; 12] = [
+const OF_UPSTREAMS: [&str; 13] = [
     "warm",
     "tags",
     "origin",
     "refresh",
     "priority",
     "read",
+    "min_recheck_interval",
     "keep",
     "hard_timeout",
     "negative_ttl",
@@ -127,7 +129,8 @@ pub(super) fn policies(
     upstreams: &DeclaredUpstreams,
     problems: &Problems,
 ) -> Policies {
-    let inherited = explicit_settings(&defaults, ExplicitSettings::default());
+    let mut inherited = explicit_settings(&defaults, ExplicitSettings::default());
+    read_recheck_interval(&mut defaults, &mut inherited);
     let default_retention = Retention {
         eviction: defaults.choice("eviction", EVICTIONS).unwrap_or_default(),
         max_bytes: None,
@@ -143,10 +146,10 @@ pub(super) fn policies(
         .into_iter()
         .filter_map(|item| {
             let fields = Fields::open("policies[]", item, &POLICY, problems);
-            let explicit = explicit_settings(&fields, inherited);
+            let mut explicit = explicit_settings(&fields, inherited);
             let eviction = default_retention.eviction;
             let (policy, place, retention) =
-                policy(fields, &defaults, eviction, explicit, upstreams)?;
+                policy(fields, &defaults, eviction, &mut explicit, upstreams)?;
             Some((policy, place, (explicit, retention)))
         })
         .collect();
@@ -183,6 +186,13 @@ fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> Explic
             || fields.has("stale_while_revalidate"),
         stale_if_error: inherited.stale_if_error || fields.has("stale_if_error"),
         on_not_found: inherited.on_not_found || fields.has("on_not_found"),
+        min_recheck_interval: inherited.min_recheck_interval,
+    }
+}
+
+fn read_recheck_interval(fields: &mut Fields<'_>, explicit: &mut ExplicitSettings) {
+    if let Some(interval) = fields.duration("min_recheck_interval", Duration::ZERO..=DAY) {
+        explicit.min_recheck_interval = interval;
     }
 }
 
@@ -299,7 +309,7 @@ fn policy(
     mut fields: Fields<'_>,
     defaults: &Policy,
     default_eviction: Eviction,
-    explicit: ExplicitSettings,
+    explicit: &mut ExplicitSettings,
     upstreams: &DeclaredUpstreams,
 ) -> Option<(Policy, Place, Retention)> {
     if !fields.is_section {
@@ -312,6 +322,7 @@ fn policy(
         check_captures(pattern, &upstream.value, upstreams, fields.problems);
     }
     let warm = warm(&mut fields, pattern.as_ref());
+    read_recheck_interval(&mut fields, explicit);
     let retention = Retention {
         eviction: fields
             .choice("eviction", EVICTIONS)
@@ -323,7 +334,7 @@ fn policy(
     let spec = upstream
         .as_ref()
         .and_then(|name| upstreams.get(&name.value)?.1);
-    let parameters = parameters(fields, &defaults_for(spec, defaults, explicit));
+    let parameters = parameters(fields, &defaults_for(spec, defaults, *explicit));
     if let Some(upstream) = upstream.as_ref().filter(|_| is_own_maximum) {
         let bytes = parameters.max_value_bytes;
         check_max_value_bytes(bytes, &value_place, upstream, upstreams, problems);

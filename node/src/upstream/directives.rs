@@ -16,6 +16,8 @@ pub(crate) struct ExplicitSettings {
     pub(crate) stale_while_revalidate: bool,
     pub(crate) stale_if_error: bool,
     pub(crate) on_not_found: bool,
+    /// How long a fetch satisfies `no_cache` and `network_first` reads. Zero unless it is set.
+    pub(crate) min_recheck_interval: Duration,
 }
 
 /// Returns the times that the directives dictate. `None` leaves a time to the policy.

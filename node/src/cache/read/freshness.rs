@@ -29,7 +29,7 @@ use super::{
 use crate::{
     cache::Cache,
     error::Error,
-    policy::{Policy, Read, directives, rules::Rules},
+    policy::{Policy, Read, directives, millis, rules::Rules},
     refresh::is_due,
 };
 
@@ -80,9 +80,16 @@ impl Cache {
                 };
                 return Ok(answer::placeholder(policy, status));
             }
-            (live, Some(_)) if fetch.no_cache => Wait::Refetch(live),
+            (live, Some(_)) if fetch.no_cache && may_recheck(rules, key, live.as_ref(), now) => {
+                Wait::Refetch(live)
+            }
             (Some(live), Some(_)) if !is_young(&live) => Wait::Refetch(Some(live)),
-            (live, Some(policy)) if policy.read == Read::NetworkFirst => Wait::NetworkFirst(live),
+            (live, Some(policy))
+                if policy.read == Read::NetworkFirst
+                    && may_recheck(rules, key, live.as_ref(), now) =>
+            {
+                Wait::NetworkFirst(live)
+            }
             (Some(live), Some(policy))
                 if is_past_revalidation && self.must_revalidate(key, &live, policy) =>
             {
@@ -280,4 +287,22 @@ impl Cache {
             ..answer::stored(view, now, self.upstream_status(key, due, policy))
         }
     }
+}
+
+/// Returns whether `no_cache` or `network_first` may call the upstream: not while the stored value is
+/// fresh and was fetched within the policy's `min_recheck_interval`.
+fn may_recheck(rules: &Rules, key: &Key, live: Option<&View>, now: Millis) -> bool {
+    let is_fetched =
+        |view: &&View| view.origin() == v1::Origin::Fetched && view.phase(now) == Phase::Fresh;
+    let Some(view) = live.filter(is_fetched) else {
+        return true;
+    };
+    // `fetched_at` includes the origin's `Age`. An entry that has directives was last changed by its fetch.
+    let checked_at = if view.directives().is_some() {
+        view.changed_at()
+    } else {
+        view.timeline().fetched_at
+    };
+    let interval = rules.policy_set().explicit(key).min_recheck_interval;
+    now.saturating_sub(checked_at) >= millis(interval)
 }

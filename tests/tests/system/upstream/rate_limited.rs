@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::future::join_all;
-use holdfast_client::BreakerState;
+use holdfast_client::{BreakerState, Consistency};
 use holdfast_node::config::Config;
 use holdfast_tests::{
     cluster::Cluster,
@@ -15,7 +15,7 @@ use super::{
     outages::until_breaker,
     shards::{keys_of, three_leaders},
 };
-use crate::{in_process, users};
+use crate::{in_process, stored, users};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const FAILOVER: &str = "failover: {after: 1s}";
@@ -182,4 +182,28 @@ fn reload(cluster: &Cluster) -> anyhow::Result<()> {
         cluster.here(node)?.reload(config)?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn min_recheck_interval_bounds_no_cache_and_network_first() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::Answer(Answer::text("v").header("age", "900")));
+    let policy = ", ttl: 5h, read: network_first, min_recheck_interval: 10min, \
+                  soft_timeout: 60s, hard_timeout: 60s";
+    let setup = in_process().in_memory().extra(users(&origin, "", policy));
+    let cluster = setup.start().await?;
+    cluster.until_level(8).await?;
+    stored(&cluster.client(0), "user/1").await?;
+    for node in 0..3 {
+        let client = cluster.client(node);
+        let read = || client.get("user/1").consistency(Consistency::Linearizable);
+        read().await?;
+        read().no_cache().await?;
+    }
+    assert_eq!(origin.calls(), 1);
+
+    cluster.advance(Duration::from_secs(601)).await?;
+    cluster.client(1).get("user/1").no_cache().await?;
+    assert_eq!(origin.calls(), 2);
+    cluster.stop().await
 }
