@@ -118,6 +118,8 @@ cluster:
 #       ##       audience: https://api.example.com
 #       ##       ## One resource indicator or a list (RFC 8707).
 #       ##       resource: https://api.example.com
+#       ##       ## Nodes with the same credentials use one token. Set to false if tokens are bound to a network address.
+#       ##       share_token: true
 #       ##     ## Hawk request signing. A signed response must be valid. With verify: true, every response must be signed.
 #       ##     hawk:
 #       ##       id: holdfast

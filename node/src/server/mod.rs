@@ -220,6 +220,7 @@ impl Node {
         let opened = raft_threads.run(opening).await;
         let replicas = opened.map_err(|error| open_error(&config, error))?;
         replicas.configure_slot_rule(config.slot_rule());
+        shared.tokens.connect(&replicas);
 
         let rules = Rules::new(config.policies.clone(), upstreams).current();
         let refresher = Refresher::new(

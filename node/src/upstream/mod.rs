@@ -58,7 +58,7 @@ use self::{
     bodies::{BUDGET_BYTES, BodyBudget, BodyWorkers},
     file::{FileSpec, InvalidFile},
     grpc::{GrpcSpec, InvalidGrpc},
-    http::{HttpSpec, InvalidHttp, OwnListeners},
+    http::{HttpSpec, InvalidHttp, OwnListeners, auth::TokenExchange},
     limits::CallSlots,
     no_store::NoStoreTracker,
     postgres::{InvalidPostgres, PostgresSpec},
@@ -197,6 +197,7 @@ pub struct Shared {
     workers: BodyWorkers,
     /// The budget of each upstream for large bodies.
     body_bytes: u64,
+    pub(crate) tokens: Arc<TokenExchange>,
     /// By upstream name.
     allowances: Arc<Mutex<BTreeMap<String, Arc<CallAllowance>>>>,
     /// This node's share of the limits. Each upstream is built with its own.
@@ -231,6 +232,7 @@ pub struct Upstream {
     limits: Limits,
     share: Arc<Mutex<LimitShare>>,
     pub(crate) allowance: Arc<CallAllowance>,
+    pub(crate) tokens: Arc<TokenExchange>,
 }
 
 /// Every upstream of this node, by name.
@@ -308,6 +310,7 @@ impl Shared {
             system_roots: SystemRoots::default(),
             workers: BodyWorkers::default(),
             body_bytes: BUDGET_BYTES,
+            tokens: Arc::default(),
             allowances: Arc::default(),
             share: Arc::default(),
         }
@@ -370,6 +373,7 @@ impl Upstream {
             limits,
             share: shared.share.clone(),
             allowance: parts.allowance(),
+            tokens: shared.tokens.clone(),
             name,
         })
     }

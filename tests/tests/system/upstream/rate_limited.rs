@@ -1,6 +1,12 @@
-//! Upstreams that limit how often they may be called.
+//! Upstreams that limit how often they may be called, or how many tokens a client may have.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use anyhow::{Context, ensure};
 use futures::future::join_all;
@@ -205,5 +211,53 @@ async fn min_recheck_interval_bounds_no_cache_and_network_first() -> anyhow::Res
     cluster.advance(Duration::from_secs(601)).await?;
     cluster.client(1).get("user/1").no_cache().await?;
     assert_eq!(origin.calls(), 2);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaders_and_reloads_share_the_issuers_only_live_token() -> anyhow::Result<()> {
+    let (origin, issuer) = (Origin::start().await?, Origin::start().await?);
+    let live = Arc::new(AtomicU64::new(0));
+    let (issued, accepted) = (live.clone(), live.clone());
+    issuer.respond(Behaviour::compute(move |_, number| {
+        issued.store(number, Ordering::SeqCst);
+        Answer::json(format!(r#"{{"access_token": "t{number}"}}"#))
+    }));
+    origin.respond(Behaviour::by_request(move |request| {
+        let wanted = format!("Bearer t{}", accepted.load(Ordering::SeqCst));
+        if request.headers["authorization"] == wanted.as_str() {
+            Answer::text("v")
+        } else {
+            Answer::status(401)
+        }
+    }));
+    let secret = tempfile::NamedTempFile::new()?;
+    std::fs::write(&secret, "hunter2")?;
+    let rules = format!(
+        "secrets: {{s: {{file: {:?}}}}}\n\
+         upstreams: {{users: {{fetch_timeout: 60s, http: {{url: '{}', auth: {{oauth2: \
+         {{token_url: '{}', client_id: me, client_secret: '${{secret:s}}'}}}}}}}}}}\n\
+         policies: [{{match: 'user/*', upstream: users, ttl: 1h, hard_timeout: 60s}}]",
+        secret.path(),
+        origin.url("/{1}"),
+        issuer.url("/token"),
+    );
+    let mut cluster = three_leaders(rules).await?;
+    let keys = spread_keys(&cluster, 8).await?;
+    assert_eq!(read_all(&cluster, &keys[..6], PATIENCE).await, 6);
+    reload(&cluster)?;
+    assert_eq!(read_all(&cluster, &keys[6..12], PATIENCE).await, 6);
+    assert_eq!(issuer.calls(), 1);
+
+    // Each revocation costs one new token, with all nodes and with one of them gone.
+    for (keys, tokens) in [(&keys[12..18], 2), (&keys[18..], 3)] {
+        cluster.advance(Duration::from_secs(60)).await?;
+        live.store(0, Ordering::SeqCst);
+        if tokens == 3 {
+            cluster.stop_node(1).await?;
+        }
+        assert_eq!(read_all(&cluster, keys, PATIENCE).await, 6);
+        assert_eq!(issuer.calls(), tokens);
+    }
     cluster.stop().await
 }
