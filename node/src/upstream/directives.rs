@@ -23,7 +23,7 @@ pub(crate) struct ExplicitSettings {
 /// Returns the times that the directives dictate. `None` leaves a time to the policy.
 pub(crate) fn interpret(directives: &Directives, explicit: ExplicitSettings) -> CacheDirectives {
     let control = directives.cache_control.unwrap_or_default();
-    // `Expires` counts from `Date`, so the origin's clock need not be right.
+    // `Expires` counts from `Date`, which entries of earlier releases may lack.
     let expires_in = match (directives.expires_ms, directives.date_ms) {
         (Some(expires), Some(date)) => Some(expires.saturating_sub(date)),
         (expires, _) => expires.filter(|&expires| expires == 0),

@@ -1,4 +1,5 @@
-//! Parses `Cache-Control`, `Age`, `Expires` and validators as a shared cache (RFC 9111, RFC 5861).
+//! Parses `Cache-Control`, `Age`, `Date`, `Expires`, `Vary` and validators as a shared cache
+//! (RFC 9111, RFC 5861).
 //!
 //! Invalid input never extends a lifetime: an unparsable lifetime is zero (RFC 9111 §4.2.1).
 //! `private` is ignored, because the value goes only to the application that requested it.
@@ -17,19 +18,44 @@ use crate::upstream::{
 const SECONDS_MAX: u64 = 1 << 31;
 /// Longer validators are ignored, because they are stored with each entry.
 const VALIDATOR_BYTES_MAX: usize = 256;
+/// `Date` is rounded down to this, so a new response can appear this old.
+const DATE_RESOLUTION_MS: u64 = 1_000;
+
+/// When a request was sent and its response arrived, on this node's wall clock.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ExchangeTimes {
+    pub(crate) requested_ms: u64,
+    pub(crate) received_ms: u64,
+}
 
 /// Returns the response's caching instructions, before any policy is applied.
-pub(crate) fn parse(headers: &HeaderMap) -> CacheDirectives {
+///
+/// The age is that at the time of the request; the caller adds the duration of the fetch (RFC 9111
+/// §4.2.3). `Date` ages only a response that has a lifetime, so that the policy's `ttl` does not
+/// depend on the origin's clock.
+pub(crate) fn parse(headers: &HeaderMap, times: ExchangeTimes) -> CacheDirectives {
+    let directives = cache_directives(headers, times);
+    let said = interpret(&directives, ExplicitSettings::default());
+    let date_ms = directives.date_ms.filter(|_| said.lifetime.is_some());
+    let apparent_age_ms = date_ms.map_or(0, |date_ms| {
+        let latest_ms = date_ms.saturating_add(DATE_RESOLUTION_MS);
+        times.requested_ms.saturating_sub(latest_ms)
+    });
     CacheDirectives {
-        age: age(headers),
+        age: age(headers).max(Duration::from_millis(apparent_age_ms)),
         no_store: CacheControl::of(headers).no_store,
-        ..interpret(&cache_directives(headers), ExplicitSettings::default())
+        ..said
     }
 }
 
 /// Parses the headers that are stored with a value, so that a 304 can update them one by one.
-pub(super) fn cache_directives(headers: &HeaderMap) -> Directives {
-    let control = CacheControl::of(headers);
+pub(super) fn cache_directives(headers: &HeaderMap, times: ExchangeTimes) -> Directives {
+    let mut control = CacheControl::of(headers);
+    // `Vary: *` matches no later request, so every reuse needs validation (RFC 9111 §4.1).
+    control.no_cache |= varies_on_everything(headers);
+    let has_control = control.no_cache || headers.contains_key(header::CACHE_CONTROL);
+    // A response without `Date` is dated when it arrives (RFC 9110 §6.6.1).
+    let date = headers.get(header::DATE).and_then(date_ms);
     let max_age = if control.no_cache {
         Some(Duration::ZERO)
     } else {
@@ -43,14 +69,12 @@ pub(super) fn cache_directives(headers: &HeaderMap) -> Directives {
         has_s_maxage: control.shared_max_age.is_some(),
     };
     Directives {
-        cache_control: headers
-            .contains_key(header::CACHE_CONTROL)
-            .then_some(cache_control),
+        cache_control: has_control.then_some(cache_control),
         // An invalid date is in the past (RFC 9111 §5.3).
         expires_ms: headers
             .get(header::EXPIRES)
             .map(|expires| date_ms(expires).unwrap_or(0)),
-        date_ms: headers.get(header::DATE).and_then(date_ms),
+        date_ms: Some(date.unwrap_or(times.received_ms)),
         ends_in_ms: None,
     }
 }
@@ -200,6 +224,12 @@ fn age(headers: &HeaderMap) -> Duration {
     first.map_or(Duration::ZERO, |age| delta_seconds(age.trim()))
 }
 
+fn varies_on_everything(headers: &HeaderMap) -> bool {
+    let lines = headers.get_all(header::VARY).into_iter();
+    let mut names = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    names.any(|name| name.trim_ascii() == b"*")
+}
+
 fn date_ms(value: &HeaderValue) -> Option<u64> {
     let date = httpdate::parse_http_date(value.to_str().ok()?.trim()).ok()?;
     date.duration_since(UNIX_EPOCH).ok().map(millis)
@@ -208,6 +238,9 @@ fn date_ms(value: &HeaderValue) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Fri, 31 Dec 1999 23:59:00 GMT.
+    const NOW_MS: u64 = 946_684_740_000;
 
     fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
         let mut headers = HeaderMap::new();
@@ -219,7 +252,11 @@ mod tests {
     }
 
     fn said(pairs: &[(&str, &str)]) -> CacheDirectives {
-        parse(&headers(pairs))
+        let times = ExchangeTimes {
+            requested_ms: NOW_MS,
+            received_ms: NOW_MS,
+        };
+        parse(&headers(pairs), times)
     }
 
     fn control(line: &str) -> CacheDirectives {
@@ -260,8 +297,28 @@ mod tests {
             assert_eq!(said(&[("expires", wrong), date]).lifetime, secs(0));
             assert_eq!(said(&[("expires", wrong)]).lifetime, secs(0));
         }
-        assert_eq!(said(&[past]).lifetime, None);
-        assert_eq!(said(&[past, ("date", "now")]).lifetime, None);
+    }
+
+    #[test]
+    fn expires_without_date_counts_from_receipt() {
+        let past = ("expires", "Fri, 31 Dec 1999 23:00:00 GMT");
+        let future = ("expires", "Fri, 31 Dec 1999 23:59:59 GMT");
+        assert_eq!(said(&[past]).lifetime, secs(0));
+        assert_eq!(said(&[future]).lifetime, secs(59));
+        assert_eq!(said(&[future, ("date", "now")]).lifetime, secs(59));
+    }
+
+    #[test]
+    fn age_is_the_larger_of_the_header_and_the_apparent_age() {
+        let lifetime = ("cache-control", "max-age=600");
+        let old = ("date", "Fri, 31 Dec 1999 23:58:00 GMT");
+        let ahead = ("date", "Fri, 31 Dec 1999 23:59:59 GMT");
+        let age = |pairs: &[(&str, &str)]| said(pairs).age.as_secs();
+        assert_eq!(age(&[lifetime, old]), 59);
+        assert_eq!(age(&[lifetime, old, ("age", "7")]), 59);
+        assert_eq!(age(&[lifetime, old, ("age", "70")]), 70);
+        assert_eq!(age(&[lifetime, ahead]), 0);
+        assert_eq!(age(&[old]), 0);
     }
 
     #[test]

@@ -48,6 +48,7 @@ use self::{
     auth::{Auth, Credentials},
     client::{Client, OpenResponse},
     dial::Dialer,
+    freshness::ExchangeTimes,
     headers::HeaderTemplates,
     origin::Origin,
     proxy::Proxy,
@@ -125,6 +126,7 @@ struct FinalResponse {
     /// The credentials that the request was sent with.
     proof: Option<Credentials>,
     is_conditional: bool,
+    times: ExchangeTimes,
 }
 
 impl Http {
@@ -261,8 +263,13 @@ impl Http {
         let (mut policy, mut is_at_home) = (AddressPolicy::Configured, true);
         for _ in 0..=REDIRECTS_MAX {
             let auth = self.auth.as_ref().filter(|_| is_at_home);
+            let requested_ms = self.clock.wall_ms();
             let (answered, proof) =
                 Box::pin(self.send_authorized(&mut request, &policy, auth)).await?;
+            let times = ExchangeTimes {
+                requested_ms,
+                received_ms: self.clock.wall_ms(),
+            };
             let (response, connection) = &answered;
             let status = response.status();
             if !response::is_redirect(status) {
@@ -272,6 +279,7 @@ impl Http {
                     answered,
                     proof,
                     is_conditional: freshness::is_conditional(&request.headers),
+                    times,
                 };
                 return Box::pin(self.read_value(last, source)).await;
             }
@@ -342,13 +350,14 @@ impl Http {
             answered: (response, connection),
             proof,
             is_conditional,
+            times,
         } = last;
         let check = || {
             let checked = proof.map_or(Ok(None), |proof| proof.check(response.headers()));
             checked.map_err(|class| failure(class, BAD_SIGNATURE))
         };
-        let said = freshness::parse(response.headers());
-        let directives = Some(freshness::cache_directives(response.headers()));
+        let said = freshness::parse(response.headers(), times);
+        let directives = Some(freshness::cache_directives(response.headers(), times));
         let validators =
             source.and_then(|source| freshness::validators(response.headers(), source));
         let fetched = |content| Fetched {
