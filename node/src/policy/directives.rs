@@ -6,6 +6,8 @@
 //! | `s-maxage`                    | origin, then explicit policy  | origin, then explicit policy  |
 //! | anything else                 | origin, then policy           | origin, then policy           |
 
+use std::time::Duration;
+
 use holdfast_proto::peer::{CacheControl, Directives};
 
 use super::{ExplicitSettings, OriginHeaders, Policy, millis};
@@ -35,6 +37,7 @@ pub(crate) fn merge(stored: Directives, received: Directives) -> Directives {
         expires_ms,
         date_ms: expires_ms.and(received.date_ms.or(stored.date_ms)),
         ends_in_ms: received.ends_in_ms,
+        redirect_limit: None,
     }
 }
 
@@ -53,6 +56,24 @@ pub(crate) fn resolve(
             .filter(|&limit| millis(limit) < default_ms);
     }
     said
+}
+
+/// Shortens the lifetime, so that a value is fresh no longer than the redirects that led to it.
+pub(crate) fn limit_to_redirects(
+    said: &mut CacheDirectives,
+    received: &Directives,
+    policy: &Policy,
+) {
+    let limit = received
+        .redirect_limit
+        .filter(|_| policy.origin == OriginHeaders::Honour);
+    let Some(limit) = limit else { return };
+    let stated = limit.fresh_ms.map(Duration::from_millis);
+    let assumed = limit.is_limited_by_ttl.then_some(policy.ttl);
+    if let Some(remaining) = stated.into_iter().chain(assumed).min() {
+        let own = said.lifetime.unwrap_or(policy.ttl);
+        said.lifetime = Some(own.min(remaining.saturating_add(said.age)));
+    }
 }
 
 /// Returns whether a stale value may be served only after revalidation has failed.

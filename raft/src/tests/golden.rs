@@ -956,6 +956,7 @@ fn directives() -> peer::Directives {
         expires_ms: Some(1_800_000_060_000),
         date_ms: Some(1_800_000_000_000),
         ends_in_ms: Some(90_000),
+        redirect_limit: None,
     }
 }
 

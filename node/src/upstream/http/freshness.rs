@@ -6,8 +6,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use holdfast_proto::peer::{self, Directives, Validators};
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use holdfast_proto::peer::{self, Directives, RedirectLimit, Validators};
+use http::{
+    StatusCode,
+    header::{self, HeaderMap, HeaderName, HeaderValue},
+};
 
 use crate::upstream::{
     CacheDirectives,
@@ -75,7 +78,26 @@ pub(super) fn cache_directives(headers: &HeaderMap, times: ExchangeTimes) -> Dir
             .get(header::EXPIRES)
             .map(|expires| date_ms(expires).unwrap_or(0)),
         date_ms: Some(date.unwrap_or(times.received_ms)),
-        ends_in_ms: None,
+        ..Directives::default()
+    }
+}
+
+/// Narrows `limit` to the freshness of one more redirect. A permanent one without a lifetime does
+/// not expire (RFC 9110 §15.4.2).
+pub(super) fn add_redirect(limit: &mut RedirectLimit, status: StatusCode, said: &CacheDirectives) {
+    let lifetime = if said.no_store {
+        Some(Duration::ZERO)
+    } else {
+        said.lifetime
+    };
+    if let Some(lifetime) = lifetime {
+        let fresh_ms = millis(lifetime.saturating_sub(said.age));
+        limit.fresh_ms = Some(limit.fresh_ms.map_or(fresh_ms, |least| least.min(fresh_ms)));
+    } else if !matches!(
+        status,
+        StatusCode::MOVED_PERMANENTLY | StatusCode::PERMANENT_REDIRECT
+    ) {
+        limit.is_limited_by_ttl = true;
     }
 }
 
@@ -110,8 +132,17 @@ pub(super) fn make_conditional(known: &Validators, headers: &mut HeaderMap) {
     }
 }
 
-pub(super) fn is_conditional(headers: &HeaderMap) -> bool {
-    headers.contains_key(header::IF_NONE_MATCH) || headers.contains_key(header::IF_MODIFIED_SINCE)
+/// Returns whether a 304 is about the stored response (RFC 9111 §4.3.4). Tags are compared weakly,
+/// because a server that compresses weakens the tag of a 200 but not that of a 304.
+pub(super) fn confirms(known: &Validators, not_modified: &HeaderMap) -> bool {
+    let Some(sent) = validators(not_modified, known.source) else {
+        return true;
+    };
+    if sent.etag.is_empty() {
+        known.last_modified.is_empty() || sent.last_modified == known.last_modified
+    } else {
+        sent.etag.trim_start_matches("W/") == known.etag.trim_start_matches("W/")
+    }
 }
 
 /// The supported directives. If one is repeated, the first wins (RFC 9111 §4.2.1).

@@ -458,6 +458,7 @@ impl Refresher {
         if !can_revalidate {
             said.age = Duration::ZERO;
         }
+        directives::limit_to_redirects(&mut said, &received, round.policy);
         let (body, tags) = match fetched.content {
             Content::Unchanged => {
                 // "Not modified" is valid only in response to a conditional request.

@@ -2,6 +2,7 @@
 
 mod lifetimes;
 mod outages;
+mod redirects;
 mod status;
 mod withdrawal;
 
