@@ -132,6 +132,9 @@ cluster:
 #       # pointer: /data
 #       ## JSON fields to keep. A missing field fails the fetch. Default: all fields.
 #       select: [name, plan]
+#       ## JSON Pointers into the whole body. The fetch fails if any holds something other than null, false, 0, "", [] or {}.
+#       ## Default: a response to a POST fails if it has a non-empty top-level `errors` list. [] turns that off.
+#       # fail_if: [/error]
 #       ## Statuses whose body is a value: 200 to 299, except 206. Other statuses fail the fetch.
 #       accept_status: [200, 203]
 #       ## A body that ends only with its connection (HTTP/1.0, `Connection: close` without a length). allow: it is accepted,

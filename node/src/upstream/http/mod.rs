@@ -22,15 +22,19 @@ mod origin;
 mod pool;
 mod proxy;
 mod redirect;
+mod reported;
 mod request;
 mod spec;
 
 #[cfg(test)]
 mod tests;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    borrow::Cow,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -65,7 +69,7 @@ pub use self::{
 };
 pub use super::tls::Tls;
 use super::{
-    Content, FetchFailed, FetchParams, FetchResult, Fetched, Parts, Source,
+    Content, FetchFailed, FetchParams, FetchResult, Fetched, Parts, Source, Value,
     bodies::BodyWorkers,
     body,
     coding::Coding,
@@ -165,7 +169,9 @@ impl Http {
             select,
             ..
         } = &spec;
-        let settings = format!("{VALIDATORS_VERSION} {sent:?} {auth:?} {select:?} {pointer:?}");
+        let fail_if = spec.fail_if();
+        let settings =
+            format!("{VALIDATORS_VERSION} {sent:?} {auth:?} {select:?} {pointer:?} {fail_if:?}");
         let auth = auth.as_ref().map(|auth| Auth::new(auth, &spec, parts));
         Ok(Self {
             name: name.to_owned(),
@@ -464,27 +470,34 @@ impl Http {
             }
         }
         let spec = self.spec.clone();
-        let work = move || {
+        let work = move || -> Result<Value, (FailureClass, Cow<'static, str>)> {
             let _held = held;
             let body = coding
                 .decode(body, bytes_max)
                 .map_err(|class| match class {
-                    FailureClass::TooLarge => {
-                        (class, "the decompressed body exceeds max_body_bytes")
-                    }
-                    _ => (class, "the compressed body is truncated or corrupt"),
+                    FailureClass::TooLarge => (
+                        class,
+                        Cow::from("the decompressed body exceeds max_body_bytes"),
+                    ),
+                    _ => (
+                        class,
+                        Cow::from("the compressed body is truncated or corrupt"),
+                    ),
                 })?;
             if let Some(signed) = signed {
                 signed
                     .check(&body)
-                    .map_err(|class| (class, BAD_SIGNATURE))?;
+                    .map_err(|class| (class, Cow::from(BAD_SIGNATURE)))?;
             }
             // JSON is often served with another content type, or none.
             if is_close_delimited && !is_json && body::is_truncated_json(&body) {
                 return Err((
                     FailureClass::Incomplete,
-                    "the connection closed in the middle of a JSON body",
+                    "the connection closed in the middle of a JSON body".into(),
                 ));
+            }
+            if let Some(cause) = reported::error(&spec, &body) {
+                return Err((FailureClass::Malformed, cause.into()));
             }
             let value = match &spec.pointer {
                 Some(pointer) => body::value_at(pointer, body, &spec.select),
@@ -492,9 +505,12 @@ impl Http {
             };
             value.map_err(|class| match class {
                 FailureClass::MissingField => {
-                    (class, "a field in `pointer` or `select` is missing")
+                    (class, "a field in `pointer` or `select` is missing".into())
                 }
-                _ => (class, "the body is truncated or not the expected JSON"),
+                _ => (
+                    class,
+                    "the body is truncated or not the expected JSON".into(),
+                ),
             })
         };
         match self.workers.run(work_bytes, work).await {

@@ -5,6 +5,7 @@ mod close_delimited;
 mod connections;
 pub(crate) mod daemons;
 mod proxy;
+mod reported_errors;
 
 use std::{
     sync::{
