@@ -204,6 +204,9 @@ cluster:
 #       ## Default: from the extension (.csv .html .json .txt .xml .yaml), otherwise none. JSON files must be valid
 #       ## JSON.
 #       content_type: application/json
+#       ## A file that is written in place is not read until its writer closes it, or this long after the write began.
+#       ## At most 1d. 0s reads it at once.
+#       close_timeout: 1min
 #   sessions:
 #     ## Strings in Redis or Valkey. The server is only read, and may be a replica. Cluster and Sentinel are
 #     ## unsupported.

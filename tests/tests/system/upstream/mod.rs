@@ -2,6 +2,7 @@
 
 pub(crate) mod auth;
 pub(crate) mod file;
+pub(crate) mod file_writers;
 pub(crate) mod grpc;
 pub(crate) mod http;
 pub(crate) mod http_requests;
