@@ -118,6 +118,13 @@ impl ConnectOptions {
         })
     }
 
+    /// Limits each host to an equal share of `total`, so that a host that accepts the connection
+    /// and stays silent leaves time for the others.
+    pub fn share_timeout(&mut self, total: Duration) {
+        let share = total / u32::try_from(self.hosts.len()).unwrap_or(u32::MAX);
+        self.host_timeout = Some(self.host_timeout.map_or(share, |own| own.min(share)));
+    }
+
     /// Returns whether there is exactly one IP address to try.
     pub fn is_single_address(&self) -> bool {
         matches!(&self.hosts[..], [host] if host.ip.is_some())

@@ -29,6 +29,7 @@ impl Dialer {
         if let Some(password) = password {
             options.session.password(password);
         }
+        options.share_timeout(bounds.connect_timeout);
         let addresses = if options.is_single_address() {
             1
         } else {

@@ -138,3 +138,20 @@ async fn target_session_attrs_selects_the_host() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn silent_host_leaves_time_for_the_next() -> anyhow::Result<()> {
+    let database = Database::with("").await?;
+    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let (silent, server) = (listener.local_addr()?, database.server.address());
+    let timeouts = ", connect_timeout: 6s, fetch_timeout: 1min";
+    let yaml = database
+        .users("query: \"SELECT 7\", result: value", timeouts, "")
+        .replace(
+            &format!("{server}/postgres"),
+            &format!("{silent},{server}/postgres?connect_timeout=6"),
+        );
+    let source = database.source_by(&Clock::system(), &yaml)?;
+    assert_eq!(text(&source, "").await?.0, "7");
+    Ok(())
+}
