@@ -39,6 +39,11 @@ impl Batch {
         keys: 1,
         wait: Duration::ZERO,
     };
+    /// An explicit `batch_size: 1`: one call per key, which may have the form of a batch.
+    pub(crate) const OF_ONE: Self = Self {
+        keys: 1,
+        wait: Self::WAIT,
+    };
     pub const WAIT: Duration = Duration::from_millis(20);
 }
 

@@ -313,6 +313,7 @@ fn parse_limit(text: &str) -> Result<Rate, String> {
 
 fn batch(fields: &mut Fields<'_>) -> Batch {
     let place = fields.value_place("batch_buffer_timeout");
+    let has_size = fields.has("batch_size");
     let keys: usize = fields.count("batch_size", BATCH_KEYS_MAX).unwrap_or(1);
     let wait = fields.duration("batch_buffer_timeout", Duration::ZERO..=BATCH_WAIT_MAX);
     if wait.is_some() && keys == 1 {
@@ -320,6 +321,7 @@ fn batch(fields: &mut Fields<'_>) -> Batch {
         fields.report(&place, "batch_buffer_timeout", reason);
     }
     match keys {
+        1 if has_size => Batch::OF_ONE,
         1 => Batch::NONE,
         keys => Batch {
             keys,

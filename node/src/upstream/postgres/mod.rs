@@ -155,7 +155,7 @@ impl Postgres {
         let query = |statement: &Statement, shape| Query {
             statement: statement.clone(),
             shape,
-            is_batch: parts.limits.batch.keys > 1,
+            batch: parts.limits.batch,
             bytes_max: spec.bounds.max_body_bytes,
             transaction: ReadTransaction::new(spec.bounds.fetch_timeout),
         };
