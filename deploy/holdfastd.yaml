@@ -248,12 +248,18 @@ cluster:
 #       ## row, as bytes for bytea and as text otherwise. For row and value, no row or NULL means "not found", and
 #       ## several rows fail the fetch.
 #       result: rows
-#       ## A cheap query with the same parameters. While its result is unchanged, the main query is skipped.
+#       ## A cheap query with the same parameters. While its result is unchanged, the main query is skipped, except
+#       ## after a notification, an invalidation or an explicit refresh.
 #       # version_query: SELECT max(updated_at) FROM users WHERE id = $1
 #       ## A channel whose payloads are changed keys: SELECT pg_notify('users_changed', 'user/7/plan')
 #       ## Needs the primary, directly or through session pooling. Each node tests this with a notification on the channel
 #       ## holdfast_listen_probe, and logs a warning if it does not arrive.
+#       ## With `listen` or `listen_tags`, queries go to the primary, never to a standby that may lag.
 #       # listen: users_changed
+#       ## A channel whose payloads are tags. Every entry with the tag is invalidated.
+#       # listen_tags: user_tags_changed
+#       ## Where to listen, if `url` is a transaction pooler or a standby. It shares `password` and `tls`. Default: `url`.
+#       # listen_url: postgres://holdfast@primary.example.com:5432/app
 ##   ## Config vars of a Heroku app, as a JSON object. Variables that are not listed never leave the node.
 ##   shop:
 ##     heroku:

@@ -168,6 +168,8 @@ pub enum ChangeEvent {
     Subscribed,
     /// The value of this key changed at the upstream.
     Changed(Key),
+    /// The values with this tag changed at the upstream. It must be a valid tag.
+    TagChanged(String),
 }
 
 /// The result of a fetch, with the cache directives of an HTTP response.

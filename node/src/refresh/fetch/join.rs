@@ -173,6 +173,8 @@ impl JoinRequest<'_> {
             let is_called = waiter.is_called();
             if let Some(FetchReport { outcome, times }) = waiter.report()
                 && self.need.is_met_by(&outcome, is_called)
+                // The flight chose to send validators before this request joined it.
+                && !(self.need == Need::Newest && waiter.is_conditional())
                 && let Some(outcome) = self.validate(outcome, asked_at).await
             {
                 return Some(FetchReport { outcome, times });

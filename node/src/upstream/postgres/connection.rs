@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use holdfast_postgres::{ConnectError, Connection, Connector};
+use holdfast_postgres::{ConnectError, ConnectOptions, Connection, Connector};
 use rustls::sign::CertifiedKey;
 use tokio_postgres::{CancelToken, Client};
 
@@ -21,11 +21,11 @@ impl Dialer {
     /// Certificates in `tls` take precedence over those that the URL names.
     pub(super) fn new(
         spec: &PostgresSpec,
-        password: Option<String>,
+        mut options: ConnectOptions,
+        password: Option<&str>,
         parts: Parts<'_>,
     ) -> Result<Self, rustls::Error> {
         let (tls, bounds) = (&spec.tls, spec.bounds);
-        let mut options = spec.server.0.clone();
         if let Some(password) = password {
             options.session.password(password);
         }

@@ -3,7 +3,7 @@
 //! ```text
 //! fetch_batch ─► parameters ─► sessions ─┬─ version_query: same version ─► unchanged
 //!                                        └─ query ─► one result per key
-//! changes ─► LISTEN ─► keys
+//! changes ─► LISTEN ─► keys and tags
 //! ```
 //! Keys are always bound as parameters, never put into SQL text. Queries are read-only, and a
 //! cancelled call is cancelled on the server too.
@@ -13,6 +13,7 @@ mod connection;
 mod failure;
 mod parameters;
 mod query;
+mod route;
 mod server;
 mod sessions;
 mod statement;
@@ -32,11 +33,11 @@ use http::HeaderMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
-    changes::{ListenProblem, Listener},
-    connection::Dialer,
+    changes::{Channels, ListenProblem, Listener},
     failure::CallError,
     parameters::TextParam,
     query::{KeyResult, Query},
+    route::Routes,
     sessions::{PooledSession, SessionPool},
     transaction::ReadTransaction,
 };
@@ -74,6 +75,10 @@ pub struct PostgresSpec {
     pub version_query: Option<Statement>,
     /// The channel whose payloads are keys that have changed.
     pub listen: Option<String>,
+    /// The channel whose payloads are tags that have changed.
+    pub listen_tags: Option<String>,
+    /// The server to listen to, if `server` is a transaction pooler or a standby.
+    pub listen_server: Option<Server>,
     pub bounds: Bounds,
 }
 
@@ -94,9 +99,9 @@ struct Postgres {
     version_query: Option<Query>,
     /// Hash of the server and queries. It is stored, so their `Debug` output must not change.
     config_hash: u64,
-    listen: Option<String>,
+    channels: Channels,
     listen_problem: ListenProblem,
-    dialer: Arc<Dialer>,
+    routes: Arc<Routes>,
     sessions: Arc<SessionPool>,
     /// Consecutive failed calls.
     failures: AtomicU64,
@@ -149,9 +154,7 @@ impl Kind for PostgresSpec {
 
 impl Postgres {
     fn new(spec: &PostgresSpec, parts: Parts<'_>) -> Result<Self, InvalidPostgres> {
-        let password = spec.password.as_ref();
-        let password = password.map(|password| password.fill_password(parts.secrets));
-        let dialer = Arc::new(Dialer::new(spec, password.transpose()?, parts)?);
+        let routes = Arc::new(Routes::new(spec, parts)?);
         let query = |statement: &Statement, shape| Query {
             statement: statement.clone(),
             shape,
@@ -166,14 +169,17 @@ impl Postgres {
             query: query(&spec.query, spec.result),
             version_query: spec.version_query.as_ref().map(|of| query(of, Shape::Rows)),
             config_hash: xxh3_64(format!("{settings:?}").as_bytes()),
-            listen: spec.listen.clone(),
+            channels: Channels {
+                keys: spec.listen.clone(),
+                tags: spec.listen_tags.clone(),
+            },
             listen_problem: ListenProblem::default(),
             sessions: Arc::new(SessionPool::new(
-                dialer.clone(),
+                routes.clone(),
                 parts.limits.max_concurrent,
                 parts.shared.clock.clone(),
             )),
-            dialer,
+            routes,
             failures: AtomicU64::new(0),
         })
     }
@@ -289,16 +295,16 @@ impl BatchSource for Postgres {
         let keys = self.change_events()?.filter_map(|event| {
             std::future::ready(match event {
                 ChangeEvent::Changed(key) => Some(key),
-                ChangeEvent::Subscribed => None,
+                ChangeEvent::Subscribed | ChangeEvent::TagChanged(_) => None,
             })
         });
         Some(keys.boxed())
     }
 
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
-        let channel = self.listen.clone()?;
-        let (dialer, problem) = (self.dialer.clone(), self.listen_problem.clone());
-        let listener = Listener::new(self.name.clone(), channel, dialer, problem);
+        self.channels.names().next()?;
+        let (routes, problem) = (self.routes.clone(), self.listen_problem.clone());
+        let listener = Listener::new(self.name.clone(), self.channels.clone(), routes, problem);
         Some(listener.events().boxed())
     }
 

@@ -58,10 +58,11 @@ impl View {
     }
 
     /// Returns whether the last change was an invalidation. That moves the refresh point to the time
-    /// of the change or earlier, whereas storing a value puts it later. An invalidation by tag or
-    /// prefix counts once it is settled.
+    /// of the change or earlier, whereas storing a value puts it later. A barrier that is not
+    /// settled yet shows in the revision.
     pub fn is_invalidated(&self) -> bool {
         self.head.timeline.refresh_at <= self.head.changed_at
+            || self.head.changed != self.entry.head().changed
     }
 
     /// Returns the record with the effects of barriers, for loading into a transaction's overlay.

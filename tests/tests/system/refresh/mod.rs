@@ -4,6 +4,7 @@ pub(crate) mod efficiency;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod failover_clients;
 pub(crate) mod fairness;
+mod known_changes;
 pub(crate) mod negative;
 pub(crate) mod origin_headers;
 #[cfg(feature = "rocksdb")]

@@ -403,15 +403,18 @@ impl Refresher {
         let of_policy = matched.tags(key).ok_or(FailureClass::Refused)?;
         let span = trace::part(|| upstream.span());
         let headers = span.in_scope(trace::headers);
+        // Before the check for a gap, which fences the flights that are already marked.
+        round.flight.called();
         // A 304 keeps the stored tags, so revalidate only if they still match the policy's.
         let stored = round.stored;
         let known = stored
+            .filter(|stored| !self.needs_full_fetch(round, stored))
             .filter(|stored| stored.tags().to_vec().starts_with(&of_policy))
             .filter(|stored| round.can_apply_not_modified(stored))
             .and_then(View::validators)
             .map(|known| tags::marked(&known, &of_policy));
         let (began, asked_at) = (self.clock.monotonic(), round.flight.replica.now());
-        round.flight.called();
+        round.flight.set_conditional(known.is_some());
         let call = upstream.fetch_with_directives(FetchParams {
             key,
             captures: matched.captures.as_slice(),
@@ -488,6 +491,14 @@ impl Refresher {
             took: took_in_log_time,
             answered_at,
         })
+    }
+
+    /// Returns whether the value is known or suspected to have changed. Validators can miss a change,
+    /// as a `version_query` does if an update leaves its column alone.
+    fn needs_full_fetch(&self, round: &FetchAttempt<'_>, stored: &View) -> bool {
+        round.flight.need() == Need::Newest
+            || stored.is_invalidated()
+            || self.may_have_changed(&round.policy.upstream, &round.flight.key, stored)
     }
 
     /// Records whether `no-store` cancels a `stale_if_error` that the operator has asked for.

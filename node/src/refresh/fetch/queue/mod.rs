@@ -704,6 +704,10 @@ impl Flight {
         self.reporter.called();
     }
 
+    pub(crate) fn set_conditional(&self, is_conditional: bool) {
+        self.reporter.set_conditional(is_conditional);
+    }
+
     /// Starts an attempt, which serves every request so far. Returns the applied revision: any later
     /// change to the key wins over the fetched value.
     pub(crate) fn begin_attempt(&self) -> Revision {

@@ -3,6 +3,7 @@
 
 mod batch_of_one;
 mod gaps;
+mod notified;
 mod pooled;
 mod served;
 mod urls;

@@ -58,7 +58,7 @@ async fn not_modified_replaces_only_the_headers_it_carries() -> anyhow::Result<(
     for (name, _, _, fresh, stale) in cases {
         let key = format!("user/{name}");
         for _ in 0..2 {
-            client.refresh(key.as_str()).wait().await?;
+            client.get(key.as_str()).no_cache().await?;
             let request = origin.last_request().context("a request")?;
             ensure!(request.headers.contains_key("if-none-match"), "{name}");
             let answer = read(&client, &key).await?;

@@ -1,0 +1,112 @@
+//! Chooses the server for each connection.
+//!
+//! Notifications come from the primary. A standby may not have the notified change yet, and its old
+//! row would count as fresh. A miss or an ordinary refresh can follow a notification too, so with
+//! notifications all queries go to the primary.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use holdfast_postgres::{ConnectError, ConnectOptions, Connection};
+use tokio_postgres::Client;
+
+use super::{InvalidPostgres, PostgresSpec, Server, connection::Dialer, failure::CallError};
+use crate::upstream::Parts;
+
+/// The servers of one upstream.
+#[derive(Debug)]
+pub(super) struct Routes {
+    /// `url`; with notifications, only its primary.
+    main: Arc<Dialer>,
+    /// The primary of `listen_url`.
+    direct: Option<Arc<Dialer>>,
+    /// With notifications, `url` as it is configured. It serves until the first subscription, since
+    /// there may be no primary to listen to.
+    fallback: Option<Arc<Dialer>>,
+    has_several_hosts: bool,
+    has_subscribed: AtomicBool,
+}
+
+/// A new connection for queries.
+pub(super) struct RoutedConnection {
+    pub(super) client: Client,
+    pub(super) connection: Connection,
+    pub(super) dialer: Arc<Dialer>,
+}
+
+impl Routes {
+    pub(super) fn new(spec: &PostgresSpec, parts: Parts<'_>) -> Result<Self, InvalidPostgres> {
+        let password = spec.password.as_ref();
+        let password = password.map(|password| password.fill_password(parts.secrets));
+        let password = password.transpose()?;
+        let dialer = |options: ConnectOptions| {
+            Dialer::new(spec, options, password.as_deref(), parts).map(Arc::new)
+        };
+        let primary = |server: &Server| dialer(server.0.clone().pinned_to_primary());
+        let configured = dialer(spec.server.0.clone())?;
+        let (main, direct, fallback) = if spec.listen.is_some() || spec.listen_tags.is_some() {
+            let direct = spec.listen_server.as_ref().map(primary).transpose()?;
+            (primary(&spec.server)?, direct, Some(configured))
+        } else {
+            (configured, None, None)
+        };
+        Ok(Self {
+            main,
+            direct,
+            fallback,
+            has_several_hosts: spec.server.0.has_several_hosts(),
+            has_subscribed: AtomicBool::new(false),
+        })
+    }
+
+    /// Returns the dialer of the server to listen to.
+    pub(super) fn listening(&self) -> &Arc<Dialer> {
+        self.direct.as_ref().unwrap_or(&self.main)
+    }
+
+    /// Records that notifications arrive, which rules out standbys from now on.
+    pub(super) fn subscribed(&self) {
+        self.has_subscribed.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns whether a connection that `dialer` opened may still run queries.
+    pub(super) fn allows(&self, dialer: &Arc<Dialer>) -> bool {
+        let fallback = self.fallback.as_ref();
+        let is_fallback = fallback.is_some_and(|fallback| Arc::ptr_eq(fallback, dialer));
+        !is_fallback || !self.has_subscribed.load(Ordering::SeqCst)
+    }
+
+    /// Opens a connection for queries. If every route fails, the error is that of `url`.
+    pub(super) async fn connect(&self) -> Result<RoutedConnection, CallError> {
+        let error = match open(&self.main).await {
+            Ok(opened) => return Ok(opened),
+            Err(error) => error,
+        };
+        let may_have_standby = self.has_several_hosts
+            || matches!(error, CallError::Connect(ConnectError::NoMatchingHost));
+        if !may_have_standby {
+            return Err(error);
+        }
+        for dialer in [&self.direct, &self.fallback] {
+            if let Some(dialer) = dialer
+                && self.allows(dialer)
+                && let Ok(opened) = open(dialer).await
+                && self.allows(dialer)
+            {
+                return Ok(opened);
+            }
+        }
+        Err(error)
+    }
+}
+
+async fn open(dialer: &Arc<Dialer>) -> Result<RoutedConnection, CallError> {
+    let (client, connection) = dialer.dial().await?;
+    Ok(RoutedConnection {
+        client,
+        connection,
+        dialer: dialer.clone(),
+    })
+}
