@@ -393,7 +393,8 @@ reads:
   session_wait: 100ms
 
 ## Failover mode keeps reads working on a node that has lost its leader, for example with the voters' region. The node
-## serves sessions that are ahead of it, marked as stale, and fetches missing and stale keys itself without storing them.
+## serves sessions that are ahead of it, marked as stale, and fetches missing and stale keys itself. A returning leader
+## stores those values as stale.
 failover:
   ## The time without a leader after which the mode begins: 1s to 1d. Default: the mode is off.
   # after: 10s

@@ -56,6 +56,7 @@ impl Cache {
         let is_failing_over = policy.is_some() && self.refresher.is_failing_over(&shard.replica);
         let uses_overlay = is_failing_over && fetch.allows_overlay;
         let may_fetch = uses_overlay || !is_failing_over;
+        let view = view.map(|view| self.refresher.with_known_changes(&shard.replica, key, view));
         let view = if uses_overlay {
             self.refresher.overlaid(&shard.replica, key).or(view)
         } else {

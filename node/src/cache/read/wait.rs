@@ -147,7 +147,11 @@ impl Cache {
             return Ok(Some(view));
         }
         let result = read.replica.read(read.key).await;
-        result.map_err(|error| Error::disk(&error))
+        let stored = result.map_err(|error| Error::disk(&error))?;
+        Ok(stored.map(|view| {
+            self.refresher
+                .with_known_changes(read.replica, read.key, view)
+        }))
     }
 
     /// Waits for the upstream, and serves the stored value if that fails.

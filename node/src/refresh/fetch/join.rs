@@ -6,6 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures::FutureExt;
 use holdfast_proto::{Key, Revision};
 use holdfast_raft::{Deadline, Leader, ReadRequirement, Replica};
 use tokio_util::sync::CancellationToken;
@@ -38,6 +39,20 @@ impl Refresher {
     ) -> FetchReport {
         let Some(replica) = self.replicas.of_key(key) else {
             return FetchOutcome::NotLeading.into();
+        };
+        if need == Need::IfDue
+            && self.has_outage()
+            && let Ok(Some(revision)) = deadline
+                .limit(self.hand_back_key(replica, key).boxed())
+                .await
+        {
+            return FetchOutcome::Committed { revision }.into();
+        }
+        // The leader would confirm the stored value without a call.
+        let need = if !self.is_failing_over(replica) && self.awaits_handback(replica, key).await {
+            Need::Newest
+        } else {
+            need
         };
         let called = CancellationToken::new();
         let is_local = || allows_overlay && self.is_failing_over(replica);

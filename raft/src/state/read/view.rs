@@ -65,6 +65,13 @@ impl View {
             || self.head.changed != self.entry.head().changed
     }
 
+    /// Returns the view as an invalidation at `at` would leave it, but with its revisions unchanged.
+    pub fn invalidated(mut self, at: Millis) -> Self {
+        self.head.timeline = self.head.timeline.invalidated(at);
+        self.head.changed_at = self.head.changed_at.max(at);
+        self
+    }
+
     /// Returns the record with the effects of barriers, for loading into a transaction's overlay.
     pub fn record(&self) -> EntryRecord {
         EntryRecord {

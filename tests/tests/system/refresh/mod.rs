@@ -4,6 +4,8 @@ pub(crate) mod efficiency;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod failover_clients;
 pub(crate) mod fairness;
+#[cfg(feature = "rocksdb")]
+mod handback;
 mod known_changes;
 pub(crate) mod negative;
 pub(crate) mod origin_headers;

@@ -60,7 +60,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// 0: the value has arrived, and a commit takes only a few milliseconds.
 const COMMIT_WAIT_MIN: Duration = Duration::from_millis(20);
 /// The feature level that has `Directives` and `Withdrawn`.
-const DIRECTIVES_SINCE_LEVEL: u32 = 8;
+pub(in crate::refresh) const DIRECTIVES_SINCE_LEVEL: u32 = 8;
 
 /// Releases a running flight's slot and its claim on the key, however the flight ends.
 struct FlightGuard<'a> {
@@ -131,6 +131,9 @@ impl Refresher {
     pub(crate) fn refetch_changed(self: &Arc<Self>, key: &Key) {
         let rules = self.rules.load();
         if let (Some(policy), Some(replica)) = (rules.policy(key), self.replicas.of_key(key)) {
+            if self.is_failing_over(replica) {
+                return self.refetch_into_overlay(replica, key, policy);
+            }
             self.request_refresh_with(policy, replica, key, FetchCause::Requested, Need::Newest);
         }
     }

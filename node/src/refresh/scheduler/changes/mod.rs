@@ -1,8 +1,8 @@
 //! Applies change notifications from upstreams: a changed key is invalidated and refetched, and a
 //! changed tag is invalidated. The invalidation is replicated, so that any later fetch is in full.
 //!
-//! Every node listens, and the leader of the key's shard acts. Notifications that were missed or
-//! could not be applied are made up for by [`recovery`].
+//! Every node listens, and the leader of the key's shard acts, as does a node in failover mode.
+//! Notifications that were missed or could not be applied are made up for by [`recovery`].
 
 mod recovery;
 
@@ -98,6 +98,7 @@ impl Refresher {
         replica: Arc<Replica>,
         event: ChangeEvent,
     ) -> bool {
+        self.note_event(&upstream, &replica, &event).await;
         match event {
             ChangeEvent::Subscribed => false,
             ChangeEvent::Changed(key) => self.apply_change(&upstream, &key).await,

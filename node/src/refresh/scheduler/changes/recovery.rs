@@ -22,7 +22,7 @@ use super::CONCURRENT_INVALIDATIONS;
 use crate::{
     policy::{Policy, rules::Rules},
     refresh::{
-        Failure, FetchOutcome, Need, Refresher,
+        Failure, FetchOutcome, Need, Refresher, covering_prefixes,
         fetch::queue::{FetchCause, FetchQueue, FlightRequest},
     },
 };
@@ -272,13 +272,7 @@ impl GapRecovery {
     /// Returns disjoint prefixes that cover all keys of the upstream.
     fn prefixes(&self) -> Vec<Bytes> {
         let policies = self.rules.policies();
-        let policies = policies.filter(|policy| policy.upstream == *self.queue.upstream());
-        let mut prefixes: Vec<Bytes> = policies
-            .map(|policy| policy.pattern.literal_prefix().into())
-            .collect();
-        prefixes.sort();
-        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
-        prefixes
+        covering_prefixes(policies.filter(|policy| policy.upstream == *self.queue.upstream()))
     }
 }
 
