@@ -19,6 +19,7 @@ use crate::{
         Eviction, ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy,
         Priority, Read, Refresh, Retention,
         accept::{AcceptRules, MediaRange, OnEmpty},
+        cover_index::CoverIndex,
         default_retry_base,
         glob::Glob,
     },
@@ -115,10 +116,12 @@ const DAY: Duration = Duration::from_secs(86_400);
 const MILLISECOND: Duration = Duration::from_millis(1);
 const YEAR: Duration = Duration::from_secs(31_557_600);
 const RETRY_MULTIPLIER_MAX: f64 = 100.0;
-/// A read tries the policies one by one.
+/// A read tries the policies that share a literal prefix one by one.
 const POLICIES_MAX: usize = 10_000;
 /// More are not kept in a configuration.
 const WARM_MAX: usize = 10_000;
+/// How many upstreams an error lists.
+const NAMES_SHOWN_MAX: usize = 20;
 /// A smaller quota holds hardly an entry, and is probably a size with the wrong unit.
 const QUOTA_BYTES_MIN: u64 = 1 << 10;
 
@@ -153,13 +156,12 @@ pub(super) fn policies(
             Some((policy, place, (explicit, retention)))
         })
         .collect();
+    let index = CoverIndex::of(read.iter().map(|(policy, ..)| &policy.pattern));
     for (at, (policy, place, _)) in read.iter().enumerate() {
-        let covering = read[..at]
-            .iter()
-            // Policies from the command line are meant to shadow the file's.
-            .filter(|(_, place, _)| !matches!(place, Place::Flag(_)))
-            .find(|(earlier, ..)| earlier.pattern.covers(&policy.pattern));
-        if let Some((earlier, earlier_place, _)) = covering {
+        // Policies from the command line are meant to shadow the file's.
+        let counts = |earlier: usize| !matches!(read[earlier].1, Place::Flag(_));
+        if let Some(covering) = index.first_covering(at, counts) {
+            let (earlier, earlier_place, _) = &read[covering];
             let reason = format!(
                 "`{}` can never match: the earlier policy `{}` ({earlier_place}) matches all of its keys; put the more specific policy first",
                 policy.pattern, earlier.pattern
@@ -569,11 +571,14 @@ fn find_upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, 
     }
     let declared = upstreams
         .names()
+        .take(NAMES_SHOWN_MAX)
         .map(|name| format!("`{name}`"))
         .collect::<Vec<_>>()
         .join(", ");
     let declared = if declared.is_empty() {
         "no upstream is declared".to_owned()
+    } else if upstreams.names().nth(NAMES_SHOWN_MAX).is_some() {
+        format!("the declared upstreams include {declared}")
     } else {
         format!("the declared upstreams are {declared}")
     };

@@ -4,6 +4,7 @@
 //! and upstream latency are passed in as arguments.
 
 pub mod accept;
+pub(crate) mod cover_index;
 pub(crate) mod directives;
 pub mod glob;
 mod prefix_index;

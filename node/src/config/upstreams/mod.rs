@@ -9,7 +9,12 @@ mod http;
 mod postgres;
 mod redis;
 
-use std::{collections::BTreeSet, ops::RangeInclusive, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    path::PathBuf,
+    time::Duration,
+};
 
 use holdfast_proto::{limits::FETCH_TIMEOUT_MAX, peer::CallQuota};
 
@@ -104,9 +109,9 @@ const BURST_MAX: u64 = 1_000_000_000;
 const BATCH_KEYS_MAX: u64 = 1_000;
 const BATCH_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The declared upstreams, including invalid ones.
+/// The declared upstreams, including invalid ones, and their positions by name.
 #[derive(Default)]
-pub(super) struct DeclaredUpstreams(Vec<DeclaredUpstream>);
+pub(super) struct DeclaredUpstreams(Vec<DeclaredUpstream>, BTreeMap<String, usize>);
 
 struct DeclaredUpstream {
     name: Located<String>,
@@ -136,10 +141,8 @@ impl DeclaredUpstreams {
 
     /// Returns `None` if it is not declared. The spec is `None` if it is invalid.
     pub(super) fn get(&self, name: &str) -> Option<(&Place, Option<&Spec>)> {
-        self.0
-            .iter()
-            .find(|declared| declared.name.value == name)
-            .map(|declared| (&declared.name.place, declared.spec.as_ref()))
+        let declared = &self.0[*self.1.get(name)?];
+        Some((&declared.name.place, declared.spec.as_ref()))
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
@@ -190,6 +193,7 @@ pub(super) fn upstreams(
         let scopes = [("cluster", false), ("node", true)];
         let is_per_node = fields.choice("limits_per", &scopes).unwrap_or(false);
         let (spec, limits) = upstream(&name, &place, fields, region, secrets, problems);
+        declared.1.insert(name.clone(), declared.0.len());
         let name = Located { value: name, place };
         declared.0.push(DeclaredUpstream {
             name,
