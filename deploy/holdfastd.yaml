@@ -273,7 +273,7 @@ cluster:
 ##       proxy: http://proxy.example.com:3128
 
 ## Defaults for all policies. Accepts every policy key except match, upstream, leases, warm, tags and
-## max_bytes. Its `eviction` also applies to keys that match no policy.
+## max_bytes. Its `eviction` and `max_value_bytes` also apply to keys that match no policy.
 # policy_defaults:
 #   stale_if_error: 30d
 
@@ -352,15 +352,19 @@ cluster:
 #     ## How to treat an empty body. store: as a value. keep_old: as a failure if a value is stored. error: as a
 #     ## failure.
 #     on_empty: store
-#     ## The largest value to store, at most 8MiB. A larger fetched value is only returned to the waiting readers.
+#     ## The largest value to store, at most 8MiB. A client's larger value is refused, and a larger fetched value is
+#     ## only returned to the waiting readers.
 #     max_value_bytes: 1MiB
 #     ## Which entries may be evicted when the disk or max_bytes is full, least recently read first. refetchable: values
-#     ## from an upstream or a lease. all: also values that clients Set. never: none. A policy that sets only eviction or
-#     ## max_bytes needs no upstream.
+#     ## from an upstream or a lease. all: also values that clients Set. never: none. A policy that sets only eviction,
+#     ## max_bytes or max_value_bytes needs no upstream.
 #     eviction: refetchable
 #     ## A quota on all matching entries: their keys, values and 64 bytes each. If nothing can be evicted, new keys are
 #     ## rejected. Default: none.
 #     # max_bytes: 10GiB
+#     ## default: the policy matches only keys of Redis database 0, which the other protocols use. all: its eviction,
+#     ## max_bytes and max_value_bytes also apply in databases 1 to 15, and all databases share the quota.
+#     databases: default
 #     ## If true, the log shows a hash of each key instead of the key.
 #     redact_keys: false
 #     ## Tags for the entries. {key} and {1} are inserted without encoding. Default: none.

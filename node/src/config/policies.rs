@@ -62,6 +62,7 @@ pub(super) const POLICY: SectionKeys = SectionKeys::new(&[
     "accept",
     "on_empty",
     "eviction",
+    "databases",
 ]);
 
 /// A policy's keys except the first six, which have no defaults.
@@ -84,9 +85,13 @@ const OF_UPSTREAMS: [&str; 13] = [
     "on_empty",
 ];
 
-/// The keys of a policy that has neither an upstream nor leases, and only governs storage.
-const OF_STORAGE: [&str; 5] = ["match", "leases", "eviction", "max_bytes", "redact_keys"];
+/// Keys that govern storage. A policy with one of them needs neither an upstream nor leases.
+const OF_STORAGE: [&str; 3] = ["eviction", "max_bytes", "max_value_bytes"];
+/// The other keys that such a policy may have.
+const OF_EVERY_POLICY: [&str; 4] = ["match", "leases", "databases", "redact_keys"];
 
+/// The values of `databases`, and whether they reach beyond database 0.
+const DATABASES: &[(&str, bool)] = &[("default", false), ("all", true)];
 const EVICTIONS: &[(&str, Eviction)] = &[
     (Eviction::Refetchable.as_str(), Eviction::Refetchable),
     (Eviction::All.as_str(), Eviction::All),
@@ -134,10 +139,7 @@ pub(super) fn policies(
 ) -> Policies {
     let mut inherited = explicit_settings(&defaults, ExplicitSettings::default());
     read_recheck_interval(&mut defaults, &mut inherited);
-    let default_retention = Retention {
-        eviction: defaults.choice("eviction", EVICTIONS).unwrap_or_default(),
-        max_bytes: None,
-    };
+    let default_retention = retention(&mut defaults, Retention::default());
     let defaults = parameters(defaults, &Policy::new(Glob::default(), ""));
     if let Some(item) = items.get(POLICIES_MAX) {
         problems.add(
@@ -150,16 +152,19 @@ pub(super) fn policies(
         .filter_map(|item| {
             let fields = Fields::open("policies[]", item, &POLICY, problems);
             let mut explicit = explicit_settings(&fields, inherited);
-            let eviction = default_retention.eviction;
             let (policy, place, retention) =
-                policy(fields, &defaults, eviction, &mut explicit, upstreams)?;
+                policy(fields, &defaults, default_retention, &mut explicit, upstreams)?;
             Some((policy, place, (explicit, retention)))
         })
         .collect();
     let index = CoverIndex::of(read.iter().map(|(policy, ..)| &policy.pattern));
-    for (at, (policy, place, _)) in read.iter().enumerate() {
-        // Policies from the command line are meant to shadow the file's.
-        let counts = |earlier: usize| !matches!(read[earlier].1, Place::Flag(_));
+    for (at, (policy, place, (_, own))) in read.iter().enumerate() {
+        let counts = |earlier: usize| {
+            let (_, place, (_, retention)) = &read[earlier];
+            // Policies from the command line are meant to shadow the file's.
+            !matches!(place, Place::Flag(_))
+                && (retention.in_all_databases || !own.in_all_databases)
+        };
         if let Some(covering) = index.first_covering(at, counts) {
             let (earlier, earlier_place, _) = &read[covering];
             let reason = format!(
@@ -180,6 +185,16 @@ pub(super) fn policies(
         ..defaults
     };
     Policies::new(policies, (others, default_retention))
+}
+
+fn retention(fields: &mut Fields<'_>, default: Retention) -> Retention {
+    let eviction = fields.choice("eviction", EVICTIONS);
+    let in_all_databases = fields.choice("databases", DATABASES);
+    Retention {
+        eviction: eviction.unwrap_or(default.eviction),
+        max_bytes: fields.size("max_bytes", QUOTA_BYTES_MIN..=u64::MAX),
+        in_all_databases: in_all_databases.unwrap_or(default.in_all_databases),
+    }
 }
 
 fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> ExplicitSettings {
@@ -310,7 +325,7 @@ impl PolicyDurations {
 fn policy(
     mut fields: Fields<'_>,
     defaults: &Policy,
-    default_eviction: Eviction,
+    default_retention: Retention,
     explicit: &mut ExplicitSettings,
     upstreams: &DeclaredUpstreams,
 ) -> Option<(Policy, Place, Retention)> {
@@ -325,12 +340,7 @@ fn policy(
     }
     let warm = warm(&mut fields, pattern.as_ref());
     read_recheck_interval(&mut fields, explicit);
-    let retention = Retention {
-        eviction: fields
-            .choice("eviction", EVICTIONS)
-            .unwrap_or(default_eviction),
-        max_bytes: fields.size("max_bytes", QUOTA_BYTES_MIN..=u64::MAX),
-    };
+    let retention = retention(&mut fields, default_retention);
     let (value_place, problems) = (fields.value_place("max_value_bytes"), fields.problems);
     let is_own_maximum = fields.has("max_value_bytes");
     let spec = upstream
@@ -532,7 +542,7 @@ fn required<T, E: std::fmt::Display>(
 fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Located<Arc<str>>> {
     let (place, problems) = (fields.place_of("leases"), fields.problems);
     if fields.boolean("leases") != Some(true) {
-        if !fields.has("upstream") && (fields.has("eviction") || fields.has("max_bytes")) {
+        if !fields.has("upstream") && OF_STORAGE.iter().any(|key| fields.has(key)) {
             check_storage_only(fields);
             return Some(Located::new("".into(), place));
         }
@@ -551,7 +561,9 @@ fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Loca
 /// Rejects the settings that would have no effect without an upstream or leases, such as a `ttl`,
 /// which does not apply to a Set.
 fn check_storage_only(fields: &Fields<'_>) {
-    let is_ineffective = |key: &&&str| !OF_STORAGE.contains(*key) && fields.has(key);
+    let is_ineffective = |key: &&&str| {
+        !OF_STORAGE.contains(*key) && !OF_EVERY_POLICY.contains(*key) && fields.has(key)
+    };
     for key in POLICY.built.iter().filter(is_ineffective) {
         let needed = if OF_UPSTREAMS.contains(key) {
             "an `upstream`"

@@ -9,12 +9,14 @@ pub(crate) mod directives;
 pub mod glob;
 mod prefix_index;
 pub mod rules;
+pub(crate) mod write;
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, content_hash, database,
+    Key, content_hash,
+    database::{self, DATABASES, Database},
     limits::{TAG_BYTES_MAX, VALUE_BYTES_DEFAULT},
     peer::Lifetime,
     timeline::{FOREVER, Millis},
@@ -24,6 +26,7 @@ use self::{
     accept::AcceptRules,
     glob::{Captures, Glob},
     prefix_index::PrefixIndex,
+    write::WriteRules,
 };
 pub(crate) use crate::upstream::directives::{ExplicitSettings, millis};
 use crate::upstream::{CacheDirectives, secret::Secrets, template::TextTemplate};
@@ -45,7 +48,9 @@ pub struct Policies {
     /// One for each declared policy, and then one for all other keys.
     retention: Arc<[Retention]>,
     prefix_index: Arc<PrefixIndex>,
-    /// Applies to values made under a lease whose key matches no policy.
+    /// Whether every key may be evicted, in database 0 and in the others.
+    evicts_all_keys: [bool; 2],
+    /// Gives keys that match no policy their size limit, and their times under a lease.
     others: Arc<Policy>,
     pub(crate) node: NodeSettings,
 }
@@ -125,7 +130,7 @@ pub struct Policy {
     pub retry_cap: Duration,
     /// Which fetched values are accepted.
     pub wanted: AcceptRules,
-    /// A larger fetched value goes to its waiters and is not stored.
+    /// A larger value is refused if a client writes it, and only goes to its waiters if it is fetched.
     pub max_value_bytes: u64,
     /// Logs show a hash of each key instead of the key.
     pub redact_keys: bool,
@@ -140,6 +145,8 @@ pub(crate) struct Retention {
     pub(crate) eviction: Eviction,
     /// The quota on the logical size of all matching entries, over all shards.
     pub(crate) max_bytes: Option<u64>,
+    /// Whether these settings and `max_value_bytes` also apply outside database 0.
+    pub(crate) in_all_databases: bool,
 }
 
 /// Which of a policy's entries may be evicted.
@@ -264,9 +271,21 @@ impl Policies {
         self.first(key).unwrap_or(&self.others)
     }
 
-    /// Returns the first matching policy, with or without an upstream.
+    /// Returns the first matching policy of a key in database 0, with or without an upstream.
     pub fn first(&self, key: &[u8]) -> Option<&Policy> {
+        self.declared.get(self.position_in_default_database(key)?)
+    }
+
+    /// Returns the policy that limits the key's storage, in any database.
+    pub(crate) fn storing(&self, key: &[u8]) -> Option<&Policy> {
         self.declared.get(self.position(key)?)
+    }
+
+    /// Returns the rules for a value that a client writes.
+    pub(crate) fn for_write(&self, key: &[u8]) -> WriteRules<'_> {
+        let policy = self.storing(key);
+        let limit = policy.unwrap_or(&self.others).max_value_bytes;
+        WriteRules::new(policy.filter(|_| !database::is_reserved(key)), limit)
     }
 
     /// Returns the settings that the policy of `key` sets explicitly.
@@ -294,9 +313,34 @@ impl Policies {
         all.any(|retention| retention.eviction == Eviction::All)
     }
 
-    /// Returns the index of the first matching policy, in the order of `iter`. Policies match only
-    /// keys of database 0.
+    /// Returns whether every key of a database may be evicted, whoever wrote it.
+    pub(crate) fn evicts_all_keys(&self, database: Database) -> bool {
+        self.evicts_all_keys[usize::from(database != Database::DEFAULT)]
+    }
+
+    /// Returns disjoint prefixes that cover the stored keys of the policy at `position`.
+    pub(crate) fn stored_prefixes(&self, position: usize) -> Vec<Bytes> {
+        let prefix = Bytes::from(self.declared[position].pattern.literal_prefix());
+        if !self.retention[position].in_all_databases || database::MARKER.starts_with(&prefix) {
+            return vec![prefix];
+        }
+        let databases = (0..DATABASES).filter_map(Database::new);
+        databases.map(|database| database.stored(&prefix)).collect()
+    }
+
+    /// Returns the index of the policy that limits the key's storage, in the order of `iter`. Outside
+    /// database 0, only policies with `databases: all` match.
     pub(crate) fn position(&self, key: &[u8]) -> Option<usize> {
+        if !database::is_reserved(key) {
+            return self.position_in_default_database(key);
+        }
+        let name = database::name(key);
+        self.prefix_index.first(name, |place| {
+            self.retention[place].in_all_databases && self.declared[place].pattern.matches(name)
+        })
+    }
+
+    fn position_in_default_database(&self, key: &[u8]) -> Option<usize> {
         if database::is_reserved(key) {
             return None;
         }
@@ -317,6 +361,8 @@ impl Policies {
         let patterns = declared.iter().map(|policy| &policy.pattern);
         Self {
             prefix_index: Arc::new(PrefixIndex::of(patterns)),
+            evicts_all_keys: [true, false]
+                .map(|is_default| evicts_all_keys(&declared, &retention, is_default)),
             declared: declared.into(),
             explicit: explicit.into(),
             retention: retention.into(),
@@ -324,6 +370,29 @@ impl Policies {
             node: NodeSettings::default(),
         }
     }
+}
+
+/// `retention` ends with that of the keys that match no policy.
+fn evicts_all_keys(
+    declared: &[Policy],
+    retention: &[Retention],
+    is_default_database: bool,
+) -> bool {
+    // No key is empty.
+    let any_key = Glob::parse("?*").unwrap_or_default();
+    for (position, own) in retention.iter().enumerate() {
+        let policy = declared.get(position);
+        if policy.is_some() && !is_default_database && !own.in_all_databases {
+            continue;
+        }
+        if own.eviction != Eviction::All {
+            return false;
+        }
+        if policy.is_some_and(|policy| policy.pattern.covers(&any_key)) {
+            break;
+        }
+    }
+    true
 }
 
 impl Default for Policies {

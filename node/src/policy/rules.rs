@@ -10,7 +10,7 @@ use holdfast_proto::database;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    policy::{Matched, Policies, Policy},
+    policy::{Matched, Policies, Policy, write::WriteRules},
     upstream::{Upstream, Upstreams},
 };
 
@@ -52,6 +52,11 @@ impl Rules {
     /// Returns the policy for a value that is made under a lease.
     pub fn leased(&self, key: &[u8]) -> &Policy {
         self.policies.leased(key)
+    }
+
+    /// Returns the rules for a value that a client writes.
+    pub(crate) fn for_write(&self, key: &[u8]) -> WriteRules<'_> {
+        self.policies.for_write(key)
     }
 
     /// Returns whether logs show a hash of this key, whichever database it is in.

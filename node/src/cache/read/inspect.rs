@@ -221,10 +221,11 @@ fn describe_eviction(policies: &Policies, key: &[u8]) -> Option<String> {
     let Retention {
         eviction,
         max_bytes,
+        ..
     } = policies.retention(key);
     let setting = format!("`eviction: {}`", eviction.as_str());
     let is_set = eviction != Eviction::default();
-    let Some(policy) = policies.first(key) else {
+    let Some(policy) = policies.storing(key) else {
         return is_set.then(|| format!("`policy_defaults` has {setting}"));
     };
     let text = format!("policy `{}` has {setting}", policy.pattern);

@@ -14,7 +14,7 @@ use prost::Message as _;
 
 use super::{Txn, TxnOp};
 use crate::{
-    cache::write::set::{CheckedSet, CheckedTouch, max_value_bytes, origin},
+    cache::write::set::{CheckedSet, CheckedTouch, origin},
     error::Error,
     policy::{Policy, rules::Rules},
 };
@@ -83,7 +83,8 @@ pub(super) fn operation(op: TxnOp, rules: &Rules, now: Millis) -> Result<peer::T
             })
         }
         TxnOp::Modify { key, change, ttl } => {
-            let policy = rules.policy(&key);
+            let rules = rules.for_write(&key);
+            let policy = rules.timing();
             let times = CheckedTouch::check(v1::TouchRequest {
                 key,
                 ttl,
@@ -95,7 +96,7 @@ pub(super) fn operation(op: TxnOp, rules: &Rules, now: Millis) -> Result<peer::T
                 change: Some(change),
                 lifetime,
                 origin: origin(policy).into(),
-                max_value_bytes: max_value_bytes(policy),
+                max_value_bytes: rules.max_value_bytes,
             })
         }
         TxnOp::Copy {
@@ -104,14 +105,14 @@ pub(super) fn operation(op: TxnOp, rules: &Rules, now: Millis) -> Result<peer::T
             if_absent,
             deletes_source,
         } => {
-            let policy = rules.policy(&to);
+            let rules = rules.for_write(&to);
             Op::Copy(peer::TxnCopy {
                 from: checked_key(from)?,
                 to: checked_key(to)?,
                 if_absent,
                 deletes_source,
-                origin: origin(policy).into(),
-                max_value_bytes: max_value_bytes(policy),
+                origin: origin(rules.timing()).into(),
+                max_value_bytes: rules.max_value_bytes,
             })
         }
         TxnOp::SetAll(requests) => {
@@ -169,8 +170,8 @@ fn check_compare(compare: &v1::TxnCompare) -> Result<(), Error> {
 }
 
 fn set(request: v1::SetRequest, rules: &Rules, now: Millis) -> Result<peer::Set, Error> {
-    let policy = rules.policy(&request.key);
-    CheckedSet::check(request)?.into_set(policy, now, jitter(policy))
+    let rules = rules.for_write(&request.key);
+    CheckedSet::check(request)?.into_set(rules, now, jitter(rules.timing()))
 }
 
 fn checked_key(key: Bytes) -> Result<Bytes, Error> {

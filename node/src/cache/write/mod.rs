@@ -206,14 +206,13 @@ impl Cache {
             Mutation::Set(mut request) | Mutation::SetKeepingTtl(mut request) => {
                 let request_id = check_request_id(request.request_id.take())?;
                 let set = CheckedSet::check(request)?;
-                let (replica, policy) = (self.replica_of(set.key())?, rules.policy(set.key()));
+                let (replica, rules) = (self.replica_of(set.key())?, rules.for_write(set.key()));
                 // Only a policy's times depend on the clock and on jitter.
+                let policy = rules.timing();
                 let (now, random) = policy.map_or((0, 0.0), |_| (replica.now(), rand::random()));
-                let mut op = set.into_op(policy, now, random)?;
-                if let Op::Set(set) = &mut op {
-                    set.keep_ttl = keeps_ttl;
-                }
-                plan.push(replica, index, op, request_id);
+                let mut set = set.into_set(rules, now, random)?;
+                set.keep_ttl = keeps_ttl;
+                plan.push(replica, index, Op::Set(set), request_id);
                 return Ok(());
             }
             Mutation::Touch(mut request) => {

@@ -30,7 +30,8 @@ pub(super) struct EvictionRound<'a> {
     refresher: &'a Refresher,
     rules: &'a Rules,
     limit: Limit,
-    prefix: Bytes,
+    /// Disjoint prefixes that cover the limit's keys.
+    prefixes: Vec<Bytes>,
     warm: HashSet<&'a Key>,
     shards: Vec<LedShard<'a>>,
 }
@@ -50,9 +51,9 @@ impl<'a> EvictionRound<'a> {
         limit: Limit,
         led: &[&'a Arc<Replica>],
     ) -> Self {
-        let policy = match limit {
-            Limit::Disk => None,
-            Limit::Policy(index) => rules.policies().nth(index),
+        let prefixes = match limit {
+            Limit::Disk => vec![Bytes::new()],
+            Limit::Policy(index) => rules.policy_set().stored_prefixes(index),
         };
         let shard = |&replica: &&'a Arc<Replica>| {
             let upstreams = rules.policies().map(|policy| &*policy.upstream);
@@ -68,7 +69,7 @@ impl<'a> EvictionRound<'a> {
             refresher,
             rules,
             limit,
-            prefix: policy.map_or_else(Bytes::new, |policy| policy.pattern.literal_prefix().into()),
+            prefixes,
             warm: rules.policies().flat_map(|policy| &policy.warm).collect(),
             shards: led.iter().map(shard).collect(),
         }
@@ -78,10 +79,10 @@ impl<'a> EvictionRound<'a> {
     /// enough. May evict only negative entries, and leave the rest to another round.
     pub(super) async fn run(&self, bytes: u64, kept_bytes: u64) -> io::Result<bool> {
         let mut histogram = RankHistogram::default();
-        for shard in &self.shards {
+        for (shard, prefix) in self.ranges() {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
-                let page = shard.replica.entry_page(self.prefix.clone(), from).await?;
+                let page = shard.replica.entry_page(prefix.clone(), from).await?;
                 for entry in &page.entries {
                     if let Some(rank) = self.rank(shard, entry) {
                         histogram.add(rank, entry.bytes);
@@ -98,10 +99,10 @@ impl<'a> EvictionRound<'a> {
         let spares_values = negative > bytes / NEGATIVE_SHARE;
         let mut cutoff =
             histogram.cutoff(bytes.min(if spares_values { negative } else { available }));
-        for shard in &self.shards {
+        for (shard, prefix) in self.ranges() {
             let (mut next, mut chosen) = (Some(Bytes::new()), Vec::new());
             while let Some(from) = next.filter(|_| !cutoff.is_reached()) {
-                let page = shard.replica.entry_page(self.prefix.clone(), from).await?;
+                let page = shard.replica.entry_page(prefix.clone(), from).await?;
                 for entry in page.entries {
                     let rank = self.rank(shard, &entry);
                     if rank.is_some_and(|rank| cutoff.takes(rank, entry.bytes)) {
@@ -118,6 +119,15 @@ impl<'a> EvictionRound<'a> {
             }
         }
         Ok(available >= bytes)
+    }
+
+    /// Returns each prefix of each shard.
+    fn ranges(&self) -> Vec<(&LedShard<'a>, &Bytes)> {
+        let mut ranges = Vec::new();
+        for shard in &self.shards {
+            ranges.extend(self.prefixes.iter().map(|prefix| (shard, prefix)));
+        }
+        ranges
     }
 
     fn rank(&self, shard: &LedShard<'_>, entry: &EntryInfo) -> Option<Rank> {

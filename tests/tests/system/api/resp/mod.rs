@@ -6,6 +6,7 @@ mod consistency;
 mod databases;
 mod parity;
 mod pipelines;
+mod policies;
 #[cfg(feature = "rocksdb")]
 mod restarts;
 mod script_limits;
