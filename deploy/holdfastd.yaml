@@ -367,7 +367,8 @@ cluster:
 #     databases: default
 #     ## If true, the log shows a hash of each key instead of the key.
 #     redact_keys: false
-#     ## Tags for the entries. {key} and {1} are inserted without encoding. Default: none.
+#     ## Tags for the entries, whether fetched or written by a client. {key} and {1} are inserted without encoding.
+#     ## They need no upstream. Default: none.
 #     tags: ["user:{1}"]
 
 storage:

@@ -69,9 +69,8 @@ pub(super) const POLICY: SectionKeys = SectionKeys::new(&[
 pub(super) const POLICY_DEFAULTS: SectionKeys = SectionKeys::new(POLICY.built.split_at(6).1);
 
 /// Keys that apply only to a policy with an upstream.
-const OF_UPSTREAMS: [&str; 13] = [
+const OF_UPSTREAMS: [&str; 12] = [
     "warm",
-    "tags",
     "origin",
     "refresh",
     "priority",
@@ -86,7 +85,7 @@ const OF_UPSTREAMS: [&str; 13] = [
 ];
 
 /// Keys that govern storage. A policy with one of them needs neither an upstream nor leases.
-const OF_STORAGE: [&str; 3] = ["eviction", "max_bytes", "max_value_bytes"];
+const OF_STORAGE: [&str; 4] = ["eviction", "max_bytes", "max_value_bytes", "tags"];
 /// The other keys that such a policy may have.
 const OF_EVERY_POLICY: [&str; 4] = ["match", "leases", "databases", "redact_keys"];
 

@@ -2,7 +2,8 @@
 
 use holdfast_proto::limits::VALUE_BYTES_MAX;
 
-use super::Policy;
+use super::{Policy, is_tag};
+use crate::upstream::secret::Secrets;
 
 /// The rules for one key.
 #[derive(Debug, Clone, Copy)]
@@ -23,5 +24,22 @@ impl<'p> WriteRules<'p> {
     /// Returns the policy that gives the value its times, which is one with an upstream.
     pub(crate) fn timing(self) -> Option<&'p Policy> {
         self.policy.filter(|policy| policy.has_upstream())
+    }
+
+    /// Renders the policy's tags for `key`. One that is not a valid tag for this key is left out,
+    /// because no request could name it.
+    pub(crate) fn tags(self, key: &[u8]) -> Vec<String> {
+        let tagged = self.policy.filter(|policy| !policy.tags.is_empty());
+        let Some(policy) = tagged else {
+            return Vec::new();
+        };
+        let Some(captures) = policy.pattern.captures(key) else {
+            return Vec::new();
+        };
+        let (templates, secrets) = (policy.tags.iter(), Secrets::default());
+        templates
+            .filter_map(|template| template.fill(key, captures.as_slice(), &secrets).ok())
+            .filter(|tag| is_tag(tag))
+            .collect()
     }
 }

@@ -672,6 +672,7 @@ fn ops_of_level_10() -> Vec<Op> {
             deletes_source: true,
             origin: v1::Origin::Set.into(),
             max_value_bytes: 1_000,
+            tags: Vec::new(),
         }),
         TxnOp::SetAll(peer::TxnSetAll { sets: vec![set] }),
     ];
@@ -691,6 +692,7 @@ fn ops_of_level_10() -> Vec<Op> {
             lifetime: Some(lifetime()),
             origin: v1::Origin::Set.into(),
             max_value_bytes: 1_000,
+            tags: Vec::new(),
         })
     });
     let wrap = |op: TxnOp| peer::TxnOp { op: Some(op) };

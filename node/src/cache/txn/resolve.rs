@@ -21,6 +21,7 @@ use crate::{
 
 /// The largest command. The margin lets a value of the maximum size fit with its key and tags.
 const COMMAND_BYTES_MAX: usize = TXN_BYTES_MAX + (32 << 10);
+const ADDED_TAGS_SINCE_LEVEL: u32 = 13;
 
 /// Builds the command. `now` is the log time of the keys' shard.
 pub(in crate::cache) fn command(txn: Txn, rules: &Rules, now: Millis) -> Result<peer::Txn, Error> {
@@ -38,6 +39,20 @@ pub(in crate::cache) fn command(txn: Txn, rules: &Rules, now: Millis) -> Result<
     };
     check_bytes(command.encoded_len())?;
     Ok(command)
+}
+
+/// Removes the tags that Modify and Copy add, unless every member applies them.
+pub(in crate::cache) fn fit_to_level(command: &mut peer::Txn, feature_level: u32) {
+    if feature_level >= ADDED_TAGS_SINCE_LEVEL {
+        return;
+    }
+    for op in command.then.iter_mut().chain(&mut command.otherwise) {
+        match &mut op.op {
+            Some(Op::Modify(modify)) => modify.tags.clear(),
+            Some(Op::Copy(copy)) => copy.tags.clear(),
+            _ => {}
+        }
+    }
 }
 
 /// Validates one operation and builds its record.
@@ -92,6 +107,7 @@ pub(super) fn operation(op: TxnOp, rules: &Rules, now: Millis) -> Result<peer::T
             })?;
             let peer::Touch { key, lifetime, .. } = times.into_touch(policy, now, jitter(policy));
             Op::Modify(peer::TxnModify {
+                tags: rules.tags(&key),
                 key,
                 change: Some(change),
                 lifetime,
@@ -107,6 +123,7 @@ pub(super) fn operation(op: TxnOp, rules: &Rules, now: Millis) -> Result<peer::T
         } => {
             let rules = rules.for_write(&to);
             Op::Copy(peer::TxnCopy {
+                tags: rules.tags(&to),
                 from: checked_key(from)?,
                 to: checked_key(to)?,
                 if_absent,

@@ -287,7 +287,7 @@ impl Cache {
         let is_one_slot = self.can_combine(txn.keys());
         plan.note_invalidations(index, &txn, rules);
         // An invalid key is reported as such, although it has a slot of its own.
-        let command = resolve::command(txn, rules, replica.now())?;
+        let mut command = resolve::command(txn, rules, replica.now())?;
         if !is_one_slot {
             return Err(cross_slot());
         }
@@ -298,6 +298,7 @@ impl Cache {
         {
             return Err(unsupported());
         }
+        resolve::fit_to_level(&mut command, replica.feature_level());
         plan.push(replica, index, Op::Txn(command), request_id);
         Ok(())
     }

@@ -1,5 +1,5 @@
 //! Validates a Set, Touch or CompleteLease against the API's limits and builds its command, with the
-//! TTL and stale windows of the request or the key's policy. All functions are pure.
+//! TTL, stale windows and tags of the request and the key's policy. All functions are pure.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use holdfast_proto::{
     timeline::{FOREVER, Millis},
     v1::{self, Origin},
 };
+use holdfast_raft::txn::policy_tags_first;
 
 use crate::{
     cache::times::{instant, millis},
@@ -99,11 +100,12 @@ impl CheckedSet {
         let policy = rules.timing();
         let lifetime = self.times.of_write(policy, now, random);
         let request = self.request;
+        let tags = with_policy_tags(request.tags, &self.key, rules)?;
         Ok(peer::Set {
             key: self.key.as_bytes().clone(),
             value: request.value,
             content_type: request.content_type,
-            tags: request.tags,
+            tags,
             lifetime: Some(lifetime),
             expires_at_ms: self.times.freshness.until(),
             if_version: request.if_version,
@@ -130,12 +132,13 @@ impl CheckedSet {
             ..self.times.lifetime(Some(policy), now, random, computation)
         };
         let request = self.request;
+        let tags = with_policy_tags(request.tags, &self.key, rules)?;
         Ok(Op::CompleteLease(peer::CompleteLease {
             key: self.key.into(),
             id: lease_id,
             value: request.value,
             content_type: request.content_type,
-            tags: request.tags,
+            tags,
             lifetime: Some(lifetime),
             expires_at_ms: self.times.freshness.until(),
         }))
@@ -267,6 +270,24 @@ fn check_size(size: usize, rules: WriteRules<'_>) -> Result<(), Error> {
         )),
         _ => Ok(()),
     }
+}
+
+fn with_policy_tags(
+    own: Vec<String>,
+    key: &Key,
+    rules: WriteRules<'_>,
+) -> Result<Vec<String>, Error> {
+    let of_policy = rules.tags(key);
+    let tags = policy_tags_first(&of_policy, own);
+    if tags.len() > TAGS_MAX {
+        let message = format!(
+            "with the {} of its policy, the value would have {} tags, but the limit is {TAGS_MAX}; send fewer",
+            of_policy.len(),
+            tags.len()
+        );
+        return Err(Error::field("tags", message));
+    }
+    Ok(tags)
 }
 
 fn check_tags(tags: &[String]) -> Result<(), Error> {

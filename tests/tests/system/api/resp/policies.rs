@@ -1,10 +1,15 @@
 //! The settings of policies that apply to the values that clients write, in every database.
 
 use anyhow::ensure;
-use holdfast_tests::cluster::{Cluster, until};
+use holdfast_proto::v1::{SetRequest, delete_request::Target};
+use holdfast_tests::{
+    cluster::{Cluster, until},
+    origin::Origin,
+};
 use redis::{AsyncCommands as _, aio::MultiplexedConnection};
 
 use super::{connected, node};
+use crate::users;
 
 const MIB: usize = 1 << 20;
 
@@ -110,6 +115,45 @@ async fn allkeys_lru_is_reported_only_where_it_holds() -> anyhow::Result<()> {
                 ensure!(reply.contains(wanted), "{config}, {number}: {reply}");
             }
         }
+        cluster.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_write_keeps_the_policy_tags() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    for config in [
+        users(&origin, "", ", ttl: 1h, tags: ['user:{1}']"),
+        "policies: [{match: user/*, tags: ['user:{1}']}]".to_owned(),
+    ] {
+        let cluster = node(&config).await?;
+        let (mut redis, wire) = (database(&cluster, 0).await?, cluster.wire(0)?);
+        run(&mut redis, "SET source v").await?;
+        for command in [
+            "SET user/7 v",
+            "MSETNX user/7 v",
+            "INCR user/7",
+            "APPEND user/7 v",
+            "COPY source user/7",
+            "EVAL redis.call('set',KEYS[1],'v') 1 user/7",
+        ] {
+            run(&mut redis, command).await?;
+            ensure!(wire.inspect("user/7").await?.entry.is_some(), "{command}");
+            wire.delete_of(Target::Tag("user:7".into()), None).await?;
+            ensure!(wire.inspect("user/7").await?.entry.is_none(), "{command}");
+        }
+
+        let with_tags = |key: &'static str, count: usize| SetRequest {
+            key: key.into(),
+            tags: (0..count).map(|n| format!("own:{n}")).collect(),
+            ..Default::default()
+        };
+        wire.send_set(with_tags("user/7", 63)).await?;
+        let entry = wire.inspect("user/7").await?.entry;
+        ensure!(entry.is_some_and(|entry| entry.tags.len() == 64));
+        ensure!(wire.send_set(with_tags("user/7", 64)).await.is_err());
+        ensure!(run(&mut redis, "COPY user/7 user/8").await.is_err());
         cluster.stop().await?;
     }
     Ok(())
