@@ -152,6 +152,9 @@ cluster:
 #       ##   key: /tls/tls.key
 #       tls: {}
 #       ## gzip and zstd responses are always decoded. To request them, set headers: {accept-encoding: "zstd, gzip"}
+#     ## A change to what an upstream fetches invalidates its values. With source_id, its location (url, endpoints, unix,
+#     ## path, api) no longer counts, and a change of source_id does. Default: the url or path, as it is written.
+#     # source_id: profiles-v1
 #     ## Time limit for the whole fetch, at most 5min.
 #     fetch_timeout: 4s
 #     ## Time limit for DNS, connecting and TLS. Every address of the host is tried. Default: 2s, at most fetch_timeout.

@@ -184,6 +184,7 @@ pub(super) fn policies(
         ..defaults
     };
     Policies::new(policies, (others, default_retention))
+        .with_sources(|policy| upstreams.source_of(policy))
 }
 
 fn retention(fields: &mut Fields<'_>, default: Retention) -> Retention {

@@ -9,6 +9,7 @@ pub(crate) mod directives;
 pub mod glob;
 mod prefix_index;
 pub mod rules;
+pub(crate) mod source;
 pub(crate) mod write;
 
 use std::{sync::Arc, time::Duration};
@@ -26,6 +27,7 @@ use self::{
     accept::AcceptRules,
     glob::{Captures, Glob},
     prefix_index::PrefixIndex,
+    source::SourceHash,
     write::WriteRules,
 };
 pub(crate) use crate::upstream::directives::{ExplicitSettings, millis};
@@ -45,6 +47,8 @@ pub struct Policies {
     declared: Arc<[Policy]>,
     /// One for each declared policy.
     explicit: Arc<[ExplicitSettings]>,
+    /// One for each declared policy, or none if the policies were built in code.
+    sources: Arc<[SourceHash]>,
     /// One for each declared policy, and then one for all other keys.
     retention: Arc<[Retention]>,
     prefix_index: Arc<PrefixIndex>,
@@ -266,6 +270,24 @@ impl Policies {
         self.first(key).filter(|policy| policy.has_upstream())
     }
 
+    /// Like `of`, and also returns the fingerprint of what the policy fetches.
+    #[inline]
+    pub(crate) fn sourced(&self, key: &[u8]) -> (Option<&Policy>, SourceHash) {
+        match self.position_in_default_database(key) {
+            Some(position) if self.declared[position].has_upstream() => {
+                let source = self.sources.get(position).copied().unwrap_or_default();
+                (Some(&self.declared[position]), source)
+            }
+            _ => (None, SourceHash::default()),
+        }
+    }
+
+    /// Gives each policy the fingerprint of what it fetches.
+    pub(crate) fn with_sources(self, source_of: impl Fn(&Policy) -> SourceHash) -> Self {
+        let sources = self.declared.iter().map(source_of).collect();
+        Self { sources, ..self }
+    }
+
     /// Returns the policy for a value that is made under a lease.
     pub fn leased(&self, key: &[u8]) -> &Policy {
         self.first(key).unwrap_or(&self.others)
@@ -365,6 +387,7 @@ impl Policies {
                 .map(|is_default| evicts_all_keys(&declared, &retention, is_default)),
             declared: declared.into(),
             explicit: explicit.into(),
+            sources: Vec::new().into(),
             retention: retention.into(),
             others: Arc::new(others),
             node: NodeSettings::default(),

@@ -6,11 +6,12 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use holdfast_proto::database;
+use holdfast_proto::{database, timeline::Millis};
+use holdfast_raft::View;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    policy::{Matched, Policies, Policy, write::WriteRules},
+    policy::{Matched, Policies, Policy, source::SourceHash, write::WriteRules},
     upstream::{Upstream, Upstreams},
 };
 
@@ -35,7 +36,8 @@ impl Rules {
         }
     }
 
-    /// Returns the hash of the policies. It is equal on nodes with the same configuration and version.
+    /// Returns the hash of the policies and of what they fetch. It is equal on nodes with the same
+    /// configuration and version.
     pub fn hash(&self) -> u64 {
         self.hash
     }
@@ -52,6 +54,19 @@ impl Rules {
     /// Returns the policy for a value that is made under a lease.
     pub fn leased(&self, key: &[u8]) -> &Policy {
         self.policies.leased(key)
+    }
+
+    /// Returns the fingerprint of what the key's policy fetches.
+    pub(crate) fn source(&self, key: &[u8]) -> SourceHash {
+        self.policies.sourced(key).1
+    }
+
+    /// Returns the entry as a reader must see it: invalidated, if it came from another source.
+    pub(crate) fn judge(&self, key: &[u8], view: View, now: Millis) -> View {
+        if view.source() == 0 {
+            return view;
+        }
+        self.source(key).judge(view, now)
     }
 
     /// Returns the rules for a value that a client writes.

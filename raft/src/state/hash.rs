@@ -155,6 +155,9 @@ pub(crate) fn entry(key: &[u8], record: &EntryRecord) -> u64 {
     if record.is_negative {
         fields.number(u64::from(b'n'));
     }
+    if record.source != 0 {
+        fields.number(u64::from(b's')).number(record.source.into());
+    }
     if let Some(validators) = &record.validators {
         fields
             .number(u64::from(b'v'))

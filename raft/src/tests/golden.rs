@@ -497,6 +497,7 @@ fn ops_of_level_1() -> Vec<Op> {
             age_ms: 0,
             directives: None,
             validators: None,
+            source: 0,
         }))),
         Op::CommitFetch(commit(Fetch::Failed(peer::FetchFailed {
             class: v1::FailureClass::Status.into(),
@@ -535,6 +536,7 @@ fn ops_of_level_2() -> Vec<Op> {
             age_ms: 4,
             directives: None,
             validators: Some(validators()),
+            source: 0,
         }))),
         Op::CommitFetch(commit(Fetch::Revalidated(peer::Revalidated {
             lifetime,
@@ -543,11 +545,13 @@ fn ops_of_level_2() -> Vec<Op> {
             content_hash: 11,
             directives: None,
             validators: Some(validators()),
+            source: 0,
         }))),
         Op::CommitFetch(commit(Fetch::NotFound(peer::NotFound {
             lifetime,
             took_ms: 30,
             tags: Vec::new(),
+            source: 0,
         }))),
     ]
 }
@@ -578,6 +582,7 @@ fn ops_of_level_3() -> Vec<Op> {
             lifetime: Some(lifetime()),
             took_ms: 30,
             tags: vec!["team".into()],
+            source: 0,
         }))),
         Op::SetBreaker(peer::SetBreaker {
             upstream: "profiles".into(),
@@ -936,6 +941,7 @@ fn entry_record() -> peer::EntryRecord {
         fetched_by: 2,
         swept_at_ms: 1_800_000_000_006,
         directives: None,
+        source: 0,
     }
 }
 

@@ -9,6 +9,7 @@
 //! | past `stale_while_revalidate` | a wait of up to `soft_timeout` unless the upstream is failing, then the entry |
 //!
 //! In failover mode, the overlay's entry takes the place of the stored one if the read allows that.
+//! An entry from another source than the policy's counts as invalidated.
 
 use std::time::Duration;
 
@@ -52,7 +53,7 @@ impl Cache {
         view: Option<View>,
     ) -> Result<v1::Answer, Stage> {
         shard.local_keys += 1;
-        let (now, policy) = (shard.now, rules.policy(key));
+        let (now, (policy, source)) = (shard.now, rules.policy_set().sourced(key));
         let is_failing_over = policy.is_some() && self.refresher.is_failing_over(&shard.replica);
         let uses_overlay = is_failing_over && fetch.allows_overlay;
         let may_fetch = uses_overlay || !is_failing_over;
@@ -62,6 +63,7 @@ impl Cache {
         } else {
             view
         };
+        let view = view.map(|view| source.judge(view, now));
         let phase = view.as_ref().map(|view| view.phase(now));
         let live = view.filter(|view| view.is_live(now));
         let is_young = |view: &View| fetch.accepts_age(view, now);
@@ -140,6 +142,13 @@ impl Cache {
             && view.value().as_ref() == Some(value)
         {
             outcome = WaitOutcome::Stored(view, FetchStatus::Succeeded);
+        }
+        // A reload during the wait counts too.
+        if let WaitOutcome::Stored(view, _) = &mut outcome {
+            *view = self
+                .rules
+                .load()
+                .judge(key, view.clone(), read.replica.now());
         }
         let provenance = match &outcome {
             WaitOutcome::Stored(_, status) => Provenance::Upstream(reason, *status),

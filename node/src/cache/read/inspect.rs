@@ -68,6 +68,10 @@ impl Cache {
         let read_position = read_position.showing(view.as_ref().map_or(0, View::version));
         let now = options.now(replica);
         let rules = self.rules.load_full();
+        let is_outdated = view
+            .as_ref()
+            .is_some_and(|view| rules.source(&key).outdates(view));
+        let view = view.map(|view| rules.judge(&key, view, now));
         let matched = rules.matched(&key);
         let policy = matched.as_ref().map(|matched| matched.policy);
         let live = view.as_ref().filter(|view| view.is_live(now));
@@ -110,7 +114,14 @@ impl Cache {
         let lease = replica.lease(&key, live);
         let lease = lease.and_then(|lease| describe_lease(&lease, now));
         let eviction = describe_eviction(rules.policy_set(), &key);
-        let why = explain(&facts).into_iter().chain(eviction).chain(lease);
+        let outdated = is_outdated.then(|| {
+            "the value was fetched with another definition of its upstream or policy than this node has".to_owned()
+        });
+        let why = explain(&facts)
+            .into_iter()
+            .chain(outdated)
+            .chain(eviction)
+            .chain(lease);
         let (position, mut token) = self.position(&*self.peers()?, &[(replica, read_position)]);
         let session = request_token(&options).revision(replica.shard());
         let changed = last_change(replica, &key, view.as_ref());

@@ -127,7 +127,7 @@ impl Cache {
         Ok(match result.entry {
             Some(entry) => v1::Answer {
                 value: result.value,
-                ..self.stored_answer(&key, &View::from(*entry), at, policy)
+                ..self.stored_answer(&key, &rules.judge(&key, View::from(*entry), at), at, policy)
             },
             None => answer::miss(self.absent_upstream_status(&key, policy)),
         })

@@ -2,6 +2,7 @@
 //! module.
 
 mod auth;
+mod definition;
 mod file;
 mod grpc;
 mod heroku;
@@ -36,7 +37,10 @@ use super::{
     secrets::DeclaredSecrets,
     tree::{Key, Tree},
 };
-use crate::upstream::{Batch, Bounds, BreakerSettings, Limits, Rate, Spec};
+use crate::{
+    policy::{Policy, source::SourceHash},
+    upstream::{Batch, Bounds, BreakerSettings, Limits, Rate, Spec},
+};
 
 pub(super) const UPSTREAM: SectionKeys = SectionKeys {
     built: &[
@@ -46,6 +50,7 @@ pub(super) const UPSTREAM: SectionKeys = SectionKeys {
         "redis",
         "postgres",
         "heroku",
+        "source_id",
         "fetch_timeout",
         "connect_timeout",
         "max_body_bytes",
@@ -120,6 +125,8 @@ struct DeclaredUpstream {
     limits: Limits,
     /// Whether the limits apply to each node instead of the cluster.
     is_per_node: bool,
+    /// What it fetches, without credentials and limits.
+    definition: String,
 }
 
 impl UpstreamContext<'_> {
@@ -143,6 +150,25 @@ impl DeclaredUpstreams {
     pub(super) fn get(&self, name: &str) -> Option<(&Place, Option<&Spec>)> {
         let declared = &self.0[*self.1.get(name)?];
         Some((&declared.name.place, declared.spec.as_ref()))
+    }
+
+    /// Returns the fingerprint of what a policy fetches.
+    pub(super) fn source_of(&self, policy: &Policy) -> SourceHash {
+        let Some(&position) = self.1.get(&*policy.upstream) else {
+            return SourceHash::default();
+        };
+        let declared = &self.0[position];
+        // The pattern decides what a key's captures are. A loader receives all of them.
+        let uses_captures = declared.spec.as_ref().is_some_and(|spec| {
+            let captures = spec.kind().captures();
+            matches!(spec, Spec::Grpc(_)) || captures.iter().any(|(_, highest)| *highest > 0)
+        });
+        let pattern = if uses_captures {
+            policy.pattern.as_str()
+        } else {
+            ""
+        };
+        SourceHash::of(&format!("{pattern}\0{}", declared.definition))
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
@@ -189,7 +215,17 @@ pub(super) fn upstreams(
         if let Err(reason) = check_name(&name) {
             problems.add(&place, reason);
         }
+        let definition = definition::describe(&tree);
         let mut fields = Fields::open(format!("upstreams.{name}"), tree, &UPSTREAM, problems);
+        if let Some(id) = fields.text("source_id")
+            && id.value.is_empty()
+        {
+            fields.report(
+                &id.place,
+                "source_id",
+                "is empty; name the data, or remove it",
+            );
+        }
         let scopes = [("cluster", false), ("node", true)];
         let is_per_node = fields.choice("limits_per", &scopes).unwrap_or(false);
         let (spec, limits) = upstream(&name, &place, fields, region, secrets, problems);
@@ -200,6 +236,7 @@ pub(super) fn upstreams(
             spec,
             limits,
             is_per_node,
+            definition,
         });
     }
     declared

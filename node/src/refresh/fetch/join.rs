@@ -120,6 +120,7 @@ impl Refresher {
                     return FetchOutcome::NotLeading.into();
                 }
             };
+            let found = found.map(|view| self.rules.load().judge(key, view, now));
             let live = found.as_ref().filter(|view| view.is_live(now));
             let record = self.upstream_record(replica, &policy.upstream);
             if let Some(outcome) =

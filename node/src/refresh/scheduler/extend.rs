@@ -1,7 +1,8 @@
 //! Applies a raised `stale_if_error` to the values that are already stored.
 //!
 //! After a start or a policy change, a node scans each shard once, as soon as it leads it. Windows
-//! only grow, and those chosen by an origin or a client are left alone.
+//! only grow, and those chosen by an origin or a client are left alone. The same scan invalidates
+//! the values whose source has changed.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -73,7 +74,7 @@ impl Refresher {
                     Ok(true) => _ = scanned.insert(shard),
                     Ok(false) => {}
                     Err(error) => {
-                        tracing::warn!(shard, %error, "cannot apply stale_if_error to stored values; retrying");
+                        tracing::warn!(shard, %error, "cannot apply the policies to stored values; retrying");
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
@@ -87,10 +88,14 @@ impl Refresher {
             return;
         }
         let history = PolicyHistory::new(&self.rules.load());
-        if let Ok(Some(view)) = replica.peek(key).await
-            && let Err(error) = self.extend(replica, &[(key.clone(), view)], &history).await
-        {
-            tracing::warn!(%error, "cannot apply the reloaded stale_if_error to a fetched value");
+        let Ok(Some(view)) = replica.peek(key).await else {
+            return;
+        };
+        let entries = [(key.clone(), view)];
+        let extended = self.extend(replica, &entries, &history).await;
+        let invalidated = self.invalidate_other_sources(replica, &entries).await;
+        if let Err(error) = extended.and(invalidated) {
+            tracing::warn!(%error, "cannot apply the reloaded policy to a fetched value");
         }
     }
 
@@ -113,7 +118,9 @@ impl Refresher {
                         )
                         .await?;
                     next = page.next;
-                    match self.extend(replica, &page.entries, history).await? {
+                    let extended = self.extend(replica, &page.entries, history).await?;
+                    self.invalidate_other_sources(replica, &page.entries).await?;
+                    match extended {
                         0 => break,
                         count => values += count,
                     }

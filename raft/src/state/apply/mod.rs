@@ -513,6 +513,7 @@ impl ApplyBatch<'_> {
             tags: fetched.tags.clone(),
             validators: fetched.validators.clone().map(Box::new),
             directives: fetched.directives.clone(),
+            source: fetched.source,
             fetched_by,
             ..at(timeline)
         });
@@ -555,6 +556,7 @@ impl ApplyBatch<'_> {
                 None => old.record.validators.clone(),
             },
             directives: new.directives.clone(),
+            source: new.source,
             fetched_by,
             ..at(timeline)
         };
@@ -584,6 +586,7 @@ impl ApplyBatch<'_> {
             content_hash: content_hash(&value),
             tags: new.tags.clone(),
             is_negative: true,
+            source: new.source,
             fetched_by,
             ..at(timeline)
         });

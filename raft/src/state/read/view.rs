@@ -138,6 +138,11 @@ impl View {
         Some(self.head.fetched_by).filter(|&node| node != 0)
     }
 
+    /// Returns the fingerprint of the upstream definition that the value was fetched with, or 0.
+    pub fn source(&self) -> u32 {
+        self.head.source
+    }
+
     pub fn content_type(&self) -> &str {
         self.entry.content_type(&self.head)
     }

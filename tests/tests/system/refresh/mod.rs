@@ -15,6 +15,7 @@ pub(crate) mod rejected_values;
 pub(crate) mod rules;
 #[cfg(feature = "rocksdb")]
 mod slow_commits;
+mod sources;
 pub(crate) mod stale;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod without_leader;

@@ -45,7 +45,7 @@ use super::{
 use crate::{
     policy::{
         ExplicitSettings, Matched, OnNotFound, Policy, Window, accept::PreviousValue, directives,
-        millis, rules::Rules,
+        millis, rules::Rules, source::SourceHash,
     },
     refresh::{Refresher, failover::NO_TERM, is_due},
     telemetry::trace,
@@ -151,6 +151,7 @@ impl Refresher {
         let now = replica.now();
         let due_since = match replica.in_memory(key) {
             InMemory::Found(view) => {
+                let view = self.rules.load().judge(key, view, now);
                 let may_be_fetched = view.is_live(now) || cause == FetchCause::Always;
                 let record = self.upstream_record(replica, &policy.upstream);
                 let (live, record) = (Some(&view), record.as_ref());
@@ -252,12 +253,12 @@ impl Refresher {
 
     async fn rounds(&self, running: &FlightGuard<'_>) -> FlightResult {
         let (queue, flight) = (&**running.queue, &**running.flight);
-        let rules = self.rules.load_full();
-        let Some((matched, upstream)) = source(&rules, queue, &flight.key) else {
-            return FetchOutcome::NoPolicy.into();
-        };
         let first_revision = flight.replica.applied().revision;
         for _ in 0..ATTEMPTS_MAX {
+            let rules = self.rules.load_full();
+            let Some((matched, upstream)) = source(&rules, queue, &flight.key) else {
+                return FetchOutcome::NoPolicy.into();
+            };
             let started = flight.begin_attempt();
             let stored = self.entry_to_refresh(&flight.replica, &flight.key, flight.term);
             let stored = match stored.await {
@@ -273,6 +274,7 @@ impl Refresher {
                 }
             };
             let now = flight.replica.now();
+            let stored = stored.map(|view| rules.judge(&flight.key, view, now));
             let live = stored.clone().filter(|stored| stored.is_live(now));
             // The entry to refresh is gone. A reader that has just missed it gets this outcome and
             // retries.
@@ -305,6 +307,7 @@ impl Refresher {
                 queue,
                 policy: matched.policy,
                 explicit: rules.policy_set().explicit(key),
+                source: rules.source(key),
                 started,
                 stored: stored.as_ref(),
                 live: live.as_ref(),
@@ -326,6 +329,10 @@ impl Refresher {
             }
             if flight.term == NO_TERM {
                 self.metrics.failover_fetched(called.is_ok());
+            }
+            // Readers that joined after a reload must not get the old source's response.
+            if self.is_redefined(key, policy, round.source) {
+                continue;
             }
             let came = match called {
                 Ok(came) => came,
@@ -409,7 +416,7 @@ impl Refresher {
         // Before the check for a gap, which fences the flights that are already marked.
         round.flight.called();
         // A 304 keeps the stored tags, so revalidate only if they still match the policy's.
-        let stored = round.stored;
+        let stored = round.stored.filter(|stored| !round.source.outdates(stored));
         let known = stored
             .filter(|stored| !self.needs_full_fetch(round, stored))
             .filter(|stored| stored.tags().to_vec().starts_with(&of_policy))
@@ -711,6 +718,7 @@ struct FetchAttempt<'a> {
     queue: &'a FetchQueue,
     policy: &'a Policy,
     explicit: ExplicitSettings,
+    source: SourceHash,
     started: Revision,
     /// The stored entry, even if it is kept only for revalidation.
     stored: Option<&'a View>,
@@ -769,6 +777,7 @@ impl FetchAttempt<'_> {
         }
         let took_ms = millis(came.took.saturating_add(waited));
         let age_ms = millis(came.said.age);
+        let source = self.source.stored(self.flight.replica.feature_level());
         match &came.body {
             FetchedBody::Same(stored) => {
                 let new = came
@@ -782,6 +791,7 @@ impl FetchAttempt<'_> {
                     content_hash: stored.content_hash(),
                     validators: new.cloned(),
                     directives: came.directives.clone(),
+                    source,
                 };
                 let result = commit_fetch::Result::Revalidated(revalidated);
                 (result, "revalidated")
@@ -796,6 +806,7 @@ impl FetchAttempt<'_> {
                     age_ms,
                     validators: came.validators.clone(),
                     directives: came.directives.clone(),
+                    source,
                 };
                 (commit_fetch::Result::Fetched(fetched), "stored")
             }
@@ -810,6 +821,7 @@ impl FetchAttempt<'_> {
                     lifetime: Some(lifetime),
                     took_ms,
                     tags,
+                    source,
                 };
                 (commit_fetch::Result::NotFound(not_found), "negative")
             }
