@@ -18,7 +18,7 @@ use crate::{
     runtime::task::blocking_io,
     state::{
         record,
-        usage::{KeyCount, Quotas, Usage, record_bytes},
+        usage::{KeyCount, Quotas, Usage, entry_bytes, record_bytes},
     },
     storage::Family,
 };
@@ -33,6 +33,8 @@ pub struct EntryInfo {
     pub key: Key,
     /// The logical size, as [`Usage`] counts it.
     pub bytes: u64,
+    /// The part of `bytes` that counts towards the quota of its class.
+    pub quota_bytes: u64,
     pub origin: Origin,
     pub changed: Revision,
     pub changed_at: Millis,
@@ -157,6 +159,7 @@ impl EntryInfo {
     fn new(key: Key, entry: &EntryRecord) -> Self {
         Self {
             bytes: record_bytes(&key, entry),
+            quota_bytes: entry_bytes(&key, entry.size_bytes),
             origin: entry.origin(),
             changed: entry.changed,
             changed_at: entry.changed_at_ms,

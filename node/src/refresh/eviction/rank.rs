@@ -163,6 +163,7 @@ mod tests {
         let entry = EntryInfo {
             key: Key::new("k").unwrap(),
             bytes: 100,
+            quota_bytes: 100,
             origin,
             changed: 1,
             changed_at: NOW - 500_000,

@@ -85,7 +85,7 @@ impl<'a> EvictionRound<'a> {
                 let page = shard.replica.entry_page(prefix.clone(), from).await?;
                 for entry in &page.entries {
                     if let Some(rank) = self.rank(shard, entry) {
-                        histogram.add(rank, entry.bytes);
+                        histogram.add(rank, self.freed_by(entry));
                     }
                 }
                 next = page.next;
@@ -105,7 +105,7 @@ impl<'a> EvictionRound<'a> {
                 let page = shard.replica.entry_page(prefix.clone(), from).await?;
                 for entry in page.entries {
                     let rank = self.rank(shard, &entry);
-                    if rank.is_some_and(|rank| cutoff.takes(rank, entry.bytes)) {
+                    if rank.is_some_and(|rank| cutoff.takes(rank, self.freed_by(&entry))) {
                         chosen.push(entry);
                     }
                     if chosen.len() == KEYS_PER_COMMIT {
@@ -128,6 +128,14 @@ impl<'a> EvictionRound<'a> {
             ranges.extend(self.prefixes.iter().map(|prefix| (shard, prefix)));
         }
         ranges
+    }
+
+    /// Returns the bytes that evicting the entry frees under this round's limit.
+    fn freed_by(&self, entry: &EntryInfo) -> u64 {
+        match self.limit {
+            Limit::Disk => entry.bytes,
+            Limit::Policy(_) => entry.quota_bytes,
+        }
     }
 
     fn rank(&self, shard: &LedShard<'_>, entry: &EntryInfo) -> Option<Rank> {

@@ -110,6 +110,30 @@ async fn tombstones_and_tags_count_as_stored() {
 }
 
 #[tokio::test]
+async fn quota_charges_neither_tags_nor_the_rows_of_a_negative_entry() {
+    let state = empty();
+    let apply = |op| applied(&state, 1, 1_000, op).unwrap();
+    let quotas = std::sync::Arc::new(Quotas::new([Some(1_000)], |_: &[u8]| Some(0)));
+    state.count_usage(Some(quotas.clone())).unwrap();
+    apply(Op::Set(peer::Set {
+        key: "a".into(),
+        tags: vec!["t".repeat(200)],
+        ..Default::default()
+    }));
+    apply(Op::CommitFetch(peer::CommitFetch {
+        key: "b".into(),
+        term: 1,
+        result: Some(peer::commit_fetch::Result::NotFound(Default::default())),
+        ..Default::default()
+    }));
+    let usage = || state.usage(Some(&quotas)).unwrap();
+    assert_eq!(usage().class_bytes, [2 * entry_bytes(b"a", 0)]);
+    apply(delete("a"));
+    apply(delete("b"));
+    assert_eq!((usage().total_bytes, usage().class_bytes), (0, vec![0]));
+}
+
+#[tokio::test]
 async fn entry_that_changed_is_not_evicted() {
     let state = empty();
     let apply = |op| applied(&state, 1, 1_000, op).unwrap();

@@ -42,7 +42,7 @@ const CHECK_EVERY: usize = 256;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Usage {
     pub total_bytes: u64,
-    /// By class of [`Quotas`]. Classes without a quota count as 0.
+    /// By class of [`Quotas`], without index rows. Classes without a quota count as 0.
     pub class_bytes: Vec<u64>,
 }
 
@@ -116,7 +116,8 @@ pub(crate) fn record_bytes(key: &[u8], record: &EntryRecord) -> u64 {
         .saturating_add(tags)
 }
 
-/// Returns the logical size of a value without tags.
+/// Returns the size that a policy's quota charges for an entry. It omits index rows, so that the number
+/// of values that fit depends only on their keys and sizes.
 pub(crate) fn entry_bytes(key: &[u8], value_bytes: u64) -> u64 {
     value_bytes.saturating_add(key.len() as u64 + ENTRY_OVERHEAD_BYTES)
 }
@@ -283,8 +284,13 @@ impl UsageDelta {
             self.keys.count(key, old, -1);
         }
         self.keys.count(key, new, 1);
-        let old = old.map_or(0, |old| record_bytes(key, old));
-        self.add(key, record_bytes(key, new) as i64 - old as i64);
+        let old_bytes = old.map_or(0, |old| record_bytes(key, old));
+        self.total_bytes += record_bytes(key, new) as i64 - old_bytes as i64;
+        let charged = old.map_or(0, |old| entry_bytes(key, old.size_bytes));
+        self.charge_class(
+            key,
+            entry_bytes(key, new.size_bytes) as i64 - charged as i64,
+        );
     }
 
     pub(crate) fn remove(&mut self, key: &[u8], old: &EntryRecord) {
@@ -292,7 +298,8 @@ impl UsageDelta {
         // The deletions of a negative entry's rows are about as large as those rows.
         self.removed_bytes += bytes << u32::from(old.is_negative);
         self.keys.count(key, old, -1);
-        self.add(key, -(bytes as i64));
+        self.total_bytes -= bytes as i64;
+        self.charge_class(key, -(entry_bytes(key, old.size_bytes) as i64));
     }
 
     pub(crate) fn add_row(&mut self, kind: RowKind, key: &[u8]) {
@@ -323,8 +330,7 @@ impl UsageDelta {
     }
 
     #[inline]
-    fn add(&mut self, key: &[u8], bytes: i64) {
-        self.total_bytes += bytes;
+    fn charge_class(&mut self, key: &[u8], bytes: i64) {
         let quotas = self.quotas.as_ref().filter(|_| bytes != 0);
         if let Some((index, _)) = quotas.and_then(|quotas| quotas.class_of(key)) {
             *self.class_mut(index) += bytes;
