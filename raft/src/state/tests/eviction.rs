@@ -2,11 +2,14 @@
 
 use holdfast_proto::{
     Key,
+    limits::CLIENT_IDLE,
     peer::{self, command::Op, outcome},
+    v1::RequestId,
 };
 
 use super::{applied, empty};
 use crate::state::{
+    Committed, CommittedPayload,
     record::RETIRES_TOMBSTONES_SINCE_LEVEL,
     usage::{Quotas, RowKind, entry_bytes, row_bytes},
 };
@@ -131,6 +134,42 @@ async fn quota_charges_neither_tags_nor_the_rows_of_a_negative_entry() {
     apply(delete("a"));
     apply(delete("b"));
     assert_eq!((usage().total_bytes, usage().class_bytes), (0, vec![0]));
+}
+
+#[tokio::test]
+async fn outcomes_count_until_they_are_confirmed_or_their_client_is_idle() {
+    let state = empty();
+    state.count_usage(None).unwrap();
+    let bytes_after = |seq, done_below| {
+        let command = peer::Command {
+            request_id: Some(RequestId {
+                client: vec![7; 16].into(),
+                seq,
+                done_below,
+            }),
+            op: Some(set("k", 1)),
+            ..Default::default()
+        };
+        let entry = peer::LogEntry {
+            format: 1,
+            stamp_ms: 1_000,
+            commands: vec![command],
+        };
+        let log_id = peer::LogId {
+            term: 1,
+            index: state.applied().index + 1,
+        };
+        let payload = CommittedPayload::Commands(prost::Message::encode_to_vec(&entry).into());
+        state.apply(&[Committed { log_id, payload }]).unwrap();
+        state.bookkeeping_bytes()
+    };
+    let (one, two) = (bytes_after(1, 1), bytes_after(2, 1));
+    assert!(0 < one && one < two, "{one}, {two}");
+    assert_eq!(bytes_after(2, 1), two, "a retry adds nothing");
+    assert_eq!(bytes_after(3, 3), one);
+    let idle_at = 1_000 + CLIENT_IDLE.as_millis() as u64;
+    applied(&state, 1, idle_at, set("k", 1));
+    assert_eq!(state.bookkeeping_bytes(), 0);
 }
 
 #[tokio::test]

@@ -1,10 +1,10 @@
-//! Tombstones and negative entries neither displace values nor stop writes.
+//! Tombstones, leases and negative entries neither displace values nor stop writes.
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_client::Client;
+use holdfast_client::{Client, Error, Maker};
 use holdfast_tests::{
     cluster::Cluster,
     origin::{Behaviour, Origin},
@@ -82,5 +82,33 @@ async fn negative_entries_are_evicted_first_under_any_policy() -> anyhow::Result
         })
         .await?;
     ensure_unharmed(&client).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_beyond_their_allowance_are_refused_until_some_end() -> anyhow::Result<()> {
+    let (cluster, client) = start("").await?;
+    let acquire = |n| {
+        let key = long_key(&"l".repeat(500), n);
+        client.lease(key).lasts(Duration::from_secs(300))
+    };
+    let mut held = Vec::new();
+    let refusal = loop {
+        match acquire(held.len()).await.map(|leased| leased.maker) {
+            Ok(Maker::Caller(lease)) => held.push(lease),
+            Ok(other) => bail!("{other:?}"),
+            Err(error) => break error,
+        }
+        ensure!(held.len() < 2_000, "no lease was refused");
+    };
+    ensure!(matches!(refusal, Error::Overloaded { .. }), "{refusal:?}");
+    let refused = held.len();
+    ensure!(refused > 100, "only {refused} leases were granted");
+    ensure_unharmed(&client).await?;
+
+    let abandons = held.into_iter().map(|lease| lease.abandon().into_future());
+    let abandons = stream::iter(abandons).buffer_unordered(32);
+    abandons.map_ok(drop).try_collect::<()>().await?;
+    ensure!(matches!(acquire(refused).await?.maker, Maker::Caller(_)));
     cluster.stop().await
 }
