@@ -17,7 +17,8 @@ use holdfast_proto::limits::DEADLINE_DEFAULT;
 use holdfast_raft::{Clock, Deadline};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// An upload that is silent for this long gives back the reservation for its missing bytes.
+/// An upload that takes this long stops reserving its declared length. One that is silent for this long
+/// keeps only what has arrived.
 pub(crate) const UPLOAD_PAUSE: Duration = Duration::from_millis(250);
 /// How long a request without a client's deadline stays in a queue that moves.
 pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,6 +42,12 @@ pub(crate) struct Reservation(Option<OwnedSemaphorePermit>);
 pub(crate) struct GrowingReservation {
     reserved: Reservation,
     overdraft: Option<OwnedSemaphorePermit>,
+}
+
+/// Returns the most that an upload may reserve after [`UPLOAD_PAUSE`]. It doubles, so that the upload
+/// queues only a few times.
+pub(crate) fn slow_upload_bytes(received: usize) -> usize {
+    (received + (16 << 10)).next_power_of_two()
 }
 
 impl ByteBudget {

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
     admission::{Admission, ClientSession, ForwardedRequest, Recorder, RequestInfo},
-    byte_budget::{ByteBudget, GrowingReservation, Reservation, UPLOAD_PAUSE},
+    byte_budget::{ByteBudget, GrowingReservation, Reservation, UPLOAD_PAUSE, slow_upload_bytes},
     capacity::{Permit, ResponseReservation},
     waits::{Waiting, add_client_name, waiting_for},
 };

@@ -1,5 +1,7 @@
 //! On a small node, requests reserve what they need and wait for it, and connections are limited.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use futures::future::try_join_all;
 use holdfast_tests::cluster::Cluster;
@@ -48,6 +50,42 @@ async fn paused_uploads_hold_up_no_other_write() -> anyhow::Result<()> {
     };
     cluster.until("the upload is stored", is_stored).await?;
     drop(paused);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn trickling_uploads_hold_up_no_other_write() -> anyhow::Result<()> {
+    let cluster = small_node("").await?;
+    let address = cluster.addresses(0).resp;
+    // Their declared lengths take the whole budget for uploads, and its overdraft.
+    let mut slow = Vec::new();
+    for length in [8_000_000, 6_000_000] {
+        let mut stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let start = format!("*3\r\n$3\r\nSET\r\n$4\r\nslow\r\n${length}\r\n");
+        stream.write_all(start.as_bytes()).await?;
+        stream.write_all(&vec![b'v'; 70_000]).await?;
+        slow.push(stream);
+    }
+    let mut trickle = async |rounds: usize| {
+        for _ in 0..rounds {
+            for stream in &mut slow {
+                stream.write_all(b"v").await?;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        anyhow::Ok(())
+    };
+    trickle(10).await?;
+    let set = format!("SET other {}", "v".repeat(900_000));
+    let mut connection = RespConnection::open(address).await?;
+    // The trickle ends before the uploads time out.
+    let reply = tokio::select! {
+        reply = connection.call(&set) => reply?,
+        ended = trickle(1_000) => anyhow::bail!("the write waited for the uploads: {ended:?}"),
+    };
+    ensure!(reply == RespReply::Ok, "{reply:?}");
+    drop(slow);
     cluster.stop().await
 }
 

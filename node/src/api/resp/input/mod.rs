@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt as _, ReadHalf};
 use self::parser::Parser;
 use crate::{
     net::MaybeTlsStream,
-    request::{GrowingReservation, Operations, Reservation, UPLOAD_PAUSE},
+    request::{GrowingReservation, Operations, Reservation, UPLOAD_PAUSE, slow_upload_bytes},
 };
 
 /// The approximate memory that a word takes besides its bytes.
@@ -60,6 +60,8 @@ pub(super) struct Input {
     /// The budget and the deadline of the incomplete command.
     command_permit: GrowingReservation,
     command_deadline: Option<Deadline>,
+    /// Until then, the incomplete command may reserve all that it has declared.
+    declared_until: Option<Deadline>,
     /// The budget of the large command that is running.
     running_permit: GrowingReservation,
     backlog: VecDeque<(Arrival, BytesMut)>,
@@ -98,6 +100,7 @@ impl Input {
             arrival: Arrival::default(),
             command_permit: GrowingReservation::default(),
             command_deadline: None,
+            declared_until: None,
             running_permit: GrowingReservation::default(),
             backlog: VecDeque::new(),
             backlog_bytes: 0,
@@ -114,6 +117,7 @@ impl Input {
                 self.running_permit = std::mem::take(&mut self.command_permit);
             }
             self.command_deadline = None;
+            self.declared_until = None;
         }
         Ok(command)
     }
@@ -139,18 +143,29 @@ impl Input {
             let start = || self.clock.deadline(COMMAND_TIMEOUT);
             deadline = Some(self.command_deadline.get_or_insert_with(start).clone());
         }
-        let bytes = self.parser.bytes_declared(&self.buffer);
+        let mut bytes = self.parser.bytes_declared(&self.buffer);
         if bytes > SMALL_BYTES {
             let Some(deadline) = deadline.as_ref().filter(|_| is_authenticated()) else {
                 return false;
             };
             let uploads = self.operations.load().uploads();
+            if self
+                .declared_until
+                .as_ref()
+                .is_some_and(Deadline::has_passed)
+            {
+                bytes = bytes.min(slow_upload_bytes(self.parser.bytes_received(&self.buffer)));
+                bytes = if bytes > SMALL_BYTES { bytes } else { 0 };
+                uploads.shrink(&mut self.command_permit, bytes);
+            }
             if !is_covered && !uploads.try_grow(&mut self.command_permit, bytes) {
                 let grow = Box::pin(uploads.grow(&mut self.command_permit, bytes));
                 if deadline.limit(grow).await.is_err() {
                     return false;
                 }
             }
+            self.declared_until
+                .get_or_insert_with(|| deadline.at_most(UPLOAD_PAUSE));
         }
         if let Some((arrival, bytes)) = self.backlog.pop_front() {
             self.buffer.extend_from_slice(&bytes);
