@@ -3,11 +3,11 @@
 //! A short command such as GETEX, SETRANGE or COPY can produce a large value. The estimate comes from
 //! the entries that this node has now, so a reply may still have to wait for more space.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    limits::{CLIENT_MESSAGE_BYTES_MAX, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX},
+    limits::{CLIENT_MESSAGE_BYTES_MAX, DEADLINE_DEFAULT, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX},
     peer::txn_modify::Change,
     reason,
 };
@@ -18,7 +18,7 @@ use crate::{
     api::resp::{input::SMALL_BYTES, plan::Plan},
     cache::{Cache, TxnOp},
     error::Error,
-    request::{ByteBudget, GrowingReservation, Permit},
+    request::{ByteBudget, GrowingReservation, Permit, Reservation},
 };
 
 /// The values that the writes of one batch may return or create. A larger write runs alone.
@@ -94,16 +94,19 @@ impl Session {
         self.reserve_values(bytes).await
     }
 
-    /// Waits for `bytes` of buffer space. The wait does not count against the command's deadline.
+    /// Waits for `bytes` of buffer space. Only an outage counts against the command's deadline.
     pub(super) async fn reserve_values(&mut self, bytes: usize) -> Result<(), Error> {
         // After its deadline a write fails at once.
         if bytes <= SMALL_BYTES || self.deadline.has_passed() {
             return Ok(());
         }
-        let (resp, left) = (self.resp.clone(), self.deadline.left());
         let bytes = bytes.min(CLIENT_MESSAGE_BYTES_MAX);
+        let Some(share) = Box::pin(self.reserve_write_share(bytes)).await else {
+            return Err(self.overloaded("waiting writes"));
+        };
+        let (resp, left) = (self.resp.clone(), self.deadline.left());
         let reserve = resp.operations.reserve_reply(bytes, self.caller.clone());
-        self.write_buffers = Box::pin(reserve).await;
+        self.write_buffers = Box::pin(reserve).await.map(|permit| (permit, share));
         if self.write_buffers.is_none() {
             return Err(self.overloaded("unread replies"));
         }
@@ -111,9 +114,26 @@ impl Session {
         Ok(())
     }
 
+    /// Waits for `bytes` of the writes' share. Waiting behind batches that commit costs no time.
+    async fn reserve_write_share(&mut self, bytes: usize) -> Option<Reservation> {
+        let resp = self.resp.clone();
+        let mut reserve = std::pin::pin!(resp.write_share.reserve(bytes));
+        loop {
+            let commits = resp.commits.load(Ordering::Relaxed);
+            let share = self.deadline.limit(reserve.as_mut()).await.ok();
+            if resp.commits.load(Ordering::Relaxed) == commits {
+                return share;
+            }
+            self.deadline = resp.clock.deadline(DEADLINE_DEFAULT);
+            if share.is_some() {
+                return share;
+            }
+        }
+    }
+
     /// Takes the buffer space that the latest writes reserved, if it can be made to cover `bytes`.
     pub(in crate::api::resp) fn take_write_buffers(&mut self, bytes: usize) -> Option<Permit> {
-        let permit = self.write_buffers.take()?;
+        let (permit, _) = self.write_buffers.take()?;
         permit.shrink_response(bytes);
         (permit.holds_response() && permit.try_reserve_response(bytes).is_ok()).then_some(permit)
     }

@@ -29,7 +29,7 @@ use crate::{
     error::{Code, Error},
     net::Caller,
     request::{
-        Admission, ClientSession, GrowingReservation, Operation, Permit, RequestInfo,
+        Admission, ClientSession, GrowingReservation, Operation, Permit, RequestInfo, Reservation,
         auth::ClientRequest,
     },
     telemetry::methods::Method,
@@ -68,8 +68,9 @@ pub(super) struct Session {
     pub(super) is_closing: bool,
     /// The operations that hold buffer space for unsent replies.
     buffered: Vec<Arc<Operation>>,
-    /// The buffer space that the running writes reserved for their values.
-    write_buffers: Option<Permit>,
+    /// The buffer space that the running writes reserved for their values, and their part of the
+    /// share of all writes.
+    write_buffers: Option<(Permit, Reservation)>,
     /// The memory of the names that the running command has listed.
     listing: GrowingReservation,
 }
