@@ -105,12 +105,8 @@ async fn get(
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let found = [("key", text(&key)), ("value", text(&value))];
     let found = found.map(|(name, text)| (name.to_owned(), text.into()));
-    let pieces = json_text::object("", Map::from_iter(found), "").into_iter();
-    Ok(json_text::response(
-        pieces,
-        value.len(),
-        &admitted.operation,
-    ))
+    let fields = Map::from_iter(found);
+    Ok(json_text::object_response(fields, &admitted.operation))
 }
 
 async fn set(

@@ -6,7 +6,10 @@ use std::{convert::Infallible, fmt::Write as _, sync::Arc};
 
 use bytes::Bytes;
 use futures::stream;
-use http::{Response, StatusCode, header::CONTENT_TYPE};
+use http::{
+    Response, StatusCode,
+    header::{CONTENT_LENGTH, CONTENT_TYPE},
+};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use serde_json::{Map, Value};
@@ -87,8 +90,33 @@ pub(super) fn response(
     response
 }
 
+/// Responds with an object. The response states its length, also for HEAD.
+pub(super) fn object_response(fields: Map<String, Value>, operation: &Operation) -> Response<Body> {
+    let pieces = object("", fields, "");
+    let length: usize = pieces.iter().map(Piece::text_bytes).sum();
+    let mut response = response(pieces.into_iter(), length, operation);
+    response.headers_mut().insert(CONTENT_LENGTH, length.into());
+    response
+}
+
 fn data_frame(chunk: Bytes) -> Result<Frame<Bytes>, Infallible> {
     Ok(Frame::data(chunk))
+}
+
+impl Piece {
+    fn text_bytes(&self) -> usize {
+        let escaped = |byte: u8| -> usize {
+            match byte {
+                b'"' | b'\\' | b'\x08' | b'\t' | b'\n' | b'\x0c' | b'\r' => 2,
+                _ if byte < b' ' => 6,
+                _ => 1,
+            }
+        };
+        match self {
+            Self::Literal(text) => text.len(),
+            Self::Unescaped(string) => string.bytes().map(escaped).sum(),
+        }
+    }
 }
 
 impl<I> Chunks<I> {
@@ -149,6 +177,13 @@ impl AsRef<[u8]> for ReservedChunk {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn length_counts_every_escape() {
+        let string: String = ('\0'..='\u{2100}').collect();
+        let expected = Value::from(string.as_str()).to_string().len() - 2;
+        assert_eq!(Piece::Unescaped(string).text_bytes(), expected);
+    }
 
     #[test]
     fn chunks_are_small_and_add_up_to_the_text() {
