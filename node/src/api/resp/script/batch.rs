@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 
 use super::{
     execution::{self, BulkFallback, Execution},
-    job::{Job, timed_out},
+    job::{CatchUp, Job, timed_out},
 };
 use crate::{
     api::{
@@ -74,6 +74,7 @@ pub(super) async fn run(resp: &Arc<Resp>, jobs: Vec<Job>, token: &mut Token) -> 
             replies,
             keys,
             fallback,
+            ..
         } = execution;
         match &verdict {
             Verdict::Committed => job.finish(replies.map(Some), keys, token.clone()),
@@ -120,7 +121,13 @@ fn speculate(
         let (savepoint, command_bytes) = (speculation.savepoint(), speculation.command_bytes());
         let slow_after = resp.clock.deadline(RUN_TIME);
         let running = resp.scripts.running.enter(&job);
-        let execution = execution::run(&job, &mut speculation, runtime, resp.scripts.memory_bytes);
+        let execution = execution::run(
+            &job,
+            &mut speculation,
+            &resp.cache,
+            runtime,
+            resp.scripts.memory_bytes,
+        );
         drop(running);
         // Otherwise each retry would make the others wait for it again.
         job.runs_alone |= slow_after.has_passed();
@@ -129,6 +136,11 @@ fn speculate(
         bytes += reply_bytes;
         is_full = execution.replies.is_err() || bytes >= REPLY_BYTES || until.has_passed();
         match &execution.replies {
+            _ if execution.needs_catch_up => {
+                speculation.roll_back(savepoint);
+                (job.catch_up, job.runs_alone) = (CatchUp::Pending, true);
+                deferred.push(job);
+            }
             // The earlier jobs may have used up a limit, or chosen another slot.
             Err(_) if !ran.is_empty() => deferred.push(job),
             Err(error) if execution.fallback == BulkFallback::Needed => {

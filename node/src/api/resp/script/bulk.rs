@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     job::{Job, JobEvent, JobStep, timed_out},
-    listing::Lister,
+    listing,
     runner::{KeyAccess, Runner},
 };
 use crate::{
@@ -76,7 +76,6 @@ struct DeleteCollector<'a> {
 /// Runs the script in `steps` and deletes its keys. `refusal` says why it cannot be one transaction.
 pub(super) async fn run(
     session: &mut Session,
-    mut lister: Lister,
     steps: Vec<JobStep>,
     refusal: Error,
 ) -> Result<Reply, Error> {
@@ -99,7 +98,7 @@ pub(super) async fn run(
             biased;
             ran = &mut collecting => break ran?,
             Some(JobEvent::List(request)) = events.recv() => {
-                Box::pin(lister.answer(session, request)).await;
+                Box::pin(listing::answer(session, request)).await;
             }
         }
     };

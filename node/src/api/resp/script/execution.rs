@@ -8,18 +8,20 @@ use holdfast_raft::Deadline;
 use tokio::runtime::Handle;
 
 use super::{
-    job::{Job, JobStep, QUEUE_KEYS_MAX, timed_out},
+    job::{CatchUp, Job, JobStep, QUEUE_KEYS_MAX, timed_out},
     lua::Stop,
     runner::{KeyAccess, Runner},
 };
 use crate::{
     api::resp::reply::Reply,
-    cache::{Speculation, TxnOp},
+    cache::{Cache, Speculation, TxnOp},
     error::Error,
 };
 
 /// The longest run of a job. It leaves time to commit within the default deadline.
 const RUN_TIME_MAX: Duration = Duration::from_secs(3);
+/// How long a listing waits for the replicas to catch up, before it uses what they have.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The result of one run, which is valid only if the run's reads are confirmed.
 pub(super) struct Execution {
@@ -28,6 +30,8 @@ pub(super) struct Execution {
     /// The keys that it read or wrote, in stored form.
     pub(super) keys: Vec<Bytes>,
     pub(super) fallback: BulkFallback,
+    /// It used keys after a listing that may have been outdated, so this run must be discarded.
+    pub(super) needs_catch_up: bool,
 }
 
 /// Whether a job should run again as a bulk delete.
@@ -43,6 +47,8 @@ pub(super) enum BulkFallback {
 /// The operations of one job on a speculation.
 struct SpeculativeAccess<'a> {
     speculation: &'a mut Speculation,
+    cache: &'a Cache,
+    catch_up: CatchUp,
     runtime: &'a Handle,
     deadline: Deadline,
     keys: HashSet<Bytes>,
@@ -54,12 +60,15 @@ struct SpeculativeAccess<'a> {
 pub(super) fn run(
     job: &Job,
     speculation: &mut Speculation,
+    cache: &Cache,
     runtime: &Handle,
     memory_bytes: usize,
 ) -> Execution {
     let (savepoint, deadline) = (speculation.savepoint(), job.deadline.at_most(RUN_TIME_MAX));
     let access = SpeculativeAccess {
         speculation,
+        cache,
+        catch_up: job.catch_up,
         runtime,
         deadline: deadline.clone(),
         keys: HashSet::new(),
@@ -76,12 +85,15 @@ pub(super) fn run(
         Err(error) if exceeds_one_txn(error) || deadline.has_passed() => BulkFallback::Needed,
         _ => BulkFallback::Never,
     };
+    let needs_catch_up = runner.access.catch_up == CatchUp::Pending
+        && (!runner.access.keys.is_empty() || fallback == BulkFallback::Needed);
     let mut keys: Vec<_> = runner.access.keys.into_iter().collect();
     keys.sort_unstable();
     Execution {
         replies,
         keys,
         fallback,
+        needs_catch_up,
     }
 }
 
@@ -144,6 +156,21 @@ impl KeyAccess for SpeculativeAccess<'_> {
 
     fn now(&self) -> Millis {
         self.speculation.now()
+    }
+
+    /// Waits only briefly, because a script that only lists keys must work without a quorum.
+    fn prepare_listing(&mut self) {
+        if self.catch_up != CatchUp::Untried {
+            return;
+        }
+        let (cache, deadline) = (self.cache, self.deadline.at_most(CATCH_UP_TIME_MAX));
+        let is_done = cache.knows_all_leaders()
+            && self.runtime.block_on(cache.catch_up_all(&deadline)).is_ok();
+        self.catch_up = if is_done {
+            CatchUp::Done
+        } else {
+            CatchUp::Pending
+        };
     }
 
     /// The commit confirms each result, so a listing is of no use.

@@ -23,13 +23,13 @@ use tokio::sync::mpsc;
 
 use super::{
     bulk,
-    listing::{ListRequest, Lister},
+    listing::{self, ListRequest},
     queue,
     source::Script,
 };
 use crate::{
     api::resp::{plan::Plan, reply::Reply, session::Session},
-    cache::TxnOp,
+    cache::{Cache, TxnOp},
     error::Error,
     request::{Admission, Operation},
     telemetry::methods::Method,
@@ -60,11 +60,22 @@ pub(super) struct Job {
     pub(super) runs_alone: bool,
     /// Its commits that failed because a key had changed.
     pub(super) conflicts: usize,
+    pub(super) catch_up: CatchUp,
     /// Holds the buffer space of its writes and replies. A job in a queue holds none.
     pub(super) buffers: Option<Arc<Operation>>,
     /// The buffer space that an earlier run did not get. The job waits for it before it runs again.
     wanted_bytes: usize,
     pub(super) connection: mpsc::Sender<JobEvent>,
+}
+
+/// Whether the replicas have the writes that were acknowledged before a job began. No commit confirms a
+/// listing, so a script that deletes what a lagging replica lists would leave keys behind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CatchUp {
+    Untried,
+    /// A short wait did not suffice. The job may list keys, but must wait before it uses any.
+    Pending,
+    Done,
 }
 
 pub(super) enum JobStep {
@@ -132,7 +143,7 @@ pub(super) async fn run(
     let (job, mut events) = Job::new(session, watches, steps);
     let control = job.control.clone();
     let place = queue::submit(&resp, job)?;
-    let (mut lister, mut is_overdue) = (Lister::default(), false);
+    let mut is_overdue = false;
     loop {
         match deadline.limit(events.recv()).await {
             Ok(Some(JobEvent::Finished {
@@ -149,14 +160,10 @@ pub(super) async fn run(
                 }
                 return result;
             }
-            Ok(Some(JobEvent::List(request))) => Box::pin(lister.answer(session, request)).await,
-            // The script ran out of time while it waited for a quorum.
-            Ok(Some(JobEvent::NeedsBulk { .. })) if !lister.is_caught_up() => {
-                return Err(timed_out());
-            }
+            Ok(Some(JobEvent::List(request))) => Box::pin(listing::answer(session, request)).await,
             Ok(Some(JobEvent::NeedsBulk { steps, refusal })) => {
                 drop(place);
-                let reply = Box::pin(bulk::run(session, lister, steps, refusal)).await?;
+                let reply = Box::pin(bulk::run(session, steps, refusal)).await?;
                 return Ok(Some(vec![reply]));
             }
             Err(_) if control.change(WAITING, WITHDRAWN) => return Err(timed_out()),
@@ -216,6 +223,7 @@ impl Job {
             token: Token::decode(&token).ok().flatten().unwrap_or_default(),
             runs_alone: !watches.is_empty(),
             conflicts: 0,
+            catch_up: CatchUp::Untried,
             buffers: None,
             wanted_bytes: 0,
             steps,
@@ -282,6 +290,16 @@ impl Job {
             let operation = self.take_operation()?;
             operation.reserve_response(self.wanted_bytes).await?;
             self.buffers = Some(operation);
+        }
+        Ok(())
+    }
+
+    /// Waits for the replicas if an earlier run could not, until the deadline.
+    pub(super) async fn wait_for_replicas(&mut self, cache: &Cache) -> Result<(), Error> {
+        if self.catch_up == CatchUp::Pending {
+            let caught_up = Box::pin(cache.catch_up_all(&self.deadline)).await;
+            caught_up.map_err(Error::not_applied)?;
+            self.catch_up = CatchUp::Done;
         }
         Ok(())
     }

@@ -38,6 +38,9 @@ pub(super) trait KeyAccess {
     /// Returns the time at which the operations run.
     fn now(&self) -> Millis;
 
+    /// Prepares for a listing by a script that may write.
+    fn prepare_listing(&mut self) {}
+
     /// Takes note of the reply to a command that lists keys.
     fn note_listing(&mut self, database: Database, reply: &Reply);
 }
@@ -150,7 +153,10 @@ impl<'a, A: KeyAccess> Runner<'a, A> {
                 Err(error) => error.into_reply(b"SELECT"),
             },
             ("KEYS" | "SCAN" | "DBSIZE" | "RANDOMKEY", arguments) => {
-                self.list(*database, spec.name, arguments.to_vec(), is_read_only)?
+                if !is_read_only {
+                    self.access.prepare_listing();
+                }
+                self.list(*database, spec.name, arguments.to_vec())?
             }
             _ => Reply::error("ERR This Redis command is not allowed from script"),
         })
@@ -162,7 +168,6 @@ impl<'a, A: KeyAccess> Runner<'a, A> {
         database: Database,
         name: &'static str,
         mut arguments: Vec<Bytes>,
-        is_read_only: bool,
     ) -> Result<Reply, Error> {
         self.listings += 1;
         // With an even number, an option lacks its value, and that must stay a syntax error.
@@ -175,7 +180,6 @@ impl<'a, A: KeyAccess> Runner<'a, A> {
             database,
             name,
             arguments,
-            is_read_only,
             reply,
         });
         let sent = self.job.connection.try_send(event);

@@ -157,3 +157,22 @@ async fn bulk_delete_respects_limits_and_grants() -> anyhow::Result<()> {
     assert_eq!(root.call("EXISTS secret").await?, RespReply::Integer(1));
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn script_that_only_lists_keys_needs_no_quorum() -> anyhow::Result<()> {
+    let mut cluster = in_process().in_memory().resp().start().await?;
+    cluster.until_level(10).await?;
+    let survivor = cluster.follower().await?;
+    let redis = &mut connect(&cluster, survivor).await?;
+    fill(redis, "g:", 3).await?;
+    let list = "return #redis.call('keys', 'g:*')";
+    assert_eq!(eval(redis, list, &[]).await?, RespReply::Integer(3));
+    for node in (0..3).filter(|&node| node != survivor) {
+        cluster.stop_node(node).await?;
+    }
+    assert_eq!(eval(redis, list, &[]).await?, RespReply::Integer(3));
+    let reply = eval(redis, &format!("{CLEAR} return removed"), &["g:*"]).await?;
+    ensure!(matches!(reply, RespReply::Error(_)), "{reply:?}");
+    assert_eq!(eval(redis, list, &[]).await?, RespReply::Integer(3));
+    cluster.stop().await
+}
