@@ -53,7 +53,6 @@ async fn script_at_any_limit_writes_nothing_and_cannot_catch_it() -> anyhow::Res
             "redis.call('set', 'k', ('v'):rep(2000)) redis.pcall('lcs', 'k', 'k')",
             "too long",
         ),
-        ("cjson.decode(('['):rep(300))", "nesting"),
     ] {
         for catch in ["f()", "pcall(f)", "coroutine.resume(coroutine.create(f))"] {
             let script = format!(

@@ -72,7 +72,8 @@ impl Encoder<'_> {
 
     fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
         if depth > DEPTH_MAX {
-            return Err(library_limit("the nesting of JSON"));
+            let message = format!("Cannot serialise, excessive nesting ({depth})");
+            return Err(library_limit("the nesting of JSON", message));
         }
         if let Some(length) = self.array_length(table)? {
             for index in 1..=length {
@@ -154,7 +155,14 @@ struct Decoder<'a> {
 impl Decoder<'_> {
     fn value(&mut self, depth: usize) -> Result<Value> {
         match self.peek() {
-            Some(b'{' | b'[') if depth >= DEPTH_MAX => Err(library_limit("the nesting of JSON")),
+            Some(b'{' | b'[') if depth >= DEPTH_MAX => {
+                let message = format!(
+                    "Found too many nested data structures ({}) at character {}",
+                    depth + 1,
+                    self.at + 1
+                );
+                Err(library_limit("the nesting of JSON", message))
+            }
             Some(b'{') => self.table(b'}', depth + 1),
             Some(b'[') => self.table(b']', depth + 1),
             Some(b'"') => self.string(),

@@ -53,7 +53,8 @@ fn unpack(
     let (mut unpacker, mut values) = (Unpacker { lua, budget, rest }, MultiValue::new());
     while !unpacker.rest.is_empty() && (limit == 0 || values.len() < limit) {
         if values.len() == VALUES_MAX {
-            return Err(library_limit("the values of one cmsgpack.unpack"));
+            let message = "too many return values at once; use unpack_one or unpack_limit instead.";
+            return Err(library_limit("the values of one cmsgpack.unpack", message));
         }
         values.push_back(unpacker.value(0)?);
     }
@@ -195,7 +196,10 @@ impl<'a> Unpacker<'a> {
 
     fn table(&mut self, count: u64, is_map: bool, depth: usize) -> Result<Value> {
         if depth >= UNPACK_DEPTH_MAX {
-            return Err(library_limit("the nesting of MessagePack"));
+            return Err(library_limit(
+                "the nesting of MessagePack",
+                "Too many nested tables in input.",
+            ));
         }
         let table = self.lua.create_table()?;
         for index in 1..=count {

@@ -19,10 +19,13 @@ const FRAMES_MAX: usize = 8;
 #[derive(Debug)]
 struct RedisError(String);
 
-/// The name of a library function's limit. It stops the script when it is caught or reported.
+/// The error of a library function whose input exceeds the limit on `what`.
 #[derive(Debug, thiserror::Error)]
-#[error("the script exceeded the limit on {0}")]
-struct LibraryLimit(&'static str);
+#[error("{message}")]
+struct LibraryLimit {
+    what: &'static str,
+    message: String,
+}
 
 /// The text of a raised error.
 pub(super) enum Failure {
@@ -46,9 +49,22 @@ pub(super) fn redis_error(message: impl Into<String>) -> Error {
     Error::external(RedisError(message.into()))
 }
 
-/// Returns an error that the script cannot catch. `what` completes "the limit on".
-pub(super) fn library_limit(what: &'static str) -> Error {
-    Error::external(LibraryLimit(what))
+/// Returns an error that the script may catch as `message`, as in Redis. Otherwise it discards the
+/// script's writes. `what` completes "the limit on".
+pub(super) fn library_limit(what: &'static str, message: impl Into<String>) -> Error {
+    let message = message.into();
+    Error::external(LibraryLimit { what, message })
+}
+
+/// Stops a script that has ended with the error of a library function's limit.
+pub(super) fn stop_at_library_limit(uncaught: &Error, budget: &Budget) {
+    if let Error::CallbackError { cause, .. } = uncaught {
+        stop_at_library_limit(cause, budget);
+    } else if let Some(limit) = uncaught.downcast_ref::<LibraryLimit>() {
+        budget.stop(Stop::Library(limit.what));
+    } else if matches!(uncaught, Error::StackError) {
+        budget.stop(Stop::Library("the values of one library call"));
+    }
 }
 
 /// Returns whether a frame is that of `redis.call` or `redis.pcall`.
@@ -68,7 +84,7 @@ pub(super) fn current_line(lua: &Lua) -> Option<usize> {
 }
 
 impl Failure {
-    /// Describes a raised value. Stops the script if it reports a failed allocation or another limit.
+    /// Describes a raised value. Stops the script if it reports a failed allocation.
     pub(super) fn of(raised: &Value, budget: &Budget) -> Self {
         let failure = match raised {
             Value::Error(error) => Self::of_error(error, budget),
@@ -89,11 +105,6 @@ impl Failure {
     }
 
     fn of_error(error: &Error, budget: &Budget) -> Self {
-        if let Some(limit) = error.downcast_ref::<LibraryLimit>() {
-            budget.stop(Stop::Library(limit.0));
-        } else if matches!(error, Error::StackError) {
-            budget.stop(Stop::Library("the values of one library call"));
-        }
         match error {
             Error::CallbackError { cause, traceback } => {
                 // The traceback stays outside the Lua heap until the error is collected.

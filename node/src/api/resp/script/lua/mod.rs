@@ -29,7 +29,7 @@ use mlua::{
 
 use self::{
     budget::Budget,
-    failure::{CHUNK_NAME, Failure, current_line, is_command, library_limit},
+    failure::{CHUNK_NAME, Failure, current_line, is_command},
 };
 pub(super) use self::{
     budget::{Interrupt, Stop},
@@ -134,6 +134,9 @@ fn evaluate(program: &Program<'_>, commands: Commands<'_>, budget: &Rc<Budget>) 
     if is_ok {
         return convert::to_reply(&value, protocol.get(), budget);
     }
+    if let Value::Error(error) = &value {
+        failure::stop_at_library_limit(error, budget);
+    }
     let message = Failure::of(&value, budget).into_message(program.sha, line.get());
     Ok(Reply::Error(message))
 }
@@ -148,7 +151,13 @@ fn interpreter(memory_bytes: usize) -> Result<Lua> {
 /// Compiles source text. Bytecode is refused, because Lua does not verify it.
 fn compile(lua: &Lua, source: &[u8]) -> Result<Function> {
     if source.len() > SOURCE_BYTES_MAX {
-        return Err(library_limit("the length of source text"));
+        return Err(Error::SyntaxError {
+            message: format!(
+                "the source has {} bytes, and the limit is {SOURCE_BYTES_MAX}; pass data in ARGV",
+                source.len()
+            ),
+            incomplete_input: false,
+        });
     }
     let chunk = lua.load(source).set_name(CHUNK_NAME);
     chunk.set_mode(ChunkMode::Text).into_function()

@@ -223,10 +223,6 @@ fn limits_cannot_be_caught() {
         ("while true do end", Stop::Instructions),
         ("local s = 'x' while true do s = s .. s end", Stop::Memory),
         ("redis.pcall('abort')", Stop::Aborted),
-        (
-            "cjson.decode(string.rep('[', 1000))",
-            Stop::Library("the nesting of JSON"),
-        ),
     ];
     for (work, stop) in work {
         for wrapper in [
@@ -260,16 +256,16 @@ fn library_functions_are_bounded() {
             Stop::Buffer,
         ),
         (
-            "pcall(string.find, 'a', string.rep('a?', 1000))",
+            "string.find('a', string.rep('a?', 1000))",
             Stop::Library("the repeated items of a pattern"),
         ),
         (
-            "pcall(cmsgpack.unpack, string.rep('\\145', 10^6))",
+            "cmsgpack.unpack(string.rep('\\145', 10^6))",
             Stop::Library("the nesting of MessagePack"),
         ),
         (
-            "pcall(loadstring, string.rep(' ', 10^6))",
-            Stop::Library("the length of source text"),
+            "cjson.decode(string.rep('[', 1000))",
+            Stop::Library("the nesting of JSON"),
         ),
         ("local t = {} t[1] = t return t", Stop::Reply),
         (
@@ -281,6 +277,16 @@ fn library_functions_are_bounded() {
     }
     assert_values(&[
         ("string.rep('', 2^31 - 1)", ""),
+        (
+            "pcall(string.find, 'a', string.rep('a?', 1000))",
+            "false pattern too complex",
+        ),
+        ("(pcall(cjson.decode, string.rep('[', 10^6)))", "false"),
+        (
+            "(pcall(cmsgpack.unpack, string.rep('\\145', 10^6)))",
+            "false",
+        ),
+        ("(loadstring(string.rep(' ', 10^6)))", "nil"),
         (
             "(pcall(table.insert, {}, -2^31, 1)), (pcall(unpack, {}, 0, 2^31 - 1))",
             "false false",
