@@ -98,7 +98,7 @@ pub(super) async fn run(
             biased;
             ran = &mut collecting => break ran?,
             Some(JobEvent::List(request)) = events.recv() => {
-                Box::pin(listing::answer(session, request)).await;
+                Box::pin(listing::answer_paced(session, request)).await;
             }
         }
     };
@@ -187,7 +187,8 @@ async fn delete_all(session: &mut Session, keys: DeletedKeys) -> Result<(), Erro
     Ok(())
 }
 
-/// Commits deletes that are authorized and charged already. Returns those that failed.
+/// Commits deletes that are authorized already. They do not count towards the rate limit.
+/// Returns those that failed.
 async fn delete_batch<'a>(session: &mut Session, keys: &'a [Bytes]) -> Vec<(&'a [Bytes], Error)> {
     let resp = session.resp.clone();
     let keys_per_txn = if resp.cache.can_combine(keys) {

@@ -83,6 +83,10 @@ pub(super) fn run(
         _ if !may_run_in_bulk(&runner) => BulkFallback::Never,
         Ok(_) if runner.access.keys.len() > QUEUE_KEYS_MAX => BulkFallback::IfStarved,
         Err(error) if exceeds_one_txn(error) || deadline.has_passed() => BulkFallback::Needed,
+        // A retry would start over, and meet the limit at the same page.
+        Err(error) if error.reason() == reason::RATE_LIMITED && !runner.access.keys.is_empty() => {
+            BulkFallback::Needed
+        }
         _ => BulkFallback::Never,
     };
     let needs_catch_up = runner.access.catch_up == CatchUp::Pending

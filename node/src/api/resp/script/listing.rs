@@ -1,7 +1,9 @@
 //! Answers a script's KEYS, SCAN, DBSIZE and RANDOMKEY on its connection, whose session they need.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use holdfast_proto::database::Database;
+use holdfast_proto::{database::Database, reason};
 use tokio::sync::oneshot;
 
 use super::runner::limit_error;
@@ -27,6 +29,25 @@ pub(super) async fn answer(session: &mut Session, request: ListRequest) {
     let listed = list(session, &request).await;
     // This fails only if the script has stopped waiting.
     let _ = request.reply.send(listed);
+}
+
+/// Like [`answer`], but a SCAN waits for the client's rate limit, until the session's deadline.
+pub(super) async fn answer_paced(session: &mut Session, request: ListRequest) {
+    let mut listed = list(session, &request).await;
+    while request.name == "SCAN"
+        && let Some(wait) = listed.as_ref().err().and_then(rate_limit_wait)
+        && wait < session.deadline.left()
+    {
+        tokio::time::sleep(wait).await;
+        listed = list(session, &request).await;
+    }
+    // This fails only if the script has stopped waiting.
+    let _ = request.reply.send(listed);
+}
+
+fn rate_limit_wait(error: &Error) -> Option<Duration> {
+    let wait = error.clone().into_details().retry_after;
+    wait.filter(|_| error.reason() == reason::RATE_LIMITED)
 }
 
 async fn list(session: &mut Session, request: &ListRequest) -> Result<Reply, Error> {

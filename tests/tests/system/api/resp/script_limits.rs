@@ -175,3 +175,30 @@ async fn script_that_only_lists_keys_needs_no_quorum() -> anyhow::Result<()> {
     assert_eq!(eval(redis, list, &[]).await?, RespReply::Integer(3));
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rate_limited_flush_deletes_all_or_nothing() -> anyhow::Result<()> {
+    let mut setup = in_process().in_memory().nodes(1, 1).resp().extra(format!(
+        "auth: {{clients: {{root: {{token_sha256: ['{}'], read: ['*'], write: ['*'], admin: true}}, \
+         spent: {{token_sha256: ['{}'], read: ['*'], write: ['*'], rate: 1/h, burst: 5}}, \
+         paced: {{token_sha256: ['{}'], read: ['*'], write: ['*'], rate: 10/s, burst: 5}}}}}}",
+        hash("root-token"),
+        hash("spent-token"),
+        hash("paced-token")
+    ));
+    setup.token = "root-token".into();
+    let cluster = setup.start().await?;
+    let root = &mut connect(&cluster, 0).await?;
+    let app = &mut connect(&cluster, 0).await?;
+    assert_eq!(root.call("AUTH root-token").await?, RespReply::Ok);
+    fill(root, "g:", 1000).await?;
+    let clear = format!("{CLEAR} return removed");
+
+    assert_eq!(app.call("AUTH spent-token").await?, RespReply::Ok);
+    assert_error(&eval(app, &clear, &["g:*"]).await?, "rate limit");
+    assert_eq!(count(root, "*").await?, 1000);
+    assert_eq!(app.call("AUTH paced-token").await?, RespReply::Ok);
+    assert_eq!(eval(app, &clear, &["g:*"]).await?, RespReply::Integer(1000));
+    assert_eq!(count(root, "*").await?, 0);
+    cluster.stop().await
+}
