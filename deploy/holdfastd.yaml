@@ -178,7 +178,7 @@ cluster:
 #     ## at a time until that many have succeeded. Fewer keys never open it: if `calls` calls fail and none succeeds, only
 #     ## those keys back off for that long. `holdfast refresh` ignores a key's backoff, but not an open
 #     ## breaker, which `holdfast upstream resume` closes. `breaker: off` disables it. Retry-After on a 429 or 403 holds
-#     ## back all calls like an open breaker, even with `breaker: off`, for at most ten times the policy's retry_cap.
+#     ## back all calls like an open breaker, even with `breaker: off`, for at most 24h.
 #     breaker: {share: 0.5, calls: 20, window: 10s, open: 10s, probes: 3}
 #     ## For grpc, postgres and redis: the keys per call, and how long the first key waits for a batch to fill (five
 #     ## times as long if no reader is waiting). `max_concurrent` and `rate_limit` then count calls, not keys.

@@ -22,7 +22,6 @@ use holdfast_proto::{
 use holdfast_raft::View;
 use parking_lot::Mutex;
 
-use super::hold::requested_delay;
 use crate::{
     policy::{Policy, millis},
     refresh::{
@@ -34,6 +33,8 @@ use crate::{
 
 /// Maximum number of keys with a tracked failure.
 const KEYS_MAX: usize = 100_000;
+/// `Retry-After` is capped at this multiple of `retry_cap`.
+const RETRY_AFTER_CAPS: u32 = 10;
 /// How long past its next attempt the failure of a key without a value is still reported. A later
 /// leader may have fetched the key since, and lost it again.
 const ABSENT_REPORTED_FOR_MS: Millis = 600_000;
@@ -165,7 +166,8 @@ impl FailureTracker {
     }
 
     /// Records a failure. The next attempt waits for the policy's delay (`error_ttl` without an
-    /// entry) and for the upstream's `Retry-After`.
+    /// entry) and for the upstream's `Retry-After`. The latter is capped at ten times `retry_cap`,
+    /// so that the operator still controls how long a key can go untried.
     pub(crate) fn note(
         &self,
         key: &Key,
@@ -182,7 +184,8 @@ impl FailureTracker {
         } else {
             policy.error_ttl
         };
-        let delay = delay.max(requested_delay(failed, policy));
+        let asked = failed.retry_after.unwrap_or_default();
+        let delay = delay.max(asked.min(policy.retry_cap * RETRY_AFTER_CAPS));
         let failure = Failure {
             class: failed.class,
             status: failed.status,

@@ -18,26 +18,18 @@ use tokio::sync::oneshot;
 
 use super::later;
 use crate::{
-    policy::Policy,
     refresh::{Refresher, fetch::queue::FetchQueue},
     upstream::FetchFailed,
 };
 
 const HOLDS_SINCE_LEVEL: u32 = 13;
-/// `Retry-After` is capped at this multiple of `retry_cap`.
-const RETRY_AFTER_CAPS: u32 = 10;
+/// Long enough for a daily quota.
+const HOLD_MAX: Duration = Duration::from_secs(24 * 3600);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a flight delays its failure for the commit, so that its readers' next requests are held
 /// back on other nodes too.
 const COMMIT_WAIT: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-
-/// Returns the failure's `Retry-After`, capped so that the operator still controls how long a key or
-/// an upstream can go untried.
-pub(super) fn requested_delay(failed: &FetchFailed, policy: &Policy) -> Duration {
-    let requested = failed.retry_after.unwrap_or_default();
-    requested.min(policy.retry_cap * RETRY_AFTER_CAPS)
-}
 
 impl Refresher {
     /// Returns the end of an upstream's hold, if it has one now.
@@ -57,9 +49,8 @@ impl Refresher {
         self: &Arc<Self>,
         queue: &Arc<FetchQueue>,
         failed: &FetchFailed,
-        policy: &Policy,
     ) {
-        let delay = requested_delay(failed, policy);
+        let delay = failed.retry_after.unwrap_or_default().min(HOLD_MAX);
         let is_throttled =
             failed.class == FailureClass::Status && matches!(failed.status, 403 | 429);
         if !is_throttled || delay.is_zero() {

@@ -65,7 +65,7 @@ async fn ensure_held(cluster: &Cluster, keys: &[String]) -> anyhow::Result<()> {
 
 async fn throttled(status: u16) -> anyhow::Result<(Origin, Cluster, Vec<String>)> {
     let origin = Origin::start().await?;
-    let answer = Answer::status(status).header("retry-after", "600");
+    let answer = Answer::status(status).header("retry-after", "3600");
     origin.respond(Behaviour::Answer(answer));
     let rules = users(&origin, ", breaker: off", ", hard_timeout: 60s");
     let cluster = three_leaders(format!("{rules}\n{FAILOVER}")).await?;
@@ -79,6 +79,9 @@ async fn retry_after_holds_back_every_leader_and_its_successors() -> anyhow::Res
     let first = cluster.client(0).get(&keys[1]).timeout(PATIENCE).await;
     ensure!(first.is_err());
     until_breaker(&cluster, BreakerState::Open).await?;
+    ensure_held(&cluster, &keys[3..]).await?;
+    // Far beyond the longest backoff of a key.
+    cluster.advance(Duration::from_secs(1_800)).await?;
     ensure_held(&cluster, &keys[3..]).await?;
     cluster.stop_node(2).await?;
     ensure_held(&cluster, &keys[3..]).await?;

@@ -340,7 +340,7 @@ impl Refresher {
                     let FlightGuard {
                         refresher, queue, ..
                     } = running;
-                    refresher.hold_if_requested(queue, &failed, policy).await;
+                    refresher.hold_if_requested(queue, &failed).await;
                     return round.failed(failed, &causes.of(&failed));
                 }
             };
