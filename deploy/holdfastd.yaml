@@ -167,8 +167,9 @@ cluster:
 #     max_concurrent: 32
 #     max_backlog: 10000
 #     # rate_limit: 100/s
-#     ## A limit per minute or hour is never exceeded within that period, by all leaders together. It lets `burst` calls
-#     ## start at once. Default: a tenth of the limit, at least 10, and at most the limit.
+#     ## A limit per minute or hour holds within any such period, for all leaders together. Only a node that is cut off
+#     ## from a working quorum can add its share. `burst` calls may start at once.
+#     ## Default: a tenth of the limit, at least 10, and at most the limit.
 #     # burst: 500
 #     ## With `cluster`, each node gets a share of max_concurrent, a limit per second and the breaker's probes by
 #     ## the shards that it leads, and at least one call. With `node`, each node gets them in full.

@@ -31,10 +31,14 @@ impl CallLedger {
 
     /// Returns how many calls may be granted. The ledger must have been advanced.
     pub fn available(&self, quota: CallQuota) -> u64 {
-        let groups = self.groups.iter();
-        let in_window = groups.fold(0, |sum: u64, group| sum.saturating_add(group.calls));
         let of_burst = quota.burst.saturating_sub(self.burst_used.div_ceil(CALL));
-        of_burst.min(quota.calls.saturating_sub(in_window))
+        of_burst.min(quota.calls.saturating_sub(self.calls()))
+    }
+
+    /// Returns the number of calls in the window. The ledger must have been advanced.
+    pub fn calls(&self) -> u64 {
+        let groups = self.groups.iter();
+        groups.fold(0, |sum: u64, group| sum.saturating_add(group.calls))
     }
 
     /// Counts calls that start no later than `started_by_ms`.

@@ -1,8 +1,8 @@
 //! Reserves calls under a limit per minute or hour, from the ledger in shard 0.
 //!
 //! A call starts only after its reservation is committed, so the limit holds for all leaders
-//! together and across elections, restarts and reloads. A node that is cut off from shard 0 counts on
-//! from its own copy of the ledger, and reports those calls when it is back.
+//! together and across elections, restarts and reloads. A node that is cut off from shard 0 may use
+//! its share of what its copy of the ledger has left, and reports those calls when it is back.
 
 use std::{sync::Arc, time::Duration};
 
@@ -89,10 +89,10 @@ impl Refresher {
             let rules = self.rules.load();
             let share = rules.upstream(queue.upstream()).map(|it| it.share());
             let own = share.unwrap_or_default().of_quota(quota);
-            return account.grant_locally(&mut state, own, wanted);
+            return account.grant_locally(&mut state, own, wanted, 1);
         }
         if first.leader_lost_for().is_some() || self.is_failing_over(first) {
-            return account.grant_locally(&mut state, quota, wanted);
+            return account.grant_locally(&mut state, quota, wanted, account.nodes());
         }
         if now < state.not_before {
             return;
@@ -169,11 +169,33 @@ impl CallAccount {
         Duration::from_millis(self.quota.period_ms / VALID_SHARE)
     }
 
-    /// Allows calls without a commit, as far as this node's copy of the ledger has room.
-    fn grant_locally(&self, state: &mut ReservationState, quota: CallQuota, wanted: u64) {
+    /// Returns the number of nodes that count in this ledger. All of them may be cut off at once.
+    fn nodes(&self) -> u64 {
+        if self.node_id != 0 {
+            return 1;
+        }
+        let members = self.first.voters().len() + self.first.learners().len();
+        members.max(1) as u64
+    }
+
+    /// Allows calls without a commit, within one of `shares` equal shares of the room in this node's
+    /// copy of the ledger.
+    fn grant_locally(
+        &self,
+        state: &mut ReservationState,
+        quota: CallQuota,
+        wanted: u64,
+        shares: u64,
+    ) {
         let (now, valid_for) = (self.queue.clock.monotonic(), self.valid_for());
         let ledger = self.ledger(state, quota);
-        let calls = ledger.available(quota).min(wanted);
+        let own = state.unreserved.calls();
+        let reserved = ledger.calls().saturating_sub(own);
+        let share = quota.calls.saturating_sub(reserved) / shares;
+        let calls = ledger
+            .available(quota)
+            .min(share.saturating_sub(own))
+            .min(wanted);
         if calls > 0 {
             state.unreserved.burst_used = ledger.burst_used;
             let started_by = after(self.first.now(), millis(valid_for));
@@ -221,7 +243,7 @@ impl CallAccount {
                 state.failing_for += spent;
                 state.not_before = now + RETRY_PAUSE;
                 if state.failing_for >= CUT_OFF_AFTER {
-                    self.grant_locally(&mut state, self.quota, wanted);
+                    self.grant_locally(&mut state, self.quota, wanted, self.nodes());
                 }
             }
         }
