@@ -235,7 +235,7 @@ cluster:
 #       ## A libpq URL: several hosts, `target_session_attrs`, every `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, keepalives. Not
 #       ## supported: `service`, `passfile`, `sslcrl`, `sslpassword`, `require_auth`, GSSAPI. Stricter than libpq: the default is
 #       ## verify-full (disable for this machine), and `require` without `sslrootcert` means verify-full. `prefer` needs no CA.
-#       ## Each host gets an equal share of the upstream's `connect_timeout`, or the URL's if that is shorter.
+#       ## Each host gets the upstream's `connect_timeout`, or the URL's if that is shorter.
 #       ## `tls` overrides the URL's files.
 #       url: postgres://holdfast@db.example.com:5432/app
 #       ## Must be a secret.

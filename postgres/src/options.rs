@@ -118,13 +118,6 @@ impl ConnectOptions {
         })
     }
 
-    /// Limits each host to an equal share of `total`, so that a host that accepts the connection
-    /// and stays silent leaves time for the others.
-    pub fn share_timeout(&mut self, total: Duration) {
-        let share = total / u32::try_from(self.hosts.len()).unwrap_or(u32::MAX);
-        self.host_timeout = Some(self.host_timeout.map_or(share, |own| own.min(share)));
-    }
-
     /// Restricts the options to the first host that is not a standby, so that all their sessions
     /// reach the same server.
     pub fn pinned_to_primary(mut self) -> Self {
