@@ -38,6 +38,8 @@ pub(super) struct OpenWrites {
     /// Created on first use.
     inotify: Option<OwnedFd>,
     watches: HashSet<i32>,
+    /// The watches whose earlier writers have been looked up in `/proc`.
+    searched: HashSet<i32>,
     /// By watch descriptor and file name.
     files: HashMap<(i32, OsString), OpenWrite>,
 }
@@ -49,6 +51,11 @@ impl OpenWrites {
             return Ok(None);
         };
         let watch = self.watch(directory, now)?;
+        if self.searched.insert(watch) {
+            for name in open_for_writing(directory) {
+                self.record((watch, name), true, now);
+            }
+        }
         Ok(self.files.get(&(watch, name.to_owned())).copied())
     }
 
@@ -78,9 +85,6 @@ impl OpenWrites {
             return Err(Errno::NOSPC);
         }
         self.watches.insert(watch);
-        for name in open_for_writing(directory) {
-            self.record((watch, name), true, now);
-        }
         Ok(watch)
     }
 
@@ -110,6 +114,7 @@ impl OpenWrites {
                 return false;
             }
             if kind.contains(ReadFlags::IGNORED) && self.watches.remove(&watch) {
+                self.searched.remove(&watch);
                 self.files.retain(|(of, _), _| *of != watch);
             }
             let Some(name) = event

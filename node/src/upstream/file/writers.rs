@@ -70,14 +70,21 @@ impl Writers {
         let Ok(path) = fs::canonicalize(path) else {
             return false;
         };
+        // The write began no later than the last modification, however late it was seen.
+        let idle = Duration::from_millis(self.clock.wall_ms().saturating_sub(stamp.modified_ms()));
+        if idle >= self.close_timeout {
+            // The answer needs no search of `/proc`, and the watch reports any further write.
+            if let Some(directory) = path.parent() {
+                self.watch(directory);
+            }
+            return false;
+        }
         let now = self.clock.monotonic();
         let write = self.open.lock().of(&path, now);
         let Ok(Some(write)) = write.inspect_err(|error| self.warn(*error)) else {
             return false;
         };
-        // The write began no later than the last modification, however late it was seen.
-        let idle = Duration::from_millis(self.clock.wall_ms().saturating_sub(stamp.modified_ms()));
-        let open_for = now.saturating_sub(write.since).max(idle);
+        let open_for = now.saturating_sub(write.since);
         (write.has_writer || stamp.bytes == 0) && open_for < self.close_timeout
     }
 
