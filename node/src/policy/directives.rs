@@ -8,10 +8,19 @@
 
 use std::time::Duration;
 
-use holdfast_proto::peer::{CacheControl, Directives};
+use holdfast_proto::{
+    peer::{CacheControl, Directives, Lifetime},
+    timeline::FOREVER,
+};
 
 use super::{ExplicitSettings, OriginHeaders, Policy, millis};
-use crate::upstream::{CacheDirectives, directives::interpret};
+use crate::upstream::{
+    CacheDirectives,
+    directives::{apparent_age, interpret},
+};
+
+/// The longest that an old `Date` postpones a refresh.
+const DATE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Converts the times given by a source that does not speak HTTP.
 pub(crate) fn from_said(said: &CacheDirectives) -> Directives {
@@ -56,6 +65,31 @@ pub(crate) fn resolve(
             .filter(|&limit| millis(limit) < default_ms);
     }
     said
+}
+
+/// Counts an old `Date` as age if the origin set the lifetime, also in an earlier response.
+///
+/// If that leaves little of the lifetime, returns a pause for [`pace`]: the origin's clock may be
+/// behind, and then no refresh yields a fresher value.
+pub(crate) fn count_date(
+    said: &mut CacheDirectives,
+    received: &Directives,
+    requested_ms: u64,
+) -> Option<Duration> {
+    let lifetime = said.lifetime?;
+    let pause = (lifetime.saturating_sub(said.age) / 2).min(DATE_PAUSE_MAX);
+    said.age = said.age.max(apparent_age(received, requested_ms));
+    (lifetime.saturating_sub(said.age) < pause).then_some(pause)
+}
+
+/// Spaces out the fetches of a value that arrives with this `age`. It is served stale during the
+/// `pause`. Where every stale read would fetch, it is fresh for `min_refresh_interval` instead.
+pub(crate) fn pace(lifetime: &mut Lifetime, age: Duration, pause: Duration, policy: &Policy) {
+    if lifetime.refresh_after_ms == FOREVER || lifetime.stale_while_revalidate_ms == 0 {
+        lifetime.min_refresh_interval_ms = millis(policy.min_refresh_interval);
+    }
+    let earliest_ms = millis(age.saturating_add(pause.min(policy.max_ttl)));
+    lifetime.refresh_after_ms = lifetime.refresh_after_ms.max(earliest_ms);
 }
 
 /// Shortens the lifetime, so that a value is fresh no longer than the redirects that led to it.

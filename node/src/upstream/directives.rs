@@ -52,3 +52,12 @@ pub(crate) fn interpret(directives: &Directives, explicit: ExplicitSettings) -> 
 pub(crate) fn millis(duration: Duration) -> Millis {
     Millis::try_from(duration.as_millis()).unwrap_or(FOREVER)
 }
+
+/// Returns how old a response's `Date` was when it was requested (RFC 9111 §4.2.3).
+pub(crate) fn apparent_age(received: &Directives, requested_ms: u64) -> Duration {
+    // `Date` is rounded down to a second.
+    let latest_ms = received
+        .date_ms
+        .map_or(u64::MAX, |date_ms| date_ms.saturating_add(1_000));
+    Duration::from_millis(requested_ms.saturating_sub(latest_ms))
+}

@@ -21,8 +21,6 @@ use crate::upstream::{
 const SECONDS_MAX: u64 = 1 << 31;
 /// Longer validators are ignored, because they are stored with each entry.
 const VALIDATOR_BYTES_MAX: usize = 256;
-/// `Date` is rounded down to this, so a new response can appear this old.
-const DATE_RESOLUTION_MS: u64 = 1_000;
 
 /// When a request was sent and its response arrived, on this node's wall clock.
 #[derive(Debug, Clone, Copy)]
@@ -32,22 +30,15 @@ pub(crate) struct ExchangeTimes {
 }
 
 /// Returns the response's caching instructions, before any policy is applied.
-///
-/// The age is that at the time of the request; the caller adds the duration of the fetch (RFC 9111
-/// §4.2.3). `Date` ages only a response that has a lifetime, so that the policy's `ttl` does not
-/// depend on the origin's clock.
+/// The age is that of the `Age` header. The caller counts `Date`, since a 304 may inherit its lifetime.
 pub(crate) fn parse(headers: &HeaderMap, times: ExchangeTimes) -> CacheDirectives {
-    let directives = cache_directives(headers, times);
-    let said = interpret(&directives, ExplicitSettings::default());
-    let date_ms = directives.date_ms.filter(|_| said.lifetime.is_some());
-    let apparent_age_ms = date_ms.map_or(0, |date_ms| {
-        let latest_ms = date_ms.saturating_add(DATE_RESOLUTION_MS);
-        times.requested_ms.saturating_sub(latest_ms)
-    });
     CacheDirectives {
-        age: age(headers).max(Duration::from_millis(apparent_age_ms)),
+        age: age(headers),
         no_store: CacheControl::of(headers).no_store,
-        ..said
+        ..interpret(
+            &cache_directives(headers, times),
+            ExplicitSettings::default(),
+        )
     }
 }
 
@@ -337,19 +328,6 @@ mod tests {
         assert_eq!(said(&[past]).lifetime, secs(0));
         assert_eq!(said(&[future]).lifetime, secs(59));
         assert_eq!(said(&[future, ("date", "now")]).lifetime, secs(59));
-    }
-
-    #[test]
-    fn age_is_the_larger_of_the_header_and_the_apparent_age() {
-        let lifetime = ("cache-control", "max-age=600");
-        let old = ("date", "Fri, 31 Dec 1999 23:58:00 GMT");
-        let ahead = ("date", "Fri, 31 Dec 1999 23:59:59 GMT");
-        let age = |pairs: &[(&str, &str)]| said(pairs).age.as_secs();
-        assert_eq!(age(&[lifetime, old]), 59);
-        assert_eq!(age(&[lifetime, old, ("age", "7")]), 59);
-        assert_eq!(age(&[lifetime, old, ("age", "70")]), 70);
-        assert_eq!(age(&[lifetime, ahead]), 0);
-        assert_eq!(age(&[old]), 0);
     }
 
     #[test]

@@ -73,6 +73,7 @@ use super::{
     bodies::BodyWorkers,
     body,
     coding::Coding,
+    directives::apparent_age,
     secret::Secrets,
     template::{BodyTemplate, Refused, UrlTemplate},
 };
@@ -295,7 +296,11 @@ impl Http {
             if self.auth.as_ref().is_some_and(Auth::wants_signed) {
                 return Err(bad_redirect("`hawk.verify` allows no redirects"));
             }
-            let said = freshness::parse(response.headers(), exchange.times);
+            let mut said = freshness::parse(response.headers(), exchange.times);
+            let received = freshness::cache_directives(response.headers(), exchange.times);
+            said.age = said
+                .age
+                .max(apparent_age(&received, exchange.times.requested_ms));
             freshness::add_redirect(&mut limit, status, &said);
             let hosts = &self.spec.redirects;
             let next = request

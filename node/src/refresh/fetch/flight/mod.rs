@@ -424,6 +424,7 @@ impl Refresher {
             .and_then(View::validators)
             .map(|known| tags::marked(&known, &of_policy));
         let (began, asked_at) = (self.clock.monotonic(), round.flight.replica.now());
+        let requested_ms = self.clock.wall_ms();
         round.flight.set_conditional(known.is_some());
         let call = upstream.fetch_with_directives(FetchParams {
             key,
@@ -463,11 +464,13 @@ impl Refresher {
             .and_then(View::directives);
         let directives = directives::merge(inherited.unwrap_or_default(), received);
         let mut said = round.policy.heeded(CacheDirectives {
-            // A timeline cannot begin before the epoch, and the excess would count as freshness.
-            age: fetched.said.age.min(Duration::from_millis(asked_at)),
+            age: fetched.said.age,
             no_store: fetched.said.no_store,
             ..directives::resolve(&directives, round.policy, round.explicit)
         });
+        let pause = directives::count_date(&mut said, &received, requested_ms);
+        // A timeline cannot begin before the epoch, and the excess would count as freshness.
+        said.age = said.age.min(Duration::from_millis(asked_at));
         if !can_revalidate {
             said.age = Duration::ZERO;
         }
@@ -495,6 +498,7 @@ impl Refresher {
         Ok(CallResult {
             body,
             said,
+            pause,
             directives: round.has_directives().then(|| Box::new(directives)),
             validators: validators.filter(|_| can_revalidate),
             tags,
@@ -661,6 +665,8 @@ impl Refresher {
 struct CallResult {
     body: FetchedBody,
     said: CacheDirectives,
+    /// The least time until a refresh, if an old `Date` has used up most of the lifetime.
+    pause: Option<Duration>,
     /// `None` if the cluster cannot store them yet.
     directives: Option<Box<Directives>>,
     validators: Option<Validators>,
@@ -703,6 +709,7 @@ impl CallResult {
         Self {
             body: FetchedBody::Nothing,
             said: CacheDirectives::default(),
+            pause: None,
             directives: None,
             validators: None,
             tags,
@@ -767,6 +774,9 @@ impl FetchAttempt<'_> {
         let mut lifetime =
             self.policy
                 .lifetime(&came.said, rand::random(), usual, self.live.is_none());
+        if let Some(pause) = came.pause {
+            directives::pace(&mut lifetime, came.said.age, pause, self.policy);
+        }
         let known = match &came.body {
             FetchedBody::Same(stored) => stored.validators(),
             FetchedBody::New(_) | FetchedBody::Nothing => None,

@@ -145,3 +145,42 @@ async fn outdated_or_unmatchable_response_is_not_fresh() -> anyhow::Result<()> {
     }
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_date_makes_a_value_stale_but_not_due() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::by_request(|request| {
+        let answer = if request.headers.contains_key("if-none-match") {
+            Answer::new(304, "text/plain", "")
+        } else {
+            Answer::text("v")
+                .header("etag", "\"1\"")
+                .header("cache-control", "max-age=3600")
+        };
+        answer.header("date", "Fri, 31 Dec 1999 23:00:00 GMT")
+    }));
+    let cluster = single_node(users(&origin, "ttl: 1h")).await?;
+    let client = cluster.client(0);
+    stored(&client, "user/7").await?;
+    cluster.advance(5 * SECOND).await?;
+    let answer = read(&client, "user/7").await?;
+    ensure!(
+        answer.state == State::Stale && !answer.refresh_due,
+        "{answer:?}"
+    );
+    assert_eq!(origin.calls(), 1);
+
+    // The 304 inherits the lifetime, and its own date uses that up.
+    cluster.advance(2 * MINUTE).await?;
+    let is_revalidated = async || {
+        let answer = read(&client, "user/7").await;
+        answer.is_ok_and(|answer| !answer.refresh_due)
+    };
+    cluster.until("it is revalidated", is_revalidated).await?;
+    let answer = read(&client, "user/7").await?;
+    ensure!(
+        answer.state == State::Stale && origin.calls() > 1,
+        "{answer:?}"
+    );
+    cluster.stop().await
+}
