@@ -117,3 +117,31 @@ pub(crate) fn must_revalidate(directives: &Directives, policy: &Policy) -> bool 
             .cache_control
             .is_some_and(|control| control.must_revalidate)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn age_is_the_larger_of_the_header_and_the_apparent_age() {
+        let counted = |lifetime: Option<u64>, age: u64, date_ms: u64| {
+            let mut said = CacheDirectives {
+                lifetime: lifetime.map(Duration::from_secs),
+                age: Duration::from_secs(age),
+                ..CacheDirectives::default()
+            };
+            let received = Directives {
+                date_ms: Some(date_ms),
+                ..Directives::default()
+            };
+            let pause = count_date(&mut said, &received, 60_000);
+            (said.age.as_secs(), pause.map(|pause| pause.as_secs()))
+        };
+        assert_eq!(counted(Some(600), 7, 0), (59, None));
+        assert_eq!(counted(Some(600), 70, 0), (70, None));
+        assert_eq!(counted(Some(600), 0, 119_000), (0, None));
+        assert_eq!(counted(None, 0, 0), (0, None));
+        assert_eq!(counted(Some(30), 0, 0), (59, Some(15)));
+        assert_eq!(counted(Some(30), 40, 0), (59, None));
+    }
+}
