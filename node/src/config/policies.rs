@@ -151,8 +151,13 @@ pub(super) fn policies(
         .filter_map(|item| {
             let fields = Fields::open("policies[]", item, &POLICY, problems);
             let mut explicit = explicit_settings(&fields, inherited);
-            let (policy, place, retention) =
-                policy(fields, &defaults, default_retention, &mut explicit, upstreams)?;
+            let (policy, place, retention) = policy(
+                fields,
+                &defaults,
+                default_retention,
+                &mut explicit,
+                upstreams,
+            )?;
             Some((policy, place, (explicit, retention)))
         })
         .collect();

@@ -20,7 +20,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 
 use super::{
     Bounds, CallAllowance, ChangeEvent, Content, FetchFailed, FetchParams, Fetched, Limits, Parts,
-    Source, cause, limits::CallSlots,
+    Source, UpstreamEvent, cause, limits::CallSlots,
 };
 #[doc(hidden)]
 pub use crate::compat::renamed::Wanted;
@@ -46,6 +46,11 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
     /// See [`Source::change_events`].
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
         Some(self.changes()?.map(ChangeEvent::Changed).boxed())
+    }
+
+    /// See [`Source::events`].
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        Some(self.change_events()?.map(UpstreamEvent::from).boxed())
     }
 
     /// See [`Source::notification_problem`].
@@ -165,6 +170,10 @@ impl<S: BatchSource> Source for Batches<S> {
 
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
         self.0.source.change_events()
+    }
+
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        self.0.source.events()
     }
 
     fn notification_problem(&self) -> Option<String> {

@@ -147,6 +147,11 @@ pub trait Source: fmt::Debug + Send + Sync {
         Some(self.changes()?.map(ChangeEvent::Changed).boxed())
     }
 
+    /// Like `change_events`, but also reports changed tags.
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        Some(self.change_events()?.map(UpstreamEvent::from).boxed())
+    }
+
     /// Returns why the stream of `change_events` can deliver nothing at present, if so.
     fn notification_problem(&self) -> Option<String> {
         None
@@ -168,8 +173,27 @@ pub enum ChangeEvent {
     Subscribed,
     /// The value of this key changed at the upstream.
     Changed(Key),
+}
+
+/// A [`ChangeEvent`], or an event that it cannot express.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UpstreamEvent {
+    /// See [`ChangeEvent::Subscribed`].
+    Subscribed,
+    /// See [`ChangeEvent::Changed`].
+    Changed(Key),
     /// The values with this tag changed at the upstream. It must be a valid tag.
     TagChanged(String),
+}
+
+impl From<ChangeEvent> for UpstreamEvent {
+    fn from(event: ChangeEvent) -> Self {
+        match event {
+            ChangeEvent::Subscribed => Self::Subscribed,
+            ChangeEvent::Changed(key) => Self::Changed(key),
+        }
+    }
 }
 
 /// The result of a fetch, with the cache directives of an HTTP response.
@@ -417,9 +441,9 @@ impl Upstream {
         self.source.span(&self.name)
     }
 
-    /// See [`Source::change_events`].
-    pub(crate) fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
-        let events = self.source.change_events()?;
+    /// See [`Source::events`].
+    pub(crate) fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        let events = self.source.events()?;
         self.has_notifications.store(true, Ordering::Relaxed);
         Some(events)
     }

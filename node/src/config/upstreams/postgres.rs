@@ -75,7 +75,10 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
     let statements = [Some(&query), version_query.as_ref()];
     let params = params(&mut postgres, statements.into_iter().flatten(), context)?;
     Some(Spec::Postgres(Box::new(PostgresSpec {
-        server: server?.value,
+        server: server?.value.with_listening(
+            listen_server.map(|set| set.value),
+            listen_tags.map(|set| set.value),
+        ),
         password,
         tls,
         query: query.value,
@@ -83,8 +86,6 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
         result: result.unwrap_or(Shape::Rows),
         version_query: version_query.map(|set| set.value),
         listen: listen.map(|set| set.value),
-        listen_tags: listen_tags.map(|set| set.value),
-        listen_server: listen_server.map(|set| set.value),
         bounds: context.bounds,
     })))
 }

@@ -21,7 +21,7 @@ use super::notices::{NoticeTable, Subject};
 use crate::{
     policy::millis,
     refresh::{ROUNDING_MS, Refresher},
-    upstream::ChangeEvent,
+    upstream::UpstreamEvent,
 };
 
 /// A leader may have failed to apply the notifications of this long before its loss.
@@ -113,7 +113,7 @@ impl Refresher {
         self: &Arc<Self>,
         upstream: &str,
         replica: &Arc<Replica>,
-        event: &ChangeEvent,
+        event: &UpstreamEvent,
     ) {
         let Some(key) = self.add_notice(upstream, replica, event) else {
             return;
@@ -223,7 +223,7 @@ impl Refresher {
         &self,
         upstream: &str,
         replica: &Replica,
-        event: &'e ChangeEvent,
+        event: &'e UpstreamEvent,
     ) -> Option<&'e Key> {
         let rules = self.rules.load();
         // A reload that turns the mode on subscribes again, which covers the time before it.
@@ -231,13 +231,13 @@ impl Refresher {
         let (shard, now) = (replica.shard(), replica.now());
         let mut outdated = self.failover.outdated.write();
         match event {
-            ChangeEvent::Subscribed => outdated.notices.add_subscription(shard, upstream, now),
-            ChangeEvent::TagChanged(tag) => outdated.notices.add(shard, Subject::Tag(tag), now),
-            ChangeEvent::Changed(key) if *rules.policy(key)?.upstream == *upstream => {
+            UpstreamEvent::Subscribed => outdated.notices.add_subscription(shard, upstream, now),
+            UpstreamEvent::TagChanged(tag) => outdated.notices.add(shard, Subject::Tag(tag), now),
+            UpstreamEvent::Changed(key) if *rules.policy(key)?.upstream == *upstream => {
                 outdated.notices.add(shard, Subject::Key(key), now);
                 return Some(key);
             }
-            ChangeEvent::Changed(_) => {}
+            UpstreamEvent::Changed(_) => {}
         }
         None
     }

@@ -20,7 +20,7 @@ use super::{
     query::quoted,
     route::Routes,
 };
-use crate::upstream::ChangeEvent;
+use crate::upstream::UpstreamEvent;
 
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -65,13 +65,13 @@ impl Channels {
     }
 
     /// Returns `None` for the probe's channel, and the reason if the payload is invalid.
-    fn event(&self, notification: &Notification) -> Option<Result<ChangeEvent, String>> {
+    fn event(&self, notification: &Notification) -> Option<Result<UpstreamEvent, String>> {
         let (channel, payload) = (Some(notification.channel()), notification.payload());
         if channel == self.keys.as_deref() {
-            let event = Key::new(payload.to_owned()).map(ChangeEvent::Changed);
+            let event = Key::new(payload.to_owned()).map(UpstreamEvent::Changed);
             Some(event.map_err(|error| error.to_string()))
         } else if channel == self.tags.as_deref() {
-            let event = Scope::tag(payload).map(|_| ChangeEvent::TagChanged(payload.to_owned()));
+            let event = Scope::tag(payload).map(|_| UpstreamEvent::TagChanged(payload.to_owned()));
             Some(event.map_err(|error| error.to_string()))
         } else {
             None
@@ -98,14 +98,14 @@ impl Listener {
     }
 
     /// Returns an endless stream, which connects when first polled.
-    pub(super) fn events(self) -> impl Stream<Item = ChangeEvent> {
+    pub(super) fn events(self) -> impl Stream<Item = UpstreamEvent> {
         stream::unfold(self, |mut listener| async move {
             let event = listener.next().await;
             Some((event, listener))
         })
     }
 
-    async fn next(&mut self) -> ChangeEvent {
+    async fn next(&mut self) -> UpstreamEvent {
         while let Some(subscription) = &mut self.subscription {
             match poll_fn(|context| subscription.connection.poll_message(context)).await {
                 Some(Ok(AsyncMessage::Notification(notification))) => {
@@ -132,7 +132,7 @@ impl Listener {
         }
         self.reconnect().await;
         self.routes.subscribed();
-        ChangeEvent::Subscribed
+        UpstreamEvent::Subscribed
     }
 
     async fn reconnect(&mut self) {

@@ -48,7 +48,7 @@ pub use self::{
 };
 use super::{
     Bounds, CacheDirectives, ChangeEvent, Content, FetchFailed, Fetched, InvalidUpstream, Kind,
-    Limits, Parts, Source,
+    Limits, Parts, Source, UpstreamEvent,
     batches::{BatchKey, BatchSource, Batches},
     secret::Secrets,
     template::{Refused, TextTemplate},
@@ -75,10 +75,6 @@ pub struct PostgresSpec {
     pub version_query: Option<Statement>,
     /// The channel whose payloads are keys that have changed.
     pub listen: Option<String>,
-    /// The channel whose payloads are tags that have changed.
-    pub listen_tags: Option<String>,
-    /// The server to listen to, if `server` is a transaction pooler or a standby.
-    pub listen_server: Option<Server>,
     pub bounds: Bounds,
 }
 
@@ -171,7 +167,7 @@ impl Postgres {
             config_hash: xxh3_64(format!("{settings:?}").as_bytes()),
             channels: Channels {
                 keys: spec.listen.clone(),
-                tags: spec.listen_tags.clone(),
+                tags: spec.server.listen_tags.clone(),
             },
             listen_problem: ListenProblem::default(),
             sessions: Arc::new(SessionPool::new(
@@ -295,13 +291,24 @@ impl BatchSource for Postgres {
         let keys = self.change_events()?.filter_map(|event| {
             std::future::ready(match event {
                 ChangeEvent::Changed(key) => Some(key),
-                ChangeEvent::Subscribed | ChangeEvent::TagChanged(_) => None,
+                ChangeEvent::Subscribed => None,
             })
         });
         Some(keys.boxed())
     }
 
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
+        let events = self.events()?.filter_map(|event| {
+            std::future::ready(match event {
+                UpstreamEvent::Subscribed => Some(ChangeEvent::Subscribed),
+                UpstreamEvent::Changed(key) => Some(ChangeEvent::Changed(key)),
+                UpstreamEvent::TagChanged(_) => None,
+            })
+        });
+        Some(events.boxed())
+    }
+
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         self.channels.names().next()?;
         let (routes, problem) = (self.routes.clone(), self.listen_problem.clone());
         let listener = Listener::new(self.name.clone(), self.channels.clone(), routes, problem);

@@ -12,7 +12,7 @@ use std::sync::{
 use holdfast_postgres::{ConnectError, ConnectOptions, Connection};
 use tokio_postgres::Client;
 
-use super::{InvalidPostgres, PostgresSpec, Server, connection::Dialer, failure::CallError};
+use super::{InvalidPostgres, PostgresSpec, connection::Dialer, failure::CallError};
 use crate::upstream::Parts;
 
 /// The servers of one upstream.
@@ -44,11 +44,12 @@ impl Routes {
         let dialer = |options: ConnectOptions| {
             Dialer::new(spec, options, password.as_deref(), parts).map(Arc::new)
         };
-        let primary = |server: &Server| dialer(server.0.clone().pinned_to_primary());
-        let configured = dialer(spec.server.0.clone())?;
-        let (main, direct, fallback) = if spec.listen.is_some() || spec.listen_tags.is_some() {
-            let direct = spec.listen_server.as_ref().map(primary).transpose()?;
-            (primary(&spec.server)?, direct, Some(configured))
+        let primary = |options: &ConnectOptions| dialer(options.clone().pinned_to_primary());
+        let server = &spec.server;
+        let configured = dialer(server.options.clone())?;
+        let (main, direct, fallback) = if spec.listen.is_some() || server.listen_tags.is_some() {
+            let direct = server.listen_options.as_deref().map(primary).transpose()?;
+            (primary(&server.options)?, direct, Some(configured))
         } else {
             (configured, None, None)
         };
@@ -56,7 +57,7 @@ impl Routes {
             main,
             direct,
             fallback,
-            has_several_hosts: spec.server.0.has_several_hosts(),
+            has_several_hosts: server.options.has_several_hosts(),
             has_subscribed: AtomicBool::new(false),
         })
     }

@@ -22,7 +22,7 @@ use self::recovery::GapRecovery;
 use crate::{
     policy::rules::Rules,
     refresh::Refresher,
-    upstream::{ChangeEvent, Upstream},
+    upstream::{Upstream, UpstreamEvent},
 };
 
 /// Maximum concurrent invalidations, which are batched into shared commits.
@@ -55,7 +55,7 @@ impl Refresher {
     }
 
     async fn follow_upstream(self: &Arc<Self>, rules: &Arc<Rules>, upstream: &Upstream) {
-        let Some(events) = upstream.change_events() else {
+        let Some(events) = upstream.events() else {
             return;
         };
         let mut recoveries = HashMap::new();
@@ -64,9 +64,9 @@ impl Refresher {
             recoveries.insert(replica.shard(), recovery);
         }
         let recoveries = &recoveries;
-        let apply = |event: ChangeEvent| async move {
+        let apply = |event: UpstreamEvent| async move {
             let replicas: Vec<&Arc<Replica>> = match &event {
-                ChangeEvent::Changed(key) => self.replicas.of_key(key).into_iter().collect(),
+                UpstreamEvent::Changed(key) => self.replicas.of_key(key).into_iter().collect(),
                 _ => self.replicas.replicas().collect(),
             };
             let mut tasks = Vec::with_capacity(replicas.len());
@@ -96,13 +96,13 @@ impl Refresher {
         self: Arc<Self>,
         upstream: String,
         replica: Arc<Replica>,
-        event: ChangeEvent,
+        event: UpstreamEvent,
     ) -> bool {
         self.note_event(&upstream, &replica, &event).await;
         match event {
-            ChangeEvent::Subscribed => false,
-            ChangeEvent::Changed(key) => self.apply_change(&upstream, &key).await,
-            ChangeEvent::TagChanged(tag) => self.invalidate_tag(&upstream, &replica, tag).await,
+            UpstreamEvent::Subscribed => false,
+            UpstreamEvent::Changed(key) => self.apply_change(&upstream, &key).await,
+            UpstreamEvent::TagChanged(tag) => self.invalidate_tag(&upstream, &replica, tag).await,
         }
     }
 
