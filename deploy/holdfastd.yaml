@@ -258,7 +258,7 @@ cluster:
 #       ## A channel whose payloads are changed keys: SELECT pg_notify('users_changed', 'user/7/plan')
 #       ## Needs the primary, directly or through session pooling. Each node tests this with a notification on the channel
 #       ## holdfast_listen_probe, and logs a warning if it does not arrive.
-#       ## With `listen` or `listen_tags`, queries go to the primary, never to a standby that may lag.
+#       ## With `listen` or `listen_tags`, queries go to the primary. While it is down, a standby's values are stale.
 #       # listen: users_changed
 #       ## A channel whose payloads are tags. Every entry with the tag is invalidated.
 #       # listen_tags: user_tags_changed

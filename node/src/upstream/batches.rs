@@ -53,6 +53,11 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
         Some(self.change_events()?.map(UpstreamEvent::from).boxed())
     }
 
+    /// See [`Source::lagging_calls`].
+    fn lagging_calls(&self) -> u64 {
+        0
+    }
+
     /// See [`Source::notification_problem`].
     fn notification_problem(&self) -> Option<String> {
         None
@@ -174,6 +179,10 @@ impl<S: BatchSource> Source for Batches<S> {
 
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         self.0.source.events()
+    }
+
+    fn lagging_calls(&self) -> u64 {
+        self.0.source.lagging_calls()
     }
 
     fn notification_problem(&self) -> Option<String> {

@@ -157,6 +157,12 @@ pub trait Source: fmt::Debug + Send + Sync {
         None
     }
 
+    /// Counts the calls that a replica has served which may lack a notified change. If the count rises
+    /// during a fetch, its result is never fresh.
+    fn lagging_calls(&self) -> u64 {
+        0
+    }
+
     /// Lets the next fetch retry a dependency that is in backoff, such as a token issuer.
     fn cut_backoff_short(&self) {}
 
@@ -456,6 +462,11 @@ impl Upstream {
     /// See [`Source::notification_problem`].
     pub(crate) fn notification_problem(&self) -> Option<String> {
         self.source.notification_problem()
+    }
+
+    /// See [`Source::lagging_calls`].
+    pub(crate) fn lagging_calls(&self) -> u64 {
+        self.source.lagging_calls()
     }
 
     /// See [`Source::cut_backoff_short`].

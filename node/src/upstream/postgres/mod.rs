@@ -101,6 +101,7 @@ struct Postgres {
     sessions: Arc<SessionPool>,
     /// Consecutive failed calls.
     failures: AtomicU64,
+    lagging_calls: AtomicU64,
 }
 
 /// The query parameters and versions of one key.
@@ -177,6 +178,7 @@ impl Postgres {
             )),
             routes,
             failures: AtomicU64::new(0),
+            lagging_calls: AtomicU64::new(0),
         })
     }
 
@@ -271,6 +273,9 @@ impl BatchSource for Postgres {
                 .map_err(|why| self.failed(&why))?;
             match self.ask(&mut pooled, questions, &mut answers).await {
                 Ok(()) => {
+                    if pooled.may_lag() {
+                        self.lagging_calls.fetch_add(1, Ordering::SeqCst);
+                    }
                     pooled.keep();
                     self.failures.store(0, Ordering::Relaxed);
                     Ok(answers)
@@ -313,6 +318,10 @@ impl BatchSource for Postgres {
         let (routes, problem) = (self.routes.clone(), self.listen_problem.clone());
         let listener = Listener::new(self.name.clone(), self.channels.clone(), routes, problem);
         Some(listener.events().boxed())
+    }
+
+    fn lagging_calls(&self) -> u64 {
+        self.lagging_calls.load(Ordering::SeqCst)
     }
 
     fn notification_problem(&self) -> Option<String> {

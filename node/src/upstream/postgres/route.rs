@@ -2,7 +2,8 @@
 //!
 //! Notifications come from the primary. A standby may not have the notified change yet, and its old
 //! row would count as fresh. A miss or an ordinary refresh can follow a notification too, so with
-//! notifications all queries go to the primary.
+//! notifications all queries go to the primary. While that is unreachable, a standby responds, and
+//! its values are stored as stale.
 
 use std::sync::{
     Arc,
@@ -22,8 +23,7 @@ pub(super) struct Routes {
     main: Arc<Dialer>,
     /// The primary of `listen_url`.
     direct: Option<Arc<Dialer>>,
-    /// With notifications, `url` as it is configured. It serves until the first subscription, since
-    /// there may be no primary to listen to.
+    /// With notifications, `url` as it is configured. It serves while no primary is reachable.
     fallback: Option<Arc<Dialer>>,
     has_several_hosts: bool,
     has_subscribed: AtomicBool,
@@ -67,16 +67,20 @@ impl Routes {
         self.direct.as_ref().unwrap_or(&self.main)
     }
 
-    /// Records that notifications arrive, which rules out standbys from now on.
+    /// Records that there is a primary that notifies.
     pub(super) fn subscribed(&self) {
         self.has_subscribed.store(true, Ordering::SeqCst);
     }
 
-    /// Returns whether a connection that `dialer` opened may still run queries.
-    pub(super) fn allows(&self, dialer: &Arc<Dialer>) -> bool {
+    /// Returns whether a connection that `dialer` opened may lack a notified change. A single standby
+    /// without `listen_url` cannot, because it has never notified anyone.
+    pub(super) fn may_lag(&self, dialer: &Arc<Dialer>) -> bool {
         let fallback = self.fallback.as_ref();
         let is_fallback = fallback.is_some_and(|fallback| Arc::ptr_eq(fallback, dialer));
-        !is_fallback || !self.has_subscribed.load(Ordering::SeqCst)
+        is_fallback
+            && (self.has_several_hosts
+                || self.direct.is_some()
+                || self.has_subscribed.load(Ordering::SeqCst))
     }
 
     /// Opens a connection for queries. If every route fails, the error is that of `url`.
@@ -92,9 +96,7 @@ impl Routes {
         }
         for dialer in [&self.direct, &self.fallback] {
             if let Some(dialer) = dialer
-                && self.allows(dialer)
                 && let Ok(opened) = open(dialer).await
-                && self.allows(dialer)
             {
                 return Ok(opened);
             }

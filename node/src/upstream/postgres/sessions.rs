@@ -29,6 +29,8 @@ use super::{
 };
 
 const AGE_MAX: Duration = Duration::from_secs(60);
+/// The age limit of a session that stands in for the primary, which may have returned.
+const FALLBACK_AGE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct SessionPool {
@@ -131,7 +133,10 @@ impl SessionPool {
     fn take(&self) -> Option<Session> {
         let now = self.clock.monotonic();
         let sessions = &mut self.idle.lock().sessions;
-        sessions.retain(|session| session.is_usable(now) && self.routes.allows(&session.dialer));
+        sessions.retain(|session| {
+            let is_recent = now.saturating_sub(session.opened_at) < FALLBACK_AGE_MAX;
+            session.is_usable(now) && (is_recent || !self.routes.may_lag(&session.dialer))
+        });
         sessions.pop()
     }
 
@@ -168,6 +173,11 @@ impl Session {
 }
 
 impl PooledSession {
+    /// Returns whether its server may lack a notified change.
+    pub(super) fn may_lag(&self) -> bool {
+        self.sessions.routes.may_lag(&self.session.dialer)
+    }
+
     /// Returns the session to the pool after a finished call.
     pub(super) fn keep(mut self) {
         self.running.is_over = true;

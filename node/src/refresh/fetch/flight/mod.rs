@@ -59,6 +59,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum wait for a commit before waiters get the value unstored, even if `soft_timeout` is
 /// 0: the value has arrived, and a commit takes only a few milliseconds.
 const COMMIT_WAIT_MIN: Duration = Duration::from_millis(20);
+/// How soon a value from a lagging replica is due for another fetch.
+const LAGGING_REFRESH_MS: Millis = 5_000;
 /// The feature level that has `Directives` and `Withdrawn`.
 pub(in crate::refresh) const DIRECTIVES_SINCE_LEVEL: u32 = 8;
 
@@ -426,6 +428,7 @@ impl Refresher {
         let (began, asked_at) = (self.clock.monotonic(), round.flight.replica.now());
         let requested_ms = self.clock.wall_ms();
         round.flight.set_conditional(known.is_some());
+        let lagging_calls = upstream.lagging_calls();
         let call = upstream.fetch_with_directives(FetchParams {
             key,
             captures: matched.captures.as_slice(),
@@ -435,6 +438,7 @@ impl Refresher {
         });
         let called = tokio::time::timeout(FETCH_TIMEOUT_MAX, Box::pin(call.instrument(span))).await;
         let called = called.unwrap_or(Err(FailureClass::Timeout.into()));
+        let may_lag = upstream.lagging_calls() != lagging_calls;
         let http_directives = called.as_ref().ok().and_then(|(_, directives)| *directives);
         let called = called.map(|(fetched, _)| fetched);
         let took = self.clock.monotonic().saturating_sub(began);
@@ -445,7 +449,7 @@ impl Refresher {
         let passed = answered_at.saturating_sub(asked_at);
         let took_in_log_time = took.min(Duration::from_millis(passed));
         let mut fetched = match called {
-            Err(failed) if self.accepts_not_found(upstream, round, &failed) => {
+            Err(failed) if !may_lag && self.accepts_not_found(upstream, round, &failed) => {
                 return Ok(CallResult::nothing(
                     of_policy,
                     took_in_log_time,
@@ -454,7 +458,8 @@ impl Refresher {
             }
             called => called?,
         };
-        let validators = fetched.validators;
+        // No validator may later confirm a value that may lack a change.
+        let validators = fetched.validators.filter(|_| !may_lag);
         let validators = validators.map(|new| tags::marked(&new, &of_policy));
         let own_tags = std::mem::take(&mut fetched.said.tags);
         let can_revalidate = round.flight.replica.can_revalidate();
@@ -488,6 +493,7 @@ impl Refresher {
                 let tags = tags::joined(of_policy, own_tags).ok_or(FailureClass::Malformed)?;
                 let is_known =
                     |stored: &&View| stored.tags().to_vec() == tags && is_same(stored, &value);
+                let stored = stored.filter(|stored| !may_lag || stored.validators().is_none());
                 match stored.filter(|stored| can_revalidate && is_known(stored)) {
                     Some(stored) => (FetchedBody::Same(stored.clone()), tags),
                     None => (FetchedBody::New(value), tags),
@@ -504,6 +510,7 @@ impl Refresher {
             tags,
             took: took_in_log_time,
             answered_at,
+            may_lag,
         })
     }
 
@@ -674,6 +681,8 @@ struct CallResult {
     took: Duration,
     /// In log time.
     answered_at: Millis,
+    /// It may come from a replica that lacks a notified change.
+    may_lag: bool,
 }
 
 enum FetchedBody {
@@ -715,6 +724,7 @@ impl CallResult {
             tags,
             took,
             answered_at,
+            may_lag: false,
         }
     }
 }
@@ -776,6 +786,10 @@ impl FetchAttempt<'_> {
                 .lifetime(&came.said, rand::random(), usual, self.live.is_none());
         if let Some(pause) = came.pause {
             directives::pace(&mut lifetime, came.said.age, pause, self.policy);
+        }
+        if came.may_lag {
+            lifetime.fresh_ms = 0;
+            lifetime.refresh_after_ms = lifetime.refresh_after_ms.min(LAGGING_REFRESH_MS);
         }
         let known = match &came.body {
             FetchedBody::Same(stored) => stored.validators(),

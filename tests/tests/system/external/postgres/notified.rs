@@ -2,8 +2,9 @@
 
 use std::fs;
 
+use holdfast_client::State;
 use holdfast_raft::Clock;
-use holdfast_tests::servers::PgBouncer;
+use holdfast_tests::{cluster::until, servers::PgBouncer};
 
 use super::{
     Database,
@@ -89,4 +90,37 @@ async fn queries_go_to_the_primary_if_there_is_one_to_listen_to() -> anyhow::Res
         assert_eq!(port, expected.port().to_string(), "{hosts}{more}");
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_serves_stale_values_while_the_primary_is_down() -> anyhow::Result<()> {
+    let mut database = Database::with(TABLE).await?;
+    let mut lagging = Database::with(TABLE).await?;
+    lagging.server.execute("CHECKPOINT").await?;
+    lagging.server.kill();
+    fs::write(lagging.server.data_dir().join("standby.signal"), "")?;
+    lagging.server.resume().await?;
+    let (primary, standby) = (database.server.address(), lagging.server.address());
+    let policy = ", ttl: 1h, stale_while_revalidate: 1h";
+    let yaml = database
+        .users(QUERY, ", connect_timeout: 30s, fetch_timeout: 1min", policy)
+        .replacen(&primary.to_string(), &format!("{primary},{standby}"), 1);
+    let cluster = in_process().nodes(1, 1).extra(yaml).start().await?;
+    cluster.until_level(8).await?;
+    until_listening(&database, 1).await?;
+    let change = "UPDATE users SET name = 'new'; NOTIFY changed, 'user/1'";
+    database.server.execute(change).await?;
+    database.server.execute("CHECKPOINT").await?;
+    database.server.kill();
+
+    let client = cluster.client(0);
+    until("the standby's value is stored", async || {
+        let found = client.get("user/1").await;
+        found.is_ok_and(|found| found.answer.stored && found.answer.value.is_some())
+    })
+    .await?;
+    assert_eq!(client.get("user/1").await?.answer.state, State::Stale);
+    database.server.resume().await?;
+    until_value(&client, 1, Some("new")).await?;
+    cluster.stop().await
 }
