@@ -78,3 +78,23 @@ async fn invalidated_value_is_fetched_in_full_after_a_failure_and_an_election() 
     until_fresh(&cluster.client(cluster.leader().await?), "new").await?;
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fetch_after_a_failed_refresh_is_in_full() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(constant_etag("old"));
+    let policy = ", ttl: 1h, retry_base: 100ms, retry_cap: 1s";
+    let cluster = cluster(users(&origin, "", policy)).await?;
+    let client = cluster.client(0);
+    stored(&client, "user/1").await?;
+    origin.respond(Behaviour::status(503));
+    client.refresh("user/1").wait().await?;
+
+    origin.respond(constant_etag("new"));
+    until("the new value is fetched", async || {
+        let found = client.get("user/1").no_cache().await;
+        found.is_ok_and(|found| found.answer.value.as_deref() == Some("new".as_bytes()))
+    })
+    .await?;
+    cluster.stop().await
+}

@@ -517,8 +517,10 @@ impl Refresher {
     /// Returns whether the value is known or suspected to have changed. Validators can miss a change,
     /// as a `version_query` does if an update leaves its column alone.
     fn needs_full_fetch(&self, round: &FetchAttempt<'_>, stored: &View) -> bool {
+        let failures = &round.queue.gate.failures;
         round.flight.need() == Need::Newest
             || stored.is_invalidated()
+            || failures.owes_full_fetch(&round.flight.key, stored)
             || self.may_have_changed(&round.policy.upstream, &round.flight.key, stored)
     }
 
@@ -902,6 +904,9 @@ impl FetchAttempt<'_> {
         let now = self.flight.replica.now();
         let (gate, key) = (&self.queue.gate, &self.flight.key);
         let noted = gate.failed(key, self.live, self.policy, &failed, now, rand::random());
+        if self.flight.need() == Need::Newest {
+            gate.failures.owe_full_fetch(key);
+        }
         let failure = noted.failure;
         let wait_ms = failure.next_attempt_ms.saturating_sub(now);
         if let Some(not_told) = gate.may_warn(now) {
