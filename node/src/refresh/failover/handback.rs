@@ -312,6 +312,7 @@ fn stale_result(
                 content_hash: own.content_hash(),
                 validators,
                 directives,
+                source: own.source(),
                 ..peer::Revalidated::default()
             }))
         }
@@ -323,6 +324,7 @@ fn stale_result(
             took_ms,
             validators,
             directives,
+            source: own.source(),
             ..peer::Fetched::default()
         })),
     }
