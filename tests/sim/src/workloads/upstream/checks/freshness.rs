@@ -88,6 +88,9 @@ impl Checker<'_> {
             if age.saturating_sub(self.longest_lifetime(read, producer) + slack) >= window {
                 return Err("an expired value was served".to_owned());
             }
+            if (answer.state() == State::Fresh) != (ttl_ms > 0) {
+                return Err("the state contradicts the time to live".to_owned());
+            }
             return Ok(());
         }
         self.check_lifetime(read, answer.age_ms.saturating_add_signed(ttl_ms), producer)?;
@@ -140,11 +143,17 @@ impl Checker<'_> {
     ) -> Result<(), String> {
         let lifetime = Duration::from_millis(lifetime_ms);
         let longest = self.longest_lifetime(read, producer);
-        // A node invalidates a value that it saw replaced in failover mode.
+        // A node invalidates a value that it saw replaced in failover mode, but never a later one.
+        let clock = (self.tolerance)(producer.start, read.end).clock;
         let supersedes = |fetch: &Fetch| {
             fetch.role == Role::Failover
-                && fetch.end.is_some_and(|end| end <= read.end)
-                && producer.fetch.is_none_or(|own| !std::ptr::eq(own, fetch))
+                && fetch
+                    .end
+                    .is_some_and(|end| end <= read.end && producer.start <= end + clock)
+                && match producer.fetch {
+                    Some(own) => !std::ptr::eq(own, fetch),
+                    None => producer.revision <= fetch.revision,
+                }
         };
         let may_be_superseded = self.history.fetches.iter().any(supersedes);
         let may_be_invalidated = self.history.writes.iter().any(|write| {
