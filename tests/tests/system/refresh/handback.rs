@@ -133,3 +133,47 @@ async fn failover_follows_change_notifications() -> anyhow::Result<()> {
     cluster.until("both changes arrive", has_followed).await?;
     cluster.stop().await
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handback_spares_a_later_write_and_delete() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text("old"));
+    let setup = crate::processes()
+        .regions(&["near", "home", "home"])
+        .extra(format!("{}\n{FAILOVER}", users(&origin, "", POLICY)));
+    let round_trip = std::time::Duration::from_millis(2);
+    let (network, cluster) = crate::linux::regions::apart(setup, round_trip).await?;
+    cluster.until_level(10).await?;
+    let keys = ["user/written", "user/deleted", "user/large"];
+    for key in keys {
+        stored(&cluster.client(0), key).await?;
+    }
+
+    network.cut_off(&[0]);
+    until_metric(&cluster, "holdfast_failover_active", 1.0).await?;
+    cluster.leader_of(&[1, 2]).await?;
+    origin.respond(Behaviour::text("new"));
+    origin.respond_at("/large", Behaviour::text("v".repeat(1 << 20)));
+    let (alone, majority) = (cluster.wire(0)?, cluster.wire(1)?);
+    for key in keys {
+        alone.send_get(no_cache(key)).await?;
+    }
+    assert_eq!(alone.read("user/written").await?.1, "new");
+    origin.respond(Behaviour::status(503));
+    origin.respond_at("/large", Behaviour::status(503));
+    majority.set("user/written", "later", None).await?;
+    majority.delete("user/deleted", None).await?;
+
+    network.join();
+    // This invalidation is the handback's last step.
+    until_stale(&cluster, "user/large", "old").await?;
+    let no_token = Bytes::new();
+    for wire in [alone, majority] {
+        wire.get("k", Consistency::Linearizable, &no_token).await?;
+        let written = wire.read("user/written").await?;
+        assert_eq!(written, (State::Fresh, "later".to_owned()));
+        ensure!(wire.inspect("user/deleted").await?.entry.is_none());
+    }
+    cluster.stop().await
+}
