@@ -267,10 +267,6 @@ fn op_error(error: TxnError, field: impl FnOnce() -> String) -> Option<Error> {
             reason::TOO_LARGE,
             "the new value would exceed the key's `max_value_bytes`",
         ),
-        TxnError::TooManyTags => (
-            reason::TOO_LARGE,
-            "with its policy's tags, the value would have too many; set it again with fewer tags",
-        ),
         TxnError::TxnTooLarge => {
             too_large = format!(
                 "the transaction reads, writes or returns too much (its results are limited to {TXN_BYTES_MAX} bytes); split it into smaller ones"

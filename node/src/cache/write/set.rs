@@ -100,7 +100,7 @@ impl CheckedSet {
         let policy = rules.timing();
         let lifetime = self.times.of_write(policy, now, random);
         let request = self.request;
-        let tags = with_policy_tags(request.tags, &self.key, rules)?;
+        let tags = policy_tags_first(&rules.tags(&self.key), request.tags);
         Ok(peer::Set {
             key: self.key.as_bytes().clone(),
             value: request.value,
@@ -132,7 +132,7 @@ impl CheckedSet {
             ..self.times.lifetime(Some(policy), now, random, computation)
         };
         let request = self.request;
-        let tags = with_policy_tags(request.tags, &self.key, rules)?;
+        let tags = policy_tags_first(&rules.tags(&self.key), request.tags);
         Ok(Op::CompleteLease(peer::CompleteLease {
             key: self.key.into(),
             id: lease_id,
@@ -270,24 +270,6 @@ fn check_size(size: usize, rules: WriteRules<'_>) -> Result<(), Error> {
         )),
         _ => Ok(()),
     }
-}
-
-fn with_policy_tags(
-    own: Vec<String>,
-    key: &Key,
-    rules: WriteRules<'_>,
-) -> Result<Vec<String>, Error> {
-    let of_policy = rules.tags(key);
-    let tags = policy_tags_first(&of_policy, own);
-    if tags.len() > TAGS_MAX {
-        let message = format!(
-            "with the {} of its policy, the value would have {} tags, but the limit is {TAGS_MAX}; send fewer",
-            of_policy.len(),
-            tags.len()
-        );
-        return Err(Error::field("tags", message));
-    }
-    Ok(tags)
 }
 
 fn check_tags(tags: &[String]) -> Result<(), Error> {

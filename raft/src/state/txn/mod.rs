@@ -41,5 +41,7 @@ pub fn policy_tags_first(of_policy: &[String], mut own: Vec<String>) -> Vec<Stri
         return own;
     }
     own.retain(|tag| !of_policy.contains(tag));
+    // Repeated copies would pile up the tags of earlier policies. A client's tags come last, and stay.
+    own.drain(..own.len().saturating_sub(holdfast_proto::limits::TAGS_MAX));
     of_policy.iter().cloned().chain(own).collect()
 }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use holdfast_proto::{
     Revision, content_hash,
-    limits::{TAGS_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX},
+    limits::{TXN_BYTES_MAX, VALUE_BYTES_MAX},
     peer::{
         EntryRecord, Set, TxnCopy, TxnError, TxnGet, TxnModify, TxnOp, TxnOpResult, TxnSet,
         TxnSetAll, TxnTouch, txn_modify::Change, txn_op::Op,
@@ -328,7 +328,7 @@ impl Overlay {
         let mut record = EntryRecord {
             origin: copy.origin,
             content_hash: source.content_hash,
-            tags: tags_with(&copy.tags, &source.tags)?,
+            tags: super::policy_tags_first(&copy.tags, source.tags.clone()),
             // Only a value with validators is worth keeping after it expires.
             keep_ms: 0,
             ..self.successor(source)
@@ -350,7 +350,7 @@ impl Overlay {
         let key = &modify.key;
         let old_size = self.live(key).map(|live| live.size_bytes);
         let old_tags = self.live(key).map_or(&[][..], |live| &live.tags[..]);
-        let tags = tags_with(&modify.tags, old_tags)?;
+        let tags = super::policy_tags_first(&modify.tags, old_tags.to_vec());
         let mut done = result(old_size.is_some(), true);
         let value = match modify.change.as_ref().ok_or(Interrupt::Unknown)? {
             Change::Add(delta) => {
@@ -525,14 +525,6 @@ fn result(existed: bool, written: bool) -> TxnOpResult {
         written,
         ..TxnOpResult::default()
     }
-}
-
-fn tags_with(of_policy: &[String], own: &[String]) -> Result<Vec<String>, Interrupt> {
-    let tags = super::policy_tags_first(of_policy, own.to_vec());
-    if !of_policy.is_empty() && tags.len() > TAGS_MAX {
-        return Err(Interrupt::Failed(TxnError::TooManyTags));
-    }
-    Ok(tags)
 }
 
 fn check_size(size: u64, max_value_bytes: u64) -> Result<(), Interrupt> {

@@ -132,7 +132,6 @@ impl Format {
             TxnError::Overflow => "ERR increment or decrement would overflow",
             TxnError::NotDecimal => NOT_DECIMAL,
             TxnError::ValueTooLarge => STRING_TOO_LONG,
-            TxnError::TooManyTags => "ERR the value would have too many tags with its policy's",
             TxnError::TxnTooLarge => "ERR the values are too large for one transaction",
         })
     }

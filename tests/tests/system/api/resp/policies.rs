@@ -149,11 +149,18 @@ async fn every_write_keeps_the_policy_tags() -> anyhow::Result<()> {
             tags: (0..count).map(|n| format!("own:{n}")).collect(),
             ..Default::default()
         };
-        wire.send_set(with_tags("user/7", 63)).await?;
-        let entry = wire.inspect("user/7").await?.entry;
-        ensure!(entry.is_some_and(|entry| entry.tags.len() == 64));
-        ensure!(wire.send_set(with_tags("user/7", 64)).await.is_err());
-        ensure!(run(&mut redis, "COPY user/7 user/8").await.is_err());
+        wire.send_set(with_tags("user/7", 64)).await?;
+        run(&mut redis, "COPY user/7 user/8").await?;
+        for (key, first) in [("user/7", "user:7"), ("user/8", "user:8")] {
+            let entry = wire.inspect(key).await?.entry;
+            let tags = entry.map(|entry| entry.tags).unwrap_or_default();
+            ensure!(
+                tags.len() == 65 && tags[0] == first && tags[1] == "own:0",
+                "{tags:?}"
+            );
+        }
+        // The policy's tag would be too long.
+        run(&mut redis, &format!("SET user/{} v", "k".repeat(1_000))).await?;
         cluster.stop().await?;
     }
     Ok(())
