@@ -37,6 +37,7 @@ fn log_entries() {
         ("log/commands.2", ops_of_level_2()),
         ("log/commands.3", ops_of_level_3()),
         ("log/upstream-commands.13", upstream_ops_of_level_13()),
+        ("log/policy-commands.13", policy_ops_of_level_13()),
         ("log/commands.5", ops_of_level_5()),
         ("log/commands.6", ops_of_level_6()),
         ("log/commands.7", ops_of_level_7()),
@@ -78,6 +79,7 @@ fn the_state() {
     for family in Family::ALL {
         match family {
             Family::Entry => {
+                stored("state/entry-source.13", &entry_with_source());
                 stored("state/entry.8", &entry_with_directives());
                 let entry = entry_record();
                 stored("state/entry.4", &entry);
@@ -182,6 +184,10 @@ fn the_hash_of_a_state() {
         (
             "state/hash-entry-directives.1",
             hash::entry(b"user/7", &entry_with_directives()),
+        ),
+        (
+            "state/hash-entry-source.1",
+            hash::entry(b"user/7", &entry_with_source()),
         ),
         (
             "state/hash-tombstone.1",
@@ -616,6 +622,39 @@ fn upstream_ops_of_level_13() -> Vec<Op> {
     ]
 }
 
+fn policy_ops_of_level_13() -> Vec<Op> {
+    use peer::txn_op::Op as TxnOp;
+    let source = entry_with_source().source;
+    let then = [
+        TxnOp::Modify(peer::TxnModify {
+            tags: vec!["user:7".into()],
+            ..Default::default()
+        }),
+        TxnOp::Copy(peer::TxnCopy {
+            tags: vec!["user:8".into()],
+            ..Default::default()
+        }),
+    ];
+    vec![
+        Op::CommitFetch(commit(Fetch::Fetched(peer::Fetched {
+            source,
+            ..Default::default()
+        }))),
+        Op::CommitFetch(commit(Fetch::Revalidated(peer::Revalidated {
+            source,
+            ..Default::default()
+        }))),
+        Op::CommitFetch(commit(Fetch::NotFound(peer::NotFound {
+            source,
+            ..Default::default()
+        }))),
+        Op::Txn(peer::Txn {
+            then: then.map(|op| peer::TxnOp { op: Some(op) }).into(),
+            ..Default::default()
+        }),
+    ]
+}
+
 fn call_ledger() -> peer::CallLedger {
     peer::CallLedger {
         updated_at_ms: 1_800_000_000_009,
@@ -942,6 +981,13 @@ fn entry_record() -> peer::EntryRecord {
         swept_at_ms: 1_800_000_000_006,
         directives: None,
         source: 0,
+    }
+}
+
+fn entry_with_source() -> peer::EntryRecord {
+    peer::EntryRecord {
+        source: 0x0102_0304,
+        ..entry_record()
     }
 }
 

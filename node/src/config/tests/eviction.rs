@@ -78,6 +78,7 @@ fn no_policy_setting_is_dropped() {
         "refresh: always",
         "priority: high",
         "read: network_first",
+        "min_recheck_interval: 7s",
         "fetch_on_miss: async",
         "placeholder: p",
         "stale_while_revalidate: 7s",

@@ -8,11 +8,12 @@ use crate::config::tree::{Tree, Value};
 /// The settings of any kind that say where the upstream is. `source_id` takes their place.
 const LOCATION: [&str; 4] = ["url", "unix", "path", "api"];
 /// The other settings that decide the request or shape the value, with the text of their defaults.
-const REQUEST: [(&str, &str); 12] = [
+const REQUEST: [(&str, &str); 13] = [
     ("method", "GET"),
     ("body", ""),
     ("pointer", ""),
     ("select", "[]"),
+    ("fail_if", ""),
     ("content_type", ""),
     ("key", "{key}"),
     ("ttl", "keep"),
