@@ -42,7 +42,7 @@ const FETCH_TIMES_AHEAD: u32 = 4;
 const FIRST_REFRESH: std::ops::Range<f64> = 0.3..0.8;
 
 /// The configured policies, in matching order.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Policies {
     declared: Arc<[Policy]>,
     /// One for each declared policy.
@@ -57,6 +57,31 @@ pub struct Policies {
     /// Gives keys that match no policy their size limit, and their times under a lease.
     others: Arc<Policy>,
     pub(crate) node: NodeSettings,
+}
+
+/// The policy hash is that of this text, which must stay as in earlier releases unless the policies use
+/// a newer setting. Nodes may differ in their sources.
+impl std::fmt::Debug for Policies {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self {
+            declared,
+            explicit,
+            sources: _,
+            retention,
+            prefix_index,
+            evicts_all_keys: _,
+            others,
+            node,
+        } = self;
+        f.debug_struct("Policies")
+            .field("declared", declared)
+            .field("explicit", explicit)
+            .field("retention", retention)
+            .field("prefix_index", prefix_index)
+            .field("others", others)
+            .field("node", node)
+            .finish()
+    }
 }
 
 /// Settings that `Config` carries here, because its own fields are public and so cannot grow. They
@@ -144,13 +169,26 @@ pub struct Policy {
 
 /// The space that a policy's entries may take, and whether they give way. It is kept beside
 /// [`Policy`], whose fields are public and so cannot grow.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Retention {
     pub(crate) eviction: Eviction,
     /// The quota on the logical size of all matching entries, over all shards.
     pub(crate) max_bytes: Option<u64>,
     /// Whether these settings and `max_value_bytes` also apply outside database 0.
     pub(crate) in_all_databases: bool,
+}
+
+/// Part of the policy hash, so a newer setting shows only if it is used.
+impl std::fmt::Debug for Retention {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut text = f.debug_struct("Retention");
+        text.field("eviction", &self.eviction)
+            .field("max_bytes", &self.max_bytes);
+        if self.in_all_databases {
+            text.field("in_all_databases", &self.in_all_databases);
+        }
+        text.finish()
+    }
 }
 
 /// Which of a policy's entries may be evicted.
@@ -280,6 +318,17 @@ impl Policies {
             }
             _ => (None, SourceHash::default()),
         }
+    }
+
+    /// Returns disjoint prefixes that cover the keys with an upstream.
+    pub(crate) fn fetched_prefixes(&self) -> Vec<Bytes> {
+        let fetching = self.iter().filter(|policy| policy.has_upstream());
+        let mut prefixes: Vec<Bytes> = fetching
+            .map(|policy| policy.pattern.literal_prefix().into())
+            .collect();
+        prefixes.sort();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+        prefixes
     }
 
     /// Gives each policy the fingerprint of what it fetches.

@@ -11,7 +11,11 @@ use holdfast_raft::View;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    policy::{Matched, Policies, Policy, source::SourceHash, write::WriteRules},
+    policy::{
+        Matched, Policies, Policy,
+        source::{SourceHash, SourceHistory},
+        write::WriteRules,
+    },
     upstream::{Upstream, Upstreams},
 };
 
@@ -21,6 +25,8 @@ pub struct Rules {
     policies: Policies,
     upstreams: Upstreams,
     hash: u64,
+    sources_hash: u64,
+    history: SourceHistory,
 }
 
 /// The current rules. Call `load_full` once per request, or per batch of background work.
@@ -29,15 +35,31 @@ pub type CurrentRules = Arc<ArcSwap<Rules>>;
 impl Rules {
     pub fn new(policies: Policies, upstreams: Upstreams) -> Self {
         let hash = xxh3_64(format!("{policies:?}").as_bytes());
+        let sources_hash = xxh3_64(format!("{hash} {:?}", policies.sources).as_bytes());
         Self {
             policies,
             upstreams,
             hash,
+            sources_hash,
+            history: SourceHistory::default(),
         }
     }
 
-    /// Returns the hash of the policies and of what they fetch. It is equal on nodes with the same
-    /// configuration and version.
+    pub(crate) fn with_history(self, history: SourceHistory) -> Self {
+        Self { history, ..self }
+    }
+
+    /// Returns the rules that replace these at a reload.
+    pub(crate) fn reloaded(&self, policies: Policies, upstreams: Upstreams) -> Self {
+        Self::new(policies, upstreams).with_history(self.history.after(&self.policies.sources))
+    }
+
+    /// Returns the hash of the policies and of what they fetch, in which nodes may differ.
+    pub(crate) fn sources_hash(&self) -> u64 {
+        self.sources_hash
+    }
+
+    /// Returns the hash of the policies. It is equal on nodes with the same policies.
     pub fn hash(&self) -> u64 {
         self.hash
     }
@@ -61,12 +83,27 @@ impl Rules {
         self.policies.sourced(key).1
     }
 
-    /// Returns the entry as a reader must see it: invalidated, if it came from another source.
+    /// Returns whether the entry came from a source that this node has given up for its key.
+    pub(crate) fn outdates(&self, key: &[u8], view: &View) -> bool {
+        view.source() != 0 && self.source(key).differs_from(view) && self.history.includes(view)
+    }
+
+    /// Returns the entry as a reader must see it: invalidated, if it is outdated.
     pub(crate) fn judge(&self, key: &[u8], view: View, now: Millis) -> View {
         if view.source() == 0 {
             return view;
         }
-        self.source(key).judge(view, now)
+        self.judge_against(self.source(key), view, now)
+    }
+
+    /// Like `judge`, for a caller that has the key's source.
+    #[inline]
+    pub(crate) fn judge_against(&self, source: SourceHash, view: View, now: Millis) -> View {
+        if source.differs_from(&view) && self.history.includes(&view) {
+            view.invalidated(now)
+        } else {
+            view
+        }
     }
 
     /// Returns the rules for a value that a client writes.

@@ -215,6 +215,7 @@ impl Refresher {
         self.duty("refresh.limits", Self::follow_limits);
         self.duty("refresh.wakeups", Self::wake_schedulers);
         self.duty("refresh.extend", Self::extend_stale_windows);
+        self.duty("refresh.outdated", Self::follow_sources);
         self.duty("refresh.changes", Self::follow_changes);
         self.duty("refresh.evict", Self::evict);
         self.duty("refresh.runway", Self::estimate_idle_runways);

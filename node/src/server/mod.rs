@@ -56,7 +56,10 @@ use crate::{
         self, BoundSocket, Http2Windows, ListenError, Listeners, Protocol, ServerHandle,
         TcpListener, resources,
     },
-    policy::rules::{CurrentRules, Rules},
+    policy::{
+        rules::{CurrentRules, Rules},
+        source::SourceHistory,
+    },
     refresh::Refresher,
     request::Operations,
     telemetry::metrics::Metrics,
@@ -222,7 +225,9 @@ impl Node {
         replicas.configure_slot_rule(config.slot_rule());
         shared.tokens.connect(&replicas);
 
-        let rules = Rules::new(config.policies.clone(), upstreams).current();
+        let rules = Rules::new(config.policies.clone(), upstreams)
+            .with_history(SourceHistory::new(&replicas))
+            .current();
         let refresher = Refresher::new(
             replicas.clone(),
             rules.clone(),

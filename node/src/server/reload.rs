@@ -10,7 +10,6 @@ use super::{Node, NodeComponents, disk, engine, memory, upstreams};
 use crate::{
     api::admin::DataPolicy,
     config::{Config, ConfigError},
-    policy::rules::Rules,
 };
 
 /// Why a reload was rejected. The previous configuration stays in effect.
@@ -58,9 +57,12 @@ impl Node {
         new.access = Arc::new(new.access.after(&config.access));
         let names = new.upstreams.iter().map(|upstream| upstream.name.as_str());
         self.parts.metrics.init_upstreams(names);
-        self.parts
+        let rules = self
+            .parts
             .rules
-            .store(Rules::new(new.policies.clone(), upstreams).into());
+            .load()
+            .reloaded(new.policies.clone(), upstreams);
+        self.parts.rules.store(rules.into());
         self.parts.refresher.rules_changed();
         self.parts.apply_security(&new);
         self.admin_policy.store(DataPolicy::new(&new).into());

@@ -11,13 +11,27 @@ use super::CacheDirectives;
 
 /// The settings that a policy or `policy_defaults` sets explicitly. An explicit value takes
 /// precedence over the upstream in cases where the built-in default does not.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ExplicitSettings {
     pub(crate) stale_while_revalidate: bool,
     pub(crate) stale_if_error: bool,
     pub(crate) on_not_found: bool,
     /// How long a fetch satisfies `no_cache` and `network_first` reads. Zero unless it is set.
     pub(crate) min_recheck_interval: Duration,
+}
+
+/// Part of the policy hash, so a newer setting shows only if it is used.
+impl std::fmt::Debug for ExplicitSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut text = f.debug_struct("ExplicitSettings");
+        text.field("stale_while_revalidate", &self.stale_while_revalidate)
+            .field("stale_if_error", &self.stale_if_error)
+            .field("on_not_found", &self.on_not_found);
+        if !self.min_recheck_interval.is_zero() {
+            text.field("min_recheck_interval", &self.min_recheck_interval);
+        }
+        text.finish()
+    }
 }
 
 /// Returns the times that the directives dictate. `None` leaves a time to the policy.

@@ -9,7 +9,7 @@
 //! | past `stale_while_revalidate` | a wait of up to `soft_timeout` unless the upstream is failing, then the entry |
 //!
 //! In failover mode, the overlay's entry takes the place of the stored one if the read allows that.
-//! An entry from another source than the policy's counts as invalidated.
+//! An entry from a source that this node has given up counts as invalidated.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ impl Cache {
         } else {
             view
         };
-        let view = view.map(|view| source.judge(view, now));
+        let view = view.map(|view| rules.judge_against(source, view, now));
         let phase = view.as_ref().map(|view| view.phase(now));
         let live = view.filter(|view| view.is_live(now));
         let is_young = |view: &View| fetch.accepts_age(view, now);

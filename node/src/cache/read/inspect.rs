@@ -68,9 +68,7 @@ impl Cache {
         let read_position = read_position.showing(view.as_ref().map_or(0, View::version));
         let now = options.now(replica);
         let rules = self.rules.load_full();
-        let is_outdated = view
-            .as_ref()
-            .is_some_and(|view| rules.source(&key).outdates(view));
+        let is_outdated = view.as_ref().is_some_and(|view| rules.outdates(&key, view));
         let view = view.map(|view| rules.judge(&key, view, now));
         let matched = rules.matched(&key);
         let policy = matched.as_ref().map(|matched| matched.policy);

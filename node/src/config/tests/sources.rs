@@ -1,7 +1,10 @@
 //! Which changes of the configuration give a key another source.
 
 use super::*;
-use crate::policy::source::SourceHash;
+use crate::{
+    policy::{rules::Rules, source::SourceHash},
+    upstream::Upstreams,
+};
 
 const HTTP: &str = "http: {url: 'http://h/{1}', select: [a], headers: {x-tenant: a, x-key: '${secret:one}', authorization: inline}}";
 const POSTGRES: &str = "postgres: {url: 'postgres://u@localhost/db', query: 'SELECT $1'}";
@@ -60,5 +63,22 @@ fn credentials_limits_and_names_keep_the_source() {
         ("redis: {url: 'redis://h/0'}", "'k/*'", "'*'"),
     ] {
         assert_eq!(source(upstream, "", ""), source(upstream, from, to), "{to}");
+    }
+}
+
+#[test]
+fn policy_hash_leaves_out_sources_and_unused_new_settings() {
+    let policies = |host: &str| {
+        load(&format!("upstreams: {{u: {{http: {{url: 'http://{host}/{{1}}'}}}}}}\npolicies: [{{match: 'k/*', upstream: u}}]\n")).policies
+    };
+    let hash = |host| Rules::new(policies(host), Upstreams::default()).hash();
+    assert_eq!(hash("east"), hash("west"));
+    let text = format!("{:?}", policies("east"));
+    for newer in [
+        "in_all_databases",
+        "min_recheck_interval",
+        "evicts_all_keys",
+    ] {
+        assert!(!text.contains(newer), "{text}");
     }
 }

@@ -1,8 +1,7 @@
 //! Applies a raised `stale_if_error` to the values that are already stored.
 //!
 //! After a start or a policy change, a node scans each shard once, as soon as it leads it. Windows
-//! only grow, and those chosen by an origin or a client are left alone. The same scan invalidates
-//! the values whose source has changed.
+//! only grow, and those chosen by an origin or a client are left alone.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -28,13 +27,13 @@ use crate::{
 
 const EXTENDS_SINCE_LEVEL: u32 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-const PAGE_ENTRIES: usize = 512;
+pub(super) const PAGE_ENTRIES: usize = 512;
 /// An entry that changes between the scan and the commit is skipped, so its page is read again.
 const PAGE_ATTEMPTS: usize = 3;
 /// Keeps a scan that finds nothing to do from competing with requests.
-const PAGE_PAUSE: Duration = Duration::from_millis(5);
+pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(5);
 const PREVIOUS_POLICIES_MAX: usize = 8;
 
 /// The policies to apply, and those they replaced.
@@ -74,7 +73,7 @@ impl Refresher {
                     Ok(true) => _ = scanned.insert(shard),
                     Ok(false) => {}
                     Err(error) => {
-                        tracing::warn!(shard, %error, "cannot apply the policies to stored values; retrying");
+                        tracing::warn!(shard, %error, "cannot apply stale_if_error to stored values; retrying");
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
@@ -84,7 +83,7 @@ impl Refresher {
 
     /// Extends a value whose fetch began before a reload, and may have ended after the scan.
     pub(crate) async fn extend_if_reloaded(&self, replica: &Replica, key: &Key, used: &Rules) {
-        if self.rules.load().hash() == used.hash() || !can_extend(replica) {
+        if self.rules.load().sources_hash() == used.sources_hash() || !can_extend(replica) {
             return;
         }
         let history = PolicyHistory::new(&self.rules.load());
@@ -118,9 +117,7 @@ impl Refresher {
                         )
                         .await?;
                     next = page.next;
-                    let extended = self.extend(replica, &page.entries, history).await?;
-                    self.invalidate_other_sources(replica, &page.entries).await?;
-                    match extended {
+                    match self.extend(replica, &page.entries, history).await? {
                         0 => break,
                         count => values += count,
                     }
@@ -214,13 +211,7 @@ impl PolicyHistory {
         if !self.previous.is_empty() {
             return vec![Bytes::new()];
         }
-        let fetching = self.current.iter().filter(|policy| policy.has_upstream());
-        let mut prefixes: Vec<Bytes> = fetching
-            .map(|policy| policy.pattern.literal_prefix().into())
-            .collect();
-        prefixes.sort();
-        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
-        prefixes
+        self.current.fetched_prefixes()
     }
 
     /// Returns the window that the current policy grants the entry, if it exceeds the stored one.

@@ -55,6 +55,11 @@ async fn check_replaced(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     let client = cluster.client(node);
     let found = client.get("user/7").await?;
     ensure!(found.answer.state != State::Fresh || found.value_str() == Some("/new/7"));
+    until_replaced(cluster, node).await
+}
+
+async fn until_replaced(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
+    let client = cluster.client(node);
     cluster
         .until("the new value is fresh", async || {
             client.get("user/7").await.is_ok_and(|found| {
@@ -103,18 +108,26 @@ async fn fetch_in_flight_at_a_reload_is_repeated() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_node_judges_values_during_a_rolling_change() -> anyhow::Result<()> {
+async fn nodes_may_differ_until_all_have_changed() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let cluster = start(&origin, 3).await?;
     let follower = cluster.follower().await?;
-    stored(&cluster.client(follower), "user/7").await?;
     reload(&cluster, follower, "/old/", "/new/")?;
-    let found = cluster.client(follower).get("user/7").await?;
-    ensure!(found.answer.state != State::Fresh || found.value_str() == Some("/new/7"));
+    let client = cluster.client(follower);
+    stored(&client, "user/7").await?;
+    cluster
+        .until("the follower accepts the leader's value", async || {
+            state(&cluster, follower, "user/7")
+                .await
+                .is_ok_and(|state| state == State::Fresh)
+        })
+        .await?;
+    let status = client.cluster().status().await?;
+    ensure!(status.nodes.iter().all(|node| !node.policies_differ));
     for node in (0..cluster.len()).filter(|&node| node != follower) {
         reload(&cluster, node, "/old/", "/new/")?;
     }
-    check_replaced(&cluster, follower).await?;
+    until_replaced(&cluster, follower).await?;
     cluster.stop().await
 }
 

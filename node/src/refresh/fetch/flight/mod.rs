@@ -418,7 +418,9 @@ impl Refresher {
         // Before the check for a gap, which fences the flights that are already marked.
         round.flight.called();
         // A 304 keeps the stored tags, so revalidate only if they still match the policy's.
-        let stored = round.stored.filter(|stored| !round.source.outdates(stored));
+        let stored = round
+            .stored
+            .filter(|stored| !round.source.differs_from(stored));
         let known = stored
             .filter(|stored| !self.needs_full_fetch(round, stored))
             .filter(|stored| stored.tags().to_vec().starts_with(&of_policy))
