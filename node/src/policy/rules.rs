@@ -51,7 +51,15 @@ impl Rules {
 
     /// Returns the rules that replace these at a reload.
     pub(crate) fn reloaded(&self, policies: Policies, upstreams: Upstreams) -> Self {
-        Self::new(policies, upstreams).with_history(self.history.after(&self.policies.sources))
+        let history = self
+            .history
+            .after(&self.policies.sources, &policies.sources);
+        Self::new(policies, upstreams).with_history(history)
+    }
+
+    /// Returns whether a reload has changed any source at or after this log time.
+    pub(crate) fn sources_changed_since(&self, since: Millis) -> bool {
+        self.history.changed_at.is_some_and(|at| at >= since)
     }
 
     /// Returns the hash of the policies and of what they fetch, in which nodes may differ.

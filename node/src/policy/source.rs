@@ -51,18 +51,20 @@ pub(crate) struct SourceHistory {
     replicas: Weak<Replicas>,
     /// The log time of the last reload that replaced a configuration with each source.
     used_until: HashMap<u32, Millis>,
+    /// The log time of the last reload that changed a source.
+    pub(super) changed_at: Option<Millis>,
 }
 
 impl SourceHistory {
     pub(crate) fn new(replicas: &Arc<Replicas>) -> Self {
         Self {
             replicas: Arc::downgrade(replicas),
-            used_until: HashMap::new(),
+            ..Self::default()
         }
     }
 
-    /// Returns the history after a reload that replaces a configuration with `sources`.
-    pub(super) fn after(&self, sources: &[SourceHash]) -> Self {
+    /// Returns the history after a reload that replaces `sources` with `new`.
+    pub(super) fn after(&self, sources: &[SourceHash], new: &[SourceHash]) -> Self {
         let mut next = self.clone();
         if next.used_until.len() > EARLIER_SOURCES_MAX {
             next.used_until.clear();
@@ -70,6 +72,9 @@ impl SourceHistory {
         if let Some(replicas) = self.replicas.upgrade() {
             let times = replicas.replicas().map(|replica| replica.now());
             let now = times.max().unwrap_or(0);
+            if sources != new {
+                next.changed_at = Some(now);
+            }
             next.used_until
                 .extend(sources.iter().map(|source| (source.0, now)));
         }

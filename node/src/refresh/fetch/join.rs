@@ -94,6 +94,15 @@ impl Refresher {
         }
     }
 
+    /// Returns whether the report hands over a response from before a change of sources. Unlike a
+    /// stored value, it has no fingerprint for the reader to compare.
+    fn predates_reload(&self, report: &FetchReport) -> bool {
+        matches!(report.outcome, FetchOutcome::Unstored { .. })
+            && report
+                .times
+                .is_some_and(|times| self.rules.load().sources_changed_since(times.answered_at))
+    }
+
     /// Joins the key's flight on this node, or starts it. Cancels `called` once the upstream is called
     /// for it.
     pub(crate) async fn join(
@@ -109,6 +118,7 @@ impl Refresher {
         let queue = self.queue(&policy.upstream);
         // A flight that already exists may have called the upstream before this request.
         let mut is_first = true;
+        let mut may_repeat = true;
         loop {
             // This revision includes every write acknowledged before the request.
             let asked_at = replica.applied().revision;
@@ -153,6 +163,13 @@ impl Refresher {
                 .limit(question.wait(&mut waiter, asked_at, called))
                 .await
             {
+                // The next flight uses the new rules, so once is enough.
+                Ok(Some(report)) if may_repeat && self.predates_reload(&report) => {
+                    may_repeat = false;
+                    if deadline.limit(waiter.ended()).await.is_err() {
+                        return FetchOutcome::Overloaded.into();
+                    }
+                }
                 Ok(Some(report)) => return report,
                 // The flight ended without an outcome that is valid for this request.
                 Ok(None) => {}
