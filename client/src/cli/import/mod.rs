@@ -315,9 +315,7 @@ impl Import<'_> {
         match entry.set(self.client, found).if_version(u64::MAX).await {
             Ok(_) | Err(Error::Conflict { .. }) => Ok(()),
             // A dry run needs no right to write.
-            Err(error) if error.code() == crate::Code::PermissionDenied => {
-                guess_size_limit(entry, found.policy.is_some())
-            }
+            Err(Error::PermissionDenied { .. }) => guess_size_limit(entry, found.policy.is_some()),
             Err(error) => Err(error),
         }
     }
