@@ -112,14 +112,16 @@ async fn nodes_may_differ_until_all_have_changed() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let cluster = start(&origin, 3).await?;
     let follower = cluster.follower().await?;
-    reload(&cluster, follower, "/old/", "/new/")?;
     let client = cluster.client(follower);
     stored(&client, "user/7").await?;
+    reload(&cluster, follower, "/old/", "/new/")?;
+    // A fetch in the same instant as the reload counts as outdated.
+    let mut attempt = 0;
     cluster
-        .until("the follower accepts the leader's value", async || {
-            state(&cluster, follower, "user/7")
-                .await
-                .is_ok_and(|state| state == State::Fresh)
+        .until("the follower accepts the leader's values", async || {
+            attempt += 1;
+            let found = client.get(format!("user/later-{attempt}")).await;
+            found.is_ok_and(|found| found.answer.state == State::Fresh)
         })
         .await?;
     let status = client.cluster().status().await?;
