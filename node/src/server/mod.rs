@@ -56,10 +56,7 @@ use crate::{
         self, BoundSocket, Http2Windows, ListenError, Listeners, Protocol, ServerHandle,
         TcpListener, resources,
     },
-    policy::{
-        rules::{CurrentRules, Rules},
-        source::SourceHistory,
-    },
+    policy::rules::{CurrentRules, Rules},
     refresh::Refresher,
     request::Operations,
     telemetry::metrics::Metrics,
@@ -181,7 +178,6 @@ impl Node {
     ) -> Result<Self, StartError> {
         let engine = engine(&config)?;
         let budget = memory_budget(&config);
-        let budget = disk::fit_memory_tier(&config, engine, budget).map_err(StartError::Storage)?;
         let shared = Shared::new(clock.clone()).with_body_bytes(budget.requests);
         let upstreams = upstreams(&config, &shared)?;
         if engine == holdfast_raft::Engine::Rocksdb
@@ -223,11 +219,8 @@ impl Node {
         let opened = raft_threads.run(opening).await;
         let replicas = opened.map_err(|error| open_error(&config, error))?;
         replicas.configure_slot_rule(config.slot_rule());
-        shared.tokens.connect(&replicas);
 
-        let rules = Rules::new(config.policies.clone(), upstreams)
-            .with_history(SourceHistory::new(&replicas))
-            .current();
+        let rules = Rules::new(config.policies.clone(), upstreams).current();
         let refresher = Refresher::new(
             replicas.clone(),
             rules.clone(),

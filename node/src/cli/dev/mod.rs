@@ -30,7 +30,7 @@ use self::{
 };
 use super::process::{CliError, Signals, load, path_parser};
 use crate::{
-    config::{Config, ConfigError, Engine, Overrides, Place},
+    config::{Config, ConfigError, Overrides, Place},
     net::{BoundSocket, ListenError, resources},
     server::{Node, StartError, resident_target},
 };
@@ -301,9 +301,7 @@ impl Arguments {
                 .unwrap_or_else(resources::memory_bytes);
             config.set_memory_limit(Some(limit / nodes));
         }
-        // The memory engine's quota follows from the memory limit.
-        let uses_disk = cfg!(feature = "rocksdb") && config.storage.engine == Engine::Rocksdb;
-        if uses_disk && config.storage.max_bytes.is_none() {
+        if config.storage.max_bytes.is_none() {
             config.storage.max_bytes = resources::disk_bytes(data_dir)
                 .ok()
                 .map(|bytes| bytes / 100 * DISK_SHARE_PERCENT / nodes);

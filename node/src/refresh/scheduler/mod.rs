@@ -4,7 +4,6 @@ mod changes;
 mod cursor;
 mod due;
 mod extend;
-mod outdated;
 mod overdue;
 mod wakeups;
 mod warm;

@@ -85,15 +85,12 @@ impl NodeMaintenance {
             };
             let shards = opened.replicas().count() as u64;
             let disk = DiskShare::new(usage.limit_bytes, usage.used_permille, shards);
-            let (mut is_complete, mut bookkeeping_bytes) = (true, 0);
+            let mut is_complete = true;
             for replica in opened.replicas() {
-                replica.update_allowance(usage.limit_bytes, shards);
-                bookkeeping_bytes += replica.state().bookkeeping_bytes();
                 is_complete &= matches!(self.sample(replica, disk, &mut states).await, Ok(true));
             }
             if is_complete {
-                self.space
-                    .set_density(density(&states, disk, bookkeeping_bytes));
+                self.space.set_density(density(&states, disk));
             }
             // A compaction needs space before it returns any.
             if !self.space.is_out_of_space() {
@@ -190,11 +187,7 @@ impl NodeMaintenance {
     }
 }
 
-fn density(
-    states: &BTreeMap<ShardId, Tracked>,
-    disk: DiskShare,
-    bookkeeping_bytes: u64,
-) -> Density {
+fn density(states: &BTreeMap<ShardId, Tracked>, disk: DiskShare) -> Density {
     let (mut logical, mut live) = (0.0, 0.0);
     for Tracked { ledger, .. } in states.values() {
         logical += ledger.sample().stored_bytes as f64 + disk.prior_bytes();
@@ -203,7 +196,6 @@ fn density(
     Density {
         logical_per_byte: logical / live,
         shards: states.len() as u64,
-        bookkeeping_bytes,
     }
 }
 

@@ -17,7 +17,6 @@ use crate::{
         Generation, OldBarrier, State,
         read::{after, read_record},
         record::{self, DueKind},
-        usage::RowKind,
     },
     storage::Family,
 };
@@ -142,10 +141,7 @@ impl State {
         }
         let kept = (self.memory_bytes_max / MEMORY_DIVISOR).clamp(KEPT_BYTES_MIN, KEPT_BYTES_MAX);
         let bytes = self.generation().barriers.bytes();
-        let on_disk = self
-            .bytes_of(RowKind::Barrier)
-            .saturating_sub(self.allowance());
-        bytes.saturating_sub(kept as usize).max(on_disk as usize)
+        bytes.saturating_sub(kept as usize)
     }
 }
 

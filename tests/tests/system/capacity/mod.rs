@@ -1,6 +1,5 @@
 //! A full cache: eviction, disk space, memory budgets and fairness between clients.
 
-mod bookkeeping;
 #[cfg(feature = "rocksdb")]
 mod disk;
 #[cfg(feature = "rocksdb")]
@@ -9,4 +8,3 @@ mod fairness;
 pub(crate) mod fill;
 mod invalidation;
 mod memory;
-mod reservations;

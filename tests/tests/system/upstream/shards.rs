@@ -18,13 +18,10 @@ const SHARDS: u32 = 3;
 const KEYS_PER_SHARD: usize = 12;
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// Starts three nodes that lead one shard each.
 async fn start(origin: &Origin, upstream: &str) -> anyhow::Result<Cluster> {
     let upstream = format!(", fetch_timeout: 60s{upstream}");
-    three_leaders(users(origin, &upstream, ", ttl: 1h, hard_timeout: 60s")).await
-}
-
-/// Starts three nodes that lead one shard each.
-pub(super) async fn three_leaders(rules: String) -> anyhow::Result<Cluster> {
+    let rules = users(origin, &upstream, ", ttl: 1h, hard_timeout: 60s");
     let setup = in_process().in_memory().shards(SHARDS).extra(rules);
     let cluster = setup.start().await?;
     cluster.until_level(11).await?;
@@ -42,11 +39,7 @@ pub(super) async fn three_leaders(rules: String) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-pub(super) async fn keys_of(
-    cluster: &Cluster,
-    shard: u32,
-    count: usize,
-) -> anyhow::Result<Vec<String>> {
+async fn keys_of(cluster: &Cluster, shard: u32, count: usize) -> anyhow::Result<Vec<String>> {
     let wire = cluster.wire(0)?;
     let mut keys = Vec::new();
     for n in 0..10_000 {

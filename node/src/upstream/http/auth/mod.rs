@@ -6,8 +6,6 @@
 pub mod hawk;
 pub mod oauth2;
 
-mod exchange;
-mod token;
 mod token_response;
 
 use std::sync::Arc;
@@ -18,11 +16,9 @@ use http::{
     header::{self, HeaderValue},
 };
 
-pub(crate) use self::exchange::TokenExchange;
 use self::{
     hawk::{Hawk, SignedBody, SignedRequest, Signer},
-    oauth2::{OAuth2, TokenSource},
-    token::Token,
+    oauth2::{OAuth2, Token, TokenSource},
 };
 use super::{HttpSpec, InvalidHttp, request::OriginRequest};
 use crate::upstream::{
@@ -56,7 +52,9 @@ impl Auth {
         parts: Parts<'_>,
     ) -> Result<Self, InvalidHttp> {
         Ok(match auth {
-            AuthSpec::OAuth2(auth) => Self::TokenSource(TokenSource::new(auth, spec, parts)?),
+            AuthSpec::OAuth2(auth) => {
+                Self::TokenSource(Arc::new(TokenSource::new(auth, spec, parts)?))
+            }
             AuthSpec::Hawk(auth) => Self::Signer(Arc::new(Signer::new(auth, parts)?)),
         })
     }
@@ -108,12 +106,8 @@ impl Auth {
         request: &mut OriginRequest,
     ) -> Option<Credentials> {
         let is_worth_it = match (self, refused) {
-            // The origin throttles this client, and has no complaint about its credentials.
-            _ if status == StatusCode::FORBIDDEN && response.contains_key(header::RETRY_AFTER) => {
-                false
-            }
             (Self::TokenSource(tokens), Credentials::Token(token)) => {
-                tokens.on_rejected(token, status).await
+                tokens.on_rejected(token, status)
             }
             (Self::Signer(signer), Credentials::Signed(refused)) => {
                 status == StatusCode::UNAUTHORIZED && signer.adopt_origin_time(response, refused)

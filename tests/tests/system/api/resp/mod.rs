@@ -6,10 +6,8 @@ mod consistency;
 mod databases;
 mod parity;
 mod pipelines;
-mod policies;
 #[cfg(feature = "rocksdb")]
 mod restarts;
-mod script_limits;
 mod scripts;
 mod transactions;
 

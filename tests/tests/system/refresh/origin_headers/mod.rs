@@ -2,7 +2,6 @@
 
 mod lifetimes;
 mod outages;
-mod redirects;
 mod status;
 mod withdrawal;
 
@@ -132,8 +131,8 @@ async fn an_origins_lifetime_counts_within_the_policys_bounds() -> anyhow::Resul
         (
             "expires",
             vec![
-                ("date", "Thu, 31 Dec 2099 23:00:00 GMT"),
-                ("expires", "Thu, 31 Dec 2099 23:20:00 GMT"),
+                ("date", "Fri, 31 Dec 1999 23:00:00 GMT"),
+                ("expires", "Fri, 31 Dec 1999 23:20:00 GMT"),
             ],
             20 * MINUTE,
             40 * MINUTE,

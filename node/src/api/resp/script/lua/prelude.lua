@@ -54,11 +54,9 @@ end
 
 local function is_array(list) return type(list) ~= "table" or #list <= INDEX_MAX end
 
--- Each argument that is passed on leaves room for one result less.
-function unpack(list, ...)
-  local first, last = ...
+function unpack(list, first, last)
   if not (is_index(first) and is_index(last) and is_array(list)) then error("too many results to unpack", 2) end
-  return raw_unpack(list, ...)
+  return raw_unpack(list, first, last)
 end
 
 function table.insert(list, ...)
