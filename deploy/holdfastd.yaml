@@ -118,6 +118,8 @@ cluster:
 #       ##       audience: https://api.example.com
 #       ##       ## One resource indicator or a list (RFC 8707).
 #       ##       resource: https://api.example.com
+#       ##       ## Nodes with the same credentials use one token. Set to false if tokens are bound to a network address.
+#       ##       share_token: true
 #       ##     ## Hawk request signing. A signed response must be valid. With verify: true, every response must be signed.
 #       ##     hawk:
 #       ##       id: holdfast
@@ -130,6 +132,9 @@ cluster:
 #       # pointer: /data
 #       ## JSON fields to keep. A missing field fails the fetch. Default: all fields.
 #       select: [name, plan]
+#       ## JSON Pointers into the whole body. The fetch fails if any holds something other than null, false, 0, "", [] or {}.
+#       ## Default: a response to a POST fails if it has a non-empty top-level `errors` list. [] turns that off.
+#       # fail_if: [/error]
 #       ## Statuses whose body is a value: 200 to 299, except 206. Other statuses fail the fetch.
 #       accept_status: [200, 203]
 #       ## A body that ends only with its connection (HTTP/1.0, `Connection: close` without a length). allow: it is accepted,
@@ -147,6 +152,9 @@ cluster:
 #       ##   key: /tls/tls.key
 #       tls: {}
 #       ## gzip and zstd responses are always decoded. To request them, set headers: {accept-encoding: "zstd, gzip"}
+#     ## A change to what an upstream fetches invalidates its values. With source_id, its location (url, endpoints, unix,
+#     ## path, api) no longer counts, and a change of source_id does. Default: the url or path, as it is written.
+#     # source_id: profiles-v1
 #     ## Time limit for the whole fetch, at most 5min.
 #     fetch_timeout: 4s
 #     ## Time limit for DNS, connecting and TLS. Every address of the host is tried. Default: 2s, at most fetch_timeout.
@@ -159,14 +167,19 @@ cluster:
 #     max_concurrent: 32
 #     max_backlog: 10000
 #     # rate_limit: 100/s
-#     ## With `cluster`, each node gets a share of max_concurrent, rate_limit and the breaker's probes in proportion to
+#     ## A limit per minute or hour holds within any such period, for all leaders together. Only a node that is cut off
+#     ## from a working quorum can add its share. `burst` calls may start at once.
+#     ## Default: a tenth of the limit, at least 10, and at most the limit.
+#     # burst: 500
+#     ## With `cluster`, each node gets a share of max_concurrent, a limit per second and the breaker's probes by
 #     ## the shards that it leads, and at least one call. With `node`, each node gets them in full.
 #     limits_per: cluster
 #     ## The breaker opens when, within `window`, `share` of the calls failed (no connection, timeout, 5xx, 429) for at least
 #     ## `calls` different keys. It stays open for a quarter of the outage so far (1s to `open`), then admits `probes` calls
 #     ## at a time until that many have succeeded. Fewer keys never open it: if `calls` calls fail and none succeeds, only
-#     ## those keys back off for that long. `holdfast refresh` ignores a key's backoff and Retry-After, but not an open
-#     ## breaker, which `holdfast upstream resume` closes. `breaker: off` disables it.
+#     ## those keys back off for that long. `holdfast refresh` ignores a key's backoff, but not an open
+#     ## breaker, which `holdfast upstream resume` closes. `breaker: off` disables it. Retry-After on a 429 or 403 holds
+#     ## back all calls like an open breaker, even with `breaker: off`, for at most 24h.
 #     breaker: {share: 0.5, calls: 20, window: 10s, open: 10s, probes: 3}
 #     ## For grpc, postgres and redis: the keys per call, and how long the first key waits for a batch to fill (five
 #     ## times as long if no reader is waiting). `max_concurrent` and `rate_limit` then count calls, not keys.
@@ -195,6 +208,9 @@ cluster:
 #       ## Default: from the extension (.csv .html .json .txt .xml .yaml), otherwise none. JSON files must be valid
 #       ## JSON.
 #       content_type: application/json
+#       ## A file that is written in place is not read until its writer closes it, or this long after the write began.
+#       ## At most 1d. 0s reads it at once.
+#       close_timeout: 1min
 #   sessions:
 #     ## Strings in Redis or Valkey. The server is only read, and may be a replica. Cluster and Sentinel are
 #     ## unsupported.
@@ -219,7 +235,8 @@ cluster:
 #       ## A libpq URL: several hosts, `target_session_attrs`, every `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, keepalives. Not
 #       ## supported: `service`, `passfile`, `sslcrl`, `sslpassword`, `require_auth`, GSSAPI. Stricter than libpq: the default is
 #       ## verify-full (disable for this machine), and `require` without `sslrootcert` means verify-full. `prefer` needs no CA.
-#       ## `connect_timeout` in the URL limits each host, within the upstream's own. `tls` overrides the URL's files.
+#       ## Each host gets the upstream's `connect_timeout`, or the URL's if that is shorter.
+#       ## `tls` overrides the URL's files.
 #       url: postgres://holdfast@db.example.com:5432/app
 #       ## Must be a secret.
 #       password: ${secret:plans_password}
@@ -235,12 +252,18 @@ cluster:
 #       ## row, as bytes for bytea and as text otherwise. For row and value, no row or NULL means "not found", and
 #       ## several rows fail the fetch.
 #       result: rows
-#       ## A cheap query with the same parameters. While its result is unchanged, the main query is skipped.
+#       ## A cheap query with the same parameters. While its result is unchanged, the main query is skipped, except
+#       ## after a notification, an invalidation or an explicit refresh.
 #       # version_query: SELECT max(updated_at) FROM users WHERE id = $1
 #       ## A channel whose payloads are changed keys: SELECT pg_notify('users_changed', 'user/7/plan')
 #       ## Needs the primary, directly or through session pooling. Each node tests this with a notification on the channel
 #       ## holdfast_listen_probe, and logs a warning if it does not arrive.
+#       ## With `listen` or `listen_tags`, queries go to the primary. While it is down, a standby's values are stale.
 #       # listen: users_changed
+#       ## A channel whose payloads are tags. Every entry with the tag is invalidated.
+#       # listen_tags: user_tags_changed
+#       ## Where to listen, if `url` is a transaction pooler or a standby. It shares `password` and `tls`. Default: `url`.
+#       # listen_url: postgres://holdfast@primary.example.com:5432/app
 ##   ## Config vars of a Heroku app, as a JSON object. Variables that are not listed never leave the node.
 ##   shop:
 ##     heroku:
@@ -254,7 +277,7 @@ cluster:
 ##       proxy: http://proxy.example.com:3128
 
 ## Defaults for all policies. Accepts every policy key except match, upstream, leases, warm, tags and
-## max_bytes. Its `eviction` also applies to keys that match no policy.
+## max_bytes. Its `eviction` and `max_value_bytes` also apply to keys that match no policy.
 # policy_defaults:
 #   stale_if_error: 30d
 
@@ -294,6 +317,8 @@ cluster:
 #     ## refresh_ahead: reads get the stored value, and the leader refreshes it in time. network_first: every read calls
 #     ## the upstream and falls back to the stored value. Concurrent reads share one call.
 #     read: refresh_ahead
+#     ## For this long after a fetch, network_first and no_cache reads get the stored value while it is fresh.
+#     min_recheck_interval: 0s
 #     ## What a read does if the key has no value. sync: waits for the fetch. async: returns the placeholder at once,
 #     ## even with network_first.
 #     fetch_on_miss: sync
@@ -331,25 +356,31 @@ cluster:
 #     ## How to treat an empty body. store: as a value. keep_old: as a failure if a value is stored. error: as a
 #     ## failure.
 #     on_empty: store
-#     ## The largest value to store, at most 8MiB. A larger fetched value is only returned to the waiting readers.
+#     ## The largest value to store, at most 8MiB. A client's larger value is refused, and a larger fetched value is
+#     ## only returned to the waiting readers.
 #     max_value_bytes: 1MiB
 #     ## Which entries may be evicted when the disk or max_bytes is full, least recently read first. refetchable: values
-#     ## from an upstream or a lease. all: also values that clients Set. never: none. A policy that sets only eviction or
-#     ## max_bytes needs no upstream.
+#     ## from an upstream or a lease. all: also values that clients Set. never: none. A policy that sets only eviction,
+#     ## max_bytes or max_value_bytes needs no upstream.
 #     eviction: refetchable
 #     ## A quota on all matching entries: their keys, values and 64 bytes each. If nothing can be evicted, new keys are
 #     ## rejected. Default: none.
 #     # max_bytes: 10GiB
+#     ## default: the policy matches only keys of Redis database 0, which the other protocols use. all: its eviction,
+#     ## max_bytes and max_value_bytes also apply in databases 1 to 15, and all databases share the quota.
+#     databases: default
 #     ## If true, the log shows a hash of each key instead of the key.
 #     redact_keys: false
-#     ## Tags for the entries. {key} and {1} are inserted without encoding. Default: none.
+#     ## Tags for the entries, whether fetched or written by a client. {key} and {1} are inserted without encoding.
+#     ## They need no upstream. Default: none.
 #     tags: ["user:{1}"]
 
 storage:
-  ## rocksdb: stores data on disk. memory: loses all data when the node stops; for development and tests.
+  ## rocksdb: stores data on disk. memory: keeps it within `memory.limit`, and loses it when the node stops.
   engine: rocksdb
   ## Disk budget for state and log together. Beyond it, new values are rejected. Default: 80% of the file system. Free
-  ## space also counts, whatever filled the disk; the tighter limit applies.
+  ## space also counts, whatever filled the disk; the tighter limit applies. With the memory engine, the default is
+  ## about a third of `memory.limit`.
   # max_bytes: 100GiB
   ## How much Raft log to keep for lagging nodes. A node that is further behind receives a snapshot.
   ## `log_keep_entries` applies to each shard, and `log_keep_bytes` to all shards together.
@@ -371,7 +402,8 @@ reads:
   session_wait: 100ms
 
 ## Failover mode keeps reads working on a node that has lost its leader, for example with the voters' region. The node
-## serves sessions that are ahead of it, marked as stale, and fetches missing and stale keys itself without storing them.
+## serves sessions that are ahead of it, marked as stale, and fetches missing and stale keys itself. A returning leader
+## stores those values as stale.
 failover:
   ## The time without a leader after which the mode begins: 1s to 1d. Default: the mode is off.
   # after: 10s
@@ -432,8 +464,10 @@ security:
 ## Limits that keep slow or hostile clients from locking others out. The handshake timeout and the header limit also
 ## apply to peers and probes.
 limits:
-  ## Lowered if the process cannot open twice as many files. At the limit, the longest-idle connection is closed.
-  max_connections: 10000
+  ## For the client port, and again for the Redis port. The default follows the memory limit: 1,024 with 256 MiB, and
+  ## 10,000 from 2 GiB on. Lowered if the process cannot open twice as many files. At the limit, the longest-idle
+  ## connection is closed.
+  # max_connections: 10000
   ## Concurrent requests per connection.
   max_concurrent_streams: 2048
   ## Header size per request.

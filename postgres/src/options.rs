@@ -118,6 +118,21 @@ impl ConnectOptions {
         })
     }
 
+    /// Restricts the options to the first host that is not a standby, so that all their sessions
+    /// reach the same server.
+    pub fn pinned_to_primary(mut self) -> Self {
+        self.session.load_balance_hosts(LoadBalanceHosts::Disable);
+        if self.target != TargetSession::ReadWrite {
+            self.target = TargetSession::Primary;
+        }
+        self
+    }
+
+    /// Returns whether the URL lists more than one host.
+    pub fn has_several_hosts(&self) -> bool {
+        self.hosts.len() > 1
+    }
+
     /// Returns whether there is exactly one IP address to try.
     pub fn is_single_address(&self) -> bool {
         matches!(&self.hosts[..], [host] if host.ip.is_some())

@@ -28,6 +28,7 @@ pub mod verdict;
 #[doc(hidden)]
 pub mod version;
 
+mod call_ledger;
 mod generated;
 mod key;
 mod leaders;

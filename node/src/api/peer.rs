@@ -12,7 +12,7 @@ use holdfast_proto::{
         EndTurnRequest, EndTurnResponse, FetchRequest, ForwardSetRequest, ForwardSetResponse,
         Header, ReadRequest, ReadResponse, ReportReadsRequest, ReportReadsResponse,
         ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse,
-        TakeTurnRequest, TakeTurnResponse,
+        ShareTokenRequest, ShareTokenResponse, TakeTurnRequest, TakeTurnResponse,
         refresh_service_server::{RefreshService, RefreshServiceServer},
     },
     timeline::Millis,
@@ -103,6 +103,7 @@ holdfast_proto::serve! {
         fn report_reads(ReportReadsRequest) -> ReportReadsResponse;
         fn forward_set(ForwardSetRequest) -> ForwardSetResponse;
         fn report_upstreams(ReportUpstreamsRequest) -> ReportUpstreamsResponse;
+        fn share_token(ShareTokenRequest) -> ShareTokenResponse;
         fn report_usage(ReportUsageRequest) -> ReportUsageResponse;
         fn take_turn(TakeTurnRequest) -> TakeTurnResponse;
         fn end_turn(EndTurnRequest) -> EndTurnResponse;
@@ -183,6 +184,20 @@ impl PeerServer {
         Ok(Response::new(ReportUpstreamsResponse {
             header: Some(replica.reply()),
             upstreams: self.refresher.upstreams_here(),
+        }))
+    }
+
+    async fn share_token(
+        &self,
+        request: Request<ShareTokenRequest>,
+    ) -> Result<Response<ShareTokenResponse>, Status> {
+        let request = request.into_inner();
+        let replica = self.checked(request.header.as_ref())?;
+        let sealed = self.cache.share_token(&request).await;
+        let sealed = sealed.ok_or_else(|| Status::not_found("this node has other credentials"))?;
+        Ok(Response::new(ShareTokenResponse {
+            header: Some(replica.reply()),
+            sealed,
         }))
     }
 

@@ -383,8 +383,7 @@ impl Cache {
                 took: Duration::from_millis(took),
                 after_miss: matches!(replica.in_memory(&key), InMemory::Absent),
             };
-            let policy = rules.leased(&key);
-            let op = set.into_completion(lease_id, policy, now, rand::random(), computation)?;
+            let op = set.into_completion(lease_id, &rules, now, rand::random(), computation)?;
             Ok((replica, op, request_id))
         };
         let (replica, op, request_id) = build_command().map_err(Error::not_applied)?;

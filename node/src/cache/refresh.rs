@@ -1,4 +1,4 @@
-//! Refresh: refetches stored entries on request, whether or not they are fresh.
+//! Refresh: refetches stored entries in full on request, whether or not they are fresh.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use holdfast_proto::{
     limits::UPSTREAM_NAME_BYTES_MAX,
-    peer::{PauseUpstream, ReportUpstreamsRequest, command::Op, outcome},
+    peer::{PauseUpstream, ReportUpstreamsRequest, ShareTokenRequest, command::Op, outcome},
     timeline::{Millis, timestamp},
     v1::{self, BreakerState, UpstreamState},
 };
@@ -119,6 +120,17 @@ impl Cache {
             }
         });
         Ok(join_all(calls).await)
+    }
+
+    /// Answers a peer's request for an OAuth 2 token. Returns `None` if this node has other credentials.
+    pub(crate) async fn share_token(&self, request: &ShareTokenRequest) -> Option<Bytes> {
+        let tokens = self
+            .rules
+            .load()
+            .upstream(&request.upstream)?
+            .tokens
+            .clone();
+        Box::pin(tokens.serve(request)).await
     }
 
     /// Pauses or resumes an upstream in every shard. Safe to retry if the outcome is unknown.

@@ -26,14 +26,15 @@ const HEADER_BYTES_MAX: u64 = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
 const AGE_MAX: Duration = Duration::from_secs(365 * 86_400);
 
-pub(super) fn limits(mut fields: Fields<'_>) -> Limits {
+/// Returns the section, and whether it sets `max_connections`.
+pub(super) fn limits(mut fields: Fields<'_>) -> (Limits, bool) {
     let default = Limits::default();
-    let connections = fields.count("max_connections", CONNECTIONS_MAX);
+    let connections: Option<usize> = fields.count("max_connections", CONNECTIONS_MAX);
     let streams = fields.count("max_concurrent_streams", STREAMS_MAX);
     let headers = fields.size("max_header_bytes", HEADER_BYTES_MIN..=HEADER_BYTES_MAX);
     let age = fields.duration("max_connection_age", SECOND..=AGE_MAX);
     let mut time = |key, most, default| fields.duration(key, SECOND..=most).unwrap_or(default);
-    Limits {
+    let limits = Limits {
         max_connections: connections.unwrap_or(default.max_connections),
         max_concurrent_streams: streams.unwrap_or(default.max_concurrent_streams),
         max_header_bytes: headers
@@ -49,5 +50,6 @@ pub(super) fn limits(mut fields: Fields<'_>) -> Limits {
             AGE_MAX,
             default.max_connection_age_grace,
         ),
-    }
+    };
+    (limits, connections.is_some())
 }

@@ -19,6 +19,7 @@ use crate::{
         Eviction, ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy,
         Priority, Read, Refresh, Retention,
         accept::{AcceptRules, MediaRange, OnEmpty},
+        cover_index::CoverIndex,
         default_retry_base,
         glob::Glob,
     },
@@ -42,6 +43,7 @@ pub(super) const POLICY: SectionKeys = SectionKeys::new(&[
     "refresh",
     "priority",
     "read",
+    "min_recheck_interval",
     "fetch_on_miss",
     "placeholder",
     "stale_while_revalidate",
@@ -60,6 +62,7 @@ pub(super) const POLICY: SectionKeys = SectionKeys::new(&[
     "accept",
     "on_empty",
     "eviction",
+    "databases",
 ]);
 
 /// A policy's keys except the first six, which have no defaults.
@@ -68,11 +71,11 @@ pub(super) const POLICY_DEFAULTS: SectionKeys = SectionKeys::new(POLICY.built.sp
 /// Keys that apply only to a policy with an upstream.
 const OF_UPSTREAMS: [&str; 12] = [
     "warm",
-    "tags",
     "origin",
     "refresh",
     "priority",
     "read",
+    "min_recheck_interval",
     "keep",
     "hard_timeout",
     "negative_ttl",
@@ -81,9 +84,13 @@ const OF_UPSTREAMS: [&str; 12] = [
     "on_empty",
 ];
 
-/// The keys of a policy that has neither an upstream nor leases, and only governs storage.
-const OF_STORAGE: [&str; 5] = ["match", "leases", "eviction", "max_bytes", "redact_keys"];
+/// Keys that govern storage. A policy with one of them needs neither an upstream nor leases.
+const OF_STORAGE: [&str; 4] = ["eviction", "max_bytes", "max_value_bytes", "tags"];
+/// The other keys that such a policy may have.
+const OF_EVERY_POLICY: [&str; 4] = ["match", "leases", "databases", "redact_keys"];
 
+/// The values of `databases`, and whether they reach beyond database 0.
+const DATABASES: &[(&str, bool)] = &[("default", false), ("all", true)];
 const EVICTIONS: &[(&str, Eviction)] = &[
     (Eviction::Refetchable.as_str(), Eviction::Refetchable),
     (Eviction::All.as_str(), Eviction::All),
@@ -113,10 +120,12 @@ const DAY: Duration = Duration::from_secs(86_400);
 const MILLISECOND: Duration = Duration::from_millis(1);
 const YEAR: Duration = Duration::from_secs(31_557_600);
 const RETRY_MULTIPLIER_MAX: f64 = 100.0;
-/// A read tries the policies one by one.
+/// A read tries the policies that share a literal prefix one by one.
 const POLICIES_MAX: usize = 10_000;
 /// More are not kept in a configuration.
 const WARM_MAX: usize = 10_000;
+/// How many upstreams an error lists.
+const NAMES_SHOWN_MAX: usize = 20;
 /// A smaller quota holds hardly an entry, and is probably a size with the wrong unit.
 const QUOTA_BYTES_MIN: u64 = 1 << 10;
 
@@ -127,11 +136,9 @@ pub(super) fn policies(
     upstreams: &DeclaredUpstreams,
     problems: &Problems,
 ) -> Policies {
-    let inherited = explicit_settings(&defaults, ExplicitSettings::default());
-    let default_retention = Retention {
-        eviction: defaults.choice("eviction", EVICTIONS).unwrap_or_default(),
-        max_bytes: None,
-    };
+    let mut inherited = explicit_settings(&defaults, ExplicitSettings::default());
+    read_recheck_interval(&mut defaults, &mut inherited);
+    let default_retention = retention(&mut defaults, Retention::default());
     let defaults = parameters(defaults, &Policy::new(Glob::default(), ""));
     if let Some(item) = items.get(POLICIES_MAX) {
         problems.add(
@@ -143,20 +150,27 @@ pub(super) fn policies(
         .into_iter()
         .filter_map(|item| {
             let fields = Fields::open("policies[]", item, &POLICY, problems);
-            let explicit = explicit_settings(&fields, inherited);
-            let eviction = default_retention.eviction;
-            let (policy, place, retention) =
-                policy(fields, &defaults, eviction, explicit, upstreams)?;
+            let mut explicit = explicit_settings(&fields, inherited);
+            let (policy, place, retention) = policy(
+                fields,
+                &defaults,
+                default_retention,
+                &mut explicit,
+                upstreams,
+            )?;
             Some((policy, place, (explicit, retention)))
         })
         .collect();
-    for (at, (policy, place, _)) in read.iter().enumerate() {
-        let covering = read[..at]
-            .iter()
+    let index = CoverIndex::of(read.iter().map(|(policy, ..)| &policy.pattern));
+    for (at, (policy, place, (_, own))) in read.iter().enumerate() {
+        let counts = |earlier: usize| {
+            let (_, place, (_, retention)) = &read[earlier];
             // Policies from the command line are meant to shadow the file's.
-            .filter(|(_, place, _)| !matches!(place, Place::Flag(_)))
-            .find(|(earlier, ..)| earlier.pattern.covers(&policy.pattern));
-        if let Some((earlier, earlier_place, _)) = covering {
+            !matches!(place, Place::Flag(_))
+                && (retention.in_all_databases || !own.in_all_databases)
+        };
+        if let Some(covering) = index.first_covering(at, counts) {
+            let (earlier, earlier_place, _) = &read[covering];
             let reason = format!(
                 "`{}` can never match: the earlier policy `{}` ({earlier_place}) matches all of its keys; put the more specific policy first",
                 policy.pattern, earlier.pattern
@@ -175,6 +189,17 @@ pub(super) fn policies(
         ..defaults
     };
     Policies::new(policies, (others, default_retention))
+        .with_sources(|policy| upstreams.source_of(policy))
+}
+
+fn retention(fields: &mut Fields<'_>, default: Retention) -> Retention {
+    let eviction = fields.choice("eviction", EVICTIONS);
+    let in_all_databases = fields.choice("databases", DATABASES);
+    Retention {
+        eviction: eviction.unwrap_or(default.eviction),
+        max_bytes: fields.size("max_bytes", QUOTA_BYTES_MIN..=u64::MAX),
+        in_all_databases: in_all_databases.unwrap_or(default.in_all_databases),
+    }
 }
 
 fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> ExplicitSettings {
@@ -183,6 +208,13 @@ fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> Explic
             || fields.has("stale_while_revalidate"),
         stale_if_error: inherited.stale_if_error || fields.has("stale_if_error"),
         on_not_found: inherited.on_not_found || fields.has("on_not_found"),
+        min_recheck_interval: inherited.min_recheck_interval,
+    }
+}
+
+fn read_recheck_interval(fields: &mut Fields<'_>, explicit: &mut ExplicitSettings) {
+    if let Some(interval) = fields.duration("min_recheck_interval", Duration::ZERO..=DAY) {
+        explicit.min_recheck_interval = interval;
     }
 }
 
@@ -298,8 +330,8 @@ impl PolicyDurations {
 fn policy(
     mut fields: Fields<'_>,
     defaults: &Policy,
-    default_eviction: Eviction,
-    explicit: ExplicitSettings,
+    default_retention: Retention,
+    explicit: &mut ExplicitSettings,
     upstreams: &DeclaredUpstreams,
 ) -> Option<(Policy, Place, Retention)> {
     if !fields.is_section {
@@ -312,18 +344,14 @@ fn policy(
         check_captures(pattern, &upstream.value, upstreams, fields.problems);
     }
     let warm = warm(&mut fields, pattern.as_ref());
-    let retention = Retention {
-        eviction: fields
-            .choice("eviction", EVICTIONS)
-            .unwrap_or(default_eviction),
-        max_bytes: fields.size("max_bytes", QUOTA_BYTES_MIN..=u64::MAX),
-    };
+    read_recheck_interval(&mut fields, explicit);
+    let retention = retention(&mut fields, default_retention);
     let (value_place, problems) = (fields.value_place("max_value_bytes"), fields.problems);
     let is_own_maximum = fields.has("max_value_bytes");
     let spec = upstream
         .as_ref()
         .and_then(|name| upstreams.get(&name.value)?.1);
-    let parameters = parameters(fields, &defaults_for(spec, defaults, explicit));
+    let parameters = parameters(fields, &defaults_for(spec, defaults, *explicit));
     if let Some(upstream) = upstream.as_ref().filter(|_| is_own_maximum) {
         let bytes = parameters.max_value_bytes;
         check_max_value_bytes(bytes, &value_place, upstream, upstreams, problems);
@@ -519,7 +547,7 @@ fn required<T, E: std::fmt::Display>(
 fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Located<Arc<str>>> {
     let (place, problems) = (fields.place_of("leases"), fields.problems);
     if fields.boolean("leases") != Some(true) {
-        if !fields.has("upstream") && (fields.has("eviction") || fields.has("max_bytes")) {
+        if !fields.has("upstream") && OF_STORAGE.iter().any(|key| fields.has(key)) {
             check_storage_only(fields);
             return Some(Located::new("".into(), place));
         }
@@ -538,7 +566,9 @@ fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Loca
 /// Rejects the settings that would have no effect without an upstream or leases, such as a `ttl`,
 /// which does not apply to a Set.
 fn check_storage_only(fields: &Fields<'_>) {
-    let is_ineffective = |key: &&&str| !OF_STORAGE.contains(*key) && fields.has(key);
+    let is_ineffective = |key: &&&str| {
+        !OF_STORAGE.contains(*key) && !OF_EVERY_POLICY.contains(*key) && fields.has(key)
+    };
     for key in POLICY.built.iter().filter(is_ineffective) {
         let needed = if OF_UPSTREAMS.contains(key) {
             "an `upstream`"
@@ -558,11 +588,14 @@ fn find_upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, 
     }
     let declared = upstreams
         .names()
+        .take(NAMES_SHOWN_MAX)
         .map(|name| format!("`{name}`"))
         .collect::<Vec<_>>()
         .join(", ");
     let declared = if declared.is_empty() {
         "no upstream is declared".to_owned()
+    } else if upstreams.names().nth(NAMES_SHOWN_MAX).is_some() {
+        format!("the declared upstreams include {declared}")
     } else {
         format!("the declared upstreams are {declared}")
     };

@@ -3,7 +3,10 @@
 //! A secret's value goes only into `Secrets`. Errors show neither the value nor text that was
 //! written in place of its source.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use holdfast_proto::input::{expand_home, secret_text, strip_bom};
 
@@ -22,15 +25,14 @@ const SECRET_BYTES_MAX: u64 = 64 << 10;
 #[derive(Default)]
 pub(super) struct DeclaredSecrets {
     pub(super) known: Secrets,
-    names: Vec<String>,
+    names: BTreeSet<String>,
     pub(super) files: Vec<PathBuf>,
 }
 
 impl DeclaredSecrets {
     /// Returns `None` if it is not declared, and `Some(None)` if it is unreadable.
     pub(super) fn get(&self, name: &str) -> Option<Option<&Secret>> {
-        let is_declared = self.names.iter().any(|own| own == name);
-        is_declared.then(|| self.known.get(name))
+        self.names.contains(name).then(|| self.known.get(name))
     }
 }
 
@@ -42,7 +44,7 @@ pub(super) fn secrets(
     let mut secrets = DeclaredSecrets::default();
     let Some(tree) = tree else { return secrets };
     for (Key { name, place }, tree) in Fields::open_any("secrets", tree, problems).rest() {
-        secrets.names.push(name.clone());
+        secrets.names.insert(name.clone());
         if let Err(reason) = check_name(&name) {
             problems.add(&place, reason);
             continue;

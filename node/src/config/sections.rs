@@ -156,7 +156,8 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
             .unwrap_or_default(),
     };
     let cachish = doors::doors(top.section("doors", &doors::DOORS));
-    let limits = limits::limits(top.section("limits", &limits::LIMITS));
+    let (limits, sets_max_connections) = limits::limits(top.section("limits", &limits::LIMITS));
+    policies.node.sets_max_connections = sets_max_connections;
     problems.finish()?;
     let [client, peer, admin] = listen_places;
     Ok(Config {

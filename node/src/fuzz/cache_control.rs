@@ -8,7 +8,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use crate::{
     api::http::fuzz::request_directives,
     policy::{Policy, glob::Glob, millis},
-    upstream::{CacheDirectives, http::freshness},
+    upstream::{
+        CacheDirectives,
+        http::freshness::{self, ExchangeTimes},
+    },
 };
 
 /// The headers, in the order of the input's lines. Further lines are `Cache-Control` too.
@@ -20,10 +23,15 @@ const NAMES: [HeaderName; 5] = [
     header::ETAG,
 ];
 
+const TIMES: ExchangeTimes = ExchangeTimes {
+    requested_ms: 1_800_000_000_000,
+    received_ms: 1_800_000_000_000,
+};
+
 /// Parses one header value per line, and returns whether the response has any caching instructions.
 pub fn cache_control(input: &[u8]) -> bool {
     let headers = header_map(input);
-    let response = freshness::parse(&headers);
+    let response = freshness::parse(&headers, TIMES);
     freshness::validators(&headers, 0);
 
     // Directive names ignore case, unlike dates.
@@ -34,7 +42,7 @@ pub fn cache_control(input: &[u8]) -> bool {
             *value = HeaderValue::from_bytes(&bytes).expect("only letters changed");
         }
     }
-    assert_eq!(freshness::parse(&upper_case), response);
+    assert_eq!(freshness::parse(&upper_case, TIMES), response);
     assert_eq!(
         request_directives(&upper_case),
         request_directives(&headers)

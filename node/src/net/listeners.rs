@@ -48,7 +48,7 @@ impl Listeners {
 }
 
 /// Returns the limits of the client, peer and admin listeners. A fifth of the descriptors is
-/// reserved for storage and for connections to peers and upstreams.
+/// reserved for storage, peers, probes and upstreams, so that clients cannot lock those out.
 fn terms(limits: &Limits) -> [ListenerLimits; 3] {
     let descriptors = resources::descriptors_max();
     let share =
@@ -67,6 +67,7 @@ fn terms(limits: &Limits) -> [ListenerLimits; 3] {
     };
     let peer = ListenerLimits {
         connections_max: share(PEERS_MAX, 8),
+        descriptors_max: descriptors / 10 * 9,
         streams_max: PEER_STREAMS_MAX,
         idle: IDLE_TIMEOUT,
         age: None,

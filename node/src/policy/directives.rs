@@ -6,10 +6,21 @@
 //! | `s-maxage`                    | origin, then explicit policy  | origin, then explicit policy  |
 //! | anything else                 | origin, then policy           | origin, then policy           |
 
-use holdfast_proto::peer::{CacheControl, Directives};
+use std::time::Duration;
+
+use holdfast_proto::{
+    peer::{CacheControl, Directives, Lifetime},
+    timeline::FOREVER,
+};
 
 use super::{ExplicitSettings, OriginHeaders, Policy, millis};
-use crate::upstream::{CacheDirectives, directives::interpret};
+use crate::upstream::{
+    CacheDirectives,
+    directives::{apparent_age, interpret},
+};
+
+/// The longest that an old `Date` postpones a refresh.
+const DATE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Converts the times given by a source that does not speak HTTP.
 pub(crate) fn from_said(said: &CacheDirectives) -> Directives {
@@ -35,6 +46,7 @@ pub(crate) fn merge(stored: Directives, received: Directives) -> Directives {
         expires_ms,
         date_ms: expires_ms.and(received.date_ms.or(stored.date_ms)),
         ends_in_ms: received.ends_in_ms,
+        redirect_limit: None,
     }
 }
 
@@ -55,10 +67,81 @@ pub(crate) fn resolve(
     said
 }
 
+/// Counts an old `Date` as age if the origin set the lifetime, also in an earlier response.
+///
+/// If that leaves little of the lifetime, returns a pause for [`pace`]: the origin's clock may be
+/// behind, and then no refresh yields a fresher value.
+pub(crate) fn count_date(
+    said: &mut CacheDirectives,
+    received: &Directives,
+    requested_ms: u64,
+) -> Option<Duration> {
+    let lifetime = said.lifetime?;
+    let pause = (lifetime.saturating_sub(said.age) / 2).min(DATE_PAUSE_MAX);
+    said.age = said.age.max(apparent_age(received, requested_ms));
+    (lifetime.saturating_sub(said.age) < pause).then_some(pause)
+}
+
+/// Spaces out the fetches of a value that arrives with this `age`. It is served stale during the
+/// `pause`. Where every stale read would fetch, it is fresh for `min_refresh_interval` instead.
+pub(crate) fn pace(lifetime: &mut Lifetime, age: Duration, pause: Duration, policy: &Policy) {
+    if lifetime.refresh_after_ms == FOREVER || lifetime.stale_while_revalidate_ms == 0 {
+        lifetime.min_refresh_interval_ms = millis(policy.min_refresh_interval);
+    }
+    let earliest_ms = millis(age.saturating_add(pause.min(policy.max_ttl)));
+    lifetime.refresh_after_ms = lifetime.refresh_after_ms.max(earliest_ms);
+}
+
+/// Shortens the lifetime, so that a value is fresh no longer than the redirects that led to it.
+pub(crate) fn limit_to_redirects(
+    said: &mut CacheDirectives,
+    received: &Directives,
+    policy: &Policy,
+) {
+    let limit = received
+        .redirect_limit
+        .filter(|_| policy.origin == OriginHeaders::Honour);
+    let Some(limit) = limit else { return };
+    let stated = limit.fresh_ms.map(Duration::from_millis);
+    let assumed = limit.is_limited_by_ttl.then_some(policy.ttl);
+    if let Some(remaining) = stated.into_iter().chain(assumed).min() {
+        let own = said.lifetime.unwrap_or(policy.ttl);
+        said.lifetime = Some(own.min(remaining.saturating_add(said.age)));
+    }
+}
+
 /// Returns whether a stale value may be served only after revalidation has failed.
 pub(crate) fn must_revalidate(directives: &Directives, policy: &Policy) -> bool {
     policy.origin == OriginHeaders::Honour
         && directives
             .cache_control
             .is_some_and(|control| control.must_revalidate)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn age_is_the_larger_of_the_header_and_the_apparent_age() {
+        let counted = |lifetime: Option<u64>, age: u64, date_ms: u64| {
+            let mut said = CacheDirectives {
+                lifetime: lifetime.map(Duration::from_secs),
+                age: Duration::from_secs(age),
+                ..CacheDirectives::default()
+            };
+            let received = Directives {
+                date_ms: Some(date_ms),
+                ..Directives::default()
+            };
+            let pause = count_date(&mut said, &received, 60_000);
+            (said.age.as_secs(), pause.map(|pause| pause.as_secs()))
+        };
+        assert_eq!(counted(Some(600), 7, 0), (59, None));
+        assert_eq!(counted(Some(600), 70, 0), (70, None));
+        assert_eq!(counted(Some(600), 0, 119_000), (0, None));
+        assert_eq!(counted(None, 0, 0), (0, None));
+        assert_eq!(counted(Some(30), 0, 0), (59, Some(15)));
+        assert_eq!(counted(Some(30), 40, 0), (59, None));
+    }
 }

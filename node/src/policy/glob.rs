@@ -120,6 +120,23 @@ impl Glob {
         literal.collect()
     }
 
+    /// Returns the runs of literal bytes between wildcards. Every matching key contains all of them.
+    pub(crate) fn literal_runs(&self) -> Vec<Vec<u8>> {
+        let is_wildcard = |unit: &Unit| !matches!(unit, Unit::Byte(_));
+        let runs = self
+            .pieces
+            .iter()
+            .flat_map(|piece| piece.split(is_wildcard));
+        runs.filter(|run| !run.is_empty())
+            .map(|run| run.iter().map(Unit::example).collect())
+            .collect()
+    }
+
+    /// Returns one of the shortest keys that match.
+    pub(crate) fn example(&self) -> Vec<u8> {
+        self.pieces.iter().flatten().map(Unit::example).collect()
+    }
+
     /// Returns the number of captures.
     pub fn stars(&self) -> usize {
         self.pieces.len() - 1
@@ -238,6 +255,15 @@ impl<'k> Captures<'k> {
 }
 
 impl Unit {
+    /// Returns a byte that it matches. A negated set has one, because it lists only ASCII.
+    fn example(&self) -> u8 {
+        match self {
+            Self::Byte(byte) => *byte,
+            Self::Any | Self::Set { negated: true, .. } => u8::MAX,
+            Self::Set { ranges, .. } => ranges.first().map_or(0, |&(low, _)| low),
+        }
+    }
+
     /// Returns the bitmap of the bytes that it matches.
     fn bytes(&self) -> [u128; 2] {
         let mut bits = [0; 2];

@@ -4,16 +4,20 @@
 //! and upstream latency are passed in as arguments.
 
 pub mod accept;
+pub(crate) mod cover_index;
 pub(crate) mod directives;
 pub mod glob;
 mod prefix_index;
 pub mod rules;
+pub(crate) mod source;
+pub(crate) mod write;
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, content_hash, database,
+    Key, content_hash,
+    database::{self, DATABASES, Database},
     limits::{TAG_BYTES_MAX, VALUE_BYTES_DEFAULT},
     peer::Lifetime,
     timeline::{FOREVER, Millis},
@@ -23,6 +27,8 @@ use self::{
     accept::AcceptRules,
     glob::{Captures, Glob},
     prefix_index::PrefixIndex,
+    source::SourceHash,
+    write::WriteRules,
 };
 pub(crate) use crate::upstream::directives::{ExplicitSettings, millis};
 use crate::upstream::{CacheDirectives, secret::Secrets, template::TextTemplate};
@@ -36,17 +42,46 @@ const FETCH_TIMES_AHEAD: u32 = 4;
 const FIRST_REFRESH: std::ops::Range<f64> = 0.3..0.8;
 
 /// The configured policies, in matching order.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Policies {
     declared: Arc<[Policy]>,
     /// One for each declared policy.
     explicit: Arc<[ExplicitSettings]>,
+    /// One for each declared policy, or none if the policies were built in code.
+    sources: Arc<[SourceHash]>,
     /// One for each declared policy, and then one for all other keys.
     retention: Arc<[Retention]>,
     prefix_index: Arc<PrefixIndex>,
-    /// Applies to values made under a lease whose key matches no policy.
+    /// Whether every key may be evicted, in database 0 and in the others.
+    evicts_all_keys: [bool; 2],
+    /// Gives keys that match no policy their size limit, and their times under a lease.
     others: Arc<Policy>,
     pub(crate) node: NodeSettings,
+}
+
+/// The policy hash is that of this text, which must stay as in earlier releases unless the policies use
+/// a newer setting. Nodes may differ in their sources.
+impl std::fmt::Debug for Policies {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self {
+            declared,
+            explicit,
+            sources: _,
+            retention,
+            prefix_index,
+            evicts_all_keys: _,
+            others,
+            node,
+        } = self;
+        f.debug_struct("Policies")
+            .field("declared", declared)
+            .field("explicit", explicit)
+            .field("retention", retention)
+            .field("prefix_index", prefix_index)
+            .field("others", others)
+            .field("node", node)
+            .finish()
+    }
 }
 
 /// Settings that `Config` carries here, because its own fields are public and so cannot grow. They
@@ -54,6 +89,8 @@ pub struct Policies {
 #[derive(Clone, Default)]
 pub(crate) struct NodeSettings {
     pub(crate) memory_limit: Option<u64>,
+    /// If false, `limits.max_connections` follows the memory limit.
+    pub(crate) sets_max_connections: bool,
     pub(crate) failover: FailoverSettings,
     pub(crate) slot_rule: holdfast_proto::SlotRule,
     /// The upstreams with `limits_per: node`.
@@ -122,7 +159,7 @@ pub struct Policy {
     pub retry_cap: Duration,
     /// Which fetched values are accepted.
     pub wanted: AcceptRules,
-    /// A larger fetched value goes to its waiters and is not stored.
+    /// A larger value is refused if a client writes it, and only goes to its waiters if it is fetched.
     pub max_value_bytes: u64,
     /// Logs show a hash of each key instead of the key.
     pub redact_keys: bool,
@@ -132,11 +169,26 @@ pub struct Policy {
 
 /// The space that a policy's entries may take, and whether they give way. It is kept beside
 /// [`Policy`], whose fields are public and so cannot grow.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Retention {
     pub(crate) eviction: Eviction,
     /// The quota on the logical size of all matching entries, over all shards.
     pub(crate) max_bytes: Option<u64>,
+    /// Whether these settings and `max_value_bytes` also apply outside database 0.
+    pub(crate) in_all_databases: bool,
+}
+
+/// Part of the policy hash, so a newer setting shows only if it is used.
+impl std::fmt::Debug for Retention {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut text = f.debug_struct("Retention");
+        text.field("eviction", &self.eviction)
+            .field("max_bytes", &self.max_bytes);
+        if self.in_all_databases {
+            text.field("in_all_databases", &self.in_all_databases);
+        }
+        text.finish()
+    }
 }
 
 /// Which of a policy's entries may be evicted.
@@ -256,14 +308,55 @@ impl Policies {
         self.first(key).filter(|policy| policy.has_upstream())
     }
 
+    /// Like `of`, and also returns the fingerprint of what the policy fetches.
+    #[inline]
+    pub(crate) fn sourced(&self, key: &[u8]) -> (Option<&Policy>, SourceHash) {
+        match self.position_in_default_database(key) {
+            Some(position) if self.declared[position].has_upstream() => {
+                let source = self.sources.get(position).copied().unwrap_or_default();
+                (Some(&self.declared[position]), source)
+            }
+            _ => (None, SourceHash::default()),
+        }
+    }
+
+    /// Returns disjoint prefixes that cover the keys with an upstream.
+    pub(crate) fn fetched_prefixes(&self) -> Vec<Bytes> {
+        let fetching = self.iter().filter(|policy| policy.has_upstream());
+        let mut prefixes: Vec<Bytes> = fetching
+            .map(|policy| policy.pattern.literal_prefix().into())
+            .collect();
+        prefixes.sort();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+        prefixes
+    }
+
+    /// Gives each policy the fingerprint of what it fetches.
+    pub(crate) fn with_sources(self, source_of: impl Fn(&Policy) -> SourceHash) -> Self {
+        let sources = self.declared.iter().map(source_of).collect();
+        Self { sources, ..self }
+    }
+
     /// Returns the policy for a value that is made under a lease.
     pub fn leased(&self, key: &[u8]) -> &Policy {
         self.first(key).unwrap_or(&self.others)
     }
 
-    /// Returns the first matching policy, with or without an upstream.
+    /// Returns the first matching policy of a key in database 0, with or without an upstream.
     pub fn first(&self, key: &[u8]) -> Option<&Policy> {
+        self.declared.get(self.position_in_default_database(key)?)
+    }
+
+    /// Returns the policy that limits the key's storage, in any database.
+    pub(crate) fn storing(&self, key: &[u8]) -> Option<&Policy> {
         self.declared.get(self.position(key)?)
+    }
+
+    /// Returns the rules for a value that a client writes.
+    pub(crate) fn for_write(&self, key: &[u8]) -> WriteRules<'_> {
+        let policy = self.storing(key);
+        let limit = policy.unwrap_or(&self.others).max_value_bytes;
+        WriteRules::new(policy.filter(|_| !database::is_reserved(key)), limit)
     }
 
     /// Returns the settings that the policy of `key` sets explicitly.
@@ -291,9 +384,34 @@ impl Policies {
         all.any(|retention| retention.eviction == Eviction::All)
     }
 
-    /// Returns the index of the first matching policy, in the order of `iter`. Policies match only
-    /// keys of database 0.
+    /// Returns whether every key of a database may be evicted, whoever wrote it.
+    pub(crate) fn evicts_all_keys(&self, database: Database) -> bool {
+        self.evicts_all_keys[usize::from(database != Database::DEFAULT)]
+    }
+
+    /// Returns disjoint prefixes that cover the stored keys of the policy at `position`.
+    pub(crate) fn stored_prefixes(&self, position: usize) -> Vec<Bytes> {
+        let prefix = Bytes::from(self.declared[position].pattern.literal_prefix());
+        if !self.retention[position].in_all_databases || database::MARKER.starts_with(&prefix) {
+            return vec![prefix];
+        }
+        let databases = (0..DATABASES).filter_map(Database::new);
+        databases.map(|database| database.stored(&prefix)).collect()
+    }
+
+    /// Returns the index of the policy that limits the key's storage, in the order of `iter`. Outside
+    /// database 0, only policies with `databases: all` match.
     pub(crate) fn position(&self, key: &[u8]) -> Option<usize> {
+        if !database::is_reserved(key) {
+            return self.position_in_default_database(key);
+        }
+        let name = database::name(key);
+        self.prefix_index.first(name, |place| {
+            self.retention[place].in_all_databases && self.declared[place].pattern.matches(name)
+        })
+    }
+
+    fn position_in_default_database(&self, key: &[u8]) -> Option<usize> {
         if database::is_reserved(key) {
             return None;
         }
@@ -314,13 +432,39 @@ impl Policies {
         let patterns = declared.iter().map(|policy| &policy.pattern);
         Self {
             prefix_index: Arc::new(PrefixIndex::of(patterns)),
+            evicts_all_keys: [true, false]
+                .map(|is_default| evicts_all_keys(&declared, &retention, is_default)),
             declared: declared.into(),
             explicit: explicit.into(),
+            sources: Vec::new().into(),
             retention: retention.into(),
             others: Arc::new(others),
             node: NodeSettings::default(),
         }
     }
+}
+
+/// `retention` ends with that of the keys that match no policy.
+fn evicts_all_keys(
+    declared: &[Policy],
+    retention: &[Retention],
+    is_default_database: bool,
+) -> bool {
+    // No key is empty.
+    let any_key = Glob::parse("?*").unwrap_or_default();
+    for (position, own) in retention.iter().enumerate() {
+        let policy = declared.get(position);
+        if policy.is_some() && !is_default_database && !own.in_all_databases {
+            continue;
+        }
+        if own.eviction != Eviction::All {
+            return false;
+        }
+        if policy.is_some_and(|policy| policy.pattern.covers(&any_key)) {
+            break;
+        }
+    }
+    true
 }
 
 impl Default for Policies {
@@ -339,6 +483,7 @@ impl FromIterator<Policy> for Policies {
                     != default.stale_while_revalidate,
                 stale_if_error: policy.stale_if_error != default.stale_if_error,
                 on_not_found: policy.on_not_found != default.on_not_found,
+                min_recheck_interval: Duration::ZERO,
             };
             (policy, explicit, Retention::default())
         });

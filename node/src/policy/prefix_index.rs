@@ -1,6 +1,8 @@
 //! Indexes globs by literal prefix, to find the first that matches a key without trying all of
 //! them.
 
+use std::collections::BTreeMap;
+
 use crate::policy::glob::Glob;
 
 /// Prefixes grouped by length, shortest first.
@@ -16,22 +18,17 @@ struct PrefixGroup {
 
 impl PrefixIndex {
     pub(crate) fn of<'g>(patterns: impl Iterator<Item = &'g Glob>) -> Self {
-        let mut all: Vec<PrefixGroup> = Vec::new();
+        let mut by_length: BTreeMap<usize, BTreeMap<Vec<u8>, Vec<usize>>> = BTreeMap::new();
         for (place, pattern) in patterns.enumerate() {
             let prefix = pattern.literal_prefix();
-            let length = prefix.len();
-            let at = all.partition_point(|of| of.length < length);
-            if all.get(at).is_none_or(|of| of.length != length) {
-                let places = Vec::new();
-                all.insert(at, PrefixGroup { length, places });
-            }
-            let known = &mut all[at].places;
-            match known.binary_search_by(|(known, _)| known.cmp(&prefix)) {
-                Ok(at) => known[at].1.push(place),
-                Err(at) => known.insert(at, (prefix, vec![place])),
-            }
+            let group = by_length.entry(prefix.len()).or_default();
+            group.entry(prefix).or_default().push(place);
         }
-        Self(all)
+        let groups = by_length.into_iter().map(|(length, places)| PrefixGroup {
+            length,
+            places: places.into_iter().collect(),
+        });
+        Self(groups.collect())
     }
 
     /// Returns the first position that `matches`. Only patterns whose prefix fits the key are tried.

@@ -59,6 +59,7 @@ impl Refresher {
             .values()
             .map(|queue| {
                 let backlog = queue.backlog();
+                let is_held = self.held_until(&backlog.upstream).is_some();
                 let mut calls = queue.gate.calls();
                 let total = calls.total(now);
                 let usual = queue.usual_fetch();
@@ -81,7 +82,13 @@ impl Refresher {
                         at: timestamp(at),
                         ..Default::default()
                     }),
-                    last_failure_cause: calls.last_failure_cause.clone(),
+                    last_failure_cause: calls.last_failure_cause.clone().map(|cause| {
+                        if is_held {
+                            format!("{cause}; Retry-After holds back all calls")
+                        } else {
+                            cause
+                        }
+                    }),
                 }
             })
             .collect()
@@ -135,8 +142,7 @@ impl Refresher {
             let is_failing = seen.ongoing_failure().is_some();
             let is_blocked = |replica: &Arc<Replica>| {
                 let record = self.upstream_record(replica, name);
-                replica.leader().is_none()
-                    || record.is_some_and(|record| record.paused || record.probe_at_ms != 0)
+                replica.leader().is_none() || record.is_some()
             };
             // A single key that always fails is no outage.
             let is_out = is_failing

@@ -39,6 +39,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use bytes::Bytes;
 use holdfast_proto::{
     Key, Revision, ShardId,
     timeline::{Millis, after},
@@ -145,6 +146,16 @@ pub(crate) fn is_due(view: &View, policy: &Policy, now: Millis) -> bool {
     view.is_due(now) || is_plain && now >= after(set_at, policy.refresh_after_plain())
 }
 
+/// Returns disjoint prefixes that cover all keys of the policies.
+fn covering_prefixes<'p>(policies: impl Iterator<Item = &'p Policy>) -> Vec<Bytes> {
+    let mut prefixes: Vec<Bytes> = policies
+        .map(|policy| policy.pattern.literal_prefix().into())
+        .collect();
+    prefixes.sort();
+    prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+    prefixes
+}
+
 fn evicts_client_values(rules: &Rules) -> bool {
     rules.policy_set().evicts_client_values()
 }
@@ -204,10 +215,12 @@ impl Refresher {
         self.duty("refresh.limits", Self::follow_limits);
         self.duty("refresh.wakeups", Self::wake_schedulers);
         self.duty("refresh.extend", Self::extend_stale_windows);
+        self.duty("refresh.outdated", Self::follow_sources);
         self.duty("refresh.changes", Self::follow_changes);
         self.duty("refresh.evict", Self::evict);
         self.duty("refresh.runway", Self::estimate_idle_runways);
         self.duty("refresh.failover", Self::follow_failover);
+        self.duty("refresh.handback", Self::hand_back_outages);
         self.duty("refresh.start", |this| async move {
             if !this.wait_for_membership().await {
                 return;
@@ -542,6 +555,7 @@ impl Refresher {
             }
             every.tick().await;
             for queue in queues.values() {
+                self.reserve_calls(queue);
                 self.run_flights(queue, queue.turns());
             }
         }

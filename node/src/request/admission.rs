@@ -251,6 +251,15 @@ impl Admission {
         self.rejected.is_none() && self.principal.check(&Permission::ReadEach).is_ok()
     }
 
+    /// Refuses a client without credentials, even if some keys are public. A refusal is recorded here.
+    pub(crate) fn require_credentials(&self, method: &'static Method) -> Result<(), Error> {
+        let checked = match &self.rejected {
+            Some(error) => Err(error.clone()),
+            None => self.principal.require_credentials(true),
+        };
+        checked.map_err(|error| self.refuse(method, Subject::None, error))
+    }
+
     /// Returns whether the client may read every key. Charges and records nothing.
     pub(crate) fn may_read_all(&self) -> bool {
         self.rejected.is_none() && self.principal.may_read_all()

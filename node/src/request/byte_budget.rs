@@ -1,19 +1,34 @@
 //! A number of bytes that requests reserve in the order of their arrival.
 //!
 //! A reservation never exceeds the budget, so the largest request always proceeds, if only alone.
-//! Nobody may wait for a budget while holding a part of it: two such requests could wait for each other.
+//! Nobody may wait for a budget while holding a [`Reservation`] of it: two such requests could wait for
+//! each other. A request that learns its size gradually uses a [`GrowingReservation`] instead. One of
+//! those at a time may overdraw the budget, and so never waits, finishes, and frees its part.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
+use holdfast_proto::limits::DEADLINE_DEFAULT;
+use holdfast_raft::{Clock, Deadline};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// An upload that takes this long stops reserving its declared length. One that is silent for this long
+/// keeps only what has arrived.
+pub(crate) const UPLOAD_PAUSE: Duration = Duration::from_millis(250);
+/// How long a request without a client's deadline stays in a queue that moves.
+pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(crate) struct ByteBudget {
     limit: usize,
     free: Arc<Semaphore>,
+    /// The one permit to exceed the limit.
+    overdraft: Arc<Semaphore>,
     /// Counts the waits that ended, which shows whether the queue moves.
     served: AtomicU64,
 }
@@ -22,12 +37,26 @@ pub(crate) struct ByteBudget {
 #[derive(Debug, Default)]
 pub(crate) struct Reservation(Option<OwnedSemaphorePermit>);
 
+/// Bytes of one budget that can grow by waiting. Its user must bound their number.
+#[derive(Debug, Default)]
+pub(crate) struct GrowingReservation {
+    reserved: Reservation,
+    overdraft: Option<OwnedSemaphorePermit>,
+}
+
+/// Returns the most that an upload may reserve after [`UPLOAD_PAUSE`]. It doubles, so that the upload
+/// queues only a few times.
+pub(crate) fn slow_upload_bytes(received: usize) -> usize {
+    (received + (16 << 10)).next_power_of_two()
+}
+
 impl ByteBudget {
     pub(crate) fn new(limit: usize) -> Self {
         let limit = limit.min(Semaphore::MAX_PERMITS);
         Self {
             limit,
             free: Arc::new(Semaphore::new(limit)),
+            overdraft: Arc::new(Semaphore::new(1)),
             served: AtomicU64::new(0),
         }
     }
@@ -65,6 +94,71 @@ impl ByteBudget {
         let reserved = self.free.clone().acquire_many_owned(wanted).await.ok();
         self.served.fetch_add(1, Ordering::Relaxed);
         Reservation(reserved)
+    }
+
+    /// Grows `held` to `bytes` without waiting, and returns whether that succeeded. Ends its overdraft
+    /// if the bytes fit.
+    pub(crate) fn try_grow(&self, held: &mut GrowingReservation, bytes: usize) -> bool {
+        if bytes <= self.limit && self.try_cover(&mut held.reserved, bytes) {
+            held.overdraft = None;
+            return true;
+        }
+        held.is_overdrawn()
+    }
+
+    /// Waits until `held` covers `bytes`, or may overdraw the budget.
+    pub(crate) async fn grow(&self, held: &mut GrowingReservation, bytes: usize) {
+        if self.try_grow(held, bytes) {
+            return;
+        }
+        let missing = bytes.saturating_sub(held.reserved.bytes());
+        tokio::select! {
+            biased;
+            more = self.reserve(missing), if bytes <= self.limit => held.reserved.merge(more),
+            overdraft = self.overdraft.clone().acquire_owned() => {
+                held.overdraft = overdraft.ok();
+                self.served.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Like [`Self::grow`], but waits beyond `deadline` only while the queue moves. Returns whether
+    /// it succeeded.
+    pub(crate) async fn grow_in_time(
+        &self,
+        held: &mut GrowingReservation,
+        bytes: usize,
+        mut deadline: Deadline,
+        clock: &Clock,
+    ) -> bool {
+        let mut grow = std::pin::pin!(self.grow(held, bytes));
+        let queue_by = clock.deadline(QUEUE_TIMEOUT);
+        loop {
+            let served = self.served();
+            if deadline.limit(grow.as_mut()).await.is_ok() {
+                return true;
+            }
+            if self.served() == served || queue_by.has_passed() {
+                return false;
+            }
+            deadline = queue_by.at_most(DEADLINE_DEFAULT);
+        }
+    }
+
+    /// Reduces `held` to `bytes`, and ends its overdraft if they fit.
+    pub(crate) fn shrink(&self, held: &mut GrowingReservation, bytes: usize) {
+        held.reserved.shrink_to(bytes);
+        self.try_grow(held, bytes);
+    }
+}
+
+impl GrowingReservation {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.reserved.bytes() == 0 && !self.is_overdrawn()
+    }
+
+    pub(crate) fn is_overdrawn(&self) -> bool {
+        self.overdraft.is_some()
     }
 }
 
@@ -118,5 +212,18 @@ mod tests {
         assert!(budget.try_cover(&mut huge, 1_000));
         huge.shrink_to(10);
         assert_eq!((budget.used(), budget.served()), (10, 1));
+    }
+
+    #[tokio::test]
+    async fn growing_reservations_overdraw_one_at_a_time() {
+        let budget = ByteBudget::new(100);
+        let [mut first, mut second] = [(); 2].map(|()| GrowingReservation::default());
+        assert!(budget.try_grow(&mut first, 50) && budget.try_grow(&mut second, 50));
+        assert!(budget.grow(&mut first, 80).now_or_never().is_some());
+        assert!(first.is_overdrawn() && budget.try_grow(&mut first, 1_000));
+        assert!(budget.grow(&mut second, 80).now_or_never().is_none());
+        budget.shrink(&mut first, 10);
+        assert!(!first.is_overdrawn() && budget.try_grow(&mut second, 80));
+        assert_eq!(budget.used(), 90);
     }
 }

@@ -29,7 +29,7 @@ use holdfast_raft::{Clock, Deadline};
 use parking_lot::Mutex;
 
 use super::{
-    byte_budget::{ByteBudget, Reservation},
+    byte_budget::{ByteBudget, GrowingReservation, QUEUE_TIMEOUT, Reservation},
     watch_buffers::{WatchBuffers, WatchReservation},
 };
 use crate::{
@@ -51,8 +51,6 @@ const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 const SMALL_EVENT_BYTES: usize = 4 << 10;
 /// Larger requests leave a part of the request buffers to smaller ones.
 const SMALL_REQUEST_BYTES: usize = 8 << 10;
-/// How long a read without a client's deadline stays in a queue that moves.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Limits on the operations and bytes in flight on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +124,8 @@ pub(crate) struct Permit {
 /// A permit's share of each byte budget.
 #[derive(Debug, Default)]
 struct Holdings {
-    upload: Reservation,
+    /// Set once the body is paced. Its further bytes count here, not in `request_bytes`.
+    upload: Option<GrowingReservation>,
     read: Reservation,
     answer: Reservation,
     events: Vec<WatchReservation>,
@@ -422,7 +421,7 @@ impl Permit {
         };
         let mut limit = pool.limit;
         if size > SMALL_REQUEST_BYTES {
-            if self.held.lock().upload.bytes() > 0 {
+            if self.held.lock().upload.is_some() {
                 return Ok(());
             }
             limit = (limit - limit / 4)
@@ -444,23 +443,31 @@ impl Permit {
         Ok(())
     }
 
-    /// Waits for room for the `missing` bytes of a large body, if the request buffers are filling up.
-    /// Until then a body counts as it arrives, so that a declared length alone holds nothing.
+    /// Waits for room for the first `expected` bytes of a large body, if the request buffers are filling
+    /// up. Until then a body counts as it arrives, so that a declared length alone holds nothing.
     pub(super) async fn pace_upload(
         &self,
-        missing: usize,
+        expected: usize,
         deadline: &Deadline,
     ) -> Result<(), Full> {
         let (pool, uploads) = (&self.load.request_bytes, &self.load.uploads);
-        if missing <= SMALL_REQUEST_BYTES
-            || !pool.is_half_full()
-            || self.held.lock().upload.bytes() > 0
-        {
+        let bytes = expected.saturating_sub(self.request_bytes.load(Ordering::Relaxed));
+        let paced = self.held.lock().upload.take();
+        if paced.is_none() && (bytes <= SMALL_REQUEST_BYTES || !pool.is_half_full()) {
             return Ok(());
         }
-        let reserved = Box::pin(deadline.limit(uploads.reserve(missing))).await;
-        self.held.lock().upload = reserved.map_err(|_| pool.refuse())?;
-        Ok(())
+        let mut upload = paced.unwrap_or_default();
+        let grown = Box::pin(deadline.limit(uploads.grow(&mut upload, bytes))).await;
+        self.held.lock().upload = Some(upload);
+        grown.map_err(|_| pool.refuse())
+    }
+
+    /// Gives back the room for all but the `received` bytes of a paced body.
+    pub(crate) fn shrink_upload(&self, received: usize) {
+        let bytes = received.saturating_sub(self.request_bytes.load(Ordering::Relaxed));
+        if let Some(upload) = &mut self.held.lock().upload {
+            self.load.uploads.shrink(upload, bytes);
+        }
     }
 
     /// Notes that the client read part of a response that has no deadline.
@@ -549,7 +556,7 @@ impl Permit {
         self.held.lock().answer.bytes() > 0
     }
 
-    pub(super) fn shrink_response(&self, bytes: usize) {
+    pub(crate) fn shrink_response(&self, bytes: usize) {
         self.held.lock().answer.shrink_to(bytes);
     }
 
@@ -784,6 +791,20 @@ mod tests {
         let large: Vec<Permit> = (0..256).map_while(|_| write(1 << 20).ok()).collect();
         assert_eq!(large.len(), 192);
         assert!(write(100).is_ok() && admit(&load, Kind::Read).is_ok());
+    }
+
+    #[tokio::test]
+    async fn paused_body_keeps_only_what_has_arrived() {
+        let (load, clock) = load(Limits::default());
+        let [busy, paused] = [(); 2].map(|()| admit(&load, Kind::Write).unwrap());
+        busy.reserve_request_bytes(150 << 20).unwrap();
+        let later = clock.deadline(LONG);
+        paused.pace_upload(8 << 20, &later).await.unwrap();
+        assert_eq!(load.uploads().used(), 8 << 20);
+        paused.shrink_upload(20_000);
+        assert_eq!(load.uploads().used(), 20_000);
+        paused.pace_upload(8 << 20, &later).await.unwrap();
+        assert_eq!(load.uploads().used(), 8 << 20);
     }
 
     #[tokio::test]

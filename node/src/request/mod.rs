@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
     admission::{Admission, ClientSession, ForwardedRequest, Recorder, RequestInfo},
-    byte_budget::Reservation,
+    byte_budget::{ByteBudget, GrowingReservation, Reservation, UPLOAD_PAUSE, slow_upload_bytes},
     capacity::{Permit, ResponseReservation},
     waits::{Waiting, add_client_name, waiting_for},
 };
@@ -121,7 +121,7 @@ impl Operations {
         }
     }
 
-    /// Waits for `bytes` of response buffers, for a reply whose request has ended. As with a read, a
+    /// Waits for `bytes` of response buffers, for a reply outside any operation. As with a read, a
     /// client that leaves the reply unread is disconnected. Returns `None` if the buffers stay full.
     pub(crate) async fn reserve_reply(&self, bytes: usize, caller: net::Caller) -> Option<Permit> {
         let admitted = self.load.admit(Kind::Read, DEADLINE_DEFAULT, Some(caller));

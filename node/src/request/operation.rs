@@ -437,13 +437,13 @@ impl Operation {
         reserved.map_err(|Full| self.overloaded("request buffers are full; retry later"))
     }
 
-    /// Waits until the `missing` bytes of the request's body may be read. Only for a request that has
-    /// its connection to itself: an unread HTTP/2 stream would use up the window of the others.
-    pub(crate) async fn pace_upload(&self, missing: usize) -> Result<(), Error> {
+    /// Waits until the first `expected` bytes of the request's body may be read. Only for a request
+    /// that has its connection to itself: an unread HTTP/2 stream would use up the window of the others.
+    pub(crate) async fn pace_upload(&self, expected: usize) -> Result<(), Error> {
         let Some(permit) = self.call.permit() else {
             return Ok(());
         };
-        let paced = permit.pace_upload(missing, &self.call.deadline).await;
+        let paced = permit.pace_upload(expected, &self.call.deadline).await;
         paced.map_err(|Full| self.overloaded("request buffers are full; retry later"))
     }
 

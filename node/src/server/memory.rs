@@ -2,10 +2,18 @@
 
 use holdfast_raft::MemoryBudget;
 
-use crate::{config::Config, net::resources};
+use crate::{
+    config::Config,
+    net::{Limits, resources},
+};
 
 /// The fixed memory of each further shard: its database, its Raft group and their threads.
 const SHARD_BYTES: usize = 2 << 20;
+/// The default allows a connection for each `CONNECTION_BYTES` beside the memory tier and `FIXED_BYTES`.
+/// A connection takes about a quarter of that on each of two listeners, and the budgets take the rest.
+const CONNECTION_BYTES: usize = 96 << 10;
+const FIXED_BYTES: usize = 80 << 20;
+const CONNECTIONS_MIN: usize = 512;
 
 /// Returns the budgets of a node with this configuration on this machine.
 pub(crate) fn memory_budget(config: &Config) -> MemoryBudget {
@@ -24,6 +32,20 @@ pub(crate) fn resident_target(config: &Config) -> usize {
         (None, Some(values)) => implied_limit(size(values)).min(limit),
         _ => limit,
     }
+}
+
+/// Returns the `limits` section. Unless it sets `max_connections`, that follows the memory limit.
+pub(super) fn listener_limits(config: &Config) -> Limits {
+    let mut limits = config.limits;
+    // A program that embeds the node may have changed the field itself.
+    let is_default = limits.max_connections == Limits::default().max_connections;
+    if is_default && !config.policies.node.sets_max_connections {
+        let limit = config
+            .memory_limit()
+            .unwrap_or_else(resources::memory_bytes);
+        limits.max_connections = default_connections(size(limit), memory_budget(config).values);
+    }
+    limits
 }
 
 /// Logs the budgets, and warns if they exceed the memory that is available.
@@ -80,6 +102,11 @@ fn divide(
     budget
 }
 
+fn default_connections(limit: usize, values: usize) -> usize {
+    let room = limit.saturating_sub(values).saturating_sub(FIXED_BYTES);
+    (room / CONNECTION_BYTES).clamp(CONNECTIONS_MIN, Limits::default().max_connections)
+}
+
 /// Returns the limit of which a memory tier of `values` has its default share: half.
 fn implied_limit(values: usize) -> usize {
     values.saturating_add(values.max(MemoryBudget::OVERHEAD_MIN))
@@ -104,6 +131,16 @@ mod tests {
     fn limit_defaults_to_the_available_memory() {
         assert_eq!(divided(None, None), (4096, 2048));
         assert_eq!(divided(Some(1024), None), (1024, 512));
+    }
+
+    #[test]
+    fn default_connections_follow_the_limit() {
+        let connections =
+            |mib: usize| default_connections(mib << 20, MemoryBudget::from_limit(mib << 20).values);
+        assert_eq!(
+            [64, 256, 1024, 2048].map(connections),
+            [512, 1024, 4608, 10_000]
+        );
     }
 
     #[test]

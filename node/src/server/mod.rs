@@ -56,7 +56,10 @@ use crate::{
         self, BoundSocket, Http2Windows, ListenError, Listeners, Protocol, ServerHandle,
         TcpListener, resources,
     },
-    policy::rules::{CurrentRules, Rules},
+    policy::{
+        rules::{CurrentRules, Rules},
+        source::SourceHistory,
+    },
     refresh::Refresher,
     request::Operations,
     telemetry::metrics::Metrics,
@@ -178,6 +181,7 @@ impl Node {
     ) -> Result<Self, StartError> {
         let engine = engine(&config)?;
         let budget = memory_budget(&config);
+        let budget = disk::fit_memory_tier(&config, engine, budget).map_err(StartError::Storage)?;
         let shared = Shared::new(clock.clone()).with_body_bytes(budget.requests);
         let upstreams = upstreams(&config, &shared)?;
         if engine == holdfast_raft::Engine::Rocksdb
@@ -219,8 +223,11 @@ impl Node {
         let opened = raft_threads.run(opening).await;
         let replicas = opened.map_err(|error| open_error(&config, error))?;
         replicas.configure_slot_rule(config.slot_rule());
+        shared.tokens.connect(&replicas);
 
-        let rules = Rules::new(config.policies.clone(), upstreams).current();
+        let rules = Rules::new(config.policies.clone(), upstreams)
+            .with_history(SourceHistory::new(&replicas))
+            .current();
         let refresher = Refresher::new(
             replicas.clone(),
             rules.clone(),

@@ -6,11 +6,10 @@
 
 use std::sync::Arc;
 
-use super::{Node, NodeComponents, disk, engine, upstreams};
+use super::{Node, NodeComponents, disk, engine, memory, upstreams};
 use crate::{
     api::admin::DataPolicy,
     config::{Config, ConfigError},
-    policy::rules::Rules,
 };
 
 /// Why a reload was rejected. The previous configuration stays in effect.
@@ -58,9 +57,12 @@ impl Node {
         new.access = Arc::new(new.access.after(&config.access));
         let names = new.upstreams.iter().map(|upstream| upstream.name.as_str());
         self.parts.metrics.init_upstreams(names);
-        self.parts
+        let rules = self
+            .parts
             .rules
-            .store(Rules::new(new.policies.clone(), upstreams).into());
+            .load()
+            .reloaded(new.policies.clone(), upstreams);
+        self.parts.rules.store(rules.into());
         self.parts.refresher.rules_changed();
         self.parts.apply_security(&new);
         self.admin_policy.store(DataPolicy::new(&new).into());
@@ -76,7 +78,7 @@ impl NodeComponents {
         let rules = self.rules.load_full();
         self.cachish.set(config.cachish.clone());
         self.replicas.set_failover_after(config.failover_after());
-        self.listeners.allow(&config.limits);
+        self.listeners.allow(&memory::listener_limits(config));
         self.operations.allow(config.limits);
         let tls = &config.tls;
         let (accepted, dialled) = tls.peer.clone().unzip();

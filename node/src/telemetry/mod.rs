@@ -10,6 +10,7 @@ pub mod metrics;
 mod queue;
 mod recent;
 pub(crate) mod request;
+mod resource;
 mod sampling;
 pub(crate) mod stderr;
 pub(crate) mod trace;
@@ -18,10 +19,7 @@ use std::{io::IsTerminal, time::Duration};
 
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_otlp::ExporterBuildError;
-use opentelemetry_sdk::{
-    Resource,
-    trace::{Sampler, SdkTracerProvider},
-};
+use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::{
     EnvFilter, Layer, Registry, filter::Targets, fmt::writer::MakeWriterExt as _,
@@ -138,7 +136,7 @@ fn provider(exporter: Exporter) -> SdkTracerProvider {
         .with_batch_exporter(exporter)
         // Sampling happens earlier: an unsampled request creates no span.
         .with_sampler(Sampler::AlwaysOn)
-        .with_resource(resource())
+        .with_resource(resource::from_env())
         .build()
 }
 
@@ -156,19 +154,6 @@ fn sampling() -> Sampling {
         );
         Sampling::default()
     })
-}
-
-/// Builds the resource. `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` override its name.
-fn resource() -> Resource {
-    let attributes = std::env::var("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
-    let is_named = std::env::var_os("OTEL_SERVICE_NAME").is_some_and(|name| !name.is_empty())
-        || attributes.contains("service.name=");
-    let builder = Resource::builder();
-    if is_named {
-        builder.build()
-    } else {
-        builder.with_service_name(SERVICE_NAME).build()
-    }
 }
 
 #[cfg(test)]

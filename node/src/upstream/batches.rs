@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 
 use super::{
-    Bounds, ChangeEvent, Content, FetchFailed, FetchParams, Fetched, Limits, Parts, Source, cause,
-    limits::CallSlots,
+    Bounds, CallAllowance, ChangeEvent, Content, FetchFailed, FetchParams, Fetched, Limits, Parts,
+    Source, UpstreamEvent, cause, limits::CallSlots,
 };
 #[doc(hidden)]
 pub use crate::compat::renamed::Wanted;
@@ -46,6 +46,16 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
     /// See [`Source::change_events`].
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
         Some(self.changes()?.map(ChangeEvent::Changed).boxed())
+    }
+
+    /// See [`Source::events`].
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        Some(self.change_events()?.map(UpstreamEvent::from).boxed())
+    }
+
+    /// See [`Source::lagging_calls`].
+    fn lagging_calls(&self) -> u64 {
+        0
     }
 
     /// See [`Source::notification_problem`].
@@ -75,6 +85,7 @@ struct BatchQueue<S> {
     limits: Limits,
     clock: Clock,
     calls: CallSlots,
+    allowance: Arc<CallAllowance>,
     state: Mutex<QueueState>,
     /// Wakes the dispatcher when a batch is full or the flush time moves earlier.
     wake: Notify,
@@ -122,6 +133,7 @@ impl<S: BatchSource> Batches<S> {
             limits: parts.limits,
             clock: parts.shared.clock.clone(),
             calls: parts.call_slots(),
+            allowance: parts.allowance(),
             state: Mutex::default(),
             wake: Notify::new(),
         }))
@@ -163,6 +175,14 @@ impl<S: BatchSource> Source for Batches<S> {
 
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
         self.0.source.change_events()
+    }
+
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        self.0.source.events()
+    }
+
+    fn lagging_calls(&self) -> u64 {
+        self.0.source.lagging_calls()
     }
 
     fn notification_problem(&self) -> Option<String> {
@@ -243,6 +263,9 @@ impl<S: BatchSource> BatchQueue<S> {
     async fn wait_for_rate_limit(&self) {
         const RECHECK_EVERY: Duration = Duration::from_secs(1);
         let Some(rate) = self.limits.rate else { return };
+        if self.allowance.take(&self.clock).await {
+            return;
+        }
         let last = self.state.lock().last_call_at;
         let mut now = self.clock.monotonic();
         loop {

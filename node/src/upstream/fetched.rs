@@ -50,7 +50,7 @@ pub struct FetchFailed {
     pub class: FailureClass,
     /// The upstream's status for class `Status`, otherwise 0.
     pub status: u32,
-    /// The delay that the upstream requested with status 429 or 503.
+    /// The delay that the upstream requested with status 403, 429 or 503.
     pub retry_after: Option<Duration>,
 }
 

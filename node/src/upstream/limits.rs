@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use holdfast_proto::peer::CallQuota;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -37,6 +38,11 @@ impl Batch {
     pub const NONE: Self = Self {
         keys: 1,
         wait: Duration::ZERO,
+    };
+    /// An explicit `batch_size: 1`: one call per key, which may have the form of a batch.
+    pub(crate) const OF_ONE: Self = Self {
+        keys: 1,
+        wait: Self::WAIT,
     };
     pub const WAIT: Duration = Duration::from_millis(20);
 }
@@ -99,7 +105,18 @@ impl LimitShare {
 
     pub(super) fn of_rate(self, rate: Rate) -> Rate {
         let interval = rate.interval.saturating_mul(self.shards) / self.led;
-        Rate { interval }
+        Rate { interval, ..rate }
+    }
+
+    /// Returns a quota that spaces this share of the calls evenly, within a tenth of a second.
+    pub(crate) fn of_quota(self, quota: CallQuota) -> CallQuota {
+        let period_ms = quota.period_ms.saturating_mul(self.shards.into()) / u64::from(self.led);
+        let burst = quota.calls.saturating_mul(100) / period_ms.max(1);
+        CallQuota {
+            calls: quota.calls,
+            period_ms,
+            burst: burst.max(1),
+        }
     }
 }
 
@@ -164,6 +181,8 @@ impl BreakerSettings {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rate {
     interval: Duration,
+    /// Set for a limit per minute or hour, whose calls are reserved instead of paced by each node.
+    pub(crate) quota: Option<CallQuota>,
 }
 
 impl Default for Limits {
@@ -182,7 +201,10 @@ impl Rate {
     /// `rate` must be positive.
     pub fn per_second(rate: f64) -> Self {
         let interval = Duration::try_from_secs_f64(rate.recip()).unwrap_or(Duration::MAX);
-        Self { interval }
+        Self {
+            interval,
+            quota: None,
+        }
     }
 
     /// Returns the interval between evenly spaced calls.

@@ -23,6 +23,7 @@ pub mod secret;
 pub mod template;
 pub mod tls;
 
+mod allowance;
 mod bodies;
 mod body;
 mod coding;
@@ -46,18 +47,18 @@ use futures::{StreamExt as _, future::BoxFuture, stream::BoxStream};
 use holdfast_proto::{
     Key,
     limits::FETCH_TIMEOUT_MAX,
-    peer::{Directives, Validators},
+    peer::{CallQuota, Directives, Validators},
 };
 use holdfast_raft::Clock;
 use parking_lot::Mutex;
 use tracing::Span;
 
-pub(crate) use self::limits::LimitShare;
+pub(crate) use self::{allowance::CallAllowance, limits::LimitShare};
 use self::{
     bodies::{BUDGET_BYTES, BodyBudget, BodyWorkers},
     file::{FileSpec, InvalidFile},
     grpc::{GrpcSpec, InvalidGrpc},
-    http::{HttpSpec, InvalidHttp, OwnListeners},
+    http::{HttpSpec, InvalidHttp, OwnListeners, auth::TokenExchange},
     limits::CallSlots,
     no_store::NoStoreTracker,
     postgres::{InvalidPostgres, PostgresSpec},
@@ -146,9 +147,20 @@ pub trait Source: fmt::Debug + Send + Sync {
         Some(self.changes()?.map(ChangeEvent::Changed).boxed())
     }
 
+    /// Like `change_events`, but also reports changed tags.
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        Some(self.change_events()?.map(UpstreamEvent::from).boxed())
+    }
+
     /// Returns why the stream of `change_events` can deliver nothing at present, if so.
     fn notification_problem(&self) -> Option<String> {
         None
+    }
+
+    /// Counts the calls that a replica has served which may lack a notified change. If the count rises
+    /// during a fetch, its result is never fresh.
+    fn lagging_calls(&self) -> u64 {
+        0
     }
 
     /// Lets the next fetch retry a dependency that is in backoff, such as a token issuer.
@@ -167,6 +179,27 @@ pub enum ChangeEvent {
     Subscribed,
     /// The value of this key changed at the upstream.
     Changed(Key),
+}
+
+/// A [`ChangeEvent`], or an event that it cannot express.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UpstreamEvent {
+    /// See [`ChangeEvent::Subscribed`].
+    Subscribed,
+    /// See [`ChangeEvent::Changed`].
+    Changed(Key),
+    /// The values with this tag changed at the upstream. It must be a valid tag.
+    TagChanged(String),
+}
+
+impl From<ChangeEvent> for UpstreamEvent {
+    fn from(event: ChangeEvent) -> Self {
+        match event {
+            ChangeEvent::Subscribed => Self::Subscribed,
+            ChangeEvent::Changed(key) => Self::Changed(key),
+        }
+    }
 }
 
 /// The result of a fetch, with the cache directives of an HTTP response.
@@ -196,6 +229,9 @@ pub struct Shared {
     workers: BodyWorkers,
     /// The budget of each upstream for large bodies.
     body_bytes: u64,
+    pub(crate) tokens: Arc<TokenExchange>,
+    /// By upstream name.
+    allowances: Arc<Mutex<BTreeMap<String, Arc<CallAllowance>>>>,
     /// This node's share of the limits. Each upstream is built with its own.
     share: Arc<Mutex<LimitShare>>,
 }
@@ -227,6 +263,8 @@ pub struct Upstream {
     /// As configured, in calls.
     limits: Limits,
     share: Arc<Mutex<LimitShare>>,
+    pub(crate) allowance: Arc<CallAllowance>,
+    pub(crate) tokens: Arc<TokenExchange>,
 }
 
 /// Every upstream of this node, by name.
@@ -267,6 +305,11 @@ impl Parts<'_> {
     fn call_slots(&self) -> CallSlots {
         CallSlots::new(self.limits.max_concurrent, self.shared.share.clone())
     }
+
+    fn allowance(&self) -> Arc<CallAllowance> {
+        let mut allowances = self.shared.allowances.lock();
+        allowances.entry(self.name.to_owned()).or_default().clone()
+    }
 }
 
 impl Kind for Embedded {
@@ -299,6 +342,8 @@ impl Shared {
             system_roots: SystemRoots::default(),
             workers: BodyWorkers::default(),
             body_bytes: BUDGET_BYTES,
+            tokens: Arc::default(),
+            allowances: Arc::default(),
             share: Arc::default(),
         }
     }
@@ -359,6 +404,8 @@ impl Upstream {
             kind: kind.name(),
             limits,
             share: shared.share.clone(),
+            allowance: parts.allowance(),
+            tokens: shared.tokens.clone(),
             name,
         })
     }
@@ -378,6 +425,11 @@ impl Upstream {
         self.share().of(self.limits).in_keys()
     }
 
+    /// Returns the limit per minute or hour, counted in calls.
+    pub(crate) fn quota(&self) -> Option<CallQuota> {
+        self.limits.rate?.quota
+    }
+
     pub(crate) fn share(&self) -> LimitShare {
         *self.share.lock()
     }
@@ -395,9 +447,9 @@ impl Upstream {
         self.source.span(&self.name)
     }
 
-    /// See [`Source::change_events`].
-    pub(crate) fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
-        let events = self.source.change_events()?;
+    /// See [`Source::events`].
+    pub(crate) fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        let events = self.source.events()?;
         self.has_notifications.store(true, Ordering::Relaxed);
         Some(events)
     }
@@ -410,6 +462,11 @@ impl Upstream {
     /// See [`Source::notification_problem`].
     pub(crate) fn notification_problem(&self) -> Option<String> {
         self.source.notification_problem()
+    }
+
+    /// See [`Source::lagging_calls`].
+    pub(crate) fn lagging_calls(&self) -> u64 {
+        self.source.lagging_calls()
     }
 
     /// See [`Source::cut_backoff_short`].

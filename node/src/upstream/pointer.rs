@@ -48,6 +48,15 @@ impl FromStr for Pointer {
     }
 }
 
+impl fmt::Display for Pointer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for step in &self.0 {
+            write!(f, "/{}", step.replace('~', "~0").replace('/', "~1"))?;
+        }
+        Ok(())
+    }
+}
+
 impl Pointer {
     /// Returns the raw text of the value that the pointer refers to.
     pub(super) fn find<'j>(&self, json: &'j str) -> Result<&'j str, FailureClass> {

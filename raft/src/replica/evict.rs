@@ -18,7 +18,7 @@ use crate::{
     runtime::task::blocking_io,
     state::{
         record,
-        usage::{KeyCount, Quotas, Usage, entry_bytes},
+        usage::{KeyCount, Quotas, Usage, entry_bytes, record_bytes},
     },
     storage::Family,
 };
@@ -33,11 +33,15 @@ pub struct EntryInfo {
     pub key: Key,
     /// The logical size, as [`Usage`] counts it.
     pub bytes: u64,
+    /// The part of `bytes` that counts towards the quota of its class.
+    pub quota_bytes: u64,
     pub origin: Origin,
     pub changed: Revision,
     pub changed_at: Millis,
     /// Whether its last fetch failed.
     pub has_failure: bool,
+    /// Whether it records that the upstream has no such key.
+    pub is_negative: bool,
 }
 
 /// Entries in key order.
@@ -154,11 +158,13 @@ impl Replica {
 impl EntryInfo {
     fn new(key: Key, entry: &EntryRecord) -> Self {
         Self {
-            bytes: entry_bytes(&key, entry.size_bytes),
+            bytes: record_bytes(&key, entry),
+            quota_bytes: entry_bytes(&key, entry.size_bytes),
             origin: entry.origin(),
             changed: entry.changed,
             changed_at: entry.changed_at_ms,
             has_failure: entry.failure.is_some(),
+            is_negative: entry.is_negative,
             key,
         }
     }

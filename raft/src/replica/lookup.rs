@@ -195,12 +195,9 @@ impl Replica {
             return view.changed() > revision;
         }
         let (state, key) = (self.state.clone(), key.clone());
-        let changed = self.on_disk(move || {
-            let entry = state.changed(&key)?;
-            let tombstone = state
-                .tombstone(&key)?
-                .map_or(0, |tombstone| tombstone.revision);
-            Ok(entry.max(tombstone))
+        let changed = self.on_disk(move || match state.changed(&key)? {
+            0 => state.fence_of_absent(&key),
+            changed => Ok(changed),
         });
         !changed.await.is_ok_and(|changed| changed <= revision)
     }

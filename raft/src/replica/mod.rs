@@ -204,6 +204,15 @@ impl Replica {
         self.state.txn_sequence.revision()
     }
 
+    /// Returns the calls that count against an upstream's rate limit: a node's, or with 0 the cluster's.
+    pub fn call_ledger(&self, upstream: &str, node_id: u64) -> peer::CallLedger {
+        let applied = self.state.applied_record();
+        let mut known = applied.rate_limits.iter();
+        let own = known.find(|record| record.upstream == upstream && record.node_id == node_id);
+        own.and_then(|record| record.ledger.clone())
+            .unwrap_or_default()
+    }
+
     /// Returns an upstream's replicated state, or `None` if nothing restricts calls to it.
     pub fn upstream(&self, name: &str) -> Option<UpstreamRecord> {
         let applied = self.state.applied_record();

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use super::Replica;
 use crate::{
     error::WriteError,
-    state::usage::{ClassQuota, Quotas},
+    state::usage::{ClassQuota, Quotas, RowKind},
 };
 
 /// Replacements are accepted up to this share of a quota.
@@ -31,6 +31,8 @@ const RECLAIM_TIME: Duration = Duration::from_secs(3);
 const EVICTION_COUNTS_FOR: Duration = Duration::from_secs(10);
 /// How long a write waits for eviction in its class.
 const CLASS_WAIT: Duration = Duration::from_secs(2);
+/// New leases are refused at this multiple of their allowance. They cannot be retired early.
+const LEASE_ALLOWANCES: u64 = 4;
 const POLL_EVERY: Duration = Duration::from_millis(5);
 
 /// The quotas of one replica, and its progress in making room.
@@ -46,6 +48,8 @@ pub(super) struct QuotaState {
 struct DiskRelief {
     full_since: Option<Duration>,
     evicting_until: Duration,
+    /// The number of entries that this replica had evicted when it last looked.
+    evicted_entries: u64,
 }
 
 /// A value that a command may store.
@@ -69,6 +73,22 @@ impl<'c> NewValue<'c> {
 impl DiskRelief {
     fn is_evicting(&self, now: Duration) -> bool {
         now < self.evicting_until
+    }
+
+    /// Takes the number of evictions that have been applied, and returns whether it has grown.
+    fn observe(&mut self, is_full: bool, evicted_entries: u64, now: Duration) -> bool {
+        self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
+        let has_evicted =
+            std::mem::replace(&mut self.evicted_entries, evicted_entries) < evicted_entries;
+        if has_evicted {
+            self.evicting_until = now + EVICTION_COUNTS_FOR;
+        }
+        has_evicted
+    }
+
+    fn expects_space(&self, now: Duration) -> bool {
+        self.full_since
+            .is_some_and(|since| now < since + RECLAIM_TIME || self.is_evicting(now))
     }
 }
 
@@ -126,7 +146,11 @@ impl Replica {
         let is_disk_full = was_disk_full && self.disk_full();
         let (takes_replacements, now) = (self.takes_replacements(), self.clock.monotonic());
         let is_evicting = self.quota.disk.lock().is_evicting(now);
-        let mut refusals: Vec<Option<WriteError>> = vec![None; commands.len()];
+        let overloaded = |command: &Command| {
+            self.refuses_lease(command)
+                .then_some(WriteError::Overloaded)
+        };
+        let mut refusals: Vec<Option<WriteError>> = commands.iter().map(overloaded).collect();
         for ((index, value), class) in values.into_iter().zip(full_classes) {
             let class = class.filter(|class| class.is_at(100));
             if refusals[index].is_some() || !is_disk_full && class.is_none() {
@@ -155,21 +179,36 @@ impl Replica {
         refusals
     }
 
-    /// Returns whether a command stores a value while some quota is full.
+    /// Returns whether a command stores a value while some quota is full, or takes a lease too many.
     pub(super) fn is_at_a_quota(&self, commands: &[Command]) -> bool {
         let quotas = self.quota.classes.load();
         commands.iter().any(stores_value)
             && (quotas.as_deref().is_some_and(Quotas::has_full_class) || self.disk_full())
+            || commands.iter().any(|command| self.refuses_lease(command))
+    }
+
+    /// Returns whether the command would add a lease to far too many.
+    fn refuses_lease(&self, command: &Command) -> bool {
+        let Some(Op::AcquireLease(acquire)) = &command.op else {
+            return false;
+        };
+        let limit = self.state.allowance().saturating_mul(LEASE_ALLOWANCES);
+        self.state.bytes_of(RowKind::Lease) > limit
+            && Key::new(acquire.key.clone()).is_ok_and(|key| self.state.lease(&key, None).is_none())
     }
 
     /// Returns true if the disks are full, but compaction or eviction is likely to change that soon.
-    /// Also tracks how long they have been full, so call it regularly.
+    /// Also tracks how long they have been full and when entries were evicted, so call it regularly.
+    /// A follower does too, and therefore knows of its predecessor's eviction when it is elected.
     pub(super) fn expects_disk_space(&self) -> bool {
         let (is_full, now) = (self.disk_full(), self.clock.monotonic());
         let mut disk = self.quota.disk.lock();
-        disk.full_since = is_full.then(|| disk.full_since.unwrap_or(now));
-        disk.full_since
-            .is_some_and(|since| now < since + RECLAIM_TIME || disk.is_evicting(now))
+        if disk.observe(is_full, self.state.evicted_entries(), now)
+            && let Some(quotas) = &*self.quota.classes.load()
+        {
+            quotas.observe_evictions(now + EVICTION_COUNTS_FOR);
+        }
+        disk.expects_space(now)
     }
 
     /// Records that these keys are being evicted, which makes room on disk and in their classes.
@@ -239,5 +278,21 @@ fn each_txn_value<'c>(op: &'c TxnOp, each: &mut impl FnMut(NewValue<'c>)) {
     };
     for set in sets {
         each(NewValue::new(&set.key, set.value.len()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn applied_evictions_count_as_progress_without_leading() {
+        let (mut disk, at) = (DiskRelief::default(), Duration::from_secs);
+        disk.observe(true, 0, at(0));
+        assert!(disk.expects_space(at(1)) && !disk.expects_space(at(5)));
+        assert!(disk.observe(true, 7, at(5)));
+        assert!(!disk.observe(true, 7, at(6)));
+        assert!(disk.expects_space(at(6)));
+        assert!(!disk.expects_space(at(5) + EVICTION_COUNTS_FOR));
     }
 }

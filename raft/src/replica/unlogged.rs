@@ -42,6 +42,7 @@ impl View {
                     tags: fetched.tags.clone(),
                     validators: fetched.validators.clone().map(Box::new),
                     directives: fetched.directives.clone(),
+                    source: fetched.source,
                     ..record(fetched.took_ms, fetched.age_ms, fetched.lifetime)
                 };
                 (record, Some(fetched.value.clone()))
@@ -54,12 +55,17 @@ impl View {
                     tags: previous.tags().to_vec(),
                     validators: validators.map(Box::new),
                     directives: new.directives.clone(),
+                    source: new.source,
                     ..record(new.took_ms, new.age_ms, new.lifetime)
                 };
                 (record, Some(previous.value()?))
             }
             commit_fetch::Result::NotFound(not_found) => {
-                (record(not_found.took_ms, 0, not_found.lifetime), None)
+                let record = EntryRecord {
+                    source: not_found.source,
+                    ..record(not_found.took_ms, 0, not_found.lifetime)
+                };
+                (record, None)
             }
             commit_fetch::Result::Withdrawn(_) => {
                 let expired = EntryRecord {

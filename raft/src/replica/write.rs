@@ -137,6 +137,9 @@ impl Replica {
             Ok(permit) => permit,
             Err(error) => return vec![Err(error); commands.len()],
         };
+        if self.outruns_retirement(&commands) {
+            Box::pin(self.wait_for_retirement(deadline.left() / 2)).await;
+        }
         let timeout = deadline.left();
         if !self.is_at_a_quota(&commands) {
             return self.proposer.propose(commands, timeout, delay).await;

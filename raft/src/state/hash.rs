@@ -81,6 +81,11 @@ impl HashSum {
         if applied.unfenced_revision != 0 {
             fields.number(applied.unfenced_revision);
         }
+        if applied.absent_fence_revision != 0 {
+            fields
+                .number(u64::from(b'a'))
+                .number(applied.absent_fence_revision);
+        }
         if applied.settled_revision != 0 {
             fields
                 .number(u64::from(b's'))
@@ -91,6 +96,22 @@ impl HashSum {
                 .bytes(upstream.name.as_bytes())
                 .number(upstream.paused.into())
                 .number(upstream.probe_at_ms);
+            if upstream.held_until_ms != 0 {
+                fields.number(upstream.held_until_ms);
+            }
+        }
+        for limit in &applied.rate_limits {
+            fields
+                .bytes(limit.upstream.as_bytes())
+                .number(limit.node_id);
+            if let Some(ledger) = &limit.ledger {
+                fields
+                    .number(ledger.updated_at_ms)
+                    .number(ledger.burst_used);
+                for group in &ledger.groups {
+                    fields.number(group.calls).number(group.started_by_ms);
+                }
+            }
         }
         fields.digest()
     }
@@ -133,6 +154,9 @@ pub(crate) fn entry(key: &[u8], record: &EntryRecord) -> u64 {
     }
     if record.is_negative {
         fields.number(u64::from(b'n'));
+    }
+    if record.source != 0 {
+        fields.number(u64::from(b's')).number(record.source.into());
     }
     if let Some(validators) = &record.validators {
         fields

@@ -165,6 +165,8 @@ pub struct State {
     budgets: Arc<SharedBudgets>,
     generation: ArcSwap<Generation>,
     visible: AtomicU64,
+    /// The fence of keys without an entry. It rises before their tombstones leave the store.
+    absent_fence: AtomicU64,
     applied: watch::Sender<Applied>,
     /// A copy of `applied` that is read without a lock or an indirection.
     position: SeqCell<Applied, 4>,
@@ -290,6 +292,7 @@ impl State {
             memory_bytes_max,
             generation: ArcSwap::from_pointee(generation),
             visible: AtomicU64::new(applied.revision),
+            absent_fence: AtomicU64::new(writer.published.applied.absent_fence_revision),
             applied: watch::Sender::new(applied),
             position: SeqCell::new(applied),
             flushed_index: AtomicU64::new(applied.index),

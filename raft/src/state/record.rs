@@ -46,7 +46,8 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 10    | `Txn`, databases other than 0, hash tags |
 /// | 11    | `Beat`, ticks on demand, hashes by log time, breakers in shard 0 |
 /// | 12    | discarded states |
-pub(crate) const FEATURE_LEVEL: u32 = 12;
+/// | 13    | `HoldUpstream`, `ReserveCalls`, `source`, a policy's `tags` in `Txn`, early retirement of tombstones |
+pub(crate) const FEATURE_LEVEL: u32 = 13;
 /// The first feature level at which a replica may discard its state to make room for a snapshot.
 pub(crate) const DISCARDS_SINCE_LEVEL: u32 = 12;
 /// The first feature level at which states are also hashed by log time, so that idle shards need few
@@ -54,6 +55,8 @@ pub(crate) const DISCARDS_SINCE_LEVEL: u32 = 12;
 pub(crate) const IDLE_TICKS_SINCE_LEVEL: u32 = 11;
 /// The first feature level at which apply maintains the tag index.
 pub(crate) const TAG_INDEX_SINCE_LEVEL: u32 = 9;
+/// The first feature level at which a sweep removes tombstones that have not expired.
+pub(crate) const RETIRES_TOMBSTONES_SINCE_LEVEL: u32 = 13;
 
 pub(crate) const APPLIED: &[u8] = b"applied";
 pub(crate) const ROSTER: &[u8] = b"roster";

@@ -81,6 +81,8 @@ impl State {
         let generation = Generation::new(store, there.revision, self.memory_bytes_max)?;
         let record = writer.published.applied.clone();
         self.visible.store(record.revision, Ordering::Release);
+        self.absent_fence
+            .store(record.absent_fence_revision, Ordering::Release);
         let publication = self.txn_sequence.publish(record.revision);
         self.generation.store(Arc::new(generation));
         drop(publication);

@@ -1,5 +1,5 @@
 //! Byte-level storage: [`LogStore`] holds the Raft logs of all shards, and [`StateStore`] the state
-//! of one replica. Each has two engines: RocksDB, and memory for development and tests.
+//! of one replica. Each has two engines: RocksDB and memory.
 //!
 //! Batches are atomic. A synced log write survives power loss once it has returned. A state reopens
 //! as of its last flush, which is atomic across column families. After a failed write, a store

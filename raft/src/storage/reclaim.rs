@@ -53,7 +53,7 @@ pub enum ReclaimStep {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct StateSample {
     pub(crate) footprint: Footprint,
-    /// The logical size of the entries.
+    /// The logical size of the entries and the other rows.
     pub(crate) stored_bytes: u64,
     /// The logical bytes that were overwritten or removed so far.
     pub(crate) removed_bytes: u64,

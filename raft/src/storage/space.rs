@@ -83,13 +83,17 @@ pub(crate) struct Density {
     /// Logical bytes per byte on disk, without garbage.
     pub(crate) logical_per_byte: f64,
     pub(crate) shards: u64,
+    /// The logical size of the rows besides the entries.
+    pub(crate) bookkeeping_bytes: u64,
 }
 
 impl Density {
     fn capacity(self, limit_bytes: u64) -> u64 {
         let limit = limit_bytes as f64;
         let live = (limit * LIVE_SHARE - (self.shards * DATABASE_BYTES) as f64).max(limit / 8.0);
-        ((live * self.logical_per_byte) as u64).max(1)
+        let logical = (live * self.logical_per_byte) as u64;
+        // Those rows expire within minutes, which is no reason to empty the cache.
+        (logical - self.bookkeeping_bytes.min(logical / 2)).max(1)
     }
 }
 
@@ -437,6 +441,7 @@ mod tests {
             space.set_density(Density {
                 logical_per_byte,
                 shards: 1,
+                bookkeeping_bytes: 0,
             });
             let capacity = space.measure().unwrap().capacity;
             assert!(

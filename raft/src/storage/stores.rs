@@ -23,7 +23,7 @@ use super::{
 pub enum Engine {
     /// Durable. Only in builds with the cargo feature `rocksdb`.
     Rocksdb,
-    /// For development and tests: nothing survives the process.
+    /// Nothing survives the process.
     Memory,
 }
 
@@ -70,7 +70,10 @@ impl Stores {
         disk_quota: u64,
     ) -> io::Result<Self> {
         match engine {
-            Engine::Memory => Ok(Self::new(Disk::Memory(Arc::default()), budget, disk_quota)),
+            Engine::Memory => {
+                let disk = Arc::new(MemoryDisk::volatile());
+                Ok(Self::new(Disk::Memory(disk), budget, disk_quota))
+            }
             #[cfg(feature = "rocksdb")]
             Engine::Rocksdb => {
                 let disk = Arc::new(RocksDisk::new(data_dir, budget, disk_quota)?);

@@ -36,6 +36,8 @@ fn log_entries() {
         ("log/commands.1", ops_of_level_1()),
         ("log/commands.2", ops_of_level_2()),
         ("log/commands.3", ops_of_level_3()),
+        ("log/upstream-commands.13", upstream_ops_of_level_13()),
+        ("log/policy-commands.13", policy_ops_of_level_13()),
         ("log/commands.5", ops_of_level_5()),
         ("log/commands.6", ops_of_level_6()),
         ("log/commands.7", ops_of_level_7()),
@@ -77,6 +79,7 @@ fn the_state() {
     for family in Family::ALL {
         match family {
             Family::Entry => {
+                stored("state/entry-source.13", &entry_with_source());
                 stored("state/entry.8", &entry_with_directives());
                 let entry = entry_record();
                 stored("state/entry.4", &entry);
@@ -136,7 +139,20 @@ fn the_state() {
             }
             Family::System => {
                 let applied = applied_record();
+                let of_level_13 = peer::AppliedRecord {
+                    absent_fence_revision: 4,
+                    ..applied.clone()
+                };
+                stored("state/applied.13", &of_level_13);
                 stored("state/applied.3", &applied);
+                let mut limited = applied.clone();
+                limited.upstreams[0].held_until_ms = 1_800_000_060_000;
+                limited.rate_limits.push(peer::RateLimitRecord {
+                    upstream: "profiles".into(),
+                    node_id: 2,
+                    ledger: Some(call_ledger()),
+                });
+                stored("state/applied-upstreams.13", &limited);
                 let of_level_2 = peer::AppliedRecord {
                     settled_revision: 0,
                     upstreams: Vec::new(),
@@ -168,6 +184,10 @@ fn the_hash_of_a_state() {
         (
             "state/hash-entry-directives.1",
             hash::entry(b"user/7", &entry_with_directives()),
+        ),
+        (
+            "state/hash-entry-source.1",
+            hash::entry(b"user/7", &entry_with_source()),
         ),
         (
             "state/hash-tombstone.1",
@@ -483,6 +503,7 @@ fn ops_of_level_1() -> Vec<Op> {
             age_ms: 0,
             directives: None,
             validators: None,
+            source: 0,
         }))),
         Op::CommitFetch(commit(Fetch::Failed(peer::FetchFailed {
             class: v1::FailureClass::Status.into(),
@@ -521,6 +542,7 @@ fn ops_of_level_2() -> Vec<Op> {
             age_ms: 4,
             directives: None,
             validators: Some(validators()),
+            source: 0,
         }))),
         Op::CommitFetch(commit(Fetch::Revalidated(peer::Revalidated {
             lifetime,
@@ -529,11 +551,13 @@ fn ops_of_level_2() -> Vec<Op> {
             content_hash: 11,
             directives: None,
             validators: Some(validators()),
+            source: 0,
         }))),
         Op::CommitFetch(commit(Fetch::NotFound(peer::NotFound {
             lifetime,
             took_ms: 30,
             tags: Vec::new(),
+            source: 0,
         }))),
     ]
 }
@@ -564,6 +588,7 @@ fn ops_of_level_3() -> Vec<Op> {
             lifetime: Some(lifetime()),
             took_ms: 30,
             tags: vec!["team".into()],
+            source: 0,
         }))),
         Op::SetBreaker(peer::SetBreaker {
             upstream: "profiles".into(),
@@ -574,6 +599,72 @@ fn ops_of_level_3() -> Vec<Op> {
             paused: true,
         }),
     ]
+}
+
+fn upstream_ops_of_level_13() -> Vec<Op> {
+    vec![
+        Op::HoldUpstream(peer::HoldUpstream {
+            upstream: "profiles".into(),
+            until_ms: 1_800_000_060_000,
+        }),
+        Op::ReserveCalls(peer::ReserveCalls {
+            upstream: "profiles".into(),
+            node_id: 2,
+            quota: Some(peer::CallQuota {
+                calls: 100,
+                period_ms: 60_000,
+                burst: 10,
+            }),
+            wanted: 3,
+            valid_ms: 1_000,
+            unreserved: Some(call_ledger()),
+        }),
+    ]
+}
+
+fn policy_ops_of_level_13() -> Vec<Op> {
+    use peer::txn_op::Op as TxnOp;
+    let source = entry_with_source().source;
+    let then = [
+        TxnOp::Modify(peer::TxnModify {
+            tags: vec!["user:7".into()],
+            ..Default::default()
+        }),
+        TxnOp::Copy(peer::TxnCopy {
+            tags: vec!["user:8".into()],
+            ..Default::default()
+        }),
+    ];
+    vec![
+        Op::CommitFetch(commit(Fetch::Fetched(peer::Fetched {
+            source,
+            ..Default::default()
+        }))),
+        Op::CommitFetch(commit(Fetch::Revalidated(peer::Revalidated {
+            source,
+            ..Default::default()
+        }))),
+        Op::CommitFetch(commit(Fetch::NotFound(peer::NotFound {
+            source,
+            ..Default::default()
+        }))),
+        Op::Txn(peer::Txn {
+            then: then.map(|op| peer::TxnOp { op: Some(op) }).into(),
+            ..Default::default()
+        }),
+    ]
+}
+
+fn call_ledger() -> peer::CallLedger {
+    peer::CallLedger {
+        updated_at_ms: 1_800_000_000_009,
+        burst_used: 1_500_000,
+        groups: vec![peer::CallGroup {
+            calls: 2,
+            started_by_ms: 1_800_000_001_000,
+        }],
+        period_ms: 60_000,
+    }
 }
 
 fn ops_of_level_10() -> Vec<Op> {
@@ -625,6 +716,7 @@ fn ops_of_level_10() -> Vec<Op> {
             deletes_source: true,
             origin: v1::Origin::Set.into(),
             max_value_bytes: 1_000,
+            tags: Vec::new(),
         }),
         TxnOp::SetAll(peer::TxnSetAll { sets: vec![set] }),
     ];
@@ -644,6 +736,7 @@ fn ops_of_level_10() -> Vec<Op> {
             lifetime: Some(lifetime()),
             origin: v1::Origin::Set.into(),
             max_value_bytes: 1_000,
+            tags: Vec::new(),
         })
     });
     let wrap = |op: TxnOp| peer::TxnOp { op: Some(op) };
@@ -887,6 +980,14 @@ fn entry_record() -> peer::EntryRecord {
         fetched_by: 2,
         swept_at_ms: 1_800_000_000_006,
         directives: None,
+        source: 0,
+    }
+}
+
+fn entry_with_source() -> peer::EntryRecord {
+    peer::EntryRecord {
+        source: 0x0102_0304,
+        ..entry_record()
     }
 }
 
@@ -909,6 +1010,7 @@ fn directives() -> peer::Directives {
         expires_ms: Some(1_800_000_060_000),
         date_ms: Some(1_800_000_000_000),
         ends_in_ms: Some(90_000),
+        redirect_limit: None,
     }
 }
 
@@ -968,13 +1070,16 @@ fn applied_record() -> peer::AppliedRecord {
         pace: Some(pace()),
         hash_version: 1,
         unfenced_revision: 2,
+        absent_fence_revision: 0,
         settled_revision: 3,
         upstreams: vec![peer::UpstreamRecord {
             name: "profiles".into(),
             paused: true,
             probe_at_ms: 1_800_000_000_007,
             failing_since_ms: 1_800_000_000_008,
+            held_until_ms: 0,
         }],
+        rate_limits: Vec::new(),
     }
 }
 

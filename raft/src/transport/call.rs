@@ -35,8 +35,9 @@ use holdfast_proto::{
         ProposeManyRequest, ProposeManyResponse, ProposeRequest, ProposeResponse, ReadIndexRequest,
         ReadIndexResponse, ReadRequest, ReadResponse, ReplyHeader, ReportReadsRequest,
         ReportReadsResponse, ReportRequest, ReportResponse, ReportUpstreamsRequest,
-        ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse, TakeTurnRequest,
-        TakeTurnResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse, ShareTokenRequest,
+        ShareTokenResponse, TakeTurnRequest, TakeTurnResponse, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
         membership_service_client::MembershipServiceClient,
         refresh_service_client::RefreshServiceClient, replica_service_client::ReplicaServiceClient,
     },
@@ -141,6 +142,7 @@ peer_rpcs! {
     ForwardSetRequest => ForwardSetResponse by RefreshServiceClient::forward_set over Fetch;
     ReportUpstreamsRequest => ReportUpstreamsResponse by RefreshServiceClient::report_upstreams over Fetch;
     ReportUsageRequest => ReportUsageResponse by RefreshServiceClient::report_usage over Fetch;
+    ShareTokenRequest => ShareTokenResponse by RefreshServiceClient::share_token over Fetch;
     TakeTurnRequest => TakeTurnResponse by RefreshServiceClient::take_turn over Fetch;
     EndTurnRequest => EndTurnResponse by RefreshServiceClient::end_turn over Fetch;
 }
@@ -150,7 +152,7 @@ between_members! {
     AppendRequest VoteRequest PreVoteRequest TransferLeaderRequest ProposeRequest ProposeManyRequest
     ReadIndexRequest
     ReportReadsRequest ReadRequest ForwardSetRequest ReportUpstreamsRequest ReportUsageRequest
-    TakeTurnRequest EndTurnRequest
+    ShareTokenRequest TakeTurnRequest EndTurnRequest
 }
 
 impl Peers {

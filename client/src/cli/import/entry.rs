@@ -131,9 +131,15 @@ impl Entry {
         let Some(stored) = found.entry.as_ref().filter(|_| has_value(found)) else {
             return false;
         };
+        // A policy adds its own tags to those of a write.
+        let has_tags = if found.policy.is_some() {
+            self.tags.iter().all(|tag| stored.tags.contains(tag))
+        } else {
+            stored.tags == self.tags
+        };
         stored.content_hash == content_hash(&self.value)
             && found.answer.content_type.as_deref().unwrap_or_default() == self.content_type
-            && stored.tags == self.tags
+            && has_tags
             && (stored.origin != "PLAIN" || self.lifetimes.in_cluster_time(found).matches(stored))
     }
 }

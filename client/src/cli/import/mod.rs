@@ -44,7 +44,7 @@ use super::{
     failure::{Failure, print_stderr},
     output::{Output, display_bytes, safe},
 };
-use crate::{Client, Error, transport::deadline};
+use crate::{Client, Error, Inspection, transport::deadline};
 
 /// Enough for the cluster to batch its syncs, but few enough not to crowd out other clients.
 const WRITES_IN_FLIGHT: usize = 128;
@@ -289,7 +289,7 @@ impl Import<'_> {
             return Ok(Stored::Present);
         }
         if self.options.dry_run {
-            check_size(entry, found.policy.is_some())?;
+            self.check_size(entry, &found).await?;
             return Ok(Stored::Written);
         }
         self.limiter.acquire().await;
@@ -303,6 +303,21 @@ impl Import<'_> {
             set.await?
         };
         Ok(Stored::Written)
+    }
+
+    /// Checks a value that exceeds the default limit. Only a node knows the key's own limit, so this
+    /// sends a Set whose condition never holds.
+    async fn check_size(&self, entry: &Entry, found: &Inspection) -> Result<(), Error> {
+        if entry.value.len() <= VALUE_BYTES_DEFAULT {
+            return Ok(());
+        }
+        self.limiter.acquire().await;
+        match entry.set(self.client, found).if_version(u64::MAX).await {
+            Ok(_) | Err(Error::Conflict { .. }) => Ok(()),
+            // A dry run needs no right to write.
+            Err(Error::PermissionDenied { .. }) => guess_size_limit(entry, found.policy.is_some()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Reports a skipped entry if it needs attention. With `--strict`, a lost entry is an error.
@@ -400,8 +415,8 @@ impl fmt::Debug for Url {
     }
 }
 
-/// Checks the value's size as a node would. Only keys with a policy may exceed the default limit.
-fn check_size(entry: &Entry, has_policy: bool) -> Result<(), Error> {
+/// Checks the value's size without a node, assuming that only keys with an upstream have a higher limit.
+fn guess_size_limit(entry: &Entry, has_policy: bool) -> Result<(), Error> {
     let limit = if has_policy {
         VALUE_BYTES_MAX
     } else {

@@ -172,6 +172,8 @@ spec:
               value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7400
             - name: HOLDFAST__ADVERTISE__PEER
               value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7401
+            - name: TMPDIR
+              value: /var/lib/holdfast
           ports:
             - {name: client, containerPort: 7400}
             - {name: peer, containerPort: 7401}
@@ -358,6 +360,8 @@ spec:
             value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7400
           - name: HOLDFAST__ADVERTISE__PEER
             value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7401
+          - name: TMPDIR
+            value: /var/lib/holdfast
           volumeMounts:
           - mountPath: /etc/holdfast
             name: config

@@ -72,6 +72,10 @@ securityContext:
 {{-   $name := printf "HOLDFAST__%s" (first .) -}}
 {{-   if and (last .) (not (has $name $replaced)) }}{{ $env = append $env (dict "name" $name "value" (last .)) }}{{ end -}}
 {{- end -}}
+{{- /* The memory engine passes snapshots through temporary files, and the root file system is read-only. */ -}}
+{{- if not (or $values.persistence.enabled (has "TMPDIR" $replaced)) -}}
+{{-   $env = append $env (dict "name" "TMPDIR" "value" "/var/lib/holdfast") -}}
+{{- end -}}
 {{- concat $env $extra | toYaml -}}
 {{- end }}
 

@@ -9,7 +9,7 @@ use http::{Method as Verb, Response, StatusCode};
 use serde_json::Map;
 use tonic::body::Body;
 
-use super::{AdmittedRequest, HttpHandler, headers, json, json_body, plain, problem};
+use super::{AdmittedRequest, HttpHandler, headers, json, json_body, json_text, plain, problem};
 use crate::{
     api::EarlyResponse,
     error::{Code, Error},
@@ -105,7 +105,8 @@ async fn get(
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let found = [("key", text(&key)), ("value", text(&value))];
     let found = found.map(|(name, text)| (name.to_owned(), text.into()));
-    Ok(json(StatusCode::OK, Map::from_iter(found)))
+    let fields = Map::from_iter(found);
+    Ok(json_text::object_response(fields, &admitted.operation))
 }
 
 async fn set(

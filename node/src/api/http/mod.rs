@@ -14,6 +14,7 @@ mod dache;
 pub(crate) mod fuzz;
 mod headers;
 mod json_body;
+mod json_text;
 mod problem;
 mod rest;
 
@@ -34,7 +35,7 @@ use ::http::{
 };
 use bytes::{Bytes, BytesMut};
 use holdfast_proto::{input, limits::CLIENT_MESSAGE_BYTES_MAX, reason};
-use holdfast_raft::Replicas;
+use holdfast_raft::{Deadline, Replicas};
 use http_body_util::{BodyExt as _, Full};
 use serde_json::{Map, Value};
 use tonic::{Status, body::Body};
@@ -45,7 +46,7 @@ use super::{EarlyResponse, FrontEnd, ProtocolAdapter, layer::RequestBody, usage:
 use crate::{
     cache::Cache,
     error::{Code, Error, error_of},
-    request::{Operation, auth::ClientRequest},
+    request::{Operation, UPLOAD_PAUSE, auth::ClientRequest, slow_upload_bytes},
     telemetry::methods::Method,
 };
 
@@ -241,14 +242,34 @@ impl AdmittedRequest {
         let declared = declared.and_then(|bytes| usize::try_from(bytes).ok());
         let capacity = declared.unwrap_or(usize::MAX).min(CLIENT_MESSAGE_BYTES_MAX);
         let mut whole = BytesMut::new();
+        let mut declared_until: Option<Deadline> = None;
         loop {
-            // A body without a declared length counts as small until it has grown.
-            let is_sized = declared.is_some() || whole.len() > GROWING_BODY_BYTES_MAX;
-            if is_sized && self.head.version < Version::HTTP_2 {
-                let missing = capacity.saturating_sub(whole.len());
-                self.operation.pace_upload(missing).await?;
+            // A body without a declared length counts as small until it has grown, and then reserves
+            // in steps.
+            let steps = whole.len() / GROWING_BODY_BYTES_MAX;
+            let expected = declared.or((steps > 0).then_some((steps + 1) * GROWING_BODY_BYTES_MAX));
+            if let Some(expected) = expected
+                && self.head.version < Version::HTTP_2
+            {
+                let (call, mut bytes) = (self.operation.call(), expected.min(capacity));
+                if declared_until.as_ref().is_some_and(Deadline::has_passed)
+                    && let Some(permit) = call.permit()
+                {
+                    bytes = bytes.min(slow_upload_bytes(whole.len()));
+                    permit.shrink_upload(bytes);
+                }
+                self.operation.pace_upload(bytes).await?;
+                declared_until.get_or_insert_with(|| call.deadline.at_most(UPLOAD_PAUSE));
             }
-            let Some(frame) = self.body.frame().await else {
+            let frame = loop {
+                if let Ok(frame) = tokio::time::timeout(UPLOAD_PAUSE, self.body.frame()).await {
+                    break frame;
+                }
+                if let Some(permit) = self.operation.call().permit() {
+                    permit.shrink_upload(whole.len());
+                }
+            };
+            let Some(frame) = frame else {
                 return Ok(whole.freeze());
             };
             let frame = frame.map_err(|status| {

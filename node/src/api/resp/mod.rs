@@ -33,7 +33,7 @@ use self::{
 use crate::{
     cache::Cache,
     net::{Caller, MaybeTlsStream},
-    request::Operations,
+    request::{ByteBudget, Operations},
 };
 
 /// The Redis version to report. Clients use it to decide which commands to send.
@@ -56,6 +56,11 @@ pub(crate) struct Resp {
     restart: RestartGuard,
     write_slots: Semaphore,
     long_mget_slots: Semaphore,
+    /// The names that KEYS is collecting. Its scan waits for response buffers, so it cannot hold any.
+    listings: ByteBudget,
+    /// The share of the response buffers for writes that have not ended. In an outage they last until
+    /// their deadline, and reads need the rest.
+    write_share: ByteBudget,
     /// Counts the write batches that ended without a timeout or an outage.
     commits: AtomicU64,
 }
@@ -73,6 +78,8 @@ impl Resp {
             clock,
             cursors: Cursors::default(),
             scripts: Scripts::new(replicas.memory_budget().limit),
+            listings: ByteBudget::new(replicas.memory_budget().responses / 2),
+            write_share: ByteBudget::new(replicas.memory_budget().responses / 2),
             stats: Stats::default(),
             acknowledged: AcknowledgedWrites::new(),
             restart: RestartGuard::new(replicas),

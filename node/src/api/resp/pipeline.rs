@@ -16,7 +16,7 @@ use super::{
     input::{CommandKind, Input, ProtocolError},
     plan::Plan,
     reply::{Reply, write_values},
-    session::{ReadReply, Session},
+    session::{ReadReply, Session, WriteQueue},
 };
 use crate::{
     api::dispatch::{
@@ -36,7 +36,7 @@ const EXPECTED_BYTES_MAX: usize = 64 << 10;
 const HELD_REPLIES_MAX: usize = 128;
 /// The fetches that one batch may wait for. This is an upstream's default concurrency.
 const FETCHES_MAX: usize = 32;
-/// The writes of one batch that return a value, such as GETSET. All replies are in memory at once.
+/// The writes of one batch that return a value, such as GETSET. Their sizes are only estimates.
 const RETURNED_VALUES_MAX: usize = 32;
 /// Not `TRYAGAIN`, because clients would repeat the command's writes.
 const REPLY_DROPPED: &str =
@@ -77,7 +77,9 @@ impl Pipeline {
 
     /// Receives more bytes. Returns false if the connection should close.
     pub(super) async fn receive(&mut self) -> bool {
-        self.input.receive(|| self.session.is_authenticated()).await
+        let is_covered = self.transaction.is_overdrawn();
+        let is_authenticated = || self.session.is_authenticated();
+        self.input.receive(is_authenticated, is_covered).await
     }
 
     /// Runs every complete command that has been received. Returns false if the connection should close.
@@ -276,12 +278,16 @@ impl Pipeline {
             }
         }
         self.flush().await?;
-        let (in_flight, is_authenticated) = self.begin(CommandKind::Write);
-        let write = Box::pin(self.session.run_writes(commands));
-        let (replies, started) = self.input.run(write, is_authenticated).await;
-        drop(in_flight);
-        self.account(CommandKind::Write, started);
-        self.send_replies(replies).await
+        let mut queue = WriteQueue::new(commands);
+        while !queue.is_empty() {
+            let (in_flight, is_authenticated) = self.begin(CommandKind::Write);
+            let write = Box::pin(self.session.run_writes(&mut queue));
+            let (replies, started) = self.input.run(write, is_authenticated).await;
+            drop(in_flight);
+            self.account(CommandKind::Write, started);
+            self.send_replies(replies).await?;
+        }
+        Ok(())
     }
 
     async fn run_other(&mut self, kind: CommandKind, words: Vec<Bytes>) -> io::Result<()> {
@@ -310,8 +316,8 @@ impl Pipeline {
             .map(Reply::size)
             .filter(|&size| size > SMALL_VALUE_BYTES)
             .sum();
-        let mut permit = None;
-        if bytes > FLUSH_BYTES && !self.session.holds_buffers() {
+        let mut permit = self.session.take_write_buffers(bytes);
+        if permit.is_none() && bytes > FLUSH_BYTES && !self.session.holds_buffers() {
             let (resp, caller) = (self.session.resp.clone(), self.session.caller.clone());
             permit = Box::pin(resp.operations.reserve_reply(bytes, caller)).await;
             for reply in &mut replies {
@@ -320,6 +326,7 @@ impl Pipeline {
                 }
             }
         }
+        self.session.release_listing();
         for reply in replies {
             self.reply(&reply);
             drop(reply);

@@ -40,7 +40,8 @@ pub(crate) struct NodeFigures {
     /// The voters besides the leader that have every acknowledged write.
     pub(crate) acknowledging_followers: usize,
     pub(crate) memory_limit: usize,
-    pub(crate) evicts_client_values: bool,
+    /// Whether every key of the client's database may be evicted.
+    pub(crate) evicts_all_keys: bool,
     pub(crate) expired_entries: u64,
     pub(crate) evicted_entries: u64,
 }
@@ -103,7 +104,7 @@ impl Cache {
             .collect()
     }
 
-    pub(crate) fn node_figures(&self) -> NodeFigures {
+    pub(crate) fn node_figures(&self, database: Database) -> NodeFigures {
         let replicas = || self.replicas.replicas();
         let first = replicas().next();
         let voters = replicas().map(|replica| replica.settled_voters().len());
@@ -113,7 +114,7 @@ impl Cache {
             is_durable: self.replicas.is_durable(),
             acknowledging_followers: voters.min().unwrap_or(0) / 2,
             memory_limit: self.replicas.memory_budget().limit,
-            evicts_client_values: self.rules.load().policy_set().evicts_client_values(),
+            evicts_all_keys: self.rules.load().policy_set().evicts_all_keys(database),
             expired_entries: replicas().map(|replica| replica.expired_entries()).sum(),
             evicted_entries: replicas().map(|replica| replica.evicted_entries()).sum(),
         }

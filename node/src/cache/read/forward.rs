@@ -12,11 +12,14 @@ use super::options::ReadOptions;
 use crate::{
     cache::Cache,
     error::{Error, error_of},
+    policy::millis,
     request::Waiting,
 };
 
 /// How long a read that needs the leader waits for one: enough for an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Below this feature level, the leader may run a release that ignores the options of a forwarded read.
+const READ_OPTIONS_SINCE_LEVEL: u32 = 2;
 /// Reasons that mean that no node could serve the read, as opposed to an error that a node served.
 const UNAVAILABLE_REASONS: [&str; 5] = [
     reason::NO_LEADER,
@@ -258,6 +261,8 @@ impl Cache {
             no_cache: options.fetch.no_cache,
             fetch_on_miss: options.fetch.fetch_on_miss.into(),
         };
+        let may_be_ignored = replica.feature_level() < READ_OPTIONS_SINCE_LEVEL;
+        let sent = self.replicas.clock().monotonic();
         let waits = self.start_wait("forwarded");
         let response = peers
             .call(header, deadline, request)
@@ -268,7 +273,18 @@ impl Cache {
                 CallError::Refused(status) => error_of(&status).unwrap_or_else(Error::no_leader),
                 _ => Error::no_leader(),
             })?;
+        let waited = self.replicas.clock().monotonic().saturating_sub(sent);
+        let is_too_old = |result: &v1::BatchGetResult| {
+            // Rounded up, so that the read's own fetch never seems to precede it.
+            let waited = millis(waited).saturating_add(1);
+            matches!(&result.result, Some(v1::batch_get_result::Result::Answer(answer))
+                if !options.fetch.accepts_answer(answer, waited))
+        };
         match response.response {
+            Some(read) if may_be_ignored && read.results.iter().any(is_too_old) => Err(Error::new(
+                reason::BEHIND,
+                "this replica is behind, and the leader's value is older than `max_age` or `no_cache` allows; retry on another node",
+            )),
             Some(read) if read.results.len() == keys.len() => Ok(read),
             _ => Err(Error::internal(
                 "the leader returned an incomplete response to a forwarded read",

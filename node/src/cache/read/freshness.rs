@@ -9,6 +9,7 @@
 //! | past `stale_while_revalidate` | a wait of up to `soft_timeout` unless the upstream is failing, then the entry |
 //!
 //! In failover mode, the overlay's entry takes the place of the stored one if the read allows that.
+//! An entry from a source that this node has given up counts as invalidated.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use super::{
 use crate::{
     cache::Cache,
     error::Error,
-    policy::{Policy, Read, directives, rules::Rules},
+    policy::{Policy, Read, directives, millis, rules::Rules},
     refresh::is_due,
 };
 
@@ -52,15 +53,17 @@ impl Cache {
         view: Option<View>,
     ) -> Result<v1::Answer, Stage> {
         shard.local_keys += 1;
-        let (now, policy) = (shard.now, rules.policy(key));
+        let (now, (policy, source)) = (shard.now, rules.policy_set().sourced(key));
         let is_failing_over = policy.is_some() && self.refresher.is_failing_over(&shard.replica);
         let uses_overlay = is_failing_over && fetch.allows_overlay;
         let may_fetch = uses_overlay || !is_failing_over;
+        let view = view.map(|view| self.refresher.with_known_changes(&shard.replica, key, view));
         let view = if uses_overlay {
             self.refresher.overlaid(&shard.replica, key).or(view)
         } else {
             view
         };
+        let view = view.map(|view| rules.judge_against(source, view, now));
         let phase = view.as_ref().map(|view| view.phase(now));
         let live = view.filter(|view| view.is_live(now));
         let is_young = |view: &View| fetch.accepts_age(view, now);
@@ -80,9 +83,16 @@ impl Cache {
                 };
                 return Ok(answer::placeholder(policy, status));
             }
-            (live, Some(_)) if fetch.no_cache => Wait::Refetch(live),
+            (live, Some(_)) if fetch.no_cache && may_recheck(rules, key, live.as_ref(), now) => {
+                Wait::Refetch(live)
+            }
             (Some(live), Some(_)) if !is_young(&live) => Wait::Refetch(Some(live)),
-            (live, Some(policy)) if policy.read == Read::NetworkFirst => Wait::NetworkFirst(live),
+            (live, Some(policy))
+                if policy.read == Read::NetworkFirst
+                    && may_recheck(rules, key, live.as_ref(), now) =>
+            {
+                Wait::NetworkFirst(live)
+            }
             (Some(live), Some(policy))
                 if is_past_revalidation && self.must_revalidate(key, &live, policy) =>
             {
@@ -132,6 +142,13 @@ impl Cache {
             && view.value().as_ref() == Some(value)
         {
             outcome = WaitOutcome::Stored(view, FetchStatus::Succeeded);
+        }
+        // A reload during the wait counts too.
+        if let WaitOutcome::Stored(view, _) = &mut outcome {
+            *view = self
+                .rules
+                .load()
+                .judge(key, view.clone(), read.replica.now());
         }
         let provenance = match &outcome {
             WaitOutcome::Stored(_, status) => Provenance::Upstream(reason, *status),
@@ -280,4 +297,22 @@ impl Cache {
             ..answer::stored(view, now, self.upstream_status(key, due, policy))
         }
     }
+}
+
+/// Returns whether `no_cache` or `network_first` may call the upstream: not while the stored value is
+/// fresh and was fetched within the policy's `min_recheck_interval`.
+fn may_recheck(rules: &Rules, key: &Key, live: Option<&View>, now: Millis) -> bool {
+    let is_fetched =
+        |view: &&View| view.origin() == v1::Origin::Fetched && view.phase(now) == Phase::Fresh;
+    let Some(view) = live.filter(is_fetched) else {
+        return true;
+    };
+    // `fetched_at` includes the origin's `Age`. An entry that has directives was last changed by its fetch.
+    let checked_at = if view.directives().is_some() {
+        view.changed_at()
+    } else {
+        view.timeline().fetched_at
+    };
+    let interval = rules.policy_set().explicit(key).min_recheck_interval;
+    now.saturating_sub(checked_at) >= millis(interval)
 }

@@ -68,6 +68,8 @@ impl Cache {
         let read_position = read_position.showing(view.as_ref().map_or(0, View::version));
         let now = options.now(replica);
         let rules = self.rules.load_full();
+        let is_outdated = view.as_ref().is_some_and(|view| rules.outdates(&key, view));
+        let view = view.map(|view| rules.judge(&key, view, now));
         let matched = rules.matched(&key);
         let policy = matched.as_ref().map(|matched| matched.policy);
         let live = view.as_ref().filter(|view| view.is_live(now));
@@ -110,7 +112,14 @@ impl Cache {
         let lease = replica.lease(&key, live);
         let lease = lease.and_then(|lease| describe_lease(&lease, now));
         let eviction = describe_eviction(rules.policy_set(), &key);
-        let why = explain(&facts).into_iter().chain(eviction).chain(lease);
+        let outdated = is_outdated.then(|| {
+            "the value was fetched with another definition of its upstream or policy than this node has".to_owned()
+        });
+        let why = explain(&facts)
+            .into_iter()
+            .chain(outdated)
+            .chain(eviction)
+            .chain(lease);
         let (position, mut token) = self.position(&*self.peers()?, &[(replica, read_position)]);
         let session = request_token(&options).revision(replica.shard());
         let changed = last_change(replica, &key, view.as_ref());
@@ -221,10 +230,11 @@ fn describe_eviction(policies: &Policies, key: &[u8]) -> Option<String> {
     let Retention {
         eviction,
         max_bytes,
+        ..
     } = policies.retention(key);
     let setting = format!("`eviction: {}`", eviction.as_str());
     let is_set = eviction != Eviction::default();
-    let Some(policy) = policies.first(key) else {
+    let Some(policy) = policies.storing(key) else {
         return is_set.then(|| format!("`policy_defaults` has {setting}"));
     };
     let text = format!("policy `{}` has {setting}", policy.pattern);
@@ -255,6 +265,10 @@ fn describe_upstream(record: &UpstreamRecord, now: Millis) -> Option<String> {
         _ if record.paused => {
             format!("upstream `{name}` is paused: it receives no calls until it is resumed")
         }
+        _ if now < record.held_until_ms => format!(
+            "upstream `{name}` sent Retry-After: calls resume {}",
+            until(now, record.held_until_ms)
+        ),
         0 => return None,
         at if now < at => format!(
             "upstream `{name}` is failing: its circuit breaker is open, and the next probe is due {}",

@@ -272,7 +272,8 @@ impl ScanPage {
     }
 
     fn row(&self, shard: usize, key: &Key, view: &View, now: Millis) -> v1::ScanEntry {
-        let policy = self.rules.policy(key);
+        let (policy, source) = self.rules.policy_set().sourced(key);
+        let view = &self.rules.judge_against(source, view.clone(), now);
         let status = self.cache.upstream_status(key, view.is_due(now), policy);
         let entry = || {
             let found = self.shards[shard].replica.in_memory(key);

@@ -11,7 +11,7 @@ use holdfast_proto::{
     timeline::Millis,
     v1::{self, FailureClass},
 };
-use holdfast_raft::{Deadline, ReadError, Replica, View};
+use holdfast_raft::{Deadline, Leader, ReadError, Replica, View};
 use tracing::Instrument as _;
 
 use super::{
@@ -147,7 +147,11 @@ impl Cache {
             return Ok(Some(view));
         }
         let result = read.replica.read(read.key).await;
-        result.map_err(|error| Error::disk(&error))
+        let stored = result.map_err(|error| Error::disk(&error))?;
+        Ok(stored.map(|view| {
+            self.refresher
+                .with_known_changes(read.replica, read.key, view)
+        }))
     }
 
     /// Waits for the upstream, and serves the stored value if that fails.
@@ -325,7 +329,10 @@ impl Cache {
                         .await;
                 }
             };
-            if let Some(forwarded) = self.catch_up_with(read, revision, &wait_deadline).await? {
+            // `fetch_recent` has checked a response. Without one, the entry may be of any age.
+            let is_checked = times.is_some();
+            let caught_up = self.catch_up_with(read, revision, is_checked, &wait_deadline);
+            if let Some(forwarded) = caught_up.await? {
                 return Ok(forwarded);
             }
             let view = self.read_local(read).await?;
@@ -334,7 +341,8 @@ impl Cache {
                 continue;
             };
             let began = self.wait_began(read, start);
-            if !is_too_old(&view, &read.options.fetch, need, revision, began) {
+            let fetch = &read.options.fetch;
+            if !is_too_old(&view, fetch, need, revision, is_checked, began) {
                 return Ok(WaitOutcome::Stored(view, FetchStatus::Succeeded));
             }
             if need != Need::IfDue {
@@ -419,6 +427,7 @@ impl Cache {
         &self,
         read: KeyRead<'_>,
         revision: Revision,
+        is_checked: bool,
         wait_deadline: &Deadline,
     ) -> Result<Option<WaitOutcome>, Error> {
         let short_deadline = &wait_deadline.at_most(self.settings.session_wait);
@@ -438,15 +447,9 @@ impl Cache {
         let applied = match leader {
             None => rest.await,
             Some(leader) => {
-                let (key, deadline) = (std::slice::from_ref(read.key), read.deadline);
-                // The fetch has already happened, so accept its result.
-                let options = &ReadOptions {
-                    fetch: FetchOptions::default(),
-                    ..read.options.clone()
-                };
                 tokio::pin!(rest);
                 tokio::select! {
-                    Ok(response) = self.forward_read(read.replica, leader, key, options, deadline) => {
+                    Some(response) = self.forward_after_fetch(read, leader, revision, is_checked) => {
                         return Ok(Some(WaitOutcome::Leader(response)));
                     }
                     applied = &mut rest => applied,
@@ -458,6 +461,33 @@ impl Cache {
             Ok(()) => Ok(None),
             Err(error) => Err(self.with_leader_hint(read.replica, error.into())),
         }
+    }
+
+    /// Reads the result of a fetch that ended at `revision` from the leader. `is_checked` means that the
+    /// read accepts the response stored there. Returns `None` if the leader has no usable answer.
+    async fn forward_after_fetch(
+        &self,
+        read: KeyRead<'_>,
+        leader: Leader,
+        revision: Revision,
+        is_checked: bool,
+    ) -> Option<v1::BatchGetResponse> {
+        let mut options = read.options.clone();
+        // The read waits for a value, so the leader must not answer with a placeholder.
+        options.fetch.fetch_on_miss = v1::FetchOnMiss::Sync;
+        let mut required = 0;
+        if is_checked && options.fetch.age_limit().is_some() {
+            // The limit would make the leader fetch again, so the revision takes its place. A new
+            // leader may not have applied that yet.
+            options.fetch.max_age = None;
+            options.fetch.no_cache = false;
+            required = revision;
+        }
+        let key = std::slice::from_ref(read.key);
+        let forwarded = self.forward_read(read.replica, leader, key, &options, read.deadline);
+        let response = forwarded.await.ok()?;
+        let reached = response.replica.as_ref().map_or(0, |at| at.revision);
+        (reached >= required).then_some(response)
     }
 
     /// Handles a failed fetch. Serves the fallback or a value that was Set meanwhile, or else fails.
@@ -530,17 +560,20 @@ fn is_outdated(times: FetchTimes, fetch: &FetchOptions, began: Millis) -> bool {
 }
 
 /// Returns whether the entry predates the reader's wait and does not satisfy its request. This happens
-/// when a flight ends at `revision` without storing a value.
+/// when a flight ends at `revision` without storing a value. `is_checked` means that it stored a
+/// response that the read accepts.
 fn is_too_old(
     view: &View,
     fetch: &FetchOptions,
     need: Need,
     revision: Revision,
+    is_checked: bool,
     began: Millis,
 ) -> bool {
     if need == Need::IfDue {
         // This replica missed a value that the leader had, and saw no need to fetch.
-        view.changed_at() < began && !fetch.accepts_age(view, began)
+        // A recent change proves nothing without a response: the entry may only have been touched.
+        (!is_checked || view.changed_at() < began) && !fetch.accepts_age(view, began)
     } else {
         // Every fetch was fenced, and a Set before the reader joined counted as a new value.
         view.origin() != v1::Origin::Fetched
@@ -647,6 +680,28 @@ mod tests {
             assert_eq!(began, expected);
             assert_eq!(is_outdated(times, &fetch, began), now == 1_450);
         }
+    }
+
+    #[test]
+    fn max_age_rejects_an_old_value_that_was_touched_during_the_wait() {
+        let fetch = FetchOptions {
+            max_age: Some(100),
+            ..FetchOptions::default()
+        };
+        let rejects = |fetched_at_ms, is_checked| {
+            let view = View::from(EntryRecord {
+                version: 5,
+                changed: 6,
+                changed_at_ms: 2_010,
+                fetched_at_ms,
+                fresh_until_ms: 9_000,
+                ..Default::default()
+            });
+            is_too_old(&view, &fetch, Need::IfDue, 6, is_checked, 2_000)
+        };
+        assert!(rejects(1_000, false));
+        assert!(!rejects(1_900, false), "young enough");
+        assert!(!rejects(1_000, true), "the read's own slow fetch");
     }
 
     const READER: FailedRead<'_> = FailedRead {

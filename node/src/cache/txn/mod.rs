@@ -9,8 +9,8 @@ mod service;
 mod speculation;
 
 use bytes::Bytes;
-use holdfast_proto::{peer::txn_modify::Change, reason, v1};
-use holdfast_raft::Deadline;
+use holdfast_proto::{Key, peer::txn_modify::Change, reason, v1};
+use holdfast_raft::{Deadline, ReadRequirement};
 use prost::Message as _;
 
 pub(crate) use self::speculation::Speculation;
@@ -94,6 +94,33 @@ impl Cache {
         } else {
             Err(unsupported())
         }
+    }
+
+    /// Returns whether this node knows a leader for every shard.
+    pub(crate) fn knows_all_leaders(&self) -> bool {
+        let mut replicas = self.replicas.replicas();
+        replicas.all(|replica| replica.leader().is_some())
+    }
+
+    /// Waits until every replica has all writes that were acknowledged so far. Needs a quorum.
+    pub(crate) async fn catch_up_all(&self, deadline: &Deadline) -> Result<(), Error> {
+        let (replicas, everything) = (self.all_replicas()?, ReadRequirement::Everything);
+        let mut waits = Vec::with_capacity(replicas.len());
+        for replica in &replicas {
+            waits.push(replica.wait_until_seen(&everything, deadline.left(), deadline));
+        }
+        futures::future::try_join_all(waits).await?;
+        Ok(())
+    }
+
+    /// Returns whether this node has a value for a key. Neither reads the value nor counts an access.
+    pub(crate) async fn has_value(&self, key: Bytes) -> Result<bool, Error> {
+        let key = Key::new(key).map_err(|invalid| Error::key("key", invalid))?;
+        let replica = self.replicas.of_key(&key);
+        let replica = replica.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))?;
+        let view = replica.peek(&key).await;
+        let view = view.map_err(|error| Error::disk(&error))?;
+        Ok(view.is_some_and(|view| view.is_live(replica.now()) && !view.is_negative()))
     }
 
     /// Returns a counter that is odd while the key's replica publishes a transaction of several keys.

@@ -14,13 +14,14 @@ use prost::Message as _;
 
 use super::{Txn, TxnOp};
 use crate::{
-    cache::write::set::{CheckedSet, CheckedTouch, max_value_bytes, origin},
+    cache::write::set::{CheckedSet, CheckedTouch, origin},
     error::Error,
     policy::{Policy, rules::Rules},
 };
 
 /// The largest command. The margin lets a value of the maximum size fit with its key and tags.
 const COMMAND_BYTES_MAX: usize = TXN_BYTES_MAX + (32 << 10);
+const ADDED_TAGS_SINCE_LEVEL: u32 = 13;
 
 /// Builds the command. `now` is the log time of the keys' shard.
 pub(in crate::cache) fn command(txn: Txn, rules: &Rules, now: Millis) -> Result<peer::Txn, Error> {
@@ -38,6 +39,20 @@ pub(in crate::cache) fn command(txn: Txn, rules: &Rules, now: Millis) -> Result<
     };
     check_bytes(command.encoded_len())?;
     Ok(command)
+}
+
+/// Removes the tags that Modify and Copy add, unless every member applies them.
+pub(in crate::cache) fn fit_to_level(command: &mut peer::Txn, feature_level: u32) {
+    if feature_level >= ADDED_TAGS_SINCE_LEVEL {
+        return;
+    }
+    for op in command.then.iter_mut().chain(&mut command.otherwise) {
+        match &mut op.op {
+            Some(Op::Modify(modify)) => modify.tags.clear(),
+            Some(Op::Copy(copy)) => copy.tags.clear(),
+            _ => {}
+        }
+    }
 }
 
 /// Validates one operation and builds its record.
@@ -83,7 +98,8 @@ pub(super) fn operation(op: TxnOp, rules: &Rules, now: Millis) -> Result<peer::T
             })
         }
         TxnOp::Modify { key, change, ttl } => {
-            let policy = rules.policy(&key);
+            let rules = rules.for_write(&key);
+            let policy = rules.timing();
             let times = CheckedTouch::check(v1::TouchRequest {
                 key,
                 ttl,
@@ -91,11 +107,12 @@ pub(super) fn operation(op: TxnOp, rules: &Rules, now: Millis) -> Result<peer::T
             })?;
             let peer::Touch { key, lifetime, .. } = times.into_touch(policy, now, jitter(policy));
             Op::Modify(peer::TxnModify {
+                tags: rules.tags(&key),
                 key,
                 change: Some(change),
                 lifetime,
                 origin: origin(policy).into(),
-                max_value_bytes: max_value_bytes(policy),
+                max_value_bytes: rules.max_value_bytes,
             })
         }
         TxnOp::Copy {
@@ -104,14 +121,15 @@ pub(super) fn operation(op: TxnOp, rules: &Rules, now: Millis) -> Result<peer::T
             if_absent,
             deletes_source,
         } => {
-            let policy = rules.policy(&to);
+            let rules = rules.for_write(&to);
             Op::Copy(peer::TxnCopy {
+                tags: rules.tags(&to),
                 from: checked_key(from)?,
                 to: checked_key(to)?,
                 if_absent,
                 deletes_source,
-                origin: origin(policy).into(),
-                max_value_bytes: max_value_bytes(policy),
+                origin: origin(rules.timing()).into(),
+                max_value_bytes: rules.max_value_bytes,
             })
         }
         TxnOp::SetAll(requests) => {
@@ -169,8 +187,8 @@ fn check_compare(compare: &v1::TxnCompare) -> Result<(), Error> {
 }
 
 fn set(request: v1::SetRequest, rules: &Rules, now: Millis) -> Result<peer::Set, Error> {
-    let policy = rules.policy(&request.key);
-    CheckedSet::check(request)?.into_set(policy, now, jitter(policy))
+    let rules = rules.for_write(&request.key);
+    CheckedSet::check(request)?.into_set(rules, now, jitter(rules.timing()))
 }
 
 fn checked_key(key: Bytes) -> Result<Bytes, Error> {

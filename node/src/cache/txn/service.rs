@@ -127,7 +127,7 @@ impl Cache {
         Ok(match result.entry {
             Some(entry) => v1::Answer {
                 value: result.value,
-                ..self.stored_answer(&key, &View::from(*entry), at, policy)
+                ..self.stored_answer(&key, &rules.judge(&key, View::from(*entry), at), at, policy)
             },
             None => answer::miss(self.absent_upstream_status(&key, policy)),
         })
@@ -137,17 +137,21 @@ impl Cache {
     async fn expected_response_bytes(&self, reads: &[Option<Bytes>]) -> usize {
         let mut bytes = RESPONSE_BYTES + RESULT_BYTES * reads.len();
         for read in reads {
-            let Some(Ok(key)) = read.clone().map(Key::new) else {
-                continue;
-            };
-            bytes += ANSWER_BYTES;
-            if let Some(replica) = self.replicas.of_key(&key)
-                && let Ok(Some(view)) = replica.peek(&key).await
-            {
-                bytes += usize::try_from(view.size_bytes()).unwrap_or(TXN_BYTES_MAX);
-            }
+            let Some(key) = read else { continue };
+            bytes += ANSWER_BYTES + self.stored_bytes(key).await;
         }
         bytes.min(CLIENT_MESSAGE_BYTES_MAX)
+    }
+
+    /// Returns the size of the value that this node has for a key, without reading the value.
+    pub(crate) async fn stored_bytes(&self, key: &Bytes) -> usize {
+        if let Ok(key) = Key::new(key.clone())
+            && let Some(replica) = self.replicas.of_key(&key)
+            && let Ok(Some(view)) = replica.peek(&key).await
+        {
+            return usize::try_from(view.size_bytes()).unwrap_or(TXN_BYTES_MAX);
+        }
+        0
     }
 
     async fn commit_txn(&self, txn: Txn, call: &Call) -> Result<(TxnOutcome, Written), Error> {

@@ -6,6 +6,7 @@
 //!
 //! - A value that was read must keep its version, which detects expiry and eviction, and must be
 //!   unchanged since the read, which detects a Touch or a barrier. A missing value must still be missing.
+//!   A value that was only deleted must still exist.
 //! - Only operations that wrote are repeated, and without their conditions.
 //! - An absolute expiry that an operation set may pass before the commit. A later operation that builds
 //!   on that value is therefore replaced by its result.
@@ -71,11 +72,20 @@ struct LoadedKey {
     stored: Option<View>,
     /// `stored` reflects every change to the key up to this revision.
     read_at: Revision,
-    is_compared: bool,
+    /// What the comparisons so far confirm.
+    compared: Dependency,
     /// The index of the first write. Later operations no longer depend on the stored entry.
     first_write: Option<usize>,
     /// The index of the first write that gave the key an absolute expiry.
     first_absolute_expiry: Option<usize>,
+}
+
+/// How much of a stored entry a result depends on.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Dependency {
+    Nothing,
+    Existence,
+    Entry,
 }
 
 struct SpeculativeWrite {
@@ -264,7 +274,7 @@ impl Speculation {
         }
         missing.sort_unstable();
         missing.dedup();
-        resolve::check_items(self.keys.len() + missing.len(), REDIS_TXN_ITEMS_MAX)?;
+        check_items(self.keys.len() + missing.len())?;
         let all = self.keys.keys().take(1).chain(keys);
         if !self.replicas.can_combine(all.map(|key| &key[..])) {
             return Err(cross_slot());
@@ -282,7 +292,7 @@ impl Speculation {
         let loaded = LoadedKey {
             read_at: applied.max(live.as_ref().map_or(0, View::changed)),
             stored: live,
-            is_compared: false,
+            compared: Dependency::Nothing,
             first_write: None,
             first_absolute_expiry: None,
         };
@@ -292,10 +302,8 @@ impl Speculation {
     }
 
     fn run_one(&mut self, op: TxnOp, record: peer::TxnOp) -> Result<TxnOpResult, Error> {
-        if !is_blind_write(&op) {
-            for key in op.keys() {
-                self.depend_on(key)?;
-            }
+        for key in op.keys() {
+            self.depend_on(key, Dependency::of(&op))?;
         }
         let result = self.overlay.run(&record);
         if result.error() == TxnError::TxnTooLarge {
@@ -309,25 +317,29 @@ impl Speculation {
     }
 
     /// Makes the commit conditional on a key's stored entry, unless a write has replaced that.
-    fn depend_on(&mut self, key: &Bytes) -> Result<(), Error> {
-        let is_unused =
-            |loaded: &&mut LoadedKey| !loaded.is_compared && loaded.first_write.is_none();
-        let Some(loaded) = self.keys.get_mut(key).filter(is_unused) else {
+    fn depend_on(&mut self, key: &Bytes, needed: Dependency) -> Result<(), Error> {
+        let is_unconfirmed =
+            |loaded: &&mut LoadedKey| loaded.compared < needed && loaded.first_write.is_none();
+        let Some(loaded) = self.keys.get_mut(key).filter(is_unconfirmed) else {
             return Ok(());
         };
-        let conditions = match &loaded.stored {
-            Some(view) => vec![
-                Condition::VersionEquals(view.version()),
-                Condition::UnchangedSince(loaded.read_at),
-            ],
-            None => vec![Condition::Exists(false)],
+        let (conditions, compared) = match &loaded.stored {
+            Some(_) if needed == Dependency::Existence => (vec![Condition::Exists(true)], needed),
+            Some(view) => {
+                let version = Condition::VersionEquals(view.version());
+                (
+                    vec![version, Condition::UnchangedSince(loaded.read_at)],
+                    needed,
+                )
+            }
+            None => (vec![Condition::Exists(false)], Dependency::Entry),
         };
         let size = self
             .compare_size
             .plus(conditions.len(), conditions.len() * key.len());
         size.check_with(self.writes_size)?;
         self.compare_size = size;
-        loaded.is_compared = true;
+        loaded.compared = compared;
         self.compare
             .extend(conditions.into_iter().map(|condition| v1::TxnCompare {
                 key: key.clone(),
@@ -389,6 +401,16 @@ impl LoadedKey {
     }
 }
 
+impl Dependency {
+    fn of(op: &TxnOp) -> Self {
+        match op {
+            TxnOp::Delete(_) => Self::Existence,
+            _ if is_blind_write(op) => Self::Nothing,
+            _ => Self::Entry,
+        }
+    }
+}
+
 impl CommandSize {
     fn plus(self, items: usize, bytes: usize) -> Self {
         Self {
@@ -399,7 +421,7 @@ impl CommandSize {
 
     /// Checks the limits of a command that consists of this part and `other`.
     fn check_with(self, other: Self) -> Result<(), Error> {
-        resolve::check_items(self.items + other.items, REDIS_TXN_ITEMS_MAX)?;
+        check_items(self.items + other.items)?;
         resolve::check_bytes(self.bytes + other.bytes)
     }
 }
@@ -478,6 +500,12 @@ fn plain_set(request: v1::SetRequest, keep_ttl: bool) -> TxnOp {
         if_present: false,
         keep_ttl,
     }
+}
+
+/// Reports too many items as a limit, because no single operation is at fault.
+fn check_items(items: usize) -> Result<(), Error> {
+    let checked = resolve::check_items(items, REDIS_TXN_ITEMS_MAX);
+    checked.map_err(|error| Error::new(reason::TOO_LARGE, error.to_string()))
 }
 
 fn too_much_data() -> Error {

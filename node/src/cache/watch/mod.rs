@@ -469,7 +469,8 @@ impl EventFilter {
                 .map_or("", |policy| &*policy.upstream),
             ..UpstreamStatus::default()
         };
-        let mut answer = answer::stored(view, now, status);
+        let view = self.rules.judge(key, view.clone(), now);
+        let mut answer = answer::stored(&view, now, status);
         answer.value = answer.value.filter(|_| self.content == ScanContent::Values);
         answer
     }

@@ -206,14 +206,13 @@ impl Cache {
             Mutation::Set(mut request) | Mutation::SetKeepingTtl(mut request) => {
                 let request_id = check_request_id(request.request_id.take())?;
                 let set = CheckedSet::check(request)?;
-                let (replica, policy) = (self.replica_of(set.key())?, rules.policy(set.key()));
+                let (replica, rules) = (self.replica_of(set.key())?, rules.for_write(set.key()));
                 // Only a policy's times depend on the clock and on jitter.
+                let policy = rules.timing();
                 let (now, random) = policy.map_or((0, 0.0), |_| (replica.now(), rand::random()));
-                let mut op = set.into_op(policy, now, random)?;
-                if let Op::Set(set) = &mut op {
-                    set.keep_ttl = keeps_ttl;
-                }
-                plan.push(replica, index, op, request_id);
+                let mut set = set.into_set(rules, now, random)?;
+                set.keep_ttl = keeps_ttl;
+                plan.push(replica, index, Op::Set(set), request_id);
                 return Ok(());
             }
             Mutation::Touch(mut request) => {
@@ -288,7 +287,7 @@ impl Cache {
         let is_one_slot = self.can_combine(txn.keys());
         plan.note_invalidations(index, &txn, rules);
         // An invalid key is reported as such, although it has a slot of its own.
-        let command = resolve::command(txn, rules, replica.now())?;
+        let mut command = resolve::command(txn, rules, replica.now())?;
         if !is_one_slot {
             return Err(cross_slot());
         }
@@ -299,6 +298,7 @@ impl Cache {
         {
             return Err(unsupported());
         }
+        resolve::fit_to_level(&mut command, replica.feature_level());
         plan.push(replica, index, Op::Txn(command), request_id);
         Ok(())
     }

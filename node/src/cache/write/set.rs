@@ -1,22 +1,21 @@
 //! Validates a Set, Touch or CompleteLease against the API's limits and builds its command, with the
-//! TTL and stale windows of the request or the key's policy. All functions are pure.
+//! TTL, stale windows and tags of the request and the key's policy. All functions are pure.
 
 use std::time::Duration;
 
 use holdfast_proto::{
     Key, Revision,
-    limits::{
-        CONTENT_TYPE_BYTES_MAX, TAG_BYTES_MAX, TAGS_MAX, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX,
-    },
+    limits::{CONTENT_TYPE_BYTES_MAX, TAG_BYTES_MAX, TAGS_MAX},
     peer::{self, Lifetime, command::Op},
     timeline::{FOREVER, Millis},
     v1::{self, Origin},
 };
+use holdfast_raft::txn::policy_tags_first;
 
 use crate::{
     cache::times::{instant, millis},
     error::Error,
-    policy::Policy,
+    policy::{Policy, rules::Rules, write::WriteRules},
     upstream::CacheDirectives,
 };
 
@@ -90,31 +89,23 @@ impl CheckedSet {
         &self.key
     }
 
-    /// Builds the command under the key's policy, if any. `now` is log time; `random` is in [0, 1).
-    pub(crate) fn into_op(
-        self,
-        policy: Option<&Policy>,
-        now: Millis,
-        random: f64,
-    ) -> Result<Op, Error> {
-        self.into_set(policy, now, random).map(Op::Set)
-    }
-
-    /// Builds the record that [`Self::into_op`] wraps.
+    /// Builds the record under the key's rules. `now` is log time; `random` is in [0, 1).
     pub(crate) fn into_set(
         self,
-        policy: Option<&Policy>,
+        rules: WriteRules<'_>,
         now: Millis,
         random: f64,
     ) -> Result<peer::Set, Error> {
-        check_size(self.request.value.len(), policy)?;
+        check_size(self.request.value.len(), rules)?;
+        let policy = rules.timing();
         let lifetime = self.times.of_write(policy, now, random);
         let request = self.request;
+        let tags = policy_tags_first(&rules.tags(&self.key), request.tags);
         Ok(peer::Set {
             key: self.key.as_bytes().clone(),
             value: request.value,
             content_type: request.content_type,
-            tags: request.tags,
+            tags,
             lifetime: Some(lifetime),
             expires_at_ms: self.times.freshness.until(),
             if_version: request.if_version,
@@ -128,24 +119,26 @@ impl CheckedSet {
     pub(crate) fn into_completion(
         self,
         lease_id: u64,
-        policy: &Policy,
+        rules: &Rules,
         now: Millis,
         random: f64,
         computation: Computation,
     ) -> Result<Op, Error> {
-        check_size(self.request.value.len(), Some(policy))?;
+        let (policy, rules) = (rules.leased(&self.key), rules.for_write(&self.key));
+        check_size(self.request.value.len(), rules)?;
         let lifetime = Lifetime {
             // No upstream can revalidate the value, so it is not kept after it expires.
             keep_ms: 0,
             ..self.times.lifetime(Some(policy), now, random, computation)
         };
         let request = self.request;
+        let tags = policy_tags_first(&rules.tags(&self.key), request.tags);
         Ok(Op::CompleteLease(peer::CompleteLease {
             key: self.key.into(),
             id: lease_id,
             value: request.value,
             content_type: request.content_type,
-            tags: request.tags,
+            tags,
             lifetime: Some(lifetime),
             expires_at_ms: self.times.freshness.until(),
         }))
@@ -171,7 +164,7 @@ impl CheckedTouch {
         &self.key
     }
 
-    /// Builds the command, like `CheckedSet::into_op`.
+    /// Builds the command, like `CheckedSet::into_set`.
     pub(crate) fn into_op(self, policy: Option<&Policy>, now: Millis, random: f64) -> Op {
         Op::Touch(self.into_touch(policy, now, random))
     }
@@ -268,14 +261,8 @@ pub(crate) fn origin(policy: Option<&Policy>) -> Origin {
     policy.map_or(Origin::Plain, |_| Origin::Set)
 }
 
-pub(crate) fn max_value_bytes(policy: Option<&Policy>) -> u64 {
-    policy
-        .map_or(VALUE_BYTES_DEFAULT as u64, |policy| policy.max_value_bytes)
-        .min(VALUE_BYTES_MAX as u64)
-}
-
-fn check_size(size: usize, policy: Option<&Policy>) -> Result<(), Error> {
-    let most = max_value_bytes(policy);
+fn check_size(size: usize, rules: WriteRules<'_>) -> Result<(), Error> {
+    let most = rules.max_value_bytes;
     match size as u64 {
         size if size > most => Err(Error::too_large(
             "value",
@@ -370,7 +357,7 @@ mod tests {
     use crate::{
         cache::times::FOREVER_SECONDS,
         error::Code,
-        policy::{Window, glob::Glob},
+        policy::{Policies, Window, glob::Glob},
     };
 
     fn seconds(seconds: i64) -> Option<Proto> {
@@ -496,7 +483,8 @@ mod tests {
     #[test]
     fn a_value_has_the_size_its_policy_allows_and_never_more_than_8_mib() {
         let size = |size, policy: Option<&Policy>| {
-            check_size(size, policy)
+            let policies = Policies::from_iter(policy.cloned());
+            check_size(size, policies.for_write(b"k"))
                 .err()
                 .map(|error| (error.code(), error.reason().to_owned()))
         };

@@ -30,7 +30,7 @@ use self::{
 };
 use super::process::{CliError, Signals, load, path_parser};
 use crate::{
-    config::{Config, ConfigError, Overrides, Place},
+    config::{Config, ConfigError, Engine, Overrides, Place},
     net::{BoundSocket, ListenError, resources},
     server::{Node, StartError, resident_target},
 };
@@ -301,7 +301,9 @@ impl Arguments {
                 .unwrap_or_else(resources::memory_bytes);
             config.set_memory_limit(Some(limit / nodes));
         }
-        if config.storage.max_bytes.is_none() {
+        // The memory engine's quota follows from the memory limit.
+        let uses_disk = cfg!(feature = "rocksdb") && config.storage.engine == Engine::Rocksdb;
+        if uses_disk && config.storage.max_bytes.is_none() {
             config.storage.max_bytes = resources::disk_bytes(data_dir)
                 .ok()
                 .map(|bytes| bytes / 100 * DISK_SHARE_PERCENT / nodes);

@@ -8,6 +8,7 @@ mod postgres;
 mod refusals;
 mod requests;
 mod security;
+mod sources;
 mod variables;
 
 use std::{ffi::OsString, path::PathBuf};

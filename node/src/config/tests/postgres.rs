@@ -64,6 +64,14 @@ fn invalid_query_or_url_fails_at_load() {
         ),
         (format!("{URL}, {QUERY}, listen: ''"), "63 bytes"),
         (
+            format!("{URL}, {QUERY}, listen: a, listen_tags: a"),
+            "must differ",
+        ),
+        (
+            format!("{URL}, {QUERY}, listen_url: 'postgres://u@db/app'"),
+            "without a channel",
+        ),
+        (
             format!("{URL}, {QUERY}, password: hunter2"),
             "must refer to a secret",
         ),

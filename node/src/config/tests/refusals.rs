@@ -149,6 +149,8 @@ fn invalid_limits_and_refresh_settings_are_rejected() {
         ("max_concurrent: 10001", "`upstreams.u.max_concurrent`"),
         ("max_backlog: 0", "`upstreams.u.max_backlog`"),
         ("rate_limit: 100", "rate_limit"),
+        ("burst: 5", "needs a `rate_limit` per minute or hour"),
+        ("burst: 5\n    rate_limit: 4/h", "set it to at most 4"),
         ("breaker: {share: 2}", "breaker.share"),
         ("breaker: {open: 1ms}", "breaker.open"),
         ("breaker: {colour: red}", "unknown key `colour`"),

@@ -30,6 +30,7 @@ pub(in crate::config) const OAUTH2: SectionKeys = SectionKeys::new(&[
     "scope",
     "audience",
     "resource",
+    "share_token",
 ]);
 pub(in crate::config) const HAWK: SectionKeys =
     SectionKeys::new(&["id", "key", "algorithm", "verify"]);
@@ -110,6 +111,7 @@ fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets, tls: &Tls) -> Optio
     };
     let places = [("header", SecretIn::Header), ("body", SecretIn::Body)];
     let secret_in = fields.choice("secret_in", &places);
+    let is_shared = fields.boolean("share_token").unwrap_or(true);
     let mut text = |key| fields.text(key).map(|set| set.value);
     let (scope, audience) = (text("scope"), text("audience"));
     let auth = OAuth2 {
@@ -120,6 +122,7 @@ fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets, tls: &Tls) -> Optio
         scope,
         audience,
     };
+    let auth = if is_shared { auth } else { auth.unshared() };
     Some(
         resources
             .iter()

@@ -1,5 +1,7 @@
 //! Parses `file` upstreams.
 
+use std::time::Duration;
+
 use holdfast_proto::limits::CONTENT_TYPE_BYTES_MAX;
 use http::HeaderValue;
 
@@ -16,14 +18,19 @@ pub(super) const KIND: Kind = Kind {
     has_batches: false,
     read,
 };
-pub(in crate::config) const FILE: SectionKeys = SectionKeys::new(&["path", "content_type"]);
+pub(in crate::config) const FILE: SectionKeys =
+    SectionKeys::new(&["path", "content_type", "close_timeout"]);
+const CLOSE_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 fn read(mut file: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     context.require(&file, "path");
     let path = file.parsed("path", PathTemplate::parse);
     let content_type = file.parsed("content_type", content_type);
+    let close_timeout = file.duration("close_timeout", Duration::ZERO..=CLOSE_TIMEOUT_MAX);
+    let mut path = path?.value;
+    path.close_timeout = close_timeout;
     Some(Spec::File(FileSpec {
-        path: path?.value,
+        path,
         content_type: content_type.map(|set| set.value),
         bounds: context.bounds,
     }))

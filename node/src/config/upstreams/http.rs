@@ -42,6 +42,7 @@ pub(in crate::config) const HTTP: SectionKeys = SectionKeys::new(&[
     "body",
     "pointer",
     "select",
+    "fail_if",
     "accept_status",
     "unframed",
     "redirects",
@@ -49,6 +50,8 @@ pub(in crate::config) const HTTP: SectionKeys = SectionKeys::new(&[
 ]);
 pub(in crate::config) const ENDPOINT: SectionKeys = SectionKeys::new(&["url", "region"]);
 const HEADERS_MAX: usize = 64;
+/// Each pointer is a pass over the body.
+const FAIL_IF_MAX: usize = 16;
 
 fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     let urls = urls(&mut http, context);
@@ -85,6 +88,7 @@ fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     let choices = [("refuse", Unframed::Refuse), ("allow", Unframed::Allow)];
     let unframed = http.choice("unframed", &choices);
     let redirects = redirects(&mut http);
+    let fail_if = fail_if(&mut http);
     let spec = HttpSpec {
         kind: KIND.name,
         urls: urls?,
@@ -100,6 +104,7 @@ fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
         tls,
         bounds: context.bounds,
     };
+    let spec = spec.with_fail_if(fail_if.as_deref());
     Some(Spec::Http(Box::new(spec.with_proxy(proxy.as_ref()))))
 }
 
@@ -283,6 +288,30 @@ pub(super) fn names(section: &mut Fields<'_>, key: &str) -> Vec<String> {
         select.push(value);
     }
     select
+}
+
+fn fail_if(http: &mut Fields<'_>) -> Option<Vec<Pointer>> {
+    if !http.has("fail_if") {
+        return None;
+    }
+    let (name, list_place) = (http.full("fail_if"), http.place_of("fail_if"));
+    let mut pointers = Vec::new();
+    for Located { value, place } in http.texts("fail_if") {
+        match value.parse::<Pointer>() {
+            Ok(pointer) => pointers.push(pointer),
+            Err(reason) => http
+                .problems
+                .add(&place, format!("`{name}`: `{value}`: {reason}")),
+        }
+    }
+    if pointers.len() > FAIL_IF_MAX {
+        let reason = format!(
+            "has {} pointers; list at most {FAIL_IF_MAX}",
+            pointers.len()
+        );
+        http.report(&list_place, "fail_if", &reason);
+    }
+    Some(pointers)
 }
 
 fn accept_status(http: &mut Fields<'_>) -> Vec<StatusCode> {

@@ -2,6 +2,7 @@
 //! module.
 
 mod auth;
+mod definition;
 mod file;
 mod grpc;
 mod heroku;
@@ -9,9 +10,14 @@ mod http;
 mod postgres;
 mod redis;
 
-use std::{collections::BTreeSet, ops::RangeInclusive, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    path::PathBuf,
+    time::Duration,
+};
 
-use holdfast_proto::limits::FETCH_TIMEOUT_MAX;
+use holdfast_proto::{limits::FETCH_TIMEOUT_MAX, peer::CallQuota};
 
 #[cfg(test)]
 pub(super) use self::{
@@ -31,7 +37,10 @@ use super::{
     secrets::DeclaredSecrets,
     tree::{Key, Tree},
 };
-use crate::upstream::{Batch, Bounds, BreakerSettings, Limits, Rate, Spec};
+use crate::{
+    policy::{Policy, source::SourceHash},
+    upstream::{Batch, Bounds, BreakerSettings, Limits, Rate, Spec},
+};
 
 pub(super) const UPSTREAM: SectionKeys = SectionKeys {
     built: &[
@@ -41,11 +50,13 @@ pub(super) const UPSTREAM: SectionKeys = SectionKeys {
         "redis",
         "postgres",
         "heroku",
+        "source_id",
         "fetch_timeout",
         "connect_timeout",
         "max_body_bytes",
         "max_concurrent",
         "rate_limit",
+        "burst",
         "limits_per",
         "max_backlog",
         "breaker",
@@ -97,12 +108,15 @@ const BREAKER_TIMES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duratio
 const CONCURRENT_MAX: u64 = 10_000;
 /// Each queued fetch holds a key and its waiters.
 const BACKLOG_MAX: u64 = 1_000_000;
+/// By default, a burst is a tenth of the period's calls, but no fewer than this.
+const DEFAULT_BURST_MIN: u64 = 10;
+const BURST_MAX: u64 = 1_000_000_000;
 const BATCH_KEYS_MAX: u64 = 1_000;
 const BATCH_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The declared upstreams, including invalid ones.
+/// The declared upstreams, including invalid ones, and their positions by name.
 #[derive(Default)]
-pub(super) struct DeclaredUpstreams(Vec<DeclaredUpstream>);
+pub(super) struct DeclaredUpstreams(Vec<DeclaredUpstream>, BTreeMap<String, usize>);
 
 struct DeclaredUpstream {
     name: Located<String>,
@@ -111,6 +125,8 @@ struct DeclaredUpstream {
     limits: Limits,
     /// Whether the limits apply to each node instead of the cluster.
     is_per_node: bool,
+    /// What it fetches, without credentials and limits.
+    definition: String,
 }
 
 impl UpstreamContext<'_> {
@@ -132,10 +148,27 @@ impl DeclaredUpstreams {
 
     /// Returns `None` if it is not declared. The spec is `None` if it is invalid.
     pub(super) fn get(&self, name: &str) -> Option<(&Place, Option<&Spec>)> {
-        self.0
-            .iter()
-            .find(|declared| declared.name.value == name)
-            .map(|declared| (&declared.name.place, declared.spec.as_ref()))
+        let declared = &self.0[*self.1.get(name)?];
+        Some((&declared.name.place, declared.spec.as_ref()))
+    }
+
+    /// Returns the fingerprint of what a policy fetches.
+    pub(super) fn source_of(&self, policy: &Policy) -> SourceHash {
+        let Some(&position) = self.1.get(&*policy.upstream) else {
+            return SourceHash::default();
+        };
+        let declared = &self.0[position];
+        // The pattern decides what a key's captures are. A loader receives all of them.
+        let uses_captures = declared.spec.as_ref().is_some_and(|spec| {
+            let captures = spec.kind().captures();
+            matches!(spec, Spec::Grpc(_)) || captures.iter().any(|(_, highest)| *highest > 0)
+        });
+        let pattern = if uses_captures {
+            policy.pattern.as_str()
+        } else {
+            ""
+        };
+        SourceHash::of(&format!("{pattern}\0{}", declared.definition))
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
@@ -182,16 +215,28 @@ pub(super) fn upstreams(
         if let Err(reason) = check_name(&name) {
             problems.add(&place, reason);
         }
+        let definition = definition::describe(&tree);
         let mut fields = Fields::open(format!("upstreams.{name}"), tree, &UPSTREAM, problems);
+        if let Some(id) = fields.text("source_id")
+            && id.value.is_empty()
+        {
+            fields.report(
+                &id.place,
+                "source_id",
+                "is empty; name the data, or remove it",
+            );
+        }
         let scopes = [("cluster", false), ("node", true)];
         let is_per_node = fields.choice("limits_per", &scopes).unwrap_or(false);
         let (spec, limits) = upstream(&name, &place, fields, region, secrets, problems);
+        declared.1.insert(name.clone(), declared.0.len());
         let name = Located { value: name, place };
         declared.0.push(DeclaredUpstream {
             name,
             spec,
             limits,
             is_per_node,
+            definition,
         });
     }
     declared
@@ -254,16 +299,62 @@ fn limits(fields: &mut Fields<'_>) -> Limits {
     Limits {
         max_concurrent: max_concurrent.unwrap_or(default.max_concurrent),
         max_backlog: max_backlog.unwrap_or(default.max_backlog),
-        rate: fields
-            .parsed("rate_limit", parse_rate)
-            .map(|rate| Rate::per_second(rate.value)),
+        rate: rate(fields),
         breaker: breaker(fields),
         batch: batch(fields),
     }
 }
 
+fn rate(fields: &mut Fields<'_>) -> Option<Rate> {
+    let (place, has_limit) = (fields.value_place("burst"), fields.has("rate_limit"));
+    let burst: Option<u64> = fields.count("burst", BURST_MAX);
+    let mut rate = fields
+        .parsed("rate_limit", parse_limit)
+        .map(|rate| rate.value);
+    // An invalid limit has been reported already.
+    let is_valid = rate.is_some() || !has_limit;
+    match (burst, rate.as_mut().and_then(|rate| rate.quota.as_mut())) {
+        (Some(burst), Some(quota)) if burst > quota.calls => {
+            let reason = format!(
+                "is {burst}, more than `rate_limit` allows in its period; set it to at most {}",
+                quota.calls
+            );
+            fields.report(&place, "burst", &reason);
+        }
+        (Some(burst), Some(quota)) => quota.burst = burst,
+        (Some(_), None) if is_valid => {
+            let reason = "needs a `rate_limit` per minute or hour, such as `600/min`";
+            fields.report(&place, "burst", reason);
+        }
+        _ => {}
+    }
+    rate
+}
+
+/// Parses a rate. One per minute or hour gets a quota with the default burst.
+fn parse_limit(text: &str) -> Result<Rate, String> {
+    let per_second = parse_rate(text)?;
+    let mut rate = Rate::per_second(per_second);
+    let seconds = match text.rsplit('/').next().map(str::trim) {
+        Some("min") => 60.0,
+        Some("h") => 3_600.0,
+        _ => return Ok(rate),
+    };
+    // A limit below one call per period is one call in a longer period.
+    let period: f64 = per_second.recip().max(seconds);
+    // The addend makes up for the rounding error of the division in `parse_rate`.
+    let calls = ((per_second * seconds + 1e-6) as u64).max(1);
+    rate.quota = Some(CallQuota {
+        calls,
+        period_ms: (period * 1_000.0).round() as u64,
+        burst: (calls / 10).max(DEFAULT_BURST_MIN).min(calls),
+    });
+    Ok(rate)
+}
+
 fn batch(fields: &mut Fields<'_>) -> Batch {
     let place = fields.value_place("batch_buffer_timeout");
+    let has_size = fields.has("batch_size");
     let keys: usize = fields.count("batch_size", BATCH_KEYS_MAX).unwrap_or(1);
     let wait = fields.duration("batch_buffer_timeout", Duration::ZERO..=BATCH_WAIT_MAX);
     if wait.is_some() && keys == 1 {
@@ -271,6 +362,7 @@ fn batch(fields: &mut Fields<'_>) -> Batch {
         fields.report(&place, "batch_buffer_timeout", reason);
     }
     match keys {
+        1 if has_size => Batch::OF_ONE,
         1 => Batch::NONE,
         keys => Batch {
             keys,

@@ -30,6 +30,8 @@ pub(in crate::config) const POSTGRES: SectionKeys = SectionKeys::new(&[
     "result",
     "version_query",
     "listen",
+    "listen_tags",
+    "listen_url",
 ]);
 const PARAMETERS_MAX: usize = 32;
 /// PostgreSQL's limit, beyond which it truncates a name.
@@ -44,7 +46,8 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
     let server = postgres.parsed("url", |url| Server::parse(url, has_tls));
     let password = password(&mut postgres, context);
     let mut tls = tls::files(&mut postgres.section("tls", &tls::UPSTREAM));
-    if let Some(server) = &server {
+    let listen_server = postgres.parsed("listen_url", |url| Server::parse(url, has_tls));
+    for server in server.iter().chain(&listen_server) {
         tls.files.extend_from_slice(server.value.files());
     }
     let query = postgres.parsed("query", Statement::parse);
@@ -55,17 +58,27 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
         ("value", Shape::Value),
     ];
     let result = postgres.choice("result", &shapes);
-    let listen = postgres.parsed("listen", |name| match name.len() {
-        1..=NAME_BYTES_MAX if !name.contains('\0') => Ok(name.to_owned()),
-        _ => Err(format!(
-            "a channel name must be 1 to {NAME_BYTES_MAX} bytes long"
-        )),
-    });
+    let has_channel = postgres.has("listen") || postgres.has("listen_tags");
+    if let Some(url) = listen_server.as_ref().filter(|_| !has_channel) {
+        let reason = "has no effect without a channel: set `listen` or `listen_tags`";
+        postgres.report(&url.place, "listen_url", reason);
+    }
+    let listen = postgres.parsed("listen", channel);
+    let listen_tags = postgres.parsed("listen_tags", channel);
+    if let (Some(keys), Some(tags)) = (&listen, &listen_tags)
+        && keys.value == tags.value
+    {
+        let reason = format!("must differ from `listen`, but both are `{}`", tags.value);
+        postgres.report(&tags.place, "listen_tags", &reason);
+    }
     let query = query?;
     let statements = [Some(&query), version_query.as_ref()];
     let params = params(&mut postgres, statements.into_iter().flatten(), context)?;
     Some(Spec::Postgres(Box::new(PostgresSpec {
-        server: server?.value,
+        server: server?.value.with_listening(
+            listen_server.map(|set| set.value),
+            listen_tags.map(|set| set.value),
+        ),
         password,
         tls,
         query: query.value,
@@ -75,6 +88,15 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
         listen: listen.map(|set| set.value),
         bounds: context.bounds,
     })))
+}
+
+fn channel(name: &str) -> Result<String, String> {
+    match name.len() {
+        1..=NAME_BYTES_MAX if !name.contains('\0') => Ok(name.to_owned()),
+        _ => Err(format!(
+            "a channel name must be 1 to {NAME_BYTES_MAX} bytes long"
+        )),
+    }
 }
 
 /// Reads the password, which must come from secrets. Errors never show the text.

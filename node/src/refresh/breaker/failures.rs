@@ -84,6 +84,8 @@ struct FailureEntry {
     of: Option<ValueIdentity>,
     /// When the stored value stops being served; `None` without a value.
     expires_at: Option<Millis>,
+    /// An explicit refresh is among the failed fetches.
+    owes_full_fetch: bool,
 }
 
 /// Identifies the value that could not be refreshed, by version and last fetch or revalidation. A
@@ -130,6 +132,27 @@ impl FailureTracker {
             .max_by_key(|failure| failure.at_ms)
     }
 
+    /// Returns whether an explicit refresh of the value may have failed. The log does not say which
+    /// kind of fetch failed, so any failure under another leader counts.
+    pub(crate) fn owes_full_fetch(&self, key: &Key, view: &View) -> bool {
+        let own = self.known.lock().failures.get(key).map(|(held, _)| *held);
+        let logged = view.failure().map(Failure::from);
+        match own.filter(|held| held.of == Some(ValueIdentity::from(view))) {
+            Some(held) => {
+                held.owes_full_fetch
+                    || logged.is_some_and(|logged| logged.count > held.failure.count)
+            }
+            None => logged.is_some(),
+        }
+    }
+
+    /// Records that the key's last failure was that of an explicit refresh.
+    pub(crate) fn owe_full_fetch(&self, key: &Key) {
+        if let Some((held, _)) = self.known.lock().failures.get_mut(key) {
+            held.owes_full_fetch = true;
+        }
+    }
+
     /// Returns the failure that keeps the key in backoff at `now`.
     pub(crate) fn backoff(&self, key: &Key, view: Option<&View>, now: Millis) -> Option<Failure> {
         self.last(key, view)
@@ -149,6 +172,7 @@ impl FailureTracker {
             failure,
             of: None,
             expires_at: None,
+            owes_full_fetch: false,
         };
         if let Some(key) = own_key(key) {
             self.hold(&key, held);
@@ -197,6 +221,7 @@ impl FailureTracker {
             failure,
             of: view.map(ValueIdentity::from),
             expires_at: view.map(|view| view.timeline().expires_at()),
+            owes_full_fetch: view.is_some_and(|view| self.owes_full_fetch(key, view)),
         };
         self.hold(key, held);
         let is_news =

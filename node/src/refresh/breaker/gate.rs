@@ -2,13 +2,13 @@
 //! might wait for a fetch all check here.
 //!
 //! Only an explicit refresh fetches a key before its backoff ends, and nothing is fetched while the
-//! upstream is paused or its breaker is open. Failures are logged at a bounded rate.
+//! upstream is paused or held, or its breaker is open. Failures are logged at a bounded rate.
 
 use std::{
     collections::HashSet,
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -47,6 +47,8 @@ pub(crate) struct UpstreamGate {
     /// Limits lines in the node's own log; `logged` limits Raft log entries.
     warned: Mutex<LogRateLimiter>,
     breaker: Mutex<Breaker>,
+    /// The end of a hold that is not replicated yet, or 0.
+    pub(super) held_until: AtomicU64,
     probes: ProbeCounter,
     /// This node's share of the concurrent probes. Closing still takes the configured successes.
     probe_slots: AtomicU32,
@@ -166,7 +168,7 @@ impl UpstreamGate {
     /// Like `state`, but ignores a pause.
     pub(crate) fn breaker_state(&self, record: Option<&UpstreamRecord>, now: Millis) -> GateState {
         let has_breaker = self.breaker().is_some();
-        GateState::of_breaker(record.filter(|_| has_breaker), now)
+        GateState::of_breaker(record.filter(|_| has_breaker), now).with_hold(record, now)
     }
 
     /// Like `state`, but includes the leader's own last verdict, which is replicated a moment
@@ -291,7 +293,7 @@ fn state(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> Gat
     if record.is_some_and(|record| record.paused) {
         GateState::Paused
     } else {
-        GateState::of_breaker(record.filter(|_| has_breaker), now)
+        GateState::of_breaker(record.filter(|_| has_breaker), now).with_hold(record, now)
     }
 }
 
@@ -340,7 +342,7 @@ mod tests {
             name: "u".into(),
             paused,
             probe_at_ms: 9_000,
-            failing_since_ms: 0,
+            ..Default::default()
         };
         let state = |paused| gate.state(Some(&record(paused)), 1_000);
         assert_eq!(state(false), GateState::Closed);

@@ -15,6 +15,7 @@
 
 pub(crate) mod failures;
 pub(crate) mod gate;
+mod hold;
 mod replication;
 pub(crate) mod window;
 
@@ -34,7 +35,8 @@ use self::window::SlidingWindow;
 use super::access_times::KeyHash;
 use crate::upstream::{BreakerSettings, FetchFailed, directives::millis};
 
-/// The replicated state of an upstream: paused, or the state of its circuit breaker.
+/// The replicated state of an upstream: paused, or the state of its circuit breaker. A hold counts as
+/// an open breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GateState {
     Closed,
@@ -105,6 +107,16 @@ impl GateState {
             0 => Self::Closed,
             until if now < until => Self::Open { until },
             _ => Self::HalfOpen,
+        }
+    }
+
+    /// Adds the record's hold to the breaker's state.
+    fn with_hold(self, record: Option<&UpstreamRecord>, now: Millis) -> Self {
+        let held_until = record.map_or(0, |record| record.held_until_ms);
+        match self {
+            Self::Open { until } if until > held_until => self,
+            _ if now < held_until => Self::Open { until: held_until },
+            _ => self,
         }
     }
 }
@@ -509,7 +521,7 @@ mod tests {
             name: "u".into(),
             paused,
             probe_at_ms,
-            failing_since_ms: 0,
+            ..Default::default()
         };
         let standing = |record: UpstreamRecord| GateState::of_breaker(Some(&record), 1_000);
         assert_eq!(GateState::of_breaker(None, 1_000), GateState::Closed);

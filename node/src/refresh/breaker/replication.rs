@@ -23,7 +23,8 @@ const CLUSTER_BREAKERS_SINCE_LEVEL: u32 = 11;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Refresher {
-    /// Returns an upstream's pause and breaker state for a shard, or `None` if nothing restricts calls.
+    /// Returns an upstream's pause, hold and breaker state for a shard, or `None` if nothing restricts
+    /// calls.
     pub(crate) fn upstream_record(&self, replica: &Replica, name: &str) -> Option<UpstreamRecord> {
         let own = replica.upstream(name);
         let breaker = if self.is_failing_over(replica) {
@@ -33,13 +34,15 @@ impl Refresher {
             let kept = first.leaderless_for().and_then(|_| self.kept_verdict(name));
             kept.or_else(|| first.upstream(name))
         } else {
-            return own;
+            own.clone()
         };
         let paused = own.is_some_and(|record| record.paused);
         let breaker = breaker.unwrap_or_default();
-        (paused || breaker.probe_at_ms != 0).then(|| UpstreamRecord {
+        let held_until = self.held_until(name);
+        (paused || breaker.probe_at_ms != 0 || held_until.is_some()).then(|| UpstreamRecord {
             name: name.to_owned(),
             paused,
+            held_until_ms: held_until.unwrap_or(0),
             ..breaker
         })
     }
@@ -56,11 +59,14 @@ impl Refresher {
         if self.replicas.shards() <= 1 {
             return None;
         }
-        let first = self
-            .replicas
-            .replicas()
-            .find(|replica| replica.shard() == 0);
-        first.filter(|first| first.feature_level() >= CLUSTER_BREAKERS_SINCE_LEVEL)
+        self.first_replica()
+            .filter(|first| first.feature_level() >= CLUSTER_BREAKERS_SINCE_LEVEL)
+    }
+
+    /// Returns the replica of shard 0.
+    pub(crate) fn first_replica(&self) -> Option<&Arc<Replica>> {
+        let mut replicas = self.replicas.replicas();
+        replicas.find(|replica| replica.shard() == 0)
     }
 
     /// Replicates a verdict of this node, for the other leaders, the followers and the next leader.

@@ -3,6 +3,7 @@
 //! Entries go by idle time, longest first. Pure LRU would let keys that are read once displace those
 //! that are read regularly, so a short interval between a key's reads lowers its score. An entry that
 //! is read neither less recently nor less often than another never goes before it.
+//! Negative entries go before all values, because anyone can create them by reading.
 
 use holdfast_proto::{timeline::Millis, v1::Origin};
 use holdfast_raft::EntryInfo;
@@ -20,6 +21,8 @@ const REPORT_LAG_MS: Millis = 2_000;
 const PRECISION_BITS: u32 = 5;
 /// The ranks of one tier.
 const TIER_RANKS: usize = 64 << PRECISION_BITS;
+/// The tier above those of the protected and the ordinary entries.
+const NEGATIVE_TIER: usize = 2;
 
 /// An entry's place in the eviction order. Higher ranks go first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +41,7 @@ pub(super) struct Cutoff {
 
 impl Rank {
     /// Returns `None` if the entry may not be evicted. `is_protected` entries go after all others.
+    /// Other negative entries go first, whatever `eviction` says.
     pub(super) fn of(
         entry: &EntryInfo,
         eviction: Eviction,
@@ -47,7 +51,9 @@ impl Rank {
         now: Millis,
     ) -> Option<Self> {
         let is_fetched = entry.origin == Origin::Fetched;
+        let goes_first = entry.is_negative && !is_protected;
         match eviction {
+            _ if goes_first => {}
             Eviction::All => {}
             Eviction::Refetchable if is_fetched => {}
             Eviction::Refetchable | Eviction::Never => return None,
@@ -69,8 +75,8 @@ impl Rank {
             }
         };
         let score = score(now.saturating_sub(used_at), interval);
-        let tier = if is_protected { 0 } else { TIER_RANKS };
-        Some(Self(tier + logarithm(score)))
+        let tier = usize::from(!is_protected) + usize::from(goes_first);
+        Some(Self(tier * TIER_RANKS + logarithm(score)))
     }
 }
 
@@ -90,7 +96,7 @@ fn logarithm(score: u64) -> usize {
 
 impl Default for RankHistogram {
     fn default() -> Self {
-        Self(vec![0; 2 * TIER_RANKS])
+        Self(vec![0; (NEGATIVE_TIER + 1) * TIER_RANKS])
     }
 }
 
@@ -101,6 +107,10 @@ impl RankHistogram {
 
     pub(super) fn total_bytes(&self) -> u64 {
         self.0.iter().sum()
+    }
+
+    pub(super) fn negative_bytes(&self) -> u64 {
+        self.0[NEGATIVE_TIER * TIER_RANKS..].iter().sum()
     }
 
     /// Returns the cutoff that selects `bytes`, or everything if there is less.
@@ -153,10 +163,12 @@ mod tests {
         let entry = EntryInfo {
             key: Key::new("k").unwrap(),
             bytes: 100,
+            quota_bytes: 100,
             origin,
             changed: 1,
             changed_at: NOW - 500_000,
             has_failure: false,
+            is_negative: false,
         };
         let access = read.map(|(idle, interval)| Access {
             at: NOW - idle,

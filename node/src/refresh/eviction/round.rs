@@ -1,5 +1,5 @@
 //! One round of eviction over the shards that this node leads. A first pass over the entries finds
-//! the cutoff, and a second evicts those beyond it. A round frees at least a twentieth of what it
+//! the cutoff, and a second evicts those beyond it. A round frees a fixed share of what it
 //! scans if enough is evictable, so its cost per evicted entry does not grow with the cache.
 
 use std::{
@@ -23,12 +23,15 @@ use crate::{
 
 /// The keys per commit. Each one that is not in memory is read from disk while other writes wait.
 const KEYS_PER_COMMIT: usize = 256;
+/// A round spares all values if negative entries make up this fraction of what it has to free.
+const NEGATIVE_SHARE: u64 = 4;
 
 pub(super) struct EvictionRound<'a> {
     refresher: &'a Refresher,
     rules: &'a Rules,
     limit: Limit,
-    prefix: Bytes,
+    /// Disjoint prefixes that cover the limit's keys.
+    prefixes: Vec<Bytes>,
     warm: HashSet<&'a Key>,
     shards: Vec<LedShard<'a>>,
 }
@@ -48,9 +51,9 @@ impl<'a> EvictionRound<'a> {
         limit: Limit,
         led: &[&'a Arc<Replica>],
     ) -> Self {
-        let policy = match limit {
-            Limit::Disk => None,
-            Limit::Policy(index) => rules.policies().nth(index),
+        let prefixes = match limit {
+            Limit::Disk => vec![Bytes::new()],
+            Limit::Policy(index) => rules.policy_set().stored_prefixes(index),
         };
         let shard = |&replica: &&'a Arc<Replica>| {
             let upstreams = rules.policies().map(|policy| &*policy.upstream);
@@ -66,37 +69,43 @@ impl<'a> EvictionRound<'a> {
             refresher,
             rules,
             limit,
-            prefix: policy.map_or_else(Bytes::new, |policy| policy.pattern.literal_prefix().into()),
+            prefixes,
             warm: rules.policies().flat_map(|policy| &policy.warm).collect(),
             shards: led.iter().map(shard).collect(),
         }
     }
 
-    /// Evicts `bytes`, but leaves `kept_bytes` of evictable entries. Returns false if there were not
-    /// enough.
+    /// Evicts `bytes`, but leaves `kept_bytes` of evictable values. Returns false if there were not
+    /// enough. May evict only negative entries, and leave the rest to another round.
     pub(super) async fn run(&self, bytes: u64, kept_bytes: u64) -> io::Result<bool> {
         let mut histogram = RankHistogram::default();
-        for shard in &self.shards {
+        for (shard, prefix) in self.ranges() {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
-                let page = shard.replica.entry_page(self.prefix.clone(), from).await?;
+                let page = shard.replica.entry_page(prefix.clone(), from).await?;
                 for entry in &page.entries {
                     if let Some(rank) = self.rank(shard, entry) {
-                        histogram.add(rank, entry.bytes);
+                        histogram.add(rank, self.freed_by(entry));
                     }
                 }
                 next = page.next;
             }
         }
-        let available = histogram.total_bytes().saturating_sub(kept_bytes);
-        let mut cutoff = histogram.cutoff(bytes.min(available));
-        for shard in &self.shards {
+        let negative = histogram.negative_bytes();
+        let available = histogram
+            .total_bytes()
+            .saturating_sub(kept_bytes)
+            .max(negative);
+        let spares_values = negative > bytes / NEGATIVE_SHARE;
+        let mut cutoff =
+            histogram.cutoff(bytes.min(if spares_values { negative } else { available }));
+        for (shard, prefix) in self.ranges() {
             let (mut next, mut chosen) = (Some(Bytes::new()), Vec::new());
             while let Some(from) = next.filter(|_| !cutoff.is_reached()) {
-                let page = shard.replica.entry_page(self.prefix.clone(), from).await?;
+                let page = shard.replica.entry_page(prefix.clone(), from).await?;
                 for entry in page.entries {
                     let rank = self.rank(shard, &entry);
-                    if rank.is_some_and(|rank| cutoff.takes(rank, entry.bytes)) {
+                    if rank.is_some_and(|rank| cutoff.takes(rank, self.freed_by(&entry))) {
                         chosen.push(entry);
                     }
                     if chosen.len() == KEYS_PER_COMMIT {
@@ -112,6 +121,23 @@ impl<'a> EvictionRound<'a> {
         Ok(available >= bytes)
     }
 
+    /// Returns each prefix of each shard.
+    fn ranges(&self) -> Vec<(&LedShard<'a>, &Bytes)> {
+        let mut ranges = Vec::new();
+        for shard in &self.shards {
+            ranges.extend(self.prefixes.iter().map(|prefix| (shard, prefix)));
+        }
+        ranges
+    }
+
+    /// Returns the bytes that evicting the entry frees under this round's limit.
+    fn freed_by(&self, entry: &EntryInfo) -> u64 {
+        match self.limit {
+            Limit::Disk => entry.bytes,
+            Limit::Policy(_) => entry.quota_bytes,
+        }
+    }
+
     fn rank(&self, shard: &LedShard<'_>, entry: &EntryInfo) -> Option<Rank> {
         if let Limit::Policy(index) = self.limit
             && self.rules.policy_set().position(&entry.key) != Some(index)
@@ -120,8 +146,8 @@ impl<'a> EvictionRound<'a> {
         }
         let policy: &Policy = self.rules.leased(&entry.key);
         let is_failing = entry.has_failure || shard.failing.contains(&&*policy.upstream);
-        let is_protected =
-            entry.origin == Origin::Fetched && is_failing || self.warm.contains(&entry.key);
+        let is_fetched_value = entry.origin == Origin::Fetched && !entry.is_negative;
+        let is_protected = is_fetched_value && is_failing || self.warm.contains(&entry.key);
         let access = || self.refresher.marks.access(KeyHash::of(&entry.key));
         let eviction = self.rules.policy_set().retention(&entry.key).eviction;
         Rank::of(

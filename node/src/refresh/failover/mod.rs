@@ -3,22 +3,26 @@
 //! Its flights share the queues, limits and backoff of a leader's. Their results go to an in-memory
 //! overlay instead of the log, and so do the circuit breaker's verdicts. An overlay entry hides the
 //! stored one only while the mode lasts and the shard stays at the revision of its fetch, so it never
-//! hides a later write.
+//! hides a later write. When a leader returns, the node hands its results back.
 
+mod handback;
+mod notices;
+mod outdated;
 mod overlay;
 
 use std::{
     collections::{HashMap, HashSet},
     io,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
 use holdfast_proto::{Key, peer::UpstreamRecord, timeline::after};
-use holdfast_raft::{Replica, View, task};
-use parking_lot::Mutex;
+use holdfast_raft::{InMemory, Replica, View, task};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
 
-use self::overlay::Overlay;
+use self::{outdated::OutdatedEntries, overlay::Overlay};
 use super::{
     Failure, Need, Refresher,
     breaker::{BreakerVerdict, open_for},
@@ -33,10 +37,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// By default, the overlay takes the memory limit divided by this.
 const OVERLAY_SHARE: usize = 32;
 
-/// Node-local fetch state for failover mode. It is never replicated.
+/// Node-local fetch state for failover mode.
 #[derive(Default)]
 pub(super) struct FailoverState {
     overlay: Overlay,
+    outdated: RwLock<OutdatedEntries>,
+    /// Whether `outdated` has an outage, so that other reads take no lock.
+    has_outage: AtomicBool,
+    outage_noted: Notify,
     /// This node's circuit breaker verdicts that could not be replicated, by upstream.
     breakers: Mutex<HashMap<String, UpstreamRecord>>,
 }
@@ -58,7 +66,8 @@ impl Refresher {
             return None;
         }
         let view = self.failover.overlay.get(key)?;
-        (view.changed() == replica.applied().revision).then_some(view)
+        (view.changed() == replica.applied().revision)
+            .then(|| self.with_known_changes(replica, key, view))
     }
 
     /// Refreshes a due value into the overlay, in the background. Returns the key's last failure.
@@ -84,6 +93,29 @@ impl Refresher {
         queue.gate.failures.last(key, Some(view))
     }
 
+    /// Refetches a key that its upstream reported as changed into the overlay, if it has an entry.
+    pub(super) fn refetch_into_overlay(
+        self: &Arc<Self>,
+        replica: &Arc<Replica>,
+        key: &Key,
+        policy: &Policy,
+    ) {
+        if matches!(replica.in_memory(key), InMemory::Absent)
+            && self.overlaid(replica, key).is_none()
+        {
+            return;
+        }
+        let request = FlightRequest {
+            key,
+            replica,
+            term: NO_TERM,
+            rank: policy.rank(FetchCause::Requested),
+            need: Need::Newest,
+            due_since: Some(replica.now()),
+        };
+        drop(self.join_queue(&self.queue(&policy.upstream), request));
+    }
+
     /// Returns the entry that a flight of `term` would replace.
     pub(super) async fn entry_to_refresh(
         &self,
@@ -97,7 +129,10 @@ impl Refresher {
         match self.overlaid(replica, key) {
             Some(view) => Ok(Some(view)),
             // With its value, which a revalidation copies into the overlay.
-            None => replica.read(key).await,
+            None => {
+                let stored = replica.read(key).await?;
+                Ok(stored.map(|view| self.with_known_changes(replica, key, view)))
+            }
         }
     }
 
@@ -112,12 +147,18 @@ impl Refresher {
 
     /// Puts an entry into the overlay. Returns false if it is larger than the whole overlay.
     pub(super) fn put_in_overlay(&self, replica: &Replica, key: &Key, view: View) -> bool {
-        let bytes_max = match self.rules.load().policy_set().node.failover.max_bytes {
+        let (overlay, revision) = (&self.failover.overlay, view.changed());
+        let is_kept = overlay.insert(replica.shard(), key, view, self.overlay_bytes_max());
+        // Last, so that an entry that arrives just after its shard's handback gets another.
+        self.note_outage(replica, revision);
+        is_kept
+    }
+
+    fn overlay_bytes_max(&self) -> usize {
+        match self.rules.load().policy_set().node.failover.max_bytes {
             Some(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
             None => self.replicas.memory_budget().limit / OVERLAY_SHARE,
-        };
-        let overlay = &self.failover.overlay;
-        overlay.insert(replica.shard(), key, view, bytes_max)
+        }
     }
 
     /// Returns this node's last verdict on an upstream, if it could not be replicated.
@@ -143,7 +184,7 @@ impl Refresher {
         }
     }
 
-    /// Reports shards that enter or leave the mode, and frees what they leave behind.
+    /// Reports shards that enter or leave the mode.
     pub(super) async fn follow_failover(self: Arc<Self>) {
         let mut active = HashSet::new();
         let mut reconfigured = self.reconfigured.subscribe();
@@ -151,11 +192,15 @@ impl Refresher {
             task::until_next(CHECK_INTERVAL).await;
             reconfigured.mark_unchanged();
             let delay = self.rules.load().policy_set().node.failover.after;
-            let (mut has_left, mut lacks_leader) = (false, false);
+            let mut lacks_leader = false;
             for replica in self.replicas.replicas() {
                 lacks_leader |= replica.watch_leader().borrow().is_none();
                 replica.set_leader_wait(delay);
+                let revision = replica.applied().revision;
                 let (shard, is_active) = (replica.shard(), self.is_failing_over(replica));
+                if is_active {
+                    self.note_outage(replica, revision);
+                }
                 if is_active && active.insert(shard) {
                     tracing::warn!(
                         shard,
@@ -169,17 +214,14 @@ impl Refresher {
                     tracing::info!(shard, "leaving failover mode");
                     self.metrics.failover_active(shard, false);
                     self.reconfigured.send_replace(());
-                    has_left = true;
                 }
             }
-            let FailoverState { overlay, breakers } = &self.failover;
+            let FailoverState {
+                overlay, breakers, ..
+            } = &self.failover;
             let first = self.breaker_replica();
             if active.is_empty() && first.is_none_or(|first| first.leaderless_for().is_none()) {
                 breakers.lock().clear();
-            }
-            // A flight may add an entry just after its shard has left.
-            if has_left || (active.is_empty() && overlay.bytes() > 0) {
-                overlay.retain_shards(|shard| active.contains(&shard));
             }
             self.metrics.failover_overlay_bytes(overlay.bytes());
             if !lacks_leader && active.is_empty() {

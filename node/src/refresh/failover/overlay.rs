@@ -63,6 +63,18 @@ impl Overlay {
         true
     }
 
+    /// Returns a shard's keys in eviction order.
+    pub(super) fn keys_of(&self, shard: ShardId) -> Vec<Key> {
+        let table = self.0.read();
+        let is_own = |key: &&Key| {
+            table
+                .entries
+                .get(*key)
+                .is_some_and(|entry| entry.shard == shard)
+        };
+        table.order.iter().filter(is_own).cloned().collect()
+    }
+
     /// Drops the entries of all other shards, and releases their memory.
     pub(super) fn retain_shards(&self, is_kept: impl Fn(ShardId) -> bool) {
         let mut table = self.0.write();

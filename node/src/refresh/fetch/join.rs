@@ -6,6 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures::FutureExt;
 use holdfast_proto::{Key, Revision};
 use holdfast_raft::{Deadline, Leader, ReadRequirement, Replica};
 use tokio_util::sync::CancellationToken;
@@ -38,6 +39,20 @@ impl Refresher {
     ) -> FetchReport {
         let Some(replica) = self.replicas.of_key(key) else {
             return FetchOutcome::NotLeading.into();
+        };
+        if need == Need::IfDue
+            && self.has_outage()
+            && let Ok(Some(revision)) = deadline
+                .limit(self.hand_back_key(replica, key).boxed())
+                .await
+        {
+            return FetchOutcome::Committed { revision }.into();
+        }
+        // The leader would confirm the stored value without a call.
+        let need = if !self.is_failing_over(replica) && self.awaits_handback(replica, key).await {
+            Need::Newest
+        } else {
+            need
         };
         let called = CancellationToken::new();
         let is_local = || allows_overlay && self.is_failing_over(replica);
@@ -79,6 +94,15 @@ impl Refresher {
         }
     }
 
+    /// Returns whether the report hands over a response from before a change of sources. Unlike a
+    /// stored value, it has no fingerprint for the reader to compare.
+    fn predates_reload(&self, report: &FetchReport) -> bool {
+        matches!(report.outcome, FetchOutcome::Unstored { .. })
+            && report
+                .times
+                .is_some_and(|times| self.rules.load().sources_changed_since(times.answered_at))
+    }
+
     /// Joins the key's flight on this node, or starts it. Cancels `called` once the upstream is called
     /// for it.
     pub(crate) async fn join(
@@ -94,6 +118,7 @@ impl Refresher {
         let queue = self.queue(&policy.upstream);
         // A flight that already exists may have called the upstream before this request.
         let mut is_first = true;
+        let mut may_repeat = true;
         loop {
             // This revision includes every write acknowledged before the request.
             let asked_at = replica.applied().revision;
@@ -105,6 +130,7 @@ impl Refresher {
                     return FetchOutcome::NotLeading.into();
                 }
             };
+            let found = found.map(|view| self.rules.load().judge(key, view, now));
             let live = found.as_ref().filter(|view| view.is_live(now));
             let record = self.upstream_record(replica, &policy.upstream);
             if let Some(outcome) =
@@ -137,6 +163,13 @@ impl Refresher {
                 .limit(question.wait(&mut waiter, asked_at, called))
                 .await
             {
+                // The next flight uses the new rules, so once is enough.
+                Ok(Some(report)) if may_repeat && self.predates_reload(&report) => {
+                    may_repeat = false;
+                    if deadline.limit(waiter.ended()).await.is_err() {
+                        return FetchOutcome::Overloaded.into();
+                    }
+                }
                 Ok(Some(report)) => return report,
                 // The flight ended without an outcome that is valid for this request.
                 Ok(None) => {}
@@ -173,6 +206,8 @@ impl JoinRequest<'_> {
             let is_called = waiter.is_called();
             if let Some(FetchReport { outcome, times }) = waiter.report()
                 && self.need.is_met_by(&outcome, is_called)
+                // The flight chose to send validators before this request joined it.
+                && !(self.need == Need::Newest && waiter.is_conditional())
                 && let Some(outcome) = self.validate(outcome, asked_at).await
             {
                 return Some(FetchReport { outcome, times });

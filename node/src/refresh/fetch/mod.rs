@@ -9,4 +9,4 @@ mod shares;
 mod tags;
 pub(crate) mod waiter;
 
-pub(super) use self::flight::CommitGroups;
+pub(super) use self::flight::{CommitGroups, DIRECTIVES_SINCE_LEVEL};

@@ -79,7 +79,7 @@ pub enum Need {
     IfDue,
     /// Requires a response from the upstream. A call that is already in flight counts.
     Anew,
-    /// Requires a fetch that starts after this request, for an explicit refresh or a change
+    /// Requires a full fetch that starts after this request, for an explicit refresh or a change
     /// notification. Ignores the key's backoff, but not a pause or an open breaker.
     Newest,
 }

@@ -9,6 +9,10 @@ impl Refresher {
         let mut reconfigured = self.reconfigured.subscribe();
         loop {
             self.apply_limits();
+            // A node that was cut off reports its calls, even if it leads no shard now.
+            for queue in self.queues.load_full().values() {
+                self.reserve_calls(queue);
+            }
             if reconfigured.changed().await.is_err() {
                 return;
             }

@@ -29,6 +29,8 @@ struct FetchProgress {
     /// The number of updates so far.
     updates: u32,
     is_called: bool,
+    /// The latest call sent validators.
+    is_conditional: bool,
     report: Option<FetchReport>,
     /// No more updates follow.
     has_ended: bool,
@@ -41,6 +43,11 @@ impl ProgressReporter {
             progress.updates += 1;
             progress.is_called = true;
         });
+    }
+
+    /// Records whether the call that has just started sends validators.
+    pub(crate) fn set_conditional(&self, is_conditional: bool) {
+        self.publish(|progress| progress.is_conditional = is_conditional);
     }
 
     /// Publishes an outcome, which supersedes any earlier one.
@@ -117,6 +124,13 @@ impl FetchWaiter {
         if let Some(progress) = &mut self.progress {
             let _ = progress.wait_for(|progress| progress.has_ended).await;
         }
+    }
+
+    /// Whether the latest call sent validators.
+    pub(crate) fn is_conditional(&self) -> bool {
+        self.progress
+            .as_ref()
+            .is_some_and(|progress| progress.borrow().is_conditional)
     }
 
     /// Whether the upstream has been called.

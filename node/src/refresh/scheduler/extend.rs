@@ -27,13 +27,13 @@ use crate::{
 
 const EXTENDS_SINCE_LEVEL: u32 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-const PAGE_ENTRIES: usize = 512;
+pub(super) const PAGE_ENTRIES: usize = 512;
 /// An entry that changes between the scan and the commit is skipped, so its page is read again.
 const PAGE_ATTEMPTS: usize = 3;
 /// Keeps a scan that finds nothing to do from competing with requests.
-const PAGE_PAUSE: Duration = Duration::from_millis(5);
+pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(5);
 const PREVIOUS_POLICIES_MAX: usize = 8;
 
 /// The policies to apply, and those they replaced.
@@ -83,14 +83,18 @@ impl Refresher {
 
     /// Extends a value whose fetch began before a reload, and may have ended after the scan.
     pub(crate) async fn extend_if_reloaded(&self, replica: &Replica, key: &Key, used: &Rules) {
-        if self.rules.load().hash() == used.hash() || !can_extend(replica) {
+        if self.rules.load().sources_hash() == used.sources_hash() || !can_extend(replica) {
             return;
         }
         let history = PolicyHistory::new(&self.rules.load());
-        if let Ok(Some(view)) = replica.peek(key).await
-            && let Err(error) = self.extend(replica, &[(key.clone(), view)], &history).await
-        {
-            tracing::warn!(%error, "cannot apply the reloaded stale_if_error to a fetched value");
+        let Ok(Some(view)) = replica.peek(key).await else {
+            return;
+        };
+        let entries = [(key.clone(), view)];
+        let extended = self.extend(replica, &entries, &history).await;
+        let invalidated = self.invalidate_other_sources(replica, &entries).await;
+        if let Err(error) = extended.and(invalidated) {
+            tracing::warn!(%error, "cannot apply the reloaded policy to a fetched value");
         }
     }
 
@@ -207,13 +211,7 @@ impl PolicyHistory {
         if !self.previous.is_empty() {
             return vec![Bytes::new()];
         }
-        let fetching = self.current.iter().filter(|policy| policy.has_upstream());
-        let mut prefixes: Vec<Bytes> = fetching
-            .map(|policy| policy.pattern.literal_prefix().into())
-            .collect();
-        prefixes.sort();
-        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
-        prefixes
+        self.current.fetched_prefixes()
     }
 
     /// Returns the window that the current policy grants the entry, if it exceeds the stored one.

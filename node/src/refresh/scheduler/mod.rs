@@ -4,6 +4,7 @@ mod changes;
 mod cursor;
 mod due;
 mod extend;
+mod outdated;
 mod overdue;
 mod wakeups;
 mod warm;

@@ -24,22 +24,24 @@ use notify::{Config, EventKindMask, RecommendedWatcher, RecursiveMode, Watcher a
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{FileStamp, open_below};
+use super::{FileStamp, open_below, open_if_finished, writers::Writers};
 use crate::upstream::FetchFailed;
 
 /// Delay between an event and the scan, since related files change together.
 const DEBOUNCE: Duration = Duration::from_millis(20);
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval while a writer is at work, since no event marks the end of `close_timeout`.
+const UNFINISHED_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of most recently fetched keys that are always tracked. At most twice as many are.
 const KEYS: usize = 10_000;
 /// Maximum number of watched directories. The periodic scan covers the rest.
-const DIRECTORIES_MAX: usize = 1_000;
+pub(super) const DIRECTORIES_MAX: usize = 1_000;
 
 /// The files that an upstream has fetched.
 #[derive(Debug, Default)]
 pub(super) struct TrackedFiles {
     files: Mutex<FileGenerations>,
-    /// Signals a file system event, or a new directory to watch.
+    /// Signals a file system event, a new directory to watch, or an unfinished file.
     hint: Arc<Notify>,
 }
 
@@ -55,8 +57,16 @@ struct FileGenerations {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct TrackedFile {
     path: PathBuf,
-    /// `None` if the file did not exist.
-    stamp: Option<FileStamp>,
+    state: FileState,
+}
+
+/// What an attempt to open a file found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FileState {
+    Absent,
+    /// A writer is at work on it.
+    Unfinished,
+    Finished(FileStamp),
 }
 
 /// The state of one change stream.
@@ -66,10 +76,17 @@ struct ChangeScanner {
     /// `None` if the system could not provide a watcher.
     watcher: Option<RecommendedWatcher>,
     watched: HashSet<PathBuf>,
+    writers: Arc<Writers>,
+    /// The time until the next scan, without an event.
+    interval: Duration,
 }
 
 /// Streams the keys of changed files. A key is reported once until it is fetched again.
-pub(super) fn of(directory: PathBuf, tracked: Arc<TrackedFiles>) -> BoxStream<'static, Key> {
+pub(super) fn of(
+    directory: PathBuf,
+    tracked: Arc<TrackedFiles>,
+    writers: Arc<Writers>,
+) -> BoxStream<'static, Key> {
     // Run the first scan immediately.
     tracked.hint.notify_one();
     let scanner = ChangeScanner {
@@ -77,11 +94,13 @@ pub(super) fn of(directory: PathBuf, tracked: Arc<TrackedFiles>) -> BoxStream<'s
         watcher: watcher(&tracked.hint),
         tracked,
         watched: HashSet::new(),
+        writers,
+        interval: SCAN_INTERVAL,
     };
     let told = stream::unfold(scanner, async |scanner| {
         tokio::select! {
             () = scanner.tracked.hint.notified() => tokio::time::sleep(DEBOUNCE).await,
-            () = tokio::time::sleep(SCAN_INTERVAL) => {}
+            () = tokio::time::sleep(scanner.interval) => {}
         }
         // Fails only on a panic, which reports itself.
         let (changed, scanner) = task::blocking(move || scanner.scan()).await.ok()?;
@@ -105,23 +124,31 @@ fn watcher(hint: &Arc<Notify>) -> Option<RecommendedWatcher> {
         .ok()
 }
 
+impl FileState {
+    /// Returns `None` if opening the file failed for a reason other than its absence.
+    pub(super) fn of<F>(opened: &Result<Option<(F, FileStamp)>, FetchFailed>) -> Option<Self> {
+        match opened {
+            Ok(Some((_, stamp))) => Some(Self::Finished(*stamp)),
+            Ok(None) => Some(Self::Unfinished),
+            Err(FetchFailed::NOT_FOUND) => Some(Self::Absent),
+            Err(_) => None,
+        }
+    }
+}
+
 impl TrackedFiles {
-    /// Tracks a fetched file, unless opening it failed for a reason other than its absence.
-    pub(super) fn remember<F>(
-        &self,
-        key: &Key,
-        path: PathBuf,
-        opened: &Result<(F, FileStamp), FetchFailed>,
-    ) {
-        let Ok(stamp) = as_seen(opened) else {
-            return;
-        };
+    /// Tracks a fetched file.
+    pub(super) fn remember(&self, key: &Key, path: PathBuf, state: FileState) {
         let mut files = self.files.lock();
         if files.watch(&path) {
             self.hint.notify_one();
         }
         files.older.remove(key);
-        files.newer.insert(key.clone(), TrackedFile { path, stamp });
+        let before = files.newer.insert(key.clone(), TrackedFile { path, state });
+        if state == FileState::Unfinished && before.is_none_or(|before| before.state != state) {
+            // The scan then repeats until the writer has finished.
+            self.hint.notify_one();
+        }
         if files.newer.len() >= KEYS {
             files.older = std::mem::take(&mut files.newer);
             files.directories.clear();
@@ -163,18 +190,33 @@ impl ChangeScanner {
     fn scan(mut self) -> (Vec<Key>, Self) {
         let (files, directories) = self.tracked.all();
         self.watch(directories);
-        let mut now: HashMap<&Path, Result<Option<FileStamp>, FetchFailed>> = HashMap::new();
+        self.writers.watch(&self.directory);
+        self.interval = SCAN_INTERVAL;
         let mut changed = Vec::new();
         for (key, seen) in &files {
-            let stamp = now
-                .entry(&seen.path)
-                .or_insert_with(|| as_seen(&open_below(&self.directory, &seen.path)));
-            let is_another = stamp.is_ok_and(|stamp| stamp != seen.stamp);
-            if is_another && self.tracked.forget(key, seen) {
-                changed.push(key.clone());
+            match self.changed_state(seen) {
+                Some(FileState::Unfinished) => self.interval = UNFINISHED_SCAN_INTERVAL,
+                Some(state) if state != seen.state && self.tracked.forget(key, seen) => {
+                    changed.push(key.clone());
+                }
+                _ => {}
             }
         }
         (changed, self)
+    }
+
+    /// Returns the file's present state, or `None` if it is unchanged or cannot be opened. Only a
+    /// changed file is checked for writers, which costs more.
+    fn changed_state(&self, seen: &TrackedFile) -> Option<FileState> {
+        let state = FileState::of(&open_below(&self.directory, &seen.path).map(Some))?;
+        if state == seen.state {
+            return None;
+        }
+        FileState::of(&open_if_finished(
+            &self.directory,
+            &seen.path,
+            &self.writers,
+        ))
     }
 
     /// Registers all watches again, because a path may now lead to a different directory.
@@ -192,16 +234,5 @@ impl ChangeScanner {
             }
         }
         self.watched = directories;
-    }
-}
-
-/// Maps "not found" to `None`, since absence is also a state to track.
-fn as_seen<F>(
-    opened: &Result<(F, FileStamp), FetchFailed>,
-) -> Result<Option<FileStamp>, FetchFailed> {
-    match opened {
-        Ok((_, stamp)) => Ok(Some(*stamp)),
-        Err(FetchFailed::NOT_FOUND) => Ok(None),
-        Err(failed) => Err(*failed),
     }
 }

@@ -7,25 +7,33 @@
 //! open ─► stat ─► read ─► stat again ─► value     (same inode, size and timestamps)
 //! ```
 //! A file replaced by rename is read in either its old or its new version. A file written in place
-//! can look complete while its writer pauses. That partial content is served until the writer
-//! closes the file and `changes` reports it.
+//! can look complete while its writer pauses, so it is neither read nor reported as changed until
+//! the writer closes it.
 
 mod beneath;
 mod changes;
+#[cfg(target_os = "linux")]
+mod open_writes;
+mod writers;
 
-use std::{fs, io::Read as _, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
+use std::{
+    fs, io::Read as _, os::unix::fs::MetadataExt as _, path::Path, sync::Arc, time::Duration,
+};
 
 use futures::{
     future::BoxFuture,
     stream::{self, BoxStream, StreamExt as _},
 };
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
-use holdfast_raft::{Clock, task};
+use holdfast_raft::{Clock, Deadline, task};
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::changes::TrackedFiles;
+use self::{
+    changes::{FileState, TrackedFiles},
+    writers::Writers,
+};
 use super::{
     Bounds, CacheDirectives, ChangeEvent, Content, FetchFailed, FetchParams, Fetched,
     InvalidUpstream, Kind, Parts, Source,
@@ -47,6 +55,9 @@ const CONTENT_TYPES: [(&str, &str); 7] = [
 /// A file can change twice within one tick of the file system's clock and keep its stamp. A file
 /// younger than this therefore gets no validators, so the next fetch reads it again.
 const RECENT_MS: u64 = 2_000;
+const CLOSE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+/// How often a fetch looks whether the writer has finished.
+const WRITER_POLL: Duration = Duration::from_millis(25);
 
 /// The configuration of a file upstream.
 #[derive(Debug, Clone)]
@@ -71,6 +82,7 @@ pub enum InvalidFile {
 struct FileSource {
     spec: FileSpec,
     tracked: Arc<TrackedFiles>,
+    writers: Arc<Writers>,
     /// Bounds this upstream's blocking threads. One that hangs, as on a network mount, keeps its permit.
     threads: Arc<Semaphore>,
     budget: BodyBudget,
@@ -103,9 +115,11 @@ impl Kind for FileSpec {
 
     fn build(&self, parts: Parts<'_>) -> Result<Arc<dyn Source>, InvalidUpstream> {
         beneath::check_support().map_err(InvalidFile::NoOpenat2)?;
+        let close_timeout = self.path.close_timeout.unwrap_or(CLOSE_TIMEOUT_DEFAULT);
         Ok(Arc::new(FileSource {
             spec: self.clone(),
             tracked: Arc::default(),
+            writers: Arc::new(Writers::new(close_timeout, parts.shared.clock.clone())),
             threads: Arc::new(Semaphore::new(parts.limits.max_concurrent)),
             budget: parts.shared.body_budget(),
             workers: parts.shared.workers.clone(),
@@ -115,7 +129,11 @@ impl Kind for FileSpec {
 }
 
 impl FileSource {
-    async fn read(&self, question: &FetchParams<'_>) -> Result<Fetched, FetchFailed> {
+    async fn read(
+        &self,
+        question: &FetchParams<'_>,
+        patience: &Deadline,
+    ) -> Result<Fetched, FetchFailed> {
         let filled = self.spec.path.fill(question.key, question.captures);
         let path = filled.map_err(|reason| {
             tracing::debug!(%reason, "fetch refused");
@@ -123,13 +141,7 @@ impl FileSource {
         })?;
         let content_type = self.content_type(&path);
         let asked_for = format!("{} {content_type}", path.display());
-        let directory = self.spec.path.directory().to_owned();
-        let opened = {
-            let path = path.clone();
-            self.off_thread(move || open_below(&directory, &path)).await
-        };
-        self.tracked.remember(question.key, path, &opened);
-        let (file, stamp) = opened?;
+        let (file, stamp) = self.open_finished(question.key, &path, patience).await?;
         let validators = Validators {
             etag: stamp.to_text(),
             last_modified: String::new(),
@@ -144,6 +156,43 @@ impl FileSource {
             said: CacheDirectives::default(),
             validators: (!self.is_recent(&stamp)).then_some(validators),
         })
+    }
+
+    /// Opens a file once no writer is at work on it. Waits for that until `patience` ends.
+    async fn open_finished(
+        &self,
+        key: &Key,
+        path: &Path,
+        patience: &Deadline,
+    ) -> Result<(fs::File, FileStamp), FetchFailed> {
+        let mut previous = None;
+        loop {
+            let (directory, below) = (self.spec.path.directory().to_owned(), path.to_owned());
+            let writers = self.writers.clone();
+            let opened = self
+                .off_thread(move || open_if_finished(&directory, &below, &writers))
+                .await;
+            if let Some(state) = FileState::of(&opened) {
+                self.tracked.remember(key, path.to_owned(), state);
+            }
+            match opened? {
+                // A truncation is visible before its event, so an empty file gets a second look.
+                Some((_, stamp))
+                    if stamp.bytes == 0
+                        && previous != Some(stamp)
+                        && patience.left() > WRITER_POLL =>
+                {
+                    previous = Some(stamp)
+                }
+                Some(finished) => return Ok(finished),
+                None if patience.left() > WRITER_POLL => previous = None,
+                None => {
+                    let cause = "the file is still open for writing; replace files by rename, or lower `close_timeout`";
+                    return Err(FetchFailed::from(FailureClass::Incomplete).because(cause));
+                }
+            }
+            tokio::time::sleep(WRITER_POLL).await;
+        }
     }
 
     async fn value(
@@ -182,8 +231,7 @@ impl FileSource {
     }
 
     fn is_recent(&self, stamp: &FileStamp) -> bool {
-        let modified_ms = u64::try_from(stamp.modified_ns / 1_000_000).unwrap_or(0);
-        self.clock.wall_ms() < modified_ms.saturating_add(RECENT_MS)
+        self.clock.wall_ms() < stamp.modified_ms().saturating_add(RECENT_MS)
     }
 
     async fn off_thread<T: Send + 'static>(
@@ -208,16 +256,18 @@ impl Source for FileSource {
     ) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
         Box::pin(async move {
             let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
-            let fetched = deadline.limit(self.read(&question)).await;
+            // Leave time to read the file after waiting for its writer.
+            let patience = self.clock.deadline(self.spec.bounds.fetch_timeout / 2);
+            let fetched = deadline.limit(self.read(&question, &patience)).await;
             fetched.unwrap_or(Err(FailureClass::Timeout.into()))
         })
     }
 
     fn changes(&self) -> Option<BoxStream<'static, Key>> {
         let directory = self.spec.path.directory().to_owned();
-        let tracked = self.tracked.clone();
+        let (tracked, writers) = (self.tracked.clone(), self.writers.clone());
         // The watcher starts when the stream is first polled.
-        let changes = stream::once(async move { changes::of(directory, tracked) });
+        let changes = stream::once(async move { changes::of(directory, tracked, writers) });
         Some(changes.flatten().boxed())
     }
 
@@ -243,6 +293,10 @@ impl FileStamp {
         })
     }
 
+    fn modified_ms(self) -> u64 {
+        u64::try_from(self.modified_ns / 1_000_000).unwrap_or(0)
+    }
+
     fn to_text(self) -> String {
         format!(
             "{:x}-{:x}-{:x}-{:x}",
@@ -261,6 +315,24 @@ fn open_below(directory: &Path, path: &Path) -> Result<(fs::File, FileStamp), Fe
     let file = fs::File::from(opened.map_err(failed)?);
     let stamp = FileStamp::of(&file)?;
     Ok((file, stamp))
+}
+
+/// Opens like [`open_below`], but returns `None` while a writer is at work on the file.
+fn open_if_finished(
+    directory: &Path,
+    path: &Path,
+    writers: &Writers,
+) -> Result<Option<(fs::File, FileStamp)>, FetchFailed> {
+    let full = directory.join(path);
+    let opened = open_below(directory, path);
+    if let (Err(FetchFailed::NOT_FOUND), Some(parent)) = (&opened, full.parent()) {
+        // The file may be created in place later.
+        writers.watch(parent);
+    }
+    let (file, stamp) = opened?;
+    // If the stamp has changed, the writer closed the file only after it was taken.
+    let is_unfinished = writers.is_unfinished(&full, &stamp) || FileStamp::of(&file)? != stamp;
+    Ok((!is_unfinished).then_some((file, stamp)))
 }
 
 fn read_whole(file: fs::File, stamp: FileStamp) -> Result<Vec<u8>, FetchFailed> {

@@ -5,10 +5,11 @@
 //!                   └─► a new one, if there is none, it has closed, or it is a minute old
 //! ```
 //! The age limit picks up DNS changes. Concurrent calls share one dial, and a connection that left
-//! a call without a response is not reused. No keepalive pings are sent, because gRPC servers treat
-//! them as abuse and disconnect.
+//! a call without a response is not reused, unless it only refused that stream. No keepalive pings
+//! are sent, because gRPC servers treat them as abuse and disconnect.
 
 use std::{
+    error::Error,
     fmt,
     sync::Arc,
     task::{Context, Poll},
@@ -19,6 +20,7 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, Shared},
 };
+use h2::Reason;
 use holdfast_raft::{Clock, task};
 use http::{Request, Response, Uri};
 use hyper::{body::Incoming, client::conn::http2::SendRequest};
@@ -68,6 +70,35 @@ pub(super) struct ConnectionLease<'l> {
     pub(super) dialled_at: Duration,
     /// Set until a response arrives: a cancelled call may be the only sign of a dead connection.
     pub(super) is_dead: bool,
+}
+
+/// Why a call never reached the loader's code (RFC 9113 §8.7).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unprocessed {
+    /// The connection is still usable.
+    StreamRefused,
+    /// The server is retiring the connection, as it does at its maximum connection age.
+    ConnectionClosing,
+}
+
+impl Unprocessed {
+    /// Returns `None` if the loader may have seen the call that failed with `error`.
+    pub(super) fn of(error: &(dyn Error + 'static)) -> Option<Self> {
+        let mut chain = std::iter::successors(Some(error), |&error| error.source());
+        chain.find_map(|error| {
+            if let Some(error) = error.downcast_ref::<hyper::Error>() {
+                // hyper reports a call that was still waiting for a free stream as a user error.
+                let is_unsent = error.is_canceled() || error.is_closed() || error.is_user();
+                return is_unsent.then_some(Self::ConnectionClosing);
+            }
+            let error = error.downcast_ref::<h2::Error>()?;
+            match error.reason()? {
+                Reason::REFUSED_STREAM => Some(Self::StreamRefused),
+                Reason::NO_ERROR if error.is_go_away() => Some(Self::ConnectionClosing),
+                _ => None,
+            }
+        })
+    }
 }
 
 impl LoaderLink {
@@ -169,7 +200,10 @@ impl Connection {
     async fn open(
         io: Either<tokio::net::TcpStream, tokio_rustls::client::TlsStream<tokio::net::TcpStream>>,
     ) -> hyper::Result<Self> {
-        let (sender, connection) = http2_builder().handshake(TokioIo::new(io)).await?;
+        let mut builder = http2_builder();
+        // A server refuses streams beyond its limit, which is unknown until its settings arrive.
+        builder.initial_max_send_streams(1_usize);
+        let (sender, connection) = builder.handshake(TokioIo::new(io)).await?;
         // Not in the span of the call that happened to dial: the connection outlives it.
         let driver = tokio::spawn(async move { _ = connection.await });
         Ok(Self {

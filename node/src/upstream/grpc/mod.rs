@@ -10,6 +10,8 @@
 
 mod link;
 mod request;
+#[cfg(test)]
+mod transport_tests;
 
 use std::{
     error::Error as _,
@@ -19,6 +21,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use futures::{
@@ -35,12 +38,14 @@ use http::{
     header::{self, HeaderMap, HeaderName, HeaderValue},
     uri::Scheme,
 };
-use tonic::{Code, Extensions, Request, Response, Status, metadata::MetadataMap};
+use tonic::{
+    Code, Extensions, Request, Response, Status, codec::CompressionEncoding, metadata::MetadataMap,
+};
 use url::{Position, Url};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
-    link::{Connection, LoaderLink},
+    link::{Connection, LoaderLink, Unprocessed},
     request::KeyRequest,
 };
 use super::{
@@ -58,6 +63,10 @@ use super::{
 const OVERHEAD_BYTES: u64 = 256 << 10;
 /// How long to load keys singly after LoadBatch was unimplemented. An upgrade may add it.
 const WITHOUT_BATCHES_FOR_MS: Millis = 60_000;
+/// Maximum number of times that one call is repeated.
+const RETRIES_MAX: u32 = 16;
+/// The first retry is immediate, and each further one waits this much longer.
+const RETRY_STEP: Duration = Duration::from_millis(5);
 
 /// The configuration of a gRPC upstream.
 #[derive(Debug, Clone)]
@@ -280,8 +289,8 @@ impl Loader {
         }
     }
 
-    /// Makes one call. If a reused connection closes without a response, retries on a new one:
-    /// loaders restart, and loading has no side effects.
+    /// Makes one call. Repeats it if the loader never saw it (gRFC A6), or if a reused connection
+    /// closes without a response: loaders restart, and loading has no side effects.
     async fn call<Q: Clone, A>(
         &self,
         question: Q,
@@ -290,9 +299,11 @@ impl Loader {
     ) -> Result<A, CallError> {
         let _call = self.calls.acquire().await;
         let began_at = self.clock.monotonic();
+        let mut retries = 0;
         loop {
             let mut lease = self.link.checkout().await.map_err(CallError::Transport)?;
             let client = Client::with_origin(lease.connection.clone(), self.url.0.clone())
+                .accept_compressed(CompressionEncoding::Gzip)
                 .max_decoding_message_size(self.message_bytes_max());
             let answered = method(client, context.request(question.clone())).await;
             match answered {
@@ -304,7 +315,10 @@ impl Loader {
                         cause,
                         "a call ended without a response"
                     );
-                    if lease.dialled_at >= began_at {
+                    let unprocessed = Unprocessed::of(&status);
+                    lease.is_dead = unprocessed != Some(Unprocessed::StreamRefused);
+                    let is_repeatable = unprocessed.is_some() || lease.dialled_at < began_at;
+                    if !is_repeatable || retries == RETRIES_MAX || context.deadline.has_passed() {
                         return Err(CallError::Transport(cause));
                     }
                 }
@@ -315,9 +329,12 @@ impl Loader {
                     }
                     return answered
                         .map(Response::into_inner)
-                        .map_err(CallError::Status);
+                        .map_err(|status| CallError::Status(unify_too_large(status)));
                 }
             }
+            drop(lease);
+            tokio::time::sleep(RETRY_STEP * retries).await;
+            retries += 1;
         }
     }
 
@@ -349,6 +366,20 @@ impl CallContext {
         let mut request = Request::from_parts(metadata, Extensions::new(), question);
         request.set_timeout(self.deadline.left());
         request
+    }
+}
+
+/// Gives a message that exceeds the limit after decompression the code of any other oversized one.
+/// tonic's own code for it is the one with which a loader asks for fewer calls.
+fn unify_too_large(status: Status) -> Status {
+    if status.code() == Code::ResourceExhausted
+        && status
+            .message()
+            .starts_with("Error decompressing: size limit")
+    {
+        Status::out_of_range(status.message())
+    } else {
+        status
     }
 }
 

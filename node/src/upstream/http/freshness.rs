@@ -1,12 +1,16 @@
-//! Parses `Cache-Control`, `Age`, `Expires` and validators as a shared cache (RFC 9111, RFC 5861).
+//! Parses `Cache-Control`, `Age`, `Date`, `Expires`, `Vary` and validators as a shared cache
+//! (RFC 9111, RFC 5861).
 //!
 //! Invalid input never extends a lifetime: an unparsable lifetime is zero (RFC 9111 §4.2.1).
 //! `private` is ignored, because the value goes only to the application that requested it.
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use holdfast_proto::peer::{self, Directives, Validators};
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use holdfast_proto::peer::{self, Directives, RedirectLimit, Validators};
+use http::{
+    StatusCode,
+    header::{self, HeaderMap, HeaderName, HeaderValue},
+};
 
 use crate::upstream::{
     CacheDirectives,
@@ -18,18 +22,34 @@ const SECONDS_MAX: u64 = 1 << 31;
 /// Longer validators are ignored, because they are stored with each entry.
 const VALIDATOR_BYTES_MAX: usize = 256;
 
+/// When a request was sent and its response arrived, on this node's wall clock.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ExchangeTimes {
+    pub(crate) requested_ms: u64,
+    pub(crate) received_ms: u64,
+}
+
 /// Returns the response's caching instructions, before any policy is applied.
-pub(crate) fn parse(headers: &HeaderMap) -> CacheDirectives {
+/// The age is that of the `Age` header. The caller counts `Date`, since a 304 may inherit its lifetime.
+pub(crate) fn parse(headers: &HeaderMap, times: ExchangeTimes) -> CacheDirectives {
     CacheDirectives {
         age: age(headers),
         no_store: CacheControl::of(headers).no_store,
-        ..interpret(&cache_directives(headers), ExplicitSettings::default())
+        ..interpret(
+            &cache_directives(headers, times),
+            ExplicitSettings::default(),
+        )
     }
 }
 
 /// Parses the headers that are stored with a value, so that a 304 can update them one by one.
-pub(super) fn cache_directives(headers: &HeaderMap) -> Directives {
-    let control = CacheControl::of(headers);
+pub(super) fn cache_directives(headers: &HeaderMap, times: ExchangeTimes) -> Directives {
+    let mut control = CacheControl::of(headers);
+    // `Vary: *` matches no later request, so every reuse needs validation (RFC 9111 §4.1).
+    control.no_cache |= varies_on_everything(headers);
+    let has_control = control.no_cache || headers.contains_key(header::CACHE_CONTROL);
+    // A response without `Date` is dated when it arrives (RFC 9110 §6.6.1).
+    let date = headers.get(header::DATE).and_then(date_ms);
     let max_age = if control.no_cache {
         Some(Duration::ZERO)
     } else {
@@ -43,15 +63,32 @@ pub(super) fn cache_directives(headers: &HeaderMap) -> Directives {
         has_s_maxage: control.shared_max_age.is_some(),
     };
     Directives {
-        cache_control: headers
-            .contains_key(header::CACHE_CONTROL)
-            .then_some(cache_control),
+        cache_control: has_control.then_some(cache_control),
         // An invalid date is in the past (RFC 9111 §5.3).
         expires_ms: headers
             .get(header::EXPIRES)
             .map(|expires| date_ms(expires).unwrap_or(0)),
-        date_ms: headers.get(header::DATE).and_then(date_ms),
-        ends_in_ms: None,
+        date_ms: Some(date.unwrap_or(times.received_ms)),
+        ..Directives::default()
+    }
+}
+
+/// Narrows `limit` to the freshness of one more redirect. A permanent one without a lifetime does
+/// not expire (RFC 9110 §15.4.2).
+pub(super) fn add_redirect(limit: &mut RedirectLimit, status: StatusCode, said: &CacheDirectives) {
+    let lifetime = if said.no_store {
+        Some(Duration::ZERO)
+    } else {
+        said.lifetime
+    };
+    if let Some(lifetime) = lifetime {
+        let fresh_ms = millis(lifetime.saturating_sub(said.age));
+        limit.fresh_ms = Some(limit.fresh_ms.map_or(fresh_ms, |least| least.min(fresh_ms)));
+    } else if !matches!(
+        status,
+        StatusCode::MOVED_PERMANENTLY | StatusCode::PERMANENT_REDIRECT
+    ) {
+        limit.is_limited_by_ttl = true;
     }
 }
 
@@ -86,8 +123,17 @@ pub(super) fn make_conditional(known: &Validators, headers: &mut HeaderMap) {
     }
 }
 
-pub(super) fn is_conditional(headers: &HeaderMap) -> bool {
-    headers.contains_key(header::IF_NONE_MATCH) || headers.contains_key(header::IF_MODIFIED_SINCE)
+/// Returns whether a 304 is about the stored response (RFC 9111 §4.3.4). Tags are compared weakly,
+/// because a server that compresses weakens the tag of a 200 but not that of a 304.
+pub(super) fn confirms(known: &Validators, not_modified: &HeaderMap) -> bool {
+    let Some(sent) = validators(not_modified, known.source) else {
+        return true;
+    };
+    if sent.etag.is_empty() {
+        known.last_modified.is_empty() || sent.last_modified == known.last_modified
+    } else {
+        sent.etag.trim_start_matches("W/") == known.etag.trim_start_matches("W/")
+    }
 }
 
 /// The supported directives. If one is repeated, the first wins (RFC 9111 §4.2.1).
@@ -200,6 +246,12 @@ fn age(headers: &HeaderMap) -> Duration {
     first.map_or(Duration::ZERO, |age| delta_seconds(age.trim()))
 }
 
+fn varies_on_everything(headers: &HeaderMap) -> bool {
+    let lines = headers.get_all(header::VARY).into_iter();
+    let mut names = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    names.any(|name| name.trim_ascii() == b"*")
+}
+
 fn date_ms(value: &HeaderValue) -> Option<u64> {
     let date = httpdate::parse_http_date(value.to_str().ok()?.trim()).ok()?;
     date.duration_since(UNIX_EPOCH).ok().map(millis)
@@ -208,6 +260,9 @@ fn date_ms(value: &HeaderValue) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Fri, 31 Dec 1999 23:59:00 GMT.
+    const NOW_MS: u64 = 946_684_740_000;
 
     fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
         let mut headers = HeaderMap::new();
@@ -219,7 +274,11 @@ mod tests {
     }
 
     fn said(pairs: &[(&str, &str)]) -> CacheDirectives {
-        parse(&headers(pairs))
+        let times = ExchangeTimes {
+            requested_ms: NOW_MS,
+            received_ms: NOW_MS,
+        };
+        parse(&headers(pairs), times)
     }
 
     fn control(line: &str) -> CacheDirectives {
@@ -260,8 +319,15 @@ mod tests {
             assert_eq!(said(&[("expires", wrong), date]).lifetime, secs(0));
             assert_eq!(said(&[("expires", wrong)]).lifetime, secs(0));
         }
-        assert_eq!(said(&[past]).lifetime, None);
-        assert_eq!(said(&[past, ("date", "now")]).lifetime, None);
+    }
+
+    #[test]
+    fn expires_without_date_counts_from_receipt() {
+        let past = ("expires", "Fri, 31 Dec 1999 23:00:00 GMT");
+        let future = ("expires", "Fri, 31 Dec 1999 23:59:59 GMT");
+        assert_eq!(said(&[past]).lifetime, secs(0));
+        assert_eq!(said(&[future]).lifetime, secs(59));
+        assert_eq!(said(&[future, ("date", "now")]).lifetime, secs(59));
     }
 
     #[test]

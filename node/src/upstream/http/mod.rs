@@ -22,20 +22,27 @@ mod origin;
 mod pool;
 mod proxy;
 mod redirect;
+mod reported;
 mod request;
 mod spec;
 
 #[cfg(test)]
 mod tests;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    borrow::Cow,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use holdfast_proto::v1::FailureClass;
+use holdfast_proto::{
+    peer::{Directives, RedirectLimit, Validators},
+    v1::FailureClass,
+};
 use holdfast_raft::{Clock, task::request_span};
 use http::{Method, StatusCode};
 use tracing::{Span, field};
@@ -48,6 +55,7 @@ use self::{
     auth::{Auth, Credentials},
     client::{Client, OpenResponse},
     dial::Dialer,
+    freshness::ExchangeTimes,
     headers::HeaderTemplates,
     origin::Origin,
     proxy::Proxy,
@@ -61,10 +69,11 @@ pub use self::{
 };
 pub use super::tls::Tls;
 use super::{
-    Content, FetchFailed, FetchParams, FetchResult, Fetched, Parts, Source,
+    Content, FetchFailed, FetchParams, FetchResult, Fetched, Parts, Source, Value,
     bodies::BodyWorkers,
     body,
     coding::Coding,
+    directives::apparent_age,
     secret::Secrets,
     template::{BodyTemplate, Refused, UrlTemplate},
 };
@@ -73,6 +82,9 @@ use super::{
 const REDIRECTS_MAX: usize = 5;
 /// How long a failed URL is tried last.
 const DOWN_FOR_MS: u64 = 10_000;
+/// Part of the validators' `source`. Version 1 stored those of a redirect's target under the
+/// configured URL, so none of its validators can be trusted.
+const VALIDATORS_VERSION: u32 = 2;
 const REDIRECT_NOT_ALLOWED: &str = "Location is invalid, leaves https, or changes the host or scheme without an entry in `redirects`";
 const BAD_SIGNATURE: &str = "the response's Hawk signature is missing or wrong";
 
@@ -119,12 +131,13 @@ pub enum InvalidHttp {
     Tls(#[from] rustls::Error),
 }
 
-/// The response at the end of a redirect chain, with its body unread.
-struct FinalResponse {
+/// The response to one request of a redirect chain, with its body unread.
+struct Exchange {
     answered: OpenResponse,
     /// The credentials that the request was sent with.
     proof: Option<Credentials>,
     is_conditional: bool,
+    times: ExchangeTimes,
 }
 
 impl Http {
@@ -157,7 +170,9 @@ impl Http {
             select,
             ..
         } = &spec;
-        let settings = format!("{sent:?} {auth:?} {select:?} {pointer:?}");
+        let fail_if = spec.fail_if();
+        let settings =
+            format!("{VALIDATORS_VERSION} {sent:?} {auth:?} {select:?} {pointer:?} {fail_if:?}");
         let auth = auth.as_ref().map(|auth| Auth::new(auth, &spec, parts));
         Ok(Self {
             name: name.to_owned(),
@@ -217,7 +232,7 @@ impl Http {
         let span = request_span();
         span.record("server.address", url.host_str());
         span.record("server.port", url.port_or_known_default().map(i64::from));
-        let mut headers = self
+        let headers = self
             .headers
             .fill(key, captures, question.headers, &self.secrets)
             .map_err(refused)?;
@@ -229,11 +244,9 @@ impl Http {
         // Only GET can be revalidated. For other methods, a matching validator gives 412 instead of
         // 304 (RFC 9110 §13.2.2).
         let source = (method == Method::GET).then(|| self.source(&url));
-        if let Some(known) = known.filter(|known| Some(known.source) == source) {
-            freshness::make_conditional(known, &mut headers);
-        }
         // The source hash is stored, so secrets go into the URL only after it is computed.
-        if template.secrets().next().is_some() {
+        let has_secret = template.secrets().next().is_some();
+        if has_secret {
             url = template
                 .fill_with(key, captures, Some(&self.secrets))
                 .map_err(refused)?;
@@ -244,7 +257,7 @@ impl Http {
             headers,
             body,
         };
-        self.follow(request, source).await
+        self.follow(request, source, known, has_secret).await
     }
 
     /// Hashes everything that determines the value. Validators obtained under another hash are not
@@ -256,29 +269,39 @@ impl Http {
     /// Sends the request and follows redirects. Once a chain leaves the configured origin, it never
     /// gets the configured headers back: a third party must not choose the path of a request that
     /// carries the upstream's credentials.
-    async fn follow(&self, mut request: OriginRequest, source: Option<u64>) -> FetchResult {
+    ///
+    /// `known` goes only to the URL that sent it (RFC 9110 §8.8.1).
+    async fn follow(
+        &self,
+        mut request: OriginRequest,
+        mut source: Option<u64>,
+        known: Option<&Validators>,
+        url_has_secret: bool,
+    ) -> FetchResult {
+        let mut limit = RedirectLimit::default();
         let configured = request.url.clone();
         let (mut policy, mut is_at_home) = (AddressPolicy::Configured, true);
         for _ in 0..=REDIRECTS_MAX {
             let auth = self.auth.as_ref().filter(|_| is_at_home);
-            let (answered, proof) =
-                Box::pin(self.send_authorized(&mut request, &policy, auth)).await?;
-            let (response, connection) = &answered;
+            let known = known.filter(|known| Some(known.source) == source);
+            let exchange = Box::pin(self.exchange(&request, &policy, auth, known)).await?;
+            let (response, connection) = &exchange.answered;
             let status = response.status();
             if !response::is_redirect(status) {
                 let code = i64::from(status.as_u16());
                 request_span().record("http.response.status_code", code);
-                let last = FinalResponse {
-                    answered,
-                    proof,
-                    is_conditional: freshness::is_conditional(&request.headers),
-                };
-                return Box::pin(self.read_value(last, source)).await;
+                return Box::pin(self.read_value(exchange, source, limit)).await;
             }
             // A redirect's target is not covered by the signature.
             if self.auth.as_ref().is_some_and(Auth::wants_signed) {
                 return Err(bad_redirect("`hawk.verify` allows no redirects"));
             }
+            let mut said = freshness::parse(response.headers(), exchange.times);
+            let received = freshness::cache_directives(response.headers(), exchange.times);
+            said.age = said
+                .age
+                .max(apparent_age(&received, exchange.times.requested_ms));
+            freshness::add_redirect(&mut limit, status, &said);
             let hosts = &self.spec.redirects;
             let next = request
                 .redirect_to_virtual_host(response.headers())
@@ -293,13 +316,51 @@ impl Http {
                     home: Origin::of(&configured),
                 };
             }
-            self.client.drain(answered).await;
+            self.client.drain(exchange.answered).await;
             is_at_home &= next.origin() == configured.origin();
+            // The target's query may repeat the secret, which no stored hash may cover.
+            let is_hashable = !url_has_secret || next.query().is_none();
+            source = (source.is_some() && is_hashable).then(|| self.source(&next));
             request = request
                 .redirected(status, next)
                 .ok_or_else(|| bad_redirect("it would send the request body to another origin"))?;
         }
         Err(bad_redirect("too many redirects"))
+    }
+
+    /// Sends one request, conditionally if `known` is set. A 304 that is about another response
+    /// says nothing of the stored one, so the request is then repeated in full.
+    async fn exchange(
+        &self,
+        request: &OriginRequest,
+        policy: &AddressPolicy,
+        auth: Option<&Auth>,
+        mut known: Option<&Validators>,
+    ) -> Result<Exchange, FetchFailed> {
+        loop {
+            let mut sent = request.clone();
+            if let Some(known) = known {
+                freshness::make_conditional(known, &mut sent.headers);
+            }
+            let requested_ms = self.clock.wall_ms();
+            let (answered, proof) = Box::pin(self.send_authorized(&mut sent, policy, auth)).await?;
+            let times = ExchangeTimes {
+                requested_ms,
+                received_ms: self.clock.wall_ms(),
+            };
+            let is_about_another = answered.0.status() == StatusCode::NOT_MODIFIED
+                && known.is_some_and(|known| !freshness::confirms(known, answered.0.headers()));
+            if !is_about_another {
+                return Ok(Exchange {
+                    answered,
+                    proof,
+                    is_conditional: known.is_some(),
+                    times,
+                });
+            }
+            self.client.drain(answered).await;
+            known = None;
+        }
     }
 
     /// Sends one request. If the origin rejects its credentials, retries once with new ones.
@@ -337,18 +398,27 @@ impl Http {
     }
 
     /// Validates the response, reads its body and extracts the value.
-    async fn read_value(&self, last: FinalResponse, source: Option<u64>) -> FetchResult {
-        let FinalResponse {
+    async fn read_value(
+        &self,
+        last: Exchange,
+        source: Option<u64>,
+        limit: RedirectLimit,
+    ) -> FetchResult {
+        let Exchange {
             answered: (response, connection),
             proof,
             is_conditional,
+            times,
         } = last;
         let check = || {
             let checked = proof.map_or(Ok(None), |proof| proof.check(response.headers()));
             checked.map_err(|class| failure(class, BAD_SIGNATURE))
         };
-        let said = freshness::parse(response.headers());
-        let directives = Some(freshness::cache_directives(response.headers()));
+        let said = freshness::parse(response.headers(), times);
+        let directives = Some(Directives {
+            redirect_limit: Some(limit),
+            ..freshness::cache_directives(response.headers(), times)
+        });
         let validators =
             source.and_then(|source| freshness::validators(response.headers(), source));
         let fetched = |content| Fetched {
@@ -361,7 +431,7 @@ impl Http {
             self.client.drain((response, connection)).await;
             return Ok((fetched(Content::Unchanged), directives));
         }
-        let body_info = match response::check_head(&response, &self.spec) {
+        let body_info = match response::check_head(&response, &self.spec, &self.clock) {
             Ok(body_info) => body_info,
             Err(failed) => {
                 self.client.drain((response, connection)).await;
@@ -405,27 +475,34 @@ impl Http {
             }
         }
         let spec = self.spec.clone();
-        let work = move || {
+        let work = move || -> Result<Value, (FailureClass, Cow<'static, str>)> {
             let _held = held;
             let body = coding
                 .decode(body, bytes_max)
                 .map_err(|class| match class {
-                    FailureClass::TooLarge => {
-                        (class, "the decompressed body exceeds max_body_bytes")
-                    }
-                    _ => (class, "the compressed body is truncated or corrupt"),
+                    FailureClass::TooLarge => (
+                        class,
+                        Cow::from("the decompressed body exceeds max_body_bytes"),
+                    ),
+                    _ => (
+                        class,
+                        Cow::from("the compressed body is truncated or corrupt"),
+                    ),
                 })?;
             if let Some(signed) = signed {
                 signed
                     .check(&body)
-                    .map_err(|class| (class, BAD_SIGNATURE))?;
+                    .map_err(|class| (class, Cow::from(BAD_SIGNATURE)))?;
             }
             // JSON is often served with another content type, or none.
             if is_close_delimited && !is_json && body::is_truncated_json(&body) {
                 return Err((
                     FailureClass::Incomplete,
-                    "the connection closed in the middle of a JSON body",
+                    "the connection closed in the middle of a JSON body".into(),
                 ));
+            }
+            if let Some(cause) = reported::error(&spec, &body) {
+                return Err((FailureClass::Malformed, cause.into()));
             }
             let value = match &spec.pointer {
                 Some(pointer) => body::value_at(pointer, body, &spec.select),
@@ -433,9 +510,12 @@ impl Http {
             };
             value.map_err(|class| match class {
                 FailureClass::MissingField => {
-                    (class, "a field in `pointer` or `select` is missing")
+                    (class, "a field in `pointer` or `select` is missing".into())
                 }
-                _ => (class, "the body is truncated or not the expected JSON"),
+                _ => (
+                    class,
+                    "the body is truncated or not the expected JSON".into(),
+                ),
             })
         };
         match self.workers.run(work_bytes, work).await {

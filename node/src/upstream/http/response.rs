@@ -1,8 +1,9 @@
 //! Checks a response head: status, framing, content coding and `Retry-After`.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use holdfast_proto::{limits::CONTENT_TYPE_BYTES_MAX, v1::FailureClass};
+use holdfast_proto::{limits::CONTENT_TYPE_BYTES_MAX, timeline::Millis, v1::FailureClass};
+use holdfast_raft::Clock;
 use http::{
     Response, StatusCode, Version,
     header::{self, HeaderMap},
@@ -27,10 +28,12 @@ pub(super) struct BodyInfo {
 pub(super) fn check_head<B: http_body::Body>(
     response: &Response<B>,
     spec: &HttpSpec,
+    clock: &Clock,
 ) -> Result<BodyInfo, FetchFailed> {
     let (status, headers) = (response.status(), response.headers());
     if !spec.accept_status.contains(&status) {
-        let failed = FetchFailed::from_status(status.as_u16().into(), retry_after(status, headers));
+        let delay = retry_after(status, headers, clock.wall_ms());
+        let failed = FetchFailed::from_status(status.as_u16().into(), delay);
         if spec.proxy().is_some() {
             // A proxy's own errors look like the origin's: tinyproxy rejects a password with 401.
             let cause =
@@ -93,11 +96,15 @@ fn is_framed(version: Version, headers: &HeaderMap) -> bool {
 }
 
 /// Parses both forms of `Retry-After` (RFC 9110 §10.2.3). A date is on the origin's clock, so it
-/// counts from the response's `Date` and is ignored without one.
-pub(super) fn retry_after(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
+/// counts from the response's `Date`, and only without one from this node's `wall_ms`.
+pub(super) fn retry_after(
+    status: StatusCode,
+    headers: &HeaderMap,
+    wall_ms: Millis,
+) -> Option<Duration> {
     if !matches!(
         status,
-        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+        StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
     ) {
         return None;
     }
@@ -107,8 +114,11 @@ pub(super) fn retry_after(status: StatusCode, headers: &HeaderMap) -> Option<Dur
         text.parse().map_or(RETRY_AFTER_MAX, Duration::from_secs)
     } else {
         let until = httpdate::parse_http_date(text).ok()?;
-        let now = headers.get(header::DATE)?.to_str().ok()?;
-        let now = httpdate::parse_http_date(now.trim()).ok()?;
+        let date = headers
+            .get(header::DATE)
+            .and_then(|date| date.to_str().ok());
+        let date = date.and_then(|date| httpdate::parse_http_date(date.trim()).ok());
+        let now = date.unwrap_or(UNIX_EPOCH + Duration::from_millis(wall_ms));
         until.duration_since(now).unwrap_or_default()
     };
     Some(asked.min(RETRY_AFTER_MAX))
@@ -146,7 +156,12 @@ mod tests {
         let asked = |value: &str, date: Option<&str>| {
             let mut pairs = vec![("retry-after", value)];
             pairs.extend(date.map(|date| ("date", date)));
-            retry_after(StatusCode::SERVICE_UNAVAILABLE, &headers(&pairs))
+            // Ten seconds before the year 2000.
+            retry_after(
+                StatusCode::SERVICE_UNAVAILABLE,
+                &headers(&pairs),
+                946_684_790_000,
+            )
         };
         assert_eq!(asked("120", None), Some(Duration::from_secs(120)));
         assert_eq!(
@@ -163,10 +178,15 @@ mod tests {
         assert_eq!(until("Fri, 31 Dec 1999 23:00:00 GMT"), Some(0));
         assert_eq!(until("Sun, 31 Dec 2000 23:59:59 GMT"), Some(86_400));
         assert_eq!(until("tomorrow"), None);
-        assert_eq!(asked("Fri, 31 Dec 1999 23:59:59 GMT", None), None);
-        assert_eq!(asked("Fri, 31 Dec 1999 23:59:59 GMT", Some("x")), None);
+        for date in [None, Some("x")] {
+            let by_own_clock = asked("Fri, 31 Dec 1999 23:59:59 GMT", date);
+            assert_eq!(by_own_clock, Some(Duration::from_secs(9)));
+        }
         let other = headers(&[("retry-after", "7")]);
-        assert_eq!(retry_after(StatusCode::INTERNAL_SERVER_ERROR, &other), None);
+        assert_eq!(
+            retry_after(StatusCode::INTERNAL_SERVER_ERROR, &other, 0),
+            None
+        );
     }
 
     #[test]

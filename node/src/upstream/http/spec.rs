@@ -83,6 +83,18 @@ impl HttpSpec {
         self
     }
 
+    /// Sets where responses report errors. It is kept in the URLs for the same reason as the proxy.
+    pub(crate) fn with_fail_if(mut self, pointers: Option<&[Pointer]>) -> Self {
+        for url in &mut self.urls {
+            url.fail_if = pointers.map(<[Pointer]>::to_vec);
+        }
+        self
+    }
+
+    pub(crate) fn fail_if(&self) -> Option<&[Pointer]> {
+        self.urls.iter().find_map(|url| url.fail_if.as_deref())
+    }
+
     pub(super) fn proxy(&self) -> Option<&ProxyUrl> {
         self.urls.iter().find_map(|url| url.proxy.as_ref())
     }

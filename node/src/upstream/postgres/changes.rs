@@ -1,4 +1,4 @@
-//! Listens to a NOTIFY channel whose payloads are changed keys.
+//! Listens to the NOTIFY channels whose payloads are changed keys or tags.
 //!
 //! Reconnects with backoff and reports each new subscription, because PostgreSQL does not keep
 //! notifications for a disconnected listener. A transaction pooler accepts LISTEN but delivers
@@ -8,18 +8,19 @@ use std::{future::poll_fn, sync::Arc, time::Duration};
 
 use futures::{Stream, stream};
 use holdfast_postgres::{ConnectError, Connection, drive};
-use holdfast_proto::{InvalidKey, Key};
+use holdfast_proto::{Key, Scope};
 use holdfast_raft::task;
 use parking_lot::Mutex;
-use tokio_postgres::{AsyncMessage, Client};
+use tokio_postgres::{AsyncMessage, Client, Notification};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     connection::Dialer,
     failure::{CallError, Redacted},
     query::quoted,
+    route::Routes,
 };
-use crate::upstream::ChangeEvent;
+use crate::upstream::UpstreamEvent;
 
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -30,16 +31,23 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Why a listener can receive nothing at present, if so.
 pub(super) type ListenProblem = Arc<Mutex<Option<String>>>;
 
-/// The listener of one channel.
+/// The names of an upstream's channels, by what their payloads are.
+#[derive(Debug, Clone)]
+pub(super) struct Channels {
+    pub(super) keys: Option<String>,
+    pub(super) tags: Option<String>,
+}
+
+/// The listener of one upstream.
 pub(super) struct Listener {
     upstream: String,
-    channel: String,
-    dialer: Arc<Dialer>,
+    channels: Channels,
+    routes: Arc<Routes>,
     problem: ListenProblem,
     subscription: Option<Subscription>,
     /// The delay before the next connection attempt; zero for the first.
     pause: Duration,
-    /// The number of payloads that were not valid keys.
+    /// The number of payloads that were not valid keys or tags.
     ignored: u64,
 }
 
@@ -51,17 +59,37 @@ struct Subscription {
     probe: Option<AbortOnDropHandle<()>>,
 }
 
+impl Channels {
+    pub(super) fn names(&self) -> impl Iterator<Item = &String> {
+        self.keys.iter().chain(&self.tags)
+    }
+
+    /// Returns `None` for the probe's channel, and the reason if the payload is invalid.
+    fn event(&self, notification: &Notification) -> Option<Result<UpstreamEvent, String>> {
+        let (channel, payload) = (Some(notification.channel()), notification.payload());
+        if channel == self.keys.as_deref() {
+            let event = Key::new(payload.to_owned()).map(UpstreamEvent::Changed);
+            Some(event.map_err(|error| error.to_string()))
+        } else if channel == self.tags.as_deref() {
+            let event = Scope::tag(payload).map(|_| UpstreamEvent::TagChanged(payload.to_owned()));
+            Some(event.map_err(|error| error.to_string()))
+        } else {
+            None
+        }
+    }
+}
+
 impl Listener {
     pub(super) fn new(
         upstream: String,
-        channel: String,
-        dialer: Arc<Dialer>,
+        channels: Channels,
+        routes: Arc<Routes>,
         problem: ListenProblem,
     ) -> Self {
         Self {
             upstream,
-            channel,
-            dialer,
+            channels,
+            routes,
             problem,
             subscription: None,
             pause: Duration::ZERO,
@@ -70,24 +98,23 @@ impl Listener {
     }
 
     /// Returns an endless stream, which connects when first polled.
-    pub(super) fn events(self) -> impl Stream<Item = ChangeEvent> {
+    pub(super) fn events(self) -> impl Stream<Item = UpstreamEvent> {
         stream::unfold(self, |mut listener| async move {
             let event = listener.next().await;
             Some((event, listener))
         })
     }
 
-    async fn next(&mut self) -> ChangeEvent {
+    async fn next(&mut self) -> UpstreamEvent {
         while let Some(subscription) = &mut self.subscription {
             match poll_fn(|context| subscription.connection.poll_message(context)).await {
                 Some(Ok(AsyncMessage::Notification(notification))) => {
                     subscription.probe = None;
                     *self.problem.lock() = None;
-                    if notification.channel() == self.channel {
-                        match Key::new(notification.payload().to_owned()) {
-                            Ok(key) => return ChangeEvent::Changed(key),
-                            Err(error) => self.ignore(error),
-                        }
+                    match self.channels.event(&notification) {
+                        Some(Ok(event)) => return event,
+                        Some(Err(error)) => self.ignore(notification.channel(), &error),
+                        None => {}
                     }
                 }
                 Some(Ok(_)) => {}
@@ -104,7 +131,8 @@ impl Listener {
             }
         }
         self.reconnect().await;
-        ChangeEvent::Subscribed
+        self.routes.subscribed();
+        UpstreamEvent::Subscribed
     }
 
     async fn reconnect(&mut self) {
@@ -113,8 +141,8 @@ impl Listener {
             self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
             let subscribing = Box::pin(subscribe(
                 &self.upstream,
-                &self.dialer,
-                &self.channel,
+                self.routes.listening(),
+                &self.channels,
                 &self.problem,
             ));
             let subscribed = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribing).await;
@@ -139,15 +167,15 @@ impl Listener {
     }
 
     /// Counts an invalid payload, and logs only when the count doubles.
-    fn ignore(&mut self, error: InvalidKey) {
+    fn ignore(&mut self, channel: &str, error: &str) {
         self.ignored += 1;
         if self.ignored.is_power_of_two() {
             tracing::warn!(
                 upstream = self.upstream,
-                channel = self.channel,
+                channel,
                 ignored = self.ignored,
                 %error,
-                "a change notification contains no key"
+                "a change notification contains no key or tag"
             );
         }
     }
@@ -156,11 +184,13 @@ impl Listener {
 async fn subscribe(
     upstream: &str,
     dialer: &Arc<Dialer>,
-    channel: &str,
+    channels: &Channels,
     problem: &ListenProblem,
 ) -> Result<Subscription, CallError> {
     let (client, mut connection) = dialer.dial().await?;
-    let listen = format!("LISTEN {}; LISTEN {PROBE_CHANNEL}", quoted(channel));
+    let mut names: Vec<String> = channels.names().map(|name| quoted(name)).collect();
+    names.push(PROBE_CHANNEL.to_owned());
+    let listen = format!("LISTEN {}", names.join("; LISTEN "));
     drive(&mut connection, client.batch_execute(&listen)).await?;
     let probe = task::spawn(probe(upstream.to_owned(), dialer.clone(), problem.clone()));
     Ok(Subscription {
@@ -190,6 +220,6 @@ async fn probe(upstream: String, dialer: Arc<Dialer>, problem: ListenProblem) {
     tracing::warn!(
         upstream,
         "a test notification did not arrive, so changes are noticed only after the ttl: LISTEN does not work \
-         through a transaction pooler such as PgBouncer; connect directly or use session pooling"
+         through a transaction pooler such as PgBouncer; set `listen_url` to the primary, or use session pooling"
     );
 }

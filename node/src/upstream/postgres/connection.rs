@@ -1,8 +1,8 @@
-//! Opens connections and cancels abandoned queries, both within the connect timeout.
+//! Opens connections and cancels abandoned queries, both within the connect timeout of each host.
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use holdfast_postgres::{ConnectError, Connection, Connector};
+use holdfast_postgres::{ConnectOptions, Connection, Connector};
 use rustls::sign::CertifiedKey;
 use tokio_postgres::{CancelToken, Client};
 
@@ -21,14 +21,16 @@ impl Dialer {
     /// Certificates in `tls` take precedence over those that the URL names.
     pub(super) fn new(
         spec: &PostgresSpec,
-        password: Option<String>,
+        mut options: ConnectOptions,
+        password: Option<&str>,
         parts: Parts<'_>,
     ) -> Result<Self, rustls::Error> {
         let (tls, bounds) = (&spec.tls, spec.bounds);
-        let mut options = spec.server.0.clone();
         if let Some(password) = password {
             options.session.password(password);
         }
+        let of_url = options.host_timeout.unwrap_or(Duration::MAX);
+        options.host_timeout = Some(of_url.min(bounds.connect_timeout));
         let addresses = if options.is_single_address() {
             1
         } else {
@@ -53,10 +55,8 @@ impl Dialer {
 
     /// Opens a connection, which the caller must drive.
     pub(super) async fn dial(&self) -> Result<(Client, Connection), CallError> {
-        let connecting = Box::pin(self.connector.connect());
-        let connected = tokio::time::timeout(self.connect_timeout, connecting).await;
-        connected
-            .unwrap_or(Err(ConnectError::Timeout))
+        Box::pin(self.connector.connect())
+            .await
             .map_err(CallError::Connect)
     }
 

@@ -99,6 +99,9 @@ fn is_raised(error: &DbError) -> bool {
 }
 
 fn connect_failure(error: &ConnectError) -> String {
+    if matches!(error, ConnectError::NoMatchingHost) {
+        return format!("{error}; with `listen` or `listen_tags`, only the primary matches");
+    }
     let ConnectError::Postgres(error) = error else {
         return error.to_string();
     };

@@ -3,7 +3,7 @@
 //! ```text
 //! fetch_batch ─► parameters ─► sessions ─┬─ version_query: same version ─► unchanged
 //!                                        └─ query ─► one result per key
-//! changes ─► LISTEN ─► keys
+//! changes ─► LISTEN ─► keys and tags
 //! ```
 //! Keys are always bound as parameters, never put into SQL text. Queries are read-only, and a
 //! cancelled call is cancelled on the server too.
@@ -13,6 +13,7 @@ mod connection;
 mod failure;
 mod parameters;
 mod query;
+mod route;
 mod server;
 mod sessions;
 mod statement;
@@ -32,11 +33,11 @@ use http::HeaderMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
-    changes::{ListenProblem, Listener},
-    connection::Dialer,
+    changes::{Channels, ListenProblem, Listener},
     failure::CallError,
     parameters::TextParam,
     query::{KeyResult, Query},
+    route::Routes,
     sessions::{PooledSession, SessionPool},
     transaction::ReadTransaction,
 };
@@ -47,7 +48,7 @@ pub use self::{
 };
 use super::{
     Bounds, CacheDirectives, ChangeEvent, Content, FetchFailed, Fetched, InvalidUpstream, Kind,
-    Limits, Parts, Source,
+    Limits, Parts, Source, UpstreamEvent,
     batches::{BatchKey, BatchSource, Batches},
     secret::Secrets,
     template::{Refused, TextTemplate},
@@ -94,12 +95,13 @@ struct Postgres {
     version_query: Option<Query>,
     /// Hash of the server and queries. It is stored, so their `Debug` output must not change.
     config_hash: u64,
-    listen: Option<String>,
+    channels: Channels,
     listen_problem: ListenProblem,
-    dialer: Arc<Dialer>,
+    routes: Arc<Routes>,
     sessions: Arc<SessionPool>,
     /// Consecutive failed calls.
     failures: AtomicU64,
+    lagging_calls: AtomicU64,
 }
 
 /// The query parameters and versions of one key.
@@ -149,13 +151,11 @@ impl Kind for PostgresSpec {
 
 impl Postgres {
     fn new(spec: &PostgresSpec, parts: Parts<'_>) -> Result<Self, InvalidPostgres> {
-        let password = spec.password.as_ref();
-        let password = password.map(|password| password.fill_password(parts.secrets));
-        let dialer = Arc::new(Dialer::new(spec, password.transpose()?, parts)?);
+        let routes = Arc::new(Routes::new(spec, parts)?);
         let query = |statement: &Statement, shape| Query {
             statement: statement.clone(),
             shape,
-            is_batch: parts.limits.batch.keys > 1,
+            batch: parts.limits.batch,
             bytes_max: spec.bounds.max_body_bytes,
             transaction: ReadTransaction::new(spec.bounds.fetch_timeout),
         };
@@ -166,15 +166,19 @@ impl Postgres {
             query: query(&spec.query, spec.result),
             version_query: spec.version_query.as_ref().map(|of| query(of, Shape::Rows)),
             config_hash: xxh3_64(format!("{settings:?}").as_bytes()),
-            listen: spec.listen.clone(),
+            channels: Channels {
+                keys: spec.listen.clone(),
+                tags: spec.server.listen_tags.clone(),
+            },
             listen_problem: ListenProblem::default(),
             sessions: Arc::new(SessionPool::new(
-                dialer.clone(),
+                routes.clone(),
                 parts.limits.max_concurrent,
                 parts.shared.clock.clone(),
             )),
-            dialer,
+            routes,
             failures: AtomicU64::new(0),
+            lagging_calls: AtomicU64::new(0),
         })
     }
 
@@ -269,6 +273,9 @@ impl BatchSource for Postgres {
                 .map_err(|why| self.failed(&why))?;
             match self.ask(&mut pooled, questions, &mut answers).await {
                 Ok(()) => {
+                    if pooled.may_lag() {
+                        self.lagging_calls.fetch_add(1, Ordering::SeqCst);
+                    }
                     pooled.keep();
                     self.failures.store(0, Ordering::Relaxed);
                     Ok(answers)
@@ -296,10 +303,25 @@ impl BatchSource for Postgres {
     }
 
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
-        let channel = self.listen.clone()?;
-        let (dialer, problem) = (self.dialer.clone(), self.listen_problem.clone());
-        let listener = Listener::new(self.name.clone(), channel, dialer, problem);
+        let events = self.events()?.filter_map(|event| {
+            std::future::ready(match event {
+                UpstreamEvent::Subscribed => Some(ChangeEvent::Subscribed),
+                UpstreamEvent::Changed(key) => Some(ChangeEvent::Changed(key)),
+                UpstreamEvent::TagChanged(_) => None,
+            })
+        });
+        Some(events.boxed())
+    }
+
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        self.channels.names().next()?;
+        let (routes, problem) = (self.routes.clone(), self.listen_problem.clone());
+        let listener = Listener::new(self.name.clone(), self.channels.clone(), routes, problem);
         Some(listener.events().boxed())
+    }
+
+    fn lagging_calls(&self) -> u64 {
+        self.lagging_calls.load(Ordering::SeqCst)
     }
 
     fn notification_problem(&self) -> Option<String> {

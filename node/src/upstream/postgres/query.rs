@@ -18,7 +18,7 @@ use super::{
     statement::Statement,
     transaction::ReadTransaction,
 };
-use crate::upstream::{FetchFailed, Value};
+use crate::upstream::{Batch, FetchFailed, Value};
 
 /// The column of a batch query that identifies each row's key.
 const KEY: &str = "key";
@@ -42,8 +42,8 @@ pub enum Shape {
 pub(super) struct Query {
     pub(super) statement: Statement,
     pub(super) shape: Shape,
-    /// Whether the statement takes an array of keys.
-    pub(super) is_batch: bool,
+    /// Decides whether the statement takes an array of keys. With a size of 1, it may or may not.
+    pub(super) batch: Batch,
     pub(super) bytes_max: u64,
     pub(super) transaction: ReadTransaction,
 }
@@ -61,10 +61,7 @@ impl Query {
     ) -> Result<Vec<KeyResult>, CallError> {
         let sql = match cached_sql.take() {
             Some(sql) => sql,
-            None if self.is_batch => {
-                self.limit_size(&self.batch_sql(&self.describe(client).await?))
-            }
-            None => self.limit_size(&self.single_sql()),
+            None => self.sql(client).await?,
         };
         let sql = cached_sql.insert(sql);
         let mut found = Vec::with_capacity(keys.len());
@@ -94,13 +91,34 @@ impl Query {
         Ok(found)
     }
 
+    /// Returns the SQL to run, in the form that the configuration and the statement call for.
+    async fn sql(&self, client: &Client) -> Result<String, CallError> {
+        let is_required = self.batch.keys > 1;
+        if is_required || (self.batch == Batch::OF_ONE && self.statement.parameters() == 1) {
+            match self.describe(client).await {
+                Ok(columns) => return Ok(self.limit_size(&self.batch_sql(&columns))),
+                Err(CallError::WrongShape(_)) if !is_required => {}
+                // A scalar type, such as `date`, has rejected the empty array.
+                Err(CallError::Query(error)) if !is_required && key_failure(&error).is_some() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(self.limit_size(&self.single_sql()))
+    }
+
+    /// Returns whether `sql`, a result of [`Self::sql`], takes an array of keys.
+    fn takes_array(&self, sql: &str) -> bool {
+        self.batch.keys > 1
+            || (self.batch == Batch::OF_ONE && sql != self.limit_size(&self.single_sql()))
+    }
+
     async fn run(
         &self,
         client: &Client,
         sql: &str,
         keys: &[&[TextParam]],
     ) -> Result<Vec<KeyResult>, Error> {
-        let parameters = if self.is_batch {
+        let parameters = if self.takes_array(sql) {
             vec![TextParam::array(keys.iter().filter_map(|key| key.first()))]
         } else {
             let all = keys.iter().copied().flatten();

@@ -1,13 +1,26 @@
 //! The `url` of a PostgreSQL upstream: a libpq connection URL without a password, and with stricter
 //! TLS defaults than libpq's.
 
-use std::path::PathBuf;
+use std::{fmt, path::PathBuf};
 
 use holdfast_postgres::{ConnectOptions, SslMode, UrlError};
 
 /// Connection options, without the password.
-#[derive(Debug, Clone)]
-pub struct Server(pub(super) ConnectOptions);
+#[derive(Clone)]
+pub struct Server {
+    pub(super) options: ConnectOptions,
+    /// Where to listen, if `options` name a transaction pooler or a standby.
+    pub(super) listen_options: Option<Box<ConnectOptions>>,
+    /// The channel whose payloads are tags that have changed.
+    pub(super) listen_tags: Option<String>,
+}
+
+/// A hash of this output is stored with each version, so it must not change.
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Server").field(&self.options).finish()
+    }
+}
 
 /// Why a PostgreSQL URL is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -59,12 +72,25 @@ impl Server {
             }
             None => SslMode::VerifyFull,
         });
-        Ok(Self(options))
+        Ok(Self {
+            options,
+            listen_options: None,
+            listen_tags: None,
+        })
+    }
+
+    /// Adds the settings `listen_url` and `listen_tags`.
+    pub(crate) fn with_listening(self, server: Option<Self>, listen_tags: Option<String>) -> Self {
+        Self {
+            listen_options: server.map(|server| Box::new(server.options)),
+            listen_tags,
+            ..self
+        }
     }
 
     /// Returns the certificate and key files that the URL names.
     pub(crate) fn files(&self) -> &[PathBuf] {
-        &self.0.tls.files
+        &self.options.tls.files
     }
 }
 
@@ -74,7 +100,7 @@ mod tests {
 
     fn is_encrypted(url: &str, has_tls: bool) -> bool {
         let server = Server::parse(url, has_tls).unwrap_or_else(|error| panic!("{url}: {error}"));
-        server.0.tls.mode == Some(SslMode::VerifyFull)
+        server.options.tls.mode == Some(SslMode::VerifyFull)
     }
 
     #[test]

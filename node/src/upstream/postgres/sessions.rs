@@ -25,13 +25,16 @@ use tokio_postgres::{CancelToken, Client};
 use super::{
     connection::Dialer,
     failure::{CallError, Redacted},
+    route::{RoutedConnection, Routes},
 };
 
 const AGE_MAX: Duration = Duration::from_secs(60);
+/// The age limit of a session that stands in for the primary, which may have returned.
+const FALLBACK_AGE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct SessionPool {
-    dialer: Arc<Dialer>,
+    routes: Arc<Routes>,
     permits: Arc<Semaphore>,
     idle: Mutex<IdleSessions>,
     clock: Clock,
@@ -51,6 +54,7 @@ pub(super) struct Session {
     /// The generated SQL of the two queries. It depends on the schema, so it ends with the session.
     pub(super) query_sql: Option<String>,
     pub(super) version_sql: Option<String>,
+    dialer: Arc<Dialer>,
     /// The task that owns the socket.
     driver: AbortHandle,
     opened_at: Duration,
@@ -73,9 +77,9 @@ struct CancelGuard {
 }
 
 impl SessionPool {
-    pub(super) fn new(dialer: Arc<Dialer>, sessions_max: usize, clock: Clock) -> Self {
+    pub(super) fn new(routes: Arc<Routes>, sessions_max: usize, clock: Clock) -> Self {
         Self {
-            dialer,
+            routes,
             permits: Arc::new(Semaphore::new(sessions_max)),
             idle: Mutex::default(),
             clock,
@@ -95,7 +99,7 @@ impl SessionPool {
                 is_over: false,
                 cancel: session.client.cancel_token(),
                 driver: session.driver.clone(),
-                dialer: self.dialer.clone(),
+                dialer: session.dialer.clone(),
                 permit,
             },
             sessions: self.clone(),
@@ -105,7 +109,11 @@ impl SessionPool {
 
     async fn open(&self) -> Result<Session, CallError> {
         let opened_at = self.clock.monotonic();
-        let (client, connection) = self.dialer.dial().await?;
+        let RoutedConnection {
+            client,
+            connection,
+            dialer,
+        } = Box::pin(self.routes.connect()).await?;
         // The task ends with its client. It has no span, because it outlives the call that opened it.
         let driver = tokio::spawn(async move {
             if let Err(error) = connection.await {
@@ -116,6 +124,7 @@ impl SessionPool {
             client,
             query_sql: None,
             version_sql: None,
+            dialer,
             driver: driver.abort_handle(),
             opened_at,
         })
@@ -124,7 +133,10 @@ impl SessionPool {
     fn take(&self) -> Option<Session> {
         let now = self.clock.monotonic();
         let sessions = &mut self.idle.lock().sessions;
-        sessions.retain(|session| session.is_usable(now));
+        sessions.retain(|session| {
+            let is_recent = now.saturating_sub(session.opened_at) < FALLBACK_AGE_MAX;
+            session.is_usable(now) && (is_recent || !self.routes.may_lag(&session.dialer))
+        });
         sessions.pop()
     }
 
@@ -161,6 +173,11 @@ impl Session {
 }
 
 impl PooledSession {
+    /// Returns whether its server may lack a notified change.
+    pub(super) fn may_lag(&self) -> bool {
+        self.sessions.routes.may_lag(&self.session.dialer)
+    }
+
     /// Returns the session to the pool after a finished call.
     pub(super) fn keep(mut self) {
         self.running.is_over = true;

@@ -20,7 +20,7 @@ use url::Url;
 
 pub(crate) use self::proxy::ProxyUrl;
 pub use self::{body::BodyTemplate, path::PathTemplate};
-use crate::upstream::secret::Secrets;
+use crate::upstream::{Pointer, secret::Secrets};
 
 /// All but RFC 3986's unreserved characters.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
@@ -43,6 +43,8 @@ pub struct UrlTemplate {
     origin: url::Origin,
     /// The forward proxy through which the URL is reached.
     pub(crate) proxy: Option<ProxyUrl>,
+    /// Where the URL's responses report errors. `None` is the default rule.
+    pub(crate) fail_if: Option<Vec<Pointer>>,
 }
 
 /// A header's value or a tag, with placeholders anywhere.
@@ -167,6 +169,7 @@ impl UrlTemplate {
             query,
             origin,
             proxy: None,
+            fail_if: None,
         })
     }
 

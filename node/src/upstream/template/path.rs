@@ -7,6 +7,7 @@ use std::{
     ffi::OsString,
     os::unix::ffi::OsStringExt as _,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use holdfast_proto::input::expand_home;
@@ -21,6 +22,9 @@ pub struct PathTemplate {
     /// The path up to the last `/` before the first placeholder.
     directory: PathBuf,
     below: Vec<Part>,
+    /// How long to wait for a file's writer. It is kept here because a new field of `FileSpec`
+    /// would break programs that build that struct with a literal.
+    pub(crate) close_timeout: Option<Duration>,
 }
 
 impl PathTemplate {
@@ -52,7 +56,11 @@ impl PathTemplate {
             directory.push(before);
             *literal = after.to_owned();
         }
-        Ok(Self { directory, below })
+        Ok(Self {
+            directory,
+            below,
+            close_timeout: None,
+        })
     }
 
     /// Returns the directory that contains every filled path.

@@ -85,12 +85,15 @@ impl NodeMaintenance {
             };
             let shards = opened.replicas().count() as u64;
             let disk = DiskShare::new(usage.limit_bytes, usage.used_permille, shards);
-            let mut is_complete = true;
+            let (mut is_complete, mut bookkeeping_bytes) = (true, 0);
             for replica in opened.replicas() {
+                replica.update_allowance(usage.limit_bytes, shards);
+                bookkeeping_bytes += replica.state().bookkeeping_bytes();
                 is_complete &= matches!(self.sample(replica, disk, &mut states).await, Ok(true));
             }
             if is_complete {
-                self.space.set_density(density(&states, disk));
+                self.space
+                    .set_density(density(&states, disk, bookkeeping_bytes));
             }
             // A compaction needs space before it returns any.
             if !self.space.is_out_of_space() {
@@ -187,7 +190,11 @@ impl NodeMaintenance {
     }
 }
 
-fn density(states: &BTreeMap<ShardId, Tracked>, disk: DiskShare) -> Density {
+fn density(
+    states: &BTreeMap<ShardId, Tracked>,
+    disk: DiskShare,
+    bookkeeping_bytes: u64,
+) -> Density {
     let (mut logical, mut live) = (0.0, 0.0);
     for Tracked { ledger, .. } in states.values() {
         logical += ledger.sample().stored_bytes as f64 + disk.prior_bytes();
@@ -196,6 +203,7 @@ fn density(states: &BTreeMap<ShardId, Tracked>, disk: DiskShare) -> Density {
     Density {
         logical_per_byte: logical / live,
         shards: states.len() as u64,
+        bookkeeping_bytes,
     }
 }
 

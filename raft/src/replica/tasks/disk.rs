@@ -36,6 +36,16 @@ impl DiskStatus {
             (false, false) => Self::HasRoom,
         }
     }
+
+    /// Drops a report of an exceeded quota once its voter is unreachable. The voter cannot report the
+    /// space that eviction frees, and writes would stop waiting before the report expires.
+    fn unless_outdated(self, is_unreachable: impl FnOnce() -> bool) -> Self {
+        if self == Self::OverLimit && is_unreachable() {
+            Self::Unknown
+        } else {
+            self
+        }
+    }
 }
 
 /// Returns true if values can be stored, given the disks of all voters.
@@ -161,6 +171,7 @@ impl Replica {
         }
         self.recent_view(voter).map_or(DiskStatus::Unknown, |view| {
             of(view.disk_used_permille, view.file_system_is_full)
+                .unless_outdated(|| self.peers.link_is_down(voter))
         })
     }
 
@@ -184,6 +195,15 @@ mod tests {
         assert_eq!(quorum_capacity(vec![5, 900]), Some(5));
         assert_eq!(quorum_capacity(vec![0, 700, 0]), Some(700));
         assert_eq!(quorum_capacity(vec![0]), None);
+    }
+
+    #[test]
+    fn unreachable_voter_over_its_quota_blocks_nothing() {
+        for is_down in [false, true] {
+            let disks = [HasRoom, HasRoom, OverLimit.unless_outdated(|| is_down)];
+            assert_eq!(accept_values(&disks), is_down);
+        }
+        assert_eq!(Full.unless_outdated(|| true), Full);
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod purge;
 mod scheduler;
 mod sweep;
 mod tick;
+mod tombstones;
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -48,6 +49,7 @@ impl Replica {
         });
         self.duty("replica.tick", Self::tick);
         self.duty("replica.sweep", Self::sweep);
+        self.duty("replica.tombstones", Self::retire_tombstones);
         self.duty("replica.usage", Self::count_usage);
         self.duty("replica.settle", Self::settle);
         self.duty("replica.purge", Self::purge);

@@ -38,7 +38,7 @@ use crate::{
             TxnCost,
             records::{Stamp, is_live},
         },
-        usage::UsageDelta,
+        usage::{RowKind, UsageDelta},
     },
     storage::{Family, StateBatch, StateStore},
 };
@@ -507,13 +507,15 @@ impl ApplyBatch<'_> {
             expires_at_ms,
         };
         self.effects.sum.toggle(hash::tombstone(key, &tombstone));
+        // Any earlier rows are gone. If these are retired while buffered, they never reach the engine.
         self.effects
-            .put(Family::Tombstone, key, record::encode(&tombstone));
-        self.effects.put(
+            .put_new(Family::Tombstone, key, record::encode_short(&tombstone));
+        self.effects.put_new(
             Family::Due,
             &record::due_key(DueKind::Tombstone, expires_at_ms, key),
-            Bytes::from_static(&[FORMAT]),
+            Bytes::from_static(&[FORMAT]).into(),
         );
+        self.usage.add_row(RowKind::Tombstone, key);
         self.tombstones.insert(key.clone(), Some(tombstone));
         Ok(())
     }
@@ -525,6 +527,7 @@ impl ApplyBatch<'_> {
             Family::Due,
             &record::due_key(DueKind::Tombstone, tombstone.expires_at_ms, key),
         );
+        self.usage.remove_row(RowKind::Tombstone, key);
         self.tombstones.insert(key.clone(), None);
     }
 
@@ -564,12 +567,14 @@ impl ApplyBatch<'_> {
         let key = record::barrier_key(&scope);
         if let Some(old) = self.barrier(&scope) {
             *self.barrier_count.of(&scope) -= 1;
+            self.usage.remove_row(RowKind::Barrier, &key);
             self.effects.sum.toggle(hash::barrier(&key, &old));
             self.effects.delete(Family::Due, &due_row(&key, &old));
         }
         match &barrier {
             Some(new) => {
                 *self.barrier_count.of(&scope) += 1;
+                self.usage.add_row(RowKind::Barrier, &key);
                 self.usage.delete_scope(&scope, new.deleted);
                 self.effects.sum.toggle(hash::barrier(&key, new));
                 self.effects.put(
@@ -588,11 +593,13 @@ impl ApplyBatch<'_> {
     pub(crate) fn put_lease(&mut self, key: &Key, lease: Option<LeaseRecord>) {
         if let Some(old) = self.lease(key) {
             self.lease_count -= 1;
+            self.usage.remove_row(RowKind::Lease, key);
             self.effects.sum.toggle(hash::lease(key, &old));
         }
         match &lease {
             Some(new) => {
                 self.lease_count += 1;
+                self.usage.add_row(RowKind::Lease, key);
                 self.effects.sum.toggle(hash::lease(key, new));
                 let record = record::encode(new);
                 self.effects.put(Family::Lease, key, record);

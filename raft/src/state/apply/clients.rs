@@ -16,6 +16,7 @@ use holdfast_proto::{
     timeline::Millis,
     v1::RequestId,
 };
+use prost::Message as _;
 
 use super::effects::BatchEffects;
 use crate::{
@@ -28,6 +29,9 @@ use crate::{
 
 /// Idle clients forgotten per log entry: bounds the work of one entry.
 const FORGET_PER_ENTRY: usize = 64;
+/// The logical size of a head, and of an outcome without long results.
+const ROW_BYTES: usize = 64;
+const SHORT_OUTCOME_BYTES: usize = 32;
 
 /// The head records of all clients. Their outcomes stay in the store.
 #[derive(Default)]
@@ -38,6 +42,8 @@ pub(crate) struct ClientTable {
     by_last_seen: BTreeSet<(Millis, ClientId)>,
     /// Clients changed by the current batch. Each head is written once, when the batch ends.
     changed: Vec<ClientId>,
+    /// The sum of the heads' `counted_bytes`.
+    bytes: u64,
 }
 
 #[derive(Default)]
@@ -51,6 +57,9 @@ struct ClientHead {
     is_changed: bool,
     /// Outcomes of the current batch, which are not in the store yet.
     unwritten: Vec<(u64, Outcome)>,
+    /// The sequence numbers and sizes of long outcomes. Those from before a restart count as short.
+    long_outcomes: Vec<(u64, usize)>,
+    counted_bytes: u64,
 }
 
 /// The result of looking up a request ID.
@@ -75,15 +84,21 @@ impl ClientTable {
                     reason: "its key is not a client id".into(),
                 })?;
             clients.by_last_seen.insert((record.last_seen_ms, client));
-            let head = ClientHead {
+            let mut head = ClientHead {
                 placed_at: record.last_seen_ms,
                 hashed: Some(hash::client(&client, &record)),
                 record,
                 ..Default::default()
             };
+            head.recount(&mut clients.bytes);
             clients.heads.insert(client, head);
         }
         Ok(clients)
+    }
+
+    /// Returns the logical size of all heads and outcomes, as of the last batch.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Returns whether the request's outcome is listed, so that `recall` may read the store.
@@ -150,6 +165,10 @@ impl ClientTable {
             record::encode_short(outcome),
         );
         head.unwritten.push((request.seq, outcome.clone()));
+        let size = outcome.encoded_len();
+        if size > SHORT_OUTCOME_BYTES {
+            head.long_outcomes.push((request.seq, size));
+        }
         if let Some(&one_too_many) = head.record.seqs.iter().nth_back(OUTCOMES_PER_CLIENT_MAX) {
             head.refuse_below(one_too_many + 1);
         }
@@ -182,6 +201,7 @@ impl ClientTable {
                 continue;
             };
             head.forget_first(client, head.unwanted(), effects);
+            head.recount(&mut self.bytes);
             let now = hash::client(client, &head.record);
             if let Some(before) = head.hashed.replace(now) {
                 effects.sum.toggle(before);
@@ -262,6 +282,7 @@ impl ClientTable {
             return;
         };
         self.by_last_seen.remove(&(head.placed_at, client));
+        self.bytes -= head.counted_bytes;
         if let Some(hashed) = head.hashed {
             effects.sum.toggle(hashed);
         }
@@ -294,6 +315,16 @@ impl ClientHead {
             seqs, done_below, ..
         } = &self.record;
         seqs.partition_point(|seq| seq < done_below)
+    }
+
+    /// Updates this client's part of `total_bytes`.
+    fn recount(&mut self, total_bytes: &mut u64) {
+        let done_below = self.record.done_below;
+        self.long_outcomes.retain(|(seq, _)| *seq >= done_below);
+        let long: usize = self.long_outcomes.iter().map(|(_, size)| size).sum();
+        let bytes = ((1 + self.record.seqs.len()) * ROW_BYTES + long) as u64;
+        *total_bytes = *total_bytes + bytes - self.counted_bytes;
+        self.counted_bytes = bytes;
     }
 
     fn forget_first(&mut self, client: &ClientId, count: usize, effects: &mut BatchEffects) {

@@ -31,9 +31,9 @@ impl ApplyBatch<'_> {
             return Ok(self.unchanged());
         }
         self.applied.revision += 1;
-        self.usage.count_evictions(removed.len());
         let mut events = Vec::with_capacity(removed.len());
         for (key, old) in removed {
+            self.usage.count_eviction(&key);
             events.push(self.key_change(ChangeCause::Evict, &key, Some(&old)));
             let changed = old.record.changed;
             // A tombstone for every eviction could take more space than the cache holds.

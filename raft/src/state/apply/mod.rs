@@ -47,7 +47,7 @@ use super::{
     barriers::{self, BarrierStamp},
     feed::{ChangeKind, KeyChange},
     hash,
-    record::{FEATURE_LEVEL, FORMAT, IDLE_TICKS_SINCE_LEVEL},
+    record::{FEATURE_LEVEL, FORMAT, IDLE_TICKS_SINCE_LEVEL, RETIRES_TOMBSTONES_SINCE_LEVEL},
     txn::records::{at, may_set, may_touch},
     write::Writer,
 };
@@ -167,13 +167,15 @@ impl State {
         } = batch.finish();
 
         self.visible.store(applied.revision, Ordering::Release);
+        self.absent_fence
+            .store(applied.absent_fence_revision, Ordering::Release);
         let publication = multi_key_revision.map(|revision| self.txn_sequence.publish(revision));
         generation.store.write(batch)?;
         generation.memory.apply(changes);
         generation.barriers.apply(barriers);
         drop(publication);
         generation.leases.apply(leases);
-        self.commit_usage(&generation, usage);
+        self.commit_usage(&generation, usage, writer.clients.bytes());
         self.due_behind.fetch_min(due_behind, Ordering::AcqRel);
         if generation.memory.filter_is_saturated() {
             self.renew_filter();
@@ -296,6 +298,8 @@ impl ApplyBatch<'_> {
             Op::RetireBarriers(retire) => self.retire_barriers(log_id, retire),
             Op::IndexTags(index) => self.index_tags(log_id, index),
             Op::SetBreaker(breaker) => Ok(self.set_breaker(breaker)),
+            Op::HoldUpstream(hold) => Ok(self.hold_upstream(hold)),
+            Op::ReserveCalls(reserve) => Ok(self.reserve_calls(reserve)),
             Op::PauseUpstream(pause) => Ok(self.pause_upstream(pause)),
             Op::AcquireLease(acquire) => self.acquire_lease(log_id, acquire),
             Op::CompleteLease(complete) => self.complete_lease(log_id, complete),
@@ -480,7 +484,8 @@ impl ApplyBatch<'_> {
             Some(old) => old.record.changed,
             None => self
                 .tombstone(key)?
-                .map_or(0, |tombstone| tombstone.revision),
+                .map_or(0, |tombstone| tombstone.revision)
+                .max(self.applied.absent_fence_revision),
         };
         Ok(changed > began_at)
     }
@@ -508,6 +513,7 @@ impl ApplyBatch<'_> {
             tags: fetched.tags.clone(),
             validators: fetched.validators.clone().map(Box::new),
             directives: fetched.directives.clone(),
+            source: fetched.source,
             fetched_by,
             ..at(timeline)
         });
@@ -550,6 +556,7 @@ impl ApplyBatch<'_> {
                 None => old.record.validators.clone(),
             },
             directives: new.directives.clone(),
+            source: new.source,
             fetched_by,
             ..at(timeline)
         };
@@ -579,6 +586,7 @@ impl ApplyBatch<'_> {
             content_hash: content_hash(&value),
             tags: new.tags.clone(),
             is_negative: true,
+            source: new.source,
             fetched_by,
             ..at(timeline)
         });
@@ -605,8 +613,8 @@ impl ApplyBatch<'_> {
         self.unchanged()
     }
 
-    /// Removes expired entries, tombstones and leases. A removed entry continues to fence slow
-    /// fetches and leases that started before its last change.
+    /// Removes expired entries and leases, and expired or retired tombstones. What is removed continues
+    /// to fence slow fetches and leases that started before its last change.
     fn sweep(&mut self, log_id: LogId, sweep: &Sweep) -> Result<Outcome, ApplyError> {
         let now = self.applied.log_time_ms;
         let mut removed = Vec::new();
@@ -623,10 +631,16 @@ impl ApplyBatch<'_> {
             let key = key(log_id, &swept.key)?;
             if let Some(tombstone) = self.tombstone(&key)?
                 && tombstone.revision == swept.changed
-                && now >= tombstone.expires_at_ms
             {
-                self.remove_tombstone(&key, &tombstone);
-                self.raise_shard_fence(tombstone.revision);
+                if now >= tombstone.expires_at_ms {
+                    self.remove_tombstone(&key, &tombstone);
+                    self.raise_shard_fence(tombstone.revision);
+                } else if self.applied.feature_level >= RETIRES_TOMBSTONES_SINCE_LEVEL {
+                    // This fence can be recent, so it spares the keys that have an entry.
+                    self.remove_tombstone(&key, &tombstone);
+                    let fence = &mut self.applied.absent_fence_revision;
+                    *fence = tombstone.revision.max(*fence);
+                }
             }
         }
         for SweepKey {

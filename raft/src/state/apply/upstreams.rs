@@ -1,9 +1,12 @@
-//! Applies the commands that open circuit breakers and pause upstreams. An upstream has a record
-//! only while its circuit is open or it is paused.
+//! Applies the commands that restrict calls to upstreams. An upstream has a record only while its
+//! circuit is open, or it is paused or held. A hold that has ended goes with the next such command.
 
 use holdfast_proto::{
     limits::{UPSTREAM_NAME_BYTES_MAX, UPSTREAMS_MAX},
-    peer::{Outcome, PauseUpstream, SetBreaker, UpstreamRecord},
+    peer::{
+        CallsReserved, HoldUpstream, Outcome, PauseUpstream, RateLimitRecord, ReserveCalls,
+        SetBreaker, UpstreamRecord, outcome,
+    },
     reason,
     timeline::after,
 };
@@ -24,21 +27,78 @@ impl ApplyBatch<'_> {
         })
     }
 
-    /// Pauses or resumes an upstream. Resuming also closes its circuit.
+    pub(crate) fn hold_upstream(&mut self, hold: &HoldUpstream) -> Outcome {
+        self.change_upstream(&hold.upstream, |record| {
+            record.held_until_ms = record.held_until_ms.max(hold.until_ms);
+        })
+    }
+
+    /// Pauses or resumes an upstream. Resuming also closes its circuit and ends its hold.
     pub(crate) fn pause_upstream(&mut self, pause: &PauseUpstream) -> Outcome {
         self.change_upstream(&pause.upstream, |record| {
             record.paused = pause.paused;
             if !pause.paused {
                 closes(record);
+                record.held_until_ms = 0;
             }
         })
+    }
+
+    /// Grants as many of the wanted calls as the quota allows, and counts them.
+    pub(crate) fn reserve_calls(&mut self, reserve: &ReserveCalls) -> Outcome {
+        let has_name = (1..=UPSTREAM_NAME_BYTES_MAX).contains(&reserve.upstream.len());
+        let Some(quota) = reserve.quota.filter(|_| has_name) else {
+            return rejected(
+                reason::INVALID_FIELD,
+                "a reservation needs an upstream and a quota",
+            );
+        };
+        let now = self.applied.log_time_ms;
+        let known = &mut self.applied.rate_limits;
+        known.retain(|record| {
+            record
+                .ledger
+                .as_ref()
+                .is_some_and(|ledger| !ledger.is_idle(now))
+        });
+        let is_own = |record: &RateLimitRecord| {
+            record.upstream == reserve.upstream && record.node_id == reserve.node_id
+        };
+        let place = match known.iter().position(is_own) {
+            Some(place) => place,
+            None if known.len() >= UPSTREAMS_MAX => {
+                return rejected(reason::OVERLOADED, "too many rate limits are in use");
+            }
+            None => {
+                known.push(RateLimitRecord {
+                    upstream: reserve.upstream.clone(),
+                    node_id: reserve.node_id,
+                    ledger: None,
+                });
+                known.len() - 1
+            }
+        };
+        let ledger = known[place].ledger.get_or_insert_default();
+        ledger.advance(quota, now);
+        if let Some(mut unreserved) = reserve.unreserved.clone() {
+            unreserved.advance(quota, now);
+            ledger.merge(&unreserved);
+        }
+        let calls = ledger.available(quota).min(reserve.wanted);
+        ledger.charge(calls, after(now, reserve.valid_ms));
+        outcome::Result::CallsReserved(CallsReserved { calls }).into()
     }
 
     fn change_upstream(&mut self, name: &str, change: impl FnOnce(&mut UpstreamRecord)) -> Outcome {
         if !(1..=UPSTREAM_NAME_BYTES_MAX).contains(&name.len()) {
             return rejected(reason::INVALID_FIELD, "upstream: no name of one");
         }
+        let now = self.applied.log_time_ms;
+        let restricts = |record: &UpstreamRecord| {
+            record.paused || record.probe_at_ms != 0 || record.held_until_ms > now
+        };
         let known = &mut self.applied.upstreams;
+        known.retain(restricts);
         let place = known.binary_search_by(|record| record.name.as_str().cmp(name));
         let mut record = match place {
             Ok(place) => known.remove(place),
@@ -51,7 +111,7 @@ impl ApplyBatch<'_> {
             },
         };
         change(&mut record);
-        if record.paused || record.probe_at_ms != 0 {
+        if restricts(&record) {
             let place = place.unwrap_or_else(|place| place);
             known.insert(place, record);
         }
@@ -65,10 +125,58 @@ fn closes(record: &mut UpstreamRecord) {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_proto::peer::command::Op;
+    use holdfast_proto::peer::{CallLedger, CallQuota, command::Op};
 
     use super::*;
     use crate::state::tests::{applied, empty};
+
+    #[tokio::test]
+    async fn reservations_and_unreserved_calls_share_the_quota() {
+        let state = empty();
+        let quota = CallQuota {
+            calls: 10,
+            period_ms: 60_000,
+            burst: 10,
+        };
+        let reserve = |now, node_id, wanted, unreserved| {
+            let op = Op::ReserveCalls(ReserveCalls {
+                upstream: "u".into(),
+                node_id,
+                quota: Some(quota),
+                wanted,
+                valid_ms: 1_000,
+                unreserved,
+            });
+            match applied(&state, 1, now, op) {
+                Some(outcome::Result::CallsReserved(reserved)) => reserved.calls,
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(reserve(1_000, 0, 4, None), 4);
+        let mut cut_off = CallLedger::default();
+        cut_off.charge(5, 2_000);
+        assert_eq!(reserve(50_000, 0, 4, Some(cut_off)), 1);
+        assert_eq!(reserve(50_000, 7, 20, None), 10, "a node's own limit");
+        assert_eq!(reserve(61_999, 0, 20, None), 0);
+        assert_eq!(reserve(62_000, 0, 20, None), 9);
+        assert_eq!(reserve(200_000, 0, 20, None), 10);
+        assert_eq!(state.applied_record().rate_limits.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn hold_only_grows_and_is_removed_after_its_end() {
+        let state = empty();
+        let hold = |now, upstream: &str, until_ms| {
+            let upstream = upstream.into();
+            let op = Op::HoldUpstream(HoldUpstream { upstream, until_ms });
+            applied(&state, 1, now, op);
+            let known = state.applied_record().upstreams.clone();
+            Vec::from_iter(known.iter().map(|record| record.held_until_ms))
+        };
+        assert_eq!(hold(1_000, "a", 5_000), [5_000]);
+        assert_eq!(hold(2_000, "a", 3_000), [5_000]);
+        assert_eq!(hold(5_000, "b", 9_000), [9_000]);
+    }
 
     #[tokio::test]
     async fn only_paused_or_tripped_upstreams_are_stored() {
@@ -91,6 +199,7 @@ mod tests {
             paused,
             probe_at_ms,
             failing_since_ms,
+            held_until_ms: 0,
         };
         applied(&state, 1, 1_000, breaker("b", 500));
         applied(&state, 1, 2_000, pause("a", true));
@@ -111,10 +220,7 @@ mod tests {
         assert_eq!((known(), state.applied().revision), (Vec::new(), 0));
 
         let refused = applied(&state, 1, 3_000, pause("", true));
-        assert!(matches!(
-            refused,
-            Some(holdfast_proto::peer::outcome::Result::Rejected(_))
-        ));
+        assert!(matches!(refused, Some(outcome::Result::Rejected(_))));
         for n in 0..=UPSTREAMS_MAX {
             applied(&state, 1, 3_000, pause(&format!("u{n}"), true));
         }

@@ -17,6 +17,7 @@ use crate::{
         Generation, OldBarrier, State,
         read::{after, read_record},
         record::{self, DueKind},
+        usage::RowKind,
     },
     storage::Family,
 };
@@ -141,7 +142,10 @@ impl State {
         }
         let kept = (self.memory_bytes_max / MEMORY_DIVISOR).clamp(KEPT_BYTES_MIN, KEPT_BYTES_MAX);
         let bytes = self.generation().barriers.bytes();
-        bytes.saturating_sub(kept as usize)
+        let on_disk = self
+            .bytes_of(RowKind::Barrier)
+            .saturating_sub(self.allowance());
+        bytes.saturating_sub(kept as usize).max(on_disk as usize)
     }
 }
 

@@ -39,6 +39,7 @@ const CHANGED_SINCE: u64 = 1 << 14;
 const SIZE: u64 = 1 << 15;
 const SWEPT_LATER: u64 = 1 << 16;
 const CONTENT_HASH: u64 = 1 << 17;
+const SOURCE: u64 = 1 << 25;
 /// The variable-length fields, which follow the numbers.
 const FAILURE: u64 = 1 << 18;
 const VALIDATORS: u64 = 1 << 11;
@@ -78,6 +79,7 @@ pub(crate) struct EntryHead {
     /// The ID of the node that fetched the value; 0 if none.
     pub fetched_by: u64,
     pub size_bytes: u64,
+    pub source: u32,
     swept_at: Millis,
     content_hash: Option<u64>,
     marks: u64,
@@ -188,6 +190,7 @@ fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed
         | record.origin() as u64 & ORIGIN
         | usual_type << USUAL_TYPE_SHIFT
         | marked(CONTENT_HASH, !is_hashed_again)
+        | marked(SOURCE, record.source != 0)
         | marked(FAILURE, record.failure.is_some())
         | marked(VALIDATORS, record.validators.is_some())
         | marked(
@@ -206,6 +209,9 @@ fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed
     }
     if marks & CONTENT_HASH != 0 {
         packed.put_u64(record.content_hash);
+    }
+    if marks & SOURCE != 0 {
+        packed.put_u32(record.source);
     }
     if let Some(failure) = &record.failure {
         pack_text(&failure.encode_to_vec(), packed);
@@ -331,6 +337,11 @@ impl Entry {
             size_bytes,
             swept_at,
             content_hash: (marks & CONTENT_HASH != 0).then(|| rest.get_u64()),
+            source: if marks & SOURCE == 0 {
+                0
+            } else {
+                rest.get_u32()
+            },
             marks,
             texts_len: rest.len(),
         }
@@ -359,6 +370,7 @@ impl Entry {
             is_negative: head.is_negative,
             fetched_by: head.fetched_by,
             swept_at_ms: head.swept_at,
+            source: head.source,
             directives: self.directives(&head).map(Box::new),
         }
     }
@@ -500,11 +512,11 @@ mod tests {
 
     prop_compose! {
         fn numbers()(version in any::<u64>(), changed in any::<u64>(), is_changed: bool, times in proptest::array::uniform8(millis()),
-                     origin in 0..4, fetched_by in 0..5u64, is_negative: bool) -> EntryRecord {
+                     origin in 0..4, fetched_by in 0..5u64, source in 0..3u32, is_negative: bool) -> EntryRecord {
             let [changed_at_ms, fetched_at_ms, refresh_at_ms, fresh_until_ms, stale_while_revalidate_ms, stale_if_error_ms, keep_ms, swept_at_ms] = times;
             EntryRecord {
                 version, changed: if is_changed { changed } else { version }, changed_at_ms, fetched_at_ms, refresh_at_ms, fresh_until_ms,
-                stale_while_revalidate_ms, stale_if_error_ms, keep_ms, swept_at_ms, origin, fetched_by, is_negative, ..Default::default()
+                stale_while_revalidate_ms, stale_if_error_ms, keep_ms, swept_at_ms, origin, fetched_by, source, is_negative, ..Default::default()
             }
         }
     }

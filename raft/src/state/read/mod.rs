@@ -4,7 +4,7 @@
 pub(crate) mod scan;
 pub(crate) mod view;
 
-use std::io;
+use std::{io, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -194,6 +194,14 @@ impl State {
     pub(crate) fn tombstone(&self, key: &Key) -> io::Result<Option<TombstoneRecord>> {
         let bytes = self.generation().store.get(Family::Tombstone, key)?;
         record::decode_optional("tombstone", bytes)
+    }
+
+    /// Returns the revision that fences fetches of a key without an entry, apart from
+    /// [`external_fence`](Self::external_fence).
+    pub(crate) fn fence_of_absent(&self, key: &Key) -> io::Result<Revision> {
+        // In this order, so that a tombstone that is retired meanwhile is not missed.
+        let deleted = self.tombstone(key)?.map_or(0, |found| found.revision);
+        Ok(deleted.max(self.absent_fence.load(Ordering::Acquire)))
     }
 
     /// Rows of the due index of one kind in `[from, until]`, oldest first.

@@ -58,10 +58,18 @@ impl View {
     }
 
     /// Returns whether the last change was an invalidation. That moves the refresh point to the time
-    /// of the change or earlier, whereas storing a value puts it later. An invalidation by tag or
-    /// prefix counts once it is settled.
+    /// of the change or earlier, whereas storing a value puts it later. A barrier that is not
+    /// settled yet shows in the revision.
     pub fn is_invalidated(&self) -> bool {
         self.head.timeline.refresh_at <= self.head.changed_at
+            || self.head.changed != self.entry.head().changed
+    }
+
+    /// Returns the view as an invalidation at `at` would leave it, but with its revisions unchanged.
+    pub fn invalidated(mut self, at: Millis) -> Self {
+        self.head.timeline = self.head.timeline.invalidated(at);
+        self.head.changed_at = self.head.changed_at.max(at);
+        self
     }
 
     /// Returns the record with the effects of barriers, for loading into a transaction's overlay.
@@ -128,6 +136,11 @@ impl View {
     /// Returns the node that last fetched the value, if any.
     pub fn fetched_by(&self) -> Option<u64> {
         Some(self.head.fetched_by).filter(|&node| node != 0)
+    }
+
+    /// Returns the fingerprint of the upstream definition that the value was fetched with, or 0.
+    pub fn source(&self) -> u32 {
+        self.head.source
     }
 
     pub fn content_type(&self) -> &str {

@@ -539,6 +539,24 @@ async fn settled_barriers_are_retired_early_when_they_take_too_much_memory() {
 }
 
 #[tokio::test]
+async fn settled_barriers_are_retired_early_beyond_their_allowance() {
+    let state = empty();
+    raise_level(&state, 9);
+    state.count_usage(None).unwrap();
+    apply_all(&state, ["a", "b", "c"].map(prefix).map(invalidate));
+    state.set_allowance(state.bookkeeping_bytes() - 1);
+    assert_eq!(state.retirable_barriers(0, 3).unwrap(), []);
+
+    apply_all(&state, [settle_up_to(&[], 3)]);
+    let old = state.retirable_barriers(0, 3).unwrap();
+    let retirements = old.into_iter().map(|old| retire(old.scope, old.revision));
+    apply_all(&state, retirements);
+    assert_eq!(state.barrier_count().prefixes, 2);
+    assert_eq!(state.excess_barrier_bytes(), 0);
+    assert!(is_fenced(&applied(&state, 1, 1_000, fetched("a", &[], 0))));
+}
+
+#[tokio::test]
 async fn no_barrier_is_retired_early_below_level_9() {
     let state = empty();
     raise_level(&state, 8);

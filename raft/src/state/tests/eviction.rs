@@ -2,11 +2,17 @@
 
 use holdfast_proto::{
     Key,
+    limits::CLIENT_IDLE,
     peer::{self, command::Op, outcome},
+    v1::RequestId,
 };
 
 use super::{applied, empty};
-use crate::state::usage::{Quotas, entry_bytes};
+use crate::state::{
+    Committed, CommittedPayload,
+    record::RETIRES_TOMBSTONES_SINCE_LEVEL,
+    usage::{Quotas, RowKind, entry_bytes, row_bytes},
+};
 
 fn set(key: &'static str, bytes: usize) -> Op {
     Op::Set(peer::Set {
@@ -52,6 +58,118 @@ async fn eviction_never_lets_an_older_fetch_undo_a_write() {
         assert_eq!(matches!(other, outcome::Result::Done(_)), has_tombstone);
         assert!(matches!(apply(fetched("k", 1)), outcome::Result::Done(_)));
     }
+}
+
+fn delete(key: &'static str) -> Op {
+    Op::Delete(peer::Delete { key: key.into() })
+}
+
+fn retire(key: &'static str, changed: u64) -> Op {
+    let key = key.into();
+    Op::Sweep(peer::Sweep {
+        tombstones: vec![peer::SweepKey { key, changed }],
+        ..Default::default()
+    })
+}
+
+#[tokio::test]
+async fn retired_tombstone_still_fences_and_spares_stored_keys() {
+    let since = RETIRES_TOMBSTONES_SINCE_LEVEL;
+    for level in [since - 1, since] {
+        let (state, key) = (empty(), Key::new("k").unwrap());
+        let apply = |op| applied(&state, 1, 1_000, op).unwrap();
+        apply(Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level }));
+        apply(set("stored", 1));
+        apply(delete("k"));
+        apply(retire("k", 2));
+        assert_eq!(state.tombstone(&key).unwrap().is_some(), level < since);
+        assert_eq!(state.fence_of_absent(&key).unwrap(), 2);
+
+        assert!(matches!(apply(fetched("k", 1)), outcome::Result::Fenced(_)));
+        assert!(matches!(
+            apply(fetched("stored", 1)),
+            outcome::Result::Done(_)
+        ));
+        assert!(matches!(apply(fetched("k", 2)), outcome::Result::Done(_)));
+    }
+}
+
+#[tokio::test]
+async fn tombstones_and_tags_count_as_stored() {
+    let state = empty();
+    let apply = |op| applied(&state, 1, 1_000, op).unwrap();
+    apply(delete("a"));
+    state.count_usage(None).unwrap();
+    apply(delete("a"));
+    apply(delete("b"));
+    assert_eq!(state.bytes_of(RowKind::Tombstone), 2 * row_bytes(b"a"));
+    assert_eq!(state.stored_bytes(), Some(state.bookkeeping_bytes()));
+    apply(Op::Set(peer::Set {
+        key: "c".into(),
+        tags: vec!["t".repeat(200)],
+        ..Default::default()
+    }));
+    assert!(state.usage(None).unwrap().total_bytes > entry_bytes(b"c", 400));
+}
+
+#[tokio::test]
+async fn quota_charges_neither_tags_nor_the_rows_of_a_negative_entry() {
+    let state = empty();
+    let apply = |op| applied(&state, 1, 1_000, op).unwrap();
+    let quotas = std::sync::Arc::new(Quotas::new([Some(1_000)], |_: &[u8]| Some(0)));
+    state.count_usage(Some(quotas.clone())).unwrap();
+    apply(Op::Set(peer::Set {
+        key: "a".into(),
+        tags: vec!["t".repeat(200)],
+        ..Default::default()
+    }));
+    apply(Op::CommitFetch(peer::CommitFetch {
+        key: "b".into(),
+        term: 1,
+        result: Some(peer::commit_fetch::Result::NotFound(Default::default())),
+        ..Default::default()
+    }));
+    let usage = || state.usage(Some(&quotas)).unwrap();
+    assert_eq!(usage().class_bytes, [2 * entry_bytes(b"a", 0)]);
+    apply(delete("a"));
+    apply(delete("b"));
+    assert_eq!((usage().total_bytes, usage().class_bytes), (0, vec![0]));
+}
+
+#[tokio::test]
+async fn outcomes_count_until_they_are_confirmed_or_their_client_is_idle() {
+    let state = empty();
+    state.count_usage(None).unwrap();
+    let bytes_after = |seq, done_below| {
+        let command = peer::Command {
+            request_id: Some(RequestId {
+                client: vec![7; 16].into(),
+                seq,
+                done_below,
+            }),
+            op: Some(set("k", 1)),
+            ..Default::default()
+        };
+        let entry = peer::LogEntry {
+            format: 1,
+            stamp_ms: 1_000,
+            commands: vec![command],
+        };
+        let log_id = peer::LogId {
+            term: 1,
+            index: state.applied().index + 1,
+        };
+        let payload = CommittedPayload::Commands(prost::Message::encode_to_vec(&entry).into());
+        state.apply(&[Committed { log_id, payload }]).unwrap();
+        state.bookkeeping_bytes()
+    };
+    let (one, two) = (bytes_after(1, 1), bytes_after(2, 1));
+    assert!(0 < one && one < two, "{one}, {two}");
+    assert_eq!(bytes_after(2, 1), two, "a retry adds nothing");
+    assert_eq!(bytes_after(3, 3), one);
+    let idle_at = 1_000 + CLIENT_IDLE.as_millis() as u64;
+    applied(&state, 1, idle_at, set("k", 1));
+    assert_eq!(state.bookkeeping_bytes(), 0);
 }
 
 #[tokio::test]

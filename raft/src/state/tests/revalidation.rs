@@ -55,6 +55,7 @@ fn revalidated(value: &str) -> peer::Revalidated {
         content_hash: content_hash(value.as_bytes()),
         validators: None,
         directives: None,
+        source: 0,
     }
 }
 
@@ -230,6 +231,7 @@ async fn negative_entry_counts_as_absent_for_conditions() {
             lifetime: Some(LIFETIME),
             took_ms: 10,
             tags: Vec::new(),
+            source: 0,
         };
         peer::commit_fetch::Result::NotFound(not_found)
     };

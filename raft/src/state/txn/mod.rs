@@ -34,3 +34,14 @@ pub fn keys(op: &TxnOp) -> impl Iterator<Item = &Bytes> {
     let named = first.into_iter().chain(second);
     named.chain(sets.iter().map(|set| &set.key))
 }
+
+/// Returns the tags of a written value: those of its key's policy, followed by its other ones.
+pub fn policy_tags_first(of_policy: &[String], mut own: Vec<String>) -> Vec<String> {
+    if of_policy.is_empty() {
+        return own;
+    }
+    own.retain(|tag| !of_policy.contains(tag));
+    // Repeated copies would pile up the tags of earlier policies. A client's tags come last, and stay.
+    own.drain(..own.len().saturating_sub(holdfast_proto::limits::TAGS_MAX));
+    of_policy.iter().cloned().chain(own).collect()
+}

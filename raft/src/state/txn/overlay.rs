@@ -328,6 +328,7 @@ impl Overlay {
         let mut record = EntryRecord {
             origin: copy.origin,
             content_hash: source.content_hash,
+            tags: super::policy_tags_first(&copy.tags, source.tags.clone()),
             // Only a value with validators is worth keeping after it expires.
             keep_ms: 0,
             ..self.successor(source)
@@ -348,6 +349,8 @@ impl Overlay {
     fn modify(&mut self, modify: &TxnModify) -> Result<TxnOpResult, Interrupt> {
         let key = &modify.key;
         let old_size = self.live(key).map(|live| live.size_bytes);
+        let old_tags = self.live(key).map_or(&[][..], |live| &live.tags[..]);
+        let tags = super::policy_tags_first(&modify.tags, old_tags.to_vec());
         let mut done = result(old_size.is_some(), true);
         let value = match modify.change.as_ref().ok_or(Interrupt::Unknown)? {
             Change::Add(delta) => {
@@ -393,6 +396,7 @@ impl Overlay {
             }
         };
         record.origin = modify.origin;
+        record.tags = tags;
         record.size_bytes = value.len() as u64;
         self.put_value(key, record, value, true);
         Ok(done)
@@ -465,12 +469,11 @@ impl Overlay {
         self.entries.get(key).is_some_and(|entry| entry.is_modified)
     }
 
-    /// Returns the record of a new value with the expiry, size, tags and content type of `old`.
+    /// Returns the record of a new value with the expiry, size and content type of `old`.
     fn successor(&self, old: &EntryRecord) -> EntryRecord {
         EntryRecord {
             size_bytes: old.size_bytes,
             content_type: old.content_type.clone(),
-            tags: old.tags.clone(),
             ..self.stamp.new_value(self.stamp.kept_timeline(old))
         }
     }

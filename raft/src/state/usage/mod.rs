@@ -1,9 +1,10 @@
 //! Counts the logical size of a shard's entries, in total and for each class of keys that has a quota,
-//! and the keys of each database.
+//! the size of its other rows, and the keys of each database.
 //!
 //! The counts are local and are not stored. After a start, a snapshot or a change of quotas, one scan
 //! counts a consistent view of the store, and apply adds every later change.
 
+mod bookkeeping;
 mod keys;
 
 use std::{
@@ -19,13 +20,21 @@ use holdfast_proto::{Revision, Scope, database::Database, peer::EntryRecord};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+pub(crate) use self::bookkeeping::{RowKind, row_bytes};
 pub use self::keys::KeyCount;
-use self::keys::KeyCounters;
+use self::{
+    bookkeeping::{Allowance, RowCounts},
+    keys::KeyCounters,
+};
 use super::{Generation, State, record};
 use crate::storage::Family;
 
 /// The bytes charged to an entry besides its key and value.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
+/// The bytes charged to a tag besides its two copies and the key in its index row.
+const TAG_OVERHEAD_BYTES: usize = 16;
+/// A negative entry is all overhead: its four rows each repeat the key.
+const NEGATIVE_ROWS: u64 = 4;
 /// The rows between two checks that the scanned store is still in use.
 const CHECK_EVERY: usize = 256;
 
@@ -33,7 +42,7 @@ const CHECK_EVERY: usize = 256;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Usage {
     pub total_bytes: u64,
-    /// By class of [`Quotas`]. Classes without a quota count as 0.
+    /// By class of [`Quotas`], without index rows. Classes without a quota count as 0.
     pub class_bytes: Vec<u64>,
 }
 
@@ -57,6 +66,8 @@ pub(crate) struct ClassQuota {
     has_refused: AtomicBool,
     /// The monotonic time until which an eviction in this class is likely to make room.
     evicting_until: Mutex<Duration>,
+    /// Apply, which has no clock, has evicted an entry since `evicting_until` was set from this flag.
+    has_evicted: AtomicBool,
 }
 
 /// The counts of one generation.
@@ -66,6 +77,8 @@ pub(crate) struct UsageCounter(Mutex<Counts>);
 #[derive(Default)]
 struct Counts {
     sums: UsageDelta,
+    /// The logical size of the records that deduplicate writes.
+    client_bytes: u64,
     has_total: bool,
     has_classes: bool,
 }
@@ -78,6 +91,7 @@ pub(crate) struct UsageDelta {
     /// Shorter than the list of classes if the last ones are unchanged.
     class_bytes: Vec<i64>,
     keys: KeyCounters,
+    rows: RowCounts,
     removed_bytes: u64,
     evicted_entries: u64,
     expired_entries: u64,
@@ -89,9 +103,21 @@ pub(crate) struct UsageTotals {
     removed_bytes: AtomicU64,
     evicted_entries: AtomicU64,
     expired_entries: AtomicU64,
+    allowance: Allowance,
 }
 
-/// Returns the logical size of an entry.
+/// Returns the logical size of an entry, with its rows in the tag index.
+pub(crate) fn record_bytes(key: &[u8], record: &EntryRecord) -> u64 {
+    let copies = if record.is_negative { NEGATIVE_ROWS } else { 1 };
+    let tag_bytes = |tag: &String| (2 * tag.len() + key.len() + TAG_OVERHEAD_BYTES) as u64;
+    let tags: u64 = record.tags.iter().map(tag_bytes).sum();
+    entry_bytes(key, record.size_bytes)
+        .saturating_mul(copies)
+        .saturating_add(tags)
+}
+
+/// Returns the size that a policy's quota charges for an entry. It omits index rows, so that the number
+/// of values that fit depends only on their keys and sizes.
 pub(crate) fn entry_bytes(key: &[u8], value_bytes: u64) -> u64 {
     value_bytes.saturating_add(key.len() as u64 + ENTRY_OVERHEAD_BYTES)
 }
@@ -108,6 +134,7 @@ impl Quotas {
             is_stuck: AtomicBool::new(false),
             has_refused: AtomicBool::new(false),
             evicting_until: Mutex::default(),
+            has_evicted: AtomicBool::new(false),
         };
         Self {
             classify: Box::new(classify),
@@ -123,6 +150,15 @@ impl Quotas {
 
     pub(crate) fn signal_pressure(&self) {
         self.pressure.notify_one();
+    }
+
+    /// Counts the evictions that were applied since the last call as in progress until `until`.
+    pub(crate) fn observe_evictions(&self, until: Duration) {
+        for class in &self.classes {
+            if class.has_evicted.swap(false, Ordering::Relaxed) {
+                class.set_evicting_until(until);
+            }
+        }
     }
 
     pub(crate) fn has_full_class(&self) -> bool {
@@ -198,6 +234,7 @@ impl Counts {
         let sums = &mut self.sums;
         sums.total_bytes += delta.total_bytes;
         sums.keys.merge(&delta.keys);
+        sums.rows.merge(&delta.rows);
         for (index, bytes) in delta.class_bytes.iter().enumerate() {
             *sums.class_mut(index) += bytes;
         }
@@ -242,20 +279,38 @@ impl UsageDelta {
         has_new_value: bool,
     ) {
         if let Some(old) = old {
-            let value_bytes = if has_new_value { old.size_bytes } else { 0 };
-            self.removed_bytes += entry_bytes(key, value_bytes);
+            let kept_bytes = if has_new_value { 0 } else { old.size_bytes };
+            self.removed_bytes += record_bytes(key, old) - kept_bytes;
             self.keys.count(key, old, -1);
         }
         self.keys.count(key, new, 1);
-        let old = old.map_or(0, |old| entry_bytes(key, old.size_bytes));
-        self.add(key, entry_bytes(key, new.size_bytes) as i64 - old as i64);
+        let old_bytes = old.map_or(0, |old| record_bytes(key, old));
+        self.total_bytes += record_bytes(key, new) as i64 - old_bytes as i64;
+        let charged = old.map_or(0, |old| entry_bytes(key, old.size_bytes));
+        self.charge_class(
+            key,
+            entry_bytes(key, new.size_bytes) as i64 - charged as i64,
+        );
     }
 
     pub(crate) fn remove(&mut self, key: &[u8], old: &EntryRecord) {
-        let bytes = entry_bytes(key, old.size_bytes);
-        self.removed_bytes += bytes;
+        let bytes = record_bytes(key, old);
+        // The deletions of a negative entry's rows are about as large as those rows.
+        self.removed_bytes += bytes << u32::from(old.is_negative);
         self.keys.count(key, old, -1);
-        self.add(key, -(bytes as i64));
+        self.total_bytes -= bytes as i64;
+        self.charge_class(key, -(entry_bytes(key, old.size_bytes) as i64));
+    }
+
+    pub(crate) fn add_row(&mut self, kind: RowKind, key: &[u8]) {
+        self.rows.add(kind, row_bytes(key) as i64);
+    }
+
+    pub(crate) fn remove_row(&mut self, kind: RowKind, key: &[u8]) {
+        let bytes = row_bytes(key);
+        // The deletion is about as large as the row, and both are garbage until a merge.
+        self.removed_bytes += 2 * bytes;
+        self.rows.add(kind, -(bytes as i64));
     }
 
     /// Counts a barrier that deletes the entries of `scope` that are older than `revision`.
@@ -267,13 +322,15 @@ impl UsageDelta {
         self.expired_entries += entries as u64;
     }
 
-    pub(crate) fn count_evictions(&mut self, entries: usize) {
-        self.evicted_entries += entries as u64;
+    pub(crate) fn count_eviction(&mut self, key: &[u8]) {
+        self.evicted_entries += 1;
+        if let Some((_, class)) = self.quotas.as_ref().and_then(|quotas| quotas.class_of(key)) {
+            class.has_evicted.store(true, Ordering::Relaxed);
+        }
     }
 
     #[inline]
-    fn add(&mut self, key: &[u8], bytes: i64) {
-        self.total_bytes += bytes;
+    fn charge_class(&mut self, key: &[u8], bytes: i64) {
         let quotas = self.quotas.as_ref().filter(|_| bytes != 0);
         if let Some((index, _)) = quotas.and_then(|quotas| quotas.class_of(key)) {
             *self.class_mut(index) += bytes;
@@ -289,11 +346,14 @@ impl UsageDelta {
 }
 
 impl State {
-    /// Returns the logical size of all entries, once they are counted.
+    /// Returns the logical size of all entries and other rows, once they are counted.
     pub(crate) fn stored_bytes(&self) -> Option<u64> {
         let generation = self.generation.load();
         let counts = generation.usage.0.lock();
-        counts.has_total.then(|| unsigned(counts.sums.total_bytes))
+        let others = counts.sums.rows.total() + counts.client_bytes;
+        counts
+            .has_total
+            .then(|| unsigned(counts.sums.total_bytes) + others)
     }
 
     /// Returns the logical bytes that were overwritten or removed since the start.
@@ -348,6 +408,8 @@ impl State {
         counts.reset_classes(quotas);
         if !had_total {
             counts.sums.total_bytes = 0;
+            counts.sums.rows = RowCounts::default();
+            counts.client_bytes = writer.clients.bytes();
             counts.sums.keys = KeyCounters::after(&generation.barriers);
         } else if counts.has_classes {
             return Ok(());
@@ -356,10 +418,25 @@ impl State {
         drop(counts);
         // Opened under the lock, so that each change is either in the scan or added by apply.
         let rows = generation.store.scan(Family::Entry, b"", None);
+        let kinds = RowKind::ALL.into_iter().filter(|_| !had_total);
+        let others: Vec<_> = kinds
+            .map(|kind| (kind, generation.store.scan(kind.family(), b"", None)))
+            .collect();
         drop(writer);
 
+        let is_replaced = |number: usize| {
+            number.is_multiple_of(CHECK_EVERY) && !Arc::ptr_eq(&self.generation.load(), &generation)
+        };
+        for (kind, scan) in others {
+            for (number, row) in scan.enumerate() {
+                if is_replaced(number) {
+                    return Ok(());
+                }
+                found.add_row(kind, &row?.0);
+            }
+        }
         for (number, row) in rows.enumerate() {
-            if number % CHECK_EVERY == 0 && !Arc::ptr_eq(&self.generation.load(), &generation) {
+            if is_replaced(number) {
                 return Ok(());
             }
             let (key, bytes) = row?;
@@ -377,14 +454,26 @@ impl State {
     }
 
     /// Adds the changes of an applied batch.
-    pub(super) fn commit_usage(&self, generation: &Generation, delta: UsageDelta) {
-        generation.usage.0.lock().add(&delta);
+    pub(super) fn commit_usage(
+        &self,
+        generation: &Generation,
+        delta: UsageDelta,
+        client_bytes: u64,
+    ) {
+        let mut counts = generation.usage.0.lock();
+        counts.add(&delta);
+        let forgotten_bytes = counts.client_bytes.saturating_sub(client_bytes);
+        counts.client_bytes = client_bytes;
+        let tombstone_bytes = counts.sums.rows.of(RowKind::Tombstone);
+        drop(counts);
         let UsageTotals {
             removed_bytes,
             evicted_entries,
             expired_entries,
+            allowance,
         } = &self.usage_totals;
-        removed_bytes.fetch_add(delta.removed_bytes, Ordering::Relaxed);
+        allowance.check_tombstones(tombstone_bytes);
+        removed_bytes.fetch_add(delta.removed_bytes + forgotten_bytes, Ordering::Relaxed);
         evicted_entries.fetch_add(delta.evicted_entries, Ordering::Relaxed);
         expired_entries.fetch_add(delta.expired_entries, Ordering::Relaxed);
     }

@@ -34,7 +34,8 @@ pub(super) fn write(dir: &Path, tables: &Tables) -> io::Result<()> {
     };
     writer.put(OPENING)?;
     for family in Family::ALL {
-        for (key, value) in tables.families[family as usize].iter() {
+        for row in tables.families[family as usize].rows_from(b"") {
+            let (key, value) = (row.key(), row.value());
             writer.put(&[family as u8])?;
             writer.put(&length_of(key)?)?;
             writer.put(&length_of(value)?)?;
@@ -55,6 +56,13 @@ pub(super) fn write(dir: &Path, tables: &Tables) -> io::Result<()> {
 
 /// Reads what [`write()`] wrote; anything else is an error.
 pub(super) fn read(dir: &Path) -> io::Result<Tables> {
+    let mut tables = Tables::default();
+    each_row(dir, |family, key, value| tables.put(family, key, value))?;
+    Ok(tables)
+}
+
+/// Visits each family, key and value without keeping them. They are valid only if this succeeds.
+pub(super) fn each_row(dir: &Path, mut each: impl FnMut(Family, &[u8], &[u8])) -> io::Result<()> {
     let path = dir.join(NAME);
     let file = File::open(&path).map_err(|error| durable::named(error, "open", &path))?;
     let mut reader = HashingStream {
@@ -64,7 +72,6 @@ pub(super) fn read(dir: &Path) -> io::Result<Tables> {
     if reader.take(OPENING.len())? != OPENING {
         return Err(damaged("it has an unsupported format"));
     }
-    let mut tables = Tables::default();
     loop {
         let tag = reader.take(1)?[0];
         if tag == END {
@@ -77,7 +84,7 @@ pub(super) fn read(dir: &Path) -> io::Result<Tables> {
         let value_bytes = reader.take_length()?;
         let key = reader.take(key_bytes)?;
         let value = reader.take(value_bytes)?;
-        tables.put(family, &key, &value);
+        each(family, &key, &value);
     }
     let expected = reader.hash.digest();
     let mut found = [0; 8];
@@ -85,7 +92,7 @@ pub(super) fn read(dir: &Path) -> io::Result<Tables> {
     if u64::from_be_bytes(found) != expected {
         return Err(damaged("its checksum is wrong"));
     }
-    Ok(tables)
+    Ok(())
 }
 
 /// A reader or writer that checksums the bytes passing through it.
@@ -154,14 +161,9 @@ mod tests {
     fn written_tables_read_back() {
         let (_home, dir) = written();
         let tables = read(&dir).unwrap();
-        assert_eq!(
-            tables.families[Family::Entry as usize]
-                .get(&b"a"[..])
-                .unwrap(),
-            &b"1"[..]
-        );
-        assert_eq!(tables.families[Family::System as usize].len(), 1);
-        assert_eq!(tables.size_bytes, 2);
+        assert_eq!(tables.get(Family::Entry, b"a").unwrap(), &b"1"[..]);
+        assert_eq!(tables.get(Family::System, b"").unwrap(), &b""[..]);
+        assert_eq!((tables.rows, tables.size_bytes), (2, 2));
     }
 
     #[test]
@@ -170,8 +172,8 @@ mod tests {
         let path = dir.join(NAME);
         let kept = golden("state/memory.1", &std::fs::read(&path).unwrap());
         std::fs::write(&path, kept).unwrap();
-        let entries = &read(&dir).unwrap().families[Family::Entry as usize];
-        assert_eq!(entries.get(&b"a"[..]).unwrap(), &b"1"[..]);
+        let tables = read(&dir).unwrap();
+        assert_eq!(tables.get(Family::Entry, b"a").unwrap(), &b"1"[..]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 
 use super::{LogBatch, LogStore as _, MemoryDisk, StateSlot};
 
@@ -30,7 +30,7 @@ impl MemoryDisk {
         let states = self.states.lock();
         states
             .values()
-            .map(|slot| slot.flushed.lock().size_bytes)
+            .map(|slot| slot.flushed.read().size_bytes)
             .sum()
     }
 
@@ -48,7 +48,7 @@ impl MemoryDisk {
         replayed.expect("a new memory log accepts writes");
         for (&shard, slot) in self.states.lock().iter() {
             let copy = StateSlot {
-                flushed: Arc::new(Mutex::new(slot.flushed.lock().clone())),
+                flushed: Arc::new(RwLock::new(slot.flushed.read().clone())),
                 ..StateSlot::default()
             };
             disk.states.lock().insert(shard, copy);

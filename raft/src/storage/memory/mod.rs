@@ -1,11 +1,13 @@
-//! The memory engine, for development and tests. Nothing survives the process, but it otherwise
-//! mimics RocksDB: a reopened state is as of its last flush, a store can be open only once at a
-//! time, and a checkpoint is a file that is sent like any snapshot.
+//! The memory engine. Nothing survives the process, but it otherwise mimics RocksDB: a store can be
+//! open only once at a time, and a checkpoint is a file that is sent like any snapshot.
+//!
+//! A node runs on a *volatile* disk, which keeps one version of each state and reports the memory that
+//! it takes. Tests simulate a real disk, from which a state reopens as of its last flush.
 
 use std::{
     collections::{BTreeMap, HashMap},
     io,
-    ops::{Bound, Range},
+    ops::Range,
     path::Path,
     sync::{Arc, Weak},
 };
@@ -14,6 +16,7 @@ use bytes::Bytes;
 use holdfast_proto::ShardId;
 use parking_lot::{Mutex, RwLock};
 
+use self::table::{Row, Table};
 use super::{
     Family, LogBatch, LogChange, LogMark, LogStore, LostWrites, Scan, StateBatch, StateChange,
     StateStore, durable,
@@ -22,16 +25,23 @@ use super::{
 mod file;
 #[cfg(holdfast_sim)]
 mod journal;
+mod table;
 
 /// Identifies this engine in snapshot headers.
 pub(super) const VERSION: &str = "memory 1";
+/// The memory of a state's row besides its key and value: its header, its slot in a chunk that is
+/// half full, and the allocator's rounding.
+const ROW_OVERHEAD_BYTES: u64 = 64;
+/// The same for a log entry.
+const LOG_ENTRY_OVERHEAD_BYTES: u64 = 128;
 
-/// A simulated disk. It outlives the store handles, so that a test can restart a node within one
+/// The data of all stores. It outlives their handles, so that a test can restart a node within one
 /// process.
 #[derive(Default)]
 pub(super) struct MemoryDisk {
     log: Mutex<LogSlot>,
     states: Mutex<HashMap<ShardId, StateSlot>>,
+    is_volatile: bool,
 }
 
 #[derive(Default)]
@@ -44,16 +54,24 @@ struct LogSlot {
 
 #[derive(Default)]
 struct StateSlot {
-    flushed: Arc<Mutex<Tables>>,
+    flushed: Arc<RwLock<Tables>>,
     open: Weak<MemoryState>,
 }
 
 impl MemoryDisk {
+    pub(super) fn volatile() -> Self {
+        Self {
+            is_volatile: true,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn open_log(&self) -> io::Result<Arc<MemoryLog>> {
         let mut slot = self.log.lock();
         refuse_second(&slot.open, "the log")?;
         let log = Arc::new(MemoryLog {
             shards: slot.shards.clone(),
+            is_volatile: self.is_volatile,
             #[cfg(holdfast_sim)]
             journal: slot.journal.clone(),
         });
@@ -65,7 +83,7 @@ impl MemoryDisk {
         let mut states = self.states.lock();
         let slot = states.entry(shard).or_default();
         refuse_second(&slot.open, "the state")?;
-        Ok(slot.open_anew())
+        Ok(slot.open_anew(self.is_volatile))
     }
 
     pub(super) fn has_state(&self, shard: ShardId) -> bool {
@@ -84,10 +102,10 @@ impl MemoryDisk {
         let slot = states.entry(shard).or_default();
         // The old handle keeps the old tables, so its readers never see a mix of both states.
         *slot = StateSlot {
-            flushed: Arc::new(Mutex::new(tables)),
+            flushed: Arc::new(RwLock::new(tables)),
             open: Weak::new(),
         };
-        Ok(slot.open_anew())
+        Ok(slot.open_anew(self.is_volatile))
     }
 
     pub(super) fn reset_state(
@@ -96,7 +114,7 @@ impl MemoryDisk {
         records: StateBatch,
     ) -> io::Result<Arc<MemoryState>> {
         let mut slot = StateSlot::default();
-        let state = slot.open_anew();
+        let state = slot.open_anew(self.is_volatile);
         state.write(records)?;
         state.flush()?;
         self.states.lock().insert(shard, slot);
@@ -105,16 +123,25 @@ impl MemoryDisk {
 }
 
 pub(super) fn read_checkpoint(dir: &Path, family: Family, key: &[u8]) -> io::Result<Option<Bytes>> {
-    Ok(file::read(dir)?.families[family as usize].get(key).cloned())
+    let mut found = None;
+    file::each_row(dir, |row_family, row_key, value| {
+        if row_family == family && row_key == key {
+            found = Some(Bytes::copy_from_slice(value));
+        }
+    })?;
+    Ok(found)
 }
 
 impl StateSlot {
-    fn open_anew(&mut self) -> Arc<MemoryState> {
-        let live = RwLock::new(self.flushed.lock().clone());
-        let state = Arc::new(MemoryState {
-            live,
-            flushed: self.flushed.clone(),
-        });
+    fn open_anew(&mut self, is_volatile: bool) -> Arc<MemoryState> {
+        let stored = self.flushed.clone();
+        let (live, flushed) = if is_volatile {
+            (stored, None)
+        } else {
+            let copy = stored.read().clone();
+            (Arc::new(RwLock::new(copy)), Some(stored))
+        };
+        let state = Arc::new(MemoryState { live, flushed });
         self.open = Arc::downgrade(&state);
         state
     }
@@ -132,6 +159,7 @@ fn refuse_second<T>(open: &Weak<T>, what: &str) -> io::Result<()> {
 }
 
 pub(super) struct MemoryLog {
+    is_volatile: bool,
     shards: Arc<RwLock<HashMap<ShardId, ShardLog>>>,
     #[cfg(holdfast_sim)]
     journal: Arc<Mutex<journal::Journal>>,
@@ -241,7 +269,8 @@ impl LogStore for MemoryLog {
         let records = shards
             .values()
             .flat_map(|log| log.entries.values().chain(log.marks.values()));
-        Ok(records.map(|record| record.len() as u64).sum())
+        let overhead = u64::from(self.is_volatile) * LOG_ENTRY_OVERHEAD_BYTES;
+        Ok(records.map(|record| record.len() as u64 + overhead).sum())
     }
 
     fn compact(&self) -> io::Result<()> {
@@ -250,71 +279,64 @@ impl LogStore for MemoryLog {
 }
 
 pub(super) struct MemoryState {
-    live: RwLock<Tables>,
-    flushed: Arc<Mutex<Tables>>,
+    live: Arc<RwLock<Tables>>,
+    /// `None` on a volatile disk.
+    flushed: Option<Arc<RwLock<Tables>>>,
 }
 
-type Table = BTreeMap<Bytes, Bytes>;
-
-/// The column families, copy-on-write so that scans, flushes and checkpoints can share them.
+/// The column families. Scans, flushes and checkpoints share their rows.
 #[derive(Clone, Default)]
 struct Tables {
-    families: [Arc<Table>; Family::ALL.len()],
+    families: [Table; Family::ALL.len()],
+    rows: u64,
+    /// The size of the keys and values.
     size_bytes: u64,
 }
 
 impl Tables {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        Some(self.families[family as usize].get(key)?.to_pair().1)
+    }
+
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
-        // Copy, or the slices would keep the whole log entry or message alive.
-        let old = self
-            .table(family)
-            .insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-        let freed = old.map_or(0, |old| key.len() + old.len());
-        self.size_bytes = self.size_bytes + (key.len() + value.len()) as u64 - freed as u64;
+        let row = Row::new(key, value);
+        self.size_bytes += row.size_bytes();
+        match self.families[family as usize].insert(row) {
+            Some(old) => self.size_bytes -= old.size_bytes(),
+            None => self.rows += 1,
+        }
     }
 
     fn delete(&mut self, family: Family, key: &[u8]) {
-        if let Some(old) = self.table(family).remove(key) {
-            self.size_bytes -= (key.len() + old.len()) as u64;
+        if let Some(old) = self.families[family as usize].remove(key) {
+            self.size_bytes -= old.size_bytes();
+            self.rows -= 1;
         }
     }
 
-    fn delete_range(&mut self, family: Family, from: &Bytes, end: &Bytes) {
-        if from >= end {
-            return;
+    fn delete_range(&mut self, family: Family, from: &[u8], end: &[u8]) {
+        let rows = self.families[family as usize].rows_from(from);
+        for row in rows.take_while(|row| row.key() < end) {
+            self.delete(family, row.key());
         }
-        let doomed: Vec<Bytes> = self
-            .table(family)
-            .range::<Bytes, _>(from..end)
-            .map(|(key, _)| key.clone())
-            .collect();
-        doomed.iter().for_each(|key| self.delete(family, key));
-    }
-
-    fn table(&mut self, family: Family) -> &mut Table {
-        Arc::make_mut(&mut self.families[family as usize])
     }
 }
 
 impl StateStore for MemoryState {
     fn get(&self, family: Family, key: &[u8]) -> io::Result<Option<Bytes>> {
-        Ok(self.live.read().families[family as usize].get(key).cloned())
+        Ok(self.live.read().get(family, key))
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> io::Result<Vec<Option<Bytes>>> {
         let live = self.live.read();
-        Ok(keys
-            .iter()
-            .map(|key| live.families[family as usize].get(*key).cloned())
-            .collect())
+        Ok(keys.iter().map(|key| live.get(family, key)).collect())
     }
 
     fn scan<'a>(&'a self, family: Family, from: &[u8], end: Option<&[u8]>) -> Scan<'a> {
-        Box::new(TableScan {
-            table: self.live.read().families[family as usize].clone(),
-            next: Bound::Included(Bytes::copy_from_slice(from)),
-            end: end.map(Bytes::copy_from_slice),
-        })
+        let rows = self.live.read().families[family as usize].rows_from(from);
+        let end = end.map(<[u8]>::to_vec);
+        let within = rows.take_while(move |row| end.as_deref().is_none_or(|end| row.key() < end));
+        Box::new(within.map(|row| Ok(row.to_pair())))
     }
 
     fn write(&self, batch: StateBatch) -> io::Result<()> {
@@ -330,16 +352,19 @@ impl StateStore for MemoryState {
                 }
             }
         }
+        drop(live);
         #[cfg(holdfast_sim)]
         if crate::runtime::sim::try_host().is_some_and(|host| host.flushes_early()) {
-            *self.flushed.lock() = live.clone();
+            self.flush()?;
         }
         Ok(())
     }
 
     fn flush(&self) -> io::Result<()> {
-        let live = self.live.read();
-        *self.flushed.lock() = live.clone();
+        if let Some(flushed) = &self.flushed {
+            let live = self.live.read();
+            *flushed.write() = live.clone();
+        }
         Ok(())
     }
 
@@ -349,32 +374,15 @@ impl StateStore for MemoryState {
     }
 
     fn disk_bytes(&self) -> io::Result<u64> {
-        Ok(self.live.read().size_bytes)
+        let live = self.live.read();
+        let overhead = match self.flushed {
+            None => live.rows * ROW_OVERHEAD_BYTES,
+            Some(_) => 0,
+        };
+        Ok(live.size_bytes + overhead)
     }
 
     fn compact(&self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// An iterator over an immutable snapshot of a table.
-struct TableScan {
-    table: Arc<Table>,
-    next: Bound<Bytes>,
-    end: Option<Bytes>,
-}
-
-impl Iterator for TableScan {
-    type Item = io::Result<(Bytes, Bytes)>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let from = (self.next.as_ref(), Bound::Unbounded);
-        let (key, value) = self.table.range::<Bytes, _>(from).next()?;
-        if self.end.as_ref().is_some_and(|end| key >= end) {
-            return None;
-        }
-        let record = (key.clone(), value.clone());
-        self.next = Bound::Excluded(record.0.clone());
-        Some(Ok(record))
     }
 }

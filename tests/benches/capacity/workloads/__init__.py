@@ -7,7 +7,7 @@ from typing import Protocol
 from harness.report import Result
 from harness.units import AddOption
 
-from . import delete, fairness, get_cost, peak_rss, write_cost, zipf
+from . import delete, fairness, get_cost, memory_loads, peak_rss, write_cost, zipf
 
 
 class Workload(Protocol):
@@ -18,6 +18,7 @@ class Workload(Protocol):
 
 WORKLOADS: dict[str, Workload] = {
     "rss": peak_rss,
+    "loads": memory_loads,
     "zipf": zipf,
     "get": get_cost,
     "write": write_cost,

@@ -181,6 +181,14 @@ pub(crate) const ALL: &[Scenario] = &[
         build: upstreams::max_age_on_a_lagging_follower,
     },
     Scenario {
+        name: "max_age_holds_for_a_miss_that_the_leader_answers",
+        build: upstreams::max_age_on_a_forwarded_miss,
+    },
+    Scenario {
+        name: "no_cache_read_that_the_leader_answers_fetches_once",
+        build: upstreams::no_cache_on_a_forwarded_miss,
+    },
+    Scenario {
         name: "age_includes_the_wait_for_the_commit",
         build: upstreams::late_commit,
     },

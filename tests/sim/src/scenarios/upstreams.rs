@@ -136,6 +136,51 @@ pub(super) fn max_age_on_a_lagging_follower(setup: &mut Setup, world: World) -> 
     })
 }
 
+/// The follower misses a value that is too old for the request, and the leader answers in its place.
+pub(super) fn max_age_on_a_forwarded_miss(setup: &mut Setup, world: World) -> Script {
+    let request = GetRequest {
+        max_age: ms(20).try_into().ok(),
+        ..get_request(KEY, Consistency::Local)
+    };
+    forwarded_refetch(setup, world, request)
+}
+
+/// The follower cannot apply the fetch of its `no_cache` read. The leader must not fetch once more.
+pub(super) fn no_cache_on_a_forwarded_miss(setup: &mut Setup, world: World) -> Script {
+    let request = GetRequest {
+        no_cache: true,
+        ..get_request(KEY, Consistency::Local)
+    };
+    forwarded_refetch(setup, world, request)
+}
+
+/// Sends `request` to a follower that lacks a 60 ms old value, and expects exactly one new fetch.
+fn forwarded_refetch(setup: &mut Setup, world: World, request: GetRequest) -> Script {
+    let origin = declare(setup, world);
+    script(world, async move {
+        let leader = leader(world).await;
+        let follower = all_but(leader)[0];
+        // A follower that has never been current would forward the read at once.
+        read(world, follower, "other").await?;
+        // Only the log is delayed, so the follower hears of the fetch and forwards 100 ms later.
+        let (delayed_at, delay) = (world.time(), ms(400));
+        world.delay_one_way(leader, follower, delay);
+        let old = read(world, leader, KEY).await?;
+        world.heal();
+        tokio::time::sleep(ms(60)).await;
+        let new = answer(&succeeded(get(world, follower, request).await)?);
+        ensure!(
+            world.time() < delayed_at + delay,
+            "the read waited for the follower's log"
+        );
+        ensure!(new.value.is_some(), "the read got no value");
+        ensure!(new.value != old.value, "the read got the old value");
+        let fetches = origin.fetches(KEY).len();
+        ensure!(fetches == 2, "{fetches} fetches");
+        Ok(())
+    })
+}
+
 /// A transaction writes both keys while the leader waits for the upstream of one. A joining node
 /// forwards an MGET like this, and cannot repeat it as a transaction before it knows the feature level.
 pub(super) fn transaction_during_a_forwarded_read(setup: &mut Setup, world: World) -> Script {

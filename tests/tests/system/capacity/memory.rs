@@ -20,15 +20,24 @@ async fn one_node(shards: u32, config: &str) -> anyhow::Result<Cluster> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn budgets_add_up_to_less_than_the_limit() -> anyhow::Result<()> {
+    // The memory engine takes most of the default memory tier.
+    let default = if cfg!(feature = "rocksdb") {
+        80.0..=80.0
+    } else {
+        28.0..=30.0
+    };
     for (config, values) in [
-        ("memory: {limit: 256MiB}\n", 80.0),
-        ("memory: {limit: 256MiB, max_bytes: 128MiB}\n", 128.0),
+        ("memory: {limit: 256MiB}\n", default),
+        (
+            "memory: {limit: 256MiB, max_bytes: 128MiB}\n",
+            128.0..=128.0,
+        ),
     ] {
         let cluster = one_node(1, config).await?;
         let (_, page) = cluster.admin(0, "/metrics").await?;
         let limit = sum_of(&page, "holdfast_memory_limit_bytes", &[]);
         ensure!(limit == 256.0 * MIB, "{config}{page}");
-        ensure!(sum_of(&page, BUDGET, &["\"values\""]) == values * MIB);
+        ensure!(values.contains(&(sum_of(&page, BUDGET, &["\"values\""]) / MIB)));
         ensure!(sum_of(&page, BUDGET, &[]) < limit, "{config}{page}");
         cluster.stop().await?;
     }

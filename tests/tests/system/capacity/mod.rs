@@ -1,5 +1,6 @@
 //! A full cache: eviction, disk space, memory budgets and fairness between clients.
 
+mod bookkeeping;
 #[cfg(feature = "rocksdb")]
 mod disk;
 #[cfg(feature = "rocksdb")]
@@ -8,3 +9,4 @@ mod fairness;
 pub(crate) mod fill;
 mod invalidation;
 mod memory;
+mod reservations;

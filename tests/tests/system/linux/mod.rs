@@ -6,6 +6,10 @@ pub(crate) mod abusive_clients;
 pub(crate) mod disks;
 #[cfg(target_os = "linux")]
 pub(crate) mod dns;
+#[cfg(target_os = "linux")]
+pub(crate) mod memory_engine;
+#[cfg(all(target_os = "linux", feature = "rocksdb"))]
+pub(crate) mod memory_limit;
 #[cfg(all(target_os = "linux", feature = "rocksdb"))]
 pub(crate) mod region_loss;
 #[cfg(target_os = "linux")]

@@ -4,6 +4,9 @@ pub(crate) mod efficiency;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod failover_clients;
 pub(crate) mod fairness;
+#[cfg(feature = "rocksdb")]
+mod handback;
+mod known_changes;
 pub(crate) mod negative;
 pub(crate) mod origin_headers;
 #[cfg(feature = "rocksdb")]
@@ -12,6 +15,7 @@ pub(crate) mod rejected_values;
 pub(crate) mod rules;
 #[cfg(feature = "rocksdb")]
 mod slow_commits;
+mod sources;
 pub(crate) mod stale;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod without_leader;

@@ -54,7 +54,7 @@ pub(super) async fn fail_over(cluster: &mut Cluster) -> anyhow::Result<Wire> {
     Ok(wire)
 }
 
-async fn until_metric(cluster: &Cluster, name: &str, wanted: f64) -> anyhow::Result<()> {
+pub(super) async fn until_metric(cluster: &Cluster, name: &str, wanted: f64) -> anyhow::Result<()> {
     let has_value = async || {
         let value = cluster.metric(0, name, &[]).await;
         value.is_ok_and(|value| value == wanted)
@@ -98,7 +98,7 @@ fn check_leaderless(error: &WireError, wanted: &str, at_least_ms: u64) -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p5_failover_fetches_a_missing_key_once_and_drops_it_when_a_leader_returns()
+async fn p5_failover_fetches_a_missing_key_once_and_the_returning_leader_refreshes_it()
 -> anyhow::Result<()> {
     let (origin, mut cluster) = start("", ", ttl: 1h").await?;
     let wire = fail_over(&mut cluster).await?;
@@ -134,9 +134,11 @@ async fn p5_failover_fetches_a_missing_key_once_and_drops_it_when_a_leader_retur
     cluster.start_together(&[1, 2]).await?;
     until_metric(&cluster, "holdfast_failover_active", 0.0).await?;
     until_metric(&cluster, OVERLAY_BYTES, 0.0).await?;
-    stored(&cluster.client(0), "user/7").await?;
-    let (_, value) = cluster.wire(0)?.read("user/7").await?;
-    ensure!(value != "call 1", "the overlay's value entered the log");
+    let is_refreshed = async || {
+        let read = wire.read("user/7").await;
+        read.is_ok_and(|(state, value)| state == State::Fresh && value != "call 1")
+    };
+    cluster.until("the leader refreshes", is_refreshed).await?;
     cluster.stop().await
 }
 

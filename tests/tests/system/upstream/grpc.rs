@@ -132,9 +132,13 @@ async fn loader_request_and_response_fields_are_honored() -> anyhow::Result<()> 
             ..Default::default()
         })
     });
-    client.refresh("order/7/x").wait().await?;
+    client.get("order/7/x").no_cache().await?;
+    let is_renewed = async || {
+        let found = entry(&client, "order/7/x").await;
+        found.is_ok_and(|found| found.changed > entry_of.changed)
+    };
+    cluster.until("it is revalidated", is_renewed).await?;
     let same = entry(&client, "order/7/x").await?;
-    ensure!(same.changed > entry_of.changed, "{same:?}");
     assert_eq!(
         (same.version, &same.tags),
         (entry_of.version, &entry_of.tags)
@@ -184,7 +188,12 @@ async fn reload_drops_policy_tag_from_unchanged_value() -> anyhow::Result<()> {
 
     change(&cluster, "[kept, gone]", "[kept]")?;
     until_reloaded(&cluster, 0, "taken", 1.0).await?;
-    client.refresh("order/7").wait().await?;
+    client.get("order/7").no_cache().await?;
+    let is_renewed = async || {
+        let found = entry(&client, "order/7").await;
+        found.is_ok_and(|found| found.version > before.version)
+    };
+    cluster.until("it is stored anew", is_renewed).await?;
     assert_eq!(entry(&client, "order/7").await?.tags, ["kept", "own"]);
     cluster.stop().await
 }

@@ -18,10 +18,13 @@ const SHARDS: u32 = 3;
 const KEYS_PER_SHARD: usize = 12;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Starts three nodes that lead one shard each.
 async fn start(origin: &Origin, upstream: &str) -> anyhow::Result<Cluster> {
     let upstream = format!(", fetch_timeout: 60s{upstream}");
-    let rules = users(origin, &upstream, ", ttl: 1h, hard_timeout: 60s");
+    three_leaders(users(origin, &upstream, ", ttl: 1h, hard_timeout: 60s")).await
+}
+
+/// Starts three nodes that lead one shard each.
+pub(super) async fn three_leaders(rules: String) -> anyhow::Result<Cluster> {
     let setup = in_process().in_memory().shards(SHARDS).extra(rules);
     let cluster = setup.start().await?;
     cluster.until_level(11).await?;
@@ -39,7 +42,11 @@ async fn start(origin: &Origin, upstream: &str) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-async fn keys_of(cluster: &Cluster, shard: u32, count: usize) -> anyhow::Result<Vec<String>> {
+pub(super) async fn keys_of(
+    cluster: &Cluster,
+    shard: u32,
+    count: usize,
+) -> anyhow::Result<Vec<String>> {
     let wire = cluster.wire(0)?;
     let mut keys = Vec::new();
     for n in 0..10_000 {

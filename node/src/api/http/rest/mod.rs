@@ -19,17 +19,22 @@ mod stream;
 mod txn;
 mod write;
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, iter};
 
 use http::{Method as Verb, Request, Response, StatusCode, header::CONTENT_TYPE};
 use serde_json::{Map, Value};
 use tonic::body::Body;
 
 pub(super) use self::read::admit_get;
-use super::{AdmittedRequest, HttpHandler, JSON, headers, json, plain, problem};
+use super::{
+    AdmittedRequest, HttpHandler, JSON, headers, json,
+    json_text::{self, Piece},
+    plain, problem,
+};
 use crate::{
     api::{EarlyResponse, json as contract},
     error::Error,
+    request::Operation,
     telemetry::methods::Method,
 };
 
@@ -178,29 +183,30 @@ fn json_response(name: &str, message: &impl prost::Message) -> Response<Body> {
 }
 
 /// Responds with `items`, of the type `item_name`, in the field `list`, and with the other `fields`.
-fn list_response(
+fn list_response<M: prost::Message + Send + 'static>(
     list: &str,
-    item_name: &str,
-    items: Vec<impl prost::Message>,
+    item_name: &'static str,
+    items: Vec<M>,
     fields: Map<String, Value>,
+    operation: &Operation,
 ) -> Response<Body> {
     let bytes: usize = items.iter().map(prost::Message::encoded_len).sum();
-    let mut text = String::with_capacity(bytes / 2 * 3);
-    let _ = write!(text, "{{\"{list}\":[");
     // Encoding makes several copies of a value, so the items are encoded and freed one by one.
-    for (index, item) in items.into_iter().enumerate() {
-        let comma = if index == 0 { "" } else { "," };
-        let item = Value::Object(contract::of(item_name, &item));
-        let _ = write!(text, "{comma}{item}");
-    }
-    text.push(']');
+    let items = items
+        .into_iter()
+        .enumerate()
+        .flat_map(move |(index, item)| {
+            let comma = if index == 0 { "" } else { "," };
+            json_text::object(comma, contract::of(item_name, &item), "")
+        });
+    let mut end = "]".to_owned();
     for (name, value) in fields {
         if name != list {
-            let _ = write!(text, ",\"{name}\":{value}");
+            let _ = write!(end, ",\"{name}\":{value}");
         }
     }
-    text.push('}');
-    let mut response = plain(StatusCode::OK, text);
-    response.headers_mut().insert(CONTENT_TYPE, JSON);
-    response
+    end.push('}');
+    let start = iter::once(Piece::Literal(format!("{{\"{list}\":[")));
+    let pieces = start.chain(items).chain([Piece::Literal(end)]);
+    json_text::response(pieces, bytes, operation)
 }

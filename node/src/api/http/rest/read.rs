@@ -152,37 +152,35 @@ async fn read(
     if asked.max_age.is_none() {
         asked.max_age = max_age.and_then(|seconds| Duration::from_secs(seconds).try_into().ok());
     }
-    let (found, provenance) = cache.get_with_provenance(asked, call).await?;
-    let answer = found.answer.as_ref();
+    let (mut found, mut provenance) = cache.get_with_provenance(asked.clone(), call).await?;
     // Without an upstream no newer value exists: the cache is the origin, so `max-age` is dropped.
-    let is_older = !request.only_if_cached
-        && max_age.is_some()
-        && answer.is_some_and(|answer| answer.state() == State::Miss);
-    let stale_for = answer
+    if !request.only_if_cached && max_age.is_some() && is_miss_without_upstream(&found) {
+        asked = request.clone();
+        (found, provenance) = cache.get_with_provenance(asked.clone(), call).await?;
+    }
+    let stale_for = found
+        .answer
+        .as_ref()
         .and_then(|answer| answer.ttl_ms)
         .map_or(0, |ttl| ttl.min(0).unsigned_abs());
     let is_too_stale = control
         .max_stale
         .is_some_and(|seconds| stale_for > seconds.saturating_mul(1000));
-    match (is_older, is_too_stale) {
-        (false, false) => Ok((found, provenance)),
-        (true, _) => cache.get_with_provenance(request.clone(), call).await,
-        // RFC 9111 §5.2.1.7: `only-if-cached` forbids a fetch.
-        (false, true) if request.only_if_cached => Ok((
-            v1::GetResponse {
-                answer: None,
-                ..found
-            },
-            provenance,
-        )),
-        (false, true) => {
-            let anew = v1::GetRequest {
-                no_cache: true,
-                ..request.clone()
-            };
-            cache.get_with_provenance(anew, call).await
-        }
+    if !is_too_stale {
+        return Ok((found, provenance));
     }
+    // RFC 9111 §5.2.1.7: `only-if-cached` forbids a fetch.
+    if request.only_if_cached {
+        found.answer = None;
+        return Ok((found, provenance));
+    }
+    asked.no_cache = true;
+    cache.get_with_provenance(asked, call).await
+}
+
+fn is_miss_without_upstream(found: &v1::GetResponse) -> bool {
+    let answer = found.answer.as_ref();
+    answer.is_some_and(|answer| answer.state() == State::Miss && answer.upstream.is_empty())
 }
 
 /// Copies the session token and consistency headers into the request's fields.
@@ -413,7 +411,13 @@ pub(super) async fn batch(
     let mut response = batch_get(&handler.cache, &admitted.operation, &request).await?;
     let results = std::mem::take(&mut response.results);
     let fields = contract::of("BatchGetResponse", &response);
-    Ok(list_response("results", "BatchGetResult", results, fields))
+    Ok(list_response(
+        "results",
+        "BatchGetResult",
+        results,
+        fields,
+        &admitted.operation,
+    ))
 }
 
 pub(super) async fn refresh(
@@ -465,6 +469,21 @@ mod tests {
         };
         let known = Some(Versions::These(vec![0, 1]));
         shown(response, Provenance::Cache, known, false, false)
+    }
+
+    #[test]
+    fn max_age_is_dropped_only_without_an_upstream() {
+        for (upstream, is_dropped) in [("", true), ("users", false)] {
+            let found = v1::GetResponse {
+                answer: Some(v1::Answer {
+                    state: State::Miss.into(),
+                    upstream: upstream.into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            assert_eq!(is_miss_without_upstream(&found), is_dropped);
+        }
     }
 
     #[test]

@@ -3,11 +3,11 @@
 //! A page is never held in memory whole. A truncated page is invalid JSON, so a client cannot mistake
 //! it for a complete one.
 
-use std::{convert::Infallible, fmt::Write as _};
+use std::convert::Infallible;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use holdfast_proto::{reason, v1};
 use http::{
     HeaderName, HeaderValue, Response,
@@ -23,7 +23,13 @@ use super::{
     contract,
     read::level,
 };
-use crate::{api::http::headers, error::Error};
+use crate::{
+    api::http::{
+        headers,
+        json_text::{self, Chunks, Piece},
+    },
+    error::Error,
+};
 
 const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
 const LAST_EVENT: HeaderName = HeaderName::from_static("last-event-id");
@@ -41,37 +47,36 @@ pub(super) async fn scan(
     let keys_only = request.keys_only;
     let page = Box::pin(handler.cache.scan(request, admitted.operation.call()));
     let messages = admitted.operation.run_stream(page).await?;
-    let mut is_first = true;
-    let parts = messages.map(move |message| {
-        let mut message = message?;
+    let (operation, mut is_first) = (admitted.operation.clone(), true);
+    let parts = messages.map_ok(move |mut message| {
         let entries = std::mem::take(&mut message.entries);
-        let mut text = String::new();
+        let mut pieces = Vec::new();
         for entry in entries {
-            text.push_str(if std::mem::take(&mut is_first) {
+            let before = if std::mem::take(&mut is_first) {
                 "{\"entries\":["
             } else {
                 ","
-            });
+            };
             let mut entry = contract::of("ScanEntry", &entry);
             if keys_only {
                 entry.remove("value");
             }
-            text.push_str(&Value::Object(entry).to_string());
+            pieces.extend(json_text::object(before, entry, ""));
         }
         // Only the last message of a page names the replica.
         if message.replica.is_some() {
             if std::mem::take(&mut is_first) {
-                text.push_str("{\"entries\":[");
+                pieces.push(Piece::Literal("{\"entries\":[".to_owned()));
             }
             let mut rest = contract::of("ScanResponse", &message);
             rest.remove("entries");
             let rest = Value::Object(rest).to_string();
-            text.push_str("],");
-            text.push_str(&rest[1..]);
+            pieces.push(Piece::Literal(format!("],{}", &rest[1..])));
         }
-        Ok::<_, Error>(Bytes::from(text))
+        let chunks = Chunks::reserved(pieces.into_iter(), &operation);
+        stream::iter(chunks.map(Ok::<Bytes, Error>))
     });
-    let mut answer = Response::new(streamed(parts));
+    let mut answer = Response::new(streamed(parts.try_flatten()));
     answer.headers_mut().insert(CONTENT_TYPE, JSON);
     Ok(answer)
 }
@@ -106,7 +111,11 @@ pub(super) async fn watch(
         }
         Err(error) => return Err(error),
     };
-    let parts = messages.map(|message| Ok::<_, Infallible>(Bytes::from(events(message))));
+    let operation = admitted.operation.clone();
+    let parts = messages.flat_map(move |message| {
+        let chunks = Chunks::reserved(events(message).into_iter(), &operation);
+        stream::iter(chunks.map(Ok::<Bytes, Infallible>))
+    });
     // Sent immediately, so that the client knows that the watch has started.
     let begins = stream::once(async { Ok(Bytes::from_static(b": watching\n\n")) });
     let mut answer = Response::new(streamed(begins.chain(parts)));
@@ -115,7 +124,7 @@ pub(super) async fn watch(
     Ok(answer)
 }
 
-fn events(message: Result<v1::WatchResponse, Error>) -> String {
+fn events(message: Result<v1::WatchResponse, Error>) -> Vec<Piece> {
     let message = match message {
         Ok(message) => message,
         Err(error) => {
@@ -123,7 +132,7 @@ fn events(message: Result<v1::WatchResponse, Error>) -> String {
                 ("reason".to_owned(), error.reason().into()),
                 ("detail".to_owned(), error.to_string().into()),
             ]);
-            return format!("event: error\ndata: {}\n\n", Value::Object(said));
+            return json_text::object("event: error\ndata: ", said, "\n\n");
         }
     };
     // The token covers all events, so it goes on the last. Without events the client only stores it.
@@ -133,15 +142,14 @@ fn events(message: Result<v1::WatchResponse, Error>) -> String {
         format!("id: {}\n", URL_SAFE_NO_PAD.encode(&message.token))
     };
     let Some((last, others)) = message.events.split_last() else {
-        return format!("{id}\n");
+        return vec![Piece::Literal(format!("{id}\n"))];
     };
-    let data = |event| Value::Object(contract::of("WatchEvent", event));
-    let mut text = String::new();
-    for event in others {
-        let _ = write!(text, "event: change\ndata: {}\n\n", data(event));
-    }
-    let _ = write!(text, "{id}event: change\ndata: {}\n\n", data(last));
-    text
+    let change = |id: &str, event: &v1::WatchEvent| {
+        let before = format!("{id}event: change\ndata: ");
+        json_text::object(&before, contract::of("WatchEvent", event), "\n\n")
+    };
+    let others = others.iter().flat_map(|event| change("", event));
+    others.chain(change(&id, last)).collect()
 }
 
 fn streamed<E>(parts: impl Stream<Item = Result<Bytes, E>> + Send + 'static) -> Body

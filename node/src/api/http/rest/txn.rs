@@ -29,7 +29,7 @@ pub(super) async fn txn(
     let mut response = written.response;
     let results = std::mem::take(&mut response.results);
     let fields = contract::of("TxnResponse", &response);
-    let json = list_response("results", "TxnResult", results, fields);
+    let json = list_response("results", "TxnResult", results, fields, &admitted.operation);
     Ok(with_position(
         json,
         &response.token,
@@ -70,7 +70,7 @@ pub(super) async fn atomic_get(
     let mut response = admitted.operation.run_read(read).await?;
     let answers = std::mem::take(&mut response.answers);
     let fields = contract::of("AtomicGetResponse", &response);
-    let json = list_response("answers", "Answer", answers, fields);
+    let json = list_response("answers", "Answer", answers, fields, &admitted.operation);
     Ok(with_position(json, &response.token, None))
 }
 

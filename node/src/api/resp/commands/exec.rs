@@ -99,6 +99,7 @@ async fn run_plans(
     let outcome = if watches.is_empty() && !ops.iter().any(TxnOp::is_write) {
         session.read_atomically(ops).await?
     } else {
+        Box::pin(session.reserve_for_transaction(&ops)).await?;
         let txn = Txn {
             compare: watches,
             then: ops,

@@ -9,7 +9,6 @@ use holdfast_proto::{
     Revision,
     database::Database,
     limits::{REDIS_TXN_ITEMS_MAX, TXN_BYTES_MAX},
-    reason,
     v1::{self, Consistency, State, txn_compare::Condition},
 };
 
@@ -26,7 +25,7 @@ use crate::{
     },
     cache::TxnOp,
     error::{Code, Error},
-    request::Reservation,
+    request::GrowingReservation,
 };
 
 /// The approximate memory of an operation or comparison, besides its key and value.
@@ -75,12 +74,18 @@ enum Access {
 struct TransactionSize {
     items: usize,
     bytes: usize,
-    reserved: Reservation,
+    reserved: GrowingReservation,
 }
 
 impl Transaction {
     pub(in crate::api::resp) fn is_open(&self) -> bool {
         self.queue.is_some()
+    }
+
+    /// Returns whether the transaction exceeds its budget. Its next commands must then not wait for the
+    /// budget of uploads, whose holders may be waiting for this transaction to end.
+    pub(in crate::api::resp) fn is_overdrawn(&self) -> bool {
+        self.size.reserved.is_overdrawn()
     }
 
     /// Runs a command of [`Kind::Transaction`].
@@ -191,7 +196,7 @@ impl Transaction {
             _ => words.len() * WORD_BYTES / ITEM_BYTES,
         };
         let bytes: usize = words.iter().map(Bytes::len).sum();
-        self.size.add(session, items.max(1), bytes)?;
+        self.size.add(session, items.max(1), bytes).await?;
         match step {
             Some(step) => queue.commands.push(step),
             None => queue.commands.defer(database, spec, words),
@@ -221,7 +226,7 @@ impl Transaction {
             let response = session.inspect(&key, consistency).await?;
             consistency = Consistency::Session;
             session.saw(&response.token);
-            self.size.add(session, 2, key.len())?;
+            self.size.add(session, 2, key.len()).await?;
             let answer = response
                 .answer
                 .filter(|answer| answer.state() != State::Negative);
@@ -324,7 +329,12 @@ impl Access {
 }
 
 impl TransactionSize {
-    fn add(&mut self, session: &Session, items: usize, bytes: usize) -> Result<(), Error> {
+    async fn add(
+        &mut self,
+        session: &mut Session,
+        items: usize,
+        bytes: usize,
+    ) -> Result<(), Error> {
         let (items, bytes) = (self.items + items, self.bytes + bytes);
         if items > REDIS_TXN_ITEMS_MAX || bytes > TXN_BYTES_MAX {
             let message = format!(
@@ -333,11 +343,12 @@ impl TransactionSize {
             return Err(Error::too_large("transaction", message));
         }
         // Like the backlog, these commands have been received and wait for their client.
-        let budget = session.resp.operations.load().backlogs();
         let memory = (bytes + items * ITEM_BYTES).saturating_sub(SMALL_BYTES);
-        if !budget.try_cover(&mut self.reserved, memory) {
-            let message = "too much memory is held by queued commands; retry later";
-            return Err(Error::new(reason::OVERLOADED, message));
+        if memory > 0 {
+            let resp = session.resp.clone();
+            let budget = resp.operations.load().backlogs();
+            let grow = session.grow(budget, &mut self.reserved, memory, "queued commands");
+            grow.await?;
         }
         (self.items, self.bytes) = (items, bytes);
         Ok(())

@@ -55,7 +55,7 @@ fn parse(input: &[u8], reads: usize) -> (Vec<Vec<Bytes>>, Option<ProtocolError>)
                 Err(error) => return (commands, Some(error)),
             }
         }
-        assert!(parser.bytes_held(&buffer) <= parser.bytes_at_most(&buffer));
+        assert!(parser.bytes_received(&buffer) <= parser.bytes_declared(&buffer));
     }
     (commands, None)
 }

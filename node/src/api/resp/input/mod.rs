@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt as _, ReadHalf};
 use self::parser::Parser;
 use crate::{
     net::MaybeTlsStream,
-    request::{Operations, Reservation},
+    request::{GrowingReservation, Operations, Reservation, UPLOAD_PAUSE, slow_upload_bytes},
 };
 
 /// The approximate memory that a word takes besides its bytes.
@@ -58,10 +58,12 @@ pub(super) struct Input {
     /// When the commands in `buffer` arrived.
     arrival: Arrival,
     /// The budget and the deadline of the incomplete command.
-    command_permit: Reservation,
+    command_permit: GrowingReservation,
     command_deadline: Option<Deadline>,
-    /// The budget of the large commands that are running.
-    running_permit: Reservation,
+    /// Until then, the incomplete command may reserve all that it has declared.
+    declared_until: Option<Deadline>,
+    /// The budget of the large command that is running.
+    running_permit: GrowingReservation,
     backlog: VecDeque<(Arrival, BytesMut)>,
     backlog_bytes: usize,
     backlog_permit: Reservation,
@@ -96,9 +98,10 @@ impl Input {
             buffer: BytesMut::new(),
             parser: Parser::default(),
             arrival: Arrival::default(),
-            command_permit: Reservation::default(),
+            command_permit: GrowingReservation::default(),
             command_deadline: None,
-            running_permit: Reservation::default(),
+            declared_until: None,
+            running_permit: GrowingReservation::default(),
             backlog: VecDeque::new(),
             backlog_bytes: 0,
             backlog_permit: Reservation::default(),
@@ -109,14 +112,12 @@ impl Input {
     /// Returns the next command if it is complete.
     pub(super) fn next(&mut self) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         let command = self.parser.next(&mut self.buffer)?;
-        if let Some(words) = &command {
-            if self.command_permit.bytes() > 0 {
-                let bytes = words.iter().map(|word| word.len() + WORD_BYTES);
-                self.command_permit.shrink_to(bytes.sum());
-                self.running_permit
-                    .merge(std::mem::take(&mut self.command_permit));
+        if command.is_some() {
+            if !self.command_permit.is_empty() {
+                self.running_permit = std::mem::take(&mut self.command_permit);
             }
             self.command_deadline = None;
+            self.declared_until = None;
         }
         Ok(command)
     }
@@ -127,9 +128,14 @@ impl Input {
         self.clock.deadline(self.arrival.timeout(kind))
     }
 
-    /// Receives more bytes. Returns false if the connection should close.
-    pub(super) async fn receive(&mut self, is_authenticated: impl FnOnce() -> bool) -> bool {
-        self.running_permit = Reservation::default();
+    /// Receives more bytes. Returns false if the connection should close. `is_covered` says that the
+    /// next command needs no budget of its own.
+    pub(super) async fn receive(
+        &mut self,
+        is_authenticated: impl FnOnce() -> bool,
+        is_covered: bool,
+    ) -> bool {
+        self.running_permit = GrowingReservation::default();
         let is_partial = !self.buffer.is_empty() || !self.parser.is_between();
         // The listener limits the time between commands.
         let mut deadline = None;
@@ -137,20 +143,29 @@ impl Input {
             let start = || self.clock.deadline(COMMAND_TIMEOUT);
             deadline = Some(self.command_deadline.get_or_insert_with(start).clone());
         }
-        if self.parser.bytes_held(&self.buffer) > SMALL_BYTES {
-            // The whole command is reserved at once, so that two commands never wait for each other.
-            let bytes = self.parser.bytes_at_most(&self.buffer);
+        let mut bytes = self.parser.bytes_declared(&self.buffer);
+        if bytes > SMALL_BYTES {
             let Some(deadline) = deadline.as_ref().filter(|_| is_authenticated()) else {
                 return false;
             };
             let uploads = self.operations.load().uploads();
-            if !uploads.try_cover(&mut self.command_permit, bytes) {
-                self.command_permit = Reservation::default();
-                let Ok(reserved) = deadline.limit(uploads.reserve(bytes)).await else {
-                    return false;
-                };
-                self.command_permit = reserved;
+            if self
+                .declared_until
+                .as_ref()
+                .is_some_and(Deadline::has_passed)
+            {
+                bytes = bytes.min(slow_upload_bytes(self.parser.bytes_received(&self.buffer)));
+                bytes = if bytes > SMALL_BYTES { bytes } else { 0 };
+                uploads.shrink(&mut self.command_permit, bytes);
             }
+            if !is_covered && !uploads.try_grow(&mut self.command_permit, bytes) {
+                let grow = Box::pin(uploads.grow(&mut self.command_permit, bytes));
+                if deadline.limit(grow).await.is_err() {
+                    return false;
+                }
+            }
+            self.declared_until
+                .get_or_insert_with(|| deadline.at_most(UPLOAD_PAUSE));
         }
         if let Some((arrival, bytes)) = self.backlog.pop_front() {
             self.buffer.extend_from_slice(&bytes);
@@ -162,14 +177,28 @@ impl Input {
             return true;
         }
         self.buffer.reserve(READ_BYTES);
-        let read = self.stream.read_buf(&mut self.buffer);
         let read = match deadline {
             _ if self.is_closed => return false,
-            Some(deadline) => deadline.limit(read).await,
-            None => Ok(read.await),
+            Some(deadline) => deadline.limit(self.read_more()).await,
+            None => Ok(self.stream.read_buf(&mut self.buffer).await),
         };
         self.arrival = Arrival::now(&self.clock);
         matches!(read, Ok(Ok(1..)))
+    }
+
+    /// Reads more of an incomplete command. While its client pauses, it holds only what has arrived.
+    async fn read_more(&mut self) -> io::Result<usize> {
+        while !self.command_permit.is_empty() {
+            let read = self.stream.read_buf(&mut self.buffer);
+            if let Ok(read) = tokio::time::timeout(UPLOAD_PAUSE, read).await {
+                return read;
+            }
+            let received = self.parser.bytes_received(&self.buffer);
+            let budgeted = if received > SMALL_BYTES { received } else { 0 };
+            let uploads = self.operations.load().uploads();
+            uploads.shrink(&mut self.command_permit, budgeted);
+        }
+        self.stream.read_buf(&mut self.buffer).await
     }
 
     /// Runs commands, and returns their result with the time at which they started.
@@ -194,7 +223,7 @@ impl Input {
             result = commands => result,
             never = read_ahead => never,
         };
-        self.running_permit = Reservation::default();
+        self.running_permit = GrowingReservation::default();
         (result, started)
     }
 

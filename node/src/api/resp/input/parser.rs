@@ -86,17 +86,14 @@ impl Parser {
         self.left == 0
     }
 
-    /// Returns the memory that the incomplete command takes once its current word has arrived.
-    pub(super) fn bytes_held(&self, buffer: &BytesMut) -> usize {
-        self.bytes.max(buffer.len()) + self.words.len() * WORD_BYTES
+    /// Returns the memory that the incomplete command takes now.
+    pub(super) fn bytes_received(&self, buffer: &BytesMut) -> usize {
+        self.bytes - self.length.unwrap_or(0) + buffer.len() + self.words.len() * WORD_BYTES
     }
 
-    /// Returns the most memory that it can take. The lengths of later words are not known yet.
-    pub(super) fn bytes_at_most(&self, buffer: &BytesMut) -> usize {
-        match self.left {
-            0 | 1 => self.bytes_held(buffer),
-            left => CLIENT_MESSAGE_BYTES_MAX + (self.words.len() + left) * WORD_BYTES,
-        }
+    /// Returns the memory that it takes once its current word has arrived.
+    pub(super) fn bytes_declared(&self, buffer: &BytesMut) -> usize {
+        self.bytes_received(buffer) + self.length.unwrap_or(0).saturating_sub(buffer.len())
     }
 
     /// Returns the position of the first newline, or `None` if the line is incomplete.

@@ -22,6 +22,8 @@ const SCAN_COUNT_DEFAULT: u32 = 10;
 /// The limits of a reply to KEYS.
 const KEYS_MAX: usize = 100_000;
 const KEYS_BYTES_MAX: usize = 8 << 20;
+/// The approximate memory of a listed key, besides its name.
+const LISTED_KEY_BYTES: usize = 96;
 
 /// An iteration over the keys that match a pattern.
 struct KeyPages {
@@ -89,6 +91,8 @@ pub(super) async fn keys(session: &mut Session, pattern: &[u8]) -> Result<Reply,
                 KEYS_BYTES_MAX >> 20
             )));
         }
+        let memory = bytes + names.len() * LISTED_KEY_BYTES;
+        session.reserve_listing(memory).await?;
     }
     Ok(Reply::Array(names))
 }

@@ -9,6 +9,8 @@ use crate::api::resp::{
 
 /// The limit on the product of the two lengths. The search takes that many steps without yielding.
 const CELLS_MAX: usize = 1 << 20;
+/// Part of the error for that limit.
+pub(super) const TOO_LONG: &str = "too long for LCS";
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LcsOptions {
@@ -52,7 +54,7 @@ impl LcsOptions {
     pub(super) fn reply(&self, a: &[u8], b: &[u8]) -> Reply {
         if a.len().saturating_mul(b.len()) > CELLS_MAX {
             return Reply::error(format!(
-                "ERR values of {} and {} bytes are too long for LCS; the product of their lengths must not exceed {CELLS_MAX}",
+                "ERR values of {} and {} bytes are {TOO_LONG}; the product of their lengths must not exceed {CELLS_MAX}",
                 a.len(),
                 b.len()
             ));

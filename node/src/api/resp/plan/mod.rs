@@ -130,6 +130,11 @@ impl PlanBuilder {
     }
 }
 
+/// Returns whether a command's error message reports a size limit.
+pub(super) fn is_limit_error(message: &str) -> bool {
+    message == format::STRING_TOO_LONG || message.contains(lcs::TOO_LONG)
+}
+
 /// Returns the stored form of a key, or `None` if no such key can exist.
 #[inline]
 pub(super) fn stored_key(database: Database, name: &Bytes) -> Option<Bytes> {

@@ -9,8 +9,8 @@ use holdfast_proto::{Token, peer};
 use tokio::runtime::Handle;
 
 use super::{
-    execution::{self, Execution},
-    job::{Job, timed_out},
+    execution::{self, BulkFallback, Execution},
+    job::{CatchUp, Job, timed_out},
 };
 use crate::{
     api::{
@@ -25,6 +25,8 @@ use crate::{
 const RUN_TIME: Duration = Duration::from_millis(100);
 /// A batch starts no further job once its replies have this size.
 const REPLY_BYTES: usize = 1 << 20;
+/// The conflicts after which a job with [`BulkFallback::IfStarved`] stops being a transaction.
+const CONFLICTS_BEFORE_BULK: usize = 2;
 
 /// The jobs of a batch after they ran.
 struct Speculated {
@@ -67,7 +69,13 @@ pub(super) async fn run(resp: &Arc<Resp>, jobs: Vec<Job>, token: &mut Token) -> 
     let must_split = ran.len() > 1
         && matches!(&verdict, Verdict::Failed(error) if error.is_not_applied() && !is_outage(error));
     let mut unfinished = Vec::new();
-    for (mut job, Execution { replies, keys }) in ran {
+    for (mut job, execution) in ran {
+        let Execution {
+            replies,
+            keys,
+            fallback,
+            ..
+        } = execution;
         match &verdict {
             Verdict::Committed => job.finish(replies.map(Some), keys, token.clone()),
             Verdict::WatchFailed => {
@@ -79,8 +87,12 @@ pub(super) async fn run(resp: &Arc<Resp>, jobs: Vec<Job>, token: &mut Token) -> 
                 job.release();
                 job.runs_alone |= must_split;
                 job.conflicts += usize::from(!must_split);
-                job.expect_keys(keys);
-                unfinished.push(job);
+                if fallback == BulkFallback::IfStarved && job.conflicts >= CONFLICTS_BEFORE_BULK {
+                    job.divert_to_bulk(timed_out());
+                } else {
+                    job.expect_keys(keys);
+                    unfinished.push(job);
+                }
             }
         }
     }
@@ -109,7 +121,13 @@ fn speculate(
         let (savepoint, command_bytes) = (speculation.savepoint(), speculation.command_bytes());
         let slow_after = resp.clock.deadline(RUN_TIME);
         let running = resp.scripts.running.enter(&job);
-        let execution = execution::run(&job, &mut speculation, runtime, resp.scripts.memory_bytes);
+        let execution = execution::run(
+            &job,
+            &mut speculation,
+            &resp.cache,
+            runtime,
+            resp.scripts.memory_bytes,
+        );
         drop(running);
         // Otherwise each retry would make the others wait for it again.
         job.runs_alone |= slow_after.has_passed();
@@ -118,8 +136,16 @@ fn speculate(
         bytes += reply_bytes;
         is_full = execution.replies.is_err() || bytes >= REPLY_BYTES || until.has_passed();
         match &execution.replies {
+            _ if execution.needs_catch_up => {
+                speculation.roll_back(savepoint);
+                (job.catch_up, job.runs_alone) = (CatchUp::Pending, true);
+                deferred.push(job);
+            }
             // The earlier jobs may have used up a limit, or chosen another slot.
             Err(_) if !ran.is_empty() => deferred.push(job),
+            Err(error) if execution.fallback == BulkFallback::Needed => {
+                job.divert_to_bulk(error.clone());
+            }
             Err(error) if is_outage(error) => job.fail(error.clone()),
             _ => {
                 if job.try_reserve(output_bytes) {

@@ -3,27 +3,25 @@
 use std::{collections::HashSet, time::Duration};
 
 use bytes::Bytes;
-use holdfast_proto::{database::Database, peer, reason};
+use holdfast_proto::{database::Database, peer::TxnOpResult, reason, timeline::Millis};
 use holdfast_raft::Deadline;
-use tokio::{runtime::Handle, sync::oneshot};
+use tokio::runtime::Handle;
 
 use super::{
-    job::{Invocation, Job, JobEvent, JobStep, timed_out},
-    lua::{self, Program, Stop},
+    job::{CatchUp, Job, JobStep, QUEUE_KEYS_MAX, timed_out},
+    lua::Stop,
+    runner::{KeyAccess, Runner},
 };
 use crate::{
-    api::resp::{
-        numbers,
-        plan::Plan,
-        reply::Reply,
-        table::{self, Kind},
-    },
-    cache::{Speculation, TxnOp},
-    error::{Code, Error},
+    api::resp::reply::Reply,
+    cache::{Cache, Speculation, TxnOp},
+    error::Error,
 };
 
 /// The longest run of a job. It leaves time to commit within the default deadline.
 const RUN_TIME_MAX: Duration = Duration::from_secs(3);
+/// How long a listing waits for the replicas to catch up, before it uses what they have.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The result of one run, which is valid only if the run's reads are confirmed.
 pub(super) struct Execution {
@@ -31,40 +29,76 @@ pub(super) struct Execution {
     pub(super) replies: Result<Vec<Reply>, Error>,
     /// The keys that it read or wrote, in stored form.
     pub(super) keys: Vec<Bytes>,
+    pub(super) fallback: BulkFallback,
+    /// It used keys after a listing that may have been outdated, so this run must be discarded.
+    pub(super) needs_catch_up: bool,
 }
 
-struct Executor<'a> {
-    job: &'a Job,
+/// Whether a job should run again as a bulk delete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BulkFallback {
+    Never,
+    /// It uses more keys than a turn or a pause protects, so it may never stop conflicting.
+    IfStarved,
+    /// It failed, because it cannot be one transaction.
+    Needed,
+}
+
+/// The operations of one job on a speculation.
+struct SpeculativeAccess<'a> {
     speculation: &'a mut Speculation,
+    cache: &'a Cache,
+    catch_up: CatchUp,
     runtime: &'a Handle,
     deadline: Deadline,
-    memory_bytes: usize,
     keys: HashSet<Bytes>,
+    /// The job may run as a bulk delete, and has run no other operation than Delete.
+    only_deletes: bool,
 }
 
 /// Runs a job whose scripts may each use `memory_bytes`. All its replies may take half of that.
 pub(super) fn run(
     job: &Job,
     speculation: &mut Speculation,
+    cache: &Cache,
     runtime: &Handle,
     memory_bytes: usize,
 ) -> Execution {
-    let savepoint = speculation.savepoint();
-    let mut executor = Executor {
-        job,
+    let (savepoint, deadline) = (speculation.savepoint(), job.deadline.at_most(RUN_TIME_MAX));
+    let access = SpeculativeAccess {
         speculation,
+        cache,
+        catch_up: job.catch_up,
         runtime,
-        deadline: job.deadline.at_most(RUN_TIME_MAX),
-        memory_bytes,
+        deadline: deadline.clone(),
         keys: HashSet::new(),
+        only_deletes: job.only_script().is_some(),
     };
-    let replies = executor.steps().map_err(Error::not_applied);
+    let mut runner = Runner::new(job, access, runtime, deadline.clone(), memory_bytes);
+    let replies = run_steps(job, &mut runner, memory_bytes).map_err(Error::not_applied);
     if replies.is_err() {
-        executor.speculation.roll_back(savepoint);
+        runner.access.speculation.roll_back(savepoint);
     }
-    let mut keys: Vec<_> = executor.keys.into_iter().collect();
+    let fallback = match &replies {
+        _ if !may_run_in_bulk(&runner) => BulkFallback::Never,
+        Ok(_) if runner.access.keys.len() > QUEUE_KEYS_MAX => BulkFallback::IfStarved,
+        Err(error) if exceeds_one_txn(error) || deadline.has_passed() => BulkFallback::Needed,
+        // A retry would start over, and meet the limit at the same page.
+        Err(error) if error.reason() == reason::RATE_LIMITED && !runner.access.keys.is_empty() => {
+            BulkFallback::Needed
+        }
+        _ => BulkFallback::Never,
+    };
+    let needs_catch_up = runner.access.catch_up == CatchUp::Pending
+        && (!runner.access.keys.is_empty() || fallback == BulkFallback::Needed);
+    let mut keys: Vec<_> = runner.access.keys.into_iter().collect();
     keys.sort_unstable();
-    Execution { replies, keys }
+    Execution {
+        replies,
+        keys,
+        fallback,
+        needs_catch_up,
+    }
 }
 
 pub(super) fn too_large() -> Error {
@@ -72,153 +106,77 @@ pub(super) fn too_large() -> Error {
     Error::new(reason::TOO_LARGE, message).not_applied()
 }
 
-impl Executor<'_> {
-    fn steps(&mut self) -> Result<Vec<Reply>, Error> {
-        let (job, mut bytes) = (self.job, 0);
-        let mut replies = Vec::with_capacity(job.steps.len());
-        for step in &job.steps {
-            let reply = match step {
-                JobStep::Plan(plan) => self.plan(plan.clone())?,
-                JobStep::Script(invocation) => self.script(invocation)?,
-                JobStep::Reply(reply) => reply.clone(),
-            };
-            bytes += reply.size();
-            if bytes > self.memory_bytes / 2 {
-                return Err(too_large());
-            }
-            replies.push(reply);
-        }
-        Ok(replies)
-    }
-
-    fn script(&mut self, invocation: &Invocation) -> Result<Reply, Error> {
-        let savepoint = self.speculation.savepoint();
-        let (control, deadline) = (self.job.control.clone(), self.deadline.clone());
-        let interrupt: lua::Interrupt = Box::new(move || {
-            let killed = control.is_killed().then_some(Stop::Killed);
-            killed.or_else(|| deadline.has_passed().then_some(Stop::Time))
-        });
-        let program = Program {
-            source: &invocation.script.source,
-            sha: &invocation.script.sha,
-            keys: &invocation.keys,
-            arguments: &invocation.arguments,
-            memory_bytes: self.memory_bytes,
-        };
-        let (mut database, mut fatal) = (invocation.database, None);
-        let mut commands =
-            |words: &[Bytes]| match self.command(words, &mut database, invocation.is_read_only) {
-                Ok(reply) => Some(reply),
-                Err(error) if concerns_one_command(&error) => Some(Reply::from(error)),
-                Err(error) => {
-                    fatal = Some(error);
-                    None
+fn run_steps(
+    job: &Job,
+    runner: &mut Runner<'_, SpeculativeAccess<'_>>,
+    memory_bytes: usize,
+) -> Result<Vec<Reply>, Error> {
+    let (mut replies, mut bytes) = (Vec::with_capacity(job.steps.len()), 0);
+    for step in &job.steps {
+        let savepoint = runner.access.speculation.savepoint();
+        let reply = match step {
+            JobStep::Plan(plan) => runner.plan(plan.clone())?,
+            JobStep::Script(invocation) => match runner.script(invocation)? {
+                Ok(reply) => reply,
+                Err(Stop::Time) if may_run_in_bulk(runner) => return Err(timed_out()),
+                Err(stop) => {
+                    runner.access.speculation.roll_back(savepoint);
+                    Reply::error(stop.message(memory_bytes))
                 }
-            };
-        let outcome = lua::run(&program, &mut commands, interrupt);
-        if let Some(error) = fatal {
-            return Err(error);
-        }
-        Ok(outcome.unwrap_or_else(|stop| {
-            self.speculation.roll_back(savepoint);
-            Reply::error(stop.message(self.memory_bytes))
-        }))
-    }
-
-    /// Runs the command of a `redis.call`.
-    fn command(
-        &mut self,
-        words: &[Bytes],
-        database: &mut Database,
-        is_read_only: bool,
-    ) -> Result<Reply, Error> {
-        let Some(spec) = words.first().and_then(|name| table::find(name)) else {
-            return Ok(unknown_command(words));
-        };
-        if !spec.accepts(words.len()) {
-            let message = "ERR Wrong number of args calling Redis command from script";
-            return Ok(Reply::error(message));
-        }
-        if is_read_only && matches!(spec.kind, Kind::Write) {
-            let message = "ERR Write commands are not allowed from read-only scripts.";
-            return Ok(Reply::error(message));
-        }
-        if let Some(plan) = Plan::of(*database, words) {
-            return plan.map_or_else(Ok, |plan| self.plan(plan));
-        }
-        Ok(match (spec.name, &words[1..]) {
-            ("PING", []) => Reply::Simple("PONG"),
-            ("PING" | "ECHO", [text]) => Reply::Bulk(text.clone()),
-            ("TIME", _) => {
-                let now = self.speculation.now();
-                let parts = [now / 1000, now % 1000 * 1000];
-                Reply::Array(parts.map(|part| Reply::text(part.to_string())).into())
-            }
-            ("SELECT", [index]) => match numbers::database(index) {
-                Ok(selected) => {
-                    *database = selected;
-                    Reply::OK
-                }
-                Err(error) => error.into_reply(b"SELECT"),
             },
-            ("KEYS" | "SCAN" | "DBSIZE" | "RANDOMKEY", arguments) => {
-                self.list(*database, spec.name, arguments)?
-            }
-            _ => Reply::error("ERR This Redis command is not allowed from script"),
-        })
-    }
-
-    fn plan(&mut self, plan: Plan) -> Result<Reply, Error> {
-        let mut results = Vec::new();
-        if !plan.ops.is_empty() {
-            self.job.admission.authorize_ops(&plan.ops)?;
-            let keys: Vec<Bytes> = plan.ops.iter().flat_map(TxnOp::keys).cloned().collect();
-            if !keys.iter().all(|key| self.speculation.is_loaded(key)) {
-                let load = self.speculation.load(&keys, &self.deadline);
-                self.runtime.block_on(load)?;
-            }
-            results = self.speculation.run(plan.ops)?;
-            self.keys.extend(keys);
-        }
-        let is_aborted = |result: &peer::TxnOpResult| result.error() == peer::TxnError::TxnTooLarge;
-        if results.iter().any(is_aborted) {
+            JobStep::Reply(reply) => reply.clone(),
+        };
+        bytes += reply.size();
+        if bytes > memory_bytes / 2 {
             return Err(too_large());
         }
-        Ok(plan.reply.format(&results, self.speculation.now()))
+        replies.push(reply);
+    }
+    Ok(replies)
+}
+
+/// Returns whether the job has only listed and deleted keys so far. Listing is never atomic, so such a
+/// script cannot depend on a snapshot.
+fn may_run_in_bulk(runner: &Runner<'_, SpeculativeAccess<'_>>) -> bool {
+    runner.has_listed() && runner.access.only_deletes
+}
+
+fn exceeds_one_txn(error: &Error) -> bool {
+    [reason::CROSS_SLOT, reason::TOO_LARGE].contains(&error.reason())
+}
+
+impl KeyAccess for SpeculativeAccess<'_> {
+    fn run(&mut self, ops: Vec<TxnOp>) -> Result<Vec<TxnOpResult>, Error> {
+        self.only_deletes &= ops.iter().all(|op| matches!(op, TxnOp::Delete(_)));
+        let keys: Vec<Bytes> = ops.iter().flat_map(TxnOp::keys).cloned().collect();
+        if !keys.iter().all(|key| self.speculation.is_loaded(key)) {
+            let load = self.speculation.load(&keys, &self.deadline);
+            self.runtime.block_on(load)?;
+        }
+        let results = self.speculation.run(ops)?;
+        self.keys.extend(keys);
+        Ok(results)
     }
 
-    /// Has the connection list keys. The listing is neither confirmed nor aware of the job's writes.
-    fn list(
-        &self,
-        database: Database,
-        name: &'static str,
-        arguments: &[Bytes],
-    ) -> Result<Reply, Error> {
-        let (reply, replied) = oneshot::channel();
-        let event = JobEvent::List {
-            database,
-            name,
-            arguments: arguments.to_vec(),
-            reply,
+    fn now(&self) -> Millis {
+        self.speculation.now()
+    }
+
+    /// Waits only briefly, because a script that only lists keys must work without a quorum.
+    fn prepare_listing(&mut self) {
+        if self.catch_up != CatchUp::Untried {
+            return;
+        }
+        let (cache, deadline) = (self.cache, self.deadline.at_most(CATCH_UP_TIME_MAX));
+        let is_done = cache.knows_all_leaders()
+            && self.runtime.block_on(cache.catch_up_all(&deadline)).is_ok();
+        self.catch_up = if is_done {
+            CatchUp::Done
+        } else {
+            CatchUp::Pending
         };
-        let sent = self.job.connection.try_send(event);
-        sent.map_err(|_| timed_out())?;
-        let reply = self.runtime.block_on(self.deadline.limit(replied));
-        reply.ok().and_then(Result::ok).ok_or_else(timed_out)
     }
-}
 
-/// Returns whether a script may handle an error and go on. Any other error discards the job.
-fn concerns_one_command(error: &Error) -> bool {
-    matches!(error.code(), Code::PermissionDenied | Code::InvalidArgument)
-        && ![reason::CROSS_SLOT, reason::TOO_LARGE].contains(&error.reason())
-}
-
-/// Returns Redis's error, followed by the reason if Redis has the command.
-fn unknown_command(words: &[Bytes]) -> Reply {
-    const MESSAGE: &str = "ERR Unknown Redis command called from script";
-    match words.first().and_then(|name| table::unsupported(name)) {
-        Some(feature) => Reply::error(format!("{MESSAGE}: Holdfast does not support {feature}")),
-        None => Reply::error(MESSAGE),
-    }
+    /// The commit confirms each result, so a listing is of no use.
+    fn note_listing(&mut self, _: Database, _: &Reply) {}
 }

@@ -19,19 +19,24 @@ use bytes::Bytes;
 use holdfast_proto::{Token, database::Database, limits::DEADLINE_DEFAULT, reason, v1};
 use holdfast_raft::Deadline;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
-use super::{queue, source::Script};
+use super::{
+    bulk,
+    listing::{self, ListRequest},
+    queue,
+    source::Script,
+};
 use crate::{
-    api::resp::{keyspace, plan::Plan, reply::Reply, session::Session},
-    cache::TxnOp,
+    api::resp::{plan::Plan, reply::Reply, session::Session},
+    cache::{Cache, TxnOp},
     error::Error,
     request::{Admission, Operation},
     telemetry::methods::Method,
 };
 
 /// The keys of a job that decide its queue and its turn.
-const QUEUE_KEYS_MAX: usize = 64;
+pub(super) const QUEUE_KEYS_MAX: usize = 64;
 /// SCRIPT KILL spares a script that has run for less than this.
 const KILLABLE_AFTER: Duration = Duration::from_millis(100);
 /// Replies and writes up to this size reserve no buffer space; the number of connections bounds them.
@@ -55,11 +60,22 @@ pub(super) struct Job {
     pub(super) runs_alone: bool,
     /// Its commits that failed because a key had changed.
     pub(super) conflicts: usize,
+    pub(super) catch_up: CatchUp,
     /// Holds the buffer space of its writes and replies. A job in a queue holds none.
     pub(super) buffers: Option<Arc<Operation>>,
     /// The buffer space that an earlier run did not get. The job waits for it before it runs again.
     wanted_bytes: usize,
     pub(super) connection: mpsc::Sender<JobEvent>,
+}
+
+/// Whether the replicas have the writes that were acknowledged before a job began. No commit confirms a
+/// listing, so a script that deletes what a lagging replica lists would leave keys behind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CatchUp {
+    Untried,
+    /// A short wait did not suffice. The job may list keys, but must wait before it uses any.
+    Pending,
+    Done,
 }
 
 pub(super) enum JobStep {
@@ -83,12 +99,10 @@ pub(super) type JobResult = Result<Option<Vec<Reply>>, Error>;
 /// A message to the connection that submitted a job.
 pub(super) enum JobEvent {
     /// The script called a command that lists keys, which needs the connection's session.
-    List {
-        database: Database,
-        name: &'static str,
-        arguments: Vec<Bytes>,
-        reply: oneshot::Sender<Reply>,
-    },
+    List(ListRequest),
+    /// The job wrote nothing, and its script must run as a bulk delete. `refusal` says why it cannot
+    /// be one transaction.
+    NeedsBulk { steps: Vec<JobStep>, refusal: Error },
     /// Later reads of `keys` must be at least as new as `token`.
     Finished {
         result: JobResult,
@@ -126,26 +140,9 @@ pub(super) async fn run(
 ) -> JobResult {
     let (resp, mut deadline) = (session.resp.clone(), session.deadline.clone());
     resp.cache.wait_for_txn_support(&deadline).await?;
-    // There is room for an unanswered `List` and for `Finished`.
-    let (connection, mut events) = mpsc::channel(2);
-    let control = Arc::new(JobControl::default());
-    let keys = declared_keys(&steps);
-    let token = session.read_token((!keys.is_empty()).then_some(&keys[..]));
-    let job = Job {
-        keys,
-        token: Token::decode(&token).ok().flatten().unwrap_or_default(),
-        runs_alone: !watches.is_empty(),
-        conflicts: 0,
-        buffers: None,
-        wanted_bytes: 0,
-        steps,
-        watches,
-        admission: session.admission(),
-        deadline: deadline.clone(),
-        control: control.clone(),
-        connection,
-    };
-    let _place = queue::submit(&resp, job)?;
+    let (job, mut events) = Job::new(session, watches, steps);
+    let control = job.control.clone();
+    let place = queue::submit(&resp, job)?;
     let mut is_overdue = false;
     loop {
         match deadline.limit(events.recv()).await {
@@ -163,17 +160,11 @@ pub(super) async fn run(
                 }
                 return result;
             }
-            Ok(Some(JobEvent::List {
-                database,
-                name,
-                arguments,
-                reply,
-            })) => {
-                let selected = std::mem::replace(&mut session.database, database);
-                let listed = Box::pin(keyspace::answer(session, name.as_bytes(), &arguments)).await;
-                session.database = selected;
-                let _ =
-                    reply.send(listed.unwrap_or_else(|error| error.into_reply(name.as_bytes())));
+            Ok(Some(JobEvent::List(request))) => Box::pin(listing::answer(session, request)).await,
+            Ok(Some(JobEvent::NeedsBulk { steps, refusal })) => {
+                drop(place);
+                let reply = Box::pin(bulk::run(session, steps, refusal)).await?;
+                return Ok(Some(vec![reply]));
             }
             Err(_) if control.change(WAITING, WITHDRAWN) => return Err(timed_out()),
             // The commit runs until the latest deadline of its batch.
@@ -217,6 +208,43 @@ fn declared_keys(steps: &[JobStep]) -> Vec<Bytes> {
 }
 
 impl Job {
+    /// Creates a job under the session's deadline, and the receiver of its events.
+    pub(super) fn new(
+        session: &mut Session,
+        watches: Vec<v1::TxnCompare>,
+        steps: Vec<JobStep>,
+    ) -> (Self, mpsc::Receiver<JobEvent>) {
+        // There is room for an unanswered `List` and for the last event.
+        let (connection, events) = mpsc::channel(2);
+        let keys = declared_keys(&steps);
+        let token = session.read_token((!keys.is_empty()).then_some(&keys[..]));
+        let job = Self {
+            keys,
+            token: Token::decode(&token).ok().flatten().unwrap_or_default(),
+            runs_alone: !watches.is_empty(),
+            conflicts: 0,
+            catch_up: CatchUp::Untried,
+            buffers: None,
+            wanted_bytes: 0,
+            steps,
+            watches,
+            admission: session.admission(),
+            deadline: session.deadline.clone(),
+            control: Arc::default(),
+            connection,
+        };
+        (job, events)
+    }
+
+    /// Returns the script of a job that may run as a bulk delete: one that may write, with neither
+    /// other commands nor watches.
+    pub(super) fn only_script(&self) -> Option<&Invocation> {
+        match (&self.steps[..], &self.watches[..]) {
+            ([JobStep::Script(invocation)], []) if !invocation.is_read_only => Some(invocation),
+            _ => None,
+        }
+    }
+
     /// Returns whether the connection still waits, and the job may still run.
     pub(super) fn is_live(&self) -> bool {
         !self.deadline.has_passed() && !self.connection.is_closed()
@@ -266,6 +294,16 @@ impl Job {
         Ok(())
     }
 
+    /// Waits for the replicas if an earlier run could not, until the deadline.
+    pub(super) async fn wait_for_replicas(&mut self, cache: &Cache) -> Result<(), Error> {
+        if self.catch_up == CatchUp::Pending {
+            let caught_up = Box::pin(cache.catch_up_all(&self.deadline)).await;
+            caught_up.map_err(Error::not_applied)?;
+            self.catch_up = CatchUp::Done;
+        }
+        Ok(())
+    }
+
     fn take_operation(&mut self) -> Result<Arc<Operation>, Error> {
         if let Some(operation) = self.buffers.take() {
             return Ok(operation);
@@ -282,6 +320,15 @@ impl Job {
             token,
             buffers: self.buffers,
         });
+    }
+
+    /// Returns the script to its connection, which runs it as a bulk delete.
+    pub(super) fn divert_to_bulk(self, refusal: Error) {
+        let steps = self.steps;
+        // This fails only if the connection has stopped waiting.
+        let _ = self
+            .connection
+            .try_send(JobEvent::NeedsBulk { steps, refusal });
     }
 
     pub(super) fn fail(self, error: Error) {

@@ -1,19 +1,25 @@
 //! EVAL, EVALSHA and SCRIPT.
 //!
 //! ```text
-//! connection ─► job ─► queue ─► batch ─► execution ─► lua
-//!                                 └► one Txn, conditional on what the scripts read
+//! connection ─► job ─► queue ─► batch ─► execution ─► runner ─► lua
+//!                │                └► one Txn, conditional on what the scripts read
+//!                └► bulk ─► runner ─► lua
+//!                    └► batches of deletes
 //! ```
 //! A script runs outside the state machine, on a `Speculation`. If a key that it read has changed by the
 //! time it commits, it runs again. No reply leaves before the reads behind it are confirmed.
+//! A script that only lists and deletes keys, and cannot be one transaction, runs again in `bulk`.
 
 mod batch;
+mod bulk;
 mod execution;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod job;
+mod listing;
 mod lua;
 mod queue;
+mod runner;
 mod source;
 
 use std::sync::Arc;
@@ -24,6 +30,7 @@ use holdfast_raft::task;
 use tokio::sync::Semaphore;
 
 use self::{
+    bulk::BulkSlots,
     job::{Invocation, JobStep, RunningJobs},
     queue::Queues,
     source::{Script, ScriptCache},
@@ -70,6 +77,7 @@ pub(super) struct Scripts {
     /// The Lua heap of each interpreter.
     memory_bytes: usize,
     batches: Semaphore,
+    bulk: BulkSlots,
 }
 
 /// A queued command of a transaction that contains a script.
@@ -148,7 +156,8 @@ async fn prepare(
             "ERR Number of keys can't be greater than number of args",
         ))?;
     let script = if name.starts_with(b"EVALSHA") {
-        let cached = session.resp.scripts.cache.get(script);
+        let is_anonymous = session.admission().principal().is_anonymous();
+        let cached = session.resp.scripts.cache.get(script, is_anonymous);
         cached.ok_or(CommandError::Message(
             "NOSCRIPT No matching script. Please use EVAL.",
         ))?
@@ -181,13 +190,15 @@ async fn manage(session: &mut Session, arguments: &[Bytes]) -> Result<Reply, Com
     Ok(match (name.to_ascii_lowercase().as_str(), arguments) {
         ("load", [text]) => Reply::text(load(session, text).await?.sha.clone()),
         ("exists", [_, ..]) => {
-            let is_cached = |sha: &Bytes| resp.scripts.cache.get(sha).is_some();
+            let is_anonymous = session.admission().principal().is_anonymous();
+            let is_cached = |sha: &Bytes| resp.scripts.cache.get(sha, is_anonymous).is_some();
             let replies = arguments
                 .iter()
                 .map(|sha| Reply::Integer(is_cached(sha).into()));
             Reply::Array(replies.collect())
         }
         ("flush", [] | [_]) if arguments.iter().all(|mode| is_mode(mode)) => {
+            session.admission().require_credentials(Method::TXN)?;
             resp.scripts.cache.clear();
             Reply::OK
         }
@@ -217,15 +228,17 @@ async fn load(session: &mut Session, text: &Bytes) -> Result<Arc<Script>, Comman
             lua::SOURCE_BYTES_MAX
         )));
     }
+    let is_anonymous = session.admission().principal().is_anonymous();
     let (scripts, sha) = (&session.resp.scripts, lua::sha1_hex(text));
-    if let Some(script) = scripts.cache.get(sha.as_bytes()) {
+    if let Some(script) = scripts.cache.get(sha.as_bytes(), is_anonymous) {
         return Ok(script);
     }
     let text = text.clone();
     let compile = scripts.interpret(move || Script::compile(sha, &text));
     let compiled = session.deadline.limit(compile).await;
     let script = compiled.map_err(|_| job::timed_out())??;
-    Ok(scripts.cache.insert(script.map_err(CommandError::Text)?))
+    let script = script.map_err(CommandError::Text)?;
+    Ok(scripts.cache.insert(script, is_anonymous))
 }
 
 impl Scripts {
@@ -239,6 +252,7 @@ impl Scripts {
             interpreters: Arc::new(Semaphore::new(interpreters)),
             memory_bytes: (memory_limit / 16).clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX),
             batches: Semaphore::new(BATCHES_MAX),
+            bulk: BulkSlots::new(),
         }
     }
 

@@ -67,8 +67,11 @@ async fn drain(resp: Arc<Resp>, queue: Arc<Queue>) {
     while let Some(mut jobs) = queue.start_batch() {
         let is_starving = jobs[0].conflicts >= CONFLICTS_BEFORE_PAUSE;
         pause = pause.filter(|pause| is_starving && !pause.has_expired());
-        let reserved = jobs[0].wait_for_buffers().await;
-        if let Err(error) = reserved {
+        let mut ready = jobs[0].wait_for_replicas(&resp.cache).await;
+        if ready.is_ok() {
+            ready = jobs[0].wait_for_buffers().await;
+        }
+        if let Err(error) = ready {
             jobs.remove(0).fail(error);
             queue.put_back(jobs);
             continue;

@@ -26,16 +26,24 @@ pub(super) struct Script {
     pub(super) may_write: Option<bool>,
 }
 
-/// Scripts by their SHA-1. When it is full, the least recently used one is evicted.
+/// Scripts by their SHA-1. When it is full, the least recently used one is evicted. Scripts that only
+/// anonymous clients have used go first, so that such a client cannot flush the cache by filling it.
 #[derive(Default)]
 pub(super) struct ScriptCache(Mutex<CachedScripts>);
 
 #[derive(Default)]
 struct CachedScripts {
-    /// Each script, with the value of `uses` at its last use.
-    by_sha: HashMap<Vec<u8>, (Arc<Script>, u64)>,
+    by_sha: HashMap<Vec<u8>, (Arc<Script>, EvictionRank)>,
     bytes: usize,
     uses: u64,
+}
+
+/// A script with a lower rank is evicted earlier.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EvictionRank {
+    has_known_client: bool,
+    /// The value of `uses` at the script's last use.
+    last_use: u64,
 }
 
 impl Script {
@@ -83,29 +91,34 @@ fn allows_writes(line: &str) -> Result<bool, String> {
 }
 
 impl ScriptCache {
-    pub(super) fn get(&self, sha: &[u8]) -> Option<Arc<Script>> {
+    pub(super) fn get(&self, sha: &[u8], is_anonymous: bool) -> Option<Arc<Script>> {
         if sha.len() != SHA_DIGITS {
             return None;
         }
         let cached = &mut *self.0.lock();
-        let (script, used) = cached.by_sha.get_mut(&sha.to_ascii_lowercase())?;
+        let (script, rank) = cached.by_sha.get_mut(&sha.to_ascii_lowercase())?;
         cached.uses += 1;
-        *used = cached.uses;
+        rank.last_use = cached.uses;
+        rank.has_known_client |= !is_anonymous;
         Some(script.clone())
     }
 
-    pub(super) fn insert(&self, script: Script) -> Arc<Script> {
+    pub(super) fn insert(&self, script: Script, is_anonymous: bool) -> Arc<Script> {
         let (script, cached) = (Arc::new(script), &mut *self.0.lock());
         cached.remove(script.sha.as_bytes());
         cached.bytes += script.source.len();
         while (cached.by_sha.len() >= SCRIPTS_MAX || cached.bytes > CACHE_BYTES_MAX)
-            && let Some((oldest, _)) = cached.by_sha.iter().min_by_key(|(_, (_, used))| *used)
+            && let Some((oldest, _)) = cached.by_sha.iter().min_by_key(|(_, (_, rank))| *rank)
         {
             let oldest = oldest.clone();
             cached.remove(&oldest);
         }
         cached.uses += 1;
-        let entry = (script.clone(), cached.uses);
+        let rank = EvictionRank {
+            has_known_client: !is_anonymous,
+            last_use: cached.uses,
+        };
+        let entry = (script.clone(), rank);
         cached.by_sha.insert(script.sha.clone().into_bytes(), entry);
         script
     }
@@ -127,22 +140,40 @@ impl CachedScripts {
 mod tests {
     use super::*;
 
+    fn sha(number: usize) -> String {
+        format!("{number:040}")
+    }
+
+    fn script(number: usize, bytes: usize) -> Script {
+        Script {
+            sha: sha(number),
+            source: vec![b' '; bytes].into(),
+            may_write: None,
+        }
+    }
+
     #[test]
     fn full_cache_evicts_the_least_recently_used_script() {
-        let sha = |number: usize| format!("{number:040}");
         for (bytes, capacity) in [(1, SCRIPTS_MAX), (CACHE_BYTES_MAX / 8, 8)] {
             let cache = ScriptCache::default();
             for number in 0..=capacity {
-                cache.insert(Script {
-                    sha: sha(number),
-                    source: vec![b' '; bytes].into(),
-                    may_write: None,
-                });
-                assert!(cache.get(sha(0).as_bytes()).is_some());
+                cache.insert(script(number, bytes), false);
+                assert!(cache.get(sha(0).as_bytes(), false).is_some());
             }
-            assert!(cache.get(sha(1).as_bytes()).is_none());
-            assert!(cache.get(sha(2).as_bytes()).is_some());
+            assert!(cache.get(sha(1).as_bytes(), false).is_none());
+            assert!(cache.get(sha(2).as_bytes(), false).is_some());
         }
+    }
+
+    #[test]
+    fn anonymous_scripts_are_evicted_first() {
+        let cache = ScriptCache::default();
+        for number in 0..20 {
+            cache.insert(script(number, CACHE_BYTES_MAX / 8), number > 0);
+        }
+        assert!(cache.get(sha(0).as_bytes(), false).is_some());
+        assert!(cache.get(sha(1).as_bytes(), true).is_none());
+        assert!(cache.get(sha(19).as_bytes(), true).is_some());
     }
 
     #[test]

@@ -42,9 +42,10 @@ pub(super) fn get(node: &NodeFigures, patterns: &[Bytes]) -> Reply {
     Reply::Pairs(found)
 }
 
-/// Returns the Redis policy that is closest to what happens to clients' values when storage is full.
+/// Returns the Redis policy for the client's database. `noeviction` means that some writes may be
+/// refused when storage is full.
 pub(super) fn eviction_policy(node: &NodeFigures) -> &'static str {
-    if node.evicts_client_values {
+    if node.evicts_all_keys {
         "allkeys-lru"
     } else {
         "noeviction"

@@ -42,7 +42,7 @@ pub(super) async fn answer(
         b"CONFIG" => {}
         _ => session.require_authentication()?,
     }
-    let node = session.resp.cache.node_figures();
+    let node = session.resp.cache.node_figures(session.database);
     match (name, arguments) {
         (b"TIME", []) => Ok(Reply::Array(vec![
             Reply::text((node.now / 1000).to_string()),

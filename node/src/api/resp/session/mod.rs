@@ -2,6 +2,7 @@
 //! stored form.
 
 mod acknowledged;
+mod buffers;
 mod reads;
 mod writes;
 
@@ -19,7 +20,7 @@ use bytes::Bytes;
 use holdfast_proto::{Token, database::Database, limits::DEADLINE_DEFAULT};
 use holdfast_raft::Deadline;
 
-pub(super) use self::{acknowledged::AcknowledgedWrites, reads::ReadReply};
+pub(super) use self::{acknowledged::AcknowledgedWrites, buffers::WriteQueue, reads::ReadReply};
 use super::{
     Resp,
     reply::{CommandError, Protocol},
@@ -27,7 +28,10 @@ use super::{
 use crate::{
     error::{Code, Error},
     net::Caller,
-    request::{Admission, ClientSession, Operation, Permit, RequestInfo, auth::ClientRequest},
+    request::{
+        Admission, ClientSession, GrowingReservation, Operation, Permit, RequestInfo, Reservation,
+        auth::ClientRequest,
+    },
     telemetry::methods::Method,
 };
 
@@ -64,6 +68,11 @@ pub(super) struct Session {
     pub(super) is_closing: bool,
     /// The operations that hold buffer space for unsent replies.
     buffered: Vec<Arc<Operation>>,
+    /// The buffer space that the running writes reserved for their values, and their part of the
+    /// share of all writes.
+    write_buffers: Option<(Permit, Reservation)>,
+    /// The memory of the names that the running command has listed.
+    listing: GrowingReservation,
 }
 
 impl Session {
@@ -86,6 +95,8 @@ impl Session {
             has_stalled: false,
             is_closing: false,
             buffered: Vec::new(),
+            write_buffers: None,
+            listing: GrowingReservation::default(),
         }
     }
 

@@ -9,7 +9,7 @@ use holdfast_proto::{
     reason, v1,
 };
 
-use super::Session;
+use super::{Session, WriteQueue};
 use crate::{
     api::{
         dispatch::{self, WriteBatch},
@@ -42,8 +42,12 @@ enum WrittenKeys {
 }
 
 impl Session {
-    /// Runs write commands in order, and returns their replies.
-    pub(in crate::api::resp) async fn run_writes(&mut self, plans: Vec<Plan>) -> Vec<Reply> {
+    /// Runs the next commands of `queue` in order, and returns their replies.
+    pub(in crate::api::resp) async fn run_writes(&mut self, queue: &mut WriteQueue) -> Vec<Reply> {
+        let (plans, bytes) = self.next_writes(queue).await;
+        if let Err(error) = self.reserve_values(bytes).await {
+            return vec![Reply::from(error); plans.len()];
+        }
         let (mut replies, mut commands) = (
             Vec::with_capacity(plans.len()),
             Vec::with_capacity(plans.len()),

@@ -45,7 +45,7 @@ use super::{
 use crate::{
     policy::{
         ExplicitSettings, Matched, OnNotFound, Policy, Window, accept::PreviousValue, directives,
-        millis, rules::Rules,
+        millis, rules::Rules, source::SourceHash,
     },
     refresh::{Refresher, failover::NO_TERM, is_due},
     telemetry::trace,
@@ -59,8 +59,10 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum wait for a commit before waiters get the value unstored, even if `soft_timeout` is
 /// 0: the value has arrived, and a commit takes only a few milliseconds.
 const COMMIT_WAIT_MIN: Duration = Duration::from_millis(20);
+/// How soon a value from a lagging replica is due for another fetch.
+const LAGGING_REFRESH_MS: Millis = 5_000;
 /// The feature level that has `Directives` and `Withdrawn`.
-const DIRECTIVES_SINCE_LEVEL: u32 = 8;
+pub(in crate::refresh) const DIRECTIVES_SINCE_LEVEL: u32 = 8;
 
 /// Releases a running flight's slot and its claim on the key, however the flight ends.
 struct FlightGuard<'a> {
@@ -100,7 +102,9 @@ impl Drop for FlightGuard<'_> {
 impl FlightGuard<'_> {
     /// Marks the start of an upstream call. The first uses the flight's initial slot; a retry takes one.
     fn asks(&self) {
-        self.has_asked.store(true, Ordering::Relaxed);
+        if !self.has_asked.swap(true, Ordering::Relaxed) {
+            self.queue.asked();
+        }
         if !self.has_slot.swap(true, Ordering::Relaxed) {
             self.queue.retake_slot(self.cause);
         }
@@ -129,6 +133,9 @@ impl Refresher {
     pub(crate) fn refetch_changed(self: &Arc<Self>, key: &Key) {
         let rules = self.rules.load();
         if let (Some(policy), Some(replica)) = (rules.policy(key), self.replicas.of_key(key)) {
+            if self.is_failing_over(replica) {
+                return self.refetch_into_overlay(replica, key, policy);
+            }
             self.request_refresh_with(policy, replica, key, FetchCause::Requested, Need::Newest);
         }
     }
@@ -146,6 +153,7 @@ impl Refresher {
         let now = replica.now();
         let due_since = match replica.in_memory(key) {
             InMemory::Found(view) => {
+                let view = self.rules.load().judge(key, view, now);
                 let may_be_fetched = view.is_live(now) || cause == FetchCause::Always;
                 let record = self.upstream_record(replica, &policy.upstream);
                 let (live, record) = (Some(&view), record.as_ref());
@@ -247,12 +255,12 @@ impl Refresher {
 
     async fn rounds(&self, running: &FlightGuard<'_>) -> FlightResult {
         let (queue, flight) = (&**running.queue, &**running.flight);
-        let rules = self.rules.load_full();
-        let Some((matched, upstream)) = source(&rules, queue, &flight.key) else {
-            return FetchOutcome::NoPolicy.into();
-        };
         let first_revision = flight.replica.applied().revision;
         for _ in 0..ATTEMPTS_MAX {
+            let rules = self.rules.load_full();
+            let Some((matched, upstream)) = source(&rules, queue, &flight.key) else {
+                return FetchOutcome::NoPolicy.into();
+            };
             let started = flight.begin_attempt();
             let stored = self.entry_to_refresh(&flight.replica, &flight.key, flight.term);
             let stored = match stored.await {
@@ -268,6 +276,7 @@ impl Refresher {
                 }
             };
             let now = flight.replica.now();
+            let stored = stored.map(|view| rules.judge(&flight.key, view, now));
             let live = stored.clone().filter(|stored| stored.is_live(now));
             // The entry to refresh is gone. A reader that has just missed it gets this outcome and
             // retries.
@@ -300,10 +309,15 @@ impl Refresher {
                 queue,
                 policy: matched.policy,
                 explicit: rules.policy_set().explicit(key),
+                source: rules.source(key),
                 started,
                 stored: stored.as_ref(),
                 live: live.as_ref(),
             };
+            if !queue.take_call().await {
+                queue.give_back(flight);
+                break;
+            }
             running.asks();
             if need == Need::Newest {
                 upstream.cut_backoff_short();
@@ -318,9 +332,19 @@ impl Refresher {
             if flight.term == NO_TERM {
                 self.metrics.failover_fetched(called.is_ok());
             }
+            // Readers that joined after a reload must not get the old source's response.
+            if self.is_redefined(key, policy, round.source) {
+                continue;
+            }
             let came = match called {
                 Ok(came) => came,
-                Err(failed) => return round.failed(failed, &causes.of(&failed)),
+                Err(failed) => {
+                    let FlightGuard {
+                        refresher, queue, ..
+                    } = running;
+                    refresher.hold_if_requested(queue, &failed).await;
+                    return round.failed(failed, &causes.of(&failed));
+                }
             };
             self.note_no_store(upstream, &round, &came);
             if flight.term == NO_TERM {
@@ -391,15 +415,22 @@ impl Refresher {
         let of_policy = matched.tags(key).ok_or(FailureClass::Refused)?;
         let span = trace::part(|| upstream.span());
         let headers = span.in_scope(trace::headers);
+        // Before the check for a gap, which fences the flights that are already marked.
+        round.flight.called();
         // A 304 keeps the stored tags, so revalidate only if they still match the policy's.
-        let stored = round.stored;
+        let stored = round
+            .stored
+            .filter(|stored| !round.source.differs_from(stored));
         let known = stored
+            .filter(|stored| !self.needs_full_fetch(round, stored))
             .filter(|stored| stored.tags().to_vec().starts_with(&of_policy))
             .filter(|stored| round.can_apply_not_modified(stored))
             .and_then(View::validators)
             .map(|known| tags::marked(&known, &of_policy));
         let (began, asked_at) = (self.clock.monotonic(), round.flight.replica.now());
-        round.flight.called();
+        let requested_ms = self.clock.wall_ms();
+        round.flight.set_conditional(known.is_some());
+        let lagging_calls = upstream.lagging_calls();
         let call = upstream.fetch_with_directives(FetchParams {
             key,
             captures: matched.captures.as_slice(),
@@ -409,6 +440,7 @@ impl Refresher {
         });
         let called = tokio::time::timeout(FETCH_TIMEOUT_MAX, Box::pin(call.instrument(span))).await;
         let called = called.unwrap_or(Err(FailureClass::Timeout.into()));
+        let may_lag = upstream.lagging_calls() != lagging_calls;
         let http_directives = called.as_ref().ok().and_then(|(_, directives)| *directives);
         let called = called.map(|(fetched, _)| fetched);
         let took = self.clock.monotonic().saturating_sub(began);
@@ -419,7 +451,7 @@ impl Refresher {
         let passed = answered_at.saturating_sub(asked_at);
         let took_in_log_time = took.min(Duration::from_millis(passed));
         let mut fetched = match called {
-            Err(failed) if self.accepts_not_found(upstream, round, &failed) => {
+            Err(failed) if !may_lag && self.accepts_not_found(upstream, round, &failed) => {
                 return Ok(CallResult::nothing(
                     of_policy,
                     took_in_log_time,
@@ -428,7 +460,8 @@ impl Refresher {
             }
             called => called?,
         };
-        let validators = fetched.validators;
+        // No validator may later confirm a value that may lack a change.
+        let validators = fetched.validators.filter(|_| !may_lag);
         let validators = validators.map(|new| tags::marked(&new, &of_policy));
         let own_tags = std::mem::take(&mut fetched.said.tags);
         let can_revalidate = round.flight.replica.can_revalidate();
@@ -438,14 +471,17 @@ impl Refresher {
             .and_then(View::directives);
         let directives = directives::merge(inherited.unwrap_or_default(), received);
         let mut said = round.policy.heeded(CacheDirectives {
-            // A timeline cannot begin before the epoch, and the excess would count as freshness.
-            age: fetched.said.age.min(Duration::from_millis(asked_at)),
+            age: fetched.said.age,
             no_store: fetched.said.no_store,
             ..directives::resolve(&directives, round.policy, round.explicit)
         });
+        let pause = directives::count_date(&mut said, &received, requested_ms);
+        // A timeline cannot begin before the epoch, and the excess would count as freshness.
+        said.age = said.age.min(Duration::from_millis(asked_at));
         if !can_revalidate {
             said.age = Duration::ZERO;
         }
+        directives::limit_to_redirects(&mut said, &received, round.policy);
         let (body, tags) = match fetched.content {
             Content::Unchanged => {
                 // "Not modified" is valid only in response to a conditional request.
@@ -459,6 +495,7 @@ impl Refresher {
                 let tags = tags::joined(of_policy, own_tags).ok_or(FailureClass::Malformed)?;
                 let is_known =
                     |stored: &&View| stored.tags().to_vec() == tags && is_same(stored, &value);
+                let stored = stored.filter(|stored| !may_lag || stored.validators().is_none());
                 match stored.filter(|stored| can_revalidate && is_known(stored)) {
                     Some(stored) => (FetchedBody::Same(stored.clone()), tags),
                     None => (FetchedBody::New(value), tags),
@@ -469,12 +506,24 @@ impl Refresher {
         Ok(CallResult {
             body,
             said,
+            pause,
             directives: round.has_directives().then(|| Box::new(directives)),
             validators: validators.filter(|_| can_revalidate),
             tags,
             took: took_in_log_time,
             answered_at,
+            may_lag,
         })
+    }
+
+    /// Returns whether the value is known or suspected to have changed. Validators can miss a change,
+    /// as a `version_query` does if an update leaves its column alone.
+    fn needs_full_fetch(&self, round: &FetchAttempt<'_>, stored: &View) -> bool {
+        let failures = &round.queue.gate.failures;
+        round.flight.need() == Need::Newest
+            || stored.is_invalidated()
+            || failures.owes_full_fetch(&round.flight.key, stored)
+            || self.may_have_changed(&round.policy.upstream, &round.flight.key, stored)
     }
 
     /// Records whether `no-store` cancels a `stale_if_error` that the operator has asked for.
@@ -627,6 +676,8 @@ impl Refresher {
 struct CallResult {
     body: FetchedBody,
     said: CacheDirectives,
+    /// The least time until a refresh, if an old `Date` has used up most of the lifetime.
+    pause: Option<Duration>,
     /// `None` if the cluster cannot store them yet.
     directives: Option<Box<Directives>>,
     validators: Option<Validators>,
@@ -634,6 +685,8 @@ struct CallResult {
     took: Duration,
     /// In log time.
     answered_at: Millis,
+    /// It may come from a replica that lacks a notified change.
+    may_lag: bool,
 }
 
 enum FetchedBody {
@@ -669,11 +722,13 @@ impl CallResult {
         Self {
             body: FetchedBody::Nothing,
             said: CacheDirectives::default(),
+            pause: None,
             directives: None,
             validators: None,
             tags,
             took,
             answered_at,
+            may_lag: false,
         }
     }
 }
@@ -684,6 +739,7 @@ struct FetchAttempt<'a> {
     queue: &'a FetchQueue,
     policy: &'a Policy,
     explicit: ExplicitSettings,
+    source: SourceHash,
     started: Revision,
     /// The stored entry, even if it is kept only for revalidation.
     stored: Option<&'a View>,
@@ -732,6 +788,13 @@ impl FetchAttempt<'_> {
         let mut lifetime =
             self.policy
                 .lifetime(&came.said, rand::random(), usual, self.live.is_none());
+        if let Some(pause) = came.pause {
+            directives::pace(&mut lifetime, came.said.age, pause, self.policy);
+        }
+        if came.may_lag {
+            lifetime.fresh_ms = 0;
+            lifetime.refresh_after_ms = lifetime.refresh_after_ms.min(LAGGING_REFRESH_MS);
+        }
         let known = match &came.body {
             FetchedBody::Same(stored) => stored.validators(),
             FetchedBody::New(_) | FetchedBody::Nothing => None,
@@ -742,6 +805,7 @@ impl FetchAttempt<'_> {
         }
         let took_ms = millis(came.took.saturating_add(waited));
         let age_ms = millis(came.said.age);
+        let source = self.source.stored(self.flight.replica.feature_level());
         match &came.body {
             FetchedBody::Same(stored) => {
                 let new = came
@@ -755,6 +819,7 @@ impl FetchAttempt<'_> {
                     content_hash: stored.content_hash(),
                     validators: new.cloned(),
                     directives: came.directives.clone(),
+                    source,
                 };
                 let result = commit_fetch::Result::Revalidated(revalidated);
                 (result, "revalidated")
@@ -769,6 +834,7 @@ impl FetchAttempt<'_> {
                     age_ms,
                     validators: came.validators.clone(),
                     directives: came.directives.clone(),
+                    source,
                 };
                 (commit_fetch::Result::Fetched(fetched), "stored")
             }
@@ -783,6 +849,7 @@ impl FetchAttempt<'_> {
                     lifetime: Some(lifetime),
                     took_ms,
                     tags,
+                    source,
                 };
                 (commit_fetch::Result::NotFound(not_found), "negative")
             }
@@ -839,6 +906,9 @@ impl FetchAttempt<'_> {
         let now = self.flight.replica.now();
         let (gate, key) = (&self.queue.gate, &self.flight.key);
         let noted = gate.failed(key, self.live, self.policy, &failed, now, rand::random());
+        if self.flight.need() == Need::Newest {
+            gate.failures.owe_full_fetch(key);
+        }
         let failure = noted.failure;
         let wait_ms = failure.next_attempt_ms.saturating_sub(now);
         if let Some(not_told) = gate.may_warn(now) {

@@ -6,7 +6,7 @@ use holdfast_proto::{
     peer::{Withdrawn, commit_fetch},
     v1::FailureClass,
 };
-use holdfast_raft::View;
+use holdfast_raft::{InMemory, View};
 
 use super::{CallResult, FetchAttempt, FetchedBody, FlightResult};
 use crate::{
@@ -25,6 +25,14 @@ impl Refresher {
         let (key, replica) = (&round.flight.key, &round.flight.replica);
         if !self.is_failing_over(replica) {
             return FetchOutcome::NotLeading.into();
+        }
+        let is_changed = round.stored.is_some_and(|previous| match came.body {
+            FetchedBody::New(_) => true,
+            FetchedBody::Same(_) => came.said.no_store,
+            FetchedBody::Nothing => !previous.is_negative(),
+        });
+        if is_changed && !matches!(replica.in_memory(key), InMemory::Absent) {
+            self.note_superseded(replica, key, round.started);
         }
         let put = |result: commit_fetch::Result| {
             let view = View::unlogged(&result, round.stored, round.started, replica.now());

@@ -5,6 +5,7 @@
 //! last waiter leaves. When a refresh is refused or dropped, the queue records its due time so that
 //! the scheduler can find it again.
 
+mod reservation;
 mod slots;
 
 use std::{
@@ -22,7 +23,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 pub(crate) use self::slots::{FetchCause, FetchRank};
-use self::slots::{SlotAdmission, Slots};
+use self::{
+    reservation::ReservationState,
+    slots::{SlotAdmission, Slots},
+};
 use super::{
     outcome::{FetchOutcome, FetchReport, Need},
     waiter::{FetchWaiter, ProgressReporter},
@@ -78,6 +82,7 @@ pub(crate) struct FetchQueue {
     /// The number of flights, for a lock-free idle check.
     count: AtomicU64,
     flights: Mutex<FlightTable>,
+    reservation: Mutex<ReservationState>,
 }
 
 /// A snapshot of one upstream's queue.
@@ -226,6 +231,7 @@ impl FetchQueue {
             usual_fetch_us: AtomicU64::new(0),
             count: AtomicU64::new(0),
             flights: Mutex::default(),
+            reservation: Mutex::default(),
         })
     }
 
@@ -264,6 +270,8 @@ impl FetchQueue {
             let probes = upstream.share().of_count(settings.probes as usize);
             self.gate.limit_probes(probes as u32);
         }
+        upstream.allowance.set_quota(upstream.quota());
+        flights.slots.allowance = upstream.allowance.clone();
         flights.slots.set_limits(limits);
         flights.slots.set_share(upstream.own_limits());
     }
@@ -390,6 +398,11 @@ impl FetchQueue {
         let ready = flights.ready(now);
         self.count(&flights);
         ready
+    }
+
+    /// Records that a flight has made its first call.
+    pub(crate) fn asked(&self) {
+        self.flights.lock().slots.asked();
     }
 
     /// Takes a slot for a flight's next attempt.
@@ -610,7 +623,7 @@ impl FlightTable {
                     flight: flight.clone(),
                     cause,
                 }),
-                None => self.slots.leave(cause),
+                None => self.slots.leave_unasked(cause),
             }
         }
         ready
@@ -689,6 +702,10 @@ impl Flight {
 
     pub(crate) fn called(&self) {
         self.reporter.called();
+    }
+
+    pub(crate) fn set_conditional(&self, is_conditional: bool) {
+        self.reporter.set_conditional(is_conditional);
     }
 
     /// Starts an attempt, which serves every request so far. Returns the applied revision: any later

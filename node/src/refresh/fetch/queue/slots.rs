@@ -10,6 +10,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    sync::Arc,
     time::Duration,
 };
 
@@ -17,12 +18,12 @@ use holdfast_proto::Key;
 
 use crate::{
     policy::Priority,
-    upstream::{Limits, Rate},
+    upstream::{CallAllowance, Limits, Rate},
 };
 
 /// A refresh that has been queued this long is dropped. The key's next reader requests it again.
 const REFRESH_WAITS_MAX: Duration = Duration::from_secs(30);
-/// Under a rate limit, a burst may hold this much time's worth of calls, and at least one.
+/// Under a limit per second, a burst may hold this much time's worth of calls, and at least one.
 const BURST: Duration = Duration::from_millis(100);
 /// One call in this many goes to a queued refresh, under a rate limit or when there are too few
 /// slots to reserve any.
@@ -68,6 +69,10 @@ pub(crate) struct Slots {
     limits: Limits,
     configured_rate: Option<Rate>,
     pacer: Pacer,
+    /// Takes the pacer's place under a limit per minute or hour.
+    pub(super) allowance: Arc<CallAllowance>,
+    /// Flights that have a slot and have not made their first call. Each will need a reserved call.
+    unasked: u64,
     /// Consecutive misses that overtook a queued refresh.
     misses_in_a_row: u32,
     running_misses: usize,
@@ -84,7 +89,7 @@ struct QueuedFlight {
     since: Duration,
 }
 
-/// Enforces the upstream's rate limit.
+/// Enforces a limit per second.
 #[derive(Debug, Default)]
 struct Pacer {
     /// When the next call would start if calls were evenly spaced.
@@ -117,7 +122,7 @@ impl Slots {
     pub(crate) fn enter(&mut self, key: &Key, rank: FetchRank, now: Duration) -> SlotAdmission {
         // Under a rate limit, do not overtake queued flights of the same or a higher rank.
         let is_first = self.limits.rate.is_none() || !self.waits_before(rank);
-        if is_first && self.is_free_for(rank.cause) && self.pacer.may_begin(&self.limits, now) {
+        if is_first && self.is_free_for(rank.cause) && self.may_begin(now) {
             self.take(rank.cause, now);
             return SlotAdmission::Running;
         }
@@ -148,7 +153,7 @@ impl Slots {
 
     /// Dequeues the next flight that can start, and gives it a slot.
     pub(crate) fn next(&mut self, now: Duration) -> Option<(Key, FetchRank)> {
-        if self.places.is_empty() || !self.pacer.may_begin(&self.limits, now) {
+        if self.places.is_empty() || !self.may_begin(now) {
             return None;
         }
         let may_run = |(rank, _): &(&FetchRank, _)| self.is_free_for(rank.cause);
@@ -206,12 +211,44 @@ impl Slots {
     /// Like `leave`, but also refunds the rate-limit token, because the upstream was not called.
     pub(crate) fn leave_unasked(&mut self, cause: FetchCause) {
         self.pacer.takes_back(&self.limits);
+        self.asked();
         self.leave(cause);
     }
 
-    /// Takes a slot for a retry, bypassing the limits: the flight has already been admitted.
+    /// Records that a flight no longer needs the reserved call with which it got its slot.
+    pub(crate) fn asked(&mut self) {
+        self.unasked = self.unasked.saturating_sub(1);
+    }
+
+    /// Returns how many more calls would start now if they were reserved.
+    pub(crate) fn calls_wanted(&self, now: Duration) -> u64 {
+        let available = self.allowance.available(now);
+        let waiters = self.allowance.waiters().saturating_sub(available);
+        if !self.has_quota() || available > self.unasked {
+            return waiters;
+        }
+        let misses: usize = self
+            .waiting
+            .iter()
+            .filter(|(rank, _)| rank.cause == FetchCause::Miss)
+            .map(|(_, waiting)| waiting.len())
+            .sum();
+        let all = self.limits.max_concurrent;
+        let free = |running: usize| (all - self.reserved()).saturating_sub(running);
+        let may_start = misses.min(free(self.running_misses))
+            + (self.waiting() - misses).min(free(self.running_refreshes));
+        waiters + may_start.min(all.saturating_sub(self.running())) as u64
+    }
+
+    /// Returns whether each flight's call must be reserved. Batches reserve their own calls.
+    pub(crate) fn has_quota(&self) -> bool {
+        self.limits.rate.is_some_and(|rate| rate.quota.is_some())
+    }
+
+    /// Takes a slot for a retry, bypassing the queue: the flight has already been admitted.
     pub(crate) fn enter_again(&mut self, cause: FetchCause, now: Duration) {
         self.take(cause, now);
+        self.asked();
     }
 
     /// Dequeues the key. Returns false if it was not queued.
@@ -226,6 +263,14 @@ impl Slots {
 
     pub(crate) fn waiting(&self) -> usize {
         self.places.len()
+    }
+
+    fn may_begin(&self, now: Duration) -> bool {
+        if self.has_quota() {
+            self.allowance.available(now) > self.unasked
+        } else {
+            self.pacer.may_begin(&self.limits, now)
+        }
     }
 
     fn waits_before(&self, rank: FetchRank) -> bool {
@@ -250,6 +295,7 @@ impl Slots {
 
     fn take(&mut self, cause: FetchCause, now: Duration) {
         self.pacer.begins(&self.limits, now);
+        self.unasked += 1;
         match cause {
             FetchCause::Miss => self.running_misses += 1,
             _ => self.running_refreshes += 1,

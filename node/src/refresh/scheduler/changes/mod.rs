@@ -1,7 +1,8 @@
-//! Applies change notifications from upstreams: a changed key is invalidated and refetched.
+//! Applies change notifications from upstreams: a changed key is invalidated and refetched, and a
+//! changed tag is invalidated. The invalidation is replicated, so that any later fetch is in full.
 //!
-//! Every node listens, and the leader of the key's shard acts. Notifications that were missed or
-//! could not be applied are made up for by [`recovery`].
+//! Every node listens, and the leader of the key's shard acts, as does a node in failover mode.
+//! Notifications that were missed or could not be applied are made up for by [`recovery`].
 
 mod recovery;
 
@@ -12,16 +13,16 @@ use futures::{
     future::{join, join_all},
 };
 use holdfast_proto::{
-    Key,
-    peer::{Invalidate, command::Op, outcome},
+    Key, Scope,
+    peer::{AddBarrier, Invalidate, command::Op, outcome},
 };
-use holdfast_raft::task;
+use holdfast_raft::{Replica, task};
 
 use self::recovery::GapRecovery;
 use crate::{
     policy::rules::Rules,
     refresh::Refresher,
-    upstream::{ChangeEvent, Upstream},
+    upstream::{Upstream, UpstreamEvent},
 };
 
 /// Maximum concurrent invalidations, which are batched into shared commits.
@@ -54,7 +55,7 @@ impl Refresher {
     }
 
     async fn follow_upstream(self: &Arc<Self>, rules: &Arc<Rules>, upstream: &Upstream) {
-        let Some(events) = upstream.change_events() else {
+        let Some(events) = upstream.events() else {
             return;
         };
         let mut recoveries = HashMap::new();
@@ -63,19 +64,24 @@ impl Refresher {
             recoveries.insert(replica.shard(), recovery);
         }
         let recoveries = &recoveries;
-        let apply = |event: ChangeEvent| async move {
-            let ChangeEvent::Changed(key) = event else {
-                return recoveries.values().for_each(GapRecovery::report_gap);
+        let apply = |event: UpstreamEvent| async move {
+            let replicas: Vec<&Arc<Replica>> = match &event {
+                UpstreamEvent::Changed(key) => self.replicas.of_key(key).into_iter().collect(),
+                _ => self.replicas.replicas().collect(),
             };
-            let replica = self.replicas.of_key(&key);
-            let recovery = replica.and_then(|replica| recoveries.get(&replica.shard()));
-            let (this, name) = (self.clone(), upstream.name().to_owned());
-            // In its own task, so that a reload does not interrupt it.
-            let applied = task::spawn(async move { this.apply_change(&name, &key).await });
-            if !applied.await.unwrap_or(false)
-                && let Some(recovery) = recovery
-            {
-                recovery.report_gap();
+            let mut tasks = Vec::with_capacity(replicas.len());
+            for replica in replicas {
+                let (name, event) = (upstream.name().to_owned(), event.clone());
+                let applied = self.clone().apply_event(name, replica.clone(), event);
+                // In its own task, so that a reload does not interrupt it.
+                tasks.push((replica.shard(), task::spawn(applied)));
+            }
+            for (shard, applied) in tasks {
+                if !applied.await.unwrap_or(false)
+                    && let Some(recovery) = recoveries.get(&shard)
+                {
+                    recovery.report_gap();
+                }
             }
         };
         let applied = events
@@ -83,6 +89,40 @@ impl Refresher {
             .boxed();
         let recovered = join_all(recoveries.values().map(GapRecovery::run));
         join(applied, recovered).await;
+    }
+
+    /// Applies an event to one shard. Returns false if that leaves a gap.
+    async fn apply_event(
+        self: Arc<Self>,
+        upstream: String,
+        replica: Arc<Replica>,
+        event: UpstreamEvent,
+    ) -> bool {
+        self.note_event(&upstream, &replica, &event).await;
+        match event {
+            UpstreamEvent::Subscribed => false,
+            UpstreamEvent::Changed(key) => self.apply_change(&upstream, &key).await,
+            UpstreamEvent::TagChanged(tag) => self.invalidate_tag(&upstream, &replica, tag).await,
+        }
+    }
+
+    /// Returns false if this node does not lead the shard or cannot commit.
+    async fn invalidate_tag(&self, upstream: &str, replica: &Replica, tag: String) -> bool {
+        if replica.leads().is_none() || !replica.has_barriers() {
+            return false;
+        }
+        let op = Op::AddBarrier(AddBarrier {
+            scope: Some(Scope::Tag(tag).into()),
+            deletes: false,
+        });
+        let written = replica.write(op, None, &self.clock.deadline(TIMEOUT)).await;
+        let error = match written.map(|outcome| outcome.result) {
+            Ok(Some(outcome::Result::Rejected(rejected))) => rejected.message,
+            Ok(_) => return true,
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(upstream, %error, "cannot invalidate a changed tag; the upstream's entries will be refetched");
+        false
     }
 
     /// Invalidates and refetches `key` if it belongs to `upstream` and is stored or being fetched.

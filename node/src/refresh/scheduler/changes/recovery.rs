@@ -1,8 +1,8 @@
 //! Recovers from gaps in change notifications: a reconnect, an election, a restart or a reload.
 //!
-//! After a gap, the shard's leader refetches every fresh entry that was fetched before it, recently
-//! read entries first. The fetches go through the upstream's queue at low priority, so its limits
-//! apply. Entries are not invalidated up front: most are unchanged, and a policy without stale
+//! After a gap, the shard's leader refetches every fresh entry that was fetched before it, in full,
+//! recently read entries first. The fetches go through the upstream's queue at low priority, so its
+//! limits apply. Entries are not invalidated up front: most are unchanged, and a policy without stale
 //! windows would lose all of them. Stale entries are refetched by their next reader, and values
 //! written by clients keep their lifetime.
 
@@ -22,7 +22,7 @@ use super::CONCURRENT_INVALIDATIONS;
 use crate::{
     policy::{Policy, rules::Rules},
     refresh::{
-        Failure, FetchOutcome, Need, Refresher,
+        Failure, FetchOutcome, Need, Refresher, covering_prefixes,
         fetch::queue::{FetchCause, FetchQueue, FlightRequest},
     },
 };
@@ -135,13 +135,13 @@ impl GapRecovery {
         // This recovery covers every gap reported so far.
         self.gap.notified().now_or_never();
         let (upstream, shard) = (self.queue.upstream(), self.replica.shard());
-        let in_flight = self.queue.called_keys(shard);
         let time = self.replica.now();
         self.refresher
             .gaps
             .lock()
             .insert((upstream.to_string(), shard), time);
         // These fetches may have read the old value, and would store it behind the scan.
+        let in_flight = self.queue.called_keys(shard);
         let fenced = stream::iter(in_flight).for_each_concurrent(
             CONCURRENT_INVALIDATIONS,
             |key| async move {
@@ -272,13 +272,7 @@ impl GapRecovery {
     /// Returns disjoint prefixes that cover all keys of the upstream.
     fn prefixes(&self) -> Vec<Bytes> {
         let policies = self.rules.policies();
-        let policies = policies.filter(|policy| policy.upstream == *self.queue.upstream());
-        let mut prefixes: Vec<Bytes> = policies
-            .map(|policy| policy.pattern.literal_prefix().into())
-            .collect();
-        prefixes.sort();
-        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
-        prefixes
+        covering_prefixes(policies.filter(|policy| policy.upstream == *self.queue.upstream()))
     }
 }
 

@@ -6,6 +6,8 @@
 pub mod hawk;
 pub mod oauth2;
 
+mod exchange;
+mod token;
 mod token_response;
 
 use std::sync::Arc;
@@ -16,9 +18,11 @@ use http::{
     header::{self, HeaderValue},
 };
 
+pub(crate) use self::exchange::TokenExchange;
 use self::{
     hawk::{Hawk, SignedBody, SignedRequest, Signer},
-    oauth2::{OAuth2, Token, TokenSource},
+    oauth2::{OAuth2, TokenSource},
+    token::Token,
 };
 use super::{HttpSpec, InvalidHttp, request::OriginRequest};
 use crate::upstream::{
@@ -52,9 +56,7 @@ impl Auth {
         parts: Parts<'_>,
     ) -> Result<Self, InvalidHttp> {
         Ok(match auth {
-            AuthSpec::OAuth2(auth) => {
-                Self::TokenSource(Arc::new(TokenSource::new(auth, spec, parts)?))
-            }
+            AuthSpec::OAuth2(auth) => Self::TokenSource(TokenSource::new(auth, spec, parts)?),
             AuthSpec::Hawk(auth) => Self::Signer(Arc::new(Signer::new(auth, parts)?)),
         })
     }
@@ -106,8 +108,12 @@ impl Auth {
         request: &mut OriginRequest,
     ) -> Option<Credentials> {
         let is_worth_it = match (self, refused) {
+            // The origin throttles this client, and has no complaint about its credentials.
+            _ if status == StatusCode::FORBIDDEN && response.contains_key(header::RETRY_AFTER) => {
+                false
+            }
             (Self::TokenSource(tokens), Credentials::Token(token)) => {
-                tokens.on_rejected(token, status)
+                tokens.on_rejected(token, status).await
             }
             (Self::Signer(signer), Credentials::Signed(refused)) => {
                 status == StatusCode::UNAUTHORIZED && signer.adopt_origin_time(response, refused)

@@ -1,24 +1,17 @@
 //! The OAuth 2 client credentials flow (RFC 6749 §4.4): obtains, caches and renews bearer tokens.
 //!
 //! ```text
-//! requested          renew_at                           expires_at
+//! requested            due                                expired
 //!     |--- in use ------|--- in use, renewing in background ---|--- fetches wait for a new token
 //! ```
-//! At most one token request is in flight, and failures cause a backoff. Tokens never appear in
-//! formatted output.
+//! At most one token request is in flight, and failures cause a backoff. A new token comes from
+//! another node if possible: see `exchange`. Tokens never appear in formatted output.
 
-use std::{
-    fmt,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use holdfast_proto::v1::FailureClass;
+use holdfast_proto::{peer::ShareTokenRequest, v1::FailureClass};
 use holdfast_raft::Clock;
 use http::{
     Method, StatusCode,
@@ -32,7 +25,9 @@ use url::{
 };
 
 use super::{
+    exchange::{TokenExchange, TokenPeers},
     secret,
+    token::{Token, TokenKey},
     token_response::{self, Grant},
 };
 use crate::upstream::{
@@ -49,15 +44,12 @@ use crate::upstream::{
     },
 };
 
-/// The fraction of a token's lifetime after which it is renewed.
-const RENEW_AT: f64 = 0.8;
-/// Minimum token lifetime. Without it, every request might need its own token.
-const LIFE_MIN: Duration = Duration::from_secs(1);
-/// A rejected token younger than this is assumed not to have expired, and is not renewed.
-const RENEWAL_AGE_MIN: Duration = Duration::from_secs(10);
-/// How long 403 responses cause no renewal once a renewal has failed to cure one. Otherwise a single
-/// forbidden key would use up the issuer's token quota.
-const FORBIDDEN_RENEWAL_PAUSE: Duration = Duration::from_secs(600);
+/// The longest wait for other nodes' tokens. A node that takes longer counts as frozen.
+const POLL_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+/// Rejections of a young token cause at most one poll of the other nodes in this time.
+const POLL_PAUSE: Duration = Duration::from_secs(1);
+/// The parameter in the fragment of `token_url` that turns sharing between nodes off.
+const UNSHARED: &str = "unshared";
 /// How long to wait for the body of an error response, which only adds detail.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Backoff after a failure. It doubles with each further failure.
@@ -92,9 +84,13 @@ pub(in crate::upstream::http) struct TokenSource {
     request: OriginRequest,
     client: Client,
     timeout: Duration,
-    kept: Mutex<TokenCache>,
+    /// Shared, like `turn`, with this node's other sources that have the same credentials.
+    kept: Arc<Mutex<TokenCache>>,
     /// Held during a token request. Other fetches wait for its result.
     turn: Arc<Semaphore>,
+    pub(super) key: TokenKey,
+    /// `None` if the token is not shared with other nodes.
+    exchange: Option<Arc<TokenExchange>>,
     clock: Clock,
 }
 
@@ -111,15 +107,8 @@ struct TokenCache {
     failed_at: Duration,
     /// The explanation of `failed`.
     cause: String,
-}
-
-/// A cached access token. Times are on the monotonic clock.
-pub(in crate::upstream::http) struct Token {
-    pub(super) header: HeaderValue,
-    given_at: Duration,
-    renew_at: Duration,
-    expires_at: Duration,
-    was_forbidden_when_new: AtomicBool,
+    /// When the rejection of a young token may next cause a poll.
+    next_poll_at: Duration,
 }
 
 impl OAuth2 {
@@ -127,45 +116,36 @@ impl OAuth2 {
     ///
     /// It is kept in the fragment of `token_url`, which is never sent, because a new field would
     /// break programs that build this struct with a literal.
-    pub(crate) fn with_resource(mut self, resource: &str) -> Self {
+    pub(crate) fn with_resource(self, resource: &str) -> Self {
+        self.with_option("resource", resource)
+    }
+
+    /// Makes each node obtain its own token.
+    pub(crate) fn unshared(self) -> Self {
+        self.with_option(UNSHARED, "")
+    }
+
+    fn with_option(mut self, name: &str, value: &str) -> Self {
         let earlier = self.token_url.fragment().unwrap_or_default().to_owned();
-        let all = Serializer::new(earlier)
-            .append_pair("resource", resource)
-            .finish();
+        let all = Serializer::new(earlier).append_pair(name, value).finish();
         self.token_url.set_fragment(Some(&all));
         self
     }
 
-    fn resources(&self) -> form_urlencoded::Parse<'_> {
+    fn options(&self) -> form_urlencoded::Parse<'_> {
         form_urlencoded::parse(self.token_url.fragment().unwrap_or_default().as_bytes())
     }
 }
 
-impl Token {
-    fn new(grant: Grant, now: Duration) -> Self {
-        // A token without a stated lifetime is used until the origin rejects it.
-        let life = grant.lifetime.unwrap_or(Duration::MAX).max(LIFE_MIN);
-        Self {
-            header: grant.authorization,
-            given_at: now,
-            renew_at: now.saturating_add(life.mul_f64(RENEW_AT)),
-            expires_at: now.saturating_add(life),
-            was_forbidden_when_new: AtomicBool::new(false),
-        }
+impl TokenCache {
+    /// Returns the last token, even if it has expired or was rejected.
+    fn known(&self) -> Option<Arc<Token>> {
+        self.token.as_ref().or(self.refused.as_ref()).cloned()
     }
 
-    /// Records that a retry with this new token got a 403, so revocation was not the reason.
-    pub(in crate::upstream::http) fn mark_forbidden_when_new(&self) {
-        self.was_forbidden_when_new.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns the age from which a response with `status` suggests that the token was revoked.
-    fn suspect_after(&self, status: StatusCode) -> Duration {
-        if status == StatusCode::FORBIDDEN && self.was_forbidden_when_new.load(Ordering::Relaxed) {
-            FORBIDDEN_RENEWAL_PAUSE
-        } else {
-            RENEWAL_AGE_MIN
-        }
+    fn holds(&self, token: &Arc<Token>) -> bool {
+        let own = self.token.as_ref();
+        own.is_some_and(|own| Arc::ptr_eq(own, token))
     }
 }
 
@@ -174,7 +154,7 @@ impl TokenSource {
         auth: &OAuth2,
         spec: &HttpSpec,
         parts: Parts<'_>,
-    ) -> Result<Self, InvalidHttp> {
+    ) -> Result<Arc<Self>, InvalidHttp> {
         let (clock, bounds) = (&parts.shared.clock, spec.bounds);
         let tls = spec.tls.for_issuer(&parts.shared.system_roots);
         let tls = tls.client(&parts.shared.system_roots)?;
@@ -184,22 +164,37 @@ impl TokenSource {
             "" if spec.tls.identity.is_some() => None,
             name => Some(secret(name, parts.secrets)?.expose_password()),
         };
-        Ok(Self {
+        let request = request(auth, secret)?;
+        let (exchange, key) = (&parts.shared.tokens, token_key(&request, spec));
+        let (kept, turn) = match exchange.find(&key.id) {
+            Some(earlier) => {
+                // The reload may have repaired what made the last request fail.
+                earlier.cut_backoff_short();
+                (earlier.kept.clone(), earlier.turn.clone())
+            }
+            None => (Arc::default(), Arc::new(Semaphore::new(1))),
+        };
+        let is_shared = auth.options().all(|(name, _)| name != UNSHARED);
+        let source = Arc::new(Self {
             name: parts.name.to_owned(),
-            request: request(auth, secret)?,
+            request,
             client: Client::new(parts.name, dialer, 1, parts.shared),
             // Leaves the other half for the fetch itself.
             timeout: bounds.fetch_timeout / 2,
-            kept: Mutex::default(),
-            turn: Arc::new(Semaphore::new(1)),
+            kept,
+            turn,
+            key,
+            exchange: is_shared.then(|| exchange.clone()),
             clock: clock.clone(),
-        })
+        });
+        exchange.add(&source);
+        Ok(source)
     }
 
     /// Returns the cached token, or waits for a new one.
     pub(super) async fn get(self: &Arc<Self>) -> Result<Arc<Token>, FetchFailed> {
         if let Some(token) = self.kept() {
-            if self.clock.monotonic() >= token.renew_at {
+            if token.is_due(self.clock.monotonic()) {
                 self.renew_in_background();
             }
             return Ok(token);
@@ -213,23 +208,57 @@ impl TokenSource {
     }
 
     /// Handles a rejected token and returns whether to retry. Evicts it unless it is too new or the
-    /// issuer is in backoff.
-    pub(super) fn on_rejected(&self, refused: &Arc<Token>, status: StatusCode) -> bool {
-        let mut kept = self.kept.lock();
-        let is_kept = kept
-            .token
-            .as_ref()
-            .is_some_and(|own| Arc::ptr_eq(own, refused));
-        if !is_kept {
+    /// issuer is in backoff. In that case, another node may still have replaced it.
+    pub(super) async fn on_rejected(&self, refused: &Arc<Token>, status: StatusCode) -> bool {
+        if self.evict(refused, status) {
             return true;
         }
-        let now = self.clock.monotonic();
+        let Some(peers) = self.peers() else {
+            return false;
+        };
+        let _turn = self.turn.acquire().await;
+        let may_poll = {
+            let kept = self.kept.lock();
+            kept.holds(refused) && self.clock.monotonic() >= kept.next_poll_at
+        };
+        if may_poll {
+            let newest = peers.poll(self.poll_timeout()).await.newest;
+            let now = self.clock.monotonic();
+            match newest.filter(|token| token.replaces(Some(&**refused), now)) {
+                Some(token) => drop(self.keep(token)),
+                None => self.kept.lock().next_poll_at = now + POLL_PAUSE,
+            }
+        }
+        !self.kept.lock().holds(refused)
+    }
+
+    /// Returns the sealed token for another node, and obtains one first if the request says so.
+    pub(super) async fn serve(&self, request: &ShareTokenRequest) -> Option<Bytes> {
+        let token = if request.obtains {
+            let replaced = self.key.open(&request.replaced, self.clock.monotonic());
+            let _turn = self.turn.acquire().await;
+            let now = self.clock.monotonic();
+            let own = self
+                .kept()
+                .filter(|own| own.replaces(replaced.as_ref(), now));
+            match own {
+                Some(own) => own,
+                None => self.renew_at_issuer().await.ok()?,
+            }
+        } else {
+            self.kept()?
+        };
+        self.key.seal(&token, self.clock.monotonic())
+    }
+
+    /// Returns whether the rejected token is no longer in use.
+    fn evict(&self, refused: &Arc<Token>, status: StatusCode) -> bool {
+        let (mut kept, now) = (self.kept.lock(), self.clock.monotonic());
         let may_ask = kept.failed.is_none_or(|(_, until)| now >= until);
-        let may_have_ended = now.saturating_sub(refused.given_at) >= refused.suspect_after(status);
-        if may_have_ended && may_ask {
+        if kept.holds(refused) && may_ask && refused.may_have_ended(status, now) {
             kept.refused = kept.token.take();
         }
-        may_have_ended && may_ask
+        !kept.holds(refused)
     }
 
     /// Shortens the pause after a failure to its minimum, which still bounds a bulk refresh.
@@ -241,7 +270,7 @@ impl TokenSource {
 
     fn kept(&self) -> Option<Arc<Token>> {
         let token = self.kept.lock().token.clone();
-        token.filter(|token| self.clock.monotonic() < token.expires_at)
+        token.filter(|token| !token.is_expired(self.clock.monotonic()))
     }
 
     /// Renews in a task, bounded by the timeout, while the current token stays in use.
@@ -255,13 +284,64 @@ impl TokenSource {
         }
     }
 
-    /// Requests a token, unless the issuer is in backoff. The caller must hold the renewal permit.
+    /// Gets a token from another node, or else from the issuer. The caller must hold `turn`.
     async fn renew(&self) -> Result<Arc<Token>, FetchFailed> {
-        let now = self.clock.monotonic();
-        let failed = self.kept.lock().failed;
-        if let Some((failed, _)) = failed.filter(|(_, until)| now < *until) {
-            return Err(failed.because(&self.kept.lock().cause));
+        self.check_backoff()?;
+        match Box::pin(self.ask_peers()).await {
+            Some(token) => Ok(self.keep(token)),
+            None => self.renew_at_issuer().await,
         }
+    }
+
+    /// Returns `None` if this node has to ask the issuer itself.
+    async fn ask_peers(&self) -> Option<Token> {
+        let peers = self.peers()?;
+        let known = self.kept.lock().known();
+        let poll = peers.poll(self.poll_timeout()).await;
+        let now = self.clock.monotonic();
+        let newest = poll
+            .newest
+            .filter(|token| token.replaces(known.as_deref(), now));
+        if newest.is_some() {
+            return newest;
+        }
+        peers
+            .obtain(poll.obtainer?, known.as_deref(), self.timeout)
+            .await
+    }
+
+    fn peers(&self) -> Option<TokenPeers<'_>> {
+        self.exchange.as_ref()?.peers(&self.name, &self.key)
+    }
+
+    fn poll_timeout(&self) -> Duration {
+        (self.timeout / 2).min(POLL_TIMEOUT_MAX)
+    }
+
+    fn keep(&self, token: Token) -> Arc<Token> {
+        let token = Arc::new(token);
+        *self.kept.lock() = TokenCache {
+            token: Some(token.clone()),
+            ..TokenCache::default()
+        };
+        token
+    }
+
+    /// Repeats the issuer's last failure while its backoff lasts.
+    fn check_backoff(&self) -> Result<(), FetchFailed> {
+        let kept = self.kept.lock();
+        match kept.failed {
+            Some((failed, until)) if self.clock.monotonic() < until => {
+                Err(failed.because(&kept.cause))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Requests a token, unless the issuer is in backoff. The caller must hold `turn`.
+    async fn renew_at_issuer(&self) -> Result<Arc<Token>, FetchFailed> {
+        self.check_backoff()?;
+        let now = self.clock.monotonic();
         let (answered, causes) = cause::capture(async {
             let asked = tokio::time::timeout(self.timeout, Box::pin(self.ask(now))).await;
             asked.unwrap_or_else(|_| {
@@ -272,17 +352,10 @@ impl TokenSource {
             })
         })
         .await;
-        let mut kept = self.kept.lock();
         match answered {
-            Ok(token) => {
-                let token = Arc::new(token);
-                *kept = TokenCache {
-                    token: Some(token.clone()),
-                    ..TokenCache::default()
-                };
-                Ok(token)
-            }
+            Ok(token) => Ok(self.keep(token)),
             Err(failed) => {
+                let mut kept = self.kept.lock();
                 kept.cause = format!("token issuer: {}", causes.of(&failed));
                 tracing::warn!(
                     upstream = self.name,
@@ -308,7 +381,7 @@ impl TokenSource {
         let (answer, connection) = asked.await?;
         let status = answer.status();
         if !status.is_success() {
-            let refused = refusal(status, answer.headers());
+            let refused = refusal(status, answer.headers(), &self.clock);
             let body =
                 tokio::time::timeout(ERROR_BODY_TIMEOUT, self.read((answer, connection))).await;
             let body = body.ok().and_then(Result::ok).unwrap_or_default();
@@ -344,6 +417,25 @@ impl fmt::Debug for TokenSource {
     }
 }
 
+/// Derives the keys from the token request, and from the client certificate, to which a token may be
+/// bound.
+fn token_key(request: &OriginRequest, spec: &HttpSpec) -> TokenKey {
+    let basic = request.headers.get(header::AUTHORIZATION);
+    let private_key = spec.tls.identity.as_ref().map(|identity| identity.key());
+    let chain = spec.tls.identity.as_ref().map(|identity| identity.chain());
+    let leaf = chain.and_then(|chain| chain.first());
+    TokenKey::new([
+        request.url.as_str().as_bytes(),
+        basic.map(HeaderValue::as_bytes).unwrap_or_default(),
+        &request.body[..],
+        leaf.map(|leaf| &leaf[..]).unwrap_or_default(),
+        private_key
+            .as_ref()
+            .map(|key| key.secret_der())
+            .unwrap_or_default(),
+    ])
+}
+
 fn request(auth: &OAuth2, secret: Option<&str>) -> Result<OriginRequest, InvalidHttp> {
     let mut headers = headers::plain();
     let form = HeaderValue::from_static("application/x-www-form-urlencoded");
@@ -357,7 +449,7 @@ fn request(auth: &OAuth2, secret: Option<&str>) -> Result<OriginRequest, Invalid
             body.append_pair(name, value);
         }
     }
-    body.extend_pairs(auth.resources());
+    body.extend_pairs(auth.options().filter(|(name, _)| name != UNSHARED));
     match (secret, auth.secret_in) {
         (None, _) => {
             body.append_pair("client_id", &auth.client_id);
@@ -386,13 +478,13 @@ fn request(auth: &OAuth2, secret: Option<&str>) -> Result<OriginRequest, Invalid
 
 /// Converts an issuer's error status into a fetch failure. Permanent errors become 401, so that an
 /// issuer's 404 is not mistaken for a missing key.
-fn refusal(status: StatusCode, headers: &HeaderMap) -> FetchFailed {
+fn refusal(status: StatusCode, headers: &HeaderMap, clock: &Clock) -> FetchFailed {
     let is_for_now = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
     let shown = if is_for_now {
         status
     } else {
         StatusCode::UNAUTHORIZED
     };
-    let retry_after = response::retry_after(status, headers);
+    let retry_after = response::retry_after(status, headers, clock.wall_ms());
     FetchFailed::from_status(shown.as_u16().into(), retry_after)
 }

@@ -6,8 +6,10 @@ mod consistency;
 mod databases;
 mod parity;
 mod pipelines;
+mod policies;
 #[cfg(feature = "rocksdb")]
 mod restarts;
+mod script_limits;
 mod scripts;
 mod transactions;
 

@@ -22,11 +22,11 @@ const RATE_LIMITER: &str = "local used = tonumber(redis.call('get', KEYS[1]) or 
     if used >= tonumber(ARGV[1]) then return 0 end \
     redis.call('set', KEYS[1], used + 1, 'ex', 600) return used + 1";
 
-async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<RespConnection> {
+pub(super) async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<RespConnection> {
     RespConnection::open(cluster.addresses(node).resp).await
 }
 
-async fn eval(
+pub(super) async fn eval(
     connection: &mut RespConnection,
     script: &str,
     keys: &[&str],
@@ -41,7 +41,7 @@ fn bulk(text: &str) -> RespReply {
 }
 
 #[track_caller]
-fn assert_error(reply: &RespReply, part: &str) {
+pub(super) fn assert_error(reply: &RespReply, part: &str) {
     assert!(
         matches!(reply, RespReply::Error(message) if message.contains(part)),
         "expected an error with {part:?}, got {reply:?}"
@@ -271,6 +271,31 @@ async fn grants_apply_to_undeclared_keys() -> anyhow::Result<()> {
     let allowed = "redis.pcall('del', 'secret') return redis.call('incr', KEYS[1])";
     assert_eq!(eval(app, allowed, &["app:1"]).await?, RespReply::Integer(1));
     assert_eq!(root.call("GET secret").await?, bulk("s"));
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_without_credentials_cannot_flush_scripts() -> anyhow::Result<()> {
+    let mut setup = in_process().in_memory().nodes(1, 1).resp().extra(format!(
+        "auth: {{clients: {{root: {{token_sha256: ['{}'], read: ['*'], write: ['*'], admin: true}}}}, \
+         public: {{read: ['public/*']}}}}",
+        hash("root-token")
+    ));
+    setup.token = "root-token".into();
+    let cluster = setup.start().await?;
+    let root = &mut connect(&cluster, 0).await?;
+    let stranger = &mut connect(&cluster, 0).await?;
+    assert_eq!(root.call("AUTH root-token").await?, RespReply::Ok);
+    assert_eq!(eval(root, "return 1", &[]).await?, RespReply::Integer(1));
+    let evalsha = "EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 0";
+
+    assert_error(&stranger.call("SCRIPT FLUSH").await?, "NOAUTH");
+    let queued = ["MULTI", "SCRIPT FLUSH", "EXEC"];
+    let replies = format!("{:?}", stranger.pipeline(&queued).await?);
+    ensure!(replies.contains("NOAUTH"), "{replies}");
+    assert_eq!(root.call(evalsha).await?, RespReply::Integer(1));
+    assert_eq!(root.call("SCRIPT FLUSH").await?, RespReply::Ok);
+    assert_error(&root.call(evalsha).await?, "NOSCRIPT");
     cluster.stop().await
 }
 

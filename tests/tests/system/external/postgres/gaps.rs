@@ -13,7 +13,7 @@ const QUERY: &str =
     "query: \"SELECT name FROM users WHERE id = $1\", result: value, listen: changed";
 const POLICY: &str = ", ttl: 1h, negative_ttl: 1h";
 
-async fn until_listening(database: &Database, nodes: usize) -> anyhow::Result<()> {
+pub(super) async fn until_listening(database: &Database, nodes: usize) -> anyhow::Result<()> {
     let listeners = format!(
         "SELECT 1 FROM pg_stat_activity WHERE {OURS} AND state = 'idle' AND query LIKE 'LISTEN%'"
     );
@@ -28,7 +28,7 @@ async fn until_listening(database: &Database, nodes: usize) -> anyhow::Result<()
 }
 
 /// Runs `change` and then disconnects the listeners.
-async fn lose(database: &Database, change: &str) -> anyhow::Result<()> {
+pub(super) async fn lose(database: &Database, change: &str) -> anyhow::Result<()> {
     database.server.execute(change).await?;
     let disconnect =
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'LISTEN%'";
@@ -37,7 +37,11 @@ async fn lose(database: &Database, change: &str) -> anyhow::Result<()> {
 }
 
 /// Waits for a fresh value that starts with `prefix`, or for a negative entry.
-async fn until_value(client: &Client, id: usize, prefix: Option<&str>) -> anyhow::Result<()> {
+pub(super) async fn until_value(
+    client: &Client,
+    id: usize,
+    prefix: Option<&str>,
+) -> anyhow::Result<()> {
     until(&format!("user/{id} is {prefix:?}"), async || {
         let found = client
             .get(format!("user/{id}"))

@@ -1,7 +1,9 @@
 //! The PostgreSQL upstream: byte-exact results, injection-safe keys, and databases that hang or are
 //! replaced.
 
+mod batch_of_one;
 mod gaps;
+mod notified;
 mod pooled;
 mod served;
 mod urls;

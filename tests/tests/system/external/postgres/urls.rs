@@ -138,3 +138,43 @@ async fn target_session_attrs_selects_the_host() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn silent_host_leaves_time_for_the_next() -> anyhow::Result<()> {
+    let database = Database::with("").await?;
+    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let (silent, server) = (listener.local_addr()?, database.server.address());
+    let timeouts = ", connect_timeout: 6s, fetch_timeout: 1min";
+    let yaml = database
+        .users("query: \"SELECT 7\", result: value", timeouts, "")
+        .replace(
+            &format!("{server}/postgres"),
+            &format!("{silent},{server}/postgres?connect_timeout=6"),
+        );
+    let source = database.source_by(&Clock::system(), &yaml)?;
+    assert_eq!(text(&source, "").await?.0, "7");
+    Ok(())
+}
+
+#[tokio::test]
+async fn slow_host_gets_the_whole_connect_timeout() -> anyhow::Result<()> {
+    let database = Database::with("").await?;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let (slow, server) = (listener.local_addr()?, database.server.address());
+    let relay = tokio::spawn(async move {
+        let (mut client, _) = listener.accept().await?;
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        let mut onward = tokio::net::TcpStream::connect(server).await?;
+        tokio::io::copy_bidirectional(&mut client, &mut onward).await
+    });
+    // An equal share would be one second.
+    let hosts = vec![slow.to_string(); 20].join(",");
+    let timeouts = ", connect_timeout: 20s, fetch_timeout: 1min";
+    let yaml = database
+        .users("query: \"SELECT 7\", result: value", timeouts, "")
+        .replace(&format!("{server}/postgres"), &format!("{hosts}/postgres"));
+    let source = database.source_by(&Clock::system(), &yaml)?;
+    assert_eq!(text(&source, "").await?.0, "7");
+    relay.abort();
+    Ok(())
+}

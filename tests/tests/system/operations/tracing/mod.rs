@@ -190,8 +190,9 @@ async fn start(
 ) -> anyhow::Result<()> {
     for node in 0..cluster.len() {
         let endpoint = format!("OTEL_EXPORTER_OTLP_ENDPOINT=http://{collector}");
+        // Spans are found by this attribute, so the node must decode it.
         let name = format!(
-            "OTEL_RESOURCE_ATTRIBUTES=service.instance.id={}",
+            "OTEL_RESOURCE_ATTRIBUTES=service%2Einstance.id={}",
             cluster.name(node)
         );
         let sends = ["env", &endpoint, &name, "OTEL_BSP_SCHEDULE_DELAY=50"];

@@ -2,6 +2,7 @@
 
 mod lifetimes;
 mod outages;
+mod redirects;
 mod status;
 mod withdrawal;
 
@@ -131,8 +132,8 @@ async fn an_origins_lifetime_counts_within_the_policys_bounds() -> anyhow::Resul
         (
             "expires",
             vec![
-                ("date", "Fri, 31 Dec 1999 23:00:00 GMT"),
-                ("expires", "Fri, 31 Dec 1999 23:20:00 GMT"),
+                ("date", "Thu, 31 Dec 2099 23:00:00 GMT"),
+                ("expires", "Thu, 31 Dec 2099 23:20:00 GMT"),
             ],
             20 * MINUTE,
             40 * MINUTE,

@@ -5,6 +5,7 @@ mod close_delimited;
 mod connections;
 pub(crate) mod daemons;
 mod proxy;
+mod reported_errors;
 
 use std::{
     sync::{
@@ -378,7 +379,7 @@ async fn an_address_that_takes_no_connection_ends_at_the_connect_timeout() {
 }
 
 #[tokio::test]
-async fn retry_after_applies_to_429_and_503() {
+async fn retry_after_applies_to_403_429_and_503() {
     let asked = async |status, value: &str| {
         outcome(Behaviour::Answer(
             Answer::status(status).header("retry-after", value),
@@ -390,7 +391,9 @@ async fn retry_after_applies_to_429_and_503() {
     assert_eq!(asked(429, "7").await, Some(Duration::from_secs(7)));
     assert_eq!(asked(503, "0").await, Some(Duration::ZERO));
     assert_eq!(asked(500, "7").await, None);
-    assert_eq!(asked(503, "Fri, 31 Dec 1999 23:59:59 GMT").await, None);
+    assert_eq!(asked(403, "7").await, Some(Duration::from_secs(7)));
+    let past = asked(503, "Fri, 31 Dec 1999 23:59:59 GMT").await;
+    assert_eq!(past, Some(Duration::ZERO));
     let dated = Answer::status(429)
         .header("retry-after", "Fri, 31 Dec 1999 23:59:59 GMT")
         .header("date", "Fri, 31 Dec 1999 23:59:49 GMT");

@@ -21,6 +21,8 @@ pub(crate) enum Stop {
     Memory,
     Buffer,
     Reply,
+    /// The named limit of a library function.
+    Library(&'static str),
     Killed,
     /// A command failed in a way that the script must not handle.
     Aborted,
@@ -128,6 +130,7 @@ impl Stop {
             Self::Killed => return "ERR Script killed by user with SCRIPT KILL...".to_owned(),
             Self::Aborted => return "ERR the script was aborted and wrote nothing".to_owned(),
             Self::Instructions => format!("limit of {INSTRUCTIONS_MAX} instructions"),
+            Self::Library(what) => format!("limit on {what}"),
             Self::Time => "time limit".to_owned(),
             Self::Memory => format!("memory limit of {memory} MiB"),
             Self::Buffer => format!("limit of {buffer} MiB for a command or a library result"),

@@ -9,6 +9,7 @@ use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use super::{
     budget::Budget,
     convert::{format_number, number_of},
+    failure::library_limit,
 };
 
 const DEPTH_MAX: usize = 256;
@@ -72,7 +73,7 @@ impl Encoder<'_> {
     fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
         if depth > DEPTH_MAX {
             let message = format!("Cannot serialise, excessive nesting ({depth})");
-            return Err(Error::runtime(message));
+            return Err(library_limit("the nesting of JSON", message));
         }
         if let Some(length) = self.array_length(table)? {
             for index in 1..=length {
@@ -154,11 +155,14 @@ struct Decoder<'a> {
 impl Decoder<'_> {
     fn value(&mut self, depth: usize) -> Result<Value> {
         match self.peek() {
-            Some(b'{' | b'[') if depth >= DEPTH_MAX => Err(Error::runtime(format!(
-                "Found too many nested data structures ({}) at character {}",
-                depth + 1,
-                self.at + 1
-            ))),
+            Some(b'{' | b'[') if depth >= DEPTH_MAX => {
+                let message = format!(
+                    "Found too many nested data structures ({}) at character {}",
+                    depth + 1,
+                    self.at + 1
+                );
+                Err(library_limit("the nesting of JSON", message))
+            }
             Some(b'{') => self.table(b'}', depth + 1),
             Some(b'[') => self.table(b']', depth + 1),
             Some(b'"') => self.string(),

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 
-use super::{budget::Budget, convert::number_of};
+use super::{budget::Budget, convert::number_of, failure::library_limit};
 
 /// Tables that are nested deeper are packed as nil, as in Redis.
 const PACK_DEPTH_MAX: usize = 16;
@@ -54,7 +54,7 @@ fn unpack(
     while !unpacker.rest.is_empty() && (limit == 0 || values.len() < limit) {
         if values.len() == VALUES_MAX {
             let message = "too many return values at once; use unpack_one or unpack_limit instead.";
-            return Err(Error::runtime(message));
+            return Err(library_limit("the values of one cmsgpack.unpack", message));
         }
         values.push_back(unpacker.value(0)?);
     }
@@ -196,7 +196,10 @@ impl<'a> Unpacker<'a> {
 
     fn table(&mut self, count: u64, is_map: bool, depth: usize) -> Result<Value> {
         if depth >= UNPACK_DEPTH_MAX {
-            return Err(Error::runtime("Too many nested tables in input."));
+            return Err(library_limit(
+                "the nesting of MessagePack",
+                "Too many nested tables in input.",
+            ));
         }
         let table = self.lua.create_table()?;
         for index in 1..=count {

@@ -1,11 +1,13 @@
 //! Converts the errors that Rust functions raise into the strings that Redis scripts expect.
 
-use mlua::{Error, Lua, Value};
+use mlua::{Error, Lua, Value, debug::Debug as Frame};
 
 use super::budget::{Budget, Stop};
 
 /// The name of a script in error messages.
 pub(super) const CHUNK_NAME: &str = "@user_script";
+/// The name of the chunk that defines `redis.call` and `redis.pcall`.
+pub(super) const COMMAND_CHUNK_NAME: &str = "=redis";
 /// The error value of a failed allocation.
 const OUT_OF_MEMORY: &str = "not enough memory";
 /// The bytes of a raised error that are kept.
@@ -16,6 +18,14 @@ const FRAMES_MAX: usize = 8;
 /// A complete Redis error message, including its code.
 #[derive(Debug)]
 struct RedisError(String);
+
+/// The error of a library function whose input exceeds the limit on `what`.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct LibraryLimit {
+    what: &'static str,
+    message: String,
+}
 
 /// The text of a raised error.
 pub(super) enum Failure {
@@ -37,6 +47,29 @@ impl std::error::Error for RedisError {}
 /// Returns an error that reaches the client as `message` if the script does not catch it.
 pub(super) fn redis_error(message: impl Into<String>) -> Error {
     Error::external(RedisError(message.into()))
+}
+
+/// Returns an error that the script may catch as `message`, as in Redis. Otherwise it discards the
+/// script's writes. `what` completes "the limit on".
+pub(super) fn library_limit(what: &'static str, message: impl Into<String>) -> Error {
+    let message = message.into();
+    Error::external(LibraryLimit { what, message })
+}
+
+/// Stops a script that has ended with the error of a library function's limit.
+pub(super) fn stop_at_library_limit(uncaught: &Error, budget: &Budget) {
+    if let Error::CallbackError { cause, .. } = uncaught {
+        stop_at_library_limit(cause, budget);
+    } else if let Some(limit) = uncaught.downcast_ref::<LibraryLimit>() {
+        budget.stop(Stop::Library(limit.what));
+    } else if matches!(uncaught, Error::StackError) {
+        budget.stop(Stop::Library("the values of one library call"));
+    }
+}
+
+/// Returns whether a frame is that of `redis.call` or `redis.pcall`.
+pub(super) fn is_command(frame: &Frame<'_>) -> bool {
+    frame.source().source.as_deref() == Some(COMMAND_CHUNK_NAME)
 }
 
 /// Returns the line that the script is running.

@@ -23,13 +23,13 @@ use std::{
 
 use bytes::Bytes;
 use mlua::{
-    Error, Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, Result, StdLib, Table,
-    Value, VmState, chunk::ChunkMode, debug::DebugEvent,
+    Error, Function, HookTriggers, Lua, LuaOptions, LuaString, Result, StdLib, Table, Value,
+    VmState, chunk::ChunkMode, debug::DebugEvent,
 };
 
 use self::{
     budget::Budget,
-    failure::{CHUNK_NAME, Failure, current_line},
+    failure::{CHUNK_NAME, Failure, current_line, is_command},
 };
 pub(super) use self::{
     budget::{Interrupt, Stop},
@@ -103,30 +103,39 @@ fn evaluate(program: &Program<'_>, commands: Commands<'_>, budget: &Rc<Budget>) 
     protect_globals(&lua, budget)?;
     let script = compile(&lua, program.source)?;
 
+    let wrapper = redis::command_wrapper(&lua)?;
     let (commands, line) = (RefCell::new(commands), Cell::new(None));
-    let (is_ok, value): (bool, Value) = lua.scope(|scope| {
-        for (name, raises) in [("call", true), ("pcall", false)] {
-            let (commands, protocol) = (&commands, &protocol);
-            let call =
-                scope.create_function(move |lua, arguments: MultiValue| {
-                    match redis::call(&arguments, *commands.borrow_mut(), budget)? {
+    let command_line = Rc::new(Cell::new(None));
+    let (is_ok, value): (bool, Value) =
+        lua.scope(|scope| {
+            for (name, raises) in [("call", true), ("pcall", false)] {
+                let (commands, protocol) = (&commands, &protocol);
+                let call = scope.create_function(move |lua, (count, words): (usize, Table)| {
+                    match redis::call(count, &words, *commands.borrow_mut(), budget)? {
                         Reply::Error(message) if raises => Err(failure::redis_error(message)),
                         reply => convert::to_lua(lua, reply, protocol.get()),
                     }
                 })?;
-            library.raw_set(name, call)?;
-        }
-        let locate = scope.create_function(|lua, raised: Value| {
-            line.set(current_line(lua));
-            Ok(raised)
+                library.raw_set(name, wrapper.call::<Function>(call)?)?;
+            }
+            let locate = scope.create_function(|lua, raised: Value| {
+                // Level 0 is this handler, and level 1 is the function that raised the error.
+                line.set(match lua.inspect_stack(2, is_command) {
+                    Some(true) => command_line.get(),
+                    _ => current_line(lua),
+                });
+                Ok(raised)
+            })?;
+            install_hook(&lua, budget, command_line.clone())?;
+            let outcome = xpcall.call((script, locate));
+            lua.remove_global_hook();
+            outcome
         })?;
-        install_hook(&lua, budget)?;
-        let outcome = xpcall.call((script, locate));
-        lua.remove_global_hook();
-        outcome
-    })?;
     if is_ok {
         return convert::to_reply(&value, protocol.get(), budget);
+    }
+    if let Value::Error(error) = &value {
+        failure::stop_at_library_limit(error, budget);
     }
     let message = Failure::of(&value, budget).into_message(program.sha, line.get());
     Ok(Reply::Error(message))
@@ -154,13 +163,22 @@ fn compile(lua: &Lua, source: &[u8]) -> Result<Function> {
     chunk.set_mode(ChunkMode::Text).into_function()
 }
 
-fn install_hook(lua: &Lua, budget: &Rc<Budget>) -> Result<()> {
+/// Checks the limits, and notes the line of each command in `command_line`. A tail call, as in
+/// `return redis.call(...)`, removes that line from the stack once the hook has run.
+fn install_hook(
+    lua: &Lua,
+    budget: &Rc<Budget>,
+    command_line: Rc<Cell<Option<usize>>>,
+) -> Result<()> {
     let budget = budget.clone();
     let triggers = HookTriggers::new()
         .on_calls()
         .every_nth_instruction(HOOK_INTERVAL);
     // Coroutines inherit a global hook.
-    lua.set_global_hook(triggers, move |_, frame| {
+    lua.set_global_hook(triggers, move |lua, frame| {
+        if frame.event() == DebugEvent::Call && is_command(frame) {
+            command_line.set(current_line(lua));
+        }
         budget.check(match frame.event() {
             DebugEvent::Count => HOOK_INTERVAL as usize,
             _ => CALL_INSTRUCTIONS,

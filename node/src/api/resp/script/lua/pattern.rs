@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use mlua::{Error, Result};
 
-use super::budget::Budget;
+use super::{budget::Budget, failure::library_limit};
 
 const PATTERN_BYTES_MAX: usize = 64 << 10;
 const CAPTURES_MAX: usize = 32;
@@ -53,7 +53,10 @@ impl Pattern {
     /// Compiles a pattern. A leading `^` is an ordinary character unless `may_anchor` is set.
     pub(super) fn compile(source: &[u8], may_anchor: bool, budget: &Budget) -> Result<Self> {
         if source.len() > PATTERN_BYTES_MAX {
-            return Err(Error::runtime("pattern too complex"));
+            return Err(library_limit(
+                "the length of a pattern",
+                "pattern too complex",
+            ));
         }
         budget.spend(8 * source.len())?;
         let is_anchored = may_anchor && source.starts_with(b"^");
@@ -116,7 +119,10 @@ impl Pattern {
                 return Err(Error::runtime("too many captures"));
             }
             if repeats > REPEATS_MAX {
-                return Err(Error::runtime("pattern too complex"));
+                return Err(library_limit(
+                    "the repeated items of a pattern",
+                    "pattern too complex",
+                ));
             }
             items.push(item);
         }

@@ -54,9 +54,11 @@ end
 
 local function is_array(list) return type(list) ~= "table" or #list <= INDEX_MAX end
 
-function unpack(list, first, last)
+-- Each argument that is passed on leaves room for one result less.
+function unpack(list, ...)
+  local first, last = ...
   if not (is_index(first) and is_index(last) and is_array(list)) then error("too many results to unpack", 2) end
-  return raw_unpack(list, first, last)
+  return raw_unpack(list, ...)
 end
 
 function table.insert(list, ...)

@@ -3,14 +3,14 @@
 use std::{cell::Cell, rc::Rc};
 
 use bytes::Bytes;
-use mlua::{Lua, LuaString, MultiValue, Result, Table, Value};
+use mlua::{Function, Lua, LuaString, MultiValue, Result, Table, Value};
 use ring::digest;
 
 use super::{
     Commands,
     budget::{Budget, Stop},
     convert::{format_number, number_of, tagged},
-    failure::redis_error,
+    failure::{COMMAND_CHUNK_NAME, redis_error},
 };
 use crate::api::resp::reply::{Protocol, Reply};
 
@@ -19,6 +19,10 @@ const WORD_INSTRUCTIONS: usize = 64;
 /// The bytes of a `redis.log` message that are logged.
 const LOG_BYTES_MAX: usize = 1024;
 const WRONG_ARGUMENTS: &str = "ERR wrong number or type of arguments";
+/// Makes a function that passes its arguments on as a count and a table. A Rust function cannot take
+/// as many as `unpack` returns, because it needs a stack slot for each and some of its own.
+const PACK_ARGUMENTS: &str =
+    "local run, select = ..., select return function(...) return run(select('#', ...), {...}) end";
 const CONSTANTS: [(&str, u32); 10] = [
     ("LOG_DEBUG", 0),
     ("LOG_VERBOSE", 1),
@@ -72,19 +76,27 @@ pub(super) fn library(lua: &Lua, protocol: &Rc<Cell<Protocol>>) -> Result<Table>
     Ok(library)
 }
 
-/// Runs the command in the arguments of `redis.call` or `redis.pcall`.
+/// Returns a function that turns one with the parameters of [`call`] into `redis.call` or `redis.pcall`.
+pub(super) fn command_wrapper(lua: &Lua) -> Result<Function> {
+    let chunk = lua.load(PACK_ARGUMENTS).set_name(COMMAND_CHUNK_NAME);
+    chunk.into_function()
+}
+
+/// Runs the command in the `count` arguments of `redis.call` or `redis.pcall`.
 pub(super) fn call(
-    arguments: &MultiValue,
+    count: usize,
+    arguments: &Table,
     commands: Commands<'_>,
     budget: &Budget,
 ) -> Result<Reply> {
-    if arguments.is_empty() {
+    if count == 0 {
         let message = "ERR Please specify at least one argument for this redis lib call";
         return Ok(Reply::error(message));
     }
-    let (mut words, mut bytes) = (Vec::with_capacity(arguments.len()), 0);
-    for argument in arguments {
-        let word = match (argument, number_of(argument)) {
+    let (mut words, mut bytes) = (Vec::new(), 0);
+    for index in 1..=count {
+        let argument: Value = arguments.raw_get(index)?;
+        let word = match (&argument, number_of(&argument)) {
             (Value::String(text), _) => Bytes::copy_from_slice(&text.as_bytes()),
             (_, Some(number)) => format_number(number, 17).into(),
             _ => {
@@ -92,7 +104,7 @@ pub(super) fn call(
                 return Ok(Reply::error(message));
             }
         };
-        bytes += word.len();
+        bytes += size_of::<Bytes>() + word.len();
         if bytes > budget.buffer_bytes {
             return Err(budget.stop(Stop::Buffer));
         }

@@ -68,8 +68,13 @@ fn redis_library_matches_redis() {
             "8 0.10000000000000001 1e+17 1.0000000000000001e-05 9007199254740992",
         ),
         (
-            "#redis.call('x', string.byte(string.rep('a', 7000), 1, -1))",
-            "7000",
+            "(function() local t = {} for i = 1, 7999 do t[i] = 'k' .. i end \
+             return #redis.call('x', unpack(t)), #redis.pcall('x', unpack(t)) end)()",
+            "7999 7999",
+        ),
+        (
+            "redis.pcall('x', nil).err",
+            "ERR Lua redis lib command arguments must be strings or integers",
         ),
         ("redis.pcall('fail').err", "WRONG it failed"),
         ("pcall(redis.call, 'fail')", "false WRONG it failed"),
@@ -250,6 +255,18 @@ fn library_functions_are_bounded() {
              local function f(c) if c == 'a' then return s end string.gsub('ab', '.', f) end f()",
             Stop::Buffer,
         ),
+        (
+            "string.find('a', string.rep('a?', 1000))",
+            Stop::Library("the repeated items of a pattern"),
+        ),
+        (
+            "cmsgpack.unpack(string.rep('\\145', 10^6))",
+            Stop::Library("the nesting of MessagePack"),
+        ),
+        (
+            "cjson.decode(string.rep('[', 1000))",
+            Stop::Library("the nesting of JSON"),
+        ),
         ("local t = {} t[1] = t return t", Stop::Reply),
         (
             "local t = {string.rep('x', 2^20)} for i = 1, 30 do t = {t, t} end return t",
@@ -264,14 +281,15 @@ fn library_functions_are_bounded() {
             "pcall(string.find, 'a', string.rep('a?', 1000))",
             "false pattern too complex",
         ),
-        (
-            "(pcall(table.insert, {}, -2^31, 1)), (pcall(unpack, {}, 0, 2^31 - 1))",
-            "false false",
-        ),
         ("(pcall(cjson.decode, string.rep('[', 10^6)))", "false"),
         (
             "(pcall(cmsgpack.unpack, string.rep('\\145', 10^6)))",
             "false",
+        ),
+        ("(loadstring(string.rep(' ', 10^6)))", "nil"),
+        (
+            "(pcall(table.insert, {}, -2^31, 1)), (pcall(unpack, {}, 0, 2^31 - 1))",
+            "false false",
         ),
         (
             "(function() local function f() string.gsub('a', 'a', f) end return (pcall(f)) end)()",

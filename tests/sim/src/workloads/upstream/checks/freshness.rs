@@ -6,7 +6,7 @@ use holdfast_proto::v1::{Answer, State};
 
 use super::{Checker, Producer};
 use crate::workloads::upstream::{
-    history::{Change, Read, ReadMode},
+    history::{Change, Fetch, Read, ReadMode, Role},
     profiles::{MIN_REFRESH_INTERVAL, TTL, TTL_JITTER},
 };
 
@@ -56,7 +56,17 @@ impl Checker<'_> {
                 "the read needs a new value, and got one from {age_min:?} earlier"
             ));
         }
-        if age + tolerance.clock < age_min || age > age_max + tolerance.clock {
+        let is_handed_back = answer.stored
+            && producer
+                .fetch
+                .is_some_and(|fetch| fetch.role == Role::Failover);
+        // The leader cannot tell how long a handed back value was on its way.
+        let uncounted = if is_handed_back {
+            tolerance.commit
+        } else {
+            Duration::ZERO
+        };
+        if age + tolerance.clock + uncounted < age_min || age > age_max + tolerance.clock {
             return Err(format!(
                 "the true age is between {age_min:?} and {age_max:?}"
             ));
@@ -65,6 +75,24 @@ impl Checker<'_> {
             return Ok(());
         }
         let ttl_ms = answer.ttl_ms.ok_or("the value never becomes stale")?;
+        if is_handed_back {
+            // It is stale from its commit on, which may be ahead of a follower's time.
+            if Duration::from_millis(ttl_ms.max(0).unsigned_abs()) > tolerance.clock {
+                return Err("a value from failover mode is stored as fresh".to_owned());
+            }
+            let window = self
+                .profile
+                .stale_while_revalidate
+                .max(self.profile.stale_if_error);
+            let slack = read.end - read.start + tolerance.commit + tolerance.clock;
+            if age.saturating_sub(self.longest_lifetime(read, producer) + slack) >= window {
+                return Err("an expired value was served".to_owned());
+            }
+            if (answer.state() == State::Fresh) != (ttl_ms > 0) {
+                return Err("the state contradicts the time to live".to_owned());
+            }
+            return Ok(());
+        }
         self.check_lifetime(read, answer.age_ms.saturating_add_signed(ttl_ms), producer)?;
 
         let (while_revalidate, if_error) = match answer.state() {
@@ -97,6 +125,15 @@ impl Checker<'_> {
         Ok(())
     }
 
+    /// After a slow fetch or commit, a value stays fresh until it may be refreshed.
+    fn longest_lifetime(&self, read: &Read, producer: Producer<'_>) -> Duration {
+        let took = producer
+            .fetch
+            .map_or(Duration::ZERO, |_| producer.end - producer.start);
+        let commit = (self.tolerance)(producer.start, read.end).commit;
+        TTL.max(took + commit + MIN_REFRESH_INTERVAL) + ROUNDING
+    }
+
     /// Checks the time from a value's fetch until it becomes stale.
     fn check_lifetime(
         &self,
@@ -105,12 +142,20 @@ impl Checker<'_> {
         producer: Producer<'_>,
     ) -> Result<(), String> {
         let lifetime = Duration::from_millis(lifetime_ms);
-        // After a slow fetch or commit, a value stays fresh until it may be refreshed.
-        let took = producer
-            .fetch
-            .map_or(Duration::ZERO, |_| producer.end - producer.start);
-        let commit = (self.tolerance)(producer.start, read.end).commit;
-        let longest = TTL.max(took + commit + MIN_REFRESH_INTERVAL) + ROUNDING;
+        let longest = self.longest_lifetime(read, producer);
+        // A node invalidates a value that it saw replaced in failover mode, but never a later one.
+        let clock = (self.tolerance)(producer.start, read.end).clock;
+        let supersedes = |fetch: &Fetch| {
+            fetch.role == Role::Failover
+                && fetch
+                    .end
+                    .is_some_and(|end| end <= read.end && producer.start <= end + clock)
+                && match producer.fetch {
+                    Some(own) => !std::ptr::eq(own, fetch),
+                    None => producer.revision <= fetch.revision,
+                }
+        };
+        let may_be_superseded = self.history.fetches.iter().any(supersedes);
         let may_be_invalidated = self.history.writes.iter().any(|write| {
             write.change == Change::Invalidate
                 && write.start <= read.end
@@ -119,7 +164,7 @@ impl Checker<'_> {
                     .is_none_or(|revision| revision > producer.revision)
         });
         let shortest = TTL.mul_f64(1.0 - TTL_JITTER) - ROUNDING;
-        if lifetime > longest || lifetime < shortest && !may_be_invalidated {
+        if lifetime > longest || lifetime < shortest && !may_be_invalidated && !may_be_superseded {
             return Err(format!(
                 "the value is fresh for {lifetime:?}, but the TTL is {TTL:?}"
             ));

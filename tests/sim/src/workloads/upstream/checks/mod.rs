@@ -181,12 +181,14 @@ impl Checker<'_> {
             .value
             .clone()
             .map_or(Response::NotFound, Response::Value);
-        // What failover mode fetches is never stored, and serves only its node's weaker reads.
+        // What failover mode fetches serves only its node's weaker reads, until it is handed back.
         let sees_overlay = !answer.stored && read.consistency == Consistency::Local;
         let fetches = self.history.fetches.iter().filter_map(|fetch| {
             let end = fetch.end.filter(|&end| end <= read.end)?;
-            let is_visible =
-                fetch.role != Role::Failover || sees_overlay && fetch.node == read.node;
+            let is_handed_back = answer.stored && answer.value.is_some();
+            let is_visible = fetch.role != Role::Failover
+                || is_handed_back
+                || sees_overlay && fetch.node == read.node;
             (is_visible && fetch.response == response).then_some(Producer {
                 start: fetch.start,
                 end,

@@ -137,10 +137,21 @@ fn fetches_overlap_only_across_terms() {
 }
 
 #[test]
-fn overlay_value_is_not_stored() {
-    assert_rejected("no fetch or Set", |history| {
+fn overlay_value_is_stored_only_as_stale() {
+    assert_rejected("stored as fresh", |history| {
         history.fetches[0].role = Role::Failover
     });
+    assert_rejected("no fetch or Set", |history| {
+        history.fetches[0].role = Role::Failover;
+        response(history).0.stored = false;
+    });
+    let handed_back = check(|history| {
+        history.fetches[0].role = Role::Failover;
+        let answer = &mut response(history).0;
+        answer.set_state(State::Stale);
+        answer.ttl_ms = Some(-100);
+    });
+    assert_eq!(handed_back, Ok(()));
 }
 
 #[test]

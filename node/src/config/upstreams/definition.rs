@@ -1,0 +1,133 @@
+//! Describes what an upstream fetches, as text that changes only if its values may.
+//!
+//! The text comes from the settings as they are written, so it never contains a secret's value. Its
+//! hash is stored with each value: a change to the format invalidates them all on upgrade.
+
+use crate::config::tree::{Tree, Value};
+
+/// The settings of any kind that say where the upstream is. `source_id` takes their place.
+const LOCATION: [&str; 4] = ["url", "unix", "path", "api"];
+/// The other settings that decide the request or shape the value, with the text of their defaults.
+const REQUEST: [(&str, &str); 13] = [
+    ("method", "GET"),
+    ("body", ""),
+    ("pointer", ""),
+    ("select", "[]"),
+    ("fail_if", ""),
+    ("content_type", ""),
+    ("key", "{key}"),
+    ("ttl", "keep"),
+    ("query", ""),
+    ("params", ""),
+    ("result", "rows"),
+    ("app", ""),
+    ("config_vars", ""),
+];
+/// The settings of `auth.oauth2` that decide what a token may see.
+const GRANT: [&str; 3] = ["scope", "audience", "resource"];
+/// Headers that hold a credential, even if it is written inline.
+const CREDENTIAL_HEADERS: [&str; 3] = ["authorization", "proxy-authorization", "x-api-key"];
+/// The options of a PostgreSQL URL that choose the data. The others tune the connection.
+const POSTGRES_OPTIONS: [&str; 6] = ["host", "hostaddr", "port", "dbname", "user", "options"];
+const SECRET: &str = "${secret:";
+
+/// Describes the upstream whose section is `tree`.
+pub(super) fn describe(tree: &Tree) -> String {
+    let mut kinds = super::KINDS.iter();
+    let kind = kinds.find_map(|kind| Some((kind.name, child(tree, kind.name)?)));
+    let Some((kind, section)) = kind else {
+        return String::new();
+    };
+    let mut lines = match child(tree, "source_id") {
+        Some(id) => vec![location(&text(id))],
+        None => locations(section),
+    };
+    lines.push(format!("kind {kind}"));
+    for (name, default) in REQUEST {
+        let value = child(section, name).map(text);
+        let value = value.filter(|value| value.as_str() != default);
+        lines.extend(value.map(|value| format!("{name} {value}")));
+    }
+    if let Some(oauth2) = child(section, "auth").and_then(|auth| child(auth, "oauth2")) {
+        for name in GRANT {
+            lines.extend(child(oauth2, name).map(|value| format!("{name} {}", text(value))));
+        }
+    }
+    let headers = child(section, "headers").or_else(|| child(section, "metadata"));
+    if let Some(Value::Map(headers)) = headers.map(|headers| &headers.value) {
+        for (key, value) in headers {
+            let name = key.name.to_ascii_lowercase();
+            if !CREDENTIAL_HEADERS.contains(&name.as_str()) {
+                lines.push(format!("header {name} {}", text(value)));
+            }
+        }
+    }
+    // Neither the order of the settings nor that of the endpoints matters.
+    lines.sort_unstable();
+    lines.join("\0\n")
+}
+
+fn locations(section: &Tree) -> Vec<String> {
+    let mut found: Vec<&Tree> = LOCATION
+        .iter()
+        .filter_map(|name| child(section, name))
+        .collect();
+    if let Some(Value::List(endpoints)) = child(section, "endpoints").map(|list| &list.value) {
+        found.extend(
+            endpoints
+                .iter()
+                .filter_map(|endpoint| child(endpoint, "url")),
+        );
+    }
+    found
+        .into_iter()
+        .map(|tree| location(&text(tree)))
+        .collect()
+}
+
+fn location(address: &str) -> String {
+    let is_postgres = address.starts_with("postgres://") || address.starts_with("postgresql://");
+    if !is_postgres {
+        return format!("at {address}");
+    }
+    let (server, options) = address.split_once('?').unwrap_or((address, ""));
+    let chooses_data = |option: &&str| {
+        let (name, _) = option.split_once('=').unwrap_or_default();
+        POSTGRES_OPTIONS.contains(&name)
+    };
+    let options: Vec<&str> = options.split('&').filter(chooses_data).collect();
+    format!("at {server}?{}", options.join("&"))
+}
+
+fn child<'t>(tree: &'t Tree, name: &str) -> Option<&'t Tree> {
+    let Value::Map(entries) = &tree.value else {
+        return None;
+    };
+    let (_, child) = entries.iter().find(|(key, _)| key.name == name)?;
+    (!matches!(child.value, Value::Null)).then_some(child)
+}
+
+fn text(tree: &Tree) -> String {
+    match &tree.value {
+        Value::Text(text) => without_secret_names(text),
+        Value::Bool(value) => value.to_string(),
+        Value::Integer(value) => value.to_string(),
+        Value::Float(value) => value.to_string(),
+        Value::List(items) => {
+            let items: Vec<String> = items.iter().map(text).collect();
+            format!("[{}]", items.join("\0"))
+        }
+        Value::Null | Value::Map(_) => String::new(),
+    }
+}
+
+/// A rotation may declare the new secret under another name.
+fn without_secret_names(text: &str) -> String {
+    let mut parts = text.split(SECRET);
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        plain.push_str(SECRET);
+        plain.push_str(part.find('}').map_or(part, |end| &part[end..]));
+    }
+    plain
+}

@@ -1,0 +1,124 @@
+//! Holds back all calls to an upstream that answers 429 or 403 with `Retry-After`.
+//!
+//! The node that gets the response obeys it at once, and keeps the hold in memory until shard 0 has
+//! committed it. From then on it binds every node and later leader, and `upstream resume` can end it.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use holdfast_proto::{
+    peer::{HoldUpstream, command::Op, outcome},
+    timeline::Millis,
+    v1::FailureClass,
+};
+use holdfast_raft::{ReadRequirement, Replica};
+use tokio::sync::oneshot;
+
+use super::later;
+use crate::{
+    refresh::{Refresher, fetch::queue::FetchQueue},
+    upstream::FetchFailed,
+};
+
+const HOLDS_SINCE_LEVEL: u32 = 13;
+/// Long enough for a daily quota.
+const HOLD_MAX: Duration = Duration::from_secs(24 * 3600);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a flight delays its failure for the commit, so that its readers' next requests are held
+/// back on other nodes too.
+const COMMIT_WAIT: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+impl Refresher {
+    /// Returns the end of an upstream's hold, if it has one now.
+    pub(crate) fn held_until(&self, upstream: &str) -> Option<Millis> {
+        // The local hold is cleared after the replicated one is applied, so it is read first.
+        let queues = self.queues.load();
+        let queue = queues.get(upstream);
+        let local = queue.map_or(0, |queue| queue.gate.held_until.load(Ordering::Acquire));
+        let first = self.first_replica()?;
+        let record = first.upstream(upstream);
+        let until = local.max(record.map_or(0, |record| record.held_until_ms));
+        (until != 0 && first.now() < until).then_some(until)
+    }
+
+    /// Holds back the queue's upstream if `failed` asks for that.
+    pub(crate) async fn hold_if_requested(
+        self: &Arc<Self>,
+        queue: &Arc<FetchQueue>,
+        failed: &FetchFailed,
+    ) {
+        let delay = failed.retry_after.unwrap_or_default().min(HOLD_MAX);
+        let is_throttled =
+            failed.class == FailureClass::Status && matches!(failed.status, 403 | 429);
+        if !is_throttled || delay.is_zero() {
+            return;
+        }
+        let Some(first) = self.first_replica().cloned() else {
+            return;
+        };
+        let until = later(first.now(), delay);
+        if queue.gate.held_until.fetch_max(until, Ordering::AcqRel) != 0 {
+            // The task that replicates the earlier hold also replicates this one.
+            return;
+        }
+        tracing::warn!(
+            upstream = &**queue.upstream(),
+            status = failed.status,
+            ?delay,
+            "holding back all calls: the upstream sent Retry-After"
+        );
+        let commits_soon = can_commit(&first);
+        let (done, replicated) = oneshot::channel();
+        let (queue, stop) = (queue.clone(), self.stop.clone());
+        self.tasks.spawn_apart("hold upstream", async move {
+            tokio::select! {
+                () = Box::pin(replicate(&first, &queue)) => {}
+                () = stop.cancelled() => {}
+            }
+            let _ = done.send(());
+        });
+        if commits_soon {
+            let _ = tokio::time::timeout(COMMIT_WAIT, replicated).await;
+        }
+    }
+}
+
+/// Clears the local hold once it is replicated or has ended.
+async fn replicate(first: &Replica, queue: &FetchQueue) {
+    let local = &queue.gate.held_until;
+    loop {
+        let until = local.load(Ordering::Acquire);
+        if first.now() < until && !commit(first, queue.upstream(), until).await {
+            tokio::time::sleep(RETRY_PAUSE).await;
+        } else if local
+            .compare_exchange(until, 0, Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
+        {
+            return;
+        }
+    }
+}
+
+fn can_commit(first: &Replica) -> bool {
+    first.feature_level() >= HOLDS_SINCE_LEVEL && first.leader().is_some()
+}
+
+/// Writes a hold, and returns whether this node has applied it.
+async fn commit(first: &Replica, upstream: &str, until_ms: Millis) -> bool {
+    if !can_commit(first) {
+        return false;
+    }
+    let upstream = upstream.to_owned();
+    let op = Op::HoldUpstream(HoldUpstream { upstream, until_ms });
+    let deadline = first.deadline(COMMIT_TIMEOUT);
+    let written = first.write(op, None, &deadline).await;
+    let result = written.ok().and_then(|outcome| outcome.result);
+    matches!(result, Some(outcome::Result::Unchanged(_)))
+        && first
+            .wait_until_seen(&ReadRequirement::Everything, COMMIT_TIMEOUT, &deadline)
+            .await
+            .is_ok()
+}

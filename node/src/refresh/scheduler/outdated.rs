@@ -1,0 +1,150 @@
+//! Invalidates, through the log, the values whose source this node has given up.
+//!
+//! Its own reads do not depend on this, because they compare fingerprints. The invalidation tells the
+//! other nodes, watchers and near caches, starts the stale windows, and makes the values due. Followers
+//! scan too: after a restart, only the node that fetched a value knows that its source has changed.
+
+use std::{collections::HashSet, io, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Key,
+    limits::ENTRY_COMMANDS_MAX,
+    peer::{self, command::Op, txn_op},
+    timeline::Phase,
+    v1::{TxnCompare, txn_compare::Condition},
+};
+use holdfast_raft::{ReadRequirement, Replica, ScanContent, View};
+
+use super::extend::{PAGE_ENTRIES, PAGE_PAUSE, RETRY_DELAY};
+use crate::{
+    policy::{Policy, source::SourceHash},
+    refresh::Refresher,
+};
+
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Refresher {
+    /// Scans every shard after a start, and again whenever the sources change.
+    pub(crate) async fn follow_sources(self: Arc<Self>) {
+        if !self.wait_for_membership().await {
+            return;
+        }
+        let mut reconfigured = self.reconfigured.subscribe();
+        let (mut hash, mut scanned) = (None, HashSet::new());
+        loop {
+            reconfigured.mark_unchanged();
+            let current = self.rules.load().sources_hash();
+            if hash.replace(current) != Some(current) {
+                scanned.clear();
+            }
+            let replicas: Vec<Arc<Replica>> = self.replicas.replicas().cloned().collect();
+            for replica in &replicas {
+                let shard = replica.shard();
+                if scanned.contains(&shard) {
+                    continue;
+                }
+                match self.invalidate_in_shard(replica).await {
+                    Ok(()) => _ = scanned.insert(shard),
+                    Err(error) => {
+                        tracing::debug!(shard, %error, "cannot invalidate outdated values; retrying");
+                    }
+                }
+            }
+            if scanned.len() < replicas.len() {
+                tokio::time::sleep(RETRY_DELAY).await;
+            } else if reconfigured.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn invalidate_in_shard(&self, replica: &Replica) -> io::Result<()> {
+        let prefixes = self.rules.load().policy_set().fetched_prefixes();
+        if prefixes.is_empty() {
+            return Ok(());
+        }
+        let deadline = self.clock.deadline(COMMIT_TIMEOUT);
+        replica
+            .wait_until_seen(&ReadRequirement::Everything, COMMIT_TIMEOUT, &deadline)
+            .await
+            .map_err(io::Error::other)?;
+        for prefix in prefixes {
+            let mut next = Some(Bytes::new());
+            while let Some(from) = next.take() {
+                let page = replica
+                    .scan(prefix.clone(), from, PAGE_ENTRIES, ScanContent::Records)
+                    .await?;
+                self.invalidate_other_sources(replica, &page.entries)
+                    .await?;
+                next = page.next;
+                if next.is_some() {
+                    tokio::time::sleep(PAGE_PAUSE).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the node that fetched the entry has left, and so cannot vouch for its source.
+    fn has_lost_fetcher(&self, view: &View) -> bool {
+        let known = view.fetched_by().zip(self.replicas.peers());
+        known.is_some_and(|(fetcher, peers)| peers.member(fetcher).is_none())
+    }
+
+    /// Returns whether a reload has changed what the same upstream fetches for a key.
+    pub(crate) fn is_redefined(&self, key: &Key, policy: &Policy, used: SourceHash) -> bool {
+        let rules = self.rules.load();
+        let (current, source) = rules.policy_set().sourced(key);
+        source != used && current.is_some_and(|current| current.upstream == policy.upstream)
+    }
+
+    /// Invalidates those of `entries` that are outdated and still fresh.
+    pub(super) async fn invalidate_other_sources(
+        &self,
+        replica: &Replica,
+        entries: &[(Key, View)],
+    ) -> io::Result<()> {
+        let (rules, now) = (self.rules.load_full(), replica.now());
+        for chunk in entries.chunks(ENTRY_COMMANDS_MAX) {
+            let mut commands = Vec::new();
+            for (key, view) in chunk {
+                if view.phase(now) == Phase::Fresh
+                    && rules.source(key).differs_from(view)
+                    && (rules.outdates(key, view) || self.has_lost_fetcher(view))
+                {
+                    commands.push((invalidation(key, view), None));
+                }
+            }
+            if commands.is_empty() {
+                continue;
+            }
+            let deadline = self.clock.deadline(COMMIT_TIMEOUT);
+            for outcome in replica.write_batch(commands, &deadline).await {
+                outcome.map_err(io::Error::other)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Builds an invalidation that spares a value written since `view` was read.
+fn invalidation(key: &Key, view: &View) -> Op {
+    let key = key.as_bytes().clone();
+    let condition = if view.is_negative() {
+        Condition::Exists(false)
+    } else {
+        Condition::VersionEquals(view.version())
+    };
+    let invalidate = txn_op::Op::Invalidate(peer::Invalidate { key: key.clone() });
+    Op::Txn(peer::Txn {
+        compare: vec![TxnCompare {
+            key,
+            condition: Some(condition),
+        }],
+        then: vec![peer::TxnOp {
+            op: Some(invalidate),
+        }],
+        ..peer::Txn::default()
+    })
+}
