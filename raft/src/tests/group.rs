@@ -1,8 +1,15 @@
 //! In-process clusters on real listeners: bootstrap, writes, reads, failover, restarts and joins.
 
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::{Shutdown, SocketAddr, TcpStream},
+    os::fd::AsFd as _,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use holdfast_proto::{
     Key, Token,
     peer::{self, Delete, Lifetime, Outcome, Set, command::Op, outcome},
@@ -60,6 +67,7 @@ struct Running {
     replicas: Arc<Replicas>,
     stop: CancellationToken,
     server: tokio::task::JoinHandle<()>,
+    accepted: Arc<Mutex<Vec<TcpStream>>>,
 }
 
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
@@ -85,22 +93,26 @@ impl Node {
         .expect("opens");
         let stop = CancellationToken::new();
         let calls = self.calls.clone();
+        let accepted = Arc::<Mutex<Vec<TcpStream>>>::default();
+        let sockets = accepted.clone();
+        let incoming = TcpListenerStream::new(listener).inspect_ok(move |connection| {
+            let socket = connection.as_fd().try_clone_to_owned().expect("a file");
+            sockets.lock().push(socket.into());
+        });
         let served = tonic::transport::Server::builder()
             .layer(MapRequestLayer::new(move |request| {
                 calls.lock().note(request)
             }))
             .add_service(replicas.replica_service())
             .add_service(replicas.membership_service())
-            .serve_with_incoming_shutdown(
-                TcpListenerStream::new(listener),
-                stop.clone().cancelled_owned(),
-            );
+            .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         let server = tokio::spawn(async move { served.await.expect("serves") });
         replicas.start();
         self.running = Some(Running {
             replicas,
             stop,
             server,
+            accepted,
         });
     }
 
@@ -112,6 +124,10 @@ impl Node {
         running.stop.cancel();
         running.server.abort();
         let _ = running.server.await;
+        // As when a process exits. A peer's idle stream would keep the node in memory.
+        for socket in running.accepted.lock().drain(..) {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
         drop(running.replicas);
     }
 

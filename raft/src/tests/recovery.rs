@@ -40,8 +40,7 @@ async fn original() -> Vec<Node> {
     nodes
 }
 
-/// Stops nodes, and waits until their peers' connections no longer keep their files open. All stop first,
-/// because a peer without a quorum keeps its streams to the last leader.
+/// Stops nodes, and waits until their connections' tasks no longer keep their files open.
 async fn shut_down(nodes: &mut [Node]) {
     let mut locals = Vec::new();
     for node in nodes {
