@@ -247,20 +247,21 @@ impl Cluster {
         }
     }
 
-    /// Sends `SIGSTOP` and waits until all the process's threads have stopped.
+    /// Sends `SIGSTOP` and waits until none of the process's threads can run.
     pub fn pause(&self, node: usize) -> anyhow::Result<()> {
         self.send(node, rustix::process::Signal::STOP)?;
         let tasks = format!("/proc/{}/task", self.pid(node).context("a child process")?);
+        let state = |task: std::io::Result<std::fs::DirEntry>| {
+            let stat = std::fs::read_to_string(task.ok()?.path().join("stat")).ok()?;
+            stat.rsplit(") ").next()?.chars().next()
+        };
         for _ in 0..2000 {
-            let stopped = |task: std::io::Result<std::fs::DirEntry>| -> bool {
-                let stat = task
-                    .and_then(|task| std::fs::read_to_string(task.path().join("stat")))
-                    .unwrap_or_default();
-                stat.rsplit(") ")
-                    .next()
-                    .is_some_and(|rest| rest.starts_with(['T', 't']))
-            };
-            if std::fs::read_dir(&tasks)?.all(stopped) {
+            let states: Vec<Option<char>> = std::fs::read_dir(&tasks)?.map(state).collect();
+            // Once one thread has stopped, one that waits for the disk stops before it runs again.
+            // That wait can outlast an election.
+            let is_frozen = states.contains(&Some('T'))
+                && states.iter().all(|state| matches!(state, Some('T' | 'D')));
+            if is_frozen || states.iter().all(|state| matches!(state, Some('T' | 't'))) {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(1));

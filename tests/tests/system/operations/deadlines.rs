@@ -9,9 +9,16 @@ use holdfast_proto::{
     reason,
     v1::{self, Consistency, cache_service_client::CacheServiceClient},
 };
-use holdfast_tests::wire::{WireError, text};
+use holdfast_tests::{
+    cluster::Cluster,
+    wire::{WireError, text},
+};
+use hyper_util::{
+    client::legacy::{Client, connect::HttpConnector},
+    rt::TokioExecutor,
+};
 use tokio::task::JoinSet;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status, body::Body};
 use tracing::info;
 
 use super::SLACK;
@@ -20,6 +27,42 @@ use crate::processes;
 /// What a call without a deadline gets.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 const HASTY: Duration = Duration::from_millis(400);
+
+/// A client that sends the deadline [`HASTY`] and leaves it to the node to end the call. A tonic
+/// channel would cancel the call at that deadline, and leave no [`SLACK`].
+struct HastyClient(CacheServiceClient<Client<HttpConnector, Body>>);
+
+impl HastyClient {
+    fn to(cluster: &Cluster, node: usize) -> anyhow::Result<Self> {
+        let origin = format!("http://{}", cluster.addresses(node).client).parse()?;
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        let client = Client::builder(TokioExecutor::new())
+            .http2_only(true)
+            .build(connector);
+        Ok(Self(CacheServiceClient::with_origin(client, origin)))
+    }
+
+    async fn set(&self, key: &str, value: &str) -> Result<(), Status> {
+        let mut request = Request::new(v1::SetRequest {
+            key: key.to_owned().into(),
+            value: value.to_owned().into(),
+            ..Default::default()
+        });
+        request.set_timeout(HASTY);
+        self.0.clone().set(request).await.map(drop)
+    }
+
+    async fn get_linearizable(&self, key: &str) -> Result<(), Status> {
+        let mut request = Request::new(v1::GetRequest {
+            key: key.to_owned().into(),
+            consistency: Consistency::Linearizable.into(),
+            ..Default::default()
+        });
+        request.set_timeout(HASTY);
+        self.0.clone().get(request).await.map(drop)
+    }
+}
 
 /// What comes of a call that has to end by its deadline, which the node answers before the caller
 /// gives up.
@@ -59,7 +102,7 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
     let leader = cluster.leader_of(&[0, 1, 2]).await?;
     let wire = cluster.wire(leader)?;
     wire.set("k", "kept", None).await?;
-    let hasty = wire.clone().within(HASTY).once();
+    let hasty = HastyClient::to(&cluster, leader)?;
 
     info!("--- the quorum is frozen, and the leader does not know");
     for node in (0..3).filter(|&node| node != leader) {
@@ -68,7 +111,7 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
     let mut refused = Vec::new();
     for round in 0..3 {
         let key = format!("without a quorum {round}");
-        let told = within(HASTY, "a Set", hasty.set(&key, "lost", None))
+        let told = within(HASTY, "a Set", hasty.set(&key, "lost"))
             .await?
             .err()
             .context("a Set was acknowledged without a quorum")?;
@@ -76,12 +119,7 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
         if told.metadata(reason::APPLIED) == reason::APPLIED_NO {
             refused.push(key);
         }
-        let read = within(
-            HASTY,
-            "a Get",
-            hasty.get("k", Consistency::Linearizable, &Bytes::new()),
-        )
-        .await?;
+        let read = within(HASTY, "a Get", hasty.get_linearizable("k")).await?;
         let told = read
             .err()
             .context("a LINEARIZABLE Get was answered without a quorum")?;
@@ -98,7 +136,7 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
             matches!(cluster.admin(leader, "/readyz/write").await, Ok((503, _)))
         })
         .await?;
-    let told = within(HASTY, "a Set", hasty.set("refused", "lost", None))
+    let told = within(HASTY, "a Set", hasty.set("refused", "lost"))
         .await?
         .err()
         .context("a Set was acknowledged")?;
@@ -205,7 +243,7 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
     }
     cluster
         .until("writes go on", async || {
-            hasty.set("after", "all", None).await.is_ok()
+            hasty.set("after", "all").await.is_ok()
         })
         .await?;
     for key in refused {
@@ -234,24 +272,19 @@ async fn a_write_forwarded_to_a_frozen_leader_ends_by_its_callers_deadline() -> 
     let cluster = processes().start().await?;
     let leader = cluster.leader_of(&[0, 1, 2]).await?;
     let follower = (leader + 1) % 3;
-    let wire = cluster.wire(follower)?.within(HASTY).once();
+    let hasty = HastyClient::to(&cluster, follower)?;
     // The ways are there before anything freezes.
     cluster
         .until("the follower forwards", async || {
-            wire.set("k", "kept", None).await.is_ok()
+            hasty.set("k", "kept").await.is_ok()
         })
         .await?;
 
     info!("--- the leader is frozen, and the follower does not know");
     cluster.pause(leader)?;
-    let no_token = Bytes::new();
     let (written, read) = tokio::join!(
-        within(HASTY, "a forwarded Set", wire.set("k", "perhaps", None)),
-        within(
-            HASTY,
-            "a LINEARIZABLE Get",
-            wire.get("k", Consistency::Linearizable, &no_token)
-        ),
+        within(HASTY, "a forwarded Set", hasty.set("k", "perhaps")),
+        within(HASTY, "a LINEARIZABLE Get", hasty.get_linearizable("k")),
     );
     let told = written?
         .err()
@@ -276,7 +309,7 @@ async fn a_write_forwarded_to_a_frozen_leader_ends_by_its_callers_deadline() -> 
     info!("--- another one leads");
     cluster
         .until("writes go on", async || {
-            wire.set("k", "after", None).await.is_ok()
+            hasty.set("k", "after").await.is_ok()
         })
         .await?;
     cluster.resume(leader)?;
