@@ -137,16 +137,22 @@ impl FailureTracker {
     pub(crate) fn owes_full_fetch(&self, key: &Key, view: &View) -> bool {
         let own = self.known.lock().failures.get(key).map(|(held, _)| *held);
         let logged = view.failure().map(Failure::from);
-        match own.filter(|held| held.of == Some(ValueIdentity::from(view))) {
-            Some(held) => {
+        match own {
+            Some(held) if held.of == Some(ValueIdentity::from(view)) => {
                 held.owes_full_fetch
                     || logged.is_some_and(|logged| logged.count > held.failure.count)
             }
-            None => logged.is_some(),
+            // Failures after the value has expired name no value, and are not logged.
+            Some(held)
+                if held.of.is_none() && view.timeline().expires_at() <= held.failure.at_ms =>
+            {
+                held.owes_full_fetch
+            }
+            _ => logged.is_some(),
         }
     }
 
-    /// Records that the key's last failure was that of an explicit refresh.
+    /// Records that an explicit refresh is among the key's failures. Call it after each [`note`](Self::note).
     pub(crate) fn owe_full_fetch(&self, key: &Key) {
         if let Some((held, _)) = self.known.lock().failures.get_mut(key) {
             held.owes_full_fetch = true;
@@ -172,7 +178,8 @@ impl FailureTracker {
             failure,
             of: None,
             expires_at: None,
-            owes_full_fetch: false,
+            // The caller does not know which kind of fetch failed.
+            owes_full_fetch: true,
         };
         if let Some(key) = own_key(key) {
             self.hold(&key, held);
@@ -221,7 +228,7 @@ impl FailureTracker {
             failure,
             of: view.map(ValueIdentity::from),
             expires_at: view.map(|view| view.timeline().expires_at()),
-            owes_full_fetch: view.is_some_and(|view| self.owes_full_fetch(key, view)),
+            owes_full_fetch: false,
         };
         self.hold(key, held);
         let is_news =

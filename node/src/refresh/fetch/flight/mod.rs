@@ -905,8 +905,11 @@ impl FetchAttempt<'_> {
     fn failed(&self, failed: FetchFailed, cause: &str) -> FlightResult {
         let now = self.flight.replica.now();
         let (gate, key) = (&self.queue.gate, &self.flight.key);
+        let is_owed = |stored| gate.failures.owes_full_fetch(key, stored);
+        let owes_full_fetch =
+            self.flight.need() == Need::Newest || self.stored.is_some_and(is_owed);
         let noted = gate.failed(key, self.live, self.policy, &failed, now, rand::random());
-        if self.flight.need() == Need::Newest {
+        if owes_full_fetch {
             gate.failures.owe_full_fetch(key);
         }
         let failure = noted.failure;
