@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use holdfast_client::{Applied, Client, Consistency};
+use holdfast_client::{Applied, Client, Consistency, State};
 use holdfast_raft::Clock;
 use holdfast_tests::{
     cluster::{Cluster, PATIENCE, until},
@@ -237,7 +237,7 @@ async fn until_failover(cluster: &Cluster, is_active: bool) -> anyhow::Result<()
     Ok(())
 }
 
-/// Checks that all replicas have the same entries, and none that a learner fetched.
+/// Checks that all replicas have the same entries, and that none that a learner fetched is fresh.
 async fn replicas_agree(cluster: &Cluster) -> anyhow::Result<()> {
     let mut agreed = Vec::new();
     // Fetches that were in flight may still commit between two scans.
@@ -256,7 +256,11 @@ async fn replicas_agree(cluster: &Cluster) -> anyhow::Result<()> {
     ensure!(agreed.iter().any(|(key, ..)| *key == HOTTEST_KEY));
     for (key, _, value) in agreed {
         let is_from_overlay = value.is_some_and(|value| value.starts_with(b"west "));
-        ensure!(!is_from_overlay && key != "refused", "{key:?} is stored");
+        ensure!(key != "refused", "a refused write is stored");
+        if is_from_overlay {
+            let found = cluster.client(0).inspect(key.clone()).await?.answer;
+            ensure!(found.state != State::Fresh, "{key:?} is {found:?}");
+        }
     }
     Ok(())
 }
@@ -293,13 +297,14 @@ impl Reader {
         Ok(Self::Python(Box::new(child), Box::new(output)))
     }
 
-    /// Returns the key's value and whether it is stored. A miss is an error.
+    /// Returns the key's value and whether it is stored and fresh. A miss is an error.
     async fn get(&mut self, key: &str) -> anyhow::Result<(String, bool)> {
         match self {
             Self::Rust(client) => {
                 let found = client.get(key).await?;
                 let value = found.value_str().ok_or_else(|| anyhow!("{found:?}"))?;
-                Ok((value.to_owned(), found.answer.stored))
+                let is_fresh = found.answer.state == State::Fresh;
+                Ok((value.to_owned(), found.answer.stored && is_fresh))
             }
             Self::Python(child, output) => {
                 let input = child.stdin.as_mut().context("no standard input")?;
@@ -310,7 +315,10 @@ impl Reader {
                 let Some(value) = result["value"].as_str() else {
                     bail!("{result}");
                 };
-                Ok((value.to_owned(), result["stored"] == true))
+                Ok((
+                    value.to_owned(),
+                    result["stored"] == true && result["state"] == "FRESH",
+                ))
             }
         }
     }
@@ -385,6 +393,7 @@ impl Tally {
         let Some((_, name)) = key.split_once('/') else {
             return;
         };
+        // A learner hands what it fetched to the returning leader, but only as a stale value.
         let is_from_west = value.starts_with("west ");
         if !value.contains(&format!(" /{name} ")) || (is_from_west && is_stored) {
             self.failures

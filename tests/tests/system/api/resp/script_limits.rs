@@ -42,7 +42,7 @@ async fn script_at_any_limit_writes_nothing_and_cannot_catch_it() -> anyhow::Res
     let cluster = node("").await?;
     cluster.until_level(10).await?;
     let redis = &mut connect(&cluster, 0).await?;
-    let many_sets = "local t = {} for i = 1, 2000 do t[#t + 1] = 'k' t[#t + 1] = 'v' end \
+    let many_sets = "local t = {} for i = 1, 2000 do t[#t + 1] = 'k' .. i t[#t + 1] = 'v' end \
         for i = 1, 10 do redis.pcall('mset', unpack(t)) end";
     for (work, error) in [
         (many_sets, "16384"),
