@@ -44,7 +44,7 @@ impl SourceHash {
     }
 }
 
-/// What a node knows about the sources that it used before.
+/// This node's record of the sources that it used before.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SourceHistory {
     /// Gives the node's ID, which is unknown until it has joined a cluster.

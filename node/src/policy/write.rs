@@ -1,4 +1,4 @@
-//! What the policies decide about a value that a client writes.
+//! Applies the policies to a value that a client writes.
 
 use holdfast_proto::limits::VALUE_BYTES_MAX;
 

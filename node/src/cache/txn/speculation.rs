@@ -72,7 +72,7 @@ struct LoadedKey {
     stored: Option<View>,
     /// `stored` reflects every change to the key up to this revision.
     read_at: Revision,
-    /// What the comparisons so far confirm.
+    /// The strongest dependency on `stored` that the commit already checks.
     compared: Dependency,
     /// The index of the first write. Later operations no longer depend on the stored entry.
     first_write: Option<usize>,

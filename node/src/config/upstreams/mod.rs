@@ -125,7 +125,7 @@ struct DeclaredUpstream {
     limits: Limits,
     /// Whether the limits apply to each node instead of the cluster.
     is_per_node: bool,
-    /// What it fetches, without credentials and limits.
+    /// The settings that determine the upstream's responses, without credentials and limits.
     definition: String,
 }
 
