@@ -23,6 +23,15 @@ impl State {
         if self.is_discarded() {
             return;
         }
+        // A new replica need not wait for a thread to learn that every key is absent.
+        let generation = self.generation.load();
+        let is_empty = || {
+            let mut entries = generation.store.scan(Family::Entry, b"", None);
+            entries.next().is_none()
+        };
+        if self.visible() == 0 && is_empty() {
+            return generation.memory.loaded();
+        }
         let (budgets, shard) = (self.budgets.clone(), self.shard);
         self.read_through(move |generation, keys| {
             if let Err(error) = load(generation, keys, &budgets, shard) {

@@ -305,6 +305,13 @@ async fn until_loaded(state: &State) {
     timeout(Duration::from_secs(30), loaded).await.unwrap();
 }
 
+/// There is no runtime here, so nothing can be loaded in the background.
+#[test]
+fn new_state_knows_at_once_that_a_key_is_absent() {
+    let found = empty().peek_in_memory(&Key::new("k").unwrap());
+    assert!(matches!(found, InMemory::Absent));
+}
+
 #[tokio::test]
 async fn a_miss_for_an_absent_key_reads_no_disk_after_evictions_and_a_restart() {
     const KEYS: usize = 4_000;
