@@ -15,8 +15,8 @@ use holdfast_raft::{Deadline, Replica, WriteError};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{COMMIT_TIMEOUT, millis};
-use crate::refresh::Refresher;
+use super::COMMIT_TIMEOUT;
+use crate::{policy::millis, refresh::Refresher};
 
 /// How long a group stays open.
 pub(super) const GROUP_DELAY: Duration = Duration::from_millis(25);

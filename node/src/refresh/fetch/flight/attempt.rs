@@ -1,0 +1,288 @@
+//! One attempt of a flight, and what its result means for the log, the waiters and the key's backoff.
+
+use std::time::Duration;
+
+use holdfast_proto::{
+    Revision,
+    limits::VALUE_BYTES_MAX,
+    peer::{self, CommitFetch, commit_fetch},
+    timeline::Millis,
+    v1::{FailureClass, Origin},
+};
+use holdfast_raft::View;
+
+use super::{CallResult, DIRECTIVES_SINCE_LEVEL, FetchedBody, FlightResult};
+use crate::{
+    policy::{ExplicitSettings, Policy, directives, millis, source::SourceHash},
+    refresh::{
+        failover::NO_TERM,
+        fetch::{
+            outcome::{FetchOutcome, Need},
+            queue::{FetchQueue, Flight},
+        },
+    },
+    upstream::FetchFailed,
+};
+
+/// How soon a value from a lagging replica is due for another fetch.
+const LAGGING_REFRESH_MS: Millis = 5_000;
+
+/// One attempt of a flight.
+pub(super) struct FetchAttempt<'a> {
+    pub(super) flight: &'a Flight,
+    pub(super) queue: &'a FetchQueue,
+    pub(super) policy: &'a Policy,
+    pub(super) explicit: ExplicitSettings,
+    pub(super) source: SourceHash,
+    pub(super) started: Revision,
+    /// The stored entry, even if it is kept only for revalidation.
+    pub(super) stored: Option<&'a View>,
+    /// The stored entry, if it may be served.
+    pub(super) live: Option<&'a View>,
+}
+
+impl FetchAttempt<'_> {
+    pub(super) fn has_directives(&self) -> bool {
+        self.flight.replica.feature_level() >= DIRECTIVES_SINCE_LEVEL
+    }
+
+    /// A 304 may omit the directives, so an entry stored without them is fetched in full once.
+    pub(super) fn can_apply_not_modified(&self, stored: &View) -> bool {
+        stored.directives().is_some() || !self.has_directives()
+    }
+
+    /// Returns why the result may not be stored, if so.
+    pub(super) fn refusal(&self, came: &CallResult) -> Option<FailureClass> {
+        let bytes_max = self.policy.max_value_bytes.min(VALUE_BYTES_MAX as u64);
+        match &came.body {
+            _ if came.said.no_store => Some(FailureClass::NoStore),
+            FetchedBody::Nothing if self.policy.negative_ttl.is_zero() => {
+                Some(FailureClass::Unspecified)
+            }
+            FetchedBody::New(value) if value.body.len() as u64 > bytes_max => {
+                Some(FailureClass::TooLarge)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns whether the stored entry must go although `came` is not stored in its place.
+    pub(super) fn is_withdrawn_by(&self, came: &CallResult) -> bool {
+        let is_superseded = |stored: &View| match came.body {
+            FetchedBody::Nothing => !stored.is_negative(),
+            FetchedBody::New(_) | FetchedBody::Same(_) => came.said.no_store,
+        };
+        self.stored.is_some_and(is_superseded) && self.has_directives()
+    }
+
+    /// Builds the commit's payload and its metric label. An unchanged value only gets a new
+    /// lifetime. The value has aged by `waited` since the upstream's response.
+    pub(super) fn result(
+        &self,
+        came: &CallResult,
+        waited: Duration,
+    ) -> (commit_fetch::Result, &'static str) {
+        let usual = self.queue.usual_fetch();
+        let mut lifetime =
+            self.policy
+                .lifetime(&came.said, rand::random(), usual, self.live.is_none());
+        if let Some(pause) = came.pause {
+            directives::pace(&mut lifetime, came.said.age, pause, self.policy);
+        }
+        if came.may_lag {
+            lifetime.fresh_ms = 0;
+            lifetime.refresh_after_ms = lifetime.refresh_after_ms.min(LAGGING_REFRESH_MS);
+        }
+        let known = match &came.body {
+            FetchedBody::Same(stored) => stored.validators(),
+            FetchedBody::New(_) | FetchedBody::Nothing => None,
+        };
+        // Without validators there is no point in keeping the value for revalidation.
+        if came.validators.is_none() && known.is_none() {
+            lifetime.keep_ms = 0;
+        }
+        let took_ms = millis(came.took.saturating_add(waited));
+        let age_ms = millis(came.said.age);
+        let source = self.source.stored(self.flight.replica.feature_level());
+        match &came.body {
+            FetchedBody::Same(stored) => {
+                let new = came
+                    .validators
+                    .as_ref()
+                    .filter(|&new| known.as_ref() != Some(new));
+                let revalidated = peer::Revalidated {
+                    lifetime: Some(lifetime),
+                    took_ms,
+                    age_ms,
+                    content_hash: stored.content_hash(),
+                    validators: new.cloned(),
+                    directives: came.directives.clone(),
+                    source,
+                };
+                let result = commit_fetch::Result::Revalidated(revalidated);
+                (result, "revalidated")
+            }
+            FetchedBody::New(value) => {
+                let fetched = peer::Fetched {
+                    value: value.body.clone(),
+                    content_type: value.content_type.clone(),
+                    tags: came.tags.clone(),
+                    lifetime: Some(lifetime),
+                    took_ms,
+                    age_ms,
+                    validators: came.validators.clone(),
+                    directives: came.directives.clone(),
+                    source,
+                };
+                (commit_fetch::Result::Fetched(fetched), "stored")
+            }
+            FetchedBody::Nothing => {
+                let lifetime = self.policy.negative_lifetime(rand::random(), usual);
+                let tags = if self.flight.replica.has_barriers() {
+                    came.tags.clone()
+                } else {
+                    Vec::new()
+                };
+                let not_found = peer::NotFound {
+                    lifetime: Some(lifetime),
+                    took_ms,
+                    tags,
+                    source,
+                };
+                (commit_fetch::Result::NotFound(not_found), "negative")
+            }
+        }
+    }
+
+    /// Returns the outcome for waiters when the value is not stored, or not in time.
+    pub(super) async fn unstored(
+        &self,
+        came: &CallResult,
+        class: FailureClass,
+    ) -> Option<FetchOutcome> {
+        let (value, content_type) = match &came.body {
+            FetchedBody::Nothing => return None,
+            FetchedBody::New(value) => (value.body.clone(), value.content_type.clone()),
+            FetchedBody::Same(_) => {
+                let read = self.flight.replica.read(&self.flight.key).await;
+                let stored = read.ok().flatten();
+                let stored = stored.as_ref()?;
+                (stored.value()?, stored.content_type().to_owned())
+            }
+        };
+        Some(FetchOutcome::Unstored {
+            value,
+            content_type,
+            tags: came.tags.clone(),
+            started: self.started,
+            class,
+        })
+    }
+
+    /// Records that a key's first value was not stored. No value is lost, but every read costs a call.
+    pub(super) fn first_is_unstored(&self, class: FailureClass, bytes: usize) {
+        // A failed commit is logged where it happens.
+        if class == FailureClass::Unspecified {
+            return;
+        }
+        let (key, now) = (&self.flight.key, self.flight.replica.now());
+        let failure = self.queue.gate.failures.note_unstored(key, class, now);
+        // `no-store` is the upstream's choice, and matters only to `note_no_store`.
+        if class == FailureClass::TooLarge
+            && failure.count.is_power_of_two()
+            && let Some(not_told) = self.queue.gate.may_warn(now)
+        {
+            tracing::warn!(
+                upstream = &**self.queue.upstream(),
+                key = self.policy.shown(key),
+                bytes,
+                max_value_bytes = self.policy.max_value_bytes,
+                in_a_row = failure.count,
+                not_told,
+                "a fetched value is too large to store; every read of its key calls the upstream"
+            );
+        }
+    }
+
+    pub(super) fn failed(&self, failed: FetchFailed, cause: &str) -> FlightResult {
+        let now = self.flight.replica.now();
+        let (gate, key) = (&self.queue.gate, &self.flight.key);
+        let is_owed = |stored| gate.failures.owes_full_fetch(key, stored);
+        let owes_full_fetch =
+            self.flight.need() == Need::Newest || self.stored.is_some_and(is_owed);
+        let noted = gate.failed(key, self.live, self.policy, &failed, now, rand::random());
+        if owes_full_fetch {
+            gate.failures.owe_full_fetch(key);
+        }
+        let failure = noted.failure;
+        let wait_ms = failure.next_attempt_ms.saturating_sub(now);
+        if let Some(not_told) = gate.may_warn(now) {
+            tracing::warn!(
+                upstream = &**self.queue.upstream(),
+                key = self.policy.shown(key),
+                failure = %failed,
+                cause,
+                in_a_row = failure.count,
+                next_attempt = ?Duration::from_millis(wait_ms),
+                has_value = self.live.is_some(),
+                not_told,
+                "a fetch failed"
+            );
+        }
+        // An unspecified class means that a commit failed, so replicating the failure would fail too.
+        let is_logged = noted.is_logged
+            && failure.class != FailureClass::Unspecified
+            && self.flight.term != NO_TERM;
+        let to_log = is_logged.then(|| {
+            self.commit(commit_fetch::Result::Failed(peer::FetchFailed {
+                class: failure.class.into(),
+                status: failure.status,
+                count: failure.count,
+                retry_after_ms: wait_ms,
+            }))
+        });
+        FlightResult {
+            report: FetchOutcome::Failed(failure).into(),
+            to_log,
+        }
+    }
+
+    /// Records a "not found" that has removed the entry, as the failure of a key without a value.
+    pub(super) fn not_found(&self) -> FlightResult {
+        let emptied = FetchAttempt {
+            stored: None,
+            live: None,
+            ..*self
+        };
+        emptied.failed(
+            FetchFailed::NOT_FOUND,
+            "the upstream no longer has the value",
+        )
+    }
+
+    /// Records how late the refresh was, and how long the old value had left.
+    pub(super) fn measure(&self) {
+        let Some(live) = self.live.filter(|live| live.origin() != Origin::Plain) else {
+            return;
+        };
+        let (timeline, now) = (live.timeline(), self.flight.replica.now());
+        let past = |instant: Millis| Duration::from_millis(now.saturating_sub(instant));
+        // A refresh that was requested before the key was due is not measured.
+        if now >= timeline.due_at() {
+            let runway = timeline.expires_in(now).map(Duration::from_millis);
+            self.queue
+                .metrics
+                .refreshed(past(timeline.due_at()), runway);
+        }
+    }
+
+    pub(super) fn commit(&self, result: commit_fetch::Result) -> CommitFetch {
+        CommitFetch {
+            key: self.flight.key.clone().into(),
+            fetch_started_revision: self.started,
+            term: self.flight.term,
+            result: Some(result),
+            fetched_by: self.flight.replica.node_id(),
+        }
+    }
+}
