@@ -1,6 +1,8 @@
 //! The settings of policies that apply to the values that clients write, in every database.
 
-use anyhow::ensure;
+use std::fmt::Write as _;
+
+use anyhow::{Context as _, ensure};
 use holdfast_proto::v1::{SetRequest, delete_request::Target};
 use holdfast_tests::{
     cluster::{Cluster, until},
@@ -9,7 +11,7 @@ use holdfast_tests::{
 use redis::{AsyncCommands as _, aio::MultiplexedConnection};
 
 use super::{connected, node};
-use crate::users;
+use crate::{processes, users};
 
 const MIB: usize = 1 << 20;
 
@@ -51,17 +53,28 @@ async fn value_limit_applies_without_an_upstream() -> anyhow::Result<()> {
     cluster.stop().await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn storage_settings_reach_all_databases() -> anyhow::Result<()> {
-    let cluster = node(
-        "policies:\n- {match: big/*, max_value_bytes: 2MiB, databases: all}\n- {match: home/*, max_value_bytes: 2MiB}\n- {match: fixed/*, max_bytes: 1MiB, databases: all}\n- {match: lru/*, max_bytes: 1MiB, eviction: all, databases: all}",
-    )
-    .await?;
-    let mut redis = database(&cluster, 1).await?;
-    ensure!(stores(&mut redis, "big/1", 2 * MIB).await);
-    ensure!(!stores(&mut redis, "home/1", 2 * MIB).await);
+/// Starts a node on which each setting that needs no upstream has a policy with this `source`.
+async fn with_storage_policies(origin: &Origin, source: &str) -> anyhow::Result<Cluster> {
+    let url = origin.url("/{1}");
+    let mut config = format!(
+        "logging: {{requests: on}}\nupstreams: {{api: {{http: {{url: '{url}'}}}}}}\npolicies:"
+    );
+    for settings in [
+        "match: big/*, max_value_bytes: 2MiB, databases: all",
+        "match: home/*, max_value_bytes: 2MiB",
+        "match: fixed/*, max_bytes: 1MiB, eviction: never, databases: all",
+        "match: lru/*, max_bytes: 1MiB, eviction: all, databases: all",
+        "match: tagged/*, tags: [group]",
+        "match: hidden/*, eviction: never, redact_keys: true",
+    ] {
+        write!(config, "\n- {{{settings}{source}}}")?;
+    }
+    let setup = processes().in_memory().nodes(1, 1).extra(config).resp();
+    setup.start().await
+}
 
-    ensure!(stores(&mut redis, "fixed/first", 1).await);
+async fn check_quotas(cluster: &Cluster, redis: &mut MultiplexedConnection) -> anyhow::Result<()> {
+    ensure!(stores(redis, "fixed/first", 1).await);
     until("the policy's entries are counted", async || {
         let labels = [r#"policy="fixed/*""#];
         let bytes = cluster.metric(0, "holdfast_policy_stored_bytes", &labels);
@@ -70,19 +83,49 @@ async fn storage_settings_reach_all_databases() -> anyhow::Result<()> {
     .await?;
     let mut accepted = 0;
     for n in 0..20 {
-        accepted += usize::from(stores(&mut redis, &format!("fixed/{n}"), 100_000).await);
+        accepted += usize::from(stores(redis, &format!("fixed/{n}"), 100_000).await);
     }
     ensure!((10..=13).contains(&accepted), "{accepted} were accepted");
 
     for n in 0..20 {
-        ensure!(
-            stores(&mut redis, &format!("lru/{n}"), 100_000).await,
-            "{n}"
-        );
+        ensure!(stores(redis, &format!("lru/{n}"), 100_000).await, "{n}");
     }
     let kept: Vec<String> = redis.keys("lru/*").await?;
     ensure!((1..=13).contains(&kept.len()), "{kept:?}");
+    Ok(())
+}
+
+async fn check_storage_settings(source: &str, number: u8) -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let cluster = with_storage_policies(&origin, source).await?;
+    let (mut redis, wire) = (database(&cluster, number).await?, cluster.wire(0)?);
+    ensure!(stores(&mut redis, "big/1", 2 * MIB).await);
+    ensure!(!stores(&mut redis, "big/2", 2 * MIB + 1).await);
+    ensure!(stores(&mut redis, "home/1", 2 * MIB).await == (number == 0));
+    check_quotas(&cluster, &mut redis).await?;
+
+    wire.set("hidden/secret", "v", None).await?;
+    wire.set("tagged/public", "v", None).await?;
+    let entry = wire.inspect("tagged/public").await?.entry;
+    ensure!(entry.is_some_and(|entry| entry.tags == ["group"]));
+    until("the later Set is logged", async || {
+        cluster.log_of(0).contains("tagged/public")
+    })
+    .await?;
+    ensure!(!cluster.log_of(0).contains("hidden/secret"));
     cluster.stop().await
+}
+
+/// The other settings need an upstream or leases, and the configuration refuses them without one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn storage_settings_apply_with_any_source_in_any_database() -> anyhow::Result<()> {
+    for source in ["", ", leases: true", ", upstream: api"] {
+        for number in [0, 1] {
+            let checked = check_storage_settings(source, number).await;
+            checked.with_context(|| format!("database {number}{source}"))?;
+        }
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
