@@ -40,7 +40,7 @@ use self::raft_threads::{OnRuntime, RaftThreads};
 pub use self::reload::ReloadError;
 use crate::{
     api::{
-        FrontEnd, OperationLayer, OperationService, ProtocolRouter,
+        FrontEnd, OperationLayer, OperationService, ProtocolRouter, Reconnect,
         admin::{AdminService, AdminState, ConditionMonitor, DataPolicy, GuardedFrontEnd},
         diagnosis::Diagnosis,
         grpc,
@@ -491,6 +491,7 @@ impl NodeComponents {
             grpc: gets.layer(grpc.layer(grpc::GzipLayer.layer(routes.prepare()))),
             http: self.http_service(Http::new(self.cachish.clone())),
         };
+        let service = Reconnect::new(service, self.replicas.clone());
         let known = self.listeners.client.clone();
         let protocol = Protocol::Either(client_windows(&self.replicas.memory_budget()));
         Ok(ServerHandle::start(self.metrics.clone(), |drain, close| {

@@ -1,7 +1,7 @@
 //! Tracks how long a replica has had no leader, and decides when requests stop waiting for one.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -13,6 +13,8 @@ use crate::runtime::clock::millis;
 
 /// After this long without a leader, an election is unlikely to end within a request's deadline.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// A replica that has lost its leader for this much longer than an election takes may be cut off.
+const CUT_OFF_AFTER: Duration = Duration::from_millis(1500);
 /// A longer gap between two observations is a process pause, which says nothing about the leader.
 const STEP_MAX: Duration = Duration::from_secs(1);
 /// The value of `leaderless_ms` while there is a leader.
@@ -22,6 +24,7 @@ pub(super) struct OutageTracker {
     leaderless_ms: AtomicU64,
     leader_wait_ms: AtomicU64,
     is_lost: watch::Sender<bool>,
+    is_cut_off: AtomicBool,
     last: Mutex<Observation>,
 }
 
@@ -31,6 +34,7 @@ struct Observation {
     leaderless: Option<Duration>,
     term: u64,
     electing_until: Duration,
+    has_had_leader: bool,
 }
 
 impl Replica {
@@ -47,6 +51,13 @@ impl Replica {
     pub fn leader_lost_for(&self) -> Option<Duration> {
         self.leaderless_for()
             .filter(|_| *self.outage.is_lost.borrow())
+    }
+
+    /// Like [`leader_lost_for`](Self::leader_lost_for), but as soon as an election is overdue. Other
+    /// nodes may then have a leader, so writes and linearizable reads stop waiting here.
+    pub fn cut_off_for(&self) -> Option<Duration> {
+        self.leaderless_for()
+            .filter(|_| self.outage.is_cut_off.load(Ordering::Acquire))
     }
 
     /// Resolves once requests stop waiting for a leader.
@@ -78,11 +89,13 @@ impl OutageTracker {
             leaderless_ms: AtomicU64::new(0),
             leader_wait_ms: AtomicU64::new(millis(LEADER_WAIT_MAX)),
             is_lost: watch::Sender::new(false),
+            is_cut_off: AtomicBool::new(false),
             last: Mutex::new(Observation {
                 at: now,
                 leaderless: Some(Duration::ZERO),
                 term: 0,
                 electing_until: now,
+                has_had_leader: false,
             }),
         }
     }
@@ -105,6 +118,13 @@ impl OutageTracker {
         let is_lost = leaderless_ms.is_some_and(|ms| ms >= wait_ms) && now >= last.electing_until;
         self.is_lost
             .send_if_modified(|was_lost| std::mem::replace(was_lost, is_lost) != is_lost);
+        // A node that has just started may still be looking for its peers.
+        last.has_had_leader |= has_leader;
+        let is_overdue = last.has_had_leader
+            && last.leaderless >= Some(CUT_OFF_AFTER + election)
+            && now >= last.electing_until;
+        self.is_cut_off
+            .store(is_lost || is_overdue, Ordering::Release);
     }
 
     #[inline]
@@ -143,6 +163,21 @@ mod tests {
         assert_eq!(observe(&outage, 13, false, 2), (Some(13), true));
         assert_eq!(observe(&outage, 14, true, 2), (None, false));
         assert_eq!(observe(&outage, 15, false, 2), (Some(0), false));
+    }
+
+    #[test]
+    fn replica_is_cut_off_once_an_election_is_overdue() {
+        let outage = OutageTracker::new(Duration::ZERO);
+        let is_cut_off = |at: u64, has_leader: bool, term: u64| {
+            observe(&outage, at, has_leader, term);
+            outage.is_cut_off.load(Ordering::Acquire)
+        };
+        assert!((1..6).all(|at| !is_cut_off(at, false, 0)), "at the start");
+        assert!(!is_cut_off(6, true, 1));
+        assert!((7..11).all(|at| !is_cut_off(at, false, 1)));
+        assert!(is_cut_off(11, false, 1));
+        assert!(!is_cut_off(12, false, 2), "during an election");
+        assert!(!is_cut_off(13, true, 2));
     }
 
     #[test]
