@@ -214,6 +214,14 @@ impl Routes {
         self.candidates(target).len() > 1
     }
 
+    /// Returns true if the node may be a load balancer: it is the only endpoint, and not known as a
+    /// member's address.
+    pub(crate) fn may_be_balancer(&self, node: &Arc<Node>) -> bool {
+        let state = self.state.lock();
+        let distance = state.position(node).map(|at| state.known[at].0);
+        self.endpoints.len() == 1 && distance == Some(Distance::Unknown)
+    }
+
     /// Requires a probe of every open connection, except to `responsive`. Nodes often fail together,
     /// and an idle connection does not notice.
     pub(crate) fn suspect_all_but(&self, responsive: &[Arc<Node>]) {
