@@ -21,6 +21,7 @@ mod limits;
 mod memory;
 mod policies;
 mod quantity;
+mod redis;
 mod reference;
 mod secrets;
 mod sections;
@@ -285,6 +286,10 @@ impl Config {
                 self.memory != new.memory || self.memory_limit() != new.memory_limit(),
             ),
             ("`reads`", self.reads != new.reads),
+            (
+                "`redis`",
+                self.policies.node.redis != new.policies.node.redis,
+            ),
             ("`security`", self.security != new.security),
         ];
         let changed = changed.into_iter().filter(|(_, changed)| *changed);

@@ -19,7 +19,7 @@ use super::{
     failover,
     fields::{Fields, Located, SectionKeys, WAIT_MAX, check_name},
     layers::Environment,
-    limits, memory, policies, secrets, service, shown, tls,
+    limits, memory, policies, redis, secrets, service, shown, tls,
     tree::{Tree, Value},
     upstreams,
 };
@@ -38,6 +38,7 @@ pub(super) const TOP: SectionKeys = SectionKeys::new(&[
     "memory",
     "reads",
     "failover",
+    "redis",
     "security",
     "tls",
     "auth",
@@ -143,6 +144,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     policies.node.per_node_upstreams = declared.per_node();
     policies.node.failover =
         failover::failover(top.section("failover", &failover::FAILOVER), memory_limit);
+    policies.node.redis = redis::redis(top.section("redis", &redis::REDIS));
     let reads = Reads {
         session_wait: top
             .section("reads", &READS)

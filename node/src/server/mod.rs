@@ -421,7 +421,7 @@ impl NodeComponents {
         let peer = self.serve_peers(opened.peer);
         let admin_policy = Arc::new(ArcSwap::from_pointee(DataPolicy::new(&config)));
         let admin = self.serve_admin(opened.admin, admin_policy.clone());
-        let resp = opened.resp.map(|resp| self.serve_resp(resp));
+        let resp = opened.resp.map(|resp| self.serve_resp(resp, &config));
         self.raft_threads.enter(|| self.replicas.start());
         self.refresher.start();
         tracing::info!(client = %addresses.client, peer = %addresses.peer, admin = %addresses.admin, "listening");
@@ -527,10 +527,11 @@ impl NodeComponents {
             .enter(|| ServerHandle::start(self.metrics.clone(), serve))
     }
 
-    fn serve_resp(&self, listener: TcpListener) -> ServerHandle {
+    fn serve_resp(&self, listener: TcpListener, config: &Config) -> ServerHandle {
         let (operations, cache) = (self.operations.clone(), self.cache.clone());
         let clock = self.shared.clock().clone();
-        let resp = Resp::new(operations, cache, clock, self.replicas.clone());
+        let settings = config.policies.node.redis;
+        let resp = Resp::new(operations, cache, clock, self.replicas.clone(), settings);
         let known = self.listeners.resp.clone();
         ServerHandle::start(self.metrics.clone(), |drain, close| {
             let background = resp.clone();

@@ -33,6 +33,7 @@ use self::{
 use crate::{
     cache::Cache,
     net::{Caller, MaybeTlsStream},
+    policy::redis::RedisSettings,
     request::{ByteBudget, Operations},
 };
 
@@ -49,6 +50,7 @@ pub(crate) struct Resp {
     operations: Arc<Operations>,
     cache: Arc<Cache>,
     clock: Clock,
+    settings: RedisSettings,
     cursors: Cursors,
     scripts: Scripts,
     stats: Stats,
@@ -71,11 +73,13 @@ impl Resp {
         cache: Arc<Cache>,
         clock: Clock,
         replicas: Arc<Replicas>,
+        settings: RedisSettings,
     ) -> Arc<Self> {
         Arc::new(Self {
             operations,
             cache,
             clock,
+            settings,
             cursors: Cursors::default(),
             scripts: Scripts::new(replicas.memory_budget().limit),
             listings: ByteBudget::new(replicas.memory_budget().responses / 2),
