@@ -94,6 +94,7 @@ pub(crate) struct NodeSettings {
     pub(crate) sets_max_connections: bool,
     pub(crate) failover: FailoverSettings,
     pub(crate) redis: redis::RedisSettings,
+    pub(crate) redis_identity: redis::RedisIdentity,
     pub(crate) slot_rule: holdfast_proto::SlotRule,
     /// The upstreams with `limits_per: node`.
     pub(crate) per_node_upstreams: std::collections::BTreeSet<String>,

@@ -25,6 +25,10 @@ use std::{
 
 use bytes::Bytes;
 use futures::Stream;
+use holdfast_proto::peer::{
+    IntroduceRequest, IntroduceResponse,
+    redis_discovery_service_client::RedisDiscoveryServiceClient,
+};
 use holdfast_proto::{
     limits::PEER_MESSAGE_BYTES_MAX,
     peer::{
@@ -130,6 +134,7 @@ peer_rpcs! {
     ChangeMemberRequest => ChangeMemberResponse by MembershipServiceClient::change_member over Control;
     ReportRequest => ReportResponse by MembershipServiceClient::report over Control;
     DrainRequest => DrainResponse by MembershipServiceClient::drain over Control;
+    IntroduceRequest => IntroduceResponse by RedisDiscoveryServiceClient::introduce over Control;
     AppendRequest => AppendResponse by ReplicaServiceClient::append over Control;
     VoteRequest => VoteResponse by ReplicaServiceClient::vote over Control;
     PreVoteRequest => PreVoteResponse by ReplicaServiceClient::pre_vote over Control;
@@ -148,7 +153,7 @@ peer_rpcs! {
 }
 
 between_members! {
-    ChangeMemberRequest ReportRequest DrainRequest
+    ChangeMemberRequest ReportRequest DrainRequest IntroduceRequest
     AppendRequest VoteRequest PreVoteRequest TransferLeaderRequest ProposeRequest ProposeManyRequest
     ReadIndexRequest
     ReportReadsRequest ReadRequest ForwardSetRequest ReportUpstreamsRequest ReportUsageRequest

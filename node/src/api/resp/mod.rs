@@ -4,10 +4,11 @@
 //! input ─► pipeline ─► commands ─► plan, keyspace, server, script ─► session ─► dispatch
 //! ```
 //! A connection is a session that also reads the writes of all other connections to its node.
-//! `table` lists the supported commands.
+//! `table` lists the supported commands, and `discovery` tells clients which node to use.
 
 mod commands;
 mod cursors;
+mod discovery;
 pub(crate) mod input;
 pub(crate) mod keyspace;
 mod numbers;
@@ -20,12 +21,17 @@ mod server;
 mod session;
 mod table;
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::{
+    pin::pin,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use holdfast_raft::{Clock, Replicas};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::discovery::Discovery;
 use self::{
     cursors::Cursors, pipeline::Pipeline, restart::RestartGuard, script::Scripts, server::Stats,
     session::AcknowledgedWrites,
@@ -44,6 +50,8 @@ const REDIS_VERSION: &str = "7.0.15";
 const WRITES_IN_FLIGHT_MAX: usize = 1024;
 /// The MGETs of more than one batch that run at once. Between batches, no budget covers their values.
 const LONG_MGETS_MAX: usize = 4;
+/// How long the running commands may take once their client should move to another node.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state that all connections share.
 pub(crate) struct Resp {
@@ -51,6 +59,7 @@ pub(crate) struct Resp {
     cache: Arc<Cache>,
     clock: Clock,
     settings: RedisSettings,
+    discovery: Arc<Discovery>,
     cursors: Cursors,
     scripts: Scripts,
     stats: Stats,
@@ -74,12 +83,14 @@ impl Resp {
         clock: Clock,
         replicas: Arc<Replicas>,
         settings: RedisSettings,
+        discovery: Arc<Discovery>,
     ) -> Arc<Self> {
         Arc::new(Self {
             operations,
             cache,
             clock,
             settings,
+            discovery,
             cursors: Cursors::default(),
             scripts: Scripts::new(replicas.memory_budget().limit),
             listings: ByteBudget::new(replicas.memory_budget().responses / 2),
@@ -95,7 +106,7 @@ impl Resp {
 
     /// Runs the background work that connections depend on. Never returns.
     pub(crate) async fn run(&self) {
-        self.restart.run().await;
+        tokio::join!(self.restart.run(), Box::pin(self.discovery.run()));
     }
 
     /// Serves one connection until it ends.
@@ -107,18 +118,26 @@ impl Resp {
     ) {
         let _connection = self.stats.connection();
         let mut pipeline = Pipeline::new(self, stream, caller.clone());
+        let leave = pipeline.leave_token();
         let serve = async {
+            let mut left = pin!(leave.cancelled());
             while let Ok(true) = pipeline.run_received().await {
                 tokio::select! {
                     is_open = pipeline.receive() => if !is_open { return },
                     // No command is running, and an incomplete one has had no effect.
                     () = caller.asked_to_leave() => return,
                     () = drain.cancelled() => return,
+                    () = &mut left => return,
                 }
             }
         };
+        let overdue = async {
+            leave.cancelled().await;
+            tokio::time::sleep(LEAVE_TIMEOUT).await;
+        };
         tokio::select! {
             () = Box::pin(serve) => {}
+            () = overdue => {}
             () = caller.ended() => {}
         }
     }

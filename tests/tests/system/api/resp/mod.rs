@@ -4,6 +4,7 @@ mod commands;
 pub(crate) mod connection;
 mod consistency;
 mod databases;
+mod discovery;
 mod parity;
 mod pipelines;
 mod policies;
