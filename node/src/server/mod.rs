@@ -420,14 +420,14 @@ impl NodeComponents {
         let (health, health_service) = health_reporter();
         ready::set_health(&health, false).await;
         let client = self.serve_clients(opened.client, health_service)?;
-        let discovery = addresses.resp.map(|bound| self.discovery(&config, bound));
-        let peer = self.serve_peers(opened.peer, discovery.clone());
+        let redis = addresses.resp.map(|bound| self.build_resp(&config, bound));
+        let peer = self.serve_peers(opened.peer, redis.clone());
         let admin_policy = Arc::new(ArcSwap::from_pointee(DataPolicy::new(&config)));
         let admin = self.serve_admin(opened.admin, admin_policy.clone());
         let resp = opened
             .resp
-            .zip(discovery)
-            .map(|(resp, discovery)| self.serve_resp(resp, &config, discovery));
+            .zip(redis)
+            .map(|(listener, redis)| self.serve_resp(listener, redis));
         self.raft_threads.enter(|| self.replicas.start());
         self.refresher.start();
         tracing::info!(client = %addresses.client, peer = %addresses.peer, admin = %addresses.admin, "listening");
@@ -515,11 +515,7 @@ impl NodeComponents {
         OperationLayer::new(front_end, self.operations.clone()).layer(handler)
     }
 
-    fn serve_peers(
-        &self,
-        listener: TcpListener,
-        discovery: Option<Arc<Discovery>>,
-    ) -> ServerHandle {
+    fn serve_peers(&self, listener: TcpListener, resp: Option<Arc<Resp>>) -> ServerHandle {
         let for_clients = peer::peer_service(
             self.replicas.clone(),
             self.cache.clone(),
@@ -529,8 +525,9 @@ impl NodeComponents {
         let mut routes = Routes::new(self.replicas.replica_service())
             .add_service(self.replicas.membership_service())
             .add_service(OnRuntime::current(for_clients));
-        if let Some(discovery) = discovery {
-            routes = routes.add_service(OnRuntime::current(discovery.peer_service()));
+        if let Some(resp) = resp {
+            routes = routes.add_service(OnRuntime::current(resp.discovery().peer_service()));
+            routes = routes.add_service(OnRuntime::current(resp.peer_service()));
         }
         let service = grpc::TraceLayer.layer(routes.prepare());
         let known = self.listeners.peer.clone();
@@ -551,23 +548,21 @@ impl NodeComponents {
         )
     }
 
-    fn serve_resp(
-        &self,
-        listener: TcpListener,
-        config: &Config,
-        discovery: Arc<Discovery>,
-    ) -> ServerHandle {
+    fn build_resp(&self, config: &Config, bound: SocketAddr) -> Arc<Resp> {
         let (operations, cache) = (self.operations.clone(), self.cache.clone());
         let clock = self.shared.clock().clone();
         let settings = config.policies.node.redis;
-        let resp = Resp::new(
+        Resp::new(
             operations,
             cache,
             clock,
             self.replicas.clone(),
             settings,
-            discovery,
-        );
+            self.discovery(config, bound),
+        )
+    }
+
+    fn serve_resp(&self, listener: TcpListener, resp: Arc<Resp>) -> ServerHandle {
         let known = self.listeners.resp.clone();
         ServerHandle::start(self.metrics.clone(), |drain, close| {
             let background = resp.clone();

@@ -34,16 +34,17 @@ use holdfast_proto::{
     peer::{
         AcceptRequest, AcceptResponse, AppendRequest, AppendResponse, ChangeMemberRequest,
         ChangeMemberResponse, DrainRequest, DrainResponse, EndTurnRequest, EndTurnResponse,
-        FetchRequest, FetchResponse, ForwardSetRequest, ForwardSetResponse, Header, HelloRequest,
-        HelloResponse, JoinRequest, JoinResponse, PreVoteRequest, PreVoteResponse,
-        ProposeManyRequest, ProposeManyResponse, ProposeRequest, ProposeResponse, ReadIndexRequest,
-        ReadIndexResponse, ReadRequest, ReadResponse, ReplyHeader, ReportReadsRequest,
-        ReportReadsResponse, ReportRequest, ReportResponse, ReportUpstreamsRequest,
-        ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse, ShareTokenRequest,
-        ShareTokenResponse, TakeTurnRequest, TakeTurnResponse, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest, VoteResponse,
-        membership_service_client::MembershipServiceClient,
-        refresh_service_client::RefreshServiceClient, replica_service_client::ReplicaServiceClient,
+        FetchRequest, FetchResponse, FindCursorRequest, FindCursorResponse, ForwardSetRequest,
+        ForwardSetResponse, Header, HelloRequest, HelloResponse, JoinRequest, JoinResponse,
+        PreVoteRequest, PreVoteResponse, ProposeManyRequest, ProposeManyResponse, ProposeRequest,
+        ProposeResponse, ReadIndexRequest, ReadIndexResponse, ReadRequest, ReadResponse,
+        ReplyHeader, ReportReadsRequest, ReportReadsResponse, ReportRequest, ReportResponse,
+        ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse,
+        ShareTokenRequest, ShareTokenResponse, SyncScriptsRequest, SyncScriptsResponse,
+        TakeTurnRequest, TakeTurnResponse, TransferLeaderRequest, TransferLeaderResponse,
+        VoteRequest, VoteResponse, membership_service_client::MembershipServiceClient,
+        redis_service_client::RedisServiceClient, refresh_service_client::RefreshServiceClient,
+        replica_service_client::ReplicaServiceClient,
     },
 };
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -150,6 +151,8 @@ peer_rpcs! {
     ShareTokenRequest => ShareTokenResponse by RefreshServiceClient::share_token over Fetch;
     TakeTurnRequest => TakeTurnResponse by RefreshServiceClient::take_turn over Fetch;
     EndTurnRequest => EndTurnResponse by RefreshServiceClient::end_turn over Fetch;
+    FindCursorRequest => FindCursorResponse by RedisServiceClient::find_cursor over Fetch;
+    SyncScriptsRequest => SyncScriptsResponse by RedisServiceClient::sync_scripts over Fetch;
 }
 
 between_members! {
@@ -158,6 +161,7 @@ between_members! {
     ReadIndexRequest
     ReportReadsRequest ReadRequest ForwardSetRequest ReportUpstreamsRequest ReportUsageRequest
     ShareTokenRequest TakeTurnRequest EndTurnRequest
+    FindCursorRequest SyncScriptsRequest
 }
 
 impl Peers {

@@ -12,6 +12,7 @@ mod discovery;
 pub(crate) mod input;
 pub(crate) mod keyspace;
 mod numbers;
+mod peers;
 mod pipeline;
 mod plan;
 mod reply;
@@ -33,8 +34,8 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::discovery::Discovery;
 use self::{
-    cursors::Cursors, pipeline::Pipeline, restart::RestartGuard, script::Scripts, server::Stats,
-    session::AcknowledgedWrites,
+    cursors::Cursors, peers::RedisPeers, pipeline::Pipeline, restart::RestartGuard,
+    script::Scripts, server::Stats, session::AcknowledgedWrites,
 };
 use crate::{
     cache::Cache,
@@ -62,6 +63,7 @@ pub(crate) struct Resp {
     discovery: Arc<Discovery>,
     cursors: Cursors,
     scripts: Scripts,
+    peers: RedisPeers,
     stats: Stats,
     acknowledged: AcknowledgedWrites,
     restart: RestartGuard,
@@ -93,6 +95,7 @@ impl Resp {
             discovery,
             cursors: Cursors::default(),
             scripts: Scripts::new(replicas.memory_budget().limit),
+            peers: RedisPeers::new(replicas.clone()),
             listings: ByteBudget::new(replicas.memory_budget().responses / 2),
             write_share: ByteBudget::new(replicas.memory_budget().responses / 2),
             stats: Stats::default(),
@@ -106,7 +109,12 @@ impl Resp {
 
     /// Runs the background work that connections depend on. Never returns.
     pub(crate) async fn run(&self) {
-        tokio::join!(self.restart.run(), Box::pin(self.discovery.run()));
+        let discovery = Box::pin(self.discovery.run());
+        tokio::join!(self.restart.run(), script::sync::run(self), discovery);
+    }
+
+    pub(crate) fn discovery(&self) -> Arc<Discovery> {
+        self.discovery.clone()
     }
 
     /// Serves one connection until it ends.

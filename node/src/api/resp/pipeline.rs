@@ -120,12 +120,13 @@ impl Pipeline {
     /// Runs every complete command that has been received. Returns false if the connection should close.
     pub(super) async fn run_received(&mut self) -> io::Result<bool> {
         self.restriction = self.client.restriction();
+        self.session.begin_pipeline();
         while !self.session.is_closing
             && let Some(command) = self.next_command()
         {
             match command {
-                Command::Read(_) | Command::Mget(_) if self.session.resp.restart.is_loading() => {
-                    Box::pin(self.wait_for_restart(command)).await?
+                Command::Read(_) | Command::Mget(_) if !self.session.is_readable() => {
+                    Box::pin(self.read_when_ready(command)).await?
                 }
                 Command::Read(read) => self.run_reads(read).await?,
                 Command::Mget(keys) => self.run_mgets(keys).await?,
@@ -145,11 +146,11 @@ impl Pipeline {
         Ok(!self.session.is_closing)
     }
 
-    /// Holds back a read until the restarted node can serve it, or fails it at its deadline.
-    async fn wait_for_restart(&mut self, read: Command) -> io::Result<()> {
+    /// Holds back a read until the node is current enough to serve it, or fails it at its deadline.
+    async fn read_when_ready(&mut self, read: Command) -> io::Result<()> {
         self.flush().await?;
         let (in_flight, is_authenticated) = self.begin(CommandKind::Read);
-        let loaded = self.session.until_loaded();
+        let loaded = self.session.until_readable();
         let (loaded, started) = self.input.run(loaded, is_authenticated).await;
         drop(in_flight);
         self.session.has_stalled |= loaded.is_err();

@@ -9,7 +9,7 @@ mod service;
 mod speculation;
 
 use bytes::Bytes;
-use holdfast_proto::{Key, peer::txn_modify::Change, reason, v1};
+use holdfast_proto::{Key, Token, peer::txn_modify::Change, reason, v1};
 use holdfast_raft::{Deadline, ReadRequirement};
 use prost::Message as _;
 
@@ -102,15 +102,20 @@ impl Cache {
         replicas.all(|replica| replica.leader().is_some())
     }
 
-    /// Waits until every replica has all writes that were acknowledged so far. Needs a quorum.
-    pub(crate) async fn catch_up_all(&self, deadline: &Deadline) -> Result<(), Error> {
+    /// Waits until every replica has all writes that were acknowledged so far, and returns a token that
+    /// covers them. Needs a quorum.
+    pub(crate) async fn catch_up_all(&self, deadline: &Deadline) -> Result<Token, Error> {
         let (replicas, everything) = (self.all_replicas()?, ReadRequirement::Everything);
         let mut waits = Vec::with_capacity(replicas.len());
         for replica in &replicas {
             waits.push(replica.wait_until_seen(&everything, deadline.left(), deadline));
         }
         futures::future::try_join_all(waits).await?;
-        Ok(())
+        let mut token = Token::new(self.peers()?.identity().epoch);
+        for replica in &replicas {
+            token.see(replica.shard(), replica.applied().revision);
+        }
+        Ok(token)
     }
 
     /// Returns whether this node has a value for a key. Neither reads the value nor counts an access.

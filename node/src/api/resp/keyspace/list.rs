@@ -10,6 +10,7 @@ use holdfast_proto::{
 use super::Pattern;
 use crate::{
     api::resp::{
+        cursors::{self, ScanPosition},
         numbers::integer,
         reply::{CommandError, Reply},
         session::Session,
@@ -44,8 +45,12 @@ pub(super) async fn scan(
         Ok("") => Some(0),
         text => text.ok().and_then(|text| text.parse().ok()),
     };
-    let cursor = number.and_then(|number| session.resp.cursors.find(number));
-    let cursor = cursor.ok_or(CommandError::Message("ERR invalid cursor"))?;
+    let position = match number {
+        Some(number) => cursors::resume(&session.resp, number).await,
+        None => None,
+    };
+    let ScanPosition { cursor, pass } =
+        position.ok_or(CommandError::Message("ERR invalid cursor"))?;
     let (mut pattern, mut limit, mut wants_strings) = (&b"*"[..], SCAN_COUNT_DEFAULT, true);
     for option in options.chunks(2) {
         let [name, value] = option else {
@@ -71,7 +76,8 @@ pub(super) async fn scan(
         pages.cursor = None;
         Vec::new()
     };
-    let next = session.resp.cursors.keep(pages.cursor.unwrap_or_default());
+    let (resp, next) = (&session.resp, pages.cursor.unwrap_or_default());
+    let next = resp.cursors.keep(next, pass, resp.peers.own_id());
     Ok(Reply::Array(vec![
         Reply::text(next.to_string()),
         Reply::Array(names.into_iter().map(Reply::Bulk).collect()),

@@ -65,7 +65,7 @@ impl Session {
     ) -> Result<v1::Answer, Error> {
         // One command may read thousands of keys without a wait.
         tokio::task::coop::consume_budget().await;
-        self.until_loaded().await?;
+        self.until_readable().await?;
         let (resp, admission) = (self.resp.clone(), self.admission());
         let get = {
             let mut reader = Reader::for_session(&resp.cache, &admission);
@@ -151,7 +151,7 @@ impl Session {
         keys: &[Bytes],
         only_if_cached: bool,
     ) -> Result<Vec<v1::BatchGetResult>, Error> {
-        self.until_loaded().await?;
+        self.until_readable().await?;
         let request = v1::BatchGetRequest {
             token: self.read_token(Some(keys)),
             keys: keys.to_vec(),
@@ -184,7 +184,7 @@ impl Session {
             });
         }
         self.admission().authorize_ops(&ops)?;
-        self.until_loaded().await?;
+        self.until_readable().await?;
         let request = v1::BatchGetRequest {
             keys: ops.iter().flat_map(TxnOp::keys).cloned().collect(),
             ..Default::default()
@@ -224,7 +224,12 @@ impl Session {
         key: &Bytes,
         consistency: v1::Consistency,
     ) -> Result<v1::InspectResponse, Error> {
-        self.until_loaded().await?;
+        if consistency == v1::Consistency::Linearizable {
+            // The request has a ReadIndex round of its own.
+            self.until_loaded().await?;
+        } else {
+            self.until_readable().await?;
+        }
         let request = v1::InspectRequest {
             key: key.clone(),
             consistency: consistency.into(),
@@ -241,7 +246,7 @@ impl Session {
         &mut self,
         request: v1::ScanRequest,
     ) -> Result<(Vec<Bytes>, Bytes), Error> {
-        self.until_loaded().await?;
+        self.until_readable().await?;
         let token = self.read_token(None);
         let request = v1::ScanRequest { token, ..request };
         let operation = self.begin(Method::of("/holdfast.v1.CacheService/Scan"), &request)?;

@@ -1,5 +1,6 @@
 //! The RESP API, tested with redis-cli, redis-benchmark, two Rust clients and the Python client.
 
+mod balancer;
 mod commands;
 pub(crate) mod connection;
 mod consistency;
