@@ -191,10 +191,12 @@ impl Transaction {
         if queue.is_aborted {
             return Ok(());
         }
-        let items = match &step {
+        let keys = match &step {
             Some(Step::Plan(plan)) => plan.ops.iter().flat_map(TxnOp::keys).count(),
-            _ => words.len() * WORD_BYTES / ITEM_BYTES,
+            _ => 0,
         };
+        // A hash command has one key, but any number of words.
+        let items = keys.max(words.len() * WORD_BYTES / ITEM_BYTES);
         let bytes: usize = words.iter().map(Bytes::len).sum();
         self.size.add(session, items.max(1), bytes).await?;
         match step {

@@ -14,7 +14,11 @@ use crate::{
             self, BatchRead, FinishedGet, PendingBatchGet, PendingGet, Read, Reader,
             SMALL_VALUE_BYTES,
         },
-        resp::{Resp, plan::PlanReply, reply::Reply},
+        resp::{
+            Resp,
+            plan::{PlanReply, string_reply, type_name},
+            reply::Reply,
+        },
     },
     cache::{Cache, PendingRead, Txn, TxnOp},
     error::{Code, Error},
@@ -38,7 +42,7 @@ impl ReadReply {
     pub(in crate::api::resp) fn format(&self, resp: &Resp, answer: v1::Answer) -> Reply {
         resp.stats.lookup(answer.value.is_some());
         match self {
-            Self::Value => Reply::bulk_or_null(answer.value),
+            Self::Value => string_reply(answer),
             Self::Stored(reply) => reply.format_answer(answer),
         }
     }
@@ -112,7 +116,7 @@ impl Session {
         let (response, _, operation) = get?.buffer(&self.resp.cache).await?;
         self.saw(&response.token);
         let reply = reply.format(&self.resp, response.answer.unwrap_or_default());
-        if matches!(&reply, Reply::Bulk(value) if value.len() > SMALL_VALUE_BYTES) {
+        if reply.size() > SMALL_VALUE_BYTES {
             self.buffered.push(operation);
         }
         Ok(reply)
@@ -241,11 +245,11 @@ impl Session {
         operation.run(Box::pin(read)).await
     }
 
-    /// Returns one page of keys, and the cursor for the next.
+    /// Returns one page of keys with their types, and the cursor for the next.
     pub(in crate::api::resp) async fn scan(
         &mut self,
         request: v1::ScanRequest,
-    ) -> Result<(Vec<Bytes>, Bytes), Error> {
+    ) -> Result<(Vec<(Bytes, &'static str)>, Bytes), Error> {
         self.until_readable().await?;
         let token = self.read_token(None);
         let request = v1::ScanRequest { token, ..request };
@@ -254,7 +258,10 @@ impl Session {
         let mut messages = operation.run_stream(page).await?;
         let (mut keys, mut next) = (Vec::new(), Bytes::new());
         while let Some(message) = messages.try_next().await? {
-            keys.extend(message.entries.into_iter().map(|entry| entry.key));
+            for entry in message.entries {
+                let answer = entry.answer.unwrap_or_default();
+                keys.push((entry.key, type_name(&answer.content_type)));
+            }
             next = message.next_cursor;
         }
         Ok((keys, next))

@@ -6,6 +6,7 @@ pub(crate) mod connection;
 mod consistency;
 mod databases;
 mod discovery;
+mod hashes;
 mod parity;
 mod pipelines;
 mod policies;
