@@ -19,6 +19,8 @@ from .status import error_of, watch_ended
 
 #: Things done in the background at once.
 _BACKGROUND_MAX = 128
+#: The limit with cleanups, of which a timeout may cause many at once.
+_CLEANUPS_MAX = 4096
 
 #: This process was forked off one whose event loop had connections. gRPC waits for ever in it, whichever client asks.
 _is_stranded = False
@@ -79,6 +81,11 @@ class Loop:
             return False
         self._loops.current().start(work)
         return True
+
+    def clean_up(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+        state = self._loops.current()
+        if len(state.tasks) < _CLEANUPS_MAX:
+            state.start(work)
 
     def renew(self) -> None:
         global _is_stranded

@@ -8,12 +8,13 @@ import contextvars
 import logging
 import time
 import weakref
-from collections.abc import Coroutine
+from collections.abc import AsyncGenerator, Coroutine
 from typing import Any, Callable
 
 import grpc.aio
 
 from .fork import LOCK
+from .waiting import finished
 
 _log = logging.getLogger("holdfast")
 
@@ -72,6 +73,7 @@ class LoopState:
         self.tasks: set[asyncio.Task[None]] = set()
         self._loop = loop
         self._interrupted = interrupted
+        self._shutdown_hook: AsyncGenerator[None, None] | None = None
         self._running_since = self._last_heartbeat = time.monotonic()
         self._heartbeat()
 
@@ -82,6 +84,10 @@ class LoopState:
         task = self._loop.create_task(self._run(work))
         self.tasks.add(task)
         task.add_done_callback(self._ended)
+        if self._shutdown_hook is None:
+            self._shutdown_hook = _wait_at_shutdown(self.tasks)
+            # The first step registers the generator with the loop.
+            finished(self._shutdown_hook.asend(None))
 
     def discard(self) -> None:
         if self._loop.is_closed():
@@ -117,6 +123,15 @@ class LoopState:
         # The timer must keep neither discarded channels nor a request's context alive.
         heartbeat = weakref.WeakMethod(self._heartbeat)
         self._loop.call_later(_HEARTBEAT_SECONDS, _call_if_alive, heartbeat, context=contextvars.Context())
+
+
+async def _wait_at_shutdown(tasks: set[asyncio.Task[None]]) -> AsyncGenerator[None, None]:
+    """Waits for the cleanups of the calls that `asyncio.run` cancels. It closes generators after those calls end."""
+    try:
+        yield
+    finally:
+        if tasks:
+            await asyncio.wait(tasks, timeout=_SHUTDOWN_SECONDS)
 
 
 def _call_if_alive(reference: weakref.WeakMethod[Callable[[], None]]) -> None:

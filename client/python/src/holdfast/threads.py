@@ -26,6 +26,8 @@ _log = logging.getLogger("holdfast")
 
 #: Things done in the background at once.
 _BACKGROUND_MAX = 16
+#: The limit with cleanups, of which a timeout may cause many at once.
+_CLEANUPS_MAX = 1024
 #: Whether a node has fallen silent under a watch, in seconds.
 _LOOK_EVERY = 0.5
 
@@ -99,8 +101,12 @@ class Threads:
         return len(self._background) < _BACKGROUND_MAX
 
     def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
-        context = contextvars.copy_context()
+        return self._spawn(work, contextvars.copy_context(), _BACKGROUND_MAX)
 
+    def clean_up(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+        self._spawn(work, contextvars.Context(), _CLEANUPS_MAX)
+
+    def _spawn(self, work: Callable[[], Coroutine[Any, Any, Any]], context: contextvars.Context, limit: int) -> bool:
         def run() -> None:
             try:
                 context.run(finished, work())
@@ -112,7 +118,7 @@ class Threads:
         # The interpreter waits for it before it exits: a value that is nearly made is stored.
         thread = threading.Thread(target=run, name="holdfast", daemon=False)
         with LOCK:
-            if not self.has_room():
+            if len(self._background) >= limit:
                 return False
             self._background.add(thread)
         try:

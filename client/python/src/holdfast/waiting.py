@@ -48,6 +48,9 @@ class Waiting(Protocol):
     def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
         """Does it in the background, if there is room. Work that is cancelled may be run once more."""
 
+    def clean_up(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+        """Like `start`, for brief work that runs no application code. It has a much higher limit than refreshes."""
+
     def renew(self) -> None:
         """In a child process: lets go of the parent's connections."""
 
