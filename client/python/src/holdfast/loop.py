@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import inspect
 from collections.abc import Coroutine
 from typing import Any, Callable
@@ -12,7 +13,9 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from .contract import HEALTH_CHECK, Method, serialize
+from .deadline import Timer
 from .loop_state import LoopStates
+from .process_exit import finish_before_exit
 from .route import Node, Probe
 from .security import Wiring
 from .status import error_of, watch_ended
@@ -32,6 +35,7 @@ class Loop:
         #: A client may outlive a loop, as one that a module has: connections belong to one.
         self._loops = LoopStates()
         self._inherited: list[Any] = []
+        finish_before_exit(self)
 
     async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, Any]:
         call = self._channel(node).unary_unary(
@@ -79,13 +83,13 @@ class Loop:
     def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
         if not self.has_room():
             return False
-        self._loops.current().start(work)
+        self._loops.current().start(work, contextvars.copy_context())
         return True
 
     def clean_up(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         state = self._loops.current()
         if len(state.tasks) < _CLEANUPS_MAX:
-            state.start(work)
+            state.start(work, contextvars.Context())
 
     def renew(self) -> None:
         global _is_stranded
@@ -93,6 +97,9 @@ class Loop:
         # Kept, since to close them is the parent's to do.
         self._inherited.append(self._loops)
         self._loops = LoopStates()
+
+    def finish(self, timer: Timer) -> None:
+        self._loops.finish(timer)
 
     async def close(self) -> None:
         state = self._loops.current()

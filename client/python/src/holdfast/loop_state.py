@@ -8,15 +8,18 @@ import contextvars
 import logging
 import time
 import weakref
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Collection, Coroutine
 from typing import Any, Callable
 
 import grpc.aio
 
+from .deadline import Timer
 from .fork import LOCK
 from .waiting import finished
 
 _log = logging.getLogger("holdfast")
+
+Work = Callable[[], Coroutine[Any, Any, Any]]
 
 #: A loop that has run this long without a pause counts as long-lived.
 _LONG_LIVED_SECONDS = 10.0
@@ -47,6 +50,28 @@ class LoopStates:
         """Trusts every loop until one has interrupted a task, and only long-lived loops after that."""
         return self.current().is_long_lived() or not self._was_interrupted
 
+    def finish(self, timer: Timer) -> None:
+        """Completes the tasks of loops that have stopped, as after `run_until_complete`."""
+        for loop, state in self._states.copy().items():
+            if state.tasks and not loop.is_running():
+                self._finish(loop, state, timer)
+
+    def _finish(self, loop: asyncio.AbstractEventLoop, state: LoopState, timer: Timer) -> None:
+        if not loop.is_closed():
+            loop.run_until_complete(asyncio.wait(state.tasks, timeout=timer.left()))
+            return
+        unfinished = list(state.tasks.values())
+        loop = asyncio.new_event_loop()
+
+        async def restart() -> None:
+            # This discards the closed loop's tasks, which leaves their leases to the new ones.
+            current = self.current()
+            for work, context in unfinished:
+                current.start(work, context)
+            await asyncio.wait(current.tasks, timeout=timer.left())
+
+        loop.run_until_complete(restart())
+
     def _interrupted(self) -> None:
         if not self._was_interrupted:
             _log.warning("an event loop stopped during a refresh: short-lived loops now refresh in the foreground")
@@ -70,7 +95,7 @@ class LoopState:
         #: By address, and by whether the channel is for watches, which have their own connections.
         self.channels: dict[tuple[str, bool], grpc.aio.Channel] = {}
         #: The loop itself holds only weak references to tasks.
-        self.tasks: set[asyncio.Task[None]] = set()
+        self.tasks: dict[asyncio.Task[None], tuple[Work, contextvars.Context]] = {}
         self._loop = loop
         self._interrupted = interrupted
         self._shutdown_hook: AsyncGenerator[None, None] | None = None
@@ -80,9 +105,9 @@ class LoopState:
     def is_long_lived(self) -> bool:
         return self._last_heartbeat - self._running_since >= _LONG_LIVED_SECONDS
 
-    def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        task = self._loop.create_task(self._run(work))
-        self.tasks.add(task)
+    def start(self, work: Work, context: contextvars.Context) -> None:
+        task = context.run(self._loop.create_task, self._run(work))
+        self.tasks[task] = (work, context)
         task.add_done_callback(self._ended)
         if self._shutdown_hook is None:
             self._shutdown_hook = _wait_at_shutdown(self.tasks)
@@ -97,7 +122,7 @@ class LoopState:
                     coroutine: Any = task.get_coro()
                     coroutine.close()
 
-    async def _run(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+    async def _run(self, work: Work) -> None:
         try:
             await work()
         except asyncio.CancelledError:
@@ -107,7 +132,7 @@ class LoopState:
             raise
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        self.tasks.discard(task)
+        del self.tasks[task]
         if task.cancelled():
             self._interrupted()
         elif task.exception():
@@ -125,7 +150,7 @@ class LoopState:
         self._loop.call_later(_HEARTBEAT_SECONDS, _call_if_alive, heartbeat, context=contextvars.Context())
 
 
-async def _wait_at_shutdown(tasks: set[asyncio.Task[None]]) -> AsyncGenerator[None, None]:
+async def _wait_at_shutdown(tasks: Collection[asyncio.Task[None]]) -> AsyncGenerator[None, None]:
     """Waits for the cleanups of the calls that `asyncio.run` cancels. It closes generators after those calls end."""
     try:
         yield

@@ -15,8 +15,10 @@ import grpc
 from google.protobuf.message import Message
 
 from .contract import HEALTH_CHECK, Method, serialize
+from .deadline import Timer
 from .fork import LOCK
 from .greenlets import close_excluded_channel, cooperate_with_gevent, exclude_new_channel
+from .process_exit import finish_before_exit, is_pool_worker
 from .route import Node, Probe
 from .security import Wiring
 from .status import error_of, watch_ended
@@ -28,6 +30,8 @@ _log = logging.getLogger("holdfast")
 _BACKGROUND_MAX = 16
 #: The limit with cleanups, of which a timeout may cause many at once.
 _CLEANUPS_MAX = 1024
+#: A pool worker counts as long-lived this long after its first refresh. Its age says little: it may have been idle.
+_LONG_LIVED_SECONDS = 10.0
 #: Whether a node has fallen silent under a watch, in seconds.
 _LOOK_EVERY = 0.5
 
@@ -41,6 +45,9 @@ class Threads:
         self._dialled: set[Node] = set()
         self._background: set[threading.Thread] = set()
         self._inherited: list[Any] = []
+        #: Runs while a pool worker refreshes in the foreground.
+        self._probation: Timer | None = None
+        finish_before_exit(self)
 
     async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, Any]:
         call = self._callables.get((node.address, method))
@@ -95,7 +102,10 @@ class Threads:
         return make()
 
     def can_defer(self) -> bool:
-        return True
+        if not is_pool_worker():
+            return True
+        self._probation = self._probation or Timer(_LONG_LIVED_SECONDS)
+        return not self._probation.left()
 
     def has_room(self) -> bool:
         return len(self._background) < _BACKGROUND_MAX
@@ -133,6 +143,12 @@ class Threads:
         # Kept, since to close them is the parent's to do.
         self._inherited += [self._channels, self._callables]
         self._channels, self._callables, self._dialled, self._background = {}, {}, set(), set()
+        self._probation = None
+
+    def finish(self, timer: Timer) -> None:
+        # A refresh may start others.
+        while timer.left() and (threads := [thread for thread in self._background.copy() if _is_joinable(thread)]):
+            threads[0].join(timer.left())
 
     async def close(self) -> None:
         for thread in list(self._background):
@@ -148,6 +164,10 @@ class Threads:
                 self._channels[key] = self._wiring.channel(grpc, node.address)
                 exclude_new_channel()
             return self._channels[key]
+
+
+def _is_joinable(thread: threading.Thread) -> bool:
+    return thread.is_alive() and thread is not threading.current_thread()
 
 
 class BlockingStream:
