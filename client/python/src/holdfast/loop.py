@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
-from collections.abc import Coroutine
 from typing import Any, Callable
 
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from . import django_state
 from .contract import HEALTH_CHECK, Method, serialize
 from .deadline import Timer
 from .loop_state import LoopStates
@@ -19,6 +19,7 @@ from .process_exit import finish_before_exit
 from .route import Node, Probe
 from .security import Wiring
 from .status import error_of, watch_ended
+from .waiting import Work
 
 #: Things done in the background at once.
 _BACKGROUND_MAX = 128
@@ -80,13 +81,13 @@ class Loop:
     def has_room(self) -> bool:
         return len(self._loops.current().tasks) < _BACKGROUND_MAX
 
-    def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
+    def start(self, work: Work) -> bool:
         if not self.has_room():
             return False
-        self._loops.current().start(work, contextvars.copy_context())
+        self._loops.current().start(*django_state.for_task(work))
         return True
 
-    def clean_up(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+    def clean_up(self, work: Work) -> None:
         state = self._loops.current()
         if len(state.tasks) < _CLEANUPS_MAX:
             state.start(work, contextvars.Context())

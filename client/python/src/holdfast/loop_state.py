@@ -8,18 +8,16 @@ import contextvars
 import logging
 import time
 import weakref
-from collections.abc import AsyncGenerator, Collection, Coroutine
+from collections.abc import AsyncGenerator, Collection
 from typing import Any, Callable
 
 import grpc.aio
 
 from .deadline import Timer
 from .fork import LOCK
-from .waiting import finished
+from .waiting import Work, finished
 
 _log = logging.getLogger("holdfast")
-
-Work = Callable[[], Coroutine[Any, Any, Any]]
 
 #: A loop that has run this long without a pause counts as long-lived.
 _LONG_LIVED_SECONDS = 10.0

@@ -7,13 +7,14 @@ import logging
 import threading
 import time
 import weakref
-from collections.abc import Coroutine, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import Any, Callable
 
 import grpc
 from google.protobuf.message import Message
 
+from . import django_state
 from .contract import HEALTH_CHECK, Method, serialize
 from .deadline import Timer
 from .fork import LOCK
@@ -22,7 +23,7 @@ from .process_exit import finish_before_exit, is_pool_worker
 from .route import Node, Probe
 from .security import Wiring
 from .status import error_of, watch_ended
-from .waiting import finished
+from .waiting import Work, finished
 
 _log = logging.getLogger("holdfast")
 
@@ -110,13 +111,13 @@ class Threads:
     def has_room(self) -> bool:
         return len(self._background) < _BACKGROUND_MAX
 
-    def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
-        return self._spawn(work, contextvars.copy_context(), _BACKGROUND_MAX)
+    def start(self, work: Work) -> bool:
+        return self._spawn(*django_state.for_thread(work), _BACKGROUND_MAX)
 
-    def clean_up(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+    def clean_up(self, work: Work) -> None:
         self._spawn(work, contextvars.Context(), _CLEANUPS_MAX)
 
-    def _spawn(self, work: Callable[[], Coroutine[Any, Any, Any]], context: contextvars.Context, limit: int) -> bool:
+    def _spawn(self, work: Work, context: contextvars.Context, limit: int) -> bool:
         def run() -> None:
             try:
                 context.run(finished, work())

@@ -13,6 +13,8 @@ from .contract import Method
 from .route import Node, Probe
 
 T = TypeVar("T")
+#: Starts a piece of background work.
+Work = Callable[[], Coroutine[Any, Any, Any]]
 
 
 class Stream(Protocol):
@@ -45,10 +47,10 @@ class Waiting(Protocol):
     def has_room(self) -> bool:
         """Whether one more thing can be done in the background."""
 
-    def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
+    def start(self, work: Work) -> bool:
         """Does it in the background, if there is room. Work that is cancelled may be run once more."""
 
-    def clean_up(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+    def clean_up(self, work: Work) -> None:
         """Like `start`, for brief work that runs no application code. It has a much higher limit than refreshes."""
 
     def renew(self) -> None:
