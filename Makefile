@@ -3,7 +3,7 @@
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
 .PHONY: test-examples test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
-.PHONY: lint-quick shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
+.PHONY: lint-quick test-django shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
 
 # One target directory for all checkouts. .ci/cargo makes them share what is compiled.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -43,6 +43,7 @@ help:
 	@echo "make test-upgrade    Upgrade from the latest release under load, roll back, and check its clients"
 	@echo "make test-shipping   Run the system tests against the shipping profile's binaries"
 	@echo "make test-package    Install the Debian package in a sandbox and follow the runbooks; needs root"
+	@echo "make test-django     Test the Python client and django-cacheback under Django, gunicorn, Celery and RQ"
 	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
 	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
 	@echo "make test-examples   Run the Go, Java and Node examples through leader kills; as root, install their tools"
@@ -123,6 +124,12 @@ test-upgrade: earlier tools
 	@HOLDFAST_EARLIER="$$(cd "$(TARGET)/earlier" && pwd)" $(CARGO) test $(ALL) --test upgrade
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@.ci/test-clients
+
+test-django: deps
+	@sh .ci/prepare servers
+	@sh .ci/prepare django
+	@$(CARGO) build $(ALL) $(BINARIES)
+	@HOLDFAST_BIN="$(TARGET)/release" PYTHONDONTWRITEBYTECODE=1 "$(TARGET)/django/bin/python" -m pytest -q tests/django_site $(ARGS)
 
 # A named cluster runs the images that it is given, so nothing is built for it.
 test-kubernetes:

@@ -52,6 +52,7 @@ jobs:
       - run: make test-examples
       - run: make test-upgrade
       - run: make test-package
+      - run: make test-django
       - run: make test-kubernetes
         env:
           # The container's own file system is an overlay, on which containerd cannot mount images.
