@@ -46,12 +46,11 @@ class Loop:
         answer = await ended
         return answer, await ended.initial_metadata()
 
-    def stream(self, node: Node, method: Method, request: Message) -> LoopStream:
-        call = self._channel(node, is_watch=True).unary_stream(
+    def stream(self, node: Node, method: Method, request: Message, timeout: float | None = None) -> LoopStream:
+        call = self._channel(node).unary_stream(
             method.path, request_serializer=serialize, response_deserializer=method.parse
         )
-        # Without a deadline: it has no end.
-        return LoopStream(call(request, metadata=self._wiring.metadata))
+        return LoopStream(call(request, timeout=timeout, metadata=self._wiring.metadata))
 
     def dial(self, node: Node) -> None:
         state = self._channel(node).get_state(try_to_connect=True)
@@ -106,20 +105,18 @@ class Loop:
         state = self._loops.current()
         while state.tasks:
             await asyncio.wait(state.tasks)
-        for channel in state.channels.values():
+        for channel in state.channels.all():
             await channel.close()
 
-    def _channel(self, node: Node, is_watch: bool = False) -> grpc.aio.Channel:
+    def _channel(self, node: Node) -> grpc.aio.Channel:
         if _is_stranded:
             raise RuntimeError(
                 "this process was forked while a holdfast.aio.Client had connections, which gRPC does not support: "
                 "close the client before forking, or make its first call in the child"
             )
         channels = self._loops.current().channels
-        key = (node.address, is_watch)
-        if key not in channels:
-            channels[key] = self._wiring.channel(grpc.aio, node.address)
-        return channels[key]
+        channel: grpc.aio.Channel = channels.to(node, lambda address: self._wiring.channel(grpc.aio, address)).channel
+        return channel
 
 
 class LoopStream:

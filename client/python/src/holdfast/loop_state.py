@@ -13,6 +13,7 @@ from typing import Any, Callable
 
 import grpc.aio
 
+from .channels import Channels
 from .deadline import Timer
 from .fork import LOCK
 from .waiting import Work, finished
@@ -42,7 +43,7 @@ class LoopStates:
         return state
 
     def channels(self) -> list[grpc.aio.Channel]:
-        return [channel for state in self._states.copy().values() for channel in state.channels.copy().values()]
+        return [channel for state in self._states.copy().values() for channel in state.channels.all()]
 
     def can_defer(self) -> bool:
         """Trusts every loop until one has interrupted a task, and only long-lived loops after that."""
@@ -90,8 +91,7 @@ class LoopStates:
 
 class LoopState:
     def __init__(self, loop: asyncio.AbstractEventLoop, interrupted: Callable[[], None]) -> None:
-        #: By address, and by whether the channel is for watches, which have their own connections.
-        self.channels: dict[tuple[str, bool], grpc.aio.Channel] = {}
+        self.channels = Channels()
         #: The loop itself holds only weak references to tasks.
         self.tasks: dict[asyncio.Task[None], tuple[Work, contextvars.Context]] = {}
         self._loop = loop

@@ -15,6 +15,7 @@ import grpc
 from google.protobuf.message import Message
 
 from . import django_state
+from .channels import Channels, Connection
 from .contract import HEALTH_CHECK, Method, serialize
 from .deadline import Timer
 from .fork import LOCK
@@ -40,9 +41,7 @@ _LOOK_EVERY = 0.5
 class Threads:
     def __init__(self, wiring: Wiring) -> None:
         self._wiring = wiring
-        #: Of calls, and of watches, which have connections of their own.
-        self._channels: dict[tuple[str, bool], grpc.Channel] = {}
-        self._callables: dict[tuple[str, Method], Any] = {}
+        self._channels = Channels()
         self._dialled: set[Node] = set()
         self._background: set[threading.Thread] = set()
         self._inherited: list[Any] = []
@@ -51,27 +50,21 @@ class Threads:
         finish_before_exit(self)
 
     async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, Any]:
-        call = self._callables.get((node.address, method))
-        if call is None:
-            call = self._channel(node).unary_unary(
-                method.path, request_serializer=serialize, response_deserializer=method.parse
-            )
-            self._callables[node.address, method] = call
+        call = self._connection(node).unary(method)
         answer, ended = call.with_call(request, timeout=timeout, metadata=self._wiring.metadata)
         return answer, ended.initial_metadata()
 
-    def stream(self, node: Node, method: Method, request: Message) -> BlockingStream:
-        call = self._channel(node, is_watch=True).unary_stream(
+    def stream(self, node: Node, method: Method, request: Message, timeout: float | None = None) -> BlockingStream:
+        call = self._connection(node).channel.unary_stream(
             method.path, request_serializer=serialize, response_deserializer=method.parse
         )
-        # Without a deadline: it has no end.
-        return BlockingStream(call(request, metadata=self._wiring.metadata))
+        return BlockingStream(call(request, timeout=timeout, metadata=self._wiring.metadata))
 
     def dial(self, node: Node) -> None:
         if node in self._dialled:
             return
         self._dialled.add(node)
-        channel = self._channel(node)
+        channel = self._connection(node).channel
 
         def changed(state: grpc.ChannelConnectivity) -> None:
             if state is grpc.ChannelConnectivity.READY:
@@ -86,7 +79,7 @@ class Threads:
         channel.subscribe(changed, try_to_connect=True)
 
     def probe(self, node: Node) -> Probe:
-        check: Any = self._channel(node).unary_unary(HEALTH_CHECK)
+        check: Any = self._connection(node).channel.unary_unary(HEALTH_CHECK)
         try:
             probe: Probe = check.future(b"", timeout=self._wiring.probe_timeout)
         except RuntimeError:
@@ -142,8 +135,8 @@ class Threads:
 
     def renew(self) -> None:
         # Kept, since to close them is the parent's to do.
-        self._inherited += [self._channels, self._callables]
-        self._channels, self._callables, self._dialled, self._background = {}, {}, set(), set()
+        self._inherited.append(self._channels)
+        self._channels, self._dialled, self._background = Channels(), set(), set()
         self._probation = None
 
     def finish(self, timer: Timer) -> None:
@@ -154,17 +147,17 @@ class Threads:
     async def close(self) -> None:
         for thread in list(self._background):
             thread.join()
-        for channel in self._channels.values():
+        for channel in self._channels.all():
             close_excluded_channel(channel)
 
-    def _channel(self, node: Node, is_watch: bool = False) -> grpc.Channel:
+    def _connection(self, node: Node) -> Connection:
         cooperate_with_gevent()
-        key = (node.address, is_watch)
-        with LOCK:
-            if key not in self._channels:
-                self._channels[key] = self._wiring.channel(grpc, node.address)
-                exclude_new_channel()
-            return self._channels[key]
+        return self._channels.to(node, self._open)
+
+    def _open(self, address: str) -> Any:
+        channel = self._wiring.channel(grpc, address)
+        exclude_new_channel()
+        return channel
 
 
 def _is_joinable(thread: threading.Thread) -> bool:

@@ -28,7 +28,7 @@ class Waiting(Protocol):
     async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, Any]:
         """Returns the response and its initial metadata. Raises `grpc.RpcError`."""
 
-    def stream(self, node: Node, method: Method, request: Message) -> Stream: ...
+    def stream(self, node: Node, method: Method, request: Message, timeout: float | None = None) -> Stream: ...
 
     def dial(self, node: Node) -> None:
         """Begins to connect to the node, and tells it when it has; asked again it looks after that."""
