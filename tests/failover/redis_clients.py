@@ -1,0 +1,5 @@
+"""The Redis libraries in the matrix."""
+
+from driver import Client
+
+CLIENTS: list[Client] = []
