@@ -3,7 +3,7 @@
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
 .PHONY: lint-quick test-django shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
-.PHONY: test-examples test-failover test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
+.PHONY: examples test-examples test-failover test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
 
 # One target directory for all checkouts. .ci/cargo makes them share what is compiled.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -46,7 +46,7 @@ help:
 	@echo "make test-django     Test the Python client and django-cacheback under Django, gunicorn, Celery and RQ"
 	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
 	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
-	@echo "make test-examples   Run the Go, Java and Node examples through leader kills; as root, install their tools"
+	@echo "make test-examples   Run the Go, Java and Node examples through a leader kill, also behind proxies; as root, install their tools"
 	@echo "make test-failover   Run every client past a killed, frozen, black-holed and isolated node; as root, install them"
 	@echo "make soak            Run the tests RUNS times (10), stopping at the first failure"
 	@echo "make torture         Run the fault tests for much longer"
@@ -144,13 +144,15 @@ test-frameworks: deps
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@HOLDFAST_BIN="$(TARGET)/release" "$(TARGET)/python-libraries/bin/python" -B -m pytest -q tests/libraries/frameworks $(ARGS)
 
-test-examples: deps
+examples: deps tools
 	@sh .ci/prepare examples
-	@$(CARGO) build $(ALL) $(BINARIES)
-	@.ci/test-examples "$(TARGET)/release"
+	@.ci/build-examples
+	@$(CARGO) build $(ALL) $(BINARIES) --bin failover-driver
 
-test-failover: deps tools
-	@$(CARGO) build $(ALL) $(BINARIES)
+test-examples: examples
+	@.ci/test-failover "$(TARGET)/release" --clients Go Java Node --faults killed --routes direct service haproxy nginx
+
+test-failover: examples
 	@.ci/test-failover "$(TARGET)/release" $(ARGS)
 
 # For races that one run in several shows.

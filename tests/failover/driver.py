@@ -97,9 +97,9 @@ class Driver:
     def _read(self) -> None:
         assert self.process.stdout
         for line in self.process.stdout:
-            match line.split():
-                case ["ack", key, value]:
-                    self.written[key] = value
-                    self.ack_times.append(time.monotonic())
-                case _:
-                    self.errors.append(line.strip())
+            if line.startswith("ack "):
+                _, key, value = line.split()
+                self.written[key] = value
+                self.ack_times.append(time.monotonic())
+            else:
+                self.errors.append(line.strip())

@@ -38,8 +38,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binaries", type=Path, help="the directory of holdfastd and holdfast")
     names = list(dict.fromkeys(client.name for client in CLIENTS))
-    for option, choices in (("--clients", names), ("--routes", list(ROUTES)), ("--faults", list(FAULTS))):
-        parser.add_argument(option, nargs="+", choices=choices, default=choices)
+    parser.add_argument("--clients", nargs="+", choices=names, default=names)
+    parser.add_argument("--routes", nargs="+", choices=ROUTES, default=["direct", "service"])
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     options = parser.parse_args()
     network.enter_namespaces()
 

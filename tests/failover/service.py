@@ -1,4 +1,4 @@
-"""A TCP relay that behaves like a Kubernetes Service with the chart's readiness probe.
+"""A TCP relay that behaves like a Kubernetes Service with the readiness probe of docs/failover.md.
 
 Each new connection goes to the next ready node, whether or not that node responds. The relay never closes a connection
 because its node is not ready.
@@ -11,12 +11,12 @@ import contextlib
 import http.client
 import socket
 import threading
+import time
 from collections.abc import Callable, Sequence
 
 from cluster import ADMIN_PORT
 
-#: `probes.readiness` in the chart's values.
-PERIOD_SECONDS, PROBE_TIMEOUT_SECONDS, FAILURE_THRESHOLD = 5, 3, 2
+PERIOD_SECONDS, PROBE_TIMEOUT_SECONDS, FAILURE_THRESHOLD = 1, 1, 2
 
 
 class Service:
@@ -36,7 +36,9 @@ class Service:
             _spawn(self._probe, node)
 
     def _probe(self, node: str) -> None:
-        while not self._stopped.wait(PERIOD_SECONDS):
+        due = time.monotonic()
+        while not self._stopped.wait(due - time.monotonic()):
+            due = time.monotonic() + PERIOD_SECONDS
             admin = http.client.HTTPConnection(node, ADMIN_PORT, timeout=PROBE_TIMEOUT_SECONDS)
             is_ready = False
             with contextlib.closing(admin), contextlib.suppress(OSError):
@@ -49,10 +51,12 @@ class Service:
             while True:
                 client, _ = listener.accept()
                 ready = [node for node, failures in self._failures.items() if failures < FAILURE_THRESHOLD]
+                if self.is_pinned:
+                    ready = list(self._failures)[:1]
                 if not ready:
                     client.close()
                     continue
-                self._turns[port] += not self.is_pinned
+                self._turns[port] += 1
                 _spawn(_relay, client, (ready[self._turns[port] % len(ready)], port))
 
 
