@@ -250,6 +250,7 @@ impl Session {
     pub(super) async fn until_readable(&mut self) -> Result<(), Error> {
         self.until_loaded().await?;
         if self.needs_read_index && self.is_authenticated() {
+            let _waiting = self.resp.cache.start_wait("read_index");
             let token = Box::pin(self.resp.cache.catch_up_all(&self.deadline)).await?;
             // A read may still be forwarded, to a new leader that has applied less than this node.
             self.token.merge(&token);

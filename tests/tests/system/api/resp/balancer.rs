@@ -186,8 +186,56 @@ async fn linearizable_reads_see_the_writes_of_another_node() -> anyhow::Result<(
         assert_eq!(replies.last(), Some(&expected), "{commands:?}");
     }
 
+    cluster.until_level(14).await?;
+    assert_eq!(pool[0].call("HSET j field v").await?, int(1));
+    assert_eq!(pool[1].call("HGET j field").await?, bulk("v"));
+
     cluster.stop_node(0).await?;
     let reply = pool[1].call("GET a").await?;
     ensure!(matches!(reply, RespReply::Error(_)), "{reply:?}");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipeline_of_linearizable_reads_takes_one_round() -> anyhow::Result<()> {
+    let setup = in_process().in_memory().nodes(1, 1).shards(2).resp();
+    let setup = setup.extra("redis: {consistency: linearizable}");
+    let cluster = setup.start().await?;
+    cluster.until_level(14).await?;
+    let mut redis = connect(&cluster, 0).await?;
+    let labels = ["why=\"read_index\""];
+    let rounds = || cluster.metric(0, "holdfast_reads_waited_total", &labels);
+    let before = rounds().await?;
+
+    let written = redis.pipeline(&["SET a v", "HSET h field v"]).await?;
+    assert_eq!(written, [RespReply::Ok, RespReply::Integer(1)]);
+    assert_eq!(rounds().await? - before, 0.0);
+
+    // They fit into one TCP segment, and so arrive together.
+    let commands = [
+        "GET a",
+        "GET missing",
+        "MGET a missing",
+        "HGETALL h",
+        "SET b v",
+        "EXISTS a b",
+        "SCAN 0",
+        "DBSIZE",
+        "MULTI",
+        "HGET h field",
+        "EXEC",
+        "GET b",
+    ];
+    for pipelines in 1..=3 {
+        let replies = redis.pipeline(&commands).await?;
+        ensure!(
+            !replies
+                .iter()
+                .any(|reply| matches!(reply, RespReply::Error(_))),
+            "{replies:?}"
+        );
+        assert_eq!(replies.last(), Some(&bulk("v")));
+        assert_eq!(rounds().await? - before, f64::from(pipelines));
+    }
     cluster.stop().await
 }
