@@ -1,8 +1,5 @@
 //! Sends clients away from a node that is stale, cut off or no longer named.
 //!
-//! A connection does not say how its client found the node. Any that was opened after the cluster's
-//! first discovery request may have been sent here, so a cluster without such requests disconnects none.
-//!
 //! A node that is cut off cannot tell whether a majority works elsewhere or it is the last one left.
 //! Its clients can: it names no node to them for a while, and those that find nothing better come back.
 
@@ -56,6 +53,7 @@ pub(in crate::api::resp) struct Client {
 pub(super) struct Clients(Mutex<HashMap<u64, Arc<Link>>>);
 
 struct Link {
+    address: Option<IpAddr>,
     /// Monotonic time.
     opened: Duration,
     /// The connection only asks or listens for the topology, and so stays open.
@@ -71,6 +69,7 @@ impl Client {
     pub(in crate::api::resp) fn register(session: &Session) -> Self {
         let (discovery, id) = (session.resp.discovery.clone(), session.id);
         let link = Arc::new(Link {
+            address: address(session),
             opened: discovery.now(),
             is_sentinel: AtomicBool::new(false),
             leave: CancellationToken::new(),
@@ -132,7 +131,10 @@ impl Client {
             return None;
         }
         let mut state = self.discovery.state.lock();
-        if state.in_use_since.is_none_or(|at| self.link.opened < at) {
+        if !state
+            .askers
+            .may_have_sent(self.link.address, self.link.opened)
+        {
             return None;
         }
         let now = self.discovery.now();
@@ -172,10 +174,10 @@ impl Drop for Client {
 }
 
 impl Clients {
-    /// Closes the data connections that were opened at or after `since`.
-    pub(super) fn disconnect(&self, since: Duration) {
+    /// Closes the data connections that `must_leave` selects by address and time of opening.
+    pub(super) fn disconnect(&self, must_leave: impl Fn(Option<IpAddr>, Duration) -> bool) {
         for link in self.0.lock().values() {
-            if link.opened >= since && !link.is_sentinel.load(Ordering::Relaxed) {
+            if must_leave(link.address, link.opened) && !link.is_sentinel.load(Ordering::Relaxed) {
                 link.leave.cancel();
             }
         }
@@ -206,6 +208,9 @@ impl Probation {
     }
 }
 
-fn address(session: &Session) -> Option<IpAddr> {
-    session.caller.remote().map(|remote| remote.address.ip())
+pub(super) fn address(session: &Session) -> Option<IpAddr> {
+    session
+        .caller
+        .remote()
+        .map(|remote| remote.address.ip().to_canonical())
 }

@@ -24,7 +24,7 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while this node has no leader, or knows nothing about the peer.
 const URGENT_INTERVAL: Duration = Duration::from_millis(200);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the first discovery request waits for the peers. Clients' timeouts start at 0.5 s.
+/// How long an address's first request waits for the peers. Clients' timeouts start at 0.5 s.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -121,11 +121,19 @@ impl Discovery {
         };
         let request = {
             let state = self.state.lock();
-            let ago = state.asked_at.map(|at| self.now().saturating_sub(at));
+            let report = state.peers.get(&id).and_then(|peer| peer.report.as_ref());
+            let is_news =
+                report.is_some_and(|report| report.askers_digest != state.askers.digest());
+            // A peer that has not reported yet may already be named elsewhere.
+            let is_unknown = !state.peers.get(&id).is_some_and(Peer::is_known);
             IntroduceRequest {
                 header: None,
                 node: Some(state.own.clone()),
-                asked_ms_ago: ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
+                askers: if is_news || is_unknown {
+                    state.askers.list(self.now())
+                } else {
+                    Vec::new()
+                },
             }
         };
         let deadline = self.replicas.clock().deadline(timeout);
@@ -151,10 +159,7 @@ impl Discovery {
             .ok_or_else(|| Status::unavailable("this node does not belong to a cluster yet"))?;
         let from = peers.check(request.header.as_ref())?.from;
         self.record(from, request.node);
-        if let Some(ago) = request.asked_ms_ago {
-            let at = self.now().saturating_sub(Duration::from_millis(ago));
-            self.state.lock().note_use(at);
-        }
+        self.state.lock().askers.merge(&request.askers, self.now());
         Ok(Response::new(IntroduceResponse {
             header: None,
             node: Some(self.update()),

@@ -9,6 +9,7 @@
 //! Every node accepts every command, so the named node is only advice: naming the wrong one, or two at
 //! once, loses no write. Nothing here is stored or replicated.
 
+mod askers;
 mod clients;
 pub(super) mod cluster;
 mod events;
@@ -28,22 +29,25 @@ use std::{
 use holdfast_proto::peer::RedisNode;
 use holdfast_raft::Replicas;
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
 
-pub(super) use self::{
-    clients::{Client, Restriction},
-    events::Subscriptions,
-};
 use self::{
+    askers::Askers,
     clients::{Clients, Probation},
     events::Announcer,
     naming::{Naming, Peer},
 };
+pub(super) use self::{
+    clients::{Client, Restriction},
+    events::Subscriptions,
+};
 use super::session::Session;
 use crate::{
     api::ready::Readiness,
-    policy::redis::{MASTER_NAMES_MAX, is_master_name},
+    policy::redis::{MASTER_NAMES_MAX, RedisMode, is_master_name},
 };
+
+/// How much earlier than this node its peers may have named it.
+const NAMING_SKEW: Duration = Duration::from_secs(1);
 
 /// This node's view of the cluster's Redis listeners.
 pub(crate) struct Discovery {
@@ -56,8 +60,6 @@ pub(crate) struct Discovery {
     /// Mirrors [`Naming::is_cut_off`], so that commands take no lock.
     is_cut_off: AtomicBool,
     clients: Clients,
-    /// Set once the peers have been told that clients use discovery.
-    first_request: OnceCell<()>,
 }
 
 /// Instants are monotonic.
@@ -70,10 +72,9 @@ struct State {
     announcer: Announcer,
     probation: Probation,
     was_stale: bool,
-    /// When the first connection that asked this node for the topology was opened.
-    asked_at: Option<Duration>,
-    /// The earliest `asked_at` of any node. Discovery cannot have sent an older connection here.
-    in_use_since: Option<Duration>,
+    askers: Askers,
+    /// When this node last became the named one.
+    named_at: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,7 +125,6 @@ impl Discovery {
             }),
             is_cut_off: AtomicBool::new(false),
             clients: Clients::default(),
-            first_request: OnceCell::new(),
         })
     }
 
@@ -163,11 +163,21 @@ impl Discovery {
             state.probation.clear();
         }
 
-        let is_deposed = (was_named && !state.own.is_named) || (is_cut_off && !was_cut_off);
+        state.own.askers_digest = state.askers.digest();
+        if state.own.is_named && !was_named {
+            state.named_at = now;
+        }
+        let askers = &state.askers;
         if is_stale && !state.was_stale {
-            self.clients.disconnect(Duration::ZERO);
-        } else if is_deposed && let Some(since) = state.in_use_since {
-            self.clients.disconnect(since);
+            self.clients.disconnect(|_, _| true);
+        } else if is_cut_off && !was_cut_off {
+            self.clients
+                .disconnect(|address, opened| askers.may_have_sent(address, opened));
+        } else if was_named && !state.own.is_named {
+            let since = state.named_at.saturating_sub(NAMING_SKEW);
+            self.clients.disconnect(|address, opened| {
+                opened >= since && askers.may_have_sent(address, opened)
+            });
         }
         state.was_stale = is_stale;
 
@@ -188,14 +198,13 @@ impl Discovery {
     /// Returns the topology for a client that is about to connect to one of its nodes.
     async fn topology(&self, session: &mut Session) -> Topology {
         let opened = self.now().saturating_sub(session.age());
-        {
-            let mut state = self.state.lock();
-            state.asked_at.get_or_insert(opened);
-            state.note_use(opened);
-        }
-        // The named node must know of discovery before the client reaches it.
+        // A cluster's seed is often a proxy, which hides the client's address.
+        let is_standalone = session.resp.settings.mode == RedisMode::Standalone;
+        let address = clients::address(session).filter(|_| is_standalone);
+        let told_peers = self.state.lock().askers.note(address, opened);
+        // The named node must know of the request before the client reaches it.
         let tell_peers = || Box::pin(self.introduce_to_all());
-        self.first_request.get_or_init(tell_peers).await;
+        told_peers.get_or_init(tell_peers).await;
         self.update();
 
         let mut topology = Topology {
@@ -246,10 +255,6 @@ impl Discovery {
 }
 
 impl State {
-    fn note_use(&mut self, at: Duration) {
-        self.in_use_since = Some(self.in_use_since.map_or(at, |since| since.min(at)));
-    }
-
     /// Returns the configured master names, and those that clients have used on any node.
     fn master_names(&self, configured: &[String]) -> BTreeSet<String> {
         let reports = self.peers.values().filter_map(|peer| peer.report.as_ref());
