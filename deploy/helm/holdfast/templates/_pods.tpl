@@ -59,7 +59,7 @@ securityContext:
 {{- $advertised := printf "$(%s).%s" $pod ($values.externalAccess.domain | default (include "holdfast.domain" $root)) -}}
 {{- $env := list (dict "name" $pod "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name"))) -}}
 {{- /* A pinned image may predate `advertise.resp`. Later releases derive the same address from `advertise.client`. */ -}}
-{{- $setsRedisAddress := and $values.service.redis (not $values.image.tag) (not $values.image.digest) (not (has "HOLDFAST__ADVERTISE__CLIENT" $replaced)) -}}
+{{- $setsRedisAddress := and $values.service.redis (not $values.image.tag) (not $values.image.digest) (not (has "HOLDFAST__ADVERTISE__CLIENT" $replaced)) (not (has "HOLDFAST__LISTEN__RESP" $replaced)) -}}
 {{- range list
   (list "NODE__ROLE" $group.role)
   (list "NODE__REGION" $group.region)
