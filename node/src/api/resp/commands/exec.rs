@@ -15,9 +15,9 @@ use crate::{
     error::Error,
 };
 
-/// The limit on the replies of a transaction. Those of hash commands can be much larger than the
+/// The limit on the replies to a transaction's reads of hashes, which can be much larger than the
 /// values that they were built from.
-const REPLY_BYTES_MAX: usize = 4 * TXN_BYTES_MAX;
+const HASH_REPLY_BYTES_MAX: usize = 4 * TXN_BYTES_MAX;
 
 /// The commands between MULTI and EXEC.
 #[derive(Default)]
@@ -120,8 +120,11 @@ async fn run_plans(
         // Formatting thousands of replies must not block other connections.
         tokio::task::coop::consume_budget().await;
         replies.push(match (step, outcome.results.get(range)) {
-            (Step::Plan(_), Some(_)) if bytes > REPLY_BYTES_MAX => Reply::error(format!(
-                "ERR the command has run, but the replies of this transaction exceed {REPLY_BYTES_MAX} bytes"
+            (Step::Plan(plan), Some(results)) if !plan.reply.reads_hash() => {
+                plan.reply.format(results, outcome.at_ms)
+            }
+            (Step::Plan(_), Some(_)) if bytes > HASH_REPLY_BYTES_MAX => Reply::error(format!(
+                "ERR the fields that this transaction returns exceed {HASH_REPLY_BYTES_MAX} bytes; read fewer in one transaction"
             )),
             (Step::Plan(plan), Some(results)) => {
                 let reply = plan.reply.format(results, outcome.at_ms);

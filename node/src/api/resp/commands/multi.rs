@@ -191,12 +191,13 @@ impl Transaction {
         if queue.is_aborted {
             return Ok(());
         }
-        let keys = match &step {
-            Some(Step::Plan(plan)) => plan.ops.iter().flat_map(TxnOp::keys).count(),
-            _ => 0,
+        let items = match &step {
+            // A hash command has one key, but keeps any number of words.
+            Some(Step::Plan(plan)) if !plan.reply.reads_hash() && !plan.reply.edits_hash() => {
+                plan.ops.iter().flat_map(TxnOp::keys).count()
+            }
+            _ => words.len() * WORD_BYTES / ITEM_BYTES,
         };
-        // A hash command has one key, but any number of words.
-        let items = keys.max(words.len() * WORD_BYTES / ITEM_BYTES);
         let bytes: usize = words.iter().map(Bytes::len).sum();
         self.size.add(session, items.max(1), bytes).await?;
         match step {

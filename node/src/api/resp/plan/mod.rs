@@ -107,6 +107,14 @@ impl PlanReply {
     pub(super) fn needs_expiry_instant(&self) -> bool {
         matches!(self.format, Format::ExpireTime(_))
     }
+
+    pub(super) fn reads_hash(&self) -> bool {
+        matches!(self.format, Format::Fields(_))
+    }
+
+    pub(super) fn edits_hash(&self) -> bool {
+        matches!(self.format, Format::Edited(_))
+    }
 }
 
 impl PlanBuilder {

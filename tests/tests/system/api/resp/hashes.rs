@@ -87,6 +87,26 @@ async fn hash_stays_within_the_value_limit() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limits_on_hashes_in_a_transaction_spare_strings() -> anyhow::Result<()> {
+    let (cluster, mut connection) = start().await?;
+    let redis = &mut connection;
+    // Three of these have more than eight words for each operation that a transaction may have.
+    let pairs = " k v".repeat(25_000);
+    let (mset, hset) = (format!("MSET{pairs}"), format!("HSET h{pairs}"));
+    let (strings, fields) = ((mset.as_str(), "QUEUED"), (hset.as_str(), "QUEUED"));
+    let multi = ("MULTI", "OK");
+    expect(
+        redis,
+        &[multi, strings, strings, strings, ("EXEC", "[OK OK OK]")],
+    )
+    .await?;
+    expect(redis, &[multi, fields, fields]).await?;
+    redis.call(&hset).await?;
+    expect(redis, &[("EXEC", "EXECABORT*")]).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_protocols_see_a_hash_as_netstrings() -> anyhow::Result<()> {
     let (cluster, mut connection) = start().await?;
     let redis = &mut connection;
