@@ -146,6 +146,8 @@ impl Format {
         };
         let is_hash = first.existed && content_type == redis_hash::CONTENT_TYPE;
         match self {
+            // The write of GETDEL or the like has run. Below the level of hashes, nothing guards it.
+            Self::Value if results.len() > 1 => value(first),
             Self::Value | Self::Range(..) | Self::Length | Self::IfString(_) | Self::Refused(_)
                 if is_hash =>
             {

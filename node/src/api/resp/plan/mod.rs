@@ -218,6 +218,23 @@ mod tests {
     }
 
     #[test]
+    fn getdel_that_was_not_refused_returns_the_value() {
+        let entry = holdfast_proto::peer::EntryRecord {
+            content_type: holdfast_proto::redis_hash::CONTENT_TYPE.to_owned(),
+            ..Default::default()
+        };
+        let found = TxnOpResult {
+            existed: true,
+            value: Some("v".into()),
+            entry: Some(Box::new(entry)),
+            ..TxnOpResult::default()
+        };
+        let getdel = plan(&[b"GETDEL", b"k"]).unwrap();
+        let reply = getdel.reply.format(&[found, TxnOpResult::default()], 0);
+        assert_eq!(reply, Reply::text("v"));
+    }
+
+    #[test]
     fn impossible_key_is_missing_and_cannot_be_written() {
         let (long, reserved) = ([b'k'; KEY_BYTES_MAX + 1], [&MARKER[..], b"\x01k"].concat());
         for key in [&b""[..], &long[..], &reserved[..]] {
