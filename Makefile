@@ -3,7 +3,7 @@
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
 .PHONY: lint-quick test-django shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
-.PHONY: examples test-examples test-failover test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
+.PHONY: examples test-examples test-failover test-failover-redis test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
 
 # One target directory for all checkouts. .ci/cargo makes them share what is compiled.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -23,6 +23,7 @@ MUTANTS =
 SECONDS = 300
 TARGETS =
 VERSION =
+REDIS_CLIENTS = redis-py ioredis node-redis go-redis Jedis
 
 help:
 	@echo "make run             Run three nodes and a demo upstream in one process"
@@ -48,6 +49,7 @@ help:
 	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
 	@echo "make test-examples   Run the Go, Java and Node examples through a leader kill, also behind proxies; as root, install their tools"
 	@echo "make test-failover   Run every client past a killed, frozen, black-holed and isolated node; as root, install them"
+	@echo "make test-failover-redis The same for five Redis libraries; REDIS_CLIENTS selects some"
 	@echo "make soak            Run the tests RUNS times (10), stopping at the first failure"
 	@echo "make torture         Run the fault tests for much longer"
 	@echo "make sim             Simulate the fixed seeds and scenarios, or one SEED or SCENARIO"
@@ -154,6 +156,12 @@ test-examples: examples
 
 test-failover: examples
 	@.ci/test-failover "$(TARGET)/release" $(ARGS)
+
+test-failover-redis: deps tools
+	@sh .ci/prepare examples
+	@tests/failover/redis_drivers/install.sh $(REDIS_CLIENTS)
+	@$(CARGO) build $(ALL) $(BINARIES)
+	@.ci/test-failover "$(TARGET)/release" --clients $(REDIS_CLIENTS) --routes sentinel cluster redis-haproxy $(ARGS)
 
 # For races that one run in several shows.
 soak:

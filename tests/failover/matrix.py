@@ -17,11 +17,12 @@ from pathlib import Path
 import grpc_clients
 import network
 import redis_clients
+import routes
 from cluster import FAULTS, Cluster, wait_until
 from driver import Client, Driver, Target
-from routes import ROUTES
 
 CLIENTS = [*grpc_clients.CLIENTS, *redis_clients.CLIENTS]
+ROUTES = {**routes.ROUTES, **redis_clients.ROUTES}
 PAUSE_MAX_SECONDS = 5
 #: Long enough to see a client stall again after it has resumed.
 FAULT_SECONDS = 12
