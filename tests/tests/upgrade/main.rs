@@ -5,7 +5,6 @@
 
 mod applications;
 mod counters;
-mod hashes;
 
 use std::path::Path;
 

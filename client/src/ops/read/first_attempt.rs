@@ -5,12 +5,11 @@ use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::v1::{self, exchange_call::Call, exchange_reply::Reply};
 use tokio::time::{Instant, Timeout};
-use tonic::Response;
+use tonic::{Response, Status};
 
 use crate::{
     Client, Error, Found,
     client::ClientInner,
-    error::malformed_status,
     transport::{
         call::InFlightRead,
         deadline::Deadline,
@@ -98,7 +97,7 @@ impl FirstAttempt {
             let (metadata, reply, extensions) = self.asked.await?.into_response().into_parts();
             match reply {
                 Reply::Get(reply) => Ok(Response::from_parts(metadata, *reply, extensions)),
-                _ => Err(malformed_status("the reply does not match the request")),
+                _ => Err(Status::internal("the reply does not match the request")),
             }
         };
         InFlightRead {

@@ -5,7 +5,6 @@ mod eviction;
 mod failover;
 mod loaders;
 mod postgres;
-mod redis;
 mod refusals;
 mod requests;
 mod security;
@@ -269,7 +268,6 @@ fn every_key_is_documented() {
         memory::MEMORY,
         READS,
         super::failover::FAILOVER,
-        super::redis::REDIS,
         SECURITY,
         SECRET,
         UPSTREAM,

@@ -34,7 +34,6 @@ fn read(key: &'static str) -> TxnOp {
     TxnOp::Get {
         key: key.into(),
         with_value: true,
-        guards_next: false,
     }
 }
 

@@ -21,7 +21,6 @@ mod lua;
 mod queue;
 mod runner;
 mod source;
-pub(super) mod sync;
 
 use std::sync::Arc;
 
@@ -35,7 +34,6 @@ use self::{
     job::{Invocation, JobStep, RunningJobs},
     queue::Queues,
     source::{Script, ScriptCache},
-    sync::ScriptSync,
 };
 use super::{
     numbers::integer,
@@ -59,13 +57,13 @@ const BATCHES_MAX: usize = 256;
 const HELP: [&str; 11] = [
     "SCRIPT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "EXISTS <sha1> [<sha1> ...]",
-    "    Report which of the scripts are cached on any node.",
+    "    Report which of the scripts this node has cached.",
     "FLUSH [ASYNC|SYNC]",
-    "    Empty the script cache of every node.",
+    "    Empty this node's script cache.",
     "KILL",
     "    Stop this client's slow scripts on this node, and discard their writes.",
     "LOAD <script>",
-    "    Cache a script on every node without running it.",
+    "    Cache a script on this node without running it.",
     "HELP",
     "    Print this help.",
 ];
@@ -73,7 +71,6 @@ const HELP: [&str; 11] = [
 /// The scripting state of a node.
 pub(super) struct Scripts {
     cache: ScriptCache,
-    sync: ScriptSync,
     queues: Queues,
     running: RunningJobs,
     interpreters: Arc<Semaphore>,
@@ -159,7 +156,9 @@ async fn prepare(
             "ERR Number of keys can't be greater than number of args",
         ))?;
     let script = if name.starts_with(b"EVALSHA") {
-        find(session, script).await.ok_or(CommandError::Message(
+        let is_anonymous = session.admission().principal().is_anonymous();
+        let cached = session.resp.scripts.cache.get(script, is_anonymous);
+        cached.ok_or(CommandError::Message(
             "NOSCRIPT No matching script. Please use EVAL.",
         ))?
     } else {
@@ -189,24 +188,18 @@ async fn manage(session: &mut Session, arguments: &[Bytes]) -> Result<Reply, Com
     let is_mode =
         |word: &[u8]| word.eq_ignore_ascii_case(b"SYNC") || word.eq_ignore_ascii_case(b"ASYNC");
     Ok(match (name.to_ascii_lowercase().as_str(), arguments) {
-        ("load", [text]) => {
-            Reply::text(Box::pin(load_everywhere(session, text)).await?.sha.clone())
-        }
+        ("load", [text]) => Reply::text(load(session, text).await?.sha.clone()),
         ("exists", [_, ..]) => {
             let is_anonymous = session.admission().principal().is_anonymous();
-            let found = Box::pin(sync::exist(
-                &resp,
-                arguments,
-                is_anonymous,
-                &session.deadline,
-            ))
-            .await;
-            let replies = found.into_iter().map(|found| Reply::Integer(found.into()));
+            let is_cached = |sha: &Bytes| resp.scripts.cache.get(sha, is_anonymous).is_some();
+            let replies = arguments
+                .iter()
+                .map(|sha| Reply::Integer(is_cached(sha).into()));
             Reply::Array(replies.collect())
         }
         ("flush", [] | [_]) if arguments.iter().all(|mode| is_mode(mode)) => {
             session.admission().require_credentials(Method::TXN)?;
-            Box::pin(sync::flush(&resp, &session.deadline)).await;
+            resp.scripts.cache.clear();
             Reply::OK
         }
         ("flush", _) => Reply::error("ERR SCRIPT FLUSH only support SYNC|ASYNC option"),
@@ -226,37 +219,6 @@ async fn manage(session: &mut Session, arguments: &[Bytes]) -> Result<Reply, Com
     })
 }
 
-/// Returns the script with this digest, from this node's cache or another member's.
-async fn find(session: &mut Session, sha: &Bytes) -> Option<Arc<Script>> {
-    let is_anonymous = session.admission().principal().is_anonymous();
-    if let Some(script) = session.resp.scripts.cache.get(sha, is_anonymous) {
-        return Some(script);
-    }
-    Box::pin(sync::fetch(
-        &session.resp,
-        sha,
-        is_anonymous,
-        &session.deadline,
-    ))
-    .await
-}
-
-/// Caches a script on every member that responds.
-async fn load_everywhere(session: &mut Session, text: &Bytes) -> Result<Arc<Script>, CommandError> {
-    let is_anonymous = session.admission().principal().is_anonymous();
-    let script = load(session, text).await?;
-    let (resp, sha) = (&*session.resp, script.sha.as_bytes());
-    sync::publish(resp, sha, is_anonymous, &session.deadline).await;
-    // A member has reported a flush that this node had missed, and that is dated after this load.
-    if resp.scripts.cache.peek(sha).is_none() {
-        resp.scripts
-            .cache
-            .insert(&script, resp.peers.now(), is_anonymous);
-        sync::publish(resp, sha, is_anonymous, &session.deadline).await;
-    }
-    Ok(script)
-}
-
 /// Returns the cached script with this text, or compiles and caches it.
 async fn load(session: &mut Session, text: &Bytes) -> Result<Arc<Script>, CommandError> {
     if text.len() > lua::SOURCE_BYTES_MAX {
@@ -268,19 +230,15 @@ async fn load(session: &mut Session, text: &Bytes) -> Result<Arc<Script>, Comman
     }
     let is_anonymous = session.admission().principal().is_anonymous();
     let (scripts, sha) = (&session.resp.scripts, lua::sha1_hex(text));
-    let script = if let Some((script, _)) = scripts.cache.peek(sha.as_bytes()) {
-        script
-    } else {
-        let text = text.clone();
-        let compile = scripts.interpret(move || Script::compile(sha, &text));
-        let compiled = session.deadline.limit(compile).await;
-        let script = compiled.map_err(|_| job::timed_out())??;
-        Arc::new(script.map_err(CommandError::Text)?)
-    };
-    scripts
-        .cache
-        .insert(&script, session.resp.peers.now(), is_anonymous);
-    Ok(script)
+    if let Some(script) = scripts.cache.get(sha.as_bytes(), is_anonymous) {
+        return Ok(script);
+    }
+    let text = text.clone();
+    let compile = scripts.interpret(move || Script::compile(sha, &text));
+    let compiled = session.deadline.limit(compile).await;
+    let script = compiled.map_err(|_| job::timed_out())??;
+    let script = script.map_err(CommandError::Text)?;
+    Ok(scripts.cache.insert(script, is_anonymous))
 }
 
 impl Scripts {
@@ -289,7 +247,6 @@ impl Scripts {
         let interpreters = interpreters.clamp(INTERPRETERS_MIN, INTERPRETERS_MAX);
         Self {
             cache: ScriptCache::default(),
-            sync: ScriptSync::new(),
             queues: Queues::default(),
             running: RunningJobs::default(),
             interpreters: Arc::new(Semaphore::new(interpreters)),

@@ -14,11 +14,7 @@ use crate::{
             self, BatchRead, FinishedGet, PendingBatchGet, PendingGet, Read, Reader,
             SMALL_VALUE_BYTES,
         },
-        resp::{
-            Resp,
-            plan::{PlanReply, string_reply, type_name},
-            reply::Reply,
-        },
+        resp::{Resp, plan::PlanReply, reply::Reply},
     },
     cache::{Cache, PendingRead, Txn, TxnOp},
     error::{Code, Error},
@@ -42,7 +38,7 @@ impl ReadReply {
     pub(in crate::api::resp) fn format(&self, resp: &Resp, answer: v1::Answer) -> Reply {
         resp.stats.lookup(answer.value.is_some());
         match self {
-            Self::Value => string_reply(answer),
+            Self::Value => Reply::bulk_or_null(answer.value),
             Self::Stored(reply) => reply.format_answer(answer),
         }
     }
@@ -69,7 +65,7 @@ impl Session {
     ) -> Result<v1::Answer, Error> {
         // One command may read thousands of keys without a wait.
         tokio::task::coop::consume_budget().await;
-        self.until_readable().await?;
+        self.until_loaded().await?;
         let (resp, admission) = (self.resp.clone(), self.admission());
         let get = {
             let mut reader = Reader::for_session(&resp.cache, &admission);
@@ -116,7 +112,7 @@ impl Session {
         let (response, _, operation) = get?.buffer(&self.resp.cache).await?;
         self.saw(&response.token);
         let reply = reply.format(&self.resp, response.answer.unwrap_or_default());
-        if reply.size() > SMALL_VALUE_BYTES {
+        if matches!(&reply, Reply::Bulk(value) if value.len() > SMALL_VALUE_BYTES) {
             self.buffered.push(operation);
         }
         Ok(reply)
@@ -155,7 +151,7 @@ impl Session {
         keys: &[Bytes],
         only_if_cached: bool,
     ) -> Result<Vec<v1::BatchGetResult>, Error> {
-        self.until_readable().await?;
+        self.until_loaded().await?;
         let request = v1::BatchGetRequest {
             token: self.read_token(Some(keys)),
             keys: keys.to_vec(),
@@ -188,7 +184,7 @@ impl Session {
             });
         }
         self.admission().authorize_ops(&ops)?;
-        self.until_readable().await?;
+        self.until_loaded().await?;
         let request = v1::BatchGetRequest {
             keys: ops.iter().flat_map(TxnOp::keys).cloned().collect(),
             ..Default::default()
@@ -228,12 +224,7 @@ impl Session {
         key: &Bytes,
         consistency: v1::Consistency,
     ) -> Result<v1::InspectResponse, Error> {
-        if consistency == v1::Consistency::Linearizable {
-            // The request has a ReadIndex round of its own.
-            self.until_loaded().await?;
-        } else {
-            self.until_readable().await?;
-        }
+        self.until_loaded().await?;
         let request = v1::InspectRequest {
             key: key.clone(),
             consistency: consistency.into(),
@@ -245,12 +236,12 @@ impl Session {
         operation.run(Box::pin(read)).await
     }
 
-    /// Returns one page of keys with their types, and the cursor for the next.
+    /// Returns one page of keys, and the cursor for the next.
     pub(in crate::api::resp) async fn scan(
         &mut self,
         request: v1::ScanRequest,
-    ) -> Result<(Vec<(Bytes, &'static str)>, Bytes), Error> {
-        self.until_readable().await?;
+    ) -> Result<(Vec<Bytes>, Bytes), Error> {
+        self.until_loaded().await?;
         let token = self.read_token(None);
         let request = v1::ScanRequest { token, ..request };
         let operation = self.begin(Method::of("/holdfast.v1.CacheService/Scan"), &request)?;
@@ -258,10 +249,7 @@ impl Session {
         let mut messages = operation.run_stream(page).await?;
         let (mut keys, mut next) = (Vec::new(), Bytes::new());
         while let Some(message) = messages.try_next().await? {
-            for entry in message.entries {
-                let answer = entry.answer.unwrap_or_default();
-                keys.push((entry.key, type_name(&answer.content_type)));
-            }
+            keys.extend(message.entries.into_iter().map(|entry| entry.key));
             next = message.next_cursor;
         }
         Ok((keys, next))

@@ -1,12 +1,9 @@
 //! The RESP API, tested with redis-cli, redis-benchmark, two Rust clients and the Python client.
 
-mod balancer;
 mod commands;
 pub(crate) mod connection;
 mod consistency;
 mod databases;
-mod discovery;
-mod hashes;
 mod parity;
 mod pipelines;
 mod policies;
@@ -106,7 +103,7 @@ async fn string_commands_work_with_redis_cli() -> anyhow::Result<()> {
         ("GET", "ERR wrong number of arguments for 'get' command"),
         (
             "LPUSH a 1",
-            "UNSUPPORTED unknown command 'LPUSH': Holdfast does not support lists",
+            "ERR unknown command 'LPUSH': Holdfast does not support lists",
         ),
         ("SELECT 16", "ERR DB index is out of range"),
         ("HELLO 4", "NOPROTO unsupported protocol version"),

@@ -1,1 +1,0 @@
-"""A Django project that caches with the Python client, and with django-cacheback."""
