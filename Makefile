@@ -2,8 +2,8 @@
 .POSIX:
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
-.PHONY: test-examples test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
-.PHONY: lint-quick shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
+.PHONY: lint-quick test-django shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
+.PHONY: examples test-examples test-failover test-failover-redis test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
 
 # One target directory for all checkouts. .ci/cargo makes them share what is compiled.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -23,6 +23,7 @@ MUTANTS =
 SECONDS = 300
 TARGETS =
 VERSION =
+REDIS_CLIENTS = redis-py ioredis node-redis go-redis Jedis
 
 help:
 	@echo "make run             Run three nodes and a demo upstream in one process"
@@ -43,9 +44,12 @@ help:
 	@echo "make test-upgrade    Upgrade from the latest release under load, roll back, and check its clients"
 	@echo "make test-shipping   Run the system tests against the shipping profile's binaries"
 	@echo "make test-package    Install the Debian package in a sandbox and follow the runbooks; needs root"
+	@echo "make test-django     Test the Python client and django-cacheback under Django, gunicorn, Celery and RQ"
 	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
 	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
-	@echo "make test-examples   Run the Go, Java and Node examples through leader kills; as root, install their tools"
+	@echo "make test-examples   Run the Go, Java and Node examples through a leader kill, also behind proxies; as root, install their tools"
+	@echo "make test-failover   Run every client past a killed, frozen, black-holed and isolated node; as root, install them"
+	@echo "make test-failover-redis The same for five Redis libraries; REDIS_CLIENTS selects some"
 	@echo "make soak            Run the tests RUNS times (10), stopping at the first failure"
 	@echo "make torture         Run the fault tests for much longer"
 	@echo "make sim             Simulate the fixed seeds and scenarios, or one SEED or SCENARIO"
@@ -124,6 +128,12 @@ test-upgrade: earlier tools
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@.ci/test-clients
 
+test-django: deps
+	@sh .ci/prepare servers
+	@sh .ci/prepare django
+	@$(CARGO) build $(ALL) $(BINARIES)
+	@HOLDFAST_BIN="$(TARGET)/release" PYTHONDONTWRITEBYTECODE=1 "$(TARGET)/django/bin/python" -m pytest -q tests/django_site $(ARGS)
+
 # A named cluster runs the images that it is given, so nothing is built for it.
 test-kubernetes:
 	@[ -n "$${HOLDFAST_KUBE_CONTEXT-}" ] || { sh .ci/prepare kubernetes-node && $(MAKE) earlier && \
@@ -136,10 +146,22 @@ test-frameworks: deps
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@HOLDFAST_BIN="$(TARGET)/release" "$(TARGET)/python-libraries/bin/python" -B -m pytest -q tests/libraries/frameworks $(ARGS)
 
-test-examples: deps
+examples: deps tools
 	@sh .ci/prepare examples
+	@.ci/build-examples
+	@$(CARGO) build $(ALL) $(BINARIES) --bin failover-driver
+
+test-examples: examples
+	@.ci/test-failover "$(TARGET)/release" --clients Go Java Node --faults killed --routes direct service haproxy nginx
+
+test-failover: examples
+	@.ci/test-failover "$(TARGET)/release" $(ARGS)
+
+test-failover-redis: deps tools
+	@sh .ci/prepare examples
+	@tests/failover/redis_drivers/install.sh $(REDIS_CLIENTS)
 	@$(CARGO) build $(ALL) $(BINARIES)
-	@.ci/test-examples "$(TARGET)/release"
+	@.ci/test-failover "$(TARGET)/release" --clients $(REDIS_CLIENTS) --routes sentinel cluster redis-haproxy $(ARGS)
 
 # For races that one run in several shows.
 soak:

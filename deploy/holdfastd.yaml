@@ -42,6 +42,8 @@ listen:
 # advertise:
 #   client: holdfast-0.holdfast:7400
 #   peer: holdfast-0.holdfast:7401
+#   ## What SENTINEL and CLUSTER tell Redis clients. If `listen.resp` is a wildcard, the default is the host of `client`.
+#   resp: holdfast-0.holdfast:6379
 
 cluster:
   ## The number of empty nodes that form the cluster, and its maximum number of voters: 1 to 64. Required with
@@ -409,6 +411,20 @@ failover:
   # after: 10s
   ## Memory for the values fetched meanwhile: 1MiB to a quarter of `memory.limit`. Default: 1/32 of the memory limit.
   # max_bytes: 64MiB
+
+## The Redis listener, `listen.resp`. Use the same settings on every node.
+redis:
+  ## standalone: a Redis server that also answers Sentinel's discovery commands. cluster: a Redis cluster with one shard,
+  ## for applications that use a cluster client.
+  mode: standalone
+  ## The names that SENTINEL MASTERS lists, in which redis-py looks for its own. The other commands accept any name.
+  master_names: [mymaster]
+  ## A node whose data may be older than this fails PING and closes its Redis connections: 1s to 1d, or `off`. Without a
+  ## quorum, that applies to every node.
+  max_staleness: off
+  ## local: a read sees the writes that this node acknowledged. linearizable: it sees those of every node, at the cost of
+  ## one round trip to the leader per pipeline, and fails without a quorum.
+  consistency: local
 
 ## TLS 1.2 or 1.3 for each listener. Files are PEM. They are reloaded when they change, and open connections continue.
 ## Default: plain text, which is allowed only on loopback.

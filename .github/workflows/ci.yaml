@@ -49,9 +49,10 @@ jobs:
           key: build-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/rocksdb', '.ci/earlier') }}
       - run: .ci/run
       - run: make test-frameworks
-      - run: make test-examples
+      - run: make test-examples test-failover
       - run: make test-upgrade
       - run: make test-package
+      - run: make test-django
       - run: make test-kubernetes
         env:
           # The container's own file system is an overlay, on which containerd cannot mount images.

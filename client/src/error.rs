@@ -1,12 +1,15 @@
 //! The client's error type, decoded from `google.rpc.Status` and its details. Every error tells
 //! whether a retry may succeed and whether a mutation may have been applied.
 
-use std::time::Duration;
+use std::{collections::HashMap, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use holdfast_proto::{Token, reason};
 use tonic::{Code, Status};
-use tonic_types::StatusExt as _;
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+/// The trailer in which a node names the reason of every error.
+const REASON_TRAILER: &str = "holdfast-reason";
 
 /// The error returned by a failed call.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -364,6 +367,9 @@ impl Error {
                 .cloned()
         };
         let why = info.map_or("", |info| info.reason.as_str());
+        if why.is_empty() && is_from_proxy(status) {
+            return Self::of_proxy(status, mutation);
+        }
 
         // Only the node can confirm that a mutation was not applied. A proxy's error says nothing
         // about the outcome.
@@ -437,6 +443,17 @@ impl Error {
             (_, Code::OutOfRange) => Self::too_large(None, message, mutation),
             _ => Self::Internal { context },
         }
+    }
+
+    /// Converts a response that a proxy has cut short or replaced with its own.
+    fn of_proxy(status: &Status, mutation: bool) -> Self {
+        // tonic reports the HTTP status only in its message.
+        let has = |text: &str| status.message().contains(text);
+        if has("status code 413") || has("status: 413") {
+            let message = "a proxy refused the request as too large (HTTP 413); raise its limit on request bodies";
+            return Self::too_large(None, message, mutation);
+        }
+        Self::lost(status, mutation)
     }
 
     /// Converts a transport failure that may have occurred with the request in flight.
@@ -585,6 +602,18 @@ fn token(text: &str) -> Option<Token> {
     Token::decode(&bytes).ok()?
 }
 
+/// Returns a status for a response that violates the API. Its reason tells it from a broken stream.
+pub(crate) fn malformed_status(message: &str) -> Status {
+    let details = ErrorDetails::with_error_info(reason::INTERNAL, reason::DOMAIN, HashMap::new());
+    Status::with_error_details(Code::Internal, message, details)
+}
+
+/// Returns true for the codes of a stream that ended abruptly, unless a node has added its reason.
+fn is_from_proxy(status: &Status) -> bool {
+    matches!(status.code(), Code::Internal | Code::Unknown)
+        && !status.metadata().contains_key(REASON_TRAILER)
+}
+
 fn never_connected(status: &Status) -> bool {
     causes(status).any(|cause| cause.is::<tonic::ConnectError>())
 }
@@ -606,10 +635,6 @@ pub(crate) fn last_cause(error: &dyn std::error::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashMap;
-
-    use tonic_types::ErrorDetails;
-
     use super::*;
 
     fn status(code: Code, why: &str, metadata: &[(&str, &str)]) -> Status {
@@ -787,5 +812,27 @@ mod tests {
         ] {
             assert_eq!(variant(code, why), expected, "{why}");
         }
+    }
+
+    #[test]
+    fn stream_broken_by_a_proxy_is_a_lost_connection() {
+        for broken in [
+            Status::unknown("protocol error: missing grpc-status trailer"),
+            Status::internal("Unexpected EOF decoding stream."),
+        ] {
+            let error = Error::from_status(&broken, true);
+            assert_eq!(
+                (error.reason(), error.applied()),
+                (CONNECTION, Applied::Unknown)
+            );
+            assert!(error.is_retryable());
+        }
+        let refused =
+            Status::unknown("grpc-status header missing, mapped from HTTP status code 413");
+        assert_eq!(
+            Error::from_status(&refused, true).reason(),
+            reason::TOO_LARGE
+        );
+        assert!(!Error::from_status(&malformed_status("empty"), false).is_retryable());
     }
 }

@@ -18,6 +18,7 @@ pub mod input;
 pub mod json;
 pub mod limits;
 pub mod reason;
+pub mod redis_hash;
 #[doc(hidden)]
 pub mod service;
 pub mod timeline;

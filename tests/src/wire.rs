@@ -42,10 +42,14 @@ pub struct WireError {
     pub metadata: HashMap<String, String>,
 }
 
+/// A node does not ask this agent to reconnect. tonic would fail the request that follows a GOAWAY.
+pub(crate) const USER_AGENT: &str = "holdfast-client/tests";
+
 impl Wire {
     /// Connects lazily. The default deadline is 5 s.
     pub fn to(address: SocketAddr) -> anyhow::Result<Self> {
-        let channel = Endpoint::new(format!("http://{address}"))?.connect_lazy();
+        let endpoint = Endpoint::new(format!("http://{address}"))?;
+        let channel = endpoint.user_agent(USER_AGENT)?.connect_lazy();
         let stub =
             CacheServiceClient::new(channel).max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX);
         Ok(Self {

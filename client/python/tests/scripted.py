@@ -43,7 +43,9 @@ class Node(grpc.GenericRpcHandler):
         self.requests: list[Any] = []
         #: The initial metadata of every successful response.
         self.headers: list[tuple[str, str]] = []
-        self._server = grpc.server(futures.ThreadPoolExecutor(4), handlers=[self])
+        # Like a real node, it tolerates the client's pings.
+        options = [("grpc.http2.max_ping_strikes", 0)]
+        self._server = grpc.server(futures.ThreadPoolExecutor(4), handlers=[self], options=options)
         self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
         self._server.start()
 

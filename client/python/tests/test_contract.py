@@ -12,14 +12,15 @@ import pytest
 from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto, FileDescriptorSet
 
 from holdfast import details_pb2
-from holdfast.v1 import cache_pb2, txn_pb2
+from holdfast.v1 import cache_pb2, cluster_pb2, txn_pb2
 
 PACKAGE = Path(__file__).parents[1]
 CONTRACT = PACKAGE.parents[1] / "proto"
 
 
 @pytest.mark.parametrize(
-    ("root", "module"), [(CONTRACT, cache_pb2), (CONTRACT, txn_pb2), (PACKAGE / "src", details_pb2)]
+    ("root", "module"),
+    [(CONTRACT, cache_pb2), (CONTRACT, cluster_pb2), (CONTRACT, txn_pb2), (PACKAGE / "src", details_pb2)],
 )
 def test_what_is_generated_is_what_the_contract_says(root: Path, module: ModuleType, tmp_path: Path) -> None:
     name, compiled = module.DESCRIPTOR.name, tmp_path / "compiled"

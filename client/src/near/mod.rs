@@ -3,12 +3,14 @@
 //!
 //! ```text
 //! get ─► cached, fresh and verified ───────────────────────────────► served locally
+//!    ├─► cached, during a known outage ────────────────────────────► served locally, unverified
 //!    └─► otherwise read the cluster ─► success ─► cached ──────────► served by the cluster
 //!                                   └─► unavailable ─► any entry ──► served locally, unverified
 //! ```
 
 mod entries;
 mod instant;
+mod outage;
 
 use std::{
     sync::{
@@ -27,6 +29,7 @@ use tokio::task::AbortHandle;
 use self::{
     entries::EntryStore,
     instant::{Instant, now},
+    outage::{Evidence, OutageState},
 };
 use crate::{Answer, Client, Consistency, Error, Found, Lookup};
 
@@ -37,6 +40,8 @@ const PROBE_EVERY_MIN: Duration = Duration::from_millis(100);
 const PROBE_EVERY_MAX: Duration = Duration::from_secs(10);
 /// The delay before a failed watch is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
+/// The least timeout of the probe that follows a failed one, and decides whether there is an outage.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// A prefix that no key has, so that scanning it cheaply reports the replica's lag.
 const NO_KEY: &[u8] = b"\xff\xff\xff\xff";
 
@@ -102,6 +107,7 @@ struct NearCacheInner {
     store: Mutex<EntryStore>,
     /// Whether the watch is connected.
     is_watching: Arc<AtomicBool>,
+    outage: OutageState,
     prefix: Bytes,
     staleness_max: Duration,
     tasks: Mutex<Vec<AbortHandle>>,
@@ -155,6 +161,7 @@ impl NearCacheBuilder {
         let shared = Arc::new(NearCacheInner {
             store: Mutex::new(EntryStore::new(self.bytes_max)),
             is_watching: Arc::default(),
+            outage: OutageState::default(),
             prefix: self.prefix,
             staleness_max: self.staleness_max,
             tasks: Mutex::default(),
@@ -176,41 +183,36 @@ impl NearCacheBuilder {
 impl NearCache {
     /// Reads one key. A cached entry is used if it is fresh, verified and not behind the session;
     /// otherwise the key is read from the cluster. If the cluster is unavailable, any cached entry
-    /// is returned.
+    /// is returned, and without waiting once the cache has noticed the outage.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<NearAnswer, Error> {
         let key = Bytes::copy_from_slice(key.as_ref());
         if !database::is_under(&key, &self.shared.prefix) {
             return self.ask(&key).await;
         }
         let known = self.shared.store.lock().look_up(&key, now());
-        if let Some(known) = &known {
-            let is_proven = known
-                .within
-                .is_some_and(|within| within <= self.shared.staleness_max);
-            let is_seen = !self.client.has_seen_beyond(known.shard, known.seen);
-            if is_proven && is_seen && known.is_fresh && self.is_watching() {
-                if known.is_due {
-                    let (near, key) = (self.clone(), key.clone());
-                    tokio::spawn(async move { near.ask(&key).await });
-                }
-                return Ok(NearAnswer {
-                    answer: known.answer.clone(),
-                    verified_within: known.within,
-                    is_near: true,
-                });
+        let Some(known) = known else {
+            return self.ask(&key).await;
+        };
+        let is_proven = known
+            .within
+            .is_some_and(|within| within <= self.shared.staleness_max);
+        let is_seen = !self.client.has_seen_beyond(known.shard, known.seen);
+        let verified_within = if is_proven && is_seen && known.is_fresh && self.is_watching() {
+            if known.is_due {
+                let near = self.clone();
+                tokio::spawn(async move { near.ask(&key).await });
             }
-        }
-        match self.ask(&key).await {
-            Err(error) if error.is_retryable() => {
-                let answer = known.map(|known| known.answer).ok_or(error)?;
-                Ok(NearAnswer {
-                    answer,
-                    verified_within: None,
-                    is_near: true,
-                })
-            }
-            asked => asked,
-        }
+            known.within
+        } else if let Some(found) = self.ask_unless_unavailable(&key).await? {
+            return Ok(found);
+        } else {
+            None
+        };
+        Ok(NearAnswer {
+            answer: known.answer,
+            verified_within,
+            is_near: true,
+        })
     }
 
     /// Returns a handle to the same cache for another session. Its reads are never older than what
@@ -251,6 +253,42 @@ impl NearCache {
         self.shared.store.lock().bytes()
     }
 
+    /// Reads a cached key again. Returns `None` if the cached entry has to do.
+    async fn ask_unless_unavailable(&self, key: &Bytes) -> Result<Option<NearAnswer>, Error> {
+        let outage = &self.shared.outage;
+        let writes = self.client.shared.routes.acknowledged_writes();
+        let asked = tokio::select! {
+            biased;
+            () = outage.noticed(writes) => {
+                self.recheck(key);
+                return Ok(None);
+            }
+            asked = self.ask(key) => asked,
+        };
+        match asked {
+            Ok(found) => Ok(Some(found)),
+            Err(error) if error.is_retryable() => {
+                // Other errors, such as a slow or failed upstream, may concern only this key.
+                if matches!(error, Error::Unavailable { .. } | Error::Connect { .. }) {
+                    outage.begin(Evidence::FailedRead, writes);
+                }
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads one key at a time in the background, to find out whether an outage is over.
+    fn recheck(&self, key: &Bytes) {
+        if let Some(permit) = self.shared.outage.recheck_permit() {
+            let (near, key) = (self.clone(), key.clone());
+            tokio::spawn(async move {
+                let _permit = permit;
+                near.ask(&key).await
+            });
+        }
+    }
+
     /// Reads the key from the cluster and caches the result.
     async fn ask(&self, key: &Bytes) -> Result<NearAnswer, Error> {
         let asked_at = now();
@@ -265,9 +303,16 @@ impl NearCache {
         let found = if seen.is_empty() {
             get.await?
         } else {
-            let found = get.token(seen.clone()).await;
+            let get = get.token(seen.clone());
+            // A fill needs the key's shard and its revision, which a batched response does not name.
+            let found = if fill.is_some() && seen.seen().nth(1).is_some() {
+                Box::pin(get.send_unbatched()).await
+            } else {
+                get.await
+            };
             self.client.reset_session_if_rejected(Some(seen), found)?
         };
+        self.shared.outage.end();
         if let Some(fill) = fill {
             fill.finish(&found, asked_at);
         }
@@ -367,30 +412,52 @@ async fn follow(shared: Weak<NearCacheInner>, client: Client) {
     }
 }
 
-/// Periodically probes a replica's lag and position, to prove how current the watch is.
+/// Periodically probes a replica's lag and position, to prove how current the watch is and to notice
+/// outages.
 async fn probe_loop(shared: Weak<NearCacheInner>, client: Client) {
+    let mut has_failed = false;
     while let Some(near) = shared.upgrade() {
         let (every, prefix) = (near.probe_every(), near.prefix.clone());
         // While the watch runs, some node has a leader, so a bounded read avoids an isolated node.
-        let consistency = if near.is_watching.load(Ordering::Acquire) {
+        // After a failure, a local read shows whether any node responds.
+        let is_bounded = !has_failed && near.is_watching.load(Ordering::Acquire);
+        let timeout = if has_failed {
+            CONFIRM_TIMEOUT
+        } else {
+            RESTART_DELAY
+        };
+        let consistency = if is_bounded {
             Consistency::Bounded(near.staleness_max.max(RESTART_DELAY))
         } else {
             Consistency::Local
         };
         drop(near);
-        let asked_at = now();
+        let (asked_at, writes) = (now(), client.shared.routes.acknowledged_writes());
         let page = client
             .scan()
             .prefix([&prefix, NO_KEY].concat())
             .limit(1)
             .keys_only()
             .consistency(consistency)
-            .timeout(every.max(RESTART_DELAY))
+            .timeout(every.max(timeout))
             .await;
-        if let (Ok(page), Some(near)) = (page, shared.upgrade()) {
-            let current_at = page.replica.lag.and_then(|lag| asked_at.checked_sub(lag));
-            if let Some(current_at) = current_at {
-                near.store.lock().probed(current_at, page.token);
+        let failed_before = has_failed;
+        has_failed = matches!(
+            page,
+            Err(Error::Unavailable { .. } | Error::Connect { .. } | Error::Deadline { .. })
+        );
+        if has_failed && !failed_before {
+            continue;
+        }
+        if let Some(near) = shared.upgrade() {
+            if let Ok(page) = page {
+                near.outage.probe_succeeded(is_bounded);
+                let current_at = page.replica.lag.and_then(|lag| asked_at.checked_sub(lag));
+                if let Some(current_at) = current_at {
+                    near.store.lock().probed(current_at, page.token);
+                }
+            } else if has_failed {
+                near.outage.begin(Evidence::FailedProbes, writes);
             }
         }
         tokio::time::sleep(every.saturating_sub(now().since(asked_at))).await;

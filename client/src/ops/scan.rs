@@ -14,6 +14,7 @@ use tonic::{Response, Status, Streaming};
 
 use crate::{
     Client, Consistency, Error, Page, Scanned,
+    error::malformed_status,
     ops::read::{ReadOptions, encoded},
     transport::{retry::CallKind, stub::timed},
     types::answer,
@@ -226,7 +227,7 @@ async fn whole_page(
         page.replica = message.replica;
         page.token = message.token;
         if page.entries.len() > SCAN_LIMIT_MAX as usize {
-            return Err(Status::internal(
+            return Err(malformed_status(
                 "a scan page has more entries than the API allows",
             ));
         }

@@ -200,3 +200,69 @@ async fn reads_return_to_a_first_endpoint_that_was_slow_to_connect() {
     let finished = timeout(PATIENCE, reads).await;
     finished.expect("reads stayed with the second endpoint");
 }
+
+/// One address that forwards each connection to the next of `targets`, and the rest to the last.
+/// Also returns the number of connections so far.
+async fn balancer(targets: Vec<String>) -> (String, watch::Receiver<usize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (count, connections) = watch::channel(0_usize);
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = listener.accept().await {
+            let turn = (*count.borrow()).min(targets.len() - 1);
+            count.send_modify(|count| *count += 1);
+            let mut far = TcpStream::connect(&targets[turn]).await.unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut near, &mut far).await });
+        }
+    });
+    (address, connections)
+}
+
+#[tokio::test]
+async fn client_behind_one_address_leaves_an_isolated_node() {
+    let steps = std::iter::repeat_with(|| leaderless(Duration::from_secs(3))).take(1000);
+    let (isolated, healthy) = (Node::start(steps).await, Node::start([]).await);
+    let (address, _) = balancer(vec![isolated.address.clone(), healthy.address.clone()]).await;
+    let builder = patient(vec![address]).follow(Follow::Nobody);
+    let client = builder.timeout(PATIENCE).build().unwrap();
+    client.set("k", "v").await.unwrap();
+    assert!(isolated.calls() > 0);
+    assert_eq!(healthy.calls(), 1);
+}
+
+#[tokio::test]
+async fn client_behind_one_address_skips_connections_to_a_frozen_node() {
+    let (frozen, healthy) = (Node::start([]).await, Node::start([]).await);
+    let is_cut = watch::Sender::new(false);
+    let mut targets = vec![link(&frozen, &is_cut).await; 3];
+    targets.push(healthy.address.clone());
+    let (address, _) = balancer(targets).await;
+    let builder = patient(vec![address]).follow(Follow::Nobody);
+    // With one retry, the client cannot try the connections one after the other.
+    let client = builder.retries(1).build().unwrap();
+    client.get("k").await.unwrap();
+    is_cut.send_replace(true);
+    client.get("k").await.unwrap();
+    assert_eq!((frozen.calls(), healthy.calls()), (1, 1));
+}
+
+#[tokio::test]
+async fn lost_quorum_causes_few_reconnects() {
+    const CALLS: usize = 50;
+    let steps = std::iter::repeat_with(|| leaderless(NEVER * 2)).take(CALLS * 4);
+    let node = Node::start(steps).await;
+    let (address, connections) = balancer(vec![node.address.clone()]).await;
+    let client = patient(vec![address])
+        .follow(Follow::Nobody)
+        .build()
+        .unwrap();
+    for _ in 0..CALLS {
+        let error = client.set("k", "v").await.unwrap_err();
+        assert_eq!(
+            (error.reason(), error.applied()),
+            (reason::NO_LEADER, Applied::No)
+        );
+    }
+    let opened = *connections.borrow();
+    assert!((2..CALLS).contains(&opened), "{opened} connections");
+}

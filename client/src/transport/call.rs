@@ -1,7 +1,13 @@
 //! Runs one call: picks a node, connects, sends, and retries within the call's deadline. A mutation
 //! is never reported as not applied if any attempt may have been applied.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
 use holdfast_proto::{ShardLeaders, v1};
@@ -16,7 +22,7 @@ use crate::{
         deadline::{Deadline, now},
         hedge::Hedging,
         leaders::Target,
-        node::{Connected, Node},
+        node::{Connected, Node, REPLACEMENTS_MAX},
         race::race,
         retry::{self, Backoff, CallKind, RetryBudget, RetryDecision},
         route::Routes,
@@ -25,6 +31,9 @@ use crate::{
 
 /// How long a call that already has a node's error waits for nodes that are probably unreachable.
 const PROMPT_RESPONSE: Duration = Duration::from_millis(300);
+/// The least time that a retry during an outage needs. With less, its timeout could turn the node's
+/// "not applied" into "unknown".
+const RETRY_TIME_MIN: Duration = Duration::from_millis(200);
 
 pub(crate) struct Call<'a> {
     routes: &'a Routes,
@@ -42,6 +51,10 @@ pub(crate) struct Call<'a> {
     pause_asked: Option<Duration>,
     /// The shortest time without a leader that a node reported in this round.
     leaderless: Option<Duration>,
+    /// Whether a balancer's connection was replaced in this round.
+    has_reconnected: AtomicBool,
+    /// The remaining rounds that start without a pause, because they may reach another node.
+    reconnects_left: u32,
     overloaded: u32,
     /// The remaining rounds in which no node is reachable.
     unreachable_left: u32,
@@ -113,6 +126,8 @@ impl<'a> Call<'a> {
             asked: false,
             pause_asked: None,
             leaderless: None,
+            has_reconnected: AtomicBool::new(false),
+            reconnects_left: retry_policy.retries.min(REPLACEMENTS_MAX),
             overloaded: 0,
             unreachable_left: retry_policy.unreachable_retries,
             unknown: false,
@@ -347,7 +362,10 @@ impl<'a> Call<'a> {
             self.deadline.left()
         };
         let connect_timeout = self.routes.connect_timeout();
-        let connected = if node.is_usable() || !self.routes.has_choice(self.target()) {
+        // A balancer may hand the new connection to the node that has just failed.
+        let has_choice = self.routes.has_choice(self.target())
+            || (node.was_connected() && self.routes.may_be_balancer(node));
+        let connected = if node.is_usable() || !has_choice {
             node.connected(limit.min(connect_timeout)).await
         } else {
             tokio::time::timeout(limit, node.verify(connect_timeout))
@@ -388,6 +406,10 @@ impl<'a> Call<'a> {
                 if matches!(error, Error::Connect { .. }) {
                     node.back_off();
                 }
+                if retry::is_local_to_node(&error) && self.routes.may_be_balancer(node) {
+                    // Boxed to keep the futures of all calls small.
+                    Box::pin(self.reconnect(node, generation)).await;
+                }
                 Err(error)
             }
             Err(_) if limit < left => {
@@ -399,6 +421,18 @@ impl<'a> Call<'a> {
                 self.deadline.total(),
                 mutation.then_some(Applied::Unknown),
             )),
+        }
+    }
+
+    /// Replaces a balancer's connection, and waits briefly for the new one unless another node is left.
+    async fn reconnect(&self, node: &Arc<Node>, generation: u64) {
+        let replaced = node.replace(generation, self.routes.connect_timeout());
+        if self.routes.has_other(self.target(), &self.tried) {
+            return;
+        }
+        let limit = PROMPT_RESPONSE.min(self.deadline.left() / 2);
+        if tokio::time::timeout(limit, replaced).await == Ok(true) {
+            self.has_reconnected.store(true, Ordering::Relaxed);
         }
     }
 
@@ -487,6 +521,19 @@ impl<'a> Call<'a> {
             return Err(self.final_error());
         }
         let leaderless = self.leaderless.take();
+        let has_reconnected = std::mem::take(self.has_reconnected.get_mut());
+        let reserve = leaderless.map_or(Duration::ZERO, |_| RETRY_TIME_MIN);
+        // The outage that a node reported says nothing about the node behind a new connection.
+        if has_reconnected
+            && leaderless.is_some()
+            && self.reconnects_left > 0
+            && reserve < self.deadline.left()
+        {
+            self.reconnects_left -= 1;
+            self.pause_asked = None;
+            self.begin_round();
+            return Ok(());
+        }
         // An outage that has already outlasted the whole timeout is unlikely to end within it.
         if leaderless.is_some_and(|outage| outage > self.deadline.total()) {
             return Err(self.final_error());
@@ -509,13 +556,19 @@ impl<'a> Call<'a> {
             Some(asked) => self.backoff.pause_asked(asked),
             None => self.backoff.pause(),
         };
-        let Some(pause) = pause.filter(|pause| *pause < self.deadline.left()) else {
+        let Some(pause) =
+            pause.filter(|pause| pause.saturating_add(reserve) < self.deadline.left())
+        else {
             return Err(self.final_error());
         };
         tokio::time::sleep(pause).await;
+        self.begin_round();
+        Ok(())
+    }
+
+    fn begin_round(&mut self) {
         self.tried.clear();
         self.asked = false;
-        Ok(())
     }
 
     /// Returns the error to report, with an unknown outcome if any attempt may have been applied.

@@ -7,10 +7,13 @@ use holdfast_proto::v1::{
 };
 use tonic::{Response, Status};
 
-use crate::transport::{
-    exchange::{Dispatch, Exchange},
-    security::Credentials,
-    stub::{self, Channel, timed},
+use crate::{
+    error::malformed_status,
+    transport::{
+        exchange::{Dispatch, Exchange},
+        security::Credentials,
+        stub::{self, Channel, timed},
+    },
 };
 
 /// A larger Set is sent as a unary RPC, so that it does not delay the other calls in a batch.
@@ -91,7 +94,7 @@ macro_rules! shared {
                         let response = asked.await?.into_response();
                         let (metadata, reply, extensions) = response.into_parts();
                         let Reply::$kind(reply) = reply else {
-                            return Err(Status::internal("the reply does not match the request"));
+                            return Err(malformed_status("the reply does not match the request"));
                         };
                         Ok(Response::from_parts(metadata, $($star)? reply, extensions))
                     }

@@ -31,6 +31,7 @@ use tonic::{Code, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::{
+    error::malformed_status,
     transport::{
         deadline::now,
         stub::{Channel, cache},
@@ -331,7 +332,7 @@ impl ExchangeStream {
             let Some(waiting) = waiting else { continue };
             answered += 1;
             let outcome = match reply {
-                None => Err(Status::internal("the node sent an empty reply")),
+                None => Err(malformed_status("the node sent an empty reply")),
                 Some(Reply::Error(error)) => Err(status_of(error)),
                 Some(Reply::Answer(answer)) => Ok(CallReply::Answer(answer, position.clone())),
                 Some(reply) => Ok(CallReply::Other {

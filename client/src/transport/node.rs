@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use holdfast_proto::limits::FRAME_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -35,6 +36,12 @@ const PROBE_EVERY: Duration = Duration::from_secs(1);
 const LOST_HEDGES_MAX: u32 = 3;
 /// How long a lagging replica is avoided.
 const LAG_HOLDS: Duration = Duration::from_secs(1);
+/// The most connections that race when an endpoint is dialed again, and the delay between them.
+const DIALS_MAX: u32 = 4;
+const DIAL_STAGGER: Duration = Duration::from_millis(250);
+/// A working connection is replaced at most this many times in `REPLACE_PERIOD`.
+pub(crate) const REPLACEMENTS_MAX: u32 = 3;
+const REPLACE_PERIOD: Duration = Duration::from_secs(2);
 
 pub(crate) struct Node {
     address: String,
@@ -68,6 +75,21 @@ struct ConnectionState {
     dial_error: Option<String>,
     /// The replica's last reported lag, and the time of the report.
     lag: Option<(Duration, Instant)>,
+    /// The start of the current `REPLACE_PERIOD`, and the replacements in it.
+    replacements: Option<(Instant, u32)>,
+}
+
+impl ConnectionState {
+    /// Counts a replacement of the connection. Returns false if there have been too many.
+    fn may_replace(&mut self) -> bool {
+        let at = now();
+        let current = self
+            .replacements
+            .filter(|(began, _)| at < *began + REPLACE_PERIOD);
+        let (began, count) = current.unwrap_or((at, 0));
+        self.replacements = Some((began, count.saturating_add(1)));
+        count < REPLACEMENTS_MAX
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -201,6 +223,31 @@ impl Node {
         }
     }
 
+    /// Replaces connection `generation`, so that a load balancer can choose another node. Other calls
+    /// keep using it until the new one responds. Resolves to whether there is a newer connection. The
+    /// attempt starts at once, and runs to its end even if the future is dropped.
+    pub(crate) fn replace(
+        self: &Arc<Self>,
+        generation: u64,
+        connect_timeout: Duration,
+    ) -> impl Future<Output = bool> + use<> {
+        let node = self.clone();
+        let task = tokio::spawn(async move {
+            let _one_at_a_time = node.dialing.lock().await;
+            if node.link.lock().generation != generation {
+                return true;
+            }
+            let may_replace = node.link.lock().may_replace();
+            may_replace && node.open(connect_timeout, true).await.is_ok()
+        });
+        async move { task.await.unwrap_or(false) }
+    }
+
+    /// Returns true if the node has ever been connected to.
+    pub(crate) fn was_connected(&self) -> bool {
+        self.link.lock().generation > 0
+    }
+
     /// Connects, unless a concurrent attempt succeeds or fails first.
     async fn dial(&self, limit: Duration, probes: bool) -> Result<Connected, String> {
         let failures = self.failures();
@@ -222,6 +269,40 @@ impl Node {
     }
 
     async fn open(&self, limit: Duration, probes: bool) -> Result<Connected, String> {
+        let (channel, took) = if probes && !self.learned && self.was_connected() {
+            self.first_responsive(limit).await?
+        } else {
+            self.connect_once(limit, probes).await?
+        };
+        self.took(took);
+        Ok(self.joined(channel))
+    }
+
+    /// Opens further connections while none responds. The endpoint may be a load balancer that still
+    /// sends some of them to a frozen node.
+    async fn first_responsive(&self, limit: Duration) -> Result<(Channel, Duration), String> {
+        let mut attempts = FuturesUnordered::new();
+        let mut started = 0;
+        loop {
+            if started < DIALS_MAX {
+                started += 1;
+                attempts.push(self.connect_once(limit, true));
+            }
+            let next = tokio::time::timeout(DIAL_STAGGER, attempts.next()).await;
+            if let Ok(Some(outcome)) = next
+                && (outcome.is_ok() || attempts.is_empty())
+            {
+                return outcome;
+            }
+        }
+    }
+
+    /// Returns a new channel, and the time that connecting took.
+    async fn connect_once(
+        &self,
+        limit: Duration,
+        probes: bool,
+    ) -> Result<(Channel, Duration), String> {
         // Each attempt resolves the host name again.
         let began = now();
         let channel = tokio::time::timeout(limit, self.endpoint.connect())
@@ -235,8 +316,7 @@ impl Node {
             self.link.lock().awaits_probe = false;
             probed?;
         }
-        self.took(took);
-        Ok(self.joined(channel))
+        Ok((channel, took))
     }
 
     /// Probes a suspect connection, and drops it if the node does not respond.

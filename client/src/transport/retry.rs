@@ -180,6 +180,14 @@ impl RetryBudget {
     }
 }
 
+/// Returns true if the node has responded, but another node may do better.
+pub(crate) fn is_local_to_node(error: &Error) -> bool {
+    matches!(
+        error.reason(),
+        reason::NO_LEADER | reason::NO_QUORUM | reason::BEHIND | reason::NOT_READY
+    )
+}
+
 /// Returns true if the error shows that the node should not be treated as the leader.
 pub(crate) fn rules_out_leader(error: &Error) -> bool {
     match error {

@@ -79,6 +79,7 @@ struct RoutingState {
     is_chosen: bool,
     leaders: Leaders,
     learned: VecDeque<Arc<Node>>,
+    acknowledged_writes: u64,
 }
 
 impl Routes {
@@ -115,6 +116,7 @@ impl Routes {
             is_chosen: false,
             leaders: Leaders::default(),
             learned: VecDeque::new(),
+            acknowledged_writes: 0,
         };
         Ok(Self {
             endpoints: nodes,
@@ -214,6 +216,14 @@ impl Routes {
         self.candidates(target).len() > 1
     }
 
+    /// Returns true if the node may be a load balancer: it is the only endpoint, and not known as a
+    /// member's address.
+    pub(crate) fn may_be_balancer(&self, node: &Arc<Node>) -> bool {
+        let state = self.state.lock();
+        let distance = state.position(node).map(|at| state.known[at].0);
+        self.endpoints.len() == 1 && distance == Some(Distance::Unknown)
+    }
+
     /// Requires a probe of every open connection, except to `responsive`. Nodes often fail together,
     /// and an idle connection does not notice.
     pub(crate) fn suspect_all_but(&self, responsive: &[Arc<Node>]) {
@@ -269,6 +279,7 @@ impl Routes {
     /// does not affect where reads go.
     pub(crate) fn answered(&self, kind: CallKind, node: &Arc<Node>) {
         let mut state = self.state.lock();
+        state.acknowledged_writes += u64::from(kind.is_mutation());
         let is_leader = |leader: &Arc<Node>| Arc::ptr_eq(leader, node);
         if kind.is_mutation() && state.leaders.all().any(is_leader) {
             return;
@@ -280,6 +291,11 @@ impl Routes {
         {
             state.preferred = node.clone();
         }
+    }
+
+    /// Returns the number of mutations that nodes have acknowledged, in all sessions.
+    pub(crate) fn acknowledged_writes(&self) -> u64 {
+        self.state.lock().acknowledged_writes
     }
 
     /// Records a timeout, so that other nodes are tried first.

@@ -133,7 +133,8 @@ jobs:
 service:
   type: ClusterIP
   annotations: {}
-  # Also serve the Redis protocol, on port 6379.
+  # Also serve the Redis protocol, on port 6379. Sentinel and cluster clients are sent to the pods' own names, so with
+  # `externalAccess` each pod's Service has this port too.
   redis: false
   # Fixed node ports for the client port and for Redis, with the type NodePort or LoadBalancer. They apply to the voters'
   # Service, or to the first region's if there are no voters. Default: Kubernetes assigns them.

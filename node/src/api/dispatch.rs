@@ -7,7 +7,7 @@ use bytes::Bytes;
 use holdfast_proto::{
     Token,
     limits::{DEADLINE_DEFAULT, ENTRY_COMMANDS_MAX},
-    reason,
+    reason, redis_hash,
     v1::{self, batch_get_result},
 };
 use prost::Message as _;
@@ -454,10 +454,14 @@ pub(super) fn value_len(answer: &v1::Answer) -> usize {
     answer.value.as_ref().map_or(0, Bytes::len)
 }
 
-/// Returns the value in a key's result, if it has one.
+/// Returns the value in a key's result as Redis's MGET does, which takes a hash for missing.
 pub(super) fn batch_value(result: &v1::BatchGetResult) -> Option<&Bytes> {
     match &result.result {
-        Some(batch_get_result::Result::Answer(answer)) => answer.value.as_ref(),
+        Some(batch_get_result::Result::Answer(answer))
+            if answer.content_type != redis_hash::CONTENT_TYPE =>
+        {
+            answer.value.as_ref()
+        }
         _ => None,
     }
 }

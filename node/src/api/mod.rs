@@ -20,6 +20,7 @@ pub mod ready;
 mod dispatch;
 mod json;
 mod layer;
+mod reconnect;
 pub(crate) mod resp;
 pub(crate) mod usage;
 
@@ -30,6 +31,7 @@ use ::http::{Request, header::CONTENT_TYPE};
 pub(crate) use self::layer::{
     EarlyResponse, FrontEnd, OperationLayer, OperationService, ProtocolAdapter, authorization_of,
 };
+pub(crate) use self::reconnect::Reconnect;
 use tower::Service;
 
 /// The prefix of every gRPC content type.

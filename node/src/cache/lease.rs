@@ -15,7 +15,7 @@ use holdfast_proto::{
     Key, content_hash,
     limits::{CLIENT_ID_BYTES, FETCH_TIMEOUT_MAX, LEASE_TIMEOUT_DEFAULT},
     peer::{self, AbandonLease, AcquireLease, FetchFailed, Leased, command::Op, outcome},
-    reason,
+    reason, redis_hash,
     timeline::{Millis, Phase},
     v1::{self, FailureClass, LeaseState},
 };
@@ -349,6 +349,7 @@ impl Cache {
         call: &Call,
     ) -> Result<Acknowledged<v1::CompleteLeaseResponse>, Error> {
         let rules = self.rules.load_full();
+        let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
         let build_command = || {
             let v1::CompleteLeaseRequest {
                 key,
@@ -387,6 +388,10 @@ impl Cache {
             Ok((replica, op, request_id))
         };
         let (replica, op, request_id) = build_command().map_err(Error::not_applied)?;
+        if is_hash {
+            let supported = self.require_hashes(replica, &call.deadline).await;
+            supported.map_err(Error::not_applied)?;
+        }
         let peers = self.peers().map_err(Error::not_applied)?;
         let revisions = self.shard_revisions();
         let outcome = self.propose(&peers, replica, op, request_id, &call.deadline);

@@ -187,12 +187,15 @@ impl Cache {
     /// Adds `leaderless_ms` to an error that is due to a long-lost leader, so that the client can
     /// stop retrying.
     fn with_outage(&self, replica: &Replica, error: Error) -> Error {
-        let reasons = [reason::NO_LEADER, reason::NO_QUORUM, reason::BEHIND];
-        match replica.leader_lost_for() {
-            Some(leaderless) if reasons.contains(&error.reason()) => {
-                error.with(reason::LEADERLESS_MS, leaderless.as_millis())
-            }
-            _ => error,
+        let leaderless = match error.reason() {
+            reason::NO_LEADER | reason::NO_QUORUM => replica.cut_off_for(),
+            // Failover mode may yet serve this read.
+            reason::BEHIND => replica.leader_lost_for(),
+            _ => None,
+        };
+        match leaderless {
+            Some(leaderless) => error.with(reason::LEADERLESS_MS, leaderless.as_millis()),
+            None => error,
         }
     }
 

@@ -21,6 +21,7 @@ mod limits;
 mod memory;
 mod policies;
 mod quantity;
+mod redis;
 mod reference;
 mod secrets;
 mod sections;
@@ -235,6 +236,17 @@ impl Config {
         self.policies.node.failover.after = after;
     }
 
+    /// Returns the host and port at which clients reach the Redis listener that is bound to `bound`.
+    pub(crate) fn advertised_resp(&self, bound: SocketAddr) -> (String, u16) {
+        match &self.policies.node.redis_identity.advertise {
+            Some(advertised) => advertised.clone(),
+            None if bound.ip().is_unspecified() => {
+                (self.advertise.client.host.clone(), bound.port())
+            }
+            None => (bound.ip().to_string(), bound.port()),
+        }
+    }
+
     /// Returns whether an upstream has `limits_per: node`.
     pub fn limits_per_node(&self, upstream: &str) -> bool {
         self.policies.node.per_node_upstreams.contains(upstream)
@@ -271,10 +283,17 @@ impl Config {
             max_bytes: new.storage.max_bytes,
             ..self.storage
         };
+        let (redis, new_redis) = (
+            &self.policies.node.redis_identity,
+            &new.policies.node.redis_identity,
+        );
         let changed = [
             ("`node`", self.node != new.node),
             ("`listen`", self.listen != new.listen),
-            ("`advertise`", self.advertise != new.advertise),
+            (
+                "`advertise`",
+                self.advertise != new.advertise || redis.advertise != new_redis.advertise,
+            ),
             (
                 "`cluster`",
                 self.cluster != new.cluster || self.slot_rule() != new.slot_rule(),
@@ -285,6 +304,11 @@ impl Config {
                 self.memory != new.memory || self.memory_limit() != new.memory_limit(),
             ),
             ("`reads`", self.reads != new.reads),
+            (
+                "`redis`",
+                self.policies.node.redis != new.policies.node.redis
+                    || redis.master_names != new_redis.master_names,
+            ),
             ("`security`", self.security != new.security),
         ];
         let changed = changed.into_iter().filter(|(_, changed)| *changed);

@@ -19,11 +19,14 @@ use super::{
     failover,
     fields::{Fields, Located, SectionKeys, WAIT_MAX, check_name},
     layers::Environment,
-    limits, memory, policies, secrets, service, shown, tls,
+    limits, memory, policies, redis, secrets, service, shown, tls,
     tree::{Tree, Value},
     upstreams,
 };
-use crate::request::{Logged, Logging, auth::Access};
+use crate::{
+    policy::redis::RedisIdentity,
+    request::{Logged, Logging, auth::Access},
+};
 
 pub(super) const TOP: SectionKeys = SectionKeys::new(&[
     "node",
@@ -38,6 +41,7 @@ pub(super) const TOP: SectionKeys = SectionKeys::new(&[
     "memory",
     "reads",
     "failover",
+    "redis",
     "security",
     "tls",
     "auth",
@@ -49,7 +53,7 @@ pub(super) const TOP: SectionKeys = SectionKeys::new(&[
 pub(super) const NODE: SectionKeys =
     SectionKeys::new(&["name", "region", "zone", "role", "data_dir"]);
 pub(super) const LISTEN: SectionKeys = SectionKeys::new(&["client", "peer", "admin", "resp"]);
-pub(super) const ADVERTISE: SectionKeys = SectionKeys::new(&["client", "peer"]);
+pub(super) const ADVERTISE: SectionKeys = SectionKeys::new(&["client", "peer", "resp"]);
 pub(super) const CLUSTER: SectionKeys = SectionKeys::new(&[
     "expect",
     "discover",
@@ -114,7 +118,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     ];
     let (tls, tls_files) = tls::tls(tls_fields);
     let (listen, listen_places) = listen(top.section("listen", &LISTEN), &security, is_closed);
-    let advertise = advertise(
+    let (advertise, advertise_resp) = advertise(
         top.section("advertise", &ADVERTISE),
         &listen,
         &listen_places,
@@ -143,6 +147,12 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     policies.node.per_node_upstreams = declared.per_node();
     policies.node.failover =
         failover::failover(top.section("failover", &failover::FAILOVER), memory_limit);
+    let (redis, master_names) = redis::redis(top.section("redis", &redis::REDIS));
+    policies.node.redis = redis;
+    policies.node.redis_identity = RedisIdentity {
+        advertise: advertise_resp.map(|address| (address.host, address.port)),
+        master_names,
+    };
     let reads = Reads {
         session_wait: top
             .section("reads", &READS)
@@ -380,19 +390,16 @@ fn collide(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() != 0 && one.port() == other.port() && same_ip
 }
 
-fn advertise(mut fields: Fields<'_>, listen: &Listen, places: &[Place; 3]) -> Advertise {
+/// Returns the section, and `advertise.resp` if it is set.
+fn advertise(
+    mut fields: Fields<'_>,
+    listen: &Listen,
+    places: &[Place; 3],
+) -> (Advertise, Option<Address>) {
+    let resp = fields.parsed("resp", reachable).map(|set| set.value);
     let mut one = |key: &str, listen: SocketAddr, listen_place: &Place| {
         let had = fields.has(key);
-        let parse = |text: &str| {
-            let address: Address = text.parse()?;
-            if matches!(address.host.as_str(), "0.0.0.0" | "::") {
-                return Err(format!(
-                    "`{text}` is a wildcard address; advertise an address at which this node can be reached"
-                ));
-            }
-            Ok(address)
-        };
-        let set = fields.parsed(key, parse);
+        let set = fields.parsed(key, reachable);
         if !had && listen.ip().is_unspecified() {
             let reason = format!(
                 "`listen.{key}` {listen} is a wildcard: set `advertise.{key}` to an address at which this node can be reached"
@@ -401,10 +408,21 @@ fn advertise(mut fields: Fields<'_>, listen: &Listen, places: &[Place; 3]) -> Ad
         }
         set.map_or_else(|| Address::from(listen), |set| set.value)
     };
-    Advertise {
+    let advertise = Advertise {
         client: one("client", listen.client, &places[0]),
         peer: one("peer", listen.peer, &places[1]),
+    };
+    (advertise, resp)
+}
+
+fn reachable(text: &str) -> Result<Address, String> {
+    let address: Address = text.parse()?;
+    if matches!(address.host.as_str(), "0.0.0.0" | "::") {
+        return Err(format!(
+            "`{text}` is a wildcard address; advertise an address at which this node can be reached"
+        ));
     }
+    Ok(address)
 }
 
 fn cluster(mut fields: Fields<'_>) -> (Cluster, SlotRule) {

@@ -17,6 +17,9 @@ pub(crate) const REASON_TRAILER: &str = "holdfast-reason";
 const APPLIED_TRAILER: &str = "holdfast-applied";
 /// The delay that gRPC's built-in retry policies honour (proposal A6).
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
+/// The reasons that every node would give, although retry policies list their codes. Others get no
+/// negative pushback, because it counts against a channel's retry throttle.
+const FINAL_REASONS: [&str; 2] = [reason::UPSTREAM_FAILED, reason::TOO_LARGE];
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
@@ -37,6 +40,9 @@ impl From<Error> for Status {
             if let Some(value) = value.and_then(|value| MetadataValue::try_from(value).ok()) {
                 trailers.insert(trailer, value);
             }
+        }
+        if FINAL_REASONS.contains(&&*reason) {
+            trailers.insert(PUSHBACK, MetadataValue::from_static("-1"));
         }
         let metadata: HashMap<String, String> = metadata
             .into_iter()
@@ -155,5 +161,20 @@ mod tests {
         let full = Status::from(Error::new(reason::OVERLOADED, "full"));
         assert!(full.metadata().get(APPLIED_TRAILER).is_none());
         assert_eq!(full.metadata().get(PUSHBACK).unwrap(), "100");
+    }
+
+    #[test]
+    fn pushback_forbids_retries_that_no_node_can_serve() {
+        for why in [reason::UPSTREAM_FAILED, reason::TOO_LARGE] {
+            let status = Status::from(Error::new(why, ""));
+            assert_eq!(status.metadata().get(PUSHBACK).unwrap(), "-1");
+        }
+        for why in [reason::BEHIND, reason::NOT_READY, reason::VERSION_CONFLICT] {
+            let status = Status::from(Error::new(why, ""));
+            assert!(status.metadata().get(PUSHBACK).is_none(), "{why}");
+        }
+        // The client libraries read the delay from the details.
+        let failed = Status::from(Error::new(reason::UPSTREAM_FAILED, ""));
+        assert!(failed.get_error_details().retry_info().is_some());
     }
 }

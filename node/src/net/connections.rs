@@ -479,6 +479,23 @@ impl Caller {
         self.state.end.cancelled().await;
     }
 
+    /// Returns the time since the connection was accepted.
+    pub(crate) fn age(&self) -> Duration {
+        self.state
+            .clock
+            .monotonic()
+            .saturating_sub(self.state.began)
+    }
+
+    /// Starts a graceful shutdown, in which requests in flight complete.
+    pub(crate) fn ask_to_leave(&self) {
+        self.state.leave.cancel();
+    }
+
+    pub(crate) fn is_asked_to_leave(&self) -> bool {
+        self.state.leave.is_cancelled()
+    }
+
     /// Waits until the connection should close gracefully, after its pending responses.
     pub(crate) async fn asked_to_leave(&self) {
         self.state.leave.cancelled().await;

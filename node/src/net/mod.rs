@@ -5,6 +5,7 @@
 //! listener never exceeds its connection limit or takes the process's last descriptors, and it
 //! evicts idle connections when full. Its TLS settings can change while it runs.
 
+mod authority;
 mod connections;
 mod encryption;
 mod limits;
@@ -34,10 +35,10 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
-use self::connections::InFlight;
 pub use self::limits::Limits;
 #[cfg(holdfast_sim)]
 pub(crate) use self::sim::{TcpListener, TcpSocket, TcpStream};
+use self::{authority::AuthorityRewriter, connections::InFlight};
 pub(crate) use self::{
     connections::{Caller, Connections, ListenerLimits},
     encryption::MaybeTlsStream,
@@ -306,8 +307,8 @@ async fn connection<S, B>(
             )
         }
     };
-    let mut connection =
-        std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service_fn(asked)));
+    let stream = TokioIo::new(AuthorityRewriter::new(stream));
+    let mut connection = std::pin::pin!(builder.serve_connection(stream, service_fn(asked)));
     let mut is_ending = false;
     loop {
         tokio::select! {
@@ -526,6 +527,26 @@ mod tests {
         serving.stop(Duration::ZERO).await;
         until_ended(&mut silent).await;
         assert_eq!(connections.count(), 0);
+    }
+
+    #[tokio::test]
+    async fn address_list_is_accepted_as_the_authority() {
+        const HEADERS: u8 = 1;
+        const RESET: u8 = 3;
+        let (address, _, serving) = listening(EITHER, Clock::system());
+        let mut caller = TcpStream::connect(address).await.unwrap();
+        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+        let request = b"\0\0\x17\x01\x05\0\0\0\x01\x82\x86\x84\x40\x0a:authority\x07a:1,b:2";
+        caller.write_all(preface).await.unwrap();
+        caller.write_all(request).await.unwrap();
+        let mut head = [0_u8; 9];
+        while !matches!(head[3], HEADERS | RESET) {
+            caller.read_exact(&mut head).await.unwrap();
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
+            caller.read_exact(&mut payload).await.unwrap();
+        }
+        assert_eq!(head[3], HEADERS);
+        serving.stop(Duration::ZERO).await;
     }
 
     /// A certificate of its own for this listener, and who trusts it.

@@ -3,7 +3,10 @@
 //! This keeps a login page, an error page or an empty body that is sent with a success status from
 //! replacing a good value.
 
-use holdfast_proto::v1::{FailureClass, Origin};
+use holdfast_proto::{
+    redis_hash,
+    v1::{FailureClass, Origin},
+};
 
 use crate::upstream::Value;
 
@@ -70,6 +73,10 @@ impl AcceptRules {
 
 impl Accept {
     fn takes(&self, content_type: &str, before: Option<PreviousValue<'_>>) -> bool {
+        // An upstream must not turn its value into a Redis hash.
+        if content_type == redis_hash::CONTENT_TYPE {
+            return false;
+        }
         let essence = essence(content_type);
         if !self.0.is_empty() {
             return self.0.iter().any(|range| range.matches(&essence));
@@ -140,6 +147,13 @@ mod tests {
             body: body.into(),
             content_type: content_type.to_owned(),
         }
+    }
+
+    #[test]
+    fn fetched_value_cannot_be_a_hash() {
+        let hash = value("1:a,1:b,", redis_hash::CONTENT_TYPE);
+        let judged = AcceptRules::default().judge(&hash, None);
+        assert_eq!(judged, Err(FailureClass::ContentType));
     }
 
     fn before(content_type: &str, origin: Origin) -> PreviousValue<'_> {

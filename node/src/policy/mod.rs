@@ -8,6 +8,7 @@ pub(crate) mod cover_index;
 pub(crate) mod directives;
 pub mod glob;
 mod prefix_index;
+pub(crate) mod redis;
 pub mod rules;
 pub(crate) mod source;
 pub(crate) mod write;
@@ -92,6 +93,8 @@ pub(crate) struct NodeSettings {
     /// If false, `limits.max_connections` follows the memory limit.
     pub(crate) sets_max_connections: bool,
     pub(crate) failover: FailoverSettings,
+    pub(crate) redis: redis::RedisSettings,
+    pub(crate) redis_identity: redis::RedisIdentity,
     pub(crate) slot_rule: holdfast_proto::SlotRule,
     /// The upstreams with `limits_per: node`.
     pub(crate) per_node_upstreams: std::collections::BTreeSet<String>,

@@ -40,14 +40,14 @@ use self::raft_threads::{OnRuntime, RaftThreads};
 pub use self::reload::ReloadError;
 use crate::{
     api::{
-        FrontEnd, OperationLayer, OperationService, ProtocolRouter,
+        FrontEnd, OperationLayer, OperationService, ProtocolRouter, Reconnect,
         admin::{AdminService, AdminState, ConditionMonitor, DataPolicy, GuardedFrontEnd},
         diagnosis::Diagnosis,
         grpc,
         http::{Http, HttpHandler, cachish::CachishPaths},
         peer,
         ready::{self, Readiness},
-        resp::Resp,
+        resp::{Discovery, Resp},
         usage::UsageSources,
     },
     cache::{self, Cache},
@@ -129,6 +129,7 @@ struct ListenAddresses {
     client: SocketAddr,
     peer: SocketAddr,
     admin: SocketAddr,
+    resp: Option<SocketAddr>,
 }
 
 /// A node's ports, bound but not yet listening.
@@ -192,8 +193,9 @@ impl Node {
         let ports = BoundPorts::bind(&config)?;
         let addresses = ports.addresses();
         let own = [addresses.client, addresses.peer, addresses.admin];
-        let resp = ports.resp.as_ref().map(BoundSocket::address);
-        shared.own_listeners().set(own.into_iter().chain(resp));
+        shared
+            .own_listeners()
+            .set(own.into_iter().chain(addresses.resp));
 
         let metrics = Arc::new(Metrics::new());
         metrics.begin(
@@ -418,10 +420,14 @@ impl NodeComponents {
         let (health, health_service) = health_reporter();
         ready::set_health(&health, false).await;
         let client = self.serve_clients(opened.client, health_service)?;
-        let peer = self.serve_peers(opened.peer);
+        let redis = addresses.resp.map(|bound| self.build_resp(&config, bound));
+        let peer = self.serve_peers(opened.peer, redis.clone());
         let admin_policy = Arc::new(ArcSwap::from_pointee(DataPolicy::new(&config)));
         let admin = self.serve_admin(opened.admin, admin_policy.clone());
-        let resp = opened.resp.map(|resp| self.serve_resp(resp));
+        let resp = opened
+            .resp
+            .zip(redis)
+            .map(|(listener, redis)| self.serve_resp(listener, redis));
         self.raft_threads.enter(|| self.replicas.start());
         self.refresher.start();
         tracing::info!(client = %addresses.client, peer = %addresses.peer, admin = %addresses.admin, "listening");
@@ -491,6 +497,7 @@ impl NodeComponents {
             grpc: gets.layer(grpc.layer(grpc::GzipLayer.layer(routes.prepare()))),
             http: self.http_service(Http::new(self.cachish.clone())),
         };
+        let service = Reconnect::new(service, self.replicas.clone());
         let known = self.listeners.client.clone();
         let protocol = Protocol::Either(client_windows(&self.replicas.memory_budget()));
         Ok(ServerHandle::start(self.metrics.clone(), |drain, close| {
@@ -508,16 +515,20 @@ impl NodeComponents {
         OperationLayer::new(front_end, self.operations.clone()).layer(handler)
     }
 
-    fn serve_peers(&self, listener: TcpListener) -> ServerHandle {
+    fn serve_peers(&self, listener: TcpListener, resp: Option<Arc<Resp>>) -> ServerHandle {
         let for_clients = peer::peer_service(
             self.replicas.clone(),
             self.cache.clone(),
             self.refresher.clone(),
             self.operations.clone(),
         );
-        let routes = Routes::new(self.replicas.replica_service())
+        let mut routes = Routes::new(self.replicas.replica_service())
             .add_service(self.replicas.membership_service())
             .add_service(OnRuntime::current(for_clients));
+        if let Some(resp) = resp {
+            routes = routes.add_service(OnRuntime::current(resp.discovery().peer_service()));
+            routes = routes.add_service(OnRuntime::current(resp.peer_service()));
+        }
         let service = grpc::TraceLayer.layer(routes.prepare());
         let known = self.listeners.peer.clone();
         let protocol = Protocol::Http2(PEER_WINDOWS);
@@ -526,10 +537,32 @@ impl NodeComponents {
             .enter(|| ServerHandle::start(self.metrics.clone(), serve))
     }
 
-    fn serve_resp(&self, listener: TcpListener) -> ServerHandle {
+    fn discovery(&self, config: &Config, bound: SocketAddr) -> Arc<Discovery> {
+        let settings = &config.policies.node;
+        Discovery::new(
+            self.replicas.clone(),
+            self.readiness.clone(),
+            config.advertised_resp(bound),
+            settings.redis_identity.master_names.clone(),
+            settings.redis.max_staleness,
+        )
+    }
+
+    fn build_resp(&self, config: &Config, bound: SocketAddr) -> Arc<Resp> {
         let (operations, cache) = (self.operations.clone(), self.cache.clone());
         let clock = self.shared.clock().clone();
-        let resp = Resp::new(operations, cache, clock, self.replicas.clone());
+        let settings = config.policies.node.redis;
+        Resp::new(
+            operations,
+            cache,
+            clock,
+            self.replicas.clone(),
+            settings,
+            self.discovery(config, bound),
+        )
+    }
+
+    fn serve_resp(&self, listener: TcpListener, resp: Arc<Resp>) -> ServerHandle {
         let known = self.listeners.resp.clone();
         ServerHandle::start(self.metrics.clone(), |drain, close| {
             let background = resp.clone();
@@ -581,6 +614,7 @@ impl BoundPorts {
             client: self.client.address(),
             peer: self.peer.address(),
             admin: self.admin.address(),
+            resp: self.resp.as_ref().map(BoundSocket::address),
         }
     }
 

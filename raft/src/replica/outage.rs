@@ -1,7 +1,7 @@
 //! Tracks how long a replica has had no leader, and decides when requests stop waiting for one.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -13,6 +13,9 @@ use crate::runtime::clock::millis;
 
 /// After this long without a leader, an election is unlikely to end within a request's deadline.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// A replica is cut off once it has reached no quorum for this long, and has had no leader for this
+/// much longer than an election takes.
+const CUT_OFF_AFTER: Duration = Duration::from_millis(1500);
 /// A longer gap between two observations is a process pause, which says nothing about the leader.
 const STEP_MAX: Duration = Duration::from_secs(1);
 /// The value of `leaderless_ms` while there is a leader.
@@ -22,15 +25,27 @@ pub(super) struct OutageTracker {
     leaderless_ms: AtomicU64,
     leader_wait_ms: AtomicU64,
     is_lost: watch::Sender<bool>,
+    is_cut_off: AtomicBool,
     last: Mutex<Observation>,
+}
+
+/// Whom a replica is in contact with.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Contact {
+    Leader,
+    /// No leader, but enough voters to elect one, however slowly.
+    Quorum,
+    Minority,
 }
 
 /// Instants are monotonic.
 struct Observation {
     at: Duration,
     leaderless: Option<Duration>,
+    in_minority: Duration,
     term: u64,
     electing_until: Duration,
+    has_had_leader: bool,
 }
 
 impl Replica {
@@ -47,6 +62,13 @@ impl Replica {
     pub fn leader_lost_for(&self) -> Option<Duration> {
         self.leaderless_for()
             .filter(|_| *self.outage.is_lost.borrow())
+    }
+
+    /// Like [`leader_lost_for`](Self::leader_lost_for), but sooner if this replica reaches no quorum.
+    /// Other nodes may then have a leader, so writes and linearizable reads stop waiting here.
+    pub fn cut_off_for(&self) -> Option<Duration> {
+        self.leaderless_for()
+            .filter(|_| self.outage.is_cut_off.load(Ordering::Acquire))
     }
 
     /// Resolves once requests stop waiting for a leader.
@@ -78,22 +100,30 @@ impl OutageTracker {
             leaderless_ms: AtomicU64::new(0),
             leader_wait_ms: AtomicU64::new(millis(LEADER_WAIT_MAX)),
             is_lost: watch::Sender::new(false),
+            is_cut_off: AtomicBool::new(false),
             last: Mutex::new(Observation {
                 at: now,
                 leaderless: Some(Duration::ZERO),
+                in_minority: Duration::ZERO,
                 term: 0,
                 electing_until: now,
+                has_had_leader: false,
             }),
         }
     }
 
     /// Records whether there is a leader. Because of the pre-vote, a higher term means that a
     /// candidate has reached a quorum, so it gets `election` to win.
-    pub(super) fn observe(&self, now: Duration, has_leader: bool, term: u64, election: Duration) {
+    pub(super) fn observe(&self, now: Duration, contact: Contact, term: u64, election: Duration) {
+        let has_leader = contact == Contact::Leader;
         let mut last = self.last.lock();
         let step = now.saturating_sub(last.at).min(STEP_MAX);
         let so_far = last.leaderless.map_or(Duration::ZERO, |time| time + step);
         last.leaderless = (!has_leader).then_some(so_far);
+        last.in_minority = match contact {
+            Contact::Minority => last.in_minority + step,
+            Contact::Leader | Contact::Quorum => Duration::ZERO,
+        };
         last.at = now;
         if term > last.term {
             (last.term, last.electing_until) = (term, now + election);
@@ -105,6 +135,14 @@ impl OutageTracker {
         let is_lost = leaderless_ms.is_some_and(|ms| ms >= wait_ms) && now >= last.electing_until;
         self.is_lost
             .send_if_modified(|was_lost| std::mem::replace(was_lost, is_lost) != is_lost);
+        // A node that has just started may still be looking for its peers.
+        last.has_had_leader |= has_leader;
+        let is_overdue = last.has_had_leader
+            && last.in_minority >= CUT_OFF_AFTER
+            && last.leaderless >= Some(CUT_OFF_AFTER + election)
+            && now >= last.electing_until;
+        self.is_cut_off
+            .store(is_lost || is_overdue, Ordering::Release);
     }
 
     #[inline]
@@ -126,7 +164,12 @@ mod tests {
         term: u64,
     ) -> (Option<u64>, bool) {
         let election = Duration::from_secs(2);
-        outage.observe(Duration::from_secs(at), has_leader, term, election);
+        let contact = if has_leader {
+            Contact::Leader
+        } else {
+            Contact::Minority
+        };
+        outage.observe(Duration::from_secs(at), contact, term, election);
         let seconds = outage.leaderless_for().map(|time| time.as_secs());
         (seconds, *outage.is_lost.borrow())
     }
@@ -143,6 +186,35 @@ mod tests {
         assert_eq!(observe(&outage, 13, false, 2), (Some(13), true));
         assert_eq!(observe(&outage, 14, true, 2), (None, false));
         assert_eq!(observe(&outage, 15, false, 2), (Some(0), false));
+    }
+
+    #[test]
+    fn replica_is_cut_off_once_an_election_is_overdue() {
+        let outage = OutageTracker::new(Duration::ZERO);
+        let is_cut_off = |at: u64, has_leader: bool, term: u64| {
+            observe(&outage, at, has_leader, term);
+            outage.is_cut_off.load(Ordering::Acquire)
+        };
+        assert!((1..6).all(|at| !is_cut_off(at, false, 0)), "at the start");
+        assert!(!is_cut_off(6, true, 1));
+        assert!((7..11).all(|at| !is_cut_off(at, false, 1)));
+        assert!(is_cut_off(11, false, 1));
+        assert!(!is_cut_off(12, false, 2), "during an election");
+        assert!(!is_cut_off(13, true, 2));
+    }
+
+    #[test]
+    fn slow_election_does_not_cut_off_a_replica_that_reaches_a_quorum() {
+        let outage = OutageTracker::new(Duration::ZERO);
+        let is_cut_off = |at: u64, contact: Contact| {
+            outage.observe(Duration::from_secs(at), contact, 1, Duration::ZERO);
+            outage.is_cut_off.load(Ordering::Acquire)
+        };
+        assert!(!is_cut_off(1, Contact::Leader));
+        assert!((2..8).all(|at| !is_cut_off(at, Contact::Quorum)));
+        assert!(!is_cut_off(8, Contact::Minority), "a brief silence");
+        assert!(is_cut_off(9, Contact::Minority));
+        assert!(!is_cut_off(10, Contact::Quorum), "the voters are back");
     }
 
     #[test]

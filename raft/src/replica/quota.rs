@@ -12,7 +12,7 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use holdfast_proto::{
     Key,
-    peer::{Command, TxnOp, command::Op, commit_fetch, txn_modify::Change, txn_op},
+    peer::{Command, HashAction, TxnOp, command::Op, commit_fetch, txn_modify::Change, txn_op},
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -256,13 +256,17 @@ fn each_value<'c>(command: &'c Command, mut each: impl FnMut(NewValue<'c>)) {
 }
 
 /// Like `each_value`. A size that only apply knows counts as growth, except that of a counter.
+/// Deleting fields of a hash stores no new value.
 fn each_txn_value<'c>(op: &'c TxnOp, each: &mut impl FnMut(NewValue<'c>)) {
     let sets = match &op.op {
         Some(txn_op::Op::Set(op)) => op.set.as_slice(),
         Some(txn_op::Op::SetAll(all)) => all.sets.as_slice(),
         Some(txn_op::Op::Modify(modify)) => {
-            let is_counter = matches!(modify.change, Some(Change::Add(_)));
-            let size = if is_counter { 0 } else { usize::MAX };
+            let size = match &modify.change {
+                Some(Change::EditHash(edit)) if edit.action() == HashAction::Delete => return,
+                Some(Change::Add(_)) => 0,
+                _ => usize::MAX,
+            };
             each(NewValue::new(&modify.key, size));
             return;
         }

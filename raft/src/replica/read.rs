@@ -182,7 +182,7 @@ impl Replica {
         // for that, so it needs no disk.
         self.refresh_log_time();
         let mut last = ReadError::NoLeader;
-        while !deadline.has_passed() && self.leader_lost_for().is_none() {
+        while !deadline.has_passed() && self.cut_off_for().is_none() {
             match deadline.limit(self.read_rounds.join()).await {
                 Err(_) => return Err(last),
                 Ok(None) => return Err(ReadError::Overloaded),

@@ -36,7 +36,7 @@ impl Replica {
     }
 
     /// Writes at most `ENTRY_COMMANDS_MAX` commands in order, and returns their outcomes. Waits for a
-    /// leader until the deadline, unless it has long been lost. A command is sent again only if neither it
+    /// leader until the deadline, unless the replica is cut off. A command is sent again only if neither it
     /// nor a later one was applied, which keeps the order.
     pub async fn write_batch(
         &self,
@@ -91,7 +91,7 @@ impl Replica {
                     return outcomes;
                 }
                 last = Some(outcomes);
-            } else if self.leader_lost_for().is_some() {
+            } else if self.cut_off_for().is_some() {
                 break;
             }
             self.next_leader(deadline).await;

@@ -47,7 +47,8 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 11    | `Beat`, ticks on demand, hashes by log time, breakers in shard 0 |
 /// | 12    | discarded states |
 /// | 13    | `HoldUpstream`, `ReserveCalls`, `source`, a policy's `tags` in `Txn`, early retirement of tombstones |
-pub(crate) const FEATURE_LEVEL: u32 = 13;
+/// | 14    | Redis hashes: `HashEdit`, `guards_next` |
+pub(crate) const FEATURE_LEVEL: u32 = 14;
 /// The first feature level at which a replica may discard its state to make room for a snapshot.
 pub(crate) const DISCARDS_SINCE_LEVEL: u32 = 12;
 /// The first feature level at which states are also hashed by log time, so that idle shards need few

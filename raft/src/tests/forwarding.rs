@@ -183,6 +183,7 @@ async fn batch_with_results_beyond_one_message_completes_in_order() {
         op: Some(txn_op::Op::Get(TxnGet {
             key: "large".into(),
             with_value: true,
+            guards_next: false,
         })),
     };
     let read = Op::Txn(Txn {

@@ -44,6 +44,7 @@ fn log_entries() {
         ("log/commands.8", ops_of_level_8()),
         ("log/commands.9", ops_of_level_9()),
         ("log/commands.10", ops_of_level_10()),
+        ("log/hash-commands.14", hash_ops_of_level_14()),
     ] {
         let commands = peer::LogEntry {
             format: u32::from(record::FORMAT),
@@ -655,6 +656,36 @@ fn policy_ops_of_level_13() -> Vec<Op> {
     ]
 }
 
+fn hash_ops_of_level_14() -> Vec<Op> {
+    use peer::{HashAction, txn_modify::Change, txn_op::Op as TxnOp};
+    let get = TxnOp::Get(peer::TxnGet {
+        key: "user/7".into(),
+        with_value: true,
+        guards_next: true,
+    });
+    let actions = [
+        HashAction::Set,
+        HashAction::SetIfAbsent,
+        HashAction::Delete,
+        HashAction::Add,
+        HashAction::AddDecimal,
+    ];
+    let edits = actions.map(|action| {
+        TxnOp::Modify(peer::TxnModify {
+            change: Some(Change::EditHash(peer::HashEdit {
+                action: action.into(),
+                fields: "6:visits,1:7,".into(),
+            })),
+            ..Default::default()
+        })
+    });
+    let then = [get].into_iter().chain(edits);
+    vec![Op::Txn(peer::Txn {
+        then: then.map(|op| peer::TxnOp { op: Some(op) }).collect(),
+        ..Default::default()
+    })]
+}
+
 fn call_ledger() -> peer::CallLedger {
     peer::CallLedger {
         updated_at_ms: 1_800_000_000_009,
@@ -692,6 +723,7 @@ fn ops_of_level_10() -> Vec<Op> {
         TxnOp::Get(peer::TxnGet {
             key: key(),
             with_value: true,
+            guards_next: false,
         }),
         TxnOp::Set(peer::TxnSet {
             set: Some(set.clone()),

@@ -231,6 +231,11 @@ impl Peers {
         self.links.lock().is_down(peer)
     }
 
+    /// Returns true if Beats fail from this node to `peer`, or from `peer` to this node.
+    pub(crate) fn link_is_broken(&self, peer: u64) -> bool {
+        self.links.lock().is_broken(self.identity.node_id, peer)
+    }
+
     /// Returns the members that this node's Beats reach, and those that they do not.
     pub(crate) fn reachability(&self) -> Reachability {
         let (me, now) = (self.identity.node_id, self.clock.monotonic());

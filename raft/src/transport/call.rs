@@ -25,21 +25,26 @@ use std::{
 
 use bytes::Bytes;
 use futures::Stream;
+use holdfast_proto::peer::{
+    IntroduceRequest, IntroduceResponse,
+    redis_discovery_service_client::RedisDiscoveryServiceClient,
+};
 use holdfast_proto::{
     limits::PEER_MESSAGE_BYTES_MAX,
     peer::{
         AcceptRequest, AcceptResponse, AppendRequest, AppendResponse, ChangeMemberRequest,
         ChangeMemberResponse, DrainRequest, DrainResponse, EndTurnRequest, EndTurnResponse,
-        FetchRequest, FetchResponse, ForwardSetRequest, ForwardSetResponse, Header, HelloRequest,
-        HelloResponse, JoinRequest, JoinResponse, PreVoteRequest, PreVoteResponse,
-        ProposeManyRequest, ProposeManyResponse, ProposeRequest, ProposeResponse, ReadIndexRequest,
-        ReadIndexResponse, ReadRequest, ReadResponse, ReplyHeader, ReportReadsRequest,
-        ReportReadsResponse, ReportRequest, ReportResponse, ReportUpstreamsRequest,
-        ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse, ShareTokenRequest,
-        ShareTokenResponse, TakeTurnRequest, TakeTurnResponse, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest, VoteResponse,
-        membership_service_client::MembershipServiceClient,
-        refresh_service_client::RefreshServiceClient, replica_service_client::ReplicaServiceClient,
+        FetchRequest, FetchResponse, FindCursorRequest, FindCursorResponse, ForwardSetRequest,
+        ForwardSetResponse, Header, HelloRequest, HelloResponse, JoinRequest, JoinResponse,
+        PreVoteRequest, PreVoteResponse, ProposeManyRequest, ProposeManyResponse, ProposeRequest,
+        ProposeResponse, ReadIndexRequest, ReadIndexResponse, ReadRequest, ReadResponse,
+        ReplyHeader, ReportReadsRequest, ReportReadsResponse, ReportRequest, ReportResponse,
+        ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse,
+        ShareTokenRequest, ShareTokenResponse, SyncScriptsRequest, SyncScriptsResponse,
+        TakeTurnRequest, TakeTurnResponse, TransferLeaderRequest, TransferLeaderResponse,
+        VoteRequest, VoteResponse, membership_service_client::MembershipServiceClient,
+        redis_service_client::RedisServiceClient, refresh_service_client::RefreshServiceClient,
+        replica_service_client::ReplicaServiceClient,
     },
 };
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -130,6 +135,7 @@ peer_rpcs! {
     ChangeMemberRequest => ChangeMemberResponse by MembershipServiceClient::change_member over Control;
     ReportRequest => ReportResponse by MembershipServiceClient::report over Control;
     DrainRequest => DrainResponse by MembershipServiceClient::drain over Control;
+    IntroduceRequest => IntroduceResponse by RedisDiscoveryServiceClient::introduce over Control;
     AppendRequest => AppendResponse by ReplicaServiceClient::append over Control;
     VoteRequest => VoteResponse by ReplicaServiceClient::vote over Control;
     PreVoteRequest => PreVoteResponse by ReplicaServiceClient::pre_vote over Control;
@@ -145,14 +151,17 @@ peer_rpcs! {
     ShareTokenRequest => ShareTokenResponse by RefreshServiceClient::share_token over Fetch;
     TakeTurnRequest => TakeTurnResponse by RefreshServiceClient::take_turn over Fetch;
     EndTurnRequest => EndTurnResponse by RefreshServiceClient::end_turn over Fetch;
+    FindCursorRequest => FindCursorResponse by RedisServiceClient::find_cursor over Fetch;
+    SyncScriptsRequest => SyncScriptsResponse by RedisServiceClient::sync_scripts over Fetch;
 }
 
 between_members! {
-    ChangeMemberRequest ReportRequest DrainRequest
+    ChangeMemberRequest ReportRequest DrainRequest IntroduceRequest
     AppendRequest VoteRequest PreVoteRequest TransferLeaderRequest ProposeRequest ProposeManyRequest
     ReadIndexRequest
     ReportReadsRequest ReadRequest ForwardSetRequest ReportUpstreamsRequest ReportUsageRequest
     ShareTokenRequest TakeTurnRequest EndTurnRequest
+    FindCursorRequest SyncScriptsRequest
 }
 
 impl Peers {

@@ -63,6 +63,17 @@ impl LinkTable {
         matches!(self.0.get(&peer), Some(LinkStatus::Down))
     }
 
+    /// Returns true if the link between `me` and `peer` is known to fail in either direction.
+    pub(super) fn is_broken(&self, me: u64, peer: u64) -> bool {
+        match self.0.get(&peer) {
+            Some(LinkStatus::Up { report, .. }) => {
+                report.as_ref().is_some_and(|its| its.lost.contains(&me))
+            }
+            Some(LinkStatus::Refused | LinkStatus::Down) => true,
+            None => false,
+        }
+    }
+
     /// Returns the report for peers, which does not list a member that has lost `me` as reached. A
     /// leader that has lost that member cannot learn this from the member itself.
     pub(super) fn report_to_peers(&self, me: u64, now: Duration) -> Reachability {
@@ -164,6 +175,9 @@ mod tests {
         assert_eq!(counts(&table(&[(1, 3)])), [(1, 0), (0, 0), (2, 1)]);
         assert_eq!(counts(&table(&[(2, 3)])), [(0, 0), (1, 0), (1, 0)]);
         assert_eq!(counts(&table(&[(4, 2)])), [(0, 0), (0, 1), (0, 0)]);
+        let links = table(&[(1, 2), (3, 1), (4, 2)]);
+        let broken = [1, 2, 3, 4].map(|peer| links.is_broken(1, peer));
+        assert_eq!(broken, [false, true, true, false]);
     }
 
     #[test]

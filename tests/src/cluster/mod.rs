@@ -384,6 +384,8 @@ impl Cluster {
         ));
         endpoint
             .expect("an address makes an endpoint")
+            .user_agent(crate::wire::USER_AGENT)
+            .expect("the user agent is a header value")
             .connect_lazy()
     }
 

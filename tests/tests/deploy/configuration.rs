@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Everything that holdfastd may be told by `config`, each with a change.
-const CHANGES: [(&str, &str); 17] = [
+const CHANGES: [(&str, &str); 18] = [
     ("auth", "config.auth.public.read={a}"),
     ("cluster", "config.cluster.shards=2"),
     ("doors", "config.doors.cachish.public_404=true"),
@@ -35,6 +35,7 @@ const CHANGES: [(&str, &str); 17] = [
     ("policies", "config.policies[0].match=a"),
     ("policy_defaults", "config.policy_defaults.ttl=1s"),
     ("reads", "config.reads.session_wait=1s"),
+    ("redis", "config.redis.mode=cluster"),
     ("secrets", "config.secrets.a.env=A"),
     ("security", "config.security.insecure=false"),
     ("storage", "config.storage.log_keep_bytes=9GiB"),

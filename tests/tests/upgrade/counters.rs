@@ -37,7 +37,7 @@ impl Progress {
     }
 }
 
-async fn connect(address: SocketAddr) -> anyhow::Result<MultiplexedConnection> {
+pub(super) async fn connect(address: SocketAddr) -> anyhow::Result<MultiplexedConnection> {
     let client = redis::Client::open(format!("redis://{address}"))?;
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(PATIENCE))

@@ -5,6 +5,7 @@
 
 mod applications;
 mod counters;
+mod hashes;
 
 use std::path::Path;
 

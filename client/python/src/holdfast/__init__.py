@@ -11,7 +11,8 @@
 
 from . import aio
 from .answer import Answer, Bounded, Consistency, Done, Found, LastError, Replica, Role, State, Stored
-from .client import Cached, Client, Lease, Watch
+from .client import Cached, Client, Lease, Scan, Watch
+from .discovery import Member
 from .error import (
     Applied,
     Conflict,
@@ -40,6 +41,7 @@ from .error import (
 from .lease import Leased, Maker
 from .read import AtomicRead, Batch
 from .refresh import Refreshed
+from .scan import Page, Scanned, StoredEntry
 from .security import Tls
 from .serializer import Json, Serializer
 from .times import FOREVER
@@ -81,19 +83,24 @@ __all__ = [
     "LeaseLost",
     "Leased",
     "Maker",
+    "Member",
     "Membership",
     "NotBuilt",
     "NotInteger",
     "OutOfRange",
     "Overflow",
     "Overloaded",
+    "Page",
     "PermissionDenied",
     "Refreshed",
     "Replica",
     "Role",
+    "Scan",
+    "Scanned",
     "Serializer",
     "State",
     "Stored",
+    "StoredEntry",
     "Tls",
     "Token",
     "TokenEpoch",

@@ -7,12 +7,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, TypeVar, overload
 
 from .cached import LIFETIME, REFRESH_TIMEOUT, STALE, Cached, Rules
+from .discovery import locality
 from .handle import CONNECT_TIMEOUT, RETRIES, TIMEOUT, Shared
 from .lease import Lease
 from .load import Loads
 from .loop import Loop
+from .members import Members
 from .naming import Key, Tags
 from .refresh import Refreshes
+from .scan import Scan, Scans
 from .security import Tls
 from .serializer import Serializer
 from .times import Seconds
@@ -25,10 +28,10 @@ if TYPE_CHECKING:
     P = ParamSpec("P")
 R = TypeVar("R")
 
-__all__ = ["Cached", "Client", "Lease", "Watch"]
+__all__ = ["Cached", "Client", "Lease", "Scan", "Watch"]
 
 
-class Client(Loads, Refreshes, Transactions, Watches):
+class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
     """A handle on a whole cluster. It connects with its first call, and may be made before any event loop runs."""
 
     def __init__(
@@ -41,6 +44,9 @@ class Client(Loads, Refreshes, Transactions, Watches):
         connect_timeout: Seconds = CONNECT_TIMEOUT,
         retries: int = RETRIES,
         follow_leader: bool = True,
+        discover: bool | None = None,
+        region: str | None = None,
+        zone: str | None = None,
     ) -> None:
         """As `holdfast.Client`."""
         super().__init__(
@@ -53,6 +59,7 @@ class Client(Loads, Refreshes, Transactions, Watches):
                 connect_timeout=connect_timeout,
                 retries=retries,
                 follow_leader=follow_leader,
+                locality=locality(discover, region, zone),
             )
         )
 

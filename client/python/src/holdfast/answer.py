@@ -185,11 +185,15 @@ def replica_of(wire: v1.Replica) -> Replica:
     return Replica(
         node_id=wire.node_id,
         region=wire.region,
-        role=_ROLES.get(wire.role, Role.UNKNOWN),
+        role=role_of(wire.role),
         revision=wire.revision,
         lag=milliseconds(wire.replica_lag_ms) if wire.HasField("replica_lag_ms") else None,
         stale=wire.stale,
     )
+
+
+def role_of(wire: v1.Role) -> Role:
+    return _ROLES.get(wire, Role.UNKNOWN)
 
 
 def last_error_of(wire: v1.LastError) -> LastError:

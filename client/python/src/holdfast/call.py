@@ -11,10 +11,11 @@ from typing import Callable, TypeVar
 import grpc
 
 from . import error as errors
+from .contract import lacks_quorum
 from .deadline import Timer
 from .error import Applied, Error
 from .race import Race
-from .retry import Backoff, Budget, Kind, Verdict, verdict
+from .retry import AttemptLimit, Backoff, Budget, Kind, Verdict, is_node_fault, verdict
 from .route import Node, Routes
 from .status import deadline as out_of_time
 from .status import error_of, no_answer
@@ -26,6 +27,8 @@ Sleep = Callable[[float], Awaitable[None]]
 
 #: How many seconds a call that already has a node's error waits for nodes that are probably unreachable.
 _PROMPT_RESPONSE = 0.3
+#: How often a call repeats at once at its only endpoint, before it takes one node's outage for the cluster's.
+_REDRAWS = 4
 
 
 @dataclass(frozen=True)
@@ -42,8 +45,16 @@ class Patience:
 
 class Call:
     def __init__(
-        self, routes: Routes, patience: Patience, sleep: Sleep, kind: Kind, timer: Timer, key: bytes | None = None
+        self,
+        routes: Routes,
+        patience: Patience,
+        sleep: Sleep,
+        kind: Kind,
+        timer: Timer,
+        key: bytes | None = None,
+        may_wait: bool = False,
     ) -> None:
+        """With `may_wait`, a long attempt is no sign of a failed node."""
         self._routes = routes
         self._budget = patience.budget
         self._has_retries = patience.retries > 0
@@ -53,6 +64,8 @@ class Call:
         self._key = key
         self._timer = timer
         self._backoff = Backoff(patience.retries)
+        self._limit = AttemptLimit() if self._has_retries and not may_wait else None
+        self._redraws_left = _REDRAWS if self._has_retries else 0
         self._unreachable_left = patience.unreachable_retries
         #: Asked in this round.
         self._tried: list[Node] = []
@@ -64,7 +77,11 @@ class Call:
         self._leaderless: float | None = None
         #: Whether open connections need a probe too. Nodes often fail together, and an idle connection does not notice.
         self._suspects_all = False
+        #: An attempt of this round ran out of time before the call did.
+        self._was_cut = False
+        self._has_discovered = False
         self._overloaded = 0
+        self._unexplained = 0
         #: A try of this mutation ended without a word of what became of it.
         self._is_unknown = False
         self._last: Error | None = None
@@ -81,16 +98,29 @@ class Call:
             if node is None:
                 await self._next_round()
                 continue
+            discovery = self._routes.discovery
+            if discovery and not self._has_discovered and discovery.is_due():
+                self._has_discovered = True
+                await discovery.refresh(node, self._timer)
+                continue
             self._tried.append(node)
+            generation, left = node.generation, self._timer.left()
+            if not left:
+                # Nothing was sent: what went wrong before says more.
+                raise self._settled()
+            attempt = Timer(self._share(left))
             try:
-                answer = await self._ask(node, send)
+                answer = await self._ask(node, send, attempt.total)
             except Error as error:
                 failure = error
             else:
-                self._routes.answered(self._kind, node)
-                self._budget.earn()
+                self._succeeded(node, generation, answer)
                 return answer
-            await self._failed(node, failure)
+            self._steer(node, generation, failure)
+            if isinstance(failure, errors.Deadline) and self._leaves_half():
+                failure = no_answer(node.address, attempt.total)
+            ran_out = self._limit is not None and self._limit.ran_out(attempt, failure)
+            await self._failed(node, failure, was_cut=ran_out and attempt.total < left)
 
     async def _first_responsive(self) -> Node | None:
         """Races the remaining nodes of this round."""
@@ -110,29 +140,38 @@ class Call:
             self._routes.answered(self._kind, winner)
         return winner
 
-    async def _ask(self, node: Node, send: Send[T]) -> T:
-        left = self._timer.left()
-        if not left:
-            # Nothing was sent: what went wrong before says more.
-            raise self._last or out_of_time(self._timer.total)
-        # A read gives a silent node half of its time. A mutation stays: a cut would turn the node's `no` into our
-        # `unknown`.
-        has_other = self._kind is Kind.READ and self._routes.has_other(self._kind, self._key, self._tried)
-        limit = left / 2 if has_other else left
+    def _share(self, left: float) -> float:
+        """Returns the seconds for the next attempt."""
+        limit = self._limit.within(left) if self._limit else left
+        return min(limit, left / 2) if self._leaves_half() else limit
+
+    def _leaves_half(self) -> bool:
+        """A read leaves half of its time to the other nodes."""
+        return self._kind is Kind.READ and self._routes.has_other(self._kind, self._key, self._tried)
+
+    async def _ask(self, node: Node, send: Send[T], limit: float) -> T:
         node.asked()
         try:
             return await send(node, limit)
         except grpc.RpcError as ended:
             error = error_of(ended, self._kind is Kind.WRITE)
-        if has_other and isinstance(error, errors.Deadline):
-            self._routes.doubt(node)
-            error = no_answer(node.address, limit)
         raise error
 
-    async def _failed(self, node: Node, error: Error) -> None:
-        """Returns if another try follows."""
+    def _succeeded(self, node: Node, generation: int, answer: object) -> None:
+        self._routes.answered(self._kind, node)
+        self._budget.earn()
+        if self._kind is Kind.WRITE and lacks_quorum(answer):
+            self._routes.leave(self._kind, node, generation, is_silent=False)
+        else:
+            node.served(self._kind)
+
+    async def _failed(self, node: Node, error: Error, was_cut: bool) -> None:
+        """Returns if another try follows. `was_cut` means that the attempt ran out of time, but the call did not."""
         self._note(node, error)
-        follows = verdict(self._kind, error, self._overloaded)
+        follows = verdict(self._kind, error, self._overloaded, self._unexplained)
+        if was_cut and (isinstance(error, errors.Deadline) or is_node_fault(error)):
+            # The client chose to stop waiting, so this needs no further pause and uses up no retry.
+            follows, self._was_cut = Verdict.ELSEWHERE, True
         # A node's word says more than a connection refused elsewhere, and than the end of the time in a read's next
         # try.
         says_less = isinstance(error, errors.Connect) or (
@@ -151,6 +190,17 @@ class Call:
             self._pause_asked = follows
             await self._next_round()
 
+    def _steer(self, node: Node, generation: int, error: Error) -> None:
+        """Keeps the next attempt, and later calls, from meeting the same failure."""
+        is_silent = error.reason in ("CONNECTION", "DEADLINE_EXCEEDED")
+        if is_silent or is_node_fault(error):
+            self._routes.leave(self._kind, node, generation, is_silent)
+        elif error.reason == "DEADLINE" and self._routes.is_sole_endpoint(node):
+            # The node or an upstream is slow, and only another node can show which.
+            node.reconnect(generation)
+        if isinstance(error, errors.Deadline):
+            self._routes.doubt(node)
+
     def _note(self, node: Node, error: Error) -> None:
         """What a failure says of whom to ask next."""
         if isinstance(error, errors.Connect):
@@ -158,11 +208,9 @@ class Call:
         else:
             # Of `CONNECT` nothing was sent.
             self._has_asked = True
-        if error.reason == "CONNECTION":
-            node.lost()
-        self._suspects_all |= error.reason in ("CONNECT", "CONNECTION", "NO_ANSWER")
-        if isinstance(error, errors.Deadline):
-            self._routes.doubt(node)
+        self._suspects_all |= error.reason in ("CONNECT", "CONNECTION", "NO_ANSWER", "DEADLINE_EXCEEDED")
+        if isinstance(error, errors.Internal):
+            self._unexplained += 1
         if isinstance(error, errors.Overloaded):
             self._overloaded += 1
         if isinstance(error, errors.Unavailable):
@@ -187,7 +235,14 @@ class Call:
         leaderless, self._leaderless = self._leaderless, None
         # An outage that has already outlasted the whole timeout is unlikely to end within it.
         if leaderless is not None and leaderless > self._timer.total:
-            raise self._settled()
+            if not (self._redraws_left and any(map(self._routes.is_sole_endpoint, self._tried))):
+                raise self._settled()
+            self._redraws_left -= 1
+            self._begin_round()
+            return
+        if self._was_cut:
+            self._begin_round()
+            return
         if not self._has_asked:
             if not self._unreachable_left:
                 raise self._settled()
@@ -204,8 +259,12 @@ class Call:
         if pause is None or pause >= self._timer.left():
             raise self._settled()
         await self._sleep(pause)
+        self._begin_round()
+
+    def _begin_round(self) -> None:
         self._tried.clear()
-        self._has_asked = False
+        self._has_asked = self._was_cut = False
+        self._pause_asked = None
 
     def _settled(self) -> Error:
         """The error to report. It never says `no` of a mutation of which any try may have happened."""

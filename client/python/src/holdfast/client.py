@@ -12,12 +12,15 @@ from typing import TYPE_CHECKING, Any, Callable, Generic, TypeVar, overload
 from . import aio, cached
 from .answer import Answer, Done, Stored
 from .cached import LIFETIME, REFRESH_TIMEOUT, STALE, Rules
+from .discovery import locality
 from .handle import CONNECT_TIMEOUT, RETRIES, TIMEOUT, Shared
 from .lease import Leased, Leases
 from .load import Loads
+from .members import Members
 from .naming import Key, Tags
 from .read import Reads
 from .refresh import Refreshes
+from .scan import Scanned, Scans
 from .security import Tls
 from .serializer import Serializer
 from .threads import Threads
@@ -69,7 +72,15 @@ def _watching(method: Callable[Concatenate[Any, P], aio.Watch]) -> Callable[Conc
     return call
 
 
-class _Calls(Loads, Refreshes, Transactions, Watches):
+def _scanning(method: Callable[Concatenate[Any, P], aio.Scan]) -> Callable[Concatenate[Any, P], Scan]:
+    @functools.wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Scan:
+        return Scan(method(self._calls, *args, **kwargs))
+
+    return call
+
+
+class _Calls(Loads, Members, Refreshes, Scans, Transactions, Watches):
     """All calls of one session."""
 
 
@@ -88,6 +99,9 @@ class Client:
         connect_timeout: Seconds = CONNECT_TIMEOUT,
         retries: int = RETRIES,
         follow_leader: bool = True,
+        discover: bool | None = None,
+        region: str | None = None,
+        zone: str | None = None,
     ) -> None:
         """Connects to nothing yet.
 
@@ -101,6 +115,11 @@ class Client:
         :param follow_leader: Writes go to the leader at the address that it advertises. Not for where that means
             nothing to this client, as behind a load balancer: a node that does not lead forwards what it is asked to
             write.
+        :param discover: Also uses the cluster's other members, at the addresses that they advertise, and follows
+            membership changes. On if `region` is given, and otherwise off.
+        :param region: The client's region, matched against each node's `node.region`. Reads and watches stay in the
+            region as long as a node there responds.
+        :param zone: The client's zone within its region, matched against `node.zone`.
         """
         shared = Shared(
             Threads,
@@ -111,12 +130,15 @@ class Client:
             connect_timeout=connect_timeout,
             retries=retries,
             follow_leader=follow_leader,
+            locality=locality(discover, region, zone),
         )
         self._calls = _Calls(shared)
 
     get = _blocking(Reads.get)
     batch_get = _blocking(Reads.batch_get)
     atomic_get = _blocking(Reads.atomic_get)
+    scan = _blocking(Scans.scan)
+    scan_iter = _scanning(Scans.scan_iter)
     set = _blocking(Writes.set)
     touch = _blocking(Writes.touch)
     delete = _blocking(Writes.delete)
@@ -131,6 +153,7 @@ class Client:
     get_or_load = _blocking(Loads.get_or_load)
     watch = _watching(Watches.watch)
     watch_many = _watching(Watches.watch_many)
+    members = _blocking(Members.members)
 
     @property
     def token(self) -> Token:
@@ -292,6 +315,27 @@ class Watch:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+class Scan:
+    """An iterator that reads pages on demand. After an error, iterating again repeats the page that failed."""
+
+    def __init__(self, scan: aio.Scan) -> None:
+        self._calls = scan
+
+    @property
+    def cursor(self) -> bytes | None:
+        """The first page that is not fully consumed, from which another scan can resume. None at the end."""
+        return self._calls.cursor
+
+    def __iter__(self) -> Scan:
+        return self
+
+    def __next__(self) -> Scanned:
+        try:
+            return finished(self._calls.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
 
 
 class Cached(Generic[P, R]):

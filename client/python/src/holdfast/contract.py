@@ -8,7 +8,10 @@ from typing import Any, Callable
 from google.protobuf.message import Message
 
 from .v1 import cache_pb2 as v1
-from .v1 import txn_pb2
+from .v1 import cluster_pb2, txn_pb2
+
+#: A reader waits this many seconds beyond a stream's deadline, so that gRPC reports the deadline first.
+DEADLINE_SLACK = 1.0
 
 
 @dataclass(frozen=True)
@@ -21,6 +24,19 @@ class Method:
 
 def serialize(request: Message) -> bytes:
     return request.SerializeToString()
+
+
+def may_wait(request: Message) -> bool:
+    """Returns whether the node may hold the request for its whole timeout, and repeating it would lose that wait."""
+    if not isinstance(request, v1.GetRequest):
+        return isinstance(request, v1.RefreshRequest)
+    waits_for_holder = request.lease and request.fetch_on_miss != v1.FETCH_ON_MISS_ASYNC
+    return waits_for_holder or request.no_cache or request.HasField("max_age")
+
+
+def lacks_quorum(response: object) -> bool:
+    """Returns whether the node served a stored value because it could not grant the lease."""
+    return isinstance(response, v1.GetResponse) and response.lease.state == v1.LEASE_STATE_UNAVAILABLE
 
 
 def _method(name: str, response: type[Message]) -> Method:
@@ -43,6 +59,8 @@ REFRESH = _method("Refresh", v1.RefreshResponse)
 COMPLETE_LEASE = _method("CompleteLease", v1.CompleteLeaseResponse)
 ABANDON_LEASE = _method("AbandonLease", v1.AbandonLeaseResponse)
 WATCH = _method("Watch", v1.WatchResponse)
+SCAN = _method("Scan", v1.ScanResponse)
+WATCH_MEMBERS = Method("/holdfast.v1.ClusterService/WatchMembers", cluster_pb2.WatchMembersResponse.FromString)
 TXN = _txn_method("Txn", txn_pb2.TxnResponse)
 INCR = _txn_method("Incr", txn_pb2.IncrResponse)
 ATOMIC_GET = _txn_method("AtomicGet", txn_pb2.AtomicGetResponse)

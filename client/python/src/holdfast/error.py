@@ -171,7 +171,7 @@ class PermissionDenied(Error):
 
 
 class Internal(Error):
-    """A bug of ours, on the node or here."""
+    """A bug of ours, on the node or here. If `is_retryable` is true, the error came from a proxy instead."""
 
 
 class Failing(Error):

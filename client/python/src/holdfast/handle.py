@@ -17,8 +17,9 @@ from google.protobuf.message import Message
 from . import status
 from .answer import Replica, replica_of
 from .call import Call, Patience
-from .contract import Method
+from .contract import Method, may_wait
 from .deadline import Timer
+from .discovery import Discovery, Locality
 from .endpoint import addresses
 from .error import Error
 from .fork import renew_in_child
@@ -61,13 +62,16 @@ class Shared:
         connect_timeout: Seconds,
         retries: int,
         follow_leader: bool,
+        locality: Locality | None,
     ) -> None:
         nodes, tls = addresses(endpoints, tls)
         self.waiting = waiting(Wiring(tls, token and token.strip(), seconds(connect_timeout)))
         self.routes = Routes(nodes, follow_leader, self.waiting.dial, self.waiting.probe)
         #: The same nodes over connections of their own: a watch that is read slowly fills its connection, and calls
         #: must not wait.
-        self.watches = Routes(nodes, False, self.waiting.dial, self.waiting.probe)
+        self.watches = Routes(nodes, False, self.waiting.dial, self.waiting.probe, for_watches=True)
+        if locality:
+            Discovery(self.waiting, locality, (self.routes, self.watches)).attach()
         self.mutations = Mutations()
         self.loads = LoadState()
         self.patience = Patience(retries, retries, Budget())
@@ -159,7 +163,8 @@ class Handle:
                 shared.routes.learn_leader(kind, key, leader)
             return answer
 
-        return await Call(shared.routes, self._patience, shared.waiting.sleep, kind, timer, key).run(send)
+        call = Call(shared.routes, self._patience, shared.waiting.sleep, kind, timer, key, may_wait(request))
+        return await call.run(send)
 
     @contextlib.contextmanager
     def _sending(self, token: Token | None) -> Iterator[bytes]:

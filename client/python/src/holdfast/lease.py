@@ -6,11 +6,13 @@ from __future__ import annotations
 
 import contextlib
 import enum
-from collections.abc import Iterable
+import functools
+import logging
+from collections.abc import Awaitable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Callable, Generic, TypeVar
 
 from . import contract
 from .answer import Consistency, Done, Found, Stored
@@ -25,6 +27,8 @@ from .write import Writes
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+_log = logging.getLogger("holdfast")
 
 L = TypeVar("L")
 
@@ -75,7 +79,9 @@ class Leases(Reads, Writes):
         :param consistency: How much the answer must have seen.
         :param timeout: This call's total time instead of the client's.
         """
-        return await self._lease(key, lease_request_id(), lease_timeout, fetch_on_miss, timeout, consistency)
+        request_id = lease_request_id()
+        with self._if_interrupted(lambda: self._release(key, request_id)):
+            return await self._lease(key, request_id, lease_timeout, fetch_on_miss, timeout, consistency)
 
     async def _lease(
         self,
@@ -103,6 +109,32 @@ class Leases(Reads, Writes):
         maker = _MAKERS.get(response.lease.state, Maker.UNAVAILABLE)
         lease = Lease(self, request.key, response.lease.id) if maker is Maker.CALLER else None
         return Leased(found, maker, lease, milliseconds(response.lease.expires_in_ms))
+
+    async def _release(self, key: Bytes, request_id: v1.RequestId) -> None:
+        """Abandons the lease that an interrupted request may have won. Only repeating the request reveals its ID."""
+        leased = await self._lease(key, request_id, self._shared.timeout, False, None)
+        if leased.lease:
+            request = v1.AbandonLeaseRequest(key=leased.lease.key, lease_id=leased.lease.id)
+            await self._mutate(contract.ABANDON_LEASE, request, None)
+
+    @contextlib.contextmanager
+    def _if_interrupted(self, release: Callable[[], Awaitable[object]]) -> Iterator[None]:
+        """Runs `release` in the background if the block is cancelled, or ended by a signal or a gevent timeout."""
+
+        async def work() -> None:
+            try:
+                await release()
+            except Error as error:
+                _log.warning("failed to release the lease of an interrupted call: %s", error)
+
+        try:
+            yield
+        except (Error, TypeError, ValueError, GeneratorExit):
+            # The call ended by itself, its arguments are invalid, or its event loop is closed.
+            raise
+        except BaseException:
+            self._shared.waiting.clean_up(work)
+            raise
 
 
 class Lease:
@@ -163,7 +195,9 @@ class Lease:
         request = v1.AbandonLeaseRequest(
             key=self.key, lease_id=self.id, failed=failed, retry_after=duration(retry_after)
         )
-        return self._client._done(await self._client._mutate(contract.ABANDON_LEASE, request, timeout))
+        send = functools.partial(self._client._mutate, contract.ABANDON_LEASE, request, timeout)
+        with self._client._if_interrupted(send):
+            return self._client._done(await send())
 
     def keep(self) -> int:
         """Leaves it to whoever knows its id: it is not abandoned where this context ends."""

@@ -8,6 +8,8 @@ nothing     one caller makes it, the others wait for it, or are answered at once
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import logging
 import time
 from collections.abc import Iterable
@@ -27,6 +29,7 @@ from .lease_wait import LeaseWait
 from .load_state import KeyState
 from .mutation import lease_request_id
 from .times import Seconds, seconds, span
+from .v1 import cache_pb2 as v1
 from .value import Bytes, as_bytes, as_tuple
 
 _log = logging.getLogger("holdfast")
@@ -108,6 +111,7 @@ class Load:
         self._waiting = client._shared.waiting
         self._loads = client._shared.loads
         self._job = job
+        self._is_deferred = False
         self.key = key
         self.terms = terms
 
@@ -204,19 +208,33 @@ class Load:
 
     async def _acquire(self, timeout: float | None = None, node_waits: bool = False) -> Leased[Lease]:
         """Requests the lease once. If the outcome stays unknown, the key's next request repeats this one."""
-        request = self._request = self._state.take_interrupted_request() or lease_request_id()
+        state = self._state
+        request = self._request = state.take_interrupted_request() or lease_request_id()
         self._requested_at, self._requested_seconds = time.monotonic(), self._lease_seconds()
-        try:
-            leased = await self._client._lease(self.key, request, self._requested_seconds, node_waits, timeout)
-        except BaseException as error:
-            self._state.interrupted_request = request
-            if isinstance(error, Unavailable):
-                self._loads.no_quorum = Timer(_NO_QUORUM_SECONDS)
-            raise
+        # A cancelled background refresh runs again, and needs the lease for that.
+        release = functools.partial(self._release, state, request)
+        with contextlib.nullcontext() if self._is_deferred else self._client._if_interrupted(release):
+            try:
+                leased = await self._client._lease(self.key, request, self._requested_seconds, node_waits, timeout)
+            except BaseException as error:
+                state.add_interrupted_request(request)
+                if isinstance(error, Unavailable):
+                    self._loads.no_quorum = Timer(_NO_QUORUM_SECONDS)
+                raise
         if leased.maker is Maker.UNAVAILABLE:
-            self._state.interrupted_request = request
+            state.add_interrupted_request(request)
             self._loads.no_quorum = Timer(_NO_QUORUM_SECONDS)
         return leased
+
+    async def _release(self, state: KeyState, request: v1.RequestId) -> None:
+        """Releases the lease of an interrupted request, unless a later call has taken the request over."""
+        if state.take_interrupted_request(request) is None:
+            return
+        try:
+            await self._client._release(self.key, request)
+        except BaseException:
+            state.add_interrupted_request(request)
+            raise
 
     def _lease_seconds(self) -> float:
         configured = self.terms.lease_timeout
@@ -264,6 +282,7 @@ class Load:
 
         async def work() -> None:
             nonlocal lease
+            self._is_deferred = True
             # A second run needs a new lease.
             held, lease = lease, None
             try:
@@ -305,7 +324,7 @@ class Load:
             except GeneratorExit:
                 # The event loop is closed, so the lease cannot be abandoned. The next call takes it over.
                 lease.keep()
-                self._state.interrupted_request = self._request
+                self._state.add_interrupted_request(self._request)
                 raise
             if result.matches_key:
                 await self._complete(lease, result)
@@ -329,7 +348,7 @@ class Load:
                 self._lengthen_lease()
             elif isinstance(error, OUT_OF_REACH):
                 lease.keep()
-                self._waiting.start(lease.abandon)
+                self._waiting.clean_up(lease.abandon)
             else:
                 self._state.refused = Timer(_REFUSED_SECONDS)
 

@@ -9,6 +9,8 @@ from .fork import LOCK
 from .v1 import cache_pb2 as v1
 
 _KEYS_MAX = 4096
+#: Per key. Each lease request takes one, so only concurrent calls add up.
+_INTERRUPTED_MAX = 1024
 
 
 class KeyState:
@@ -21,14 +23,23 @@ class KeyState:
         self.lease_seconds = 0.0
         #: Runs after the cluster has refused a value, when waiting for another caller's is pointless.
         self.refused = Timer(0)
-        #: An interrupted request that may have won the lease. Repeating it recovers that lease.
-        self.interrupted_request: v1.RequestId | None = None
+        #: Interrupted requests that may have won the lease. Repeating one recovers its lease.
+        self._interrupted: list[v1.RequestId] = []
 
-    def take_interrupted_request(self) -> v1.RequestId | None:
-        """Gives the request to one caller only: two jobs under one lease would defeat its fencing."""
+    def add_interrupted_request(self, request: v1.RequestId) -> None:
+        # Without the lock, because the garbage collector may close a coroutine that calls this while the lock is held.
+        self._interrupted.append(request)
+
+    def take_interrupted_request(self, request: v1.RequestId | None = None) -> v1.RequestId | None:
+        """Removes `request`, or else the latest. Only one caller gets it: two jobs under one lease defeat fencing."""
         with LOCK:
-            request, self.interrupted_request = self.interrupted_request, None
-        return request
+            del self._interrupted[:-_INTERRUPTED_MAX]
+            if request is None:
+                return self._interrupted.pop() if self._interrupted else None
+            if request not in self._interrupted:
+                return None
+            self._interrupted.remove(request)
+            return request
 
 
 class LoadState:

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import inspect
-from collections.abc import Coroutine
 from typing import Any, Callable
 
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from . import django_state
 from .contract import HEALTH_CHECK, Method, serialize
+from .deadline import Timer
 from .loop_state import LoopStates
+from .process_exit import finish_before_exit
 from .route import Node, Probe
 from .security import Wiring
 from .status import error_of, watch_ended
+from .waiting import Work
 
 #: Things done in the background at once.
 _BACKGROUND_MAX = 128
+#: The limit with cleanups, of which a timeout may cause many at once.
+_CLEANUPS_MAX = 4096
 
 #: This process was forked off one whose event loop had connections. gRPC waits for ever in it, whichever client asks.
 _is_stranded = False
@@ -30,6 +36,7 @@ class Loop:
         #: A client may outlive a loop, as one that a module has: connections belong to one.
         self._loops = LoopStates()
         self._inherited: list[Any] = []
+        finish_before_exit(self)
 
     async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, Any]:
         call = self._channel(node).unary_unary(
@@ -39,12 +46,11 @@ class Loop:
         answer = await ended
         return answer, await ended.initial_metadata()
 
-    def stream(self, node: Node, method: Method, request: Message) -> LoopStream:
-        call = self._channel(node, is_watch=True).unary_stream(
+    def stream(self, node: Node, method: Method, request: Message, timeout: float | None = None) -> LoopStream:
+        call = self._channel(node).unary_stream(
             method.path, request_serializer=serialize, response_deserializer=method.parse
         )
-        # Without a deadline: it has no end.
-        return LoopStream(call(request, metadata=self._wiring.metadata))
+        return LoopStream(call(request, timeout=timeout, metadata=self._wiring.metadata))
 
     def dial(self, node: Node) -> None:
         state = self._channel(node).get_state(try_to_connect=True)
@@ -74,11 +80,16 @@ class Loop:
     def has_room(self) -> bool:
         return len(self._loops.current().tasks) < _BACKGROUND_MAX
 
-    def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
+    def start(self, work: Work) -> bool:
         if not self.has_room():
             return False
-        self._loops.current().start(work)
+        self._loops.current().start(*django_state.for_task(work))
         return True
+
+    def clean_up(self, work: Work) -> None:
+        state = self._loops.current()
+        if len(state.tasks) < _CLEANUPS_MAX:
+            state.start(work, contextvars.Context())
 
     def renew(self) -> None:
         global _is_stranded
@@ -87,24 +98,25 @@ class Loop:
         self._inherited.append(self._loops)
         self._loops = LoopStates()
 
+    def finish(self, timer: Timer) -> None:
+        self._loops.finish(timer)
+
     async def close(self) -> None:
         state = self._loops.current()
         while state.tasks:
             await asyncio.wait(state.tasks)
-        for channel in state.channels.values():
+        for channel in state.channels.all():
             await channel.close()
 
-    def _channel(self, node: Node, is_watch: bool = False) -> grpc.aio.Channel:
+    def _channel(self, node: Node) -> grpc.aio.Channel:
         if _is_stranded:
             raise RuntimeError(
                 "this process was forked while a holdfast.aio.Client had connections, which gRPC does not support: "
                 "close the client before forking, or make its first call in the child"
             )
         channels = self._loops.current().channels
-        key = (node.address, is_watch)
-        if key not in channels:
-            channels[key] = self._wiring.channel(grpc.aio, node.address)
-        return channels[key]
+        channel: grpc.aio.Channel = channels.to(node, lambda address: self._wiring.channel(grpc.aio, address)).channel
+        return channel
 
 
 class LoopStream:

@@ -8,12 +8,15 @@ import contextvars
 import logging
 import time
 import weakref
-from collections.abc import Coroutine
+from collections.abc import AsyncGenerator, Collection
 from typing import Any, Callable
 
 import grpc.aio
 
+from .channels import Channels
+from .deadline import Timer
 from .fork import LOCK
+from .waiting import Work, finished
 
 _log = logging.getLogger("holdfast")
 
@@ -40,11 +43,33 @@ class LoopStates:
         return state
 
     def channels(self) -> list[grpc.aio.Channel]:
-        return [channel for state in self._states.copy().values() for channel in state.channels.copy().values()]
+        return [channel for state in self._states.copy().values() for channel in state.channels.all()]
 
     def can_defer(self) -> bool:
         """Trusts every loop until one has interrupted a task, and only long-lived loops after that."""
         return self.current().is_long_lived() or not self._was_interrupted
+
+    def finish(self, timer: Timer) -> None:
+        """Completes the tasks of loops that have stopped, as after `run_until_complete`."""
+        for loop, state in self._states.copy().items():
+            if state.tasks and not loop.is_running():
+                self._finish(loop, state, timer)
+
+    def _finish(self, loop: asyncio.AbstractEventLoop, state: LoopState, timer: Timer) -> None:
+        if not loop.is_closed():
+            loop.run_until_complete(asyncio.wait(state.tasks, timeout=timer.left()))
+            return
+        unfinished = list(state.tasks.values())
+        loop = asyncio.new_event_loop()
+
+        async def restart() -> None:
+            # This discards the closed loop's tasks, which leaves their leases to the new ones.
+            current = self.current()
+            for work, context in unfinished:
+                current.start(work, context)
+            await asyncio.wait(current.tasks, timeout=timer.left())
+
+        loop.run_until_complete(restart())
 
     def _interrupted(self) -> None:
         if not self._was_interrupted:
@@ -66,22 +91,26 @@ class LoopStates:
 
 class LoopState:
     def __init__(self, loop: asyncio.AbstractEventLoop, interrupted: Callable[[], None]) -> None:
-        #: By address, and by whether the channel is for watches, which have their own connections.
-        self.channels: dict[tuple[str, bool], grpc.aio.Channel] = {}
+        self.channels = Channels()
         #: The loop itself holds only weak references to tasks.
-        self.tasks: set[asyncio.Task[None]] = set()
+        self.tasks: dict[asyncio.Task[None], tuple[Work, contextvars.Context]] = {}
         self._loop = loop
         self._interrupted = interrupted
+        self._shutdown_hook: AsyncGenerator[None, None] | None = None
         self._running_since = self._last_heartbeat = time.monotonic()
         self._heartbeat()
 
     def is_long_lived(self) -> bool:
         return self._last_heartbeat - self._running_since >= _LONG_LIVED_SECONDS
 
-    def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        task = self._loop.create_task(self._run(work))
-        self.tasks.add(task)
+    def start(self, work: Work, context: contextvars.Context) -> None:
+        task = context.run(self._loop.create_task, self._run(work))
+        self.tasks[task] = (work, context)
         task.add_done_callback(self._ended)
+        if self._shutdown_hook is None:
+            self._shutdown_hook = _wait_at_shutdown(self.tasks)
+            # The first step registers the generator with the loop.
+            finished(self._shutdown_hook.asend(None))
 
     def discard(self) -> None:
         if self._loop.is_closed():
@@ -91,7 +120,7 @@ class LoopState:
                     coroutine: Any = task.get_coro()
                     coroutine.close()
 
-    async def _run(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+    async def _run(self, work: Work) -> None:
         try:
             await work()
         except asyncio.CancelledError:
@@ -101,7 +130,7 @@ class LoopState:
             raise
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        self.tasks.discard(task)
+        del self.tasks[task]
         if task.cancelled():
             self._interrupted()
         elif task.exception():
@@ -117,6 +146,15 @@ class LoopState:
         # The timer must keep neither discarded channels nor a request's context alive.
         heartbeat = weakref.WeakMethod(self._heartbeat)
         self._loop.call_later(_HEARTBEAT_SECONDS, _call_if_alive, heartbeat, context=contextvars.Context())
+
+
+async def _wait_at_shutdown(tasks: Collection[asyncio.Task[None]]) -> AsyncGenerator[None, None]:
+    """Waits for the cleanups of the calls that `asyncio.run` cancels. It closes generators after those calls end."""
+    try:
+        yield
+    finally:
+        if tasks:
+            await asyncio.wait(tasks, timeout=_SHUTDOWN_SECONDS)
 
 
 def _call_if_alive(reference: weakref.WeakMethod[Callable[[], None]]) -> None:

@@ -55,7 +55,7 @@ class Reads(Handle):
             key=as_bytes(key),
             consistency=level(consistency),
             max_staleness=duration(consistency.max_staleness) if isinstance(consistency, Bounded) else None,
-            on_behind=_on_behind(serve_behind, fail_behind),
+            on_behind=on_behind(serve_behind, fail_behind),
             max_age=duration(max_age),
             only_if_cached=only_if_cached,
             no_cache=no_cache,
@@ -80,7 +80,7 @@ class Reads(Handle):
             keys=map(as_bytes, as_tuple(keys)),
             consistency=level(consistency),
             max_staleness=duration(consistency.max_staleness) if isinstance(consistency, Bounded) else None,
-            on_behind=_on_behind(serve_behind, fail_behind),
+            on_behind=on_behind(serve_behind, fail_behind),
         )
         with self._sending(self._token_for(consistency, token)) as request.token:
             response = await self._call(Kind.READ, contract.BATCH_GET, request, self._timer(timeout))
@@ -103,7 +103,7 @@ class Reads(Handle):
             keys=map(as_bytes, as_tuple(keys)),
             consistency=level(consistency),
             max_staleness=duration(consistency.max_staleness) if isinstance(consistency, Bounded) else None,
-            on_behind=_on_behind(serve_behind, fail_behind),
+            on_behind=on_behind(serve_behind, fail_behind),
         )
         with self._sending(self._token_for(consistency, token)) as request.token:
             response = await self._call(Kind.READ, contract.ATOMIC_GET, request, self._timer(timeout))
@@ -163,7 +163,7 @@ def level(consistency: Consistency | Bounded) -> Any:
     return v1.CONSISTENCY_BOUNDED if isinstance(consistency, Bounded) else consistency.value
 
 
-def _on_behind(serves: bool, fails: bool) -> v1.OnBehind:
+def on_behind(serves: bool, fails: bool) -> v1.OnBehind:
     if serves and fails:
         raise ValueError("serve_behind and fail_behind contradict each other: pass only one")
     if fails:

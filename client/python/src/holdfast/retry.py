@@ -7,6 +7,7 @@ import random
 import time
 
 from . import error as errors
+from .deadline import Timer
 from .error import Error
 
 #: First pause between two rounds over the endpoints, in seconds; an election usually takes a few of them.
@@ -15,6 +16,19 @@ _BACKOFF_FIRST = 0.025
 _BACKOFF_MAX = 0.5
 #: Tries of one call that a full node may refuse: more of the same is not what it needs.
 _OVERLOADED_MAX = 3
+#: Attempts of one call that may end with an unexplained error of a proxy. The request itself may be its cause.
+_UNEXPLAINED_MAX = 3
+
+#: The seconds that a node gets to respond before the call is repeated. Longer than an election.
+_ATTEMPT_FIRST = 2.0
+#: The same after a node has reported that it has no leader, because a new connection may lead to that node again.
+_ATTEMPT_LEADERLESS = 0.5
+#: The limit grows by this factor whenever it runs out for another reason, so that a slow call still completes.
+_ATTEMPT_GROWTH = 4
+#: An attempt is not cut short to leave the next one less than this many seconds.
+_ATTEMPT_REST = 1.0
+#: A node responds shortly before the deadline, so an attempt that took this share of its time has run out.
+_ATTEMPT_SPENT = 0.75
 
 #: All calls of a client together may begin so many more rounds for each call that is answered, …
 _EARNED = 0.2
@@ -39,9 +53,9 @@ class Verdict(enum.Enum):
     ELSEWHERE = enum.auto()
 
 
-def verdict(kind: Kind, error: Error, overloaded: int) -> Verdict | float:
+def verdict(kind: Kind, error: Error, overloaded: int, unexplained: int) -> Verdict | float:
     """What to do after a try has failed with `error`: a number is the pause that the node asked for, in seconds.
-    `overloaded` counts the refusals of full nodes so far, this one too.
+    `overloaded` counts the refusals of full nodes so far, this one too, and `unexplained` the errors of proxies.
     """
     wait = error.retry_after.total_seconds() if error.retry_after is not None else None
     if isinstance(error, errors.Connect):
@@ -55,6 +69,8 @@ def verdict(kind: Kind, error: Error, overloaded: int) -> Verdict | float:
     if isinstance(error, errors.Overloaded):
         # Only when it says when, and then not for long: a crowd that comes back at once keeps a full node full.
         return wait if wait is not None and overloaded < _OVERLOADED_MAX else Verdict.GIVE_UP
+    if isinstance(error, errors.Internal) and error.is_retryable and unexplained < _UNEXPLAINED_MAX:
+        return Verdict.ELSEWHERE
     # What one node does not know any more, another may.
     if error.reason == "COMPACTED":
         return Verdict.ELSEWHERE
@@ -62,6 +78,34 @@ def verdict(kind: Kind, error: Error, overloaded: int) -> Verdict | float:
     if isinstance(error, errors.Deadline) and kind is Kind.READ:
         return Verdict.ELSEWHERE
     return Verdict.GIVE_UP
+
+
+def is_node_fault(error: Error) -> bool:
+    """Returns whether the node responded with an error that a node in touch with the cluster would not have."""
+    return error.reason in ("NO_LEADER", "NO_QUORUM", "BEHIND", "NOT_READY")
+
+
+class AttemptLimit:
+    """Bounds the attempts of one call. Keepalive pings do not notice a node that is cut off from its leader, or one
+    that is frozen behind an HTTP/2 proxy, and either would hold a call until its deadline.
+    """
+
+    def __init__(self) -> None:
+        self._seconds = _ATTEMPT_FIRST
+
+    def within(self, left: float) -> float:
+        """Returns the seconds for the next attempt, out of the `left` that it could have."""
+        return self._seconds if self._seconds + _ATTEMPT_REST <= left else left
+
+    def ran_out(self, attempt: Timer, error: Error) -> bool:
+        """Records a failed attempt, and returns whether it used up its time."""
+        if attempt.left() > attempt.total * (1 - _ATTEMPT_SPENT):
+            return False
+        if error.reason == "NO_LEADER" or (error.reason == "NO_QUORUM" and not error.leader):
+            self._seconds = _ATTEMPT_LEADERLESS
+        else:
+            self._seconds *= _ATTEMPT_GROWTH
+        return True
 
 
 class Backoff:

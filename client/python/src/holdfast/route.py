@@ -4,17 +4,25 @@ it. Knows connections and nothing of requests.
     read     the last good one ─► the next of the endpoints ─► … (round over)
     write    leader ─► as for a read
 
+With discovery, the members in the client's zone and then its region come before the endpoints, and the others after.
+
 A node that could not be connected to rests for a while: it is asked only if no other is left. After that, as one that
 was only heard of, it is dialled in the background: no call waits for a connection that may not come while another node
 could take it.
+
+One address may stand for several nodes. After a failure that may be the node's own, the address therefore gets a new
+connection, and calls of the same kind try other addresses first.
 """
 
 from __future__ import annotations
 
+import itertools
+import math
 import time
 from collections.abc import Collection, Sequence
-from typing import Callable, Protocol
+from typing import Callable, NamedTuple, Protocol
 
+from .deadline import Timer
 from .retry import Kind
 from .shards import Layout, ShardLeaders
 
@@ -23,6 +31,15 @@ _REST_FIRST = 0.25
 _REST_MAX = 10.0
 #: Leaders named by nodes that are not among the endpoints; shards may have different ones.
 _LEARNED_MAX = 8
+#: The seconds for which a node that failed a call is tried last. This doubles with each further failure.
+_AVOID_FIRST = 2.0
+_AVOID_MAX = 60.0
+#: An address gets this many new connections in a row, and then one per interval, in seconds. In an outage of the whole
+#: cluster every call fails, and the handshakes must not add to it.
+_RECONNECT_BURST = 8
+_RECONNECT_INTERVAL = 2.0
+#: A new connection may be silent for this many seconds. Calls with a shorter timeout must not keep replacing it.
+_HANDSHAKE = 1.0
 
 
 class Probe(Protocol):
@@ -35,11 +52,32 @@ class Probe(Protocol):
     def cancel(self) -> bool: ...
 
 
+class MemberSource(Protocol):
+    """Keeps the routes' members current."""
+
+    def is_due(self) -> bool: ...
+
+    async def refresh(self, node: Node, timer: Timer) -> None: ...
+
+
+class _Avoidance(NamedTuple):
+    since: float
+    seconds: float
+
+
 class Node:
     """One node as a client knows it."""
 
-    def __init__(self, address: str, is_learned: bool = False) -> None:
+    def __init__(self, address: str, is_learned: bool = False, for_watches: bool = False) -> None:
         self.address = address
+        #: Watches have connections of their own.
+        self.for_watches = for_watches
+        #: A channel that was opened for an earlier generation takes no more calls.
+        self.generation = 0
+        #: When the whole burst of new connections is available again.
+        self._reconnects_restored_at = 0.0
+        self._reconnected_at = -math.inf
+        self._avoided: dict[Kind, _Avoidance] = {}
         #: Only heard of: it may be an address that cannot be reached from here.
         self._is_learned = is_learned
         self._is_connected = False
@@ -66,6 +104,32 @@ class Node:
         self._is_connected = False
         self._rests_until = time.monotonic() + min(_REST_FIRST * 2 ** min(self._failures, 6), _REST_MAX)
         self._failures += 1
+
+    def reconnect(self, generation: int, is_silent: bool = False) -> None:
+        """Replaces the connection on which a call failed, unless another call already has."""
+        now = time.monotonic()
+        if is_silent and now - self._reconnected_at < _HANDSHAKE:
+            return
+        restored_at = max(self._reconnects_restored_at, now) + _RECONNECT_INTERVAL
+        if generation == self.generation and restored_at - now <= _RECONNECT_BURST * _RECONNECT_INTERVAL:
+            self.generation, self._reconnects_restored_at = generation + 1, restored_at
+            self._reconnected_at = now
+
+    def avoid(self, kind: Kind) -> None:
+        """Puts the node last for calls of this kind. A node without a leader, for example, still serves reads."""
+        seconds = _AVOID_FIRST
+        if last := self._avoided.get(kind):
+            # Calls that fail together count once.
+            seconds = last.seconds if self.avoided_since(kind) else min(last.seconds * 2, _AVOID_MAX)
+        self._avoided[kind] = _Avoidance(time.monotonic(), seconds)
+
+    def served(self, kind: Kind) -> None:
+        self._avoided.pop(kind, None)
+
+    def avoided_since(self, kind: Kind) -> float:
+        """Returns the time of the failure for which the node is avoided, or 0."""
+        last = self._avoided.get(kind) if self._avoided else None
+        return last.since if last and time.monotonic() < last.since + last.seconds else 0.0
 
     @property
     def rests(self) -> bool:
@@ -109,9 +173,14 @@ class Routes:
         follows_leader: bool,
         dial: Callable[[Node], None],
         probe: Callable[[Node], Probe],
+        for_watches: bool = False,
     ) -> None:
         """`dial` begins to connect to a node, and tells it when it has; asked again it looks after that."""
-        self._endpoints = [Node(address) for address in dict.fromkeys(endpoints)]
+        self._endpoints = [Node(address, for_watches=for_watches) for address in dict.fromkeys(endpoints)]
+        self._for_watches = for_watches
+        #: The nodes for reads, grouped by distance, nearest first. Replaced as a whole.
+        self._groups = [self._endpoints]
+        self.discovery: MemberSource | None = None
         self._preferred = self._endpoints[0]
         #: Whether reads may still return to a first endpoint that is slow to connect. Any failover ends this.
         self._awaits_first = True
@@ -147,6 +216,10 @@ class Routes:
         """Returns whether more than one node could serve the call."""
         return len(self._candidates(kind, key)) > 1
 
+    def is_sole_endpoint(self, node: Node) -> bool:
+        """Returns whether the node's address is the only one configured, and so may be a load balancer's."""
+        return self._endpoints == [node]
+
     def has_other(self, kind: Kind, key: bytes | None, tried: Collection[Node]) -> bool:
         """Whether a further node would be asked after those tried."""
         return any(node not in tried and not node.rests for node in self._candidates(kind, key))
@@ -157,7 +230,7 @@ class Routes:
         # A first endpoint that is only slow to connect keeps its place in the order of preference.
         if self._awaits_first and self._preferred.is_starting_late:
             return
-        if node in self._endpoints and not (kind is Kind.WRITE and node in self._leaders.nodes):
+        if any(node in group for group in self._groups) and not (kind is Kind.WRITE and node in self._leaders.nodes):
             self._awaits_first &= node is self._preferred
             self._preferred = node
 
@@ -169,11 +242,22 @@ class Routes:
         if node is self._preferred:
             self.move_on()
 
+    def leave(self, kind: Kind, node: Node, generation: int, is_silent: bool) -> None:
+        """Steers later calls away from the node behind a connection, which failed where another node may not."""
+        node.avoid(kind)
+        # An advertised address leads to the same node again, so a new connection only helps to test a silent one.
+        if is_silent or node in self._endpoints:
+            node.reconnect(generation, is_silent)
+        if is_silent:
+            node.lost()
+
     def move_on(self) -> None:
         """The node that was asked last has let go: another one is asked first."""
         self._awaits_first = False
-        following = self._endpoints.index(self._preferred) + 1
-        self._preferred = self._endpoints[following % len(self._endpoints)]
+        preferred, groups = self._preferred, self._groups
+        group = next((group for group in groups if preferred in group), None)
+        if group:
+            self._preferred = group[(group.index(preferred) + 1) % len(group)]
 
     def not_leader(self, node: Node) -> None:
         """Forgets a node in every shard, so that a failed node does not cost one failed write per shard."""
@@ -203,17 +287,41 @@ class Routes:
                 leaders.nodes[shard] = nodes[address]
         self._leaders = leaders
 
+    def learn_members(self, near: Sequence[Sequence[str]], others: Sequence[str]) -> None:
+        """Replaces the members. `near` holds the addresses to prefer to the endpoints, grouped by distance."""
+        order = {node: position for position, node in enumerate(itertools.chain(*self._groups))}
+        seen: set[str] = set()
+        groups = []
+        for addresses in (*near, [node.address for node in self._endpoints], others):
+            fresh = [address for address in dict.fromkeys(addresses) if address and address not in seen]
+            seen.update(fresh)
+            # A near member is worth a race. A remote one is dialled in the background once it is needed.
+            is_learned = addresses is others
+            nodes = [self._known(address) or Node(address, is_learned, self._for_watches) for address in fresh]
+            # Known members keep their order, so that reads stay on their connection.
+            groups.append(sorted(nodes, key=lambda node: order.get(node, len(order))))
+        self._groups = [group for group in groups if group]
+
+    def _known(self, address: str) -> Node | None:
+        nodes = itertools.chain(self._endpoints, *self._groups, self._learned, self._leaders.nodes)
+        return next((node for node in nodes if node and node.address == address), None)
+
     def _node_at(self, address: str) -> Node:
-        for known in (*self._endpoints, *self._learned, *self._leaders.nodes):
-            if known and known.address == address:
-                return known
+        if known := self._known(address):
+            return known
         node = Node(address, is_learned=True)
         self._learned = [*self._learned, node][-_LEARNED_MAX:]
         return node
 
     def _candidates(self, kind: Kind, key: bytes | None) -> list[Node]:
-        first = self._endpoints.index(self._preferred)
-        nodes = self._endpoints[first:] + self._endpoints[:first]
+        preferred = self._preferred
+        nodes: list[Node] = []
+        for group in self._groups:
+            first = group.index(preferred) if preferred in group else 0
+            nodes += group[first:] + group[:first]
         leaders = self._leaders
         leader = leaders.nodes[leaders.shard_of(key)] if kind is Kind.WRITE else None
-        return nodes if leader is None else [leader, *(node for node in nodes if node is not leader)]
+        if leader is not None:
+            nodes = [leader, *(node for node in nodes if node is not leader)]
+        nodes.sort(key=lambda node: node.avoided_since(kind))
+        return nodes

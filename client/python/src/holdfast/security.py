@@ -68,6 +68,8 @@ class Wiring:
             ("grpc.max_reconnect_backoff_ms", _RECONNECT_MS[1]),
             ("grpc.keepalive_time_ms", _PROBE_EVERY_MS),
             ("grpc.keepalive_timeout_ms", _PROBE_TIMEOUT_MS),
+            # The option above only catches dropped packets. A frozen process's kernel still acknowledges the ping.
+            ("grpc.http2.ping_timeout_ms", _PROBE_TIMEOUT_MS),
             ("grpc.http2.max_pings_without_data", 0),
         ]
         if self.tls is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any
@@ -23,6 +24,11 @@ _DETAILS_HEADER = "grpc-status-details-bin"
 #: How gRPC begins to say that it had no connection to send the call over. Should it say that in other words one day,
 #: such a mutation is `UNKNOWN`, which is safe.
 _NEVER_SENT = "failed to connect"
+#: The codes that gRPC gives a stream that a proxy has reset or cut short. Nodes always add an `ErrorInfo`.
+_PROXY_CODES = (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
+_BROKEN_STREAM = re.compile("RST_STREAM|Stream removed")
+#: A proxy refused the request itself, for example for its size.
+_HTTP_CLIENT_ERROR = re.compile(r"status: 4\d\d")
 
 _BY_REASON: Mapping[str, type[Error]] = {
     "NOT_BUILT": errors.NotBuilt,
@@ -62,11 +68,14 @@ def error_of(ended: grpc.RpcError, is_mutation: bool) -> Error:
     code, message = ended.code(), ended.details() or ""
     headers = _headers(ended.trailing_metadata())
     info, retry = _details(headers.get(_DETAILS_HEADER, b""))
-    if info is None and code is grpc.StatusCode.UNAVAILABLE:
+    is_proxys = info is None and code in _PROXY_CODES and not _HTTP_CLIENT_ERROR.search(message)
+    if (info is None and code is grpc.StatusCode.UNAVAILABLE) or (is_proxys and _BROKEN_STREAM.search(message)):
         return _lost(message, is_mutation)
     reason, said = (info.reason, info.metadata) if info else ("", {})
     error = said_error(code, reason, message, said, retry.retry_delay.ToTimedelta() if retry else None)
     error.leader = error.leader or leader_of(headers.items())
+    if is_proxys:
+        error.is_retryable = True
     # Only a node's own word makes it a `NO`: a proxy's error says nothing of what became of the request.
     if is_mutation and said.get("applied") != Applied.NO.value:
         error.applied = Applied.UNKNOWN

@@ -7,25 +7,33 @@ import logging
 import threading
 import time
 import weakref
-from collections.abc import Coroutine, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import Any, Callable
 
 import grpc
 from google.protobuf.message import Message
 
+from . import django_state
+from .channels import Channels, Connection
 from .contract import HEALTH_CHECK, Method, serialize
+from .deadline import Timer
 from .fork import LOCK
 from .greenlets import close_excluded_channel, cooperate_with_gevent, exclude_new_channel
+from .process_exit import finish_before_exit, is_pool_worker
 from .route import Node, Probe
 from .security import Wiring
 from .status import error_of, watch_ended
-from .waiting import finished
+from .waiting import Work, finished
 
 _log = logging.getLogger("holdfast")
 
 #: Things done in the background at once.
 _BACKGROUND_MAX = 16
+#: The limit with cleanups, of which a timeout may cause many at once.
+_CLEANUPS_MAX = 1024
+#: A pool worker counts as long-lived this long after its first refresh. Its age says little: it may have been idle.
+_LONG_LIVED_SECONDS = 10.0
 #: Whether a node has fallen silent under a watch, in seconds.
 _LOOK_EVERY = 0.5
 
@@ -33,35 +41,30 @@ _LOOK_EVERY = 0.5
 class Threads:
     def __init__(self, wiring: Wiring) -> None:
         self._wiring = wiring
-        #: Of calls, and of watches, which have connections of their own.
-        self._channels: dict[tuple[str, bool], grpc.Channel] = {}
-        self._callables: dict[tuple[str, Method], Any] = {}
+        self._channels = Channels()
         self._dialled: set[Node] = set()
         self._background: set[threading.Thread] = set()
         self._inherited: list[Any] = []
+        #: Runs while a pool worker refreshes in the foreground.
+        self._probation: Timer | None = None
+        finish_before_exit(self)
 
     async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, Any]:
-        call = self._callables.get((node.address, method))
-        if call is None:
-            call = self._channel(node).unary_unary(
-                method.path, request_serializer=serialize, response_deserializer=method.parse
-            )
-            self._callables[node.address, method] = call
+        call = self._connection(node).unary(method)
         answer, ended = call.with_call(request, timeout=timeout, metadata=self._wiring.metadata)
         return answer, ended.initial_metadata()
 
-    def stream(self, node: Node, method: Method, request: Message) -> BlockingStream:
-        call = self._channel(node, is_watch=True).unary_stream(
+    def stream(self, node: Node, method: Method, request: Message, timeout: float | None = None) -> BlockingStream:
+        call = self._connection(node).channel.unary_stream(
             method.path, request_serializer=serialize, response_deserializer=method.parse
         )
-        # Without a deadline: it has no end.
-        return BlockingStream(call(request, metadata=self._wiring.metadata))
+        return BlockingStream(call(request, timeout=timeout, metadata=self._wiring.metadata))
 
     def dial(self, node: Node) -> None:
         if node in self._dialled:
             return
         self._dialled.add(node)
-        channel = self._channel(node)
+        channel = self._connection(node).channel
 
         def changed(state: grpc.ChannelConnectivity) -> None:
             if state is grpc.ChannelConnectivity.READY:
@@ -76,7 +79,7 @@ class Threads:
         channel.subscribe(changed, try_to_connect=True)
 
     def probe(self, node: Node) -> Probe:
-        check: Any = self._channel(node).unary_unary(HEALTH_CHECK)
+        check: Any = self._connection(node).channel.unary_unary(HEALTH_CHECK)
         try:
             probe: Probe = check.future(b"", timeout=self._wiring.probe_timeout)
         except RuntimeError:
@@ -93,14 +96,21 @@ class Threads:
         return make()
 
     def can_defer(self) -> bool:
-        return True
+        if not is_pool_worker():
+            return True
+        self._probation = self._probation or Timer(_LONG_LIVED_SECONDS)
+        return not self._probation.left()
 
     def has_room(self) -> bool:
         return len(self._background) < _BACKGROUND_MAX
 
-    def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
-        context = contextvars.copy_context()
+    def start(self, work: Work) -> bool:
+        return self._spawn(*django_state.for_thread(work), _BACKGROUND_MAX)
 
+    def clean_up(self, work: Work) -> None:
+        self._spawn(work, contextvars.Context(), _CLEANUPS_MAX)
+
+    def _spawn(self, work: Work, context: contextvars.Context, limit: int) -> bool:
         def run() -> None:
             try:
                 context.run(finished, work())
@@ -112,7 +122,7 @@ class Threads:
         # The interpreter waits for it before it exits: a value that is nearly made is stored.
         thread = threading.Thread(target=run, name="holdfast", daemon=False)
         with LOCK:
-            if not self.has_room():
+            if len(self._background) >= limit:
                 return False
             self._background.add(thread)
         try:
@@ -125,23 +135,33 @@ class Threads:
 
     def renew(self) -> None:
         # Kept, since to close them is the parent's to do.
-        self._inherited += [self._channels, self._callables]
-        self._channels, self._callables, self._dialled, self._background = {}, {}, set(), set()
+        self._inherited.append(self._channels)
+        self._channels, self._dialled, self._background = Channels(), set(), set()
+        self._probation = None
+
+    def finish(self, timer: Timer) -> None:
+        # A refresh may start others.
+        while timer.left() and (threads := [thread for thread in self._background.copy() if _is_joinable(thread)]):
+            threads[0].join(timer.left())
 
     async def close(self) -> None:
         for thread in list(self._background):
             thread.join()
-        for channel in self._channels.values():
+        for channel in self._channels.all():
             close_excluded_channel(channel)
 
-    def _channel(self, node: Node, is_watch: bool = False) -> grpc.Channel:
+    def _connection(self, node: Node) -> Connection:
         cooperate_with_gevent()
-        key = (node.address, is_watch)
-        with LOCK:
-            if key not in self._channels:
-                self._channels[key] = self._wiring.channel(grpc, node.address)
-                exclude_new_channel()
-            return self._channels[key]
+        return self._channels.to(node, self._open)
+
+    def _open(self, address: str) -> Any:
+        channel = self._wiring.channel(grpc, address)
+        exclude_new_channel()
+        return channel
+
+
+def _is_joinable(thread: threading.Thread) -> bool:
+    return thread.is_alive() and thread is not threading.current_thread()
 
 
 class BlockingStream:

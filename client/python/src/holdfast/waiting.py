@@ -13,6 +13,8 @@ from .contract import Method
 from .route import Node, Probe
 
 T = TypeVar("T")
+#: Starts a piece of background work.
+Work = Callable[[], Coroutine[Any, Any, Any]]
 
 
 class Stream(Protocol):
@@ -26,7 +28,7 @@ class Waiting(Protocol):
     async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, Any]:
         """Returns the response and its initial metadata. Raises `grpc.RpcError`."""
 
-    def stream(self, node: Node, method: Method, request: Message) -> Stream: ...
+    def stream(self, node: Node, method: Method, request: Message, timeout: float | None = None) -> Stream: ...
 
     def dial(self, node: Node) -> None:
         """Begins to connect to the node, and tells it when it has; asked again it looks after that."""
@@ -45,8 +47,11 @@ class Waiting(Protocol):
     def has_room(self) -> bool:
         """Whether one more thing can be done in the background."""
 
-    def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
+    def start(self, work: Work) -> bool:
         """Does it in the background, if there is room. Work that is cancelled may be run once more."""
+
+    def clean_up(self, work: Work) -> None:
+        """Like `start`, for brief work that runs no application code. It has a much higher limit than refreshes."""
 
     def renew(self) -> None:
         """In a child process: lets go of the parent's connections."""

@@ -8,6 +8,7 @@ begin ─► messages ─► lost ─► another node, from the last token ─�
 from __future__ import annotations
 
 import enum
+import logging
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -18,7 +19,7 @@ from .call import Call
 from .deadline import Timer
 from .error import Error
 from .read import Reads
-from .retry import Backoff, Kind
+from .retry import Backoff, Kind, is_node_fault
 from .route import Node
 from .status import watch_ended
 from .times import Seconds, duration, instant, seconds
@@ -27,6 +28,8 @@ from .v1 import cache_pb2 as v1
 from .value import Bytes, as_bytes
 from .waiting import Stream
 from .write import scope
+
+_log = logging.getLogger("holdfast")
 
 #: What a node does if nobody says how often, in seconds.
 _PROGRESS_DEFAULT = 5.0
@@ -119,7 +122,7 @@ class Watches(Reads):
         :param progress_interval: How often a message comes though nothing changes: 100 ms to 1 min, 5 s if not given. A
             node that is silent for three times as long is left for another one.
         :param timeout: The total time to begin, and to go on at another node after one is lost, instead of the
-            client's.
+            client's. Without it, a running watch also waits for as long as nodes respond that they have no leader.
         """
         target = {"key": as_bytes(key)}
         return self._watch(target, after, first_state, with_values, progress_interval, timeout)
@@ -170,12 +173,17 @@ class Watch:
         self._silence = silence
         self._timeout = timeout
         self._messages: Stream | None = None
+        #: The node that sends the messages, and the generation of its connection.
+        self._source: tuple[Node, int] | None = None
         #: The next message is the first one of a first state.
         self._begins = False
         #: A node took it once: then others may stand in.
         self._has_begun = False
         #: Since the last message: when whoever watches has to know, and the pauses until then.
         self._trouble: tuple[Timer, Backoff] | None = None
+        #: Whether a node has refused the latest attempt to resume, as nodes do until the quorum returns.
+        self._was_refused = False
+        self._has_warned = False
         self._is_over = False
 
     def __aiter__(self) -> Watch:
@@ -185,6 +193,10 @@ class Watch:
         while not self._is_over:
             try:
                 message = await (self._messages.read(self._silence) if self._messages else self._begin())
+                if self._is_over:
+                    # Closed while it resumed.
+                    self._leave()
+                    break
                 if message is not None:
                     return self._taken(message)
                 error: Error = watch_ended("the node ended the watch unexpectedly")
@@ -217,12 +229,15 @@ class Watch:
         shared = self._client._shared
 
         async def send(node: Node, limit: float) -> tuple[Stream, Any]:
+            source = node, node.generation
             messages = shared.waiting.stream(node, contract.WATCH, request)
             try:
                 first = await messages.read(limit)
-            except BaseException:
+            except BaseException as error:
                 messages.cancel()
+                self._was_refused |= isinstance(error, Error) and is_node_fault(error)
                 raise
+            self._source = source
             return messages, first
 
         timer = self._client._timer(self._timeout)
@@ -237,7 +252,11 @@ class Watch:
         self._leave()
         if not self._has_begun:
             return None
-        self._client._shared.watches.move_on()
+        routes = self._client._shared.watches
+        source, self._source = self._source, None
+        if source and not self._is_over and (error.reason == "CONNECTION" or is_node_fault(error)):
+            routes.leave(Kind.READ, *source, is_silent=error.reason == "CONNECTION")
+        routes.move_on()
         if error.reason == "COMPACTED" and self._request.first_state:
             # Nobody knows all that came after the last token.
             self._position = None
@@ -245,11 +264,19 @@ class Watch:
             return None
         self._trouble = self._trouble or (self._client._timer(self._timeout), Backoff())
         timer, backoff = self._trouble
+        was_refused, self._was_refused = self._was_refused, False
+        if was_refused and self._timeout is None:
+            # The cluster is there, and the watch resumes from its token once a node has a leader again.
+            timer = self._client._timer(None)
+            self._trouble = timer, backoff
+            if not self._has_warned:
+                _log.warning("a watch is waiting for a node that has a leader: %s", error)
+            self._has_warned = True
         pause = backoff.pause()
         return pause if pause is not None and pause < timer.left() else None
 
     def _taken(self, message: v1.WatchResponse) -> Watched:
-        self._trouble = None
+        self._trouble, self._was_refused, self._has_warned = None, False, False
         token = Token.decode(message.token) if message.token else None
         if token is not None:
             self._position = token

@@ -61,7 +61,7 @@ pub(super) enum ImportCommand {
     Dache(dache::DacheArguments),
     /// Import the last good values from cachish's cache directory
     Cachish(cachish::CachishArguments),
-    /// Import strings and their TTLs from Redis or Valkey
+    /// Import strings and hashes with their TTLs from Redis or Valkey
     Redis(redis::RedisArguments),
     /// Import the output of `export jsonl`, or of `scan -o jsonl` (which has no tags)
     Jsonl(jsonl::JsonlArguments),
@@ -121,7 +121,7 @@ enum SkipReason {
     Absent,
     /// cachish has a file that belongs to no configured item.
     Orphaned,
-    /// A Redis key that is not a string. Holds the name of its type.
+    /// A Redis key that is neither a string nor a hash. Holds the name of its type.
     UnsupportedType(String),
     Refused(String),
 }
@@ -381,7 +381,10 @@ impl fmt::Display for SkipReason {
             Self::Absent => f.write_str("cachish has no value for this item"),
             Self::Orphaned => f.write_str("the file belongs to no configured item"),
             Self::UnsupportedType(name) => {
-                write!(f, "its type is {name}; only strings are imported")
+                write!(
+                    f,
+                    "its type is {name}; only strings and hashes are imported"
+                )
             }
             Self::Refused(why) => f.write_str(why),
         }

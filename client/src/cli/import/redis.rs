@@ -1,5 +1,5 @@
-//! Imports every string that SCAN finds in Redis or Valkey, byte for byte and with its TTL. Other
-//! types are only counted. SCAN may return a key twice, which is harmless.
+//! Imports every string and hash that SCAN finds in Redis or Valkey, byte for byte and with its TTL.
+//! Other types are only counted. SCAN may return a key twice, which is harmless.
 
 use std::{collections::HashMap, ffi::OsString, time::Duration};
 
@@ -9,7 +9,7 @@ use ::redis::{
 };
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_proto::limits::VALUE_BYTES_MAX;
+use holdfast_proto::{limits::VALUE_BYTES_MAX, redis_hash};
 
 use super::{
     Entry, Failure, ImportArguments, Row, SOURCE_TIMEOUT, SkipReason, Source, Url, display_bytes,
@@ -20,7 +20,12 @@ use crate::{Code, cli::failure::print_stderr};
 const PASSWORD: &str = "REDISCLI_AUTH";
 /// The COUNT of each SCAN, which blocks other Redis clients while it runs.
 const SCAN_KEYS: usize = 500;
+/// The COUNT of each HSCAN. Fields may be large.
+const SCAN_FIELDS: usize = 100;
 const READS_IN_FLIGHT: usize = 32;
+
+/// The names and values of a hash's fields.
+type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RedisArguments {
@@ -105,8 +110,18 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
         .query_async(&mut redis)
         .await
         .map_err(redis_failure)?;
-    match kind.as_str() {
-        "string" => {}
+    let (found, content_type) = match kind.as_str() {
+        "string" => (read_string(&mut redis, &key).await, ""),
+        "hash" => {
+            if is_oversized_hash(&mut redis, &key)
+                .await
+                .map_err(redis_failure)?
+            {
+                let why = format!("the hash exceeds the largest value, {VALUE_BYTES_MAX} bytes");
+                return Ok(Row::skipped(display_bytes(&key), SkipReason::Refused(why)));
+            }
+            (read_hash(&mut redis, &key).await, redis_hash::CONTENT_TYPE)
+        }
         // The key expired after the scan.
         "none" => return Ok(Row::skipped(display_bytes(&key), SkipReason::Expired)),
         _ => {
@@ -115,19 +130,8 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
                 SkipReason::UnsupportedType(kind),
             ));
         }
-    }
-    // Reads the TTL and the value atomically, and at most one byte more than the largest value.
-    let (ttl_ms, value): (i64, Vec<u8>) = pipe()
-        .atomic()
-        .cmd("PTTL")
-        .arg(&key)
-        .cmd("GETRANGE")
-        .arg(&key)
-        .arg(0)
-        .arg(VALUE_BYTES_MAX)
-        .query_async(&mut redis)
-        .await
-        .map_err(redis_failure)?;
+    };
+    let (ttl_ms, value) = found.map_err(redis_failure)?;
     let expires_at = match ttl_ms {
         -2 => return Ok(Row::skipped(display_bytes(&key), SkipReason::Expired)),
         // An instant keeps the expiry correct if the write is delayed.
@@ -137,9 +141,54 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
     Ok(Row::Entry(Entry {
         key,
         value: value.into(),
+        content_type: content_type.to_owned(),
         lifetimes: Lifetimes::until(expires_at).relative(),
         ..Entry::default()
     }))
+}
+
+/// Reads the TTL and the value atomically, and at most one byte more than the largest value.
+async fn read_string(
+    redis: &mut MultiplexedConnection,
+    key: &[u8],
+) -> Result<(i64, Vec<u8>), RedisError> {
+    let mut read = pipe();
+    read.atomic().cmd("PTTL").arg(key);
+    read.cmd("GETRANGE").arg(key).arg(0).arg(VALUE_BYTES_MAX);
+    read.query_async(redis).await
+}
+
+/// Reads the TTL and the fields atomically. Returns the fields in their stored form.
+async fn read_hash(
+    redis: &mut MultiplexedConnection,
+    key: &[u8],
+) -> Result<(i64, Vec<u8>), RedisError> {
+    let mut read = pipe();
+    read.atomic().cmd("PTTL").arg(key).cmd("HGETALL").arg(key);
+    let (ttl_ms, fields): (i64, Fields) = read.query_async(redis).await?;
+    Ok((ttl_ms, encode(&fields)))
+}
+
+/// Measures a hash in pages, because HGETALL of a huge one would block Redis and fill the memory.
+async fn is_oversized_hash(
+    redis: &mut MultiplexedConnection,
+    key: &[u8],
+) -> Result<bool, RedisError> {
+    let (mut cursor, mut bytes) = (0_u64, 0);
+    loop {
+        let mut scan = cmd("HSCAN");
+        scan.arg(key).arg(cursor).arg("COUNT").arg(SCAN_FIELDS);
+        let (next, fields): (u64, Fields) = scan.query_async(redis).await?;
+        bytes += encode(&fields).len();
+        if next == 0 || bytes > VALUE_BYTES_MAX {
+            return Ok(bytes > VALUE_BYTES_MAX);
+        }
+        cursor = next;
+    }
+}
+
+fn encode(fields: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
+    redis_hash::encode(fields.iter().map(|(name, value)| (&name[..], &value[..])))
 }
 
 async fn connect(url: &Url) -> Result<MultiplexedConnection, Failure> {

@@ -5,11 +5,12 @@ use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::v1::{self, exchange_call::Call, exchange_reply::Reply};
 use tokio::time::{Instant, Timeout};
-use tonic::{Response, Status};
+use tonic::Response;
 
 use crate::{
     Client, Error, Found,
     client::ClientInner,
+    error::malformed_status,
     transport::{
         call::InFlightRead,
         deadline::Deadline,
@@ -97,7 +98,7 @@ impl FirstAttempt {
             let (metadata, reply, extensions) = self.asked.await?.into_response().into_parts();
             match reply {
                 Reply::Get(reply) => Ok(Response::from_parts(metadata, *reply, extensions)),
-                _ => Err(Status::internal("the reply does not match the request")),
+                _ => Err(malformed_status("the reply does not match the request")),
             }
         };
         InFlightRead {

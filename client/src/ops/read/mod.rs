@@ -171,6 +171,19 @@ impl Get {
         self.send_with_retries(token, deadline, quick).await
     }
 
+    /// Sends the Get as a unary RPC, so that the position in the response is that of the key's shard.
+    /// The Gets of an Exchange message share one position. Leaves the session unchanged.
+    pub(crate) async fn send_unbatched(&self) -> Result<Found, Error> {
+        let client = &self.client;
+        let token = self.options.encoded_token_for(client);
+        let deadline = client.deadline(self.options.timeout);
+        let response = client.read(deadline, None, |wire, left| {
+            let request = timed(self.request(&token), left);
+            async move { wire.cache().get(request).await }
+        });
+        Found::from_wire(Box::pin(response).await?)
+    }
+
     /// Continues with retries and hedging. Boxed and not inlined, so that the fast path's future
     /// and stack frame stay small.
     #[inline(never)]
@@ -286,7 +299,7 @@ impl BatchGet {
             async move { channel.cache().batch_get(request).await }
         });
         let batch = Batch::from_wire(
-            client.reset_session_if_rejected(token, response.await)?,
+            client.reset_session_if_rejected(token, Box::pin(response).await)?,
             asked,
         )?;
         client.see(&batch.token);

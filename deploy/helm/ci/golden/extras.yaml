@@ -134,6 +134,7 @@ spec:
     - {name: client, port: 7400, targetPort: client, appProtocol: grpc}
     - {name: peer, port: 7401, targetPort: peer, appProtocol: grpc}
     - {name: admin, port: 7402, targetPort: admin, appProtocol: http}
+    - {name: redis, port: 6379, targetPort: redis, appProtocol: redis}
 ---
 # Source: holdfast/templates/services.yaml
 # For applications: the ready nodes of one region.

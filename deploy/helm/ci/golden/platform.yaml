@@ -126,6 +126,7 @@ spec:
     - {name: client, port: 7400, targetPort: client, appProtocol: grpc}
     - {name: peer, port: 7401, targetPort: peer, appProtocol: grpc}
     - {name: admin, port: 7402, targetPort: admin, appProtocol: http}
+    - {name: redis, port: 6379, targetPort: redis, appProtocol: redis}
 ---
 # Source: holdfast/templates/services.yaml
 # For applications: the ready nodes of one region.
@@ -261,6 +262,8 @@ spec:
               value: '[::]:6379'
             - name: HOLDFAST__ADVERTISE__CLIENT
               value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7400
+            - name: HOLDFAST__ADVERTISE__RESP
+              value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:6379
             - name: HOLDFAST__ADVERTISE__PEER
               value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7401
             - name: HOLDFAST__LISTEN__ADMIN
@@ -557,6 +560,8 @@ spec:
             value: '[::]:6379'
           - name: HOLDFAST__ADVERTISE__CLIENT
             value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7400
+          - name: HOLDFAST__ADVERTISE__RESP
+            value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:6379
           - name: HOLDFAST__ADVERTISE__PEER
             value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7401
           - name: HOLDFAST__LISTEN__ADMIN

@@ -58,6 +58,8 @@ securityContext:
 {{- $pod := ternary "NODE_POD_NAME" "HOLDFAST__NODE__NAME" (has "HOLDFAST__NODE__NAME" $replaced) -}}
 {{- $advertised := printf "$(%s).%s" $pod ($values.externalAccess.domain | default (include "holdfast.domain" $root)) -}}
 {{- $env := list (dict "name" $pod "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name"))) -}}
+{{- /* A pinned image may predate `advertise.resp`. Later releases derive the same address from `advertise.client`. */ -}}
+{{- $setsRedisAddress := and $values.service.redis (not $values.image.tag) (not $values.image.digest) (not (has "HOLDFAST__ADVERTISE__CLIENT" $replaced)) (not (has "HOLDFAST__LISTEN__RESP" $replaced)) -}}
 {{- range list
   (list "NODE__ROLE" $group.role)
   (list "NODE__REGION" $group.region)
@@ -68,6 +70,7 @@ securityContext:
   (list "LISTEN__ADMIN" (printf "%s:7402" $host))
   (list "LISTEN__RESP" (and $values.service.redis (printf "%s:6379" $host)))
   (list "ADVERTISE__CLIENT" (printf "%s:7400" $advertised))
+  (list "ADVERTISE__RESP" (and $setsRedisAddress (printf "%s:6379" $advertised)))
   (list "ADVERTISE__PEER" (printf "%s:7401" $advertised)) -}}
 {{-   $name := printf "HOLDFAST__%s" (first .) -}}
 {{-   if and (last .) (not (has $name $replaced)) }}{{ $env = append $env (dict "name" $name "value" (last .)) }}{{ end -}}

@@ -1,6 +1,7 @@
 {{- $name := include "holdfast.name" . }}
 {{- $grpc := ternary "grpc" "tls" (eq .Values.tls.source "none") }}
 {{- $http := ternary "http" "https" (eq .Values.tls.source "none") }}
+{{- $redis := ternary "redis" "tls" (eq .Values.tls.source "none") }}
 {{- $families := include "holdfast.fields" (list 2 (pick .Values.service "ipFamilies" "ipFamilyPolicy")) }}
 # Peer discovery and Prometheus scraping. Includes pods that are not ready.
 apiVersion: v1
@@ -21,6 +22,9 @@ spec:
     - {name: client, port: 7400, targetPort: client, appProtocol: {{ $grpc }}}
     - {name: peer, port: 7401, targetPort: peer, appProtocol: {{ $grpc }}}
     - {name: admin, port: 7402, targetPort: admin, appProtocol: {{ $http }}}
+    {{- if $.Values.service.redis }}
+    - {name: redis, port: 6379, targetPort: redis, appProtocol: {{ $redis }}}
+    {{- end }}
 {{- range $position, $group := include "holdfast.groups" . | fromYamlArray }}
 {{- /* A node port belongs to one Service in the whole cluster. */}}
 {{- $nodePorts := ternary $.Values.service dict (eq $position 0) }}
@@ -47,7 +51,7 @@ spec:
   ports:
     - {name: client, port: 7400, targetPort: client, appProtocol: {{ $grpc }}{{ with int $nodePorts.nodePort }}, nodePort: {{ . }}{{ end }}}
     {{- if $.Values.service.redis }}
-    - {name: redis, port: 6379, targetPort: redis, appProtocol: {{ ternary "redis" "tls" (eq $.Values.tls.source "none") }}{{ with int $nodePorts.redisNodePort }}, nodePort: {{ . }}{{ end }}}
+    - {name: redis, port: 6379, targetPort: redis, appProtocol: {{ $redis }}{{ with int $nodePorts.redisNodePort }}, nodePort: {{ . }}{{ end }}}
     {{- end }}
 {{- if $.Values.externalAccess.enabled }}
 {{- range $index := until (int .replicaCount) }}
@@ -73,6 +77,9 @@ spec:
   ports:
     - {name: client, port: 7400, targetPort: client, appProtocol: {{ $grpc }}}
     - {name: peer, port: 7401, targetPort: peer, appProtocol: {{ $grpc }}}
+    {{- if $.Values.service.redis }}
+    - {name: redis, port: 6379, targetPort: redis, appProtocol: {{ $redis }}}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -11,7 +11,10 @@ use serde_json::{Map, Value, json};
 use tonic::body::Body;
 
 use super::plain;
-use crate::error::{Code, Details, Error};
+use crate::{
+    api::reconnect::FailureReason,
+    error::{Code, Details, Error},
+};
 
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 const CREDENTIALS: HeaderValue = HeaderValue::from_static("Bearer, Basic realm=\"holdfast\"");
@@ -40,6 +43,9 @@ pub(super) fn of(error: Error) -> Response<Body> {
     }
     let title = known.map_or("", |known| known.meaning);
     let mut answer = problem(status, title, &message, object);
+    answer
+        .extensions_mut()
+        .insert(FailureReason(reason.into_owned()));
     let headers = answer.headers_mut();
     if let Some(wait) = retry_after {
         headers.insert(RETRY_AFTER, whole_seconds(wait).into());

@@ -4,13 +4,15 @@
 //! input ─► pipeline ─► commands ─► plan, keyspace, server, script ─► session ─► dispatch
 //! ```
 //! A connection is a session that also reads the writes of all other connections to its node.
-//! `table` lists the supported commands.
+//! `table` lists the supported commands, and `discovery` tells clients which node to use.
 
 mod commands;
 mod cursors;
+mod discovery;
 pub(crate) mod input;
 pub(crate) mod keyspace;
 mod numbers;
+mod peers;
 mod pipeline;
 mod plan;
 mod reply;
@@ -20,19 +22,25 @@ mod server;
 mod session;
 mod table;
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::{
+    pin::pin,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use holdfast_raft::{Clock, Replicas};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::discovery::Discovery;
 use self::{
-    cursors::Cursors, pipeline::Pipeline, restart::RestartGuard, script::Scripts, server::Stats,
-    session::AcknowledgedWrites,
+    cursors::Cursors, peers::RedisPeers, pipeline::Pipeline, restart::RestartGuard,
+    script::Scripts, server::Stats, session::AcknowledgedWrites,
 };
 use crate::{
     cache::Cache,
     net::{Caller, MaybeTlsStream},
+    policy::redis::RedisSettings,
     request::{ByteBudget, Operations},
 };
 
@@ -43,14 +51,19 @@ const REDIS_VERSION: &str = "7.0.15";
 const WRITES_IN_FLIGHT_MAX: usize = 1024;
 /// The MGETs of more than one batch that run at once. Between batches, no budget covers their values.
 const LONG_MGETS_MAX: usize = 4;
+/// How long the running commands may take once their client should move to another node.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state that all connections share.
 pub(crate) struct Resp {
     operations: Arc<Operations>,
     cache: Arc<Cache>,
     clock: Clock,
+    settings: RedisSettings,
+    discovery: Arc<Discovery>,
     cursors: Cursors,
     scripts: Scripts,
+    peers: RedisPeers,
     stats: Stats,
     acknowledged: AcknowledgedWrites,
     restart: RestartGuard,
@@ -71,13 +84,18 @@ impl Resp {
         cache: Arc<Cache>,
         clock: Clock,
         replicas: Arc<Replicas>,
+        settings: RedisSettings,
+        discovery: Arc<Discovery>,
     ) -> Arc<Self> {
         Arc::new(Self {
             operations,
             cache,
             clock,
+            settings,
+            discovery,
             cursors: Cursors::default(),
             scripts: Scripts::new(replicas.memory_budget().limit),
+            peers: RedisPeers::new(replicas.clone()),
             listings: ByteBudget::new(replicas.memory_budget().responses / 2),
             write_share: ByteBudget::new(replicas.memory_budget().responses / 2),
             stats: Stats::default(),
@@ -91,7 +109,12 @@ impl Resp {
 
     /// Runs the background work that connections depend on. Never returns.
     pub(crate) async fn run(&self) {
-        self.restart.run().await;
+        let discovery = Box::pin(self.discovery.run());
+        tokio::join!(self.restart.run(), script::sync::run(self), discovery);
+    }
+
+    pub(crate) fn discovery(&self) -> Arc<Discovery> {
+        self.discovery.clone()
     }
 
     /// Serves one connection until it ends.
@@ -103,18 +126,26 @@ impl Resp {
     ) {
         let _connection = self.stats.connection();
         let mut pipeline = Pipeline::new(self, stream, caller.clone());
+        let leave = pipeline.leave_token();
         let serve = async {
+            let mut left = pin!(leave.cancelled());
             while let Ok(true) = pipeline.run_received().await {
                 tokio::select! {
                     is_open = pipeline.receive() => if !is_open { return },
                     // No command is running, and an incomplete one has had no effect.
                     () = caller.asked_to_leave() => return,
                     () = drain.cancelled() => return,
+                    () = &mut left => return,
                 }
             }
         };
+        let overdue = async {
+            leave.cancelled().await;
+            tokio::time::sleep(LEAVE_TIMEOUT).await;
+        };
         tokio::select! {
             () = Box::pin(serve) => {}
+            () = overdue => {}
             () = caller.ended() => {}
         }
     }

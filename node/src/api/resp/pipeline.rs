@@ -9,13 +9,15 @@ use std::{io, sync::Arc, time::Duration};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::future::join_all;
 use tokio::io::{AsyncWriteExt as _, WriteHalf};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     Resp,
     commands::{self, Command, ReadCommand, Transaction},
+    discovery::{Client, Restriction, Subscriptions},
     input::{CommandKind, Input, ProtocolError},
     plan::Plan,
-    reply::{Reply, write_values},
+    reply::{Protocol, Reply, write_values},
     session::{ReadReply, Session, WriteQueue},
 };
 use crate::{
@@ -45,6 +47,10 @@ const REPLY_DROPPED: &str =
 pub(super) struct Pipeline {
     session: Session,
     transaction: Transaction,
+    subscriptions: Subscriptions,
+    client: Client,
+    /// What applies to the commands that were received last.
+    restriction: Option<Restriction>,
     input: Input,
     /// The command that ended the previous batch.
     peeked: Option<Command>,
@@ -64,9 +70,14 @@ enum HeldReply {
 impl Pipeline {
     pub(super) fn new(resp: Arc<Resp>, stream: MaybeTlsStream, caller: Caller) -> Self {
         let (reader, stream) = tokio::io::split(stream);
+        let input = Input::new(reader, resp.clock.clone(), resp.operations.clone());
+        let session = Session::new(resp, caller);
         Self {
-            input: Input::new(reader, resp.clock.clone(), resp.operations.clone()),
-            session: Session::new(resp, caller),
+            input,
+            client: Client::register(&session),
+            session,
+            subscriptions: Subscriptions::default(),
+            restriction: None,
             transaction: Transaction::default(),
             peeked: None,
             stream,
@@ -75,21 +86,47 @@ impl Pipeline {
         }
     }
 
-    /// Receives more bytes. Returns false if the connection should close.
+    /// Returns a token that is cancelled when the client should move to another node.
+    pub(super) fn leave_token(&self) -> CancellationToken {
+        self.client.leave_token()
+    }
+
+    /// Receives more bytes, or a subscriber's messages. Returns false if the connection should close.
     pub(super) async fn receive(&mut self) -> bool {
+        if self.subscriptions.is_active() {
+            return Box::pin(self.receive_as_subscriber()).await;
+        }
         let is_covered = self.transaction.is_overdrawn();
         let is_authenticated = || self.session.is_authenticated();
         self.input.receive(is_authenticated, is_covered).await
     }
 
+    async fn receive_as_subscriber(&mut self) -> bool {
+        // A subscriber is never idle.
+        let _in_flight = self.session.caller.begin_request();
+        let is_covered = self.transaction.is_overdrawn();
+        let is_authenticated = self.session.is_authenticated();
+        let messages = tokio::select! {
+            is_open = self.input.receive(move || is_authenticated, is_covered) => return is_open,
+            messages = self.subscriptions.next_messages() => messages,
+        };
+        let Some(messages) = messages else {
+            return false;
+        };
+        self.push(&messages);
+        true
+    }
+
     /// Runs every complete command that has been received. Returns false if the connection should close.
     pub(super) async fn run_received(&mut self) -> io::Result<bool> {
+        self.restriction = self.client.restriction();
+        self.session.begin_pipeline();
         while !self.session.is_closing
             && let Some(command) = self.next_command()
         {
             match command {
-                Command::Read(_) | Command::Mget(_) if self.session.resp.restart.is_loading() => {
-                    Box::pin(self.wait_for_restart(command)).await?
+                Command::Read(_) | Command::Mget(_) if !self.session.is_readable() => {
+                    Box::pin(self.read_when_ready(command)).await?
                 }
                 Command::Read(read) => self.run_reads(read).await?,
                 Command::Mget(keys) => self.run_mgets(keys).await?,
@@ -109,11 +146,11 @@ impl Pipeline {
         Ok(!self.session.is_closing)
     }
 
-    /// Holds back a read until the restarted node can serve it, or fails it at its deadline.
-    async fn wait_for_restart(&mut self, read: Command) -> io::Result<()> {
+    /// Holds back a read until the node is current enough to serve it, or fails it at its deadline.
+    async fn read_when_ready(&mut self, read: Command) -> io::Result<()> {
         self.flush().await?;
         let (in_flight, is_authenticated) = self.begin(CommandKind::Read);
-        let loaded = self.session.until_loaded();
+        let loaded = self.session.until_readable();
         let (loaded, started) = self.input.run(loaded, is_authenticated).await;
         drop(in_flight);
         self.session.has_stalled |= loaded.is_err();
@@ -291,6 +328,17 @@ impl Pipeline {
     }
 
     async fn run_other(&mut self, kind: CommandKind, words: Vec<Bytes>) -> io::Result<()> {
+        // RESET also runs inside MULTI.
+        if (!self.transaction.is_open() || words[0].eq_ignore_ascii_case(b"RESET"))
+            && let Some(confirmed) = self.subscriptions.answer(&mut self.session, &words)
+        {
+            self.client.set_sentinel(self.subscriptions.is_active());
+            match confirmed {
+                Ok(messages) => self.push(&messages),
+                Err(error) => self.reply(&error.into_reply(&words[0])),
+            }
+            return Ok(());
+        }
         if kind == CommandKind::Write {
             self.flush().await?;
         }
@@ -359,10 +407,37 @@ impl Pipeline {
         self.peeked.take().or_else(|| match self.input.next() {
             Ok(words) => words.map(|words| {
                 self.session.resp.stats.command();
-                Command::of(words, self.session.database, self.transaction.is_open())
+                self.classify(words)
             }),
             Err(broken) => Some(Command::Malformed(broken)),
         })
+    }
+
+    fn classify(&mut self, words: Vec<Bytes>) -> Command {
+        let (is_subscriber, in_multi) =
+            (self.subscriptions.is_active(), self.transaction.is_open());
+        let (client, session) = (&self.client, &mut self.session);
+        client.set_sentinel(is_subscriber || words[0].eq_ignore_ascii_case(b"SENTINEL"));
+        if is_subscriber && let Some(reply) = Subscriptions::intercept(session.protocol, &words) {
+            return Command::Invalid(reply);
+        }
+        if let Some(restriction) = self.restriction
+            && let Some(reply) = client.refusal(restriction, session, in_multi, &words)
+        {
+            return Command::Invalid(reply);
+        }
+        Command::of(words, session.database, in_multi)
+    }
+
+    /// Adds messages for a subscriber, which are arrays. RESP3 marks them as pushed.
+    fn push(&mut self, messages: &[Reply]) {
+        for message in messages {
+            let start = self.output.len();
+            self.reply(message);
+            if self.session.protocol == Protocol::Three {
+                self.output[start] = b'>';
+            }
+        }
     }
 
     /// Sizes an empty buffer like the previous replies, because growing it copies the values again.

@@ -27,6 +27,8 @@ pub(super) enum Reply {
     Map(Vec<(&'static str, Reply)>),
     /// A map with keys of any type.
     Pairs(Vec<(Reply, Reply)>),
+    /// An array of two-element arrays, which RESP2 flattens.
+    Tuples(Vec<(Reply, Reply)>),
     Set(Vec<Reply>),
     /// A formatted floating-point number.
     Double(String),
@@ -74,7 +76,9 @@ impl Reply {
             Self::Bulk(bytes) | Self::Verbatim(bytes) => bytes.len(),
             Self::Array(replies) | Self::Set(replies) => replies.iter().map(Self::size).sum(),
             Self::Map(pairs) => pairs.iter().map(|(k, v)| k.len() + v.size()).sum(),
-            Self::Pairs(pairs) => pairs.iter().map(|(k, v)| k.size() + v.size()).sum(),
+            Self::Pairs(pairs) | Self::Tuples(pairs) => {
+                pairs.iter().map(|(k, v)| k.size() + v.size()).sum()
+            }
             Self::Integer(_) | Self::Null | Self::NullArray | Self::Boolean(_) => 0,
         };
         FRAMING_BYTES + content
@@ -117,7 +121,15 @@ impl Reply {
                     value.encode(is_resp3, out);
                 }
             }
-            Self::Pairs(pairs) => {
+            Self::Tuples(pairs) if is_resp3 => {
+                length(out, b'*', pairs.len());
+                for (first, second) in pairs {
+                    length(out, b'*', 2);
+                    first.encode(is_resp3, out);
+                    second.encode(is_resp3, out);
+                }
+            }
+            Self::Pairs(pairs) | Self::Tuples(pairs) => {
                 map_header(out, is_resp3, pairs.len());
                 for (key, value) in pairs {
                     key.encode(is_resp3, out);

@@ -72,6 +72,22 @@ pub(super) static COMMANDS: &[Spec] = &[
     spec("SETRANGE", 4, Kind::Write, ONE_KEY),
     spec("STRLEN", 2, Kind::Read, ONE_KEY),
     spec("SUBSTR", 4, Kind::Read, ONE_KEY),
+    spec("HDEL", -3, Kind::Write, ONE_KEY),
+    spec("HEXISTS", 3, Kind::Read, ONE_KEY),
+    spec("HGET", 3, Kind::Read, ONE_KEY),
+    spec("HGETALL", 2, Kind::Read, ONE_KEY),
+    spec("HINCRBY", 4, Kind::Write, ONE_KEY),
+    spec("HINCRBYFLOAT", 4, Kind::Write, ONE_KEY),
+    spec("HKEYS", 2, Kind::Read, ONE_KEY),
+    spec("HLEN", 2, Kind::Read, ONE_KEY),
+    spec("HMGET", -3, Kind::Read, ONE_KEY),
+    spec("HMSET", -4, Kind::Write, ONE_KEY),
+    spec("HRANDFIELD", -2, Kind::Read, ONE_KEY),
+    spec("HSCAN", -3, Kind::Read, ONE_KEY),
+    spec("HSET", -4, Kind::Write, ONE_KEY),
+    spec("HSETNX", 4, Kind::Write, ONE_KEY),
+    spec("HSTRLEN", 3, Kind::Read, ONE_KEY),
+    spec("HVALS", 2, Kind::Read, ONE_KEY),
     spec("COPY", -3, Kind::Write, TWO_KEYS),
     spec("EXPIREAT", -3, Kind::Write, ONE_KEY),
     spec("EXPIRETIME", 2, Kind::Read, ONE_KEY),
@@ -115,6 +131,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     spec("QUIT", -1, Kind::Connection, NO_KEYS),
     spec("READONLY", 1, Kind::Connection, NO_KEYS),
     spec("READWRITE", 1, Kind::Connection, NO_KEYS),
+    spec("ASKING", 1, Kind::Server, NO_KEYS),
     spec("CLUSTER", -2, Kind::Server, NO_KEYS),
     spec("CONFIG", -2, Kind::Server, NO_KEYS),
     spec("INFO", -1, Kind::Server, NO_KEYS),
@@ -122,23 +139,20 @@ pub(super) static COMMANDS: &[Spec] = &[
     spec("LATENCY", -2, Kind::Server, NO_KEYS),
     spec("MEMORY", -2, Kind::Server, NO_KEYS),
     spec("ROLE", 1, Kind::Server, NO_KEYS),
+    spec("SENTINEL", -2, Kind::Server, NO_KEYS),
     spec("SLOWLOG", -2, Kind::Server, NO_KEYS),
     spec("TIME", 1, Kind::Server, NO_KEYS),
     spec("WAIT", 3, Kind::Server, NO_KEYS),
     spec("WAITAOF", 4, Kind::Server, NO_KEYS),
 ];
 
-/// The Redis commands that are out of scope, by feature.
-const UNSUPPORTED: &[(&str, &str)] = &[
+/// The commands of the data types that are out of scope, by feature. phpredis turns an `ERR` into
+/// `false`, which libraries ignore, so these have a code of their own, on which it throws.
+const UNSUPPORTED_TYPES: &[(&str, &str)] = &[
     (
         "lists",
         "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH \
          LPUSHX LRANGE LREM LSET LTRIM RPOP RPOPLPUSH RPUSH RPUSHX",
-    ),
-    (
-        "hashes",
-        "HDEL HEXISTS HGET HGETALL HINCRBY HINCRBYFLOAT HKEYS HLEN HMGET HMSET HRANDFIELD HSCAN \
-         HSET HSETNX HSTRLEN HVALS",
     ),
     (
         "sets",
@@ -171,6 +185,15 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "geospatial indexes",
         "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO \
          GEORADIUS_RO GEOSEARCH GEOSEARCHSTORE",
+    ),
+];
+
+/// The other commands that are out of scope. Clients probe for these, and expect Redis's `ERR`.
+const UNSUPPORTED_FEATURES: &[(&str, &str)] = &[
+    (
+        "the expiry of hash fields",
+        "HEXPIRE HEXPIREAT HEXPIRETIME HGETEX HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME HPTTL \
+         HSETEX HTTL",
     ),
     ("functions", "FCALL FCALL_RO FUNCTION"),
     ("serialized values", "DUMP MIGRATE RESTORE"),
@@ -208,26 +231,26 @@ pub(super) fn check(words: &[Bytes]) -> Result<&'static Spec, Reply> {
     }
 }
 
-/// Returns the feature of a Redis command that Holdfast does not have.
-pub(super) fn unsupported(name: &[u8]) -> Option<&'static str> {
+/// Returns the error code and the feature of a Redis command that Holdfast does not have.
+pub(super) fn unsupported(name: &[u8]) -> Option<(&'static str, &'static str)> {
     let is_name = |one: &str| one.as_bytes().eq_ignore_ascii_case(name);
-    let mut families = UNSUPPORTED.iter();
-    let family = families.find(|(_, names)| names.split(' ').any(is_name));
-    family.map(|(feature, _)| *feature)
+    let tables = [
+        ("UNSUPPORTED", UNSUPPORTED_TYPES),
+        ("ERR", UNSUPPORTED_FEATURES),
+    ];
+    tables.into_iter().find_map(|(code, families)| {
+        let family = families
+            .iter()
+            .find(|(_, names)| names.split(' ').any(is_name));
+        family.map(|(feature, _)| (code, *feature))
+    })
 }
 
-/// Returns the error for a command that is not in the table. It begins as Redis's does, because
+/// Returns the error for a command that is not in the table. It is worded as Redis's is, because
 /// clients match that text to fall back to other commands.
 pub(super) fn unknown(words: &[Bytes]) -> Reply {
     let name = quoted(&words[0], QUOTED_BYTES);
-    if let Some(feature) = unsupported(&words[0]) {
-        // phpredis turns an `ERR` into `false`, which the tag stores of Laravel and Symfony ignore.
-        // It throws on another code, so they fail before they rely on a tag that was not stored.
-        let code = if name.eq_ignore_ascii_case("SADD") {
-            "UNSUPPORTED"
-        } else {
-            "ERR"
-        };
+    if let Some((code, feature)) = unsupported(&words[0]) {
         return Reply::error(format!(
             "{code} unknown command '{name}': Holdfast does not support {feature}"
         ));
@@ -287,9 +310,12 @@ mod tests {
         let words = [Bytes::from("zadd"), Bytes::from("k")];
         assert_eq!(
             check(&words).unwrap_err(),
-            Reply::error("ERR unknown command 'zadd': Holdfast does not support sorted sets")
+            Reply::error(
+                "UNSUPPORTED unknown command 'zadd': Holdfast does not support sorted sets"
+            )
         );
-        for name in UNSUPPORTED.iter().flat_map(|(_, names)| names.split(' ')) {
+        let families = UNSUPPORTED_TYPES.iter().chain(UNSUPPORTED_FEATURES);
+        for name in families.flat_map(|(_, names)| names.split(' ')) {
             assert!(find(name.as_bytes()).is_none(), "{name}");
         }
     }

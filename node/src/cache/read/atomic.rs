@@ -310,6 +310,7 @@ impl Cache {
             let gets = group.iter().map(|&index| TxnOp::Get {
                 key: keys[index].clone(),
                 with_value: true,
+                guards_next: false,
             });
             txns.push(Mutation::Txn(Box::new(Txn {
                 then: gets.collect(),

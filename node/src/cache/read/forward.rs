@@ -215,7 +215,7 @@ impl Cache {
                 },
                 None => Error::no_leader(),
             };
-            if election_deadline.has_passed() || replica.leader_lost_for().is_some() {
+            if election_deadline.has_passed() || replica.cut_off_for().is_some() {
                 return Err(self.with_leader_hint(replica, failed));
             }
             tokio::select! {

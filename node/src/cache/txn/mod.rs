@@ -9,8 +9,8 @@ mod service;
 mod speculation;
 
 use bytes::Bytes;
-use holdfast_proto::{Key, peer::txn_modify::Change, reason, v1};
-use holdfast_raft::{Deadline, ReadRequirement};
+use holdfast_proto::{Key, Token, peer::txn_modify::Change, reason, redis_hash, v1};
+use holdfast_raft::{Deadline, ReadRequirement, Replica};
 use prost::Message as _;
 
 pub(crate) use self::speculation::Speculation;
@@ -34,6 +34,8 @@ pub(crate) enum TxnOp {
     Get {
         key: Bytes,
         with_value: bool,
+        /// If the key holds a hash, this operation and the next one fail.
+        guards_next: bool,
     },
     /// `if_absent` is in the request.
     Set {
@@ -96,21 +98,45 @@ impl Cache {
         }
     }
 
+    /// Waits until every member of a shard supports hashes, which takes a moment after a start or an
+    /// upgrade.
+    pub(super) async fn require_hashes(
+        &self,
+        replica: &Replica,
+        deadline: &Deadline,
+    ) -> Result<(), Error> {
+        let is_supported = || replica.feature_level() >= redis_hash::SINCE_LEVEL;
+        if self.wait_for_feature(is_supported, deadline).await {
+            return Ok(());
+        }
+        let message = format!(
+            "hashes need feature level {}, but the cluster is at level {}; upgrade every member first",
+            redis_hash::SINCE_LEVEL,
+            replica.feature_level()
+        );
+        Err(Error::new(reason::MEMBERSHIP, message))
+    }
+
     /// Returns whether this node knows a leader for every shard.
     pub(crate) fn knows_all_leaders(&self) -> bool {
         let mut replicas = self.replicas.replicas();
         replicas.all(|replica| replica.leader().is_some())
     }
 
-    /// Waits until every replica has all writes that were acknowledged so far. Needs a quorum.
-    pub(crate) async fn catch_up_all(&self, deadline: &Deadline) -> Result<(), Error> {
+    /// Waits until every replica has all writes that were acknowledged so far, and returns a token that
+    /// covers them. Needs a quorum.
+    pub(crate) async fn catch_up_all(&self, deadline: &Deadline) -> Result<Token, Error> {
         let (replicas, everything) = (self.all_replicas()?, ReadRequirement::Everything);
         let mut waits = Vec::with_capacity(replicas.len());
         for replica in &replicas {
             waits.push(replica.wait_until_seen(&everything, deadline.left(), deadline));
         }
         futures::future::try_join_all(waits).await?;
-        Ok(())
+        let mut token = Token::new(self.peers()?.identity().epoch);
+        for replica in &replicas {
+            token.see(replica.shard(), replica.applied().revision);
+        }
+        Ok(token)
     }
 
     /// Returns whether this node has a value for a key. Neither reads the value nor counts an access.
@@ -142,6 +168,15 @@ impl Txn {
     pub(super) fn encoded_len(&self) -> usize {
         let compared: usize = self.compare.iter().map(v1::TxnCompare::encoded_len).sum();
         compared + self.ops().map(TxnOp::bytes).sum::<usize>()
+    }
+
+    /// Returns whether an operation edits or stores a hash.
+    pub(super) fn writes_hash(&self) -> bool {
+        self.ops().any(|op| match op {
+            TxnOp::Modify { change, .. } => matches!(change, Change::EditHash(_)),
+            TxnOp::Set { request, .. } => request.content_type == redis_hash::CONTENT_TYPE,
+            _ => false,
+        })
     }
 
     fn ops(&self) -> impl Iterator<Item = &TxnOp> {

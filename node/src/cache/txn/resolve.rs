@@ -58,9 +58,14 @@ pub(in crate::cache) fn fit_to_level(command: &mut peer::Txn, feature_level: u32
 /// Validates one operation and builds its record.
 pub(super) fn operation(op: TxnOp, rules: &Rules, now: Millis) -> Result<peer::TxnOp, Error> {
     let op = match op {
-        TxnOp::Get { key, with_value } => Op::Get(peer::TxnGet {
+        TxnOp::Get {
+            key,
+            with_value,
+            guards_next,
+        } => Op::Get(peer::TxnGet {
             key: checked_key(key)?,
             with_value,
+            guards_next,
         }),
         TxnOp::Set {
             request,
@@ -212,6 +217,7 @@ fn field_name(op: &TxnOp) -> &'static str {
         TxnOp::Modify { change, .. } => match change {
             Change::Add(_) | Change::AddDecimal(_) => "add",
             Change::Append(_) | Change::Overwrite(_) => "append",
+            Change::EditHash(_) => "set",
         },
         TxnOp::Copy { .. } => "copy",
     }

@@ -187,6 +187,7 @@ impl From<Op> for TxnOp {
             Op::Get(get) => Self::Get {
                 key: get.key,
                 with_value: true,
+                guards_next: false,
             },
             Op::Set(set) => Self::Set {
                 if_present: set.if_present,
@@ -262,6 +263,10 @@ fn op_error(error: TxnError, field: impl FnOnce() -> String) -> Option<Error> {
         TxnError::Overflow => (
             reason::OVERFLOW,
             "the sum does not fit in a signed 64-bit integer; reset the counter or add less",
+        ),
+        TxnError::WrongType => (
+            reason::INVALID_FIELD,
+            "the key holds a Redis hash; change it with the hash commands, or replace or delete it",
         ),
         TxnError::ValueTooLarge => (
             reason::TOO_LARGE,

@@ -239,6 +239,7 @@ impl Speculation {
         let get = peer::txn_op::Op::Get(peer::TxnGet {
             key: key.clone(),
             with_value: true,
+            guards_next: false,
         });
         let result = self.overlay.run(&peer::TxnOp { op: Some(get) });
         if result.error() != TxnError::Unspecified {

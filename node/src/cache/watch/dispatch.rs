@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::interests::{PendingChanges, WatcherId, WatcherIndex};
 use crate::cache::target::Target;
 
-/// How long watches stay on a replica after its leader's lease has ended: enough for an election.
+/// The longest that watches stay on a replica after its leader's lease has ended: enough for an election.
 const ELECTION_GRACE: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -27,7 +27,9 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) fn has_lost_leader(replica: &Replica) -> bool {
     let since_start = || replica.lag_since(Duration::ZERO);
     let lag = replica.lag().unwrap_or_else(since_start);
-    lag > replica.pace().heard_for() + ELECTION_GRACE && replica.leader().is_none()
+    let is_overdue =
+        lag > replica.pace().heard_for() + ELECTION_GRACE || replica.cut_off_for().is_some();
+    is_overdue && replica.leader().is_none()
 }
 
 /// All watchers of a node.

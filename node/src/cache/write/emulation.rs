@@ -32,6 +32,7 @@ impl Cache {
         let replica = self.replicas.of_key(key);
         replica.is_some_and(|replica| !replica.can_txn())
             && txn.request_id.is_none()
+            && !txn.writes_hash()
             && txn.compare.is_empty()
             && txn.otherwise.is_empty()
             && txn.keys().all(|other| other == key)

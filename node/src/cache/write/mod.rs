@@ -14,7 +14,7 @@ use holdfast_proto::{
     Key, Revision, ShardId,
     limits::CLIENT_ID_BYTES,
     peer::{AddBarrier, Delete, Done, Invalidate, Outcome, Rejected, command::Op, outcome},
-    reason, v1,
+    reason, redis_hash, v1,
 };
 use holdfast_raft::{Deadline, Peers, Replica, WriteError};
 use tracing::Instrument as _;
@@ -212,6 +212,9 @@ impl Cache {
                 let (now, random) = policy.map_or((0, 0.0), |_| (replica.now(), rand::random()));
                 let mut set = set.into_set(rules, now, random)?;
                 set.keep_ttl = keeps_ttl;
+                if set.content_type == redis_hash::CONTENT_TYPE {
+                    Box::pin(self.require_hashes(replica, upgraded_by)).await?;
+                }
                 plan.push(replica, index, Op::Set(set), request_id);
                 return Ok(());
             }
@@ -284,12 +287,15 @@ impl Cache {
         })?;
         let replica = self.replicas.of_key(first);
         let replica = replica.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))?;
-        let is_one_slot = self.can_combine(txn.keys());
+        let (is_one_slot, writes_hash) = (self.can_combine(txn.keys()), txn.writes_hash());
         plan.note_invalidations(index, &txn, rules);
         // An invalid key is reported as such, although it has a slot of its own.
         let mut command = resolve::command(txn, rules, replica.now())?;
         if !is_one_slot {
             return Err(cross_slot());
+        }
+        if writes_hash {
+            self.require_hashes(replica, upgraded_by).await?;
         }
         if !replica.can_txn()
             && !self

@@ -7,6 +7,7 @@ use holdfast_proto::{
     Key, Revision,
     limits::{CONTENT_TYPE_BYTES_MAX, TAG_BYTES_MAX, TAGS_MAX},
     peer::{self, Lifetime, command::Op},
+    redis_hash,
     timeline::{FOREVER, Millis},
     v1::{self, Origin},
 };
@@ -72,6 +73,13 @@ impl CheckedSet {
         )?;
         check_tags(&request.tags)?;
         check_content_type(&request.content_type)?;
+        if request.content_type == redis_hash::CONTENT_TYPE && !redis_hash::is_valid(&request.value)
+        {
+            return Err(Error::field(
+                "value",
+                "the content type is that of a Redis hash; give one or more distinct fields as netstrings, such as `4:user,3:Ada,`, or use another content type",
+            ));
+        }
         if request.if_version.is_some() && request.if_absent {
             return Err(Error::field(
                 "if_absent",

@@ -5,6 +5,7 @@ mod eviction;
 mod failover;
 mod loaders;
 mod postgres;
+mod redis;
 mod refusals;
 mod requests;
 mod security;
@@ -268,6 +269,7 @@ fn every_key_is_documented() {
         memory::MEMORY,
         READS,
         super::failover::FAILOVER,
+        super::redis::REDIS,
         SECURITY,
         SECRET,
         UPSTREAM,

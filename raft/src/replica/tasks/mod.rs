@@ -20,7 +20,7 @@ use holdfast_proto::peer::{Command, Outcome, command::Op};
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 
 pub(super) use self::scheduler::{TaskScheduler, Wakeups};
-use super::Replica;
+use super::{Replica, outage::Contact};
 use crate::{
     consensus::{
         leadership::{Leader, replication_monitor::ReplicationSample},
@@ -174,7 +174,19 @@ impl Replica {
         let term = leader.map_or_else(|| self.term(), |leader| leader.term);
         let (now, pace) = (self.clock.monotonic(), self.pace());
         let election = pace.vote_timeout() + pace.lease();
-        self.outage.observe(now, leader.is_some(), term, election);
+        let contact = match leader {
+            Some(_) => Contact::Leader,
+            None if self.reaches_quorum() => Contact::Quorum,
+            None => Contact::Minority,
+        };
+        self.outage.observe(now, contact, term, election);
+    }
+
+    fn reaches_quorum(&self) -> bool {
+        let quorum = Quorum::of(&self.raft);
+        let mut reached = quorum.voters();
+        reached.retain(|&voter| !self.peers.link_is_broken(voter));
+        quorum.is_reached(&reached)
     }
 
     /// Sets `leads` once all earlier entries are applied, and clears it as soon as leadership ends.

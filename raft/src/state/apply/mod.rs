@@ -258,7 +258,10 @@ impl ApplyBatch<'_> {
             }),
             DedupLookup::Forgotten => Ok(rejected(
                 reason::INVALID_FIELD,
-                "request_id: this request was already answered, and its outcome is forgotten",
+                &format!(
+                    "request_id: `seq` {} is below this client's `done_below`, or too old, so the outcome of any earlier attempt is no longer known; with concurrent requests, set `done_below` to the oldest `seq` in flight, or to 0",
+                    request.seq
+                ),
             )),
             DedupLookup::New => {
                 let (outcome, summary) = match op {

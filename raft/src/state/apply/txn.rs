@@ -51,7 +51,8 @@ impl ApplyBatch<'_> {
             (false, false) => 0,
         };
         let cost_max = self.entry_budget.cost_max();
-        let mut overlay = Overlay::with_limits(self.next_stamp(), cost_max, get_bytes_max);
+        let (stamp, level) = (self.next_stamp(), self.applied.feature_level);
+        let mut overlay = Overlay::with_limits(stamp, level, cost_max, get_bytes_max);
         let mut loaded = LoadedKeys::new();
         done.results.reserve_exact(ops.len());
         for (index, op) in ops.iter().enumerate() {

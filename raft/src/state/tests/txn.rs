@@ -5,6 +5,7 @@ use holdfast_proto::{
     peer::{
         TxnError, TxnOp, TxnOutcome, command::Op, outcome, txn_modify::Change as Modify, txn_op,
     },
+    redis_hash,
     v1::{ChangeCause, RequestId, TxnCompare, txn_compare::Condition},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -48,6 +49,7 @@ fn get(key: &'static str) -> TxnOp {
     op(txn_op::Op::Get(peer::TxnGet {
         key: key.into(),
         with_value: true,
+        guards_next: false,
     }))
 }
 
@@ -167,6 +169,11 @@ fn holds(state: &Arc<State>, key: &'static str, condition: Condition) -> bool {
     let done = apply_one(state, command(txn, None), true);
     assert_eq!(done.results.is_empty(), done.succeeded);
     done.succeeded
+}
+
+fn edit_hash(key: &'static str, action: peer::HashAction, fields: impl Into<Bytes>) -> TxnOp {
+    let (action, fields) = (action.into(), fields.into());
+    modify(key, Modify::EditHash(peer::HashEdit { action, fields }))
 }
 
 fn view(state: &State, key: &'static str) -> Option<View> {
@@ -459,5 +466,59 @@ async fn outcomes_do_not_depend_on_batches_memory_or_restarts() {
         }
         assert_eq!(outcomes, expected, "seed {seed}");
         assert_eq!(hash_sum, whole.applied_record().hash_sum, "seed {seed}");
+    }
+}
+
+#[test]
+fn hashes_are_guarded_only_from_their_feature_level() {
+    for (level, error) in [
+        (redis_hash::SINCE_LEVEL - 1, TxnError::Unspecified),
+        (redis_hash::SINCE_LEVEL, TxnError::WrongType),
+    ] {
+        let state = empty();
+        let raise = Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level });
+        applied(&state, 1, NOW, raise);
+        let guard = op(txn_op::Op::Get(peer::TxnGet {
+            key: "h".into(),
+            with_value: true,
+            guards_next: true,
+        }));
+        let store = op(txn_op::Op::Set(peer::TxnSet {
+            set: Some(peer::Set {
+                content_type: redis_hash::CONTENT_TYPE.into(),
+                ..plain_set("h", "1:a,1:b,")
+            }),
+            if_present: false,
+        }));
+        let txn = peer::Txn {
+            continue_on_error: true,
+            ..transaction(vec![store, append("h", "x"), guard, delete("h"), get("h")])
+        };
+        let done = apply_one(&state, command(txn, None), true);
+        let errors: Vec<TxnError> = done.results.iter().map(|result| result.error()).collect();
+        let none = TxnError::Unspecified;
+        assert_eq!(errors, [none, error, error, error, none]);
+        assert_eq!(view(&state, "h").is_some(), error == TxnError::WrongType);
+    }
+}
+
+#[test]
+fn failed_hash_edits_count_against_the_limit_on_work() {
+    let state = empty();
+    let level = redis_hash::SINCE_LEVEL;
+    let raise = Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level });
+    applied(&state, 1, NOW, raise);
+    let large = redis_hash::encode([(&b"a"[..], &vec![b'x'; MIB][..])]);
+    run(&state, vec![edit_hash("h", peer::HashAction::Set, large)]);
+    for (count, aborted) in [(8, TxnError::Unspecified), (40, TxnError::TxnTooLarge)] {
+        let add = edit_hash("h", peer::HashAction::Add, "1:a,1:1,");
+        let txn = peer::Txn {
+            continue_on_error: true,
+            ..transaction(vec![add; count])
+        };
+        let done = apply_one(&state, command(txn, None), true);
+        assert_eq!(done.aborted(), aborted);
+        let mut results = done.results.iter();
+        assert!(results.all(|result| result.error() == TxnError::NotInteger));
     }
 }

@@ -1,6 +1,7 @@
 //! The evaluator of transaction operations. Apply runs it to commit a transaction, and a node runs it
 //! to predict one. It is pure: it sees only its operations, the loaded entries and a timestamp.
 
+mod hashes;
 mod numbers;
 mod overlay;
 pub(super) mod records;

@@ -8,19 +8,21 @@ use holdfast_proto::{
     Revision, content_hash,
     limits::{TXN_BYTES_MAX, VALUE_BYTES_MAX},
     peer::{
-        EntryRecord, Set, TxnCopy, TxnError, TxnGet, TxnModify, TxnOp, TxnOpResult, TxnSet,
-        TxnSetAll, TxnTouch, txn_modify::Change, txn_op::Op,
+        EntryRecord, HashAction, HashEdit, Set, TxnCopy, TxnError, TxnGet, TxnModify, TxnOp,
+        TxnOpResult, TxnSet, TxnSetAll, TxnTouch, txn_modify::Change, txn_op::Op,
     },
+    redis_hash,
     timeline::{FOREVER, Millis, Timeline},
     v1::{ChangeCause, Origin},
 };
 use prost::Message as _;
 
 use super::{
+    hashes,
     numbers::{DECIMAL_BYTES_MAX, Decimal, INTEGER_BYTES_MAX, parse_integer},
     records::{self, Stamp},
 };
-use crate::runtime::HashMap;
+use crate::{runtime::HashMap, state::record::FEATURE_LEVEL};
 
 /// An upper bound on the encoded size of a result, without the contents of its entry and value.
 const RESULT_BYTES: u64 = 32;
@@ -29,12 +31,15 @@ const RESULT_BYTES: u64 = 32;
 #[derive(Debug, Clone)]
 pub struct Overlay {
     stamp: Stamp,
+    feature_level: u32,
     entries: HashMap<Bytes, OverlayEntry>,
     cost: TxnCost,
     cost_max: TxnCost,
     /// A Get omits a larger value, because no client will receive it.
     get_bytes_max: u64,
     has_omitted_value: bool,
+    /// The last operation was a Get that guards the next one, and found a hash.
+    refuses_next: bool,
 }
 
 /// The memory that a transaction needs beyond its own command.
@@ -105,7 +110,7 @@ impl Overlay {
             result_bytes: u64::MAX,
             ..TxnCost::MAX
         };
-        Self::with_limits(Stamp { revision, now }, cost_max, u64::MAX)
+        Self::with_limits(Stamp { revision, now }, FEATURE_LEVEL, cost_max, u64::MAX)
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
@@ -137,14 +142,21 @@ impl Overlay {
             .expect("the operation is complete and its values are loaded")
     }
 
-    pub(crate) fn with_limits(stamp: Stamp, cost_max: TxnCost, get_bytes_max: u64) -> Self {
+    pub(crate) fn with_limits(
+        stamp: Stamp,
+        feature_level: u32,
+        cost_max: TxnCost,
+        get_bytes_max: u64,
+    ) -> Self {
         Self {
             stamp,
+            feature_level,
             entries: HashMap::default(),
             cost: TxnCost::default(),
             cost_max,
             get_bytes_max,
             has_omitted_value: false,
+            refuses_next: false,
         }
     }
 
@@ -216,6 +228,9 @@ impl Overlay {
 
 impl Overlay {
     fn evaluate(&mut self, op: &TxnOp) -> Result<TxnOpResult, Interrupt> {
+        if std::mem::take(&mut self.refuses_next) {
+            return Err(Interrupt::Failed(TxnError::WrongType));
+        }
         self.charge(RESULT_BYTES, 0)?;
         match op.op.as_ref().ok_or(Interrupt::Unknown)? {
             Op::Get(get) => self.get(get),
@@ -230,6 +245,10 @@ impl Overlay {
     }
 
     fn get(&mut self, get: &TxnGet) -> Result<TxnOpResult, Interrupt> {
+        if get.guards_next && self.is_hash(&get.key) {
+            self.refuses_next = true;
+            return Err(Interrupt::Failed(TxnError::WrongType));
+        }
         let Some(live) = self.live(&get.key) else {
             return Ok(TxnOpResult::default());
         };
@@ -349,10 +368,10 @@ impl Overlay {
     fn modify(&mut self, modify: &TxnModify) -> Result<TxnOpResult, Interrupt> {
         let key = &modify.key;
         let old_size = self.live(key).map(|live| live.size_bytes);
-        let old_tags = self.live(key).map_or(&[][..], |live| &live.tags[..]);
-        let tags = super::policy_tags_first(&modify.tags, old_tags.to_vec());
         let mut done = result(old_size.is_some(), true);
         let value = match modify.change.as_ref().ok_or(Interrupt::Unknown)? {
+            Change::EditHash(edit) => return self.edit_hash(modify, edit, old_size),
+            _ if self.is_hash(key) => return Err(Interrupt::Failed(TxnError::WrongType)),
             Change::Add(delta) => {
                 let text = self.number_text(key, old_size, INTEGER_BYTES_MAX)?;
                 let old = text.and_then(parse_integer);
@@ -388,7 +407,67 @@ impl Overlay {
                 value
             }
         };
-        let mut record = match self.live(key) {
+        let record = self.modified_record(modify, &value);
+        self.put_value(key, record, value, true);
+        Ok(done)
+    }
+
+    fn edit_hash(
+        &mut self,
+        modify: &TxnModify,
+        edit: &HashEdit,
+        old_size: Option<u64>,
+    ) -> Result<TxnOpResult, Interrupt> {
+        let (key, action, existed) = (&modify.key, edit.action(), old_size.is_some());
+        if action == HashAction::Unspecified {
+            return Err(Interrupt::Unknown);
+        }
+        if existed && !self.is_hash(key) {
+            return Err(Interrupt::Failed(TxnError::WrongType));
+        }
+        let sum_bytes = match action {
+            HashAction::AddDecimal => DECIMAL_BYTES_MAX,
+            _ => 0,
+        };
+        self.charge(sum_bytes, old_size.unwrap_or(0) + edit.fields.len() as u64)?;
+        let old = if existed { &self.value(key)?[..] } else { &[] };
+        // `Interrupt::Failed` would refund the cost, although a failed edit reads the whole hash too.
+        let failed = |error: TxnError| TxnOpResult {
+            error: error.into(),
+            ..result(existed, false)
+        };
+        let edited = match hashes::edit(old, action, &edit.fields) {
+            Ok(edited) => edited,
+            Err(error) => return Ok(failed(error)),
+        };
+        let done = TxnOpResult {
+            number: edited.number,
+            value: edited.decimal,
+            ..result(existed, edited.value.is_some())
+        };
+        let Some(value) = edited.value else {
+            return Ok(done);
+        };
+        if value.is_empty() {
+            self.delete(key);
+            return Ok(done);
+        }
+        // A hash can still shrink after its limit was lowered.
+        let size_max = modify.max_value_bytes.max(old_size.unwrap_or(0));
+        if check_size(value.len() as u64, size_max).is_err() {
+            return Ok(failed(TxnError::ValueTooLarge));
+        }
+        let mut record = self.modified_record(modify, &value);
+        redis_hash::CONTENT_TYPE.clone_into(&mut record.content_type);
+        self.put_value(key, record, value.into_boxed_slice().into(), true);
+        Ok(done)
+    }
+
+    /// Returns the record for the value that a Modify has produced.
+    fn modified_record(&self, modify: &TxnModify, value: &[u8]) -> EntryRecord {
+        let live = self.live(&modify.key);
+        let old_tags = live.map_or(&[][..], |live| &live.tags[..]);
+        let mut record = match live {
             Some(live) => self.successor(live),
             None => {
                 let timeline = self.stamp.new_timeline(modify.lifetime, None);
@@ -396,10 +475,9 @@ impl Overlay {
             }
         };
         record.origin = modify.origin;
-        record.tags = tags;
+        record.tags = super::policy_tags_first(&modify.tags, old_tags.to_vec());
         record.size_bytes = value.len() as u64;
-        self.put_value(key, record, value, true);
-        Ok(done)
+        record
     }
 
     /// Returns the text of a counter: `0` if it has no value, and `None` if it exceeds `bytes_max`.
@@ -463,6 +541,11 @@ impl Overlay {
     fn value(&self, key: &Bytes) -> Result<&Bytes, Interrupt> {
         let value = self.entries.get(key).and_then(|entry| entry.value.as_ref());
         value.ok_or_else(|| Interrupt::NeedsValue(key.clone()))
+    }
+
+    fn is_hash(&self, key: &[u8]) -> bool {
+        let is_hash = |live: &EntryRecord| live.content_type == redis_hash::CONTENT_TYPE;
+        self.feature_level >= redis_hash::SINCE_LEVEL && self.live(key).is_some_and(is_hash)
     }
 
     fn is_modified(&self, key: &[u8]) -> bool {

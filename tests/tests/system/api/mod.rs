@@ -6,6 +6,7 @@ pub(crate) mod dache;
 pub(crate) mod gzip;
 pub(crate) mod leases;
 pub(crate) mod read_controls;
+pub(crate) mod reconnect;
 pub(crate) mod request_paths;
 pub(crate) mod resp;
 pub(crate) mod rest;

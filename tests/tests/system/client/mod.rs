@@ -2,6 +2,7 @@
 
 #[cfg(feature = "rocksdb")]
 pub(crate) mod library;
+pub(crate) mod near_cache;
 pub(crate) mod python;
 pub(crate) mod released_api;
 pub(crate) mod routing;

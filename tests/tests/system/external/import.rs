@@ -253,18 +253,22 @@ async fn redis_import_is_binary_safe_and_resumable() -> anyhow::Result<()> {
     }
     filled.exec_async(&mut connection).await?;
     let (cluster, user) = alone().await?;
+    cluster.until_level(14).await?;
     let line = format!("import redis redis://{}", redis.address());
 
-    info!("--- some of it, and what is no string is counted");
+    info!("--- some of it, and other types than strings and hashes are counted");
     let some = counted(&user, &format!("{line} --match odd/* --prefix old/")).await?;
-    let skipped = json!({"list": 1, "hash": 1});
+    let skipped = json!({"list": 1});
     assert_eq!(
         (&some.0["written"], &some.0["skipped"]),
-        (&json!(2), &skipped)
+        (&json!(3), &skipped)
     );
     assert_eq!(some.1, Some(8));
     let found = cluster.client(0).get(b"old/odd/\xff\0").await?;
     assert_eq!(found.value().context("a value")?, &value);
+    let hash = user.json("get old/odd/hash").await?;
+    assert_eq!(hash["value"], "5:field,5:value,");
+    assert_eq!(hash["content_type"], "application/vnd.holdfast.hash");
     let timed = user.json("get old/odd/timed").await?;
     let left = timed["expires_in_ms"].as_u64().context("an end")?;
     ensure!(
@@ -293,7 +297,7 @@ async fn redis_import_is_binary_safe_and_resumable() -> anyhow::Result<()> {
         code == Some(0) && count("unchanged") > 40 && count("written") > 0 && count("missing") == 0,
         "{told}"
     );
-    assert_eq!(keys(&user).await?, MANY + 2);
+    assert_eq!(keys(&user).await?, MANY + 3);
     cluster.stop().await
 }
 

@@ -86,7 +86,7 @@ async fn p6_a_lone_node_answers_with_the_last_values_and_their_age() -> anyhow::
     // Until then a write waits for a leader, and its refusal races with the client's own timeout.
     let has_given_up = async || {
         let written = alone.set("plain", "new").await;
-        written.is_err_and(|error| error.leaderless_for().is_some())
+        written.is_err_and(|error| error.leaderless_for() > Some(DEADLINE))
     };
     cluster.until("it expects no leader", has_given_up).await?;
     for _ in 0..3 {

@@ -308,9 +308,14 @@ async fn without_failover_requests_that_need_a_long_lost_leader_fail_at_once() -
 
     // This write waits for an election, but not until its deadline.
     let error = refusal(wire.set("k", "new", None)).await?;
-    check_leaderless(&error, reason::NO_LEADER, 10_000)?;
+    check_leaderless(&error, reason::NO_LEADER, 1_500)?;
     assert_eq!(error.metadata(reason::APPLIED), reason::APPLIED_NO);
     let ahead = ahead_of(&seen)?;
+    let has_given_up = async || {
+        let error = refusal(wire.get("k", Consistency::Session, &ahead)).await;
+        error.is_ok_and(|error| !error.metadata(reason::LEADERLESS_MS).is_empty())
+    };
+    cluster.until("reads stop waiting", has_given_up).await?;
     for (key, consistency, token, wanted) in [
         ("k", Consistency::Linearizable, &seen, reason::NO_LEADER),
         ("k", Consistency::Session, &ahead, reason::BEHIND),

@@ -34,6 +34,7 @@ fn read(key: &'static str) -> TxnOp {
     TxnOp::Get {
         key: key.into(),
         with_value: true,
+        guards_next: false,
     }
 }
 

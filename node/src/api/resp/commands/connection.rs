@@ -102,7 +102,7 @@ fn hello(session: &mut Session, words: &[Bytes]) -> Result<Reply, CommandError> 
         ("version", Reply::text(REDIS_VERSION)),
         ("proto", Reply::Integer(protocol as i64)),
         ("id", Reply::Integer(session.id.cast_signed())),
-        ("mode", Reply::text("standalone")),
+        ("mode", Reply::text(session.resp.settings.mode.name())),
         ("role", Reply::text("master")),
         ("modules", Reply::Array(Vec::new())),
     ]))

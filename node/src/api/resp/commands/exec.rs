@@ -15,6 +15,10 @@ use crate::{
     error::Error,
 };
 
+/// The limit on the replies to a transaction's reads of hashes, which can be much larger than the
+/// values that they were built from.
+const HASH_REPLY_BYTES_MAX: usize = 4 * TXN_BYTES_MAX;
+
 /// The commands between MULTI and EXEC.
 #[derive(Default)]
 pub(super) struct QueuedCommands {
@@ -111,12 +115,22 @@ async fn run_plans(
     if !outcome.succeeded {
         return Ok(None);
     }
-    let mut replies = Vec::with_capacity(steps.len());
+    let (mut replies, mut bytes) = (Vec::with_capacity(steps.len()), 0);
     for (step, range) in steps.into_iter().zip(ranges) {
         // Formatting thousands of replies must not block other connections.
         tokio::task::coop::consume_budget().await;
         replies.push(match (step, outcome.results.get(range)) {
-            (Step::Plan(plan), Some(results)) => plan.reply.format(results, outcome.at_ms),
+            (Step::Plan(plan), Some(results)) if !plan.reply.reads_hash() => {
+                plan.reply.format(results, outcome.at_ms)
+            }
+            (Step::Plan(_), Some(_)) if bytes > HASH_REPLY_BYTES_MAX => Reply::error(format!(
+                "ERR the fields that this transaction returns exceed {HASH_REPLY_BYTES_MAX} bytes; read fewer in one transaction"
+            )),
+            (Step::Plan(plan), Some(results)) => {
+                let reply = plan.reply.format(results, outcome.at_ms);
+                bytes += reply.size();
+                reply
+            }
             (Step::Reply(reply), _) => reply,
             _ => {
                 let error = Error::internal("EXEC failed", "a command has no result");

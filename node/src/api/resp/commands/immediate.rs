@@ -35,7 +35,7 @@ async fn dispatch(
     }
 }
 
-/// Runs a string or key command. Those that write are batched, and never get here.
+/// Runs a command that has a plan. Those that write are batched, and never get here.
 async fn read(
     session: &mut Session,
     spec: &Spec,

@@ -5,7 +5,7 @@ use holdfast_proto::{
     database::Database,
     limits::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, REDIS_TXN_ITEMS_MAX},
     peer::TxnOpResult,
-    reason,
+    reason, redis_hash,
     v1::{BatchGetResult, batch_get_result},
 };
 
@@ -129,7 +129,7 @@ async fn read_batches(
     Ok(results)
 }
 
-/// Returns the value in a key's result, and counts it as a hit or a miss.
+/// Returns the value in a key's result, and counts it as a hit or a miss. MGET takes a hash for missing.
 async fn value_of(
     session: &mut Session,
     key: &Bytes,
@@ -137,7 +137,10 @@ async fn value_of(
     result: BatchGetResult,
 ) -> Result<Option<Bytes>, Error> {
     let value = match result.result {
-        Some(batch_get_result::Result::Answer(answer)) => answer.value,
+        Some(batch_get_result::Result::Answer(answer)) => {
+            let is_hash = answer.content_type == redis_hash::CONTENT_TYPE;
+            answer.value.filter(|_| !(with_values && is_hash))
+        }
         Some(batch_get_result::Result::Error(error)) => {
             let error = Error::from_key_error(error);
             Box::pin(recover(session, key, with_values, error)).await?

@@ -140,7 +140,7 @@ fn is_queued(name: &str) -> bool {
 }
 
 fn is_collection_scan(word: &[u8]) -> bool {
-    [b"HSCAN", b"SSCAN", b"ZSCAN"]
+    [b"SSCAN", b"ZSCAN"]
         .iter()
         .any(|name| word.eq_ignore_ascii_case(*name))
 }

@@ -192,7 +192,10 @@ impl Transaction {
             return Ok(());
         }
         let items = match &step {
-            Some(Step::Plan(plan)) => plan.ops.iter().flat_map(TxnOp::keys).count(),
+            // A hash command has one key, but keeps any number of words.
+            Some(Step::Plan(plan)) if !plan.reply.reads_hash() && !plan.reply.edits_hash() => {
+                plan.ops.iter().flat_map(TxnOp::keys).count()
+            }
             _ => words.len() * WORD_BYTES / ITEM_BYTES,
         };
         let bytes: usize = words.iter().map(Bytes::len).sum();

@@ -10,6 +10,7 @@ use holdfast_proto::{
 use super::Pattern;
 use crate::{
     api::resp::{
+        cursors::{self, ScanPosition},
         numbers::integer,
         reply::{CommandError, Reply},
         session::Session,
@@ -18,6 +19,7 @@ use crate::{
     error::Error,
 };
 
+const TYPES: [&str; 2] = ["string", "hash"];
 const SCAN_COUNT_DEFAULT: u32 = 10;
 /// The limits of a reply to KEYS.
 const KEYS_MAX: usize = 100_000;
@@ -32,6 +34,8 @@ struct KeyPages {
     prefix: Bytes,
     /// The start of the next page; `None` after the last one.
     cursor: Option<Bytes>,
+    /// The type of the keys to list, or `None` for all.
+    only_type: Option<&'static str>,
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
@@ -44,9 +48,13 @@ pub(super) async fn scan(
         Ok("") => Some(0),
         text => text.ok().and_then(|text| text.parse().ok()),
     };
-    let cursor = number.and_then(|number| session.resp.cursors.find(number));
-    let cursor = cursor.ok_or(CommandError::Message("ERR invalid cursor"))?;
-    let (mut pattern, mut limit, mut wants_strings) = (&b"*"[..], SCAN_COUNT_DEFAULT, true);
+    let position = match number {
+        Some(number) => cursors::resume(&session.resp, number).await,
+        None => None,
+    };
+    let ScanPosition { cursor, pass } =
+        position.ok_or(CommandError::Message("ERR invalid cursor"))?;
+    let (mut pattern, mut limit, mut wanted) = (&b"*"[..], SCAN_COUNT_DEFAULT, None);
     for option in options.chunks(2) {
         let [name, value] = option else {
             return Err(CommandError::SYNTAX);
@@ -60,18 +68,22 @@ pub(super) async fn scan(
                 }
                 limit = u32::try_from(count).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
             }
-            b"TYPE" => wants_strings = value.eq_ignore_ascii_case(b"string"),
+            b"TYPE" => wanted = Some(value.to_ascii_lowercase()),
             _ => return Err(CommandError::SYNTAX),
         }
     }
     let mut pages = KeyPages::new(session.database, pattern, cursor);
-    let names = if wants_strings {
+    pages.only_type = TYPES
+        .into_iter()
+        .find(|name| wanted.as_deref() == Some(name.as_bytes()));
+    let names = if wanted.is_none() || pages.only_type.is_some() {
         pages.read(session, limit).await?
     } else {
         pages.cursor = None;
         Vec::new()
     };
-    let next = session.resp.cursors.keep(pages.cursor.unwrap_or_default());
+    let (resp, next) = (&session.resp, pages.cursor.unwrap_or_default());
+    let next = resp.cursors.keep(next, pass, resp.peers.own_id());
     Ok(Reply::Array(vec![
         Reply::text(next.to_string()),
         Reply::Array(names.into_iter().map(Reply::Bulk).collect()),
@@ -129,6 +141,7 @@ impl KeyPages {
             cursor: Cache::cursor_under(cursor, &prefix).filter(|_| can_match),
             pattern,
             prefix,
+            only_type: None,
         }
     }
 
@@ -147,11 +160,11 @@ impl KeyPages {
         let (keys, next) = session.scan(request).await?;
         self.cursor = Some(next).filter(|next| !next.is_empty());
         let mut names = Vec::new();
-        for key in keys {
+        for (key, type_name) in keys {
             // A contrived pattern takes a million steps per key.
             tokio::task::coop::consume_budget().await;
             let name = database::name(&key);
-            if self.pattern.matches(name) {
+            if self.only_type.is_none_or(|only| only == type_name) && self.pattern.matches(name) {
                 names.push(key.slice_ref(name));
             }
         }

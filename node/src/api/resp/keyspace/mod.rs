@@ -96,7 +96,7 @@ async fn size(session: &mut Session) -> Result<Reply, CommandError> {
         prefix: database.stored(&Bytes::new()),
         ..Default::default()
     };
-    session.until_loaded().await?;
+    session.until_readable().await?;
     let token = session.read_token(None);
     let operation = session.begin(Method::of("/holdfast.v1.CacheService/Scan"), &request)?;
     let deadline = &operation.call().deadline;

@@ -3,18 +3,25 @@
 use bytes::Bytes;
 use holdfast_proto::{
     peer::{TxnError, TxnOpResult},
+    redis_hash,
     timeline::{FOREVER, Millis},
     v1,
 };
 use holdfast_raft::{View, txn::parse_integer};
 
-use super::lcs::LcsOptions;
+use super::{
+    fields::{self, FieldQuery},
+    lcs::LcsOptions,
+};
 use crate::api::resp::reply::Reply;
 
 pub(super) const NOT_DECIMAL: &str = "ERR value is not a valid float";
 pub(super) const NOT_FINITE: &str = "ERR increment would produce NaN or Infinity";
 pub(super) const STRING_TOO_LONG: &str =
     "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
+pub(super) const HASH_TOO_LARGE: &str =
+    "ERR the hash would exceed the key's `max_value_bytes`; raise that limit or split the hash";
+const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
 /// The longest string for which Redis reports the encoding `embstr`.
 const EMBEDDED_BYTES_MAX: usize = 44;
@@ -23,7 +30,7 @@ const EMBEDDED_BYTES_MAX: usize = 44;
 #[derive(Debug, Clone)]
 pub(super) enum Format {
     Value,
-    /// The values of all results.
+    /// The values of all results, with null for a hash.
     Values,
     /// The bytes between two inclusive offsets.
     Range(i64, i64),
@@ -45,7 +52,22 @@ pub(super) enum Format {
     Lcs(LcsOptions),
     /// This reply, or null for a missing key.
     IfExists(Box<Reply>),
+    /// Like `IfExists`, for a command that needs a string.
+    IfString(Box<Reply>),
+    /// This error, unless the key holds a hash.
+    Refused(&'static str),
     Fixed(Box<Reply>),
+    /// A part of a hash.
+    Fields(Box<FieldQuery>),
+    /// The result of a write to a hash.
+    Edited(EditReply),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum EditReply {
+    Ok,
+    Number,
+    Decimal,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -60,9 +82,28 @@ struct ValueInfo {
     expires_at: Millis,
 }
 
+/// Returns the reply to GET.
+#[inline]
+pub(in crate::api::resp) fn string_reply(answer: v1::Answer) -> Reply {
+    match answer.value {
+        Some(_) if answer.content_type == redis_hash::CONTENT_TYPE => Reply::error(WRONG_TYPE),
+        value => Reply::bulk_or_null(value),
+    }
+}
+
+/// Returns the Redis type of a value with this content type.
+pub(in crate::api::resp) fn type_name(content_type: &str) -> &'static str {
+    if content_type == redis_hash::CONTENT_TYPE {
+        "hash"
+    } else {
+        "string"
+    }
+}
+
 impl Format {
     pub(super) fn reply(&self, results: &[TxnOpResult], now: Millis) -> Reply {
-        self.reply_with(results, now, || {
+        let content_type = results.first().map_or("", content_type_of);
+        self.reply_with(results, content_type, now, || {
             let view = View::from(*results.first()?.entry.clone()?);
             Some(ValueInfo {
                 size_bytes: view.size_bytes(),
@@ -82,13 +123,14 @@ impl Format {
             value: answer.value,
             ..TxnOpResult::default()
         };
-        self.reply_with(&[result], 0, || info)
+        self.reply_with(&[result], &answer.content_type, 0, || info)
     }
 
-    /// `info` describes the value of the first result.
+    /// `content_type` and `info` describe the value of the first result.
     fn reply_with(
         &self,
         results: &[TxnOpResult],
+        content_type: &str,
         now: Millis,
         info: impl FnOnce() -> Option<ValueInfo>,
     ) -> Reply {
@@ -102,39 +144,82 @@ impl Format {
             let value = results.get(index).and_then(|result| result.value.clone());
             value.unwrap_or_default()
         };
+        let is_hash = first.existed && content_type == redis_hash::CONTENT_TYPE;
         match self {
-            Self::Value | Self::Decimal => value(first),
-            Self::Values => Reply::Array(results.iter().map(value).collect()),
+            // The write of GETDEL or the like has run. Below the level of hashes, nothing guards it.
+            Self::Value if results.len() > 1 => value(first),
+            Self::Value | Self::Range(..) | Self::Length | Self::IfString(_) | Self::Refused(_)
+                if is_hash =>
+            {
+                Reply::error(WRONG_TYPE)
+            }
+            Self::Fields(_) if first.existed && !is_hash => Reply::error(WRONG_TYPE),
+            Self::Fields(query) => query.reply(&bytes(0)),
+            Self::Value | Self::Decimal | Self::Edited(EditReply::Decimal) => value(first),
+            Self::Values => {
+                let string = |one: &TxnOpResult| {
+                    if holds_hash(one) {
+                        Reply::Null
+                    } else {
+                        value(one)
+                    }
+                };
+                Reply::Array(results.iter().map(string).collect())
+            }
             Self::Range(start, end) => Reply::Bulk(range(&bytes(0), *start, *end)),
             Self::Length => Reply::Integer(info().map_or(0, |info| info.size_bytes.cast_signed())),
-            Self::Number => Reply::Integer(first.number),
+            Self::Edited(EditReply::Ok) => Reply::OK,
+            Self::Number | Self::Edited(EditReply::Number) => Reply::Integer(first.number),
             Self::OkIfWritten if first.written => Reply::OK,
             Self::OkIfWritten => Reply::Null,
             Self::Existed => Reply::count(results.iter().filter(|result| result.existed).count()),
             Self::Renamed { .. } if !first.existed => Reply::error("ERR no such key"),
             Self::Renamed { if_absent: false } => Reply::OK,
             Self::Written | Self::Renamed { .. } => Reply::Integer(first.written.into()),
-            Self::Type => Reply::Simple(if first.existed { "string" } else { "none" }),
+            Self::Type if first.existed => Reply::Simple(type_name(content_type)),
+            Self::Type => Reply::Simple("none"),
+            Self::Encoding if is_hash => fields::encoding(&bytes(0)),
             Self::Encoding => first.value.as_deref().map_or(Reply::Null, encoding),
             Self::Ttl(precision) => expiry(info(), now, *precision),
             Self::ExpireTime(precision) => expiry(info(), 0, *precision),
+            Self::Lcs(_) if results.iter().any(holds_hash) => {
+                Reply::error("ERR The specified keys must contain string values")
+            }
             Self::Lcs(options) => options.reply(&bytes(0), &bytes(1)),
-            Self::IfExists(_) if !first.existed => Reply::Null,
-            Self::IfExists(reply) | Self::Fixed(reply) => Reply::clone(reply),
+            Self::IfExists(_) | Self::IfString(_) if !first.existed => Reply::Null,
+            Self::IfExists(reply) | Self::IfString(reply) | Self::Fixed(reply) => {
+                Reply::clone(reply)
+            }
+            Self::Refused(message) => Reply::error(*message),
         }
     }
 
     fn error(&self, result: &TxnOpResult) -> Option<&'static str> {
+        let is_edit = matches!(self, Self::Edited(_));
+        let is_decimal = matches!(self, Self::Decimal | Self::Edited(EditReply::Decimal));
         Some(match result.error() {
             TxnError::Unspecified => return None,
+            TxnError::WrongType => WRONG_TYPE,
+            TxnError::NotInteger if is_edit => "ERR hash value is not an integer",
+            TxnError::NotDecimal if is_edit => "ERR hash value is not a float",
+            TxnError::ValueTooLarge if is_edit => HASH_TOO_LARGE,
             TxnError::NotInteger => "ERR value is not an integer or out of range",
-            TxnError::Overflow if matches!(self, Self::Decimal) => NOT_FINITE,
+            TxnError::Overflow if is_decimal => NOT_FINITE,
             TxnError::Overflow => "ERR increment or decrement would overflow",
             TxnError::NotDecimal => NOT_DECIMAL,
             TxnError::ValueTooLarge => STRING_TOO_LONG,
             TxnError::TxnTooLarge => "ERR the values are too large for one transaction",
         })
     }
+}
+
+fn content_type_of(result: &TxnOpResult) -> &str {
+    let entry = result.entry.as_ref();
+    entry.map_or("", |entry| entry.content_type.as_str())
+}
+
+fn holds_hash(result: &TxnOpResult) -> bool {
+    content_type_of(result) == redis_hash::CONTENT_TYPE
 }
 
 /// Returns the time from `since` to the expiry: -2 for a missing key, and -1 if there is no expiry.

@@ -1,9 +1,11 @@
-//! Translates string and key commands into transaction operations, and their results into replies.
+//! Translates string, hash and key commands into transaction operations, and their results into replies.
 //!
 //! A plan does no I/O, so a command means the same alone, in MULTI and in a script.
 
 mod expiry;
+mod fields;
 mod format;
+mod hashes;
 mod keys;
 mod lcs;
 mod strings;
@@ -19,6 +21,7 @@ use holdfast_proto::{
 };
 
 use self::format::Format;
+pub(super) use self::format::{string_reply, type_name};
 use super::{
     reply::{CommandError, Reply},
     table::{self, Kind, Spec},
@@ -48,7 +51,7 @@ struct PlanBuilder {
 }
 
 impl Plan {
-    /// Plans a command whose name is `words[0]`. Returns `None` unless it is a string or key command.
+    /// Plans a command whose name is `words[0]`. Returns `None` unless the command has a plan.
     pub(super) fn of(database: Database, words: &[Bytes]) -> Option<Result<Self, Reply>> {
         let (name, arguments) = words.split_first()?;
         let spec = table::find(name)?;
@@ -64,6 +67,7 @@ impl Plan {
         };
         let format = strings::plan(&mut builder, spec.name, arguments)
             .transpose()
+            .or_else(|| hashes::plan(&mut builder, spec.name, arguments).transpose())
             .unwrap_or_else(|| keys::plan(&mut builder, spec.name, arguments))
             .map_err(|error| error.into_reply(spec.name.as_bytes()))?;
         let PlanBuilder { ops, omitted, .. } = builder;
@@ -103,6 +107,14 @@ impl PlanReply {
     pub(super) fn needs_expiry_instant(&self) -> bool {
         matches!(self.format, Format::ExpireTime(_))
     }
+
+    pub(super) fn reads_hash(&self) -> bool {
+        matches!(self.format, Format::Fields(_))
+    }
+
+    pub(super) fn edits_hash(&self) -> bool {
+        matches!(self.format, Format::Edited(_))
+    }
 }
 
 impl PlanBuilder {
@@ -118,6 +130,16 @@ impl PlanBuilder {
         self.if_possible(name, |key| TxnOp::Get {
             key,
             with_value: true,
+            guards_next: false,
+        });
+    }
+
+    /// Adds a read of a string. If the key holds a hash, the write that follows does not happen.
+    fn get_before_write(&mut self, name: &Bytes) {
+        self.if_possible(name, |key| TxnOp::Get {
+            key,
+            with_value: true,
+            guards_next: true,
         });
     }
 
@@ -126,13 +148,20 @@ impl PlanBuilder {
         self.if_possible(name, |key| TxnOp::Get {
             key,
             with_value: false,
+            guards_next: false,
         });
     }
 }
 
 /// Returns whether a command's error message reports a size limit.
 pub(super) fn is_limit_error(message: &str) -> bool {
-    message == format::STRING_TOO_LONG || message.contains(lcs::TOO_LONG)
+    let limits = [
+        format::STRING_TOO_LONG,
+        format::HASH_TOO_LARGE,
+        fields::TOO_REPETITIVE,
+        fields::PATTERN_TOO_LONG,
+    ];
+    limits.contains(&message) || message.contains(lcs::TOO_LONG)
 }
 
 /// Returns the stored form of a key, or `None` if no such key can exist.
@@ -173,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn every_string_and_key_command_has_a_plan() {
+    fn every_read_and_write_command_has_a_plan() {
         let planned = table::COMMANDS
             .iter()
             .filter(|spec| matches!(spec.kind, Kind::Read | Kind::Write));
@@ -186,6 +215,23 @@ mod tests {
             let is_write = spec.kind == Kind::Write && spec.name != "GETEX";
             assert_eq!(built.unwrap().is_write(), is_write, "{}", spec.name);
         }
+    }
+
+    #[test]
+    fn getdel_that_was_not_refused_returns_the_value() {
+        let entry = holdfast_proto::peer::EntryRecord {
+            content_type: holdfast_proto::redis_hash::CONTENT_TYPE.to_owned(),
+            ..Default::default()
+        };
+        let found = TxnOpResult {
+            existed: true,
+            value: Some("v".into()),
+            entry: Some(Box::new(entry)),
+            ..TxnOpResult::default()
+        };
+        let getdel = plan(&[b"GETDEL", b"k"]).unwrap();
+        let reply = getdel.reply.format(&[found, TxnOpResult::default()], 0);
+        assert_eq!(reply, Reply::text("v"));
     }
 
     #[test]

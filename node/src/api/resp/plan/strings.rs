@@ -71,7 +71,7 @@ pub(super) fn plan(
             set(plan, name, key, value, &options)?
         }
         ("GETDEL", [key]) => {
-            plan.get(key);
+            plan.get_before_write(key);
             plan.if_possible(key, TxnOp::Delete);
             Format::Value
         }
@@ -102,8 +102,10 @@ pub(super) fn plan(
             let delta = integer(delta)?.checked_neg().ok_or(overflow)?;
             modify(plan, key, Change::Add(delta))?
         }
+        ("INCRBYFLOAT", [key, delta]) if is_infinity(delta) => refuse(plan, key, NOT_FINITE),
+        ("INCRBYFLOAT", [key, delta]) if !is_decimal(delta) => refuse(plan, key, NOT_DECIMAL),
         ("INCRBYFLOAT", [key, delta]) => {
-            modify(plan, key, Change::AddDecimal(decimal(delta)?))?;
+            modify(plan, key, Change::AddDecimal(delta.clone()))?;
             Format::Decimal
         }
         ("APPEND", [key, value]) => modify(plan, key, Change::Append(value.clone()))?,
@@ -136,7 +138,7 @@ fn set(
     let mut request = expiry.set_request(writable_key(plan.database, key)?, value.clone());
     request.if_absent = options.if_absent;
     let format = if options.returns_old {
-        plan.get(key);
+        plan.get_before_write(key);
         Format::Value
     } else {
         Format::OkIfWritten
@@ -162,10 +164,10 @@ fn getex(
         // Redis checks the time only after it has found the key.
         Err(error) => {
             plan.get_metadata(key);
-            return Ok(Format::IfExists(Box::new(error.into_reply(b"GETEX"))));
+            return Ok(Format::IfString(Box::new(error.into_reply(b"GETEX"))));
         }
     };
-    plan.get(key);
+    plan.get_before_write(key);
     plan.if_possible(key, |key| match expiry {
         Expiry::Unspecified => persist(key),
         _ => expiry.touch(key, ExpiryCondition::default()),
@@ -186,7 +188,7 @@ fn setrange(
         return Ok(Format::Length);
     }
     if offset > VALUE_BYTES_MAX as u64 {
-        return Err(CommandError::Message(STRING_TOO_LONG));
+        return Ok(refuse(plan, key, STRING_TOO_LONG));
     }
     let bytes = bytes.clone();
     modify(plan, key, Change::Overwrite(Overwrite { offset, bytes }))
@@ -200,6 +202,12 @@ fn modify(plan: &mut PlanBuilder, key: &Bytes, change: Change) -> Result<Format,
         ttl: None,
     });
     Ok(Format::Number)
+}
+
+/// Plans an error that Redis reports only after it has checked the key's type.
+fn refuse(plan: &mut PlanBuilder, key: &Bytes, message: &'static str) -> Format {
+    plan.get_metadata(key);
+    Format::Refused(message)
 }
 
 /// Returns one Set for each distinct key of `key value [key value …]`, with its last value.
@@ -218,19 +226,13 @@ fn pairs(
     Ok(sets.map(|(key, value)| Expiry::Unspecified.set_request(key, value)))
 }
 
-/// Validates the operand of INCRBYFLOAT.
-fn decimal(word: &Bytes) -> Result<Bytes, CommandError> {
-    let unsigned = match &word[..] {
+/// Returns whether Redis reads a floating-point operand as infinite.
+pub(super) fn is_infinity(word: &[u8]) -> bool {
+    let unsigned = match word {
         [b'+' | b'-', rest @ ..] => rest,
         all => all,
     };
-    if unsigned.eq_ignore_ascii_case(b"inf") || unsigned.eq_ignore_ascii_case(b"infinity") {
-        Err(CommandError::Message(NOT_FINITE))
-    } else if is_decimal(word) {
-        Ok(word.clone())
-    } else {
-        Err(CommandError::Message(NOT_DECIMAL))
-    }
+    unsigned.eq_ignore_ascii_case(b"inf") || unsigned.eq_ignore_ascii_case(b"infinity")
 }
 
 impl<'a> SetOptions<'a> {

@@ -21,6 +21,7 @@ mod lua;
 mod queue;
 mod runner;
 mod source;
+pub(super) mod sync;
 
 use std::sync::Arc;
 
@@ -34,6 +35,7 @@ use self::{
     job::{Invocation, JobStep, RunningJobs},
     queue::Queues,
     source::{Script, ScriptCache},
+    sync::ScriptSync,
 };
 use super::{
     numbers::integer,
@@ -57,13 +59,13 @@ const BATCHES_MAX: usize = 256;
 const HELP: [&str; 11] = [
     "SCRIPT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "EXISTS <sha1> [<sha1> ...]",
-    "    Report which of the scripts this node has cached.",
+    "    Report which of the scripts are cached on any node.",
     "FLUSH [ASYNC|SYNC]",
-    "    Empty this node's script cache.",
+    "    Empty the script cache of every node.",
     "KILL",
     "    Stop this client's slow scripts on this node, and discard their writes.",
     "LOAD <script>",
-    "    Cache a script on this node without running it.",
+    "    Cache a script on every node without running it.",
     "HELP",
     "    Print this help.",
 ];
@@ -71,6 +73,7 @@ const HELP: [&str; 11] = [
 /// The scripting state of a node.
 pub(super) struct Scripts {
     cache: ScriptCache,
+    sync: ScriptSync,
     queues: Queues,
     running: RunningJobs,
     interpreters: Arc<Semaphore>,
@@ -156,9 +159,7 @@ async fn prepare(
             "ERR Number of keys can't be greater than number of args",
         ))?;
     let script = if name.starts_with(b"EVALSHA") {
-        let is_anonymous = session.admission().principal().is_anonymous();
-        let cached = session.resp.scripts.cache.get(script, is_anonymous);
-        cached.ok_or(CommandError::Message(
+        find(session, script).await.ok_or(CommandError::Message(
             "NOSCRIPT No matching script. Please use EVAL.",
         ))?
     } else {
@@ -188,18 +189,24 @@ async fn manage(session: &mut Session, arguments: &[Bytes]) -> Result<Reply, Com
     let is_mode =
         |word: &[u8]| word.eq_ignore_ascii_case(b"SYNC") || word.eq_ignore_ascii_case(b"ASYNC");
     Ok(match (name.to_ascii_lowercase().as_str(), arguments) {
-        ("load", [text]) => Reply::text(load(session, text).await?.sha.clone()),
+        ("load", [text]) => {
+            Reply::text(Box::pin(load_everywhere(session, text)).await?.sha.clone())
+        }
         ("exists", [_, ..]) => {
             let is_anonymous = session.admission().principal().is_anonymous();
-            let is_cached = |sha: &Bytes| resp.scripts.cache.get(sha, is_anonymous).is_some();
-            let replies = arguments
-                .iter()
-                .map(|sha| Reply::Integer(is_cached(sha).into()));
+            let found = Box::pin(sync::exist(
+                &resp,
+                arguments,
+                is_anonymous,
+                &session.deadline,
+            ))
+            .await;
+            let replies = found.into_iter().map(|found| Reply::Integer(found.into()));
             Reply::Array(replies.collect())
         }
         ("flush", [] | [_]) if arguments.iter().all(|mode| is_mode(mode)) => {
             session.admission().require_credentials(Method::TXN)?;
-            resp.scripts.cache.clear();
+            Box::pin(sync::flush(&resp, &session.deadline)).await;
             Reply::OK
         }
         ("flush", _) => Reply::error("ERR SCRIPT FLUSH only support SYNC|ASYNC option"),
@@ -219,6 +226,37 @@ async fn manage(session: &mut Session, arguments: &[Bytes]) -> Result<Reply, Com
     })
 }
 
+/// Returns the script with this digest, from this node's cache or another member's.
+async fn find(session: &mut Session, sha: &Bytes) -> Option<Arc<Script>> {
+    let is_anonymous = session.admission().principal().is_anonymous();
+    if let Some(script) = session.resp.scripts.cache.get(sha, is_anonymous) {
+        return Some(script);
+    }
+    Box::pin(sync::fetch(
+        &session.resp,
+        sha,
+        is_anonymous,
+        &session.deadline,
+    ))
+    .await
+}
+
+/// Caches a script on every member that responds.
+async fn load_everywhere(session: &mut Session, text: &Bytes) -> Result<Arc<Script>, CommandError> {
+    let is_anonymous = session.admission().principal().is_anonymous();
+    let script = load(session, text).await?;
+    let (resp, sha) = (&*session.resp, script.sha.as_bytes());
+    sync::publish(resp, sha, is_anonymous, &session.deadline).await;
+    // A member has reported a flush that this node had missed, and that is dated after this load.
+    if resp.scripts.cache.peek(sha).is_none() {
+        resp.scripts
+            .cache
+            .insert(&script, resp.peers.now(), is_anonymous);
+        sync::publish(resp, sha, is_anonymous, &session.deadline).await;
+    }
+    Ok(script)
+}
+
 /// Returns the cached script with this text, or compiles and caches it.
 async fn load(session: &mut Session, text: &Bytes) -> Result<Arc<Script>, CommandError> {
     if text.len() > lua::SOURCE_BYTES_MAX {
@@ -230,15 +268,19 @@ async fn load(session: &mut Session, text: &Bytes) -> Result<Arc<Script>, Comman
     }
     let is_anonymous = session.admission().principal().is_anonymous();
     let (scripts, sha) = (&session.resp.scripts, lua::sha1_hex(text));
-    if let Some(script) = scripts.cache.get(sha.as_bytes(), is_anonymous) {
-        return Ok(script);
-    }
-    let text = text.clone();
-    let compile = scripts.interpret(move || Script::compile(sha, &text));
-    let compiled = session.deadline.limit(compile).await;
-    let script = compiled.map_err(|_| job::timed_out())??;
-    let script = script.map_err(CommandError::Text)?;
-    Ok(scripts.cache.insert(script, is_anonymous))
+    let script = if let Some((script, _)) = scripts.cache.peek(sha.as_bytes()) {
+        script
+    } else {
+        let text = text.clone();
+        let compile = scripts.interpret(move || Script::compile(sha, &text));
+        let compiled = session.deadline.limit(compile).await;
+        let script = compiled.map_err(|_| job::timed_out())??;
+        Arc::new(script.map_err(CommandError::Text)?)
+    };
+    scripts
+        .cache
+        .insert(&script, session.resp.peers.now(), is_anonymous);
+    Ok(script)
 }
 
 impl Scripts {
@@ -247,6 +289,7 @@ impl Scripts {
         let interpreters = interpreters.clamp(INTERPRETERS_MIN, INTERPRETERS_MAX);
         Self {
             cache: ScriptCache::default(),
+            sync: ScriptSync::new(),
             queues: Queues::default(),
             running: RunningJobs::default(),
             interpreters: Arc::new(Semaphore::new(interpreters)),

@@ -210,9 +210,11 @@ fn separate_limits(result: Result<Reply, Error>) -> Result<Reply, Error> {
 
 /// Returns Redis's error, followed by the reason if Redis has the command.
 fn unknown_command(words: &[Bytes]) -> Reply {
-    const MESSAGE: &str = "ERR Unknown Redis command called from script";
+    const MESSAGE: &str = "Unknown Redis command called from script";
     match words.first().and_then(|name| table::unsupported(name)) {
-        Some(feature) => Reply::error(format!("{MESSAGE}: Holdfast does not support {feature}")),
-        None => Reply::error(MESSAGE),
+        Some((code, feature)) => Reply::error(format!(
+            "{code} {MESSAGE}: Holdfast does not support {feature}"
+        )),
+        None => Reply::error(format!("ERR {MESSAGE}")),
     }
 }

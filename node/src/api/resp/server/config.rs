@@ -7,16 +7,18 @@ use holdfast_proto::database::DATABASES;
 use crate::{
     api::resp::{keyspace::Pattern, reply::Reply},
     cache::NodeFigures,
+    policy::redis::RedisMode,
 };
 
 /// `CONFIG GET pattern [pattern ...]`
-pub(super) fn get(node: &NodeFigures, patterns: &[Bytes]) -> Reply {
+pub(super) fn get(node: &NodeFigures, mode: RedisMode, patterns: &[Bytes]) -> Reply {
     let (databases, memory_limit) = (DATABASES.to_string(), node.memory_limit.to_string());
     let durable = |yes: &'static str| if node.is_durable { yes } else { "no" };
+    let is_cluster = mode == RedisMode::Cluster;
     let mut settings = vec![
         ("appendfsync", durable("always")),
         ("appendonly", durable("yes")),
-        ("cluster-enabled", "no"),
+        ("cluster-enabled", if is_cluster { "yes" } else { "no" }),
         ("databases", databases.as_str()),
         ("latency-monitor-threshold", "0"),
         ("maxmemory", memory_limit.as_str()),

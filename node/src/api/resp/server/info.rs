@@ -7,6 +7,7 @@ use super::{VERSION, config::eviction_policy};
 use crate::{
     api::resp::{reply::Reply, session::Session},
     net::resources,
+    policy::redis::RedisMode,
 };
 
 const SECONDS_PER_DAY: u64 = 86_400;
@@ -34,7 +35,7 @@ pub(super) async fn info(session: &mut Session, sections: &[Bytes]) -> Reply {
 
     info.section("Server");
     info.field("redis_version", VERSION);
-    info.field("redis_mode", "standalone");
+    info.field("redis_mode", resp.settings.mode.name());
     info.field("holdfast_version", env!("CARGO_PKG_VERSION"));
     if session.is_authenticated() {
         let uptime = resp.operations.uptime().as_secs();
@@ -84,7 +85,8 @@ pub(super) async fn info(session: &mut Session, sections: &[Bytes]) -> Reply {
     info.field("connected_slaves", 0);
 
     info.section("Cluster");
-    info.field("cluster_enabled", 0);
+    let is_cluster = resp.settings.mode == RedisMode::Cluster;
+    info.field("cluster_enabled", u8::from(is_cluster));
 
     info.section("Keyspace");
     if sees_all && info.is_wanted {

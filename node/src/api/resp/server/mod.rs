@@ -1,4 +1,4 @@
-//! The commands that describe the server. Each node presents itself as a standalone Redis master.
+//! The commands that describe the server. Each node presents itself as a Redis master.
 
 mod config;
 mod info;
@@ -9,6 +9,7 @@ use holdfast_proto::{database::Database, limits::KEY_BYTES_MAX};
 
 pub(super) use self::stats::Stats;
 use super::{
+    discovery::{cluster, sentinel},
     numbers::integer,
     reply::{CommandError, Reply},
     session::Session,
@@ -36,14 +37,18 @@ pub(super) async fn answer(
             return Ok(Reply::Array(role));
         }
         b"CLUSTER" => {
-            let message = "ERR This instance has cluster support disabled";
-            return Err(CommandError::Message(message));
+            let (subcommand, rest) = arguments.split_first().ok_or(CommandError::Arguments)?;
+            return Box::pin(cluster::answer(session, subcommand, rest)).await;
         }
         b"CONFIG" => {}
         _ => session.require_authentication()?,
     }
     let node = session.resp.cache.node_figures(session.database);
     match (name, arguments) {
+        (b"SENTINEL", [subcommand, rest @ ..]) => {
+            Box::pin(sentinel::answer(session, subcommand, rest)).await
+        }
+        (b"ASKING", []) => cluster::require_mode(session).map(|()| Reply::OK),
         (b"TIME", []) => Ok(Reply::Array(vec![
             Reply::text((node.now / 1000).to_string()),
             Reply::text((node.now % 1000 * 1000).to_string()),
@@ -66,7 +71,9 @@ pub(super) async fn answer(
         (b"CONFIG" | b"SLOWLOG" | b"LATENCY" | b"MEMORY", [subcommand, arguments @ ..]) => {
             let upper = subcommand.to_ascii_uppercase();
             match (name, upper.as_slice(), arguments) {
-                (b"CONFIG", b"GET", [_, ..]) => Ok(config::get(&node, arguments)),
+                (b"CONFIG", b"GET", [_, ..]) => {
+                    Ok(config::get(&node, session.resp.settings.mode, arguments))
+                }
                 (b"CONFIG", b"SET" | b"REWRITE" | b"RESETSTAT", _) => Err(CommandError::Message(
                     "ERR only CONFIG GET is supported; edit the node's configuration file instead",
                 )),

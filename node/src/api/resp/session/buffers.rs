@@ -246,7 +246,10 @@ impl<'a> ValueEstimator<'a> {
 fn produces_value(op: &TxnOp) -> bool {
     match op {
         TxnOp::Get { with_value, .. } => *with_value,
-        TxnOp::Modify { change, .. } => matches!(change, Change::Append(_) | Change::Overwrite(_)),
+        TxnOp::Modify { change, .. } => matches!(
+            change,
+            Change::Append(_) | Change::Overwrite(_) | Change::EditHash(_)
+        ),
         TxnOp::Copy { .. } => true,
         _ => false,
     }
@@ -255,6 +258,7 @@ fn produces_value(op: &TxnOp) -> bool {
 fn changed_size(size: usize, change: &Change) -> usize {
     match change {
         Change::Append(bytes) => size + bytes.len(),
+        Change::EditHash(edit) => size + edit.fields.len(),
         Change::Overwrite(overwrite) => {
             let offset = usize::try_from(overwrite.offset).unwrap_or(usize::MAX);
             size.max(offset.saturating_add(overwrite.bytes.len()))

@@ -28,6 +28,7 @@ use super::{
 use crate::{
     error::{Code, Error},
     net::Caller,
+    policy::redis::RedisConsistency,
     request::{
         Admission, ClientSession, GrowingReservation, Operation, Permit, RequestInfo, Reservation,
         auth::ClientRequest,
@@ -56,6 +57,8 @@ pub(super) struct Session {
     token: Token,
     /// How many of the node's acknowledged writes `token` is known to cover.
     covered_writes: u64,
+    /// The received commands must see the writes of all nodes, and `token` does not cover those yet.
+    needs_read_index: bool,
     /// What the next reply must wait for, so that a restart does not forget the writes before it.
     unsaved: u64,
     /// The token of the latest read, and its encoding.
@@ -90,6 +93,7 @@ impl Session {
             id: IDS.fetch_add(1, Ordering::Relaxed),
             token: Token::default(),
             covered_writes: 0,
+            needs_read_index: false,
             unsaved: 0,
             read_token: (Token::default(), Bytes::new()),
             has_stalled: false,
@@ -107,6 +111,7 @@ impl Session {
         self.name = Bytes::new();
         self.token = Token::default();
         self.covered_writes = 0;
+        self.begin_pipeline();
         self.database = Database::DEFAULT;
     }
 
@@ -229,8 +234,33 @@ impl Session {
         }
     }
 
-    /// Waits until a restarted node knows what its reads require. Call it before [`Self::read_token`].
-    pub(super) async fn until_loaded(&mut self) -> Result<(), Error> {
+    /// Notes that more commands have arrived. With linearizable reads, they share one ReadIndex round:
+    /// it begins after all of them were sent, and so covers every write acknowledged before any of them.
+    pub(super) fn begin_pipeline(&mut self) {
+        self.needs_read_index = self.resp.settings.consistency == RedisConsistency::Linearizable;
+    }
+
+    /// Returns whether reads can skip [`Self::until_readable`].
+    #[inline]
+    pub(super) fn is_readable(&self) -> bool {
+        !self.needs_read_index && !self.resp.restart.is_loading()
+    }
+
+    /// Waits until the session knows what its reads require. Call it before [`Self::read_token`].
+    pub(super) async fn until_readable(&mut self) -> Result<(), Error> {
+        self.until_loaded().await?;
+        if self.needs_read_index && self.is_authenticated() {
+            let _waiting = self.resp.cache.start_wait("read_index");
+            let token = Box::pin(self.resp.cache.catch_up_all(&self.deadline)).await?;
+            // A read may still be forwarded, to a new leader that has applied less than this node.
+            self.token.merge(&token);
+            self.needs_read_index = false;
+        }
+        Ok(())
+    }
+
+    /// Waits until a restarted node knows which of its earlier writes its reads require.
+    async fn until_loaded(&mut self) -> Result<(), Error> {
         // A client without credentials is refused by the read itself.
         if self.resp.restart.is_loading() && self.is_authenticated() {
             Box::pin(self.resp.restart.until_loaded(&self.deadline)).await?;

@@ -14,7 +14,11 @@ use crate::{
             self, BatchRead, FinishedGet, PendingBatchGet, PendingGet, Read, Reader,
             SMALL_VALUE_BYTES,
         },
-        resp::{Resp, plan::PlanReply, reply::Reply},
+        resp::{
+            Resp,
+            plan::{PlanReply, string_reply, type_name},
+            reply::Reply,
+        },
     },
     cache::{Cache, PendingRead, Txn, TxnOp},
     error::{Code, Error},
@@ -38,7 +42,7 @@ impl ReadReply {
     pub(in crate::api::resp) fn format(&self, resp: &Resp, answer: v1::Answer) -> Reply {
         resp.stats.lookup(answer.value.is_some());
         match self {
-            Self::Value => Reply::bulk_or_null(answer.value),
+            Self::Value => string_reply(answer),
             Self::Stored(reply) => reply.format_answer(answer),
         }
     }
@@ -65,7 +69,7 @@ impl Session {
     ) -> Result<v1::Answer, Error> {
         // One command may read thousands of keys without a wait.
         tokio::task::coop::consume_budget().await;
-        self.until_loaded().await?;
+        self.until_readable().await?;
         let (resp, admission) = (self.resp.clone(), self.admission());
         let get = {
             let mut reader = Reader::for_session(&resp.cache, &admission);
@@ -112,7 +116,7 @@ impl Session {
         let (response, _, operation) = get?.buffer(&self.resp.cache).await?;
         self.saw(&response.token);
         let reply = reply.format(&self.resp, response.answer.unwrap_or_default());
-        if matches!(&reply, Reply::Bulk(value) if value.len() > SMALL_VALUE_BYTES) {
+        if reply.size() > SMALL_VALUE_BYTES {
             self.buffered.push(operation);
         }
         Ok(reply)
@@ -151,7 +155,7 @@ impl Session {
         keys: &[Bytes],
         only_if_cached: bool,
     ) -> Result<Vec<v1::BatchGetResult>, Error> {
-        self.until_loaded().await?;
+        self.until_readable().await?;
         let request = v1::BatchGetRequest {
             token: self.read_token(Some(keys)),
             keys: keys.to_vec(),
@@ -184,7 +188,7 @@ impl Session {
             });
         }
         self.admission().authorize_ops(&ops)?;
-        self.until_loaded().await?;
+        self.until_readable().await?;
         let request = v1::BatchGetRequest {
             keys: ops.iter().flat_map(TxnOp::keys).cloned().collect(),
             ..Default::default()
@@ -224,7 +228,12 @@ impl Session {
         key: &Bytes,
         consistency: v1::Consistency,
     ) -> Result<v1::InspectResponse, Error> {
-        self.until_loaded().await?;
+        if consistency == v1::Consistency::Linearizable {
+            // The request has a ReadIndex round of its own.
+            self.until_loaded().await?;
+        } else {
+            self.until_readable().await?;
+        }
         let request = v1::InspectRequest {
             key: key.clone(),
             consistency: consistency.into(),
@@ -236,12 +245,12 @@ impl Session {
         operation.run(Box::pin(read)).await
     }
 
-    /// Returns one page of keys, and the cursor for the next.
+    /// Returns one page of keys with their types, and the cursor for the next.
     pub(in crate::api::resp) async fn scan(
         &mut self,
         request: v1::ScanRequest,
-    ) -> Result<(Vec<Bytes>, Bytes), Error> {
-        self.until_loaded().await?;
+    ) -> Result<(Vec<(Bytes, &'static str)>, Bytes), Error> {
+        self.until_readable().await?;
         let token = self.read_token(None);
         let request = v1::ScanRequest { token, ..request };
         let operation = self.begin(Method::of("/holdfast.v1.CacheService/Scan"), &request)?;
@@ -249,7 +258,10 @@ impl Session {
         let mut messages = operation.run_stream(page).await?;
         let (mut keys, mut next) = (Vec::new(), Bytes::new());
         while let Some(message) = messages.try_next().await? {
-            keys.extend(message.entries.into_iter().map(|entry| entry.key));
+            for entry in message.entries {
+                let answer = entry.answer.unwrap_or_default();
+                keys.push((entry.key, type_name(&answer.content_type)));
+            }
             next = message.next_cursor;
         }
         Ok((keys, next))

@@ -160,3 +160,23 @@ async fn inline_commands_decode_quotes() -> anyhow::Result<()> {
     assert_eq!(replies, "+OK\r\n$4\r\nx\ty!\r\n+OK\r\n");
     cluster.stop().await
 }
+
+/// phpredis hides an error that begins with `ERR`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_data_types_are_refused_with_their_own_code() -> anyhow::Result<()> {
+    let cluster = node("").await?;
+    let mut connection = RespConnection::open(cluster.addresses(0).resp).await?;
+    for name in ["SMEMBERS", "ZADD", "RPUSH", "PUBLISH", "XADD"] {
+        let alone = format!("{name} k 1 1");
+        let in_script = format!("EVAL redis.call('{name}','k',1,1) 0");
+        for command in [alone, in_script] {
+            expect(&mut connection, &[(command.as_str(), "UNSUPPORTED *")]).await?;
+        }
+    }
+    expect(
+        &mut connection,
+        &[("FUNCTION LIST", "ERR unknown command*")],
+    )
+    .await?;
+    cluster.stop().await
+}

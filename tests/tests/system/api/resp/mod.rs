@@ -1,9 +1,12 @@
 //! The RESP API, tested with redis-cli, redis-benchmark, two Rust clients and the Python client.
 
+mod balancer;
 mod commands;
 pub(crate) mod connection;
 mod consistency;
 mod databases;
+mod discovery;
+mod hashes;
 mod parity;
 mod pipelines;
 mod policies;
@@ -103,7 +106,7 @@ async fn string_commands_work_with_redis_cli() -> anyhow::Result<()> {
         ("GET", "ERR wrong number of arguments for 'get' command"),
         (
             "LPUSH a 1",
-            "ERR unknown command 'LPUSH': Holdfast does not support lists",
+            "UNSUPPORTED unknown command 'LPUSH': Holdfast does not support lists",
         ),
         ("SELECT 16", "ERR DB index is out of range"),
         ("HELLO 4", "NOPROTO unsupported protocol version"),

@@ -158,7 +158,7 @@ async fn error_keeps_earlier_writes_and_a_limit_discards_them() -> anyhow::Resul
             "not an integer",
             bulk("x"),
         ),
-        ("b", "redis.call('hset', 'h', 1, 1)", "hashes", bulk("x")),
+        ("b", "redis.call('lpush', 'l', 1)", "lists", bulk("x")),
         ("c", "while true do end", "wrote nothing", RespReply::Nil),
         (
             "d",

@@ -39,7 +39,10 @@ async fn discarded_transaction_changes_nothing() -> anyhow::Result<()> {
             ("PING", "QUEUED"),
             ("EXEC", ABORTED),
         ],
-        &[("LPUSH l 1", "ERR unknown command*"), ("EXEC", ABORTED)],
+        &[
+            ("LPUSH l 1", "UNSUPPORTED unknown command*"),
+            ("EXEC", ABORTED),
+        ],
         &[("FLUSHDB", "ERR FLUSHDB*"), ("EXEC", ABORTED)],
         &[("KEYS *", "ERR KEYS*"), ("EXEC", ABORTED)],
     ] {

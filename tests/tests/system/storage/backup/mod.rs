@@ -1,6 +1,7 @@
 //! Backup under load, restore into a new cluster, and recovery from a single surviving node.
 //! Corrupt or mismatched input is rejected before anything changes.
 
+mod hashes;
 #[cfg(target_os = "linux")]
 mod owner;
 mod promotion;

@@ -44,7 +44,13 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply, protocol: Protocol) -> Result<Valu
             }
             tagged(lua, "map", map)
         }
-        Reply::Pairs(pairs) => {
+        Reply::Tuples(pairs) if is_resp3 => {
+            let tuples = pairs
+                .into_iter()
+                .map(|(first, second)| Reply::Array(vec![first, second]));
+            to_lua(lua, Reply::Array(tuples.collect()), protocol)
+        }
+        Reply::Pairs(pairs) | Reply::Tuples(pairs) => {
             let items = pairs.into_iter().flat_map(|(key, value)| [key, value]);
             to_lua(lua, Reply::Array(items.collect()), protocol)
         }

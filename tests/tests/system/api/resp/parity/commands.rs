@@ -4,6 +4,9 @@
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 const KEYS: &[&str] = &["a", "b", "c", "n:1", "n:2"];
+/// The keys of hash commands. Two are also those of the other commands.
+const HASH_KEYS: &[&str] = &["h", "h", "h", "a", "a", "n:2"];
+const FIELDS: &[&str] = &["a", "a", "b", "n:1", "", "1:a,"];
 const VALUES: &[&str] = &[
     "",
     "0",
@@ -18,6 +21,7 @@ const VALUES: &[&str] = &[
     "1.5",
     "text",
     "é \r\n",
+    "1:a,1:1,",
     "9223372036854775807",
     "-9223372036854775808",
 ];
@@ -55,6 +59,8 @@ const SCRIPTS: &[&str] = &[
     "redis.call('append', KEYS[1], ARGV[1]) return redis.call('mget', KEYS[1], KEYS[2])",
     "redis.call('set', KEYS[2], 10) return redis.error_reply('FAILED ' .. KEYS[1])",
     "redis.call('set', KEYS[1], ARGV[1]) return redis.call('incrby', KEYS[1], 2)",
+    "redis.call('hset', KEYS[1], 'b', ARGV[1]) redis.call('expireat', KEYS[1], 4000000000) redis.call('hincrby', KEYS[1], 'a', 1) return redis.call('hgetall', KEYS[1])",
+    "redis.setresp(3) return {redis.call('hget', KEYS[1], 'a'), redis.call('hrandfield', KEYS[1], 100, 'withvalues')}",
 ];
 /// Runs its arguments as a command.
 const PASS_THROUGH: &str = "return redis.pcall(unpack(ARGV))";
@@ -136,6 +142,9 @@ impl Generator {
                 reads.push(self.expand(&format!("GET {key}")));
                 reads.push(self.expand(&format!("TTL {key}")));
             }
+            for key in ["h", "a", "n:2"] {
+                reads.push(self.expand(&format!("HGETALL {key}")));
+            }
         }
         sequence.push((0, reads));
         sequence
@@ -172,6 +181,9 @@ impl Generator {
             "PERSIST %key",
             "RENAME %key %key",
             "GET %key",
+            "HSET %hash %field %value",
+            "HSETNX %hash %field %value",
+            "HDEL %hash %field",
         ]);
         self.expand(&template)
     }
@@ -224,7 +236,41 @@ impl Generator {
         }
     }
 
+    fn hash_command(&mut self) -> Command {
+        let template = self.pick(&[
+            "HSET %hash %field %value",
+            "HSET %hash %field %integer",
+            "HSET %hash %field %value %field %value",
+            "HMSET %hash %field %value %field %value",
+            "HSETNX %hash %field %value",
+            "HDEL %hash %field",
+            "HDEL %hash %field %field %field",
+            "HINCRBY %hash %field %integer",
+            "HSET %hash float %decimal",
+            "HINCRBYFLOAT %hash float %decimal",
+            "HGET %hash %field",
+            "HMGET %hash %field %field %field",
+            "HGETALL %hash",
+            "HKEYS %hash",
+            "HVALS %hash",
+            "HLEN %hash",
+            "HEXISTS %hash %field",
+            "HSTRLEN %hash %field",
+            // The reply is not random if the count exceeds the number of fields.
+            "HRANDFIELD %hash 100 WITHVALUES",
+            "HSCAN %hash 0 MATCH %pattern COUNT %offset",
+            "RENAME %hash %key",
+            "COPY %hash %key REPLACE",
+            "EXPIRE %hash %seconds",
+            "TTL %hash",
+        ]);
+        self.expand(&template)
+    }
+
     fn data_command(&mut self) -> Command {
+        if self.random.random_ratio(1, 3) {
+            return self.hash_command();
+        }
         let template = self.pick(&[
             "SET %key %value",
             "SET %key %value",
@@ -316,6 +362,8 @@ impl Generator {
     fn word(&mut self, word: &str) -> String {
         match word {
             "%key" => self.pick(KEYS),
+            "%hash" => self.pick(HASH_KEYS),
+            "%field" => self.pick(FIELDS),
             "%value" => self.pick(VALUES),
             "%integer" => self.pick(INTEGERS),
             "%offset" => self.pick(OFFSETS),

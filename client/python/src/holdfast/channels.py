@@ -1,0 +1,55 @@
+"""The gRPC channel to each node. A channel is replaced when its node asks for a new connection.
+
+A replaced channel is dropped, not closed: the calls and watches on it run to their end, and then gRPC frees it.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any, Callable
+
+from .contract import Method, serialize
+from .fork import LOCK
+from .route import Node
+
+
+class Connection:
+    def __init__(self, node: Node, generation: int, channel: Any) -> None:
+        self.node = weakref.ref(node)
+        self.generation = generation
+        self.channel = channel
+        self._unary: dict[Method, Any] = {}
+
+    def unary(self, method: Method) -> Any:
+        call = self._unary.get(method)
+        if call is None:
+            call = self.channel.unary_unary(
+                method.path, request_serializer=serialize, response_deserializer=method.parse
+            )
+            self._unary[method] = call
+        return call
+
+
+class Channels:
+    def __init__(self) -> None:
+        #: By address, and by whether the connection is for watches. Replaced as a whole, so readers need no lock.
+        self._connections: dict[tuple[str, bool], Connection] = {}
+
+    def to(self, node: Node, open_channel: Callable[[str], Any]) -> Connection:
+        """Returns the node's current connection. `open_channel` runs under the process's lock."""
+        key = (node.address, node.for_watches)
+        found = self._connections.get(key)
+        if found and found.generation == node.generation:
+            return found
+        with LOCK:
+            # This variable delays freeing the dropped channels, which can block, until the lock is released.
+            previous, generation = self._connections, node.generation
+            found = previous.get(key)
+            if not (found and found.generation == generation):
+                found = Connection(node, generation, open_channel(node.address))
+                # Former members and leaders take their channels with them.
+                self._connections = {**{at: kept for at, kept in previous.items() if kept.node()}, key: found}
+        return found
+
+    def all(self) -> list[Any]:
+        return [connection.channel for connection in self._connections.values()]

@@ -1,0 +1,1 @@
+"""A Django project that caches with the Python client, and with django-cacheback."""

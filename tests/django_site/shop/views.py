@@ -1,0 +1,67 @@
+"""Views whose cached functions query the database and report the request state that they see."""
+
+import uuid
+from collections.abc import Callable
+
+import holdfast
+from asgiref.local import Local
+from asgiref.sync import sync_to_async
+from django import urls
+from django.conf import settings
+from django.db import connection
+from django.http import HttpRequest, HttpResponse, JsonResponse
+from django.utils import timezone, translation
+
+View = Callable[[HttpRequest], HttpResponse]
+
+customer = Local()
+client = holdfast.Client(settings.HOLDFAST_ENDPOINT, timeout=30)
+async_client = holdfast.aio.Client(settings.HOLDFAST_ENDPOINT, timeout=30)
+
+
+def customer_middleware(get_response: View) -> View:
+    def middleware(request: HttpRequest) -> HttpResponse:
+        customer.tenant = request.GET.get("tenant")
+        urls.set_script_prefix(request.GET.get("prefix", "/"))
+        with translation.override(request.GET.get("language")), timezone.override(request.GET.get("zone")):
+            return get_response(request)
+
+    return middleware
+
+
+def describe() -> dict[str, object]:
+    with connection.cursor() as cursor:
+        # The pause lets the request end before the refresh does.
+        cursor.execute("select pg_sleep(0.05)")
+    return {
+        "run": uuid.uuid4().hex,
+        "language": translation.get_language(),
+        "zone": timezone.get_current_timezone_name(),
+        "prefix": urls.get_script_prefix(),
+        "tenant": getattr(customer, "tenant", None),
+    }
+
+
+@client.cached(key="{key}")
+def report(key: str) -> dict[str, object]:
+    return describe()
+
+
+@async_client.cached(key="{key}")
+async def async_report(key: str) -> dict[str, object]:
+    return await sync_to_async(describe)()
+
+
+def sync_view(request: HttpRequest, key: str) -> HttpResponse:
+    return JsonResponse(report(key))
+
+
+async def async_view(request: HttpRequest, key: str) -> HttpResponse:
+    return JsonResponse(await async_report(key))
+
+
+urlpatterns = [
+    urls.path("sync/<key>", sync_view),
+    urls.path("async/<key>", async_view),
+    urls.path("uncached", lambda request: JsonResponse(describe())),
+]
