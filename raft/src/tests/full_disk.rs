@@ -90,7 +90,8 @@ async fn follower_discards_its_state_only_without_room_for_two() {
     let (mut nodes, [leader, follower, other]) = filled().await;
     let leads = nodes[leader].replica();
     for (room_bytes, expected) in [(4 * TOO_LITTLE, "2"), (TOO_LITTLE, "4")] {
-        let behind = nodes[follower].replica().log_last_index();
+        // The log advances to an installed snapshot later than the state does.
+        let behind = nodes[follower].replica().highest_log_index();
         nodes[follower].stop().await;
         until("the log is purged", async || {
             write(&leads, "k0", &"new".repeat(1000)).await;
