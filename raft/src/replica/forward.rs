@@ -27,8 +27,8 @@ use crate::{
         proposer::{
             lanes::WriteSize,
             queue::{
-                CommandQueue, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch, fail_all,
-                respond_each,
+                CommandQueue, CutOffSignal, MANY_COMMANDS, Outcomes, PendingProposal,
+                ProposalBatch, fail_all, respond_each,
             },
         },
     },
@@ -79,9 +79,9 @@ struct OpenStream {
 }
 
 impl Forwarder {
-    pub(super) fn start(tasks: &Tasks, route: LeaderRoute) -> Self {
+    pub(super) fn start(tasks: &Tasks, route: LeaderRoute, cut_off: &CutOffSignal) -> Self {
         let queues = std::array::from_fn(|_| {
-            let (queue, waiting) = CommandQueue::new();
+            let (queue, waiting) = CommandQueue::new(cut_off.clone());
             tasks.essential("forwarder", forward_all(route.clone(), waiting));
             queue
         });

@@ -162,15 +162,23 @@ impl Replica {
             leader_clock: leader_clock.clone(),
             clock: clock.clone(),
         };
+        let outage = OutageTracker::new(clock.monotonic());
+        let cut_off = outage.cut_off_signal();
         let replica = Arc::new(Self {
             shard,
             campaign,
-            proposer: Proposer::start(&tasks, raft.clone(), leader_clock.clone(), waves),
-            forwarder: Forwarder::start(&tasks, to_leader),
+            proposer: Proposer::start(
+                &tasks,
+                raft.clone(),
+                leader_clock.clone(),
+                waves,
+                cut_off.clone(),
+            ),
+            forwarder: Forwarder::start(&tasks, to_leader, &cut_off),
             throttles,
             read_rounds: ReadRounds::start(&tasks, proof.clone()),
             proof,
-            outage: OutageTracker::new(clock.monotonic()),
+            outage,
             clock,
             peers,
             state,

@@ -1,7 +1,7 @@
 //! Tracks how long a replica has had no leader, and decides when requests stop waiting for one.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{Replica, leader::RETRY_PAUSE};
-use crate::runtime::clock::millis;
+use crate::{consensus::proposer::queue::CutOffSignal, runtime::clock::millis};
 
 /// After this long without a leader, an election is unlikely to end within a request's deadline.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -25,7 +25,7 @@ pub(super) struct OutageTracker {
     leaderless_ms: AtomicU64,
     leader_wait_ms: AtomicU64,
     is_lost: watch::Sender<bool>,
-    is_cut_off: AtomicBool,
+    is_cut_off: watch::Sender<bool>,
     last: Mutex<Observation>,
 }
 
@@ -68,7 +68,7 @@ impl Replica {
     /// Other nodes may then have a leader, so writes and linearizable reads stop waiting here.
     pub fn cut_off_for(&self) -> Option<Duration> {
         self.leaderless_for()
-            .filter(|_| self.outage.is_cut_off.load(Ordering::Acquire))
+            .filter(|_| *self.outage.is_cut_off.borrow())
     }
 
     /// Resolves once requests stop waiting for a leader.
@@ -100,7 +100,7 @@ impl OutageTracker {
             leaderless_ms: AtomicU64::new(0),
             leader_wait_ms: AtomicU64::new(millis(LEADER_WAIT_MAX)),
             is_lost: watch::Sender::new(false),
-            is_cut_off: AtomicBool::new(false),
+            is_cut_off: watch::Sender::new(false),
             last: Mutex::new(Observation {
                 at: now,
                 leaderless: Some(Duration::ZERO),
@@ -141,8 +141,13 @@ impl OutageTracker {
             && last.in_minority >= CUT_OFF_AFTER
             && last.leaderless >= Some(CUT_OFF_AFTER + election)
             && now >= last.electing_until;
+        let is_cut_off = is_lost || is_overdue;
         self.is_cut_off
-            .store(is_lost || is_overdue, Ordering::Release);
+            .send_if_modified(|was| std::mem::replace(was, is_cut_off) != is_cut_off);
+    }
+
+    pub(super) fn cut_off_signal(&self) -> CutOffSignal {
+        CutOffSignal(self.is_cut_off.subscribe())
     }
 
     #[inline]
@@ -193,7 +198,7 @@ mod tests {
         let outage = OutageTracker::new(Duration::ZERO);
         let is_cut_off = |at: u64, has_leader: bool, term: u64| {
             observe(&outage, at, has_leader, term);
-            outage.is_cut_off.load(Ordering::Acquire)
+            *outage.is_cut_off.borrow()
         };
         assert!((1..6).all(|at| !is_cut_off(at, false, 0)), "at the start");
         assert!(!is_cut_off(6, true, 1));
@@ -208,7 +213,7 @@ mod tests {
         let outage = OutageTracker::new(Duration::ZERO);
         let is_cut_off = |at: u64, contact: Contact| {
             outage.observe(Duration::from_secs(at), contact, 1, Duration::ZERO);
-            outage.is_cut_off.load(Ordering::Acquire)
+            *outage.is_cut_off.borrow()
         };
         assert!(!is_cut_off(1, Contact::Leader));
         assert!((2..8).all(|at| !is_cut_off(at, Contact::Quorum)));

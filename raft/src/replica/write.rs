@@ -1,7 +1,7 @@
 //! Proposes writes if this node leads, and forwards them to the leader otherwise. An error reports
 //! a command as not applied only if that is certain.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use holdfast_proto::{
     peer::{Command, Outcome, ProposeRequest, command::Op},
@@ -212,12 +212,11 @@ impl Replica {
             header: None,
             command: Some(command),
         };
-        let response = self
-            .peers
-            .call_until(header, deadline, request, self.forwarder.deposed(leader))
-            .await
-            .map_err(|error| forward::failure(&error))?;
-        forward::outcome(response)
+        let deposed = self.forwarder.deposed(leader);
+        let call = pin!(self.peers.call_until(header, deadline, request, deposed));
+        // The call keeps its own deadline, and knows whether it was sent by then.
+        let response = self.outage.cut_off_signal().limit(Duration::MAX, call);
+        forward::outcome(response.await?.map_err(|error| forward::failure(&error))?)
     }
 }
 

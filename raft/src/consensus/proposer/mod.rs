@@ -28,8 +28,8 @@ use self::{
     fetch_delay::FetchDelay,
     pacer::{Pacer, SentEntry},
     queue::{
-        Caller, CommandQueue, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch, fail_all,
-        fail_overdue_fetches, respond_each,
+        Caller, CommandQueue, CutOffSignal, MANY_COMMANDS, Outcomes, PendingProposal,
+        ProposalBatch, fail_all, fail_overdue_fetches, respond_each,
     },
     spans::{EntrySpans, SpanHandle},
     waves::{ShardWaves, WavePermit},
@@ -87,8 +87,9 @@ impl Proposer {
         raft: RaftHandle,
         leader_clock: Arc<LeaderClock>,
         waves: Arc<ShardWaves>,
+        cut_off: CutOffSignal,
     ) -> Self {
-        let (queue, waiting) = CommandQueue::new();
+        let (queue, waiting) = CommandQueue::new(cut_off);
         let pacing = Arc::new(Pacing {
             pacer: Pacer::default(),
             waves,

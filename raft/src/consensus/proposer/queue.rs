@@ -1,8 +1,8 @@
 //! The queue of commands waiting to be proposed or forwarded. The consumer takes as many as fit in
 //! one log entry, and returns each caller's outcomes.
 //!
-//! A caller that times out withdraws its commands if they are still queued. They are then certain
-//! not to be applied.
+//! A caller stops waiting when it times out or the replica is cut off, and withdraws its commands if
+//! they are still queued. They are then certain not to be applied.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use holdfast_proto::{
 };
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tracing::Span;
 
 use super::fetch_delay::FetchDelay;
@@ -22,6 +22,8 @@ use crate::{error::WriteError, runtime::task};
 const QUEUE: usize = 16_384;
 /// A batch this large indicates load, which fewer and larger messages serve better.
 pub(crate) const MANY_COMMANDS: usize = 16;
+/// A caller watches for a cut-off only after this long, which spares the usual write that cost.
+const SLOW_AFTER: Duration = Duration::from_millis(250);
 
 /// Emptied exactly once: by the consumer, or by the caller when it withdraws the commands.
 type CommandSlot = Arc<Mutex<Vec<Command>>>;
@@ -34,7 +36,12 @@ pub(crate) struct CommandQueue {
     queue: mpsc::Sender<PendingProposal>,
     /// One permit per queued command.
     room: Arc<Semaphore>,
+    cut_off: CutOffSignal,
 }
+
+/// Tells writes in flight that their replica is cut off, so that no outcome can reach them.
+#[derive(Clone)]
+pub(crate) struct CutOffSignal(pub(crate) watch::Receiver<bool>);
 
 /// One caller's queued commands, which stay together.
 pub(crate) struct PendingProposal {
@@ -64,11 +71,45 @@ pub(crate) struct ProposalBatch {
     pub(crate) next: Option<PendingProposal>,
 }
 
+impl CutOffSignal {
+    /// Awaits `response` for at most `timeout`, and only until the replica is cut off.
+    pub(crate) async fn limit<F: Future + Unpin>(
+        mut self,
+        timeout: Duration,
+        mut response: F,
+    ) -> Result<F::Output, WriteError> {
+        // A timer is registered only once it is polled.
+        let expiry = tokio::time::sleep(timeout);
+        if let Ok(response) = tokio::time::timeout(timeout.min(SLOW_AFTER), &mut response).await {
+            return Ok(response);
+        }
+        // Boxed to keep the future of the usual write small.
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                response = response => Ok(response),
+                () = expiry => Err(WriteError::DeadlineAfter),
+                Ok(_) = self.0.wait_for(|is_cut_off| *is_cut_off) => Err(WriteError::Unknown(
+                    "this node lost its quorum while the write was in flight".into(),
+                )),
+            }
+        })
+        .await
+    }
+}
+
 impl CommandQueue {
-    pub(crate) fn new() -> (Self, mpsc::Receiver<PendingProposal>) {
+    pub(crate) fn new(cut_off: CutOffSignal) -> (Self, mpsc::Receiver<PendingProposal>) {
         let (queue, commands) = mpsc::channel(QUEUE);
         let room = Arc::new(Semaphore::new(QUEUE));
-        (Self { queue, room }, commands)
+        (
+            Self {
+                queue,
+                room,
+                cut_off,
+            },
+            commands,
+        )
     }
 
     pub(crate) fn waiting(&self) -> usize {
@@ -94,6 +135,7 @@ impl CommandQueue {
     ) -> impl Future<Output = Outcomes> + use<> {
         let count = commands.len();
         let queued = self.push(commands, timeout, delay);
+        let cut_off = self.cut_off.clone();
         async move {
             let all = |error: WriteError| vec![Err(error); count];
             let (slot, outcomes) = match queued {
@@ -101,13 +143,14 @@ impl CommandQueue {
                 Err(error) => return all(error),
             };
             let withdrawn = || !std::mem::take(&mut *slot.lock()).is_empty();
-            match tokio::time::timeout(timeout, outcomes).await {
+            match cut_off.limit(timeout, outcomes).await {
                 Ok(Ok(outcomes)) => outcomes,
                 // The consumer stopped without taking the commands.
                 Ok(Err(_)) if withdrawn() => all(WriteError::Stopped),
                 Ok(Err(_)) => all(WriteError::Unknown("this node is stopping".into())),
-                Err(_) if withdrawn() => all(WriteError::DeadlineBefore),
-                Err(_) => all(WriteError::DeadlineAfter),
+                Err(error) if !withdrawn() => all(error),
+                Err(WriteError::DeadlineAfter) => all(WriteError::DeadlineBefore),
+                Err(_) => all(WriteError::NoQuorum),
             }
         }
     }
@@ -232,9 +275,28 @@ mod tests {
 
     use super::*;
 
+    fn connected_queue() -> (CommandQueue, mpsc::Receiver<PendingProposal>) {
+        CommandQueue::new(CutOffSignal(watch::channel(false).1))
+    }
+
+    #[tokio::test]
+    async fn cut_off_fails_sent_commands_and_withdraws_queued_ones() {
+        let (is_cut_off, signal) = watch::channel(false);
+        let (queue, mut waiting) = CommandQueue::new(CutOffSignal(signal));
+        let ask = || queue.outcomes_of(vec![Command::default()], Duration::from_secs(60));
+        let sent = ask();
+        let _in_flight = ProposalBatch::all(waiting.recv().await.unwrap(), &mut waiting);
+        let queued = ask();
+        is_cut_off.send_replace(true);
+        assert!(matches!(sent.await[0], Err(WriteError::Unknown(_))));
+        assert_eq!(queued.await[0], Err(WriteError::NoQuorum));
+        let first = waiting.recv().await.unwrap();
+        assert!(ProposalBatch::all(first, &mut waiting).commands.is_empty());
+    }
+
     #[tokio::test]
     async fn batch_uses_the_longest_caller_timeout() {
-        let (commands, mut waiting) = CommandQueue::new();
+        let (commands, mut waiting) = connected_queue();
         let one = || vec![Command::default()];
         let wait = |seconds| commands.outcomes_of(one(), Duration::from_secs(seconds));
         let mut callers = [1, 3, 2].map(|seconds| Box::pin(wait(seconds)));
@@ -249,7 +311,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_caller_gets_its_own_outcomes() {
-        let (commands, mut waiting) = CommandQueue::new();
+        let (commands, mut waiting) = connected_queue();
         let patience = Duration::from_secs(60);
         let ask = |count| commands.outcomes_of(vec![Command::default(); count], patience);
         let mut callers = [2, 1, ENTRY_COMMANDS_MAX].map(|count| Box::pin(ask(count)));
@@ -274,7 +336,7 @@ mod tests {
 
     #[tokio::test]
     async fn overdue_fetch_is_not_proposed_before_its_timer_fires() {
-        let (queue, mut waiting) = CommandQueue::new();
+        let (queue, mut waiting) = connected_queue();
         let fetch = Command {
             op: Some(Op::CommitFetch(CommitFetch::default())),
             ..Command::default()
@@ -299,7 +361,7 @@ mod tests {
 
     #[tokio::test]
     async fn expired_commands_are_never_proposed() {
-        let (commands, mut waiting) = CommandQueue::new();
+        let (commands, mut waiting) = connected_queue();
         let outcomes = commands.outcomes_of(vec![Command::default(); 2], Duration::from_millis(1));
         let not_taken = [WriteError::DeadlineBefore, WriteError::DeadlineBefore];
         let outcomes = outcomes.await.into_iter().map(Result::unwrap_err);

@@ -165,6 +165,10 @@ pub(crate) const ALL: &[Scenario] = &[
         build: partitions::isolated_node,
     },
     Scenario {
+        name: "isolated_node_ends_its_writes_in_flight",
+        build: |_, world| script(world, partitions::write_in_flight(world)),
+    },
+    Scenario {
         name: "forwarded_write_follows_a_leader_transfer",
         build: |_, world| script(world, forwarding::writes_during_transfers(world)),
     },

@@ -32,6 +32,34 @@ pub(super) fn isolated_node(setup: &mut Setup, world: World) -> Script {
     })
 }
 
+/// A write that is in flight when its node is cut off ends early enough for a retry elsewhere.
+pub(super) async fn write_in_flight(world: World) -> anyhow::Result<()> {
+    for is_leader in [false, true] {
+        let leader = leader(world).await;
+        let node = if is_leader {
+            leader
+        } else {
+            all_but(leader)[0]
+        };
+        succeeded(set(world, node, set_request(KEY, None)).await)?;
+        world.partition(&[node]);
+        let reply = set(world, node, set_request(KEY, None)).await;
+        let took = reply.end.time - reply.start.time;
+        let Err(Failure::Error(error)) = reply.result else {
+            bail!("expected an error from n{node}, not {reply:?}");
+        };
+        ensure!(
+            took <= ms(3_500)
+                && error.code() == Code::Unavailable
+                && error.metadata(reason::APPLIED) == Some("unknown"),
+            "the write on n{node} ended after {took:?} with {error:?}"
+        );
+        world.heal();
+        sleep(TIMEOUT).await;
+    }
+    Ok(())
+}
+
 async fn isolate(world: World, node: NodeId) -> anyhow::Result<()> {
     let isolation = Isolation {
         world,
