@@ -362,13 +362,21 @@ pub(crate) mod small_volume {
 
     /// Makes the volume of `directory` as large as its present files and `room_bytes`.
     pub(crate) fn leave(directory: &Path, room_bytes: u64) {
-        let used = copies::freed_by(&[directory.to_owned()]).expect("it can be listed");
+        let used = used_bytes(directory).expect("it can be listed");
         SIZES.lock().insert(directory.to_owned(), used + room_bytes);
     }
 
     pub(super) fn room_bytes(directory: &Path) -> Option<io::Result<u64>> {
         let size = *SIZES.lock().get(directory)?;
-        Some(copies::freed_by(&[directory.to_owned()]).map(|used| size.saturating_sub(used)))
+        Some(used_bytes(directory).map(|used| size.saturating_sub(used)))
+    }
+
+    /// Leaves out the log, whose purged entries a compaction may free at any moment.
+    fn used_bytes(directory: &Path) -> io::Result<u64> {
+        let paths = fs::read_dir(directory)?.map(|entry| Ok(entry?.path()));
+        let mut paths: Vec<PathBuf> = paths.collect::<io::Result<_>>()?;
+        paths.retain(|path| path.is_dir() && !path.ends_with("log"));
+        copies::freed_by(&paths)
     }
 }
 
