@@ -129,6 +129,18 @@ cluster:
 #       ##       ## sha256, sha384 or sha512.
 #       ##       algorithm: sha256
 #       ##       verify: false
+#       ##     ## AWS Signature Version 4, as for a private S3 bucket.
+#       ##     aws:
+#       ##       region: eu-west-1
+#       ##       service: s3
+#       ##       ## Either static keys, with an optional session token,
+#       ##       access_key_id: ${secret:aws_id}
+#       ##       secret_access_key: ${secret:aws_key}
+#       ##       session_token: ${secret:aws_token}
+#       ##       ## or a role that is assumed with a web identity token. The default sts_url is the region's.
+#       ##       role_arn: arn:aws:iam::123456789012:role/holdfast
+#       ##       web_identity_token_file: /var/run/secrets/eks.amazonaws.com/serviceaccount/token
+#       ##       sts_url: https://sts.eu-west-1.amazonaws.com/
 #       ## A JSON Pointer (RFC 6901) to the value, such as /data/users/0. The fetch fails if nothing is there. A string
 #       ## is stored without quotes, as text/plain; anything else is stored as unchanged JSON. Default: the whole body.
 #       # pointer: /data
@@ -277,6 +289,23 @@ cluster:
 ##       api: https://api.heroku.com
 ##       ## The same as for `http`. Default: none.
 ##       proxy: http://proxy.example.com:3128
+
+## Caching reverse proxies, for clients that only change their base URL. The response to /users?page=2 has the key
+## NAME/users?page=2. Each listener uses the client port's `tls`, `auth` and `limits`.
+##   proxies:
+##     api:
+##       listen: 127.0.0.1:8080
+##       ## An `http` upstream whose `url` is the API's base URL, without placeholders.
+##       upstream: api
+##       ## Whether methods other than GET and HEAD pass through. They need a write grant, and invalidate their URL.
+##       allow_writes: false
+##       ## Request headers that hold a caller's own credential, besides Authorization, Cookie and names such as X-Api-Key.
+##       ## Such a request passes through uncached.
+##       credential_headers: []
+##       ## The same for query parameters, besides names such as access_token and api_key.
+##       credential_parameters: []
+##       ## Response headers to discard before a response is cached, such as a CDN's set-cookie.
+##       drop_headers: []
 
 ## Defaults for all policies. Accepts every policy key except match, upstream, leases, warm, tags and
 ## max_bytes. Its `eviction` and `max_value_bytes` also apply to keys that match no policy.

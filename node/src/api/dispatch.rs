@@ -115,12 +115,18 @@ impl<'a> Reader<'a> {
 
     /// Admits a Get and looks it up in memory. An error is already recorded.
     #[inline]
-    pub(super) fn get(
+    pub(super) fn get(&mut self, request: v1::GetRequest, trace: &Trace) -> Result<Read, Error> {
+        trace.enter(|| self.admission.accept(Method::GET, &request))?;
+        self.get_accepted(request, trace)
+    }
+
+    /// Like [`Self::get`], for a request that the front end has charged and authorized.
+    #[inline]
+    pub(super) fn get_accepted(
         &mut self,
         mut request: v1::GetRequest,
         trace: &Trace,
     ) -> Result<Read, Error> {
-        trace.enter(|| self.admission.accept(Method::GET, &request))?;
         name_lease(&mut request);
         let lookup = trace.enter(|| self.cache.lookup_get(&mut self.batch, &request));
         self.finish(request, lookup, trace)

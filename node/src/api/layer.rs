@@ -263,7 +263,7 @@ where
 }
 
 impl<B> RequestBody<B> {
-    fn new(body: B, operation: Option<Arc<Operation>>) -> Self {
+    pub(super) fn new(body: B, operation: Option<Arc<Operation>>) -> Self {
         Self {
             body,
             operation,

@@ -6,6 +6,7 @@
 //!                 └─ any other ─► http ─┘
 //!                                  └─ rest · cachish · dache
 //! RESP port   ─► resp ─────────────────► request ─► cache
+//! proxy ports ─► http::proxy ──────────► request ─► cache
 //! ```
 //! A front end only translates. Permissions, metrics and cache semantics are the same for all of them.
 

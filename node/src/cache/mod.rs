@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use self::watch::{dispatch::WatchDispatcher, start::AcknowledgedRevisions};
 use crate::{
     error::{Code, Error},
-    policy::rules::CurrentRules,
+    policy::rules::{CurrentRules, Rules},
     refresh::Refresher,
     request::Answered,
     telemetry::metrics::Metrics,
@@ -80,6 +80,7 @@ pub struct Cache {
     watches: WatchDispatcher,
     acknowledged: AcknowledgedRevisions,
     turns: turns::Turns,
+    lagging: write::propagation::LaggingMembers,
     pauses: Arc<write::pause::ActivePauses>,
     metrics: Arc<Metrics>,
 }
@@ -99,6 +100,7 @@ impl Cache {
             settings,
             watches: WatchDispatcher::new(metrics.clone()),
             acknowledged: AcknowledgedRevisions::new(),
+            lagging: Default::default(),
             turns: turns::Turns::default(),
             pauses: Arc::default(),
             metrics,
@@ -113,6 +115,10 @@ impl Cache {
     /// Returns a token that is cancelled when [`Self::stop`] begins.
     pub(crate) fn stopping(&self) -> &CancellationToken {
         self.watches.stopping()
+    }
+
+    pub(crate) fn rules(&self) -> Arc<Rules> {
+        self.rules.load_full()
     }
 
     fn peers(&self) -> Result<Arc<Peers>, Error> {

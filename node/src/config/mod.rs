@@ -20,6 +20,7 @@ mod layers;
 mod limits;
 mod memory;
 mod policies;
+mod proxies;
 mod quantity;
 mod redis;
 mod reference;
@@ -247,6 +248,15 @@ impl Config {
         }
     }
 
+    /// Returns the name and the listen address of each HTTP proxy.
+    pub(crate) fn proxy_listeners(&self) -> impl Iterator<Item = (&str, SocketAddr)> {
+        self.policies
+            .node
+            .proxies
+            .iter()
+            .map(|proxy| (&*proxy.name, proxy.listen))
+    }
+
     /// Returns whether an upstream has `limits_per: node`.
     pub fn limits_per_node(&self, upstream: &str) -> bool {
         self.policies.node.per_node_upstreams.contains(upstream)
@@ -303,6 +313,10 @@ impl Config {
                 "`memory`",
                 self.memory != new.memory || self.memory_limit() != new.memory_limit(),
             ),
+            (
+                "the names and listeners of `proxies`",
+                !self.proxy_listeners().eq(new.proxy_listeners()),
+            ),
             ("`reads`", self.reads != new.reads),
             (
                 "`redis`",
@@ -336,7 +350,9 @@ impl Config {
             resp,
         } = self.listen;
         let listeners = [client, peer, admin].into_iter().zip(is_closed);
-        let listeners = listeners.chain(resp.map(|resp| (resp, is_closed[0])));
+        let for_clients = self.proxy_listeners().map(|(_, listen)| listen).chain(resp);
+        let for_clients: Vec<_> = for_clients.map(|listen| (listen, is_closed[0])).collect();
+        let listeners = listeners.chain(for_clients);
         let open = listeners
             .filter(|(listen, is_closed)| !is_closed && !listen.ip().to_canonical().is_loopback());
         open.map(|(listen, _)| listen)

@@ -11,6 +11,7 @@ use holdfast_proto::{
 use super::{
     error::{Place, Problems},
     fields::{Fields, Located, SectionKeys, WAIT_MAX},
+    proxies::add_default_policy,
     tree::Tree,
     upstreams::DeclaredUpstreams,
 };
@@ -22,6 +23,7 @@ use crate::{
         cover_index::CoverIndex,
         default_retry_base,
         glob::Glob,
+        proxy::ProxySettings,
     },
     upstream::{Spec, redis::TimeToLive, template::TextTemplate},
 };
@@ -134,6 +136,7 @@ pub(super) fn policies(
     mut defaults: Fields<'_>,
     redact_keys: bool,
     upstreams: &DeclaredUpstreams,
+    proxies: &[ProxySettings],
     problems: &Problems,
 ) -> Policies {
     let mut inherited = explicit_settings(&defaults, ExplicitSettings::default());
@@ -146,7 +149,7 @@ pub(super) fn policies(
             format!("there are more than {POLICIES_MAX} policies"),
         );
     }
-    let read: Vec<(Policy, Place, (ExplicitSettings, Retention))> = items
+    let mut read: Vec<(Policy, Place, (ExplicitSettings, Retention))> = items
         .into_iter()
         .filter_map(|item| {
             let fields = Fields::open("policies[]", item, &POLICY, problems);
@@ -157,6 +160,7 @@ pub(super) fn policies(
                 default_retention,
                 &mut explicit,
                 upstreams,
+                proxies,
             )?;
             Some((policy, place, (explicit, retention)))
         })
@@ -177,6 +181,14 @@ pub(super) fn policies(
             );
             problems.add(place, reason);
         }
+    }
+    for proxy in proxies {
+        add_default_policy(
+            proxy,
+            (&defaults, (inherited, default_retention)),
+            &mut read,
+            problems,
+        );
     }
     let policies = read
         .into_iter()
@@ -333,12 +345,22 @@ fn policy(
     default_retention: Retention,
     explicit: &mut ExplicitSettings,
     upstreams: &DeclaredUpstreams,
+    proxies: &[ProxySettings],
 ) -> Option<(Policy, Place, Retention)> {
     if !fields.is_section {
         return None;
     }
     let pattern = required(&mut fields, "match", Glob::parse);
-    let upstream = source(&mut fields, upstreams);
+    let prefix = pattern
+        .as_ref()
+        .map(|it| it.value.literal_prefix())
+        .unwrap_or_default();
+    let upstream = match proxies.iter().find(|proxy| proxy.owns(&prefix)) {
+        Some(proxy) if !fields.has("upstream") && !fields.has("leases") => {
+            Some(Located::new(proxy.upstream.clone(), fields.place.clone()))
+        }
+        _ => source(&mut fields, upstreams),
+    };
     let tags = tags(&mut fields, pattern.as_ref());
     if let (Some(pattern), Some(upstream)) = (&pattern, &upstream) {
         check_captures(pattern, &upstream.value, upstreams, fields.problems);
@@ -582,7 +604,7 @@ fn check_storage_only(fields: &Fields<'_>) {
     }
 }
 
-fn find_upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, String> {
+pub(super) fn find_upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, String> {
     if upstreams.get(name).is_some() {
         return Ok(name.into());
     }

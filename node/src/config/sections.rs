@@ -19,7 +19,7 @@ use super::{
     failover,
     fields::{Fields, Located, SectionKeys, WAIT_MAX, check_name},
     layers::Environment,
-    limits, memory, policies, redis, secrets, service, shown, tls,
+    limits, memory, policies, proxies, redis, secrets, service, shown, tls,
     tree::{Tree, Value},
     upstreams,
 };
@@ -35,6 +35,7 @@ pub(super) const TOP: SectionKeys = SectionKeys::new(&[
     "cluster",
     "secrets",
     "upstreams",
+    "proxies",
     "policy_defaults",
     "policies",
     "storage",
@@ -133,14 +134,25 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     }
     let declared = upstreams::upstreams(top.take("upstreams"), &node.region, &secrets, &problems);
     let logging = logging(top.section("logging", &LOGGING));
+    let may_be_public = security.insecure || is_closed[0];
+    let proxies = proxies::proxies(
+        top.take("proxies"),
+        &listen,
+        may_be_public,
+        &access,
+        &declared,
+        &problems,
+    );
     let defaults = top.section("policy_defaults", &policies::POLICY_DEFAULTS);
     let mut policies = policies::policies(
         top.list("policies"),
         defaults,
         logging.redact_keys,
         &declared,
+        &proxies,
         &problems,
     );
+    policies.node.proxies = proxies.into_iter().map(Arc::new).collect();
     let (memory, memory_limit) = memory::memory(top.section("memory", &memory::MEMORY));
     policies.node.memory_limit = memory_limit;
     policies.node.slot_rule = slot_rule;
@@ -384,7 +396,7 @@ fn listen(
     (listen, [client.place, peer.place, admin.place])
 }
 
-fn collide(one: SocketAddr, other: SocketAddr) -> bool {
+pub(super) fn collide(one: SocketAddr, other: SocketAddr) -> bool {
     let same_ip =
         one.ip() == other.ip() || one.ip().is_unspecified() || other.ip().is_unspecified();
     one.port() != 0 && one.port() == other.port() && same_ip

@@ -25,6 +25,8 @@ pub(crate) struct Listeners {
     pub(crate) admin: Arc<Connections>,
     /// Has the same limits as `client`.
     pub(crate) resp: Arc<Connections>,
+    /// All HTTP proxies together. Has the same limits as `client`.
+    pub(crate) proxy: Arc<Connections>,
 }
 
 impl Listeners {
@@ -34,6 +36,7 @@ impl Listeners {
             client: Connections::new("client", client, clock.clone()),
             peer: Connections::new("peer", peer, clock.clone()),
             admin: Connections::new("admin", admin, clock.clone()),
+            proxy: Connections::new("proxy", client, clock.clone()),
             resp: Connections::new("resp", client, clock.clone()),
         })
     }
@@ -44,6 +47,7 @@ impl Listeners {
         self.peer.allow(peer);
         self.admin.allow(admin);
         self.resp.allow(client);
+        self.proxy.allow(client);
     }
 }
 

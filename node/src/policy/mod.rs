@@ -8,6 +8,7 @@ pub(crate) mod cover_index;
 pub(crate) mod directives;
 pub mod glob;
 mod prefix_index;
+pub(crate) mod proxy;
 pub(crate) mod redis;
 pub mod rules;
 pub(crate) mod source;
@@ -95,6 +96,7 @@ pub(crate) struct NodeSettings {
     pub(crate) failover: FailoverSettings,
     pub(crate) redis: redis::RedisSettings,
     pub(crate) redis_identity: redis::RedisIdentity,
+    pub(crate) proxies: Vec<Arc<proxy::ProxySettings>>,
     pub(crate) slot_rule: holdfast_proto::SlotRule,
     /// The upstreams with `limits_per: node`.
     pub(crate) per_node_upstreams: std::collections::BTreeSet<String>,
@@ -302,7 +304,7 @@ impl Policies {
         let policy = self.of(key)?;
         Some(Matched {
             policy,
-            captures: policy.pattern.captures(key)?,
+            captures: policy.pattern.captures(self.without_variant(key))?,
         })
     }
 
@@ -418,6 +420,7 @@ impl Policies {
         if database::is_reserved(key) {
             return None;
         }
+        let key = self.without_variant(key);
         let matches = |place: usize| self.declared[place].pattern.matches(key);
         self.prefix_index.first(key, matches)
     }

@@ -4,6 +4,7 @@
 //! - `fetch` queues and runs *flights*, one shared fetch per key, and commits their results.
 //! - `breaker` holds back calls to failing upstreams and keys.
 //! - `remote` carries followers' fetch requests and read reports to the leader.
+//! - `proxy` carries the requests of HTTP proxies to flights, and limits those that pass through.
 //! - `eviction` removes the entries that are read least when space runs out.
 //! - `events` wakes the background tasks, which sleep while there is nothing to do.
 //! - `runway` estimates when values expire while their upstream is not called.
@@ -20,6 +21,7 @@ mod events;
 mod eviction;
 mod failover;
 mod fetch;
+mod proxy;
 mod remote;
 mod runway;
 mod scheduler;
@@ -54,7 +56,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::fetch::outcome::{FetchReport, FetchTimes};
 pub(crate) use self::{
-    access_times::ReadReport, breaker::GateState, fetch::queue::SoftWait,
+    access_times::ReadReport, breaker::GateState, fetch::queue::SoftWait, proxy::ProxyCall,
     remote::server::FetchResponseStream,
 };
 use self::{
@@ -65,6 +67,7 @@ use self::{
         CommitGroups,
         queue::{FetchCause, FetchQueue, FetchRank},
     },
+    proxy::ProxyState,
     remote::client::LeaderLinks,
     scheduler::Wakeups,
 };
@@ -124,6 +127,7 @@ pub struct Refresher {
     /// When the last gap in change notifications ended, by upstream and shard.
     gaps: parking_lot::Mutex<HashMap<(String, ShardId), Millis>>,
     failover: FailoverState,
+    pub(crate) proxies: ProxyState,
     behind: Arc<Semaphore>,
     stop: CancellationToken,
     tasks: Tasks,
@@ -192,6 +196,7 @@ impl Refresher {
             queues: ArcSwap::default(),
             flight_joined: Notify::new(),
             commit_groups: CommitGroups::default(),
+            proxies: ProxyState::new(&clock),
             metrics,
             clock,
             links: LeaderLinks::default(),
@@ -284,10 +289,12 @@ impl Refresher {
         };
         let deadline = self.clock.deadline(timeout);
         let fetch = Box::pin(self.route_fetch(key, policy, &deadline, need, allows_overlay));
-        tokio::select! {
+        let mut report = tokio::select! {
             report = fetch => report,
             () = self.stop.cancelled() => FetchOutcome::NotLeading.into(),
-        }
+        };
+        proxy::hide_marker(&mut report.outcome, || self.now());
+        report
     }
 
     /// Starts a background `fetch` of a key without a value. Returns whether it is in flight: false

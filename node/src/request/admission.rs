@@ -94,6 +94,15 @@ impl Operations {
         Admission::new(self, caller, identified)
     }
 
+    /// Returns whether an `Authorization` value is the token of a configured client.
+    pub(crate) fn knows_token(&self, authorization: &[u8]) -> bool {
+        let access = self.access.load();
+        !access.is_open()
+            && access
+                .identify(&Credentials::of(None, Some(authorization)))
+                .is_ok()
+    }
+
     /// Admits and starts a request whose body has not been read yet. The handler must call
     /// [`Operation::authorize`].
     pub(crate) fn begin(

@@ -471,7 +471,7 @@ impl Permit {
     }
 
     /// Notes that the client read part of a response that has no deadline.
-    pub(super) fn note_progress(&self) {
+    pub(crate) fn note_progress(&self) {
         if let Some(held) = self.load.list(self.number).lock().get_mut(&self.number) {
             held.until = self.load.clock.monotonic() + STALL_TIMEOUT;
         }

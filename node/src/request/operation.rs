@@ -121,6 +121,14 @@ impl Operation {
         })
     }
 
+    /// Holds buffer space for the response to a read that is already recorded, if there is any.
+    pub(crate) fn for_response(admission: Admission, bytes: usize) -> Option<Arc<Self>> {
+        let operation = Self::start(admission, Method::GET, None).ok()?;
+        operation.hold(bytes).ok()?;
+        operation.call.permit()?.try_reserve_response(bytes).ok()?;
+        Some(Arc::new(operation))
+    }
+
     /// Adds an accepted request of `bytes`, and reserves its capacity. A refusal is recorded here.
     pub(crate) fn add(&mut self, request: RequestInfo, bytes: usize) -> Result<(), Error> {
         let is_first = self.requests.get_mut().is_empty();

@@ -9,6 +9,7 @@
 
 mod disk;
 mod memory;
+mod proxies;
 mod raft_threads;
 mod reload;
 #[cfg(holdfast_sim)]
@@ -19,7 +20,7 @@ mod tests;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use holdfast_raft::{
     Clock, IdentityError, LogKept, Membership, MemoryBudget, OpenError, Options, PeerLinks,
     Replicas, Stores, task::Tasks,
@@ -119,6 +120,7 @@ pub struct Node {
     peer: ServerHandle,
     admin: ServerHandle,
     resp: Option<ServerHandle>,
+    proxies: Option<ServerHandle>,
     addresses: ListenAddresses,
     /// Declared last, so that the Raft threads are dropped after everything else.
     parts: NodeComponents,
@@ -138,6 +140,7 @@ struct BoundPorts {
     peer: BoundSocket,
     admin: BoundSocket,
     resp: Option<BoundSocket>,
+    proxies: Vec<BoundSocket>,
 }
 
 struct OpenListeners {
@@ -145,6 +148,7 @@ struct OpenListeners {
     peer: TcpListener,
     admin: TcpListener,
     resp: Option<TcpListener>,
+    proxies: Vec<TcpListener>,
 }
 
 /// The components that a node's listeners serve.
@@ -193,9 +197,10 @@ impl Node {
         let ports = BoundPorts::bind(&config)?;
         let addresses = ports.addresses();
         let own = [addresses.client, addresses.peer, addresses.admin];
+        let proxies = ports.proxies.iter().map(BoundSocket::address);
         shared
             .own_listeners()
-            .set(own.into_iter().chain(addresses.resp));
+            .set(own.into_iter().chain(addresses.resp).chain(proxies));
 
         let metrics = Arc::new(Metrics::new());
         metrics.begin(
@@ -323,13 +328,11 @@ impl Node {
     async fn end(self) {
         // Watches never end by themselves; their clients resume on another node.
         within(WATCHES_TIMEOUT, "closing watches", self.parts.cache.stop()).await;
-        let resp = async {
-            if let Some(resp) = self.resp {
-                resp.stop(CLIENTS_TIMEOUT).await;
-            }
-        };
-        let client = self.client.stop(CLIENTS_TIMEOUT);
-        let mut clients = Box::pin(async { _ = tokio::join!(client, resp) });
+        let servers = [Some(self.client), self.resp, self.proxies]
+            .into_iter()
+            .flatten();
+        let stopped = join_all(servers.map(|server| server.stop(CLIENTS_TIMEOUT)));
+        let mut clients = Box::pin(async { _ = stopped.await });
         let refresh = within(
             REFRESH_TIMEOUT,
             "stopping background refresh",
@@ -378,6 +381,7 @@ impl Node {
             why = self.peer.failed() => why,
             why = self.admin.failed() => why,
             Some(why) = async { Some(self.resp.as_ref()?.failed().await) } => why,
+            Some(why) = async { Some(self.proxies.as_ref()?.failed().await) } => why,
             failed = failed => match failed.as_deref() {
                 Ok(Membership::Failed(why)) => why.clone(),
                 Ok(_) | Err(_) => "the replicas have stopped".to_owned(),
@@ -428,6 +432,7 @@ impl NodeComponents {
             .resp
             .zip(redis)
             .map(|(listener, redis)| self.serve_resp(listener, redis));
+        let proxies = self.serve_proxies(&config, opened.proxies);
         self.raft_threads.enter(|| self.replicas.start());
         self.refresher.start();
         tracing::info!(client = %addresses.client, peer = %addresses.peer, admin = %addresses.admin, "listening");
@@ -455,6 +460,7 @@ impl NodeComponents {
             peer,
             admin,
             resp,
+            proxies,
             addresses,
             parts: self,
         })
@@ -505,13 +511,16 @@ impl NodeComponents {
         }))
     }
 
-    fn http_service<D: FrontEnd>(&self, front_end: D) -> OperationService<HttpHandler, D> {
-        let usage = UsageSources {
+    fn usage_sources(&self) -> UsageSources {
+        UsageSources {
             replicas: self.replicas.clone(),
             refresher: self.refresher.clone(),
             operations: self.operations.clone(),
-        };
-        let handler = HttpHandler::new(self.cache.clone(), usage);
+        }
+    }
+
+    fn http_service<D: FrontEnd>(&self, front_end: D) -> OperationService<HttpHandler, D> {
+        let handler = HttpHandler::new(self.cache.clone(), self.usage_sources());
         OperationLayer::new(front_end, self.operations.clone()).layer(handler)
     }
 
@@ -603,6 +612,10 @@ impl BoundPorts {
             client: BoundSocket::bind("clients", config.listen.client)?,
             peer: BoundSocket::bind("peers", config.listen.peer)?,
             admin: BoundSocket::bind("probes and metrics", config.listen.admin)?,
+            proxies: config
+                .proxy_listeners()
+                .map(|(_, listen)| BoundSocket::bind("proxy clients", listen))
+                .collect::<Result<_, _>>()?,
             resp: (config.listen.resp)
                 .map(|resp| BoundSocket::bind("Redis clients", resp))
                 .transpose()?,
@@ -626,6 +639,11 @@ impl BoundPorts {
             client: self.client.open()?,
             peer,
             admin,
+            proxies: self
+                .proxies
+                .into_iter()
+                .map(BoundSocket::open)
+                .collect::<Result<_, _>>()?,
             resp: self.resp.map(BoundSocket::open).transpose()?,
         })
     }

@@ -84,6 +84,9 @@ impl NodeComponents {
         let (accepted, dialled) = tls.peer.clone().unzip();
         self.listeners.client.encrypt(tls.client.clone());
         self.listeners.resp.encrypt(tls.client.clone());
+        if config.proxy_listeners().next().is_some() {
+            self.listeners.proxy.encrypt(tls.client.clone());
+        }
         self.listeners.peer.encrypt(accepted);
         self.listeners.admin.encrypt(tls.admin.clone());
         self.peer_links.encrypt(dialled);

@@ -59,7 +59,7 @@ impl FetchFailed {
     pub const NOT_FOUND: Self = Self::from_status(404, None);
 
     /// Returns the failure for an HTTP status, or for the status that stands for another error.
-    pub(super) const fn from_status(status: u32, retry_after: Option<Duration>) -> Self {
+    pub(crate) const fn from_status(status: u32, retry_after: Option<Duration>) -> Self {
         Self {
             class: FailureClass::Status,
             status,

@@ -58,7 +58,7 @@ use self::{
     bodies::{BUDGET_BYTES, BodyBudget, BodyWorkers},
     file::{FileSpec, InvalidFile},
     grpc::{GrpcSpec, InvalidGrpc},
-    http::{HttpSpec, InvalidHttp, OwnListeners, auth::TokenExchange},
+    http::{Http, HttpSpec, InvalidHttp, OwnListeners, auth::TokenExchange},
     limits::CallSlots,
     no_store::NoStoreTracker,
     postgres::{InvalidPostgres, PostgresSpec},
@@ -257,6 +257,8 @@ pub struct Upstream {
     name: String,
     kind: &'static str,
     source: Arc<dyn Source>,
+    /// The source, if a proxy can use it.
+    http: Option<Arc<Http>>,
     has_notifications: AtomicBool,
     /// A reload builds a new upstream, and so forgets what the old policies lost.
     pub(crate) no_store: NoStoreTracker,
@@ -397,8 +399,16 @@ impl Upstream {
             secrets,
             shared,
         };
+        let (source, http): (Arc<dyn Source>, _) = match spec {
+            Spec::Http(spec) => {
+                let http = Arc::new(Http::new(HttpSpec::clone(spec), parts)?);
+                (http.clone(), Some(http))
+            }
+            _ => (kind.build(parts)?, None),
+        };
         Ok(Self {
-            source: kind.build(parts)?,
+            source,
+            http,
             has_notifications: AtomicBool::new(false),
             no_store: NoStoreTracker::default(),
             kind: kind.name(),
@@ -440,6 +450,10 @@ impl Upstream {
 
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    pub(crate) fn http(&self) -> Option<&Arc<Http>> {
+        self.http.as_ref()
     }
 
     /// See [`Source::span`].

@@ -184,6 +184,7 @@ fn register_connections(add: &mut Registrar, listeners: &Listeners) {
         &listeners.peer,
         &listeners.admin,
         &listeners.resp,
+        &listeners.proxy,
     ] {
         let label = ListenerLabel {
             listener: connections.listener(),

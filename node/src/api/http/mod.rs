@@ -16,6 +16,7 @@ mod headers;
 mod json_body;
 mod json_text;
 mod problem;
+pub(crate) mod proxy;
 mod rest;
 
 use std::{

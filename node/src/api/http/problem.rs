@@ -21,6 +21,10 @@ const CREDENTIALS: HeaderValue = HeaderValue::from_static("Bearer, Basic realm=\
 
 pub(super) fn of(error: Error) -> Response<Body> {
     let status = status(&error);
+    with_status(error, status)
+}
+
+pub(super) fn with_status(error: Error, status: StatusCode) -> Response<Body> {
     let Details {
         reason,
         message,

@@ -5,6 +5,7 @@ mod emulation;
 mod forward;
 mod mutation;
 pub(super) mod pause;
+pub(super) mod propagation;
 pub(super) mod set;
 
 use std::sync::Arc;

@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Arguments, DEMO, ROUND_TRIP};
+use super::{Arguments, DEMO, PROXY_OFFSET, ROUND_TRIP};
 use crate::server::Node;
 
 const CLIENT: &str = "holdfast";
@@ -26,6 +26,8 @@ pub(super) struct Banner {
     nodes: usize,
     regions: u16,
     upstreams: Vec<(String, String)>,
+    /// The origin's base URL, and the first node's proxy for it.
+    proxy: Option<(String, SocketAddr)>,
 }
 
 impl Banner {
@@ -41,6 +43,10 @@ impl Banner {
             admin: first.admin_address(),
             nodes: nodes.len(),
             regions: arguments.regions,
+            proxy: arguments
+                .proxy
+                .clone()
+                .map(|url| (url, arguments.address(1, PROXY_OFFSET))),
             upstreams: arguments
                 .upstream
                 .iter()
@@ -70,6 +76,7 @@ impl fmt::Display for Banner {
             nodes,
             regions,
             upstreams,
+            proxy,
         } = self;
         let here = if first.port() == CLIENT_PORT_DEFAULT {
             client.clone()
@@ -98,6 +105,9 @@ impl fmt::Display for Banner {
         writeln!(f, "  {here} inspect {DEMO}/1")?;
         for (glob, url) in upstreams {
             writeln!(f, "\nKeys matching {glob} come from {url}")?;
+        }
+        if let Some((origin, proxy)) = proxy {
+            writeln!(f, "\nInstead of {origin}, use the base URL http://{proxy}")?;
         }
         write!(
             f,
@@ -167,6 +177,7 @@ mod tests {
     fn banner_shows_only_nondefault_endpoints() {
         let at = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
         let banner = |port: u16| Banner {
+            proxy: None,
             client: "holdfast".into(),
             first: at(port),
             other: at(port + 10),

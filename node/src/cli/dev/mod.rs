@@ -2,7 +2,7 @@
 //! development only.
 //!
 //! ```text
-//! node i: clients at port + 10·(i−1), peers at +1, admin at +2
+//! node i: clients at port + 10·(i−1), peers at +1, admin at +2, `--proxy` at +3
 //! region 1: voters ──── 80 ms round trip ──── regions 2…: learners
 //! ```
 
@@ -16,6 +16,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -36,6 +37,9 @@ use crate::{
 };
 
 const PORTS_PER_NODE: u16 = 10;
+const PROXY_OFFSET: u16 = 3;
+/// The name of the proxy and the upstream of `--proxy`.
+const PROXY: &str = "api";
 const NODES_MAX: u16 = 9;
 /// The round-trip time between two regions, typical of an ocean crossing.
 const ROUND_TRIP: Duration = Duration::from_millis(80);
@@ -68,6 +72,9 @@ pub struct Arguments {
     /// Fetch matching keys from a URL, such as 'user/*=http://127.0.0.1:8000/users/{1}'
     #[arg(long, value_name = "GLOB=URL", value_parser = parse_upstream)]
     upstream: Vec<UpstreamArgument>,
+    /// Put a caching proxy in front of the HTTP API at this base URL, on each node's client port + 3
+    #[arg(long, value_name = "URL")]
+    proxy: Option<String>,
 }
 
 /// A failure to set up the development cluster.
@@ -283,7 +290,28 @@ impl Arguments {
                     .text("--regions", "node.role", role)
             }
         };
+        let overrides = match &self.proxy {
+            None => overrides,
+            Some(url) => overrides
+                .text("--proxy", &format!("upstreams.{PROXY}.http.url"), url)
+                .text("--proxy", &format!("proxies.{PROXY}.upstream"), PROXY)
+                .text(
+                    "--proxy",
+                    &format!("proxies.{PROXY}.listen"),
+                    self.address(1, PROXY_OFFSET).to_string(),
+                )
+                .yaml("--proxy", &format!("proxies.{PROXY}.allow_writes"), "true"),
+        };
         let mut config = load(self.config.as_deref(), &overrides)?;
+        // The file's proxies, too, need another port on each node.
+        for proxy in config.policies.node.proxies.iter_mut().map(Arc::make_mut) {
+            let port = proxy.listen.port();
+            if port != 0 {
+                proxy
+                    .listen
+                    .set_port(port.saturating_add(PORTS_PER_NODE * (number - 1)));
+            }
+        }
         if self.regions > 1 && config.failover_after().is_none() {
             config.set_failover_after(Some(FAILOVER_AFTER));
         }

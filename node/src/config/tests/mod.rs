@@ -255,7 +255,7 @@ fn every_key_is_documented() {
         sections::*,
         tls,
         upstreams::{
-            AUTH, ENDPOINT, FILE, GRPC, HAWK, HEROKU, HTTP, OAUTH2, POSTGRES, REDIS, UPSTREAM,
+            AUTH, AWS, ENDPOINT, FILE, GRPC, HAWK, HEROKU, HTTP, OAUTH2, POSTGRES, REDIS, UPSTREAM,
         },
     };
     let sections = [
@@ -282,6 +282,8 @@ fn every_key_is_documented() {
         AUTH,
         OAUTH2,
         HAWK,
+        AWS,
+        proxies::PROXY,
         HEROKU,
         POLICY,
         DRAIN,

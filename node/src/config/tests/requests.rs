@@ -183,7 +183,7 @@ fn auth_needs_one_scheme_without_inline_secrets() {
     wrong(
         "auth: {}",
         6,
-        "`upstreams.u.http.auth` needs exactly one of `oauth2` and `hawk`",
+        "`upstreams.u.http.auth` needs exactly one of `oauth2`, `hawk` and `aws`",
     );
     let oauth2 = |fields: &str| format!("auth: {{oauth2: {{{fields}}}}}");
     wrong(

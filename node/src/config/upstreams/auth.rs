@@ -4,7 +4,9 @@
 use std::fmt::Display;
 
 use hawk::{SHA256, SHA384, SHA512};
+use url::Url;
 
+use super::aws::{AWS, aws};
 use crate::{
     config::{
         fields::{Fields, SectionKeys},
@@ -12,7 +14,7 @@ use crate::{
     },
     upstream::{
         http::auth::{
-            AuthSpec,
+            AuthSpec, AwsAuth,
             hawk::{Hawk, ResponseSigning},
             oauth2::{OAuth2, SecretIn},
         },
@@ -21,7 +23,7 @@ use crate::{
     },
 };
 
-pub(in crate::config) const AUTH: SectionKeys = SectionKeys::new(&["oauth2", "hawk"]);
+pub(in crate::config) const AUTH: SectionKeys = SectionKeys::new(&["oauth2", "hawk", "aws"]);
 pub(in crate::config) const OAUTH2: SectionKeys = SectionKeys::new(&[
     "token_url",
     "client_id",
@@ -35,28 +37,39 @@ pub(in crate::config) const OAUTH2: SectionKeys = SectionKeys::new(&[
 pub(in crate::config) const HAWK: SectionKeys =
     SectionKeys::new(&["id", "key", "algorithm", "verify"]);
 
-/// Returns `None` if the section is absent or invalid.
+/// Returns at most one scheme, and none if the section is absent or invalid.
 pub(super) fn auth(
     http: &mut Fields<'_>,
     secrets: &DeclaredSecrets,
     tls: &Tls,
-) -> Option<AuthSpec> {
+) -> (Option<AuthSpec>, Option<AwsAuth>) {
     if !http.has("auth") {
-        return None;
+        return (None, None);
     }
     let mut auth = http.section("auth", &AUTH);
-    match (auth.has("oauth2"), auth.has("hawk")) {
-        (true, false) => {
+    let spec = match (auth.has("oauth2"), auth.has("hawk"), auth.has("aws")) {
+        (true, false, false) => {
             oauth2(auth.section("oauth2", &OAUTH2), secrets, tls).map(AuthSpec::OAuth2)
         }
-        (false, true) => hawk(auth.section("hawk", &HAWK), secrets).map(AuthSpec::Hawk),
+        (false, true, false) => hawk(auth.section("hawk", &HAWK), secrets).map(AuthSpec::Hawk),
+        (false, false, true) => return (None, aws(auth.section("aws", &AWS), secrets)),
         _ if auth.is_section => {
-            let reason = format!("`{}` needs exactly one of `oauth2` and `hawk`", auth.name);
+            let reason = format!(
+                "`{}` needs exactly one of `oauth2`, `hawk` and `aws`",
+                auth.name
+            );
             auth.problems.add(&auth.place, reason);
             None
         }
         _ => None,
-    }
+    };
+    (spec, None)
+}
+
+pub(super) fn fixed_url(text: &str) -> Result<Url, String> {
+    let url = UrlTemplate::parse(text).map_err(|error| error.to_string())?;
+    url.fixed()
+        .ok_or_else(|| "must not contain a placeholder, because all keys share it".to_owned())
 }
 
 /// Reads a setting that must be exactly `${secret:name}`, and returns the name.
@@ -80,7 +93,7 @@ pub(super) fn secret(
 }
 
 /// Reads a required string.
-pub(super) fn needed<T, E: Display>(
+pub(in crate::config) fn needed<T, E: Display>(
     fields: &mut Fields<'_>,
     key: &str,
     parse: impl FnOnce(&str) -> Result<T, E>,
@@ -92,12 +105,7 @@ pub(super) fn needed<T, E: Display>(
 }
 
 fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets, tls: &Tls) -> Option<OAuth2> {
-    let url = |text: &str| {
-        let url = UrlTemplate::parse(text).map_err(|error| error.to_string())?;
-        url.fixed()
-            .ok_or_else(|| "must not contain a placeholder, because all keys share it".to_owned())
-    };
-    let token_url = needed(&mut fields, "token_url", url);
+    let token_url = needed(&mut fields, "token_url", fixed_url);
     let client_id = needed(&mut fields, "client_id", not_empty);
     let client_secret = if tls.identity.is_some() && !fields.has("client_secret") {
         Some(String::new())
@@ -155,7 +163,7 @@ fn hawk(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Option<Hawk> {
     })
 }
 
-fn not_empty(text: &str) -> Result<String, &'static str> {
+pub(super) fn not_empty(text: &str) -> Result<String, &'static str> {
     match text {
         "" => Err("must not be empty"),
         text => Ok(text.to_owned()),

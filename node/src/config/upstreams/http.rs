@@ -75,9 +75,9 @@ fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
         http.problems.add(&headers_place, reason);
     }
     let auth_place = http.place_of("auth");
-    let auth = auth(&mut http, context.secrets, &tls);
+    let (auth, aws) = auth(&mut http, context.secrets, &tls);
     let has_header = |(name, _): &(String, _)| name.eq_ignore_ascii_case("authorization");
-    if auth.is_some() && headers.iter().any(has_header) {
+    if (auth.is_some() || aws.is_some()) && headers.iter().any(has_header) {
         let reason =
             "sets the `authorization` header, which is also in `headers`; remove one of them";
         http.report(&auth_place, "auth", reason);
@@ -104,7 +104,7 @@ fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
         tls,
         bounds: context.bounds,
     };
-    let spec = spec.with_fail_if(fail_if.as_deref());
+    let spec = spec.with_fail_if(fail_if.as_deref()).with_aws(aws);
     Some(Spec::Http(Box::new(spec.with_proxy(proxy.as_ref()))))
 }
 

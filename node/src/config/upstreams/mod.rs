@@ -2,6 +2,7 @@
 //! module.
 
 mod auth;
+mod aws;
 mod definition;
 mod file;
 mod grpc;
@@ -19,9 +20,11 @@ use std::{
 
 use holdfast_proto::{limits::FETCH_TIMEOUT_MAX, peer::CallQuota};
 
+pub(super) use self::auth::needed;
 #[cfg(test)]
 pub(super) use self::{
     auth::{AUTH, HAWK, OAUTH2},
+    aws::AWS,
     file::FILE,
     grpc::GRPC,
     heroku::HEROKU,

@@ -116,6 +116,7 @@ impl Refresher {
             key, replica, need, ..
         } = question;
         let queue = self.queue(&policy.upstream);
+        let _offered = self.proxies.offer(key);
         // A flight that already exists may have called the upstream before this request.
         let mut is_first = true;
         let mut may_repeat = true;

@@ -35,7 +35,7 @@ use tracing::Instrument;
 
 use crate::{
     refresh::{
-        FetchOutcome, FetchReport, FetchTimes, Need, Refresher,
+        FetchOutcome, FetchReport, FetchTimes, Need, ProxyCall, Refresher,
         access_times::own_key,
         fetch::waiter::{FetchWaiter, ProgressReporter},
         status_map::{StatusGuard, StatusMap},
@@ -46,6 +46,7 @@ use crate::{
 /// Maximum pending requests per stream, about as many as a leader has flights for one upstream.
 pub(crate) const PENDING_REQUESTS_MAX: usize = 10_024;
 const REQUESTS_PER_MESSAGE: usize = 500;
+const PROXY_BYTES_PER_MESSAGE: usize = 1 << 20;
 /// How long a leader may take to open a stream.
 const OPENED_WITHIN: Duration = Duration::from_secs(2);
 /// How long a refresh without waiters stays pending, so that not every reader of a slow upstream
@@ -94,6 +95,8 @@ struct PendingRequest {
     /// earlier request already refreshes the key.
     needs_waiters: AtomicBool,
     reporter: ProgressReporter,
+    /// The call of the first waiter, if that is a proxy's caller.
+    proxy_call: Option<Arc<ProxyCall>>,
 }
 
 impl Refresher {
@@ -203,6 +206,21 @@ impl Refresher {
         link.close();
     }
 
+    /// Takes the unstored responses from a result, before its waiters wake.
+    fn keep_proxy_responses(&self, link: &LeaderLink, answer: &FetchResponse) {
+        let asked = link.asked.lock();
+        if answer.result.is_some()
+            && let Some((want, _)) = asked.by_id.get(&answer.id)
+            && let Some(call) = asked.by_key.get(want).and_then(|it| it.proxy_call.as_ref())
+        {
+            let error = Some(&answer.error_response[..]).filter(|error| !error.is_empty());
+            self.proxies.errors.set(&want.0, error);
+            if !answer.private_response.is_empty() {
+                call.set_private_response(answer.private_response.clone());
+            }
+        }
+    }
+
     /// Sends requests and receives responses until the stream ends or is idle.
     async fn run_stream(&self, replica: &Replica, link: &LeaderLink) -> Option<()> {
         let peers = self.replicas.peers()?;
@@ -230,6 +248,7 @@ impl Refresher {
                 answer = answers.message() => {
                     let answer = answer.ok()??;
                     peers.heard(replica.shard(), link.leader.id, answer.header.as_ref());
+                    self.keep_proxy_responses(link, &answer);
                     link.answered(answer);
                 }
                 place = questions.reserve(), if has_unsent => place.ok()?.send(link.unsent()),
@@ -337,7 +356,18 @@ impl LeaderLink {
 
     fn unsent(&self) -> FetchRequest {
         let mut asked = self.asked.lock();
-        let count = asked.unsent.len().min(REQUESTS_PER_MESSAGE);
+        let mut bytes = 0;
+        let fits = |question: &&FetchQuestion| {
+            let has_room = bytes < PROXY_BYTES_PER_MESSAGE;
+            bytes += question.proxy_request.len();
+            has_room
+        };
+        let count = asked
+            .unsent
+            .iter()
+            .take(REQUESTS_PER_MESSAGE)
+            .take_while(fits)
+            .count();
         FetchRequest {
             header: None,
             questions: asked.unsent.drain(..count).collect(),
@@ -395,6 +425,7 @@ impl PendingRequests {
             asked_at,
             needs_waiters: AtomicBool::new(false),
             reporter: ProgressReporter::default(),
+            proxy_call: ProxyCall::current(),
         });
         self.unsent.push(FetchQuestion {
             id: question.id,
@@ -402,6 +433,11 @@ impl PendingRequests {
             traceparent: trace::traceparent(),
             anew: want.1 != Need::IfDue,
             newest: want.1 == Need::Newest,
+            proxy_request: question
+                .proxy_call
+                .as_ref()
+                .map(|call| call.request.encode())
+                .unwrap_or_default(),
         });
         self.by_id.insert(question.id, (want.clone(), guard));
         self.by_key.insert(want, question.clone());

@@ -22,8 +22,9 @@ use tonic::{Status, Streaming};
 
 use super::client::PENDING_REQUESTS_MAX;
 use crate::{
-    refresh::{FetchOutcome, FetchReport, Need, Refresher, fetch::join::JoinRequest},
+    refresh::{FetchOutcome, FetchReport, Need, ProxyCall, Refresher, fetch::join::JoinRequest},
     telemetry::trace,
+    upstream::http::reverse::ProxyRequest,
 };
 
 /// Buffered responses per stream. Each may carry a value.
@@ -146,15 +147,24 @@ impl FollowerStream {
         } else {
             Need::Anew
         };
+        let call = ProxyRequest::decode(&question.proxy_request).map(ProxyCall::new);
         async move {
             let answer = |report: Option<FetchReport>| {
                 let times = report.as_ref().and_then(|report| report.times);
+                let call = call.as_ref().filter(|_| report.is_some());
+                let error = call
+                    .and(key.as_ref())
+                    .and_then(|key| refresher.proxies.errors.get(key));
                 Ok(FetchResponse {
                     header: Some(replica.reply()),
                     id,
                     result: report.map(|report| report.outcome.into()),
                     fetched_at_ms: times.map_or(0, |times| times.fetched_at),
                     answered_at_ms: times.map_or(0, |times| times.answered_at),
+                    private_response: call
+                        .and_then(|call| call.take_private_response())
+                        .unwrap_or_default(),
+                    error_response: error.unwrap_or_default(),
                 })
             };
             let called = CancellationToken::new();
@@ -163,7 +173,7 @@ impl FollowerStream {
                 None => FetchOutcome::NotLeading.into(),
                 Some(key) => {
                     let fetch = refresher.serve_request(key, need, &replica, &called);
-                    let mut fetch = Box::pin(fetch);
+                    let mut fetch = Box::pin(ProxyCall::scope(call.clone(), fetch));
                     tokio::select! {
                         report = &mut fetch => report,
                         () = called.cancelled() => {

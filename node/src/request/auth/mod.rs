@@ -126,6 +126,19 @@ impl Access {
         Self(Some(known))
     }
 
+    /// Returns the patterns of all grants.
+    pub(crate) fn patterns(&self) -> Vec<&Glob> {
+        let mut patterns = Vec::new();
+        let clients = self.0.iter().flat_map(|table| &table.clients);
+        let public = self.0.iter().map(|table| &table.public);
+        for principal in clients.map(|client| &client.principal).chain(public) {
+            if let Permissions::Limited { read, write, .. } = &principal.permissions {
+                patterns.extend(read.iter().chain(write));
+            }
+        }
+        patterns
+    }
+
     /// Returns true if authentication is disabled.
     pub fn is_open(&self) -> bool {
         self.0.is_none()

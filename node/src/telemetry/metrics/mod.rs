@@ -7,6 +7,7 @@
 mod durations;
 mod eviction;
 mod failover;
+pub(crate) mod proxy;
 mod tallies;
 pub(crate) mod upstream;
 
@@ -26,7 +27,7 @@ use prometheus_client::{
 
 use self::{
     durations::DurationHistogram, eviction::EvictionFamilies, failover::FailoverFamilies,
-    upstream::UpstreamFamilies,
+    proxy::ProxyFamily, upstream::UpstreamFamilies,
 };
 pub(crate) use self::{tallies::Tally, upstream::UpstreamMetrics};
 use super::methods::{METHODS, Method};
@@ -105,6 +106,7 @@ pub struct Metrics {
     leases: Family<OutcomeLabel, Counter>,
     evictions: EvictionFamilies,
     failover: FailoverFamilies,
+    proxies: ProxyFamily,
     stale_served: Histogram,
     pub(crate) log_written: Counter,
     pub(crate) log_sync_duration: Histogram,
@@ -191,6 +193,7 @@ impl Metrics {
             ),
             evictions: EvictionFamilies::register(&mut add),
             failover: FailoverFamilies::register(&mut add),
+            proxies: ProxyFamily::register(&mut add),
             stale_served: add.seconds(
                 "stale_served",
                 "Time past the end of its TTL at which a stale value was served",

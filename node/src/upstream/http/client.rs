@@ -81,7 +81,22 @@ impl Client {
         request: &OriginRequest,
         policy: &AddressPolicy,
     ) -> Result<OpenResponse, FetchFailed> {
-        let answered = Box::pin(self.try_to_send(request, policy)).await;
+        self.checked(Box::pin(self.try_to_send(request, policy)).await)
+    }
+
+    /// Sends a request that must not be repeated. It gets a new connection, which the origin cannot
+    /// be about to close as idle.
+    pub(super) async fn send_once(
+        &self,
+        request: &OriginRequest,
+    ) -> Result<OpenResponse, FetchFailed> {
+        self.checked(Box::pin(self.dial_and_send(request, &AddressPolicy::Configured)).await)
+    }
+
+    fn checked(
+        &self,
+        answered: Result<OpenResponse, RequestError>,
+    ) -> Result<OpenResponse, FetchFailed> {
         let (response, connection) = answered.map_err(|error| self.failed(&error))?;
         let status = response.status();
         if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED
@@ -111,6 +126,16 @@ impl Client {
                 }
             }
         }
+        self.dial_and_send(request, policy).await
+    }
+
+    async fn dial_and_send(
+        &self,
+        request: &OriginRequest,
+        policy: &AddressPolicy,
+    ) -> Result<OpenResponse, RequestError> {
+        let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
+        let proxy = self.dialer.forwarding_proxy(&origin);
         let mut new = self.dialer.dial(&origin, policy).await?;
         if let Some(shared) = new.share() {
             self.keep(shared);

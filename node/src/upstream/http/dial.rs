@@ -39,6 +39,7 @@ pub(in crate::upstream) const ADDRESSES_MAX: usize = 16;
 /// lookup keeps its thread even after its fetch is cancelled.
 const LOOK_UPS_MAX: usize = 4;
 
+#[derive(Clone)]
 pub(super) struct Dialer {
     /// A Unix socket that replaces every host.
     socket: Option<PathBuf>,
@@ -92,6 +93,14 @@ impl Dialer {
         Self {
             anonymous_tls: TlsConnector::from(Arc::new(tls)),
             ..self
+        }
+    }
+
+    /// Returns a dialer that never presents the client certificate.
+    pub(super) fn anonymous(&self) -> Self {
+        Self {
+            tls: self.anonymous_tls.clone(),
+            ..self.clone()
         }
     }
 

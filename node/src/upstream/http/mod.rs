@@ -11,7 +11,7 @@
 //! scheme, host or port other than the template's.
 
 pub mod auth;
-mod response;
+pub(crate) mod reverse;
 
 mod client;
 pub(super) mod connection;
@@ -24,6 +24,7 @@ mod proxy;
 mod redirect;
 mod reported;
 mod request;
+mod response;
 mod spec;
 
 #[cfg(test)]
@@ -62,6 +63,7 @@ use self::{
     redirect::{AddressClass, AddressPolicy},
     request::OriginRequest,
     response::BodyInfo,
+    reverse::{ConfiguredCredentials, DirectClients},
 };
 pub use self::{
     redirect::OwnListeners,
@@ -99,6 +101,8 @@ pub struct Http {
     config_hash: u64,
     secrets: Arc<Secrets>,
     client: Client,
+    direct: DirectClients,
+    pub(crate) credentials: ConfiguredCredentials,
     workers: BodyWorkers,
     own_listeners: OwnListeners,
     /// When each URL stops counting as down, in ms on the monotonic clock.
@@ -173,10 +177,11 @@ impl Http {
         let fail_if = spec.fail_if();
         let settings =
             format!("{VALIDATORS_VERSION} {sent:?} {auth:?} {select:?} {pointer:?} {fail_if:?}");
-        let auth = auth.as_ref().map(|auth| Auth::new(auth, &spec, parts));
         Ok(Self {
             name: name.to_owned(),
-            auth: auth.transpose()?,
+            auth: Auth::of(&spec, parts)?,
+            direct: DirectClients::new(dialer.clone(), dialer.anonymous(), parts),
+            credentials: ConfiguredCredentials::of(&spec, secrets),
             config_hash: xxh3_64(settings.as_bytes()),
             headers,
             secrets: secrets.clone(),
@@ -192,7 +197,10 @@ impl Http {
 
     /// Tries the URLs in order, those that failed recently last. Each gets an equal share of the
     /// remaining time.
-    async fn fetch_with_failover(&self, question: &FetchParams<'_>) -> FetchResult {
+    async fn with_failover<'a, F: Future<Output = FetchResult>>(
+        &'a self,
+        fetch: impl Fn(&'a UrlTemplate) -> F,
+    ) -> FetchResult {
         let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
         if let Some(auth) = &self.auth {
             // Get credentials first, so that an issuer's outage does not mark a URL as down.
@@ -204,26 +212,33 @@ impl Http {
                 )
             })??;
         }
-        let now = self.clock.monotonic_ms();
-        let is_down = |place: &usize| self.down_until[*place].load(Ordering::Relaxed) > now;
-        let mut places: Vec<usize> = (0..self.spec.urls.len()).collect();
-        places.sort_by_key(is_down);
+        let places = self.endpoints();
         let mut result = Err(FailureClass::Refused.into());
         for (tried, &place) in places.iter().enumerate() {
             let share = deadline.left() / u32::try_from(places.len() - tried).unwrap_or(u32::MAX);
-            let fetch = Box::pin(self.fetch_url(&self.spec.urls[place], question));
+            let fetch = Box::pin(fetch(&self.spec.urls[place]));
             let fetched = tokio::time::timeout(share, fetch).await;
             result = fetched.unwrap_or(Err(FailureClass::Timeout.into()));
             match &result {
-                Err(failed) if should_fail_over(*failed) => {
-                    let until = self.clock.monotonic_ms() + DOWN_FOR_MS;
-                    self.down_until[place].store(until, Ordering::Relaxed);
-                    tracing::debug!(upstream = self.name, place, %failed, "an upstream URL is unavailable");
-                }
+                Err(failed) if should_fail_over(*failed) => self.mark_down(place, *failed),
                 _ => break,
             }
         }
         result
+    }
+
+    /// Returns the positions of the URLs, those that failed recently last.
+    fn endpoints(&self) -> Vec<usize> {
+        let now = self.clock.monotonic_ms();
+        let mut places: Vec<usize> = (0..self.spec.urls.len()).collect();
+        places.sort_by_cached_key(|place| self.down_until[*place].load(Ordering::Relaxed) > now);
+        places
+    }
+
+    fn mark_down(&self, place: usize, failed: FetchFailed) {
+        let until = self.clock.monotonic_ms() + DOWN_FOR_MS;
+        self.down_until[place].store(until, Ordering::Relaxed);
+        tracing::debug!(upstream = self.name, place, %failed, "an upstream URL is unavailable");
     }
 
     async fn fetch_url(&self, template: &UrlTemplate, question: &FetchParams<'_>) -> FetchResult {
@@ -254,6 +269,7 @@ impl Http {
         let request = OriginRequest {
             method,
             url,
+            raw_target: None,
             headers,
             body,
         };
@@ -542,7 +558,9 @@ impl Source for Http {
         question: FetchParams<'a>,
     ) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
-            let fetched = self.fetch_with_failover(&question).await;
+            let fetched = self
+                .with_failover(|url| self.fetch_url(url, &question))
+                .await;
             if let Err(failed) = &fetched {
                 let span = request_span();
                 span.record("error.type", field::display(failed));

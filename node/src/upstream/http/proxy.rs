@@ -20,6 +20,7 @@ use super::{HttpSpec, InvalidHttp, auth, headers, origin::Origin};
 use crate::upstream::secret::Secrets;
 
 /// The forward proxy of an upstream.
+#[derive(Clone)]
 pub(super) struct Proxy {
     pub(super) address: Origin,
     /// The value of `Proxy-Authorization`.

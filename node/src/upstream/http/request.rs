@@ -19,6 +19,8 @@ use super::{connection::WireRequest, headers, proxy::Proxy, redirect};
 pub(super) struct OriginRequest {
     pub(super) method: Method,
     pub(super) url: Url,
+    /// The path and query as a proxy's caller wrote them, where `url` has escaped some characters.
+    pub(super) raw_target: Option<String>,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
 }
@@ -82,7 +84,7 @@ impl OriginRequest {
         let mut request = Request::new(Full::new(self.body.clone()));
         *request.method_mut() = self.method.clone();
         let mut headers = self.headers.clone();
-        if self.method != Method::GET {
+        if !matches!(self.method, Method::GET | Method::HEAD) || !self.body.is_empty() {
             // Also for an empty body, or some servers wait for one (RFC 9110 §8.6).
             let length = HeaderValue::from(self.body.len());
             headers.insert(header::CONTENT_LENGTH, length);
@@ -98,11 +100,14 @@ impl OriginRequest {
                 HeaderValue::from_str(&url[Position::BeforeHost..Position::AfterPort]).ok()?;
             headers.entry(header::HOST).or_insert(host);
         }
-        let target = if is_http2 || proxy.is_some() {
-            &url[..Position::AfterQuery]
+        let is_absolute = is_http2 || proxy.is_some();
+        let origin = if is_absolute {
+            &url[..Position::BeforePath]
         } else {
-            &url[Position::BeforePath..Position::AfterQuery]
+            ""
         };
+        let parsed = &url[Position::BeforePath..Position::AfterQuery];
+        let target = [origin, self.raw_target.as_deref().unwrap_or(parsed)].concat();
         *request.headers_mut() = headers;
         *request.uri_mut() = Uri::try_from(target).ok()?;
         if is_http2 {
@@ -120,6 +125,7 @@ mod tests {
         let asked = OriginRequest {
             method: method.clone(),
             url: Url::parse("https://h/a").unwrap(),
+            raw_target: None,
             headers: HeaderMap::from_iter([
                 (header::CONTENT_TYPE, HeaderValue::from_static("text/plain")),
                 (header::AUTHORIZATION, HeaderValue::from_static("x")),

@@ -42,11 +42,7 @@ pub(super) fn check_head<B: http_body::Body>(
         }
         return Err(failed);
     }
-    let is_close_delimited = is_close_delimited(response);
-    if is_close_delimited && spec.unframed == Unframed::Refuse {
-        let cause = "the response has no Content-Length and is not chunked; set `unframed: allow` to accept it";
-        return Err(failure(FailureClass::Incomplete, cause));
-    }
+    let is_close_delimited = check_framing(response, spec)?;
     let coding = coding(headers)?;
     let body_bytes = response.body().size_hint().exact();
     if body_bytes.is_some_and(|bytes| bytes > spec.bounds.max_body_bytes) {
@@ -60,6 +56,19 @@ pub(super) fn check_head<B: http_body::Body>(
     })
 }
 
+/// Returns whether the body is close-delimited, or fails if the upstream refuses such bodies.
+pub(super) fn check_framing<B: http_body::Body>(
+    response: &Response<B>,
+    spec: &HttpSpec,
+) -> Result<bool, FetchFailed> {
+    let is_close_delimited = is_close_delimited(response);
+    if is_close_delimited && spec.unframed == Unframed::Refuse {
+        let cause = "the response has no Content-Length and is not chunked; set `unframed: allow` to accept it";
+        return Err(failure(FailureClass::Incomplete, cause));
+    }
+    Ok(is_close_delimited)
+}
+
 /// Returns whether only the end of the connection marks the end of the body (RFC 9112 §6.3).
 pub(super) fn is_close_delimited<B: http_body::Body>(response: &Response<B>) -> bool {
     !response.body().is_end_stream() && !is_framed(response.version(), response.headers())
@@ -67,6 +76,13 @@ pub(super) fn is_close_delimited<B: http_body::Body>(response: &Response<B>) -> 
 
 /// Returns the content coding, or fails if the body would still be encoded after decoding it.
 pub(super) fn coding(headers: &HeaderMap) -> Result<Coding, FetchFailed> {
+    check_transfer_coding(headers)?;
+    let cause = "unsupported Content-Encoding: expected gzip, zstd or identity";
+    Coding::of(headers).ok_or_else(|| failure(FailureClass::Malformed, cause))
+}
+
+/// Fails unless hyper has removed every transfer coding.
+pub(super) fn check_transfer_coding(headers: &HeaderMap) -> Result<(), FetchFailed> {
     let is_decoded = |name: &[u8]| {
         name.eq_ignore_ascii_case(b"chunked") || name.eq_ignore_ascii_case(b"identity")
     };
@@ -76,8 +92,7 @@ pub(super) fn coding(headers: &HeaderMap) -> Result<Coding, FetchFailed> {
         let cause = "unsupported Transfer-Encoding: expected chunked";
         return Err(failure(FailureClass::Malformed, cause));
     }
-    let cause = "unsupported Content-Encoding: expected gzip, zstd or identity";
-    Coding::of(headers).ok_or_else(|| failure(FailureClass::Malformed, cause))
+    Ok(())
 }
 
 pub(super) fn is_redirect(status: StatusCode) -> bool {

@@ -5,7 +5,10 @@ use std::{path::PathBuf, sync::Arc};
 use http::{Method, StatusCode};
 use url::Host;
 
-use super::{Http, auth::AuthSpec};
+use super::{
+    Http,
+    auth::{AuthSpec, AwsAuth},
+};
 use crate::upstream::{
     Bounds, InvalidUpstream, Kind, Parts, Pointer, Source,
     template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate},
@@ -89,6 +92,19 @@ impl HttpSpec {
             url.fail_if = pointers.map(<[Pointer]>::to_vec);
         }
         self
+    }
+
+    /// Signs requests for AWS. It is kept in the URLs because [`AuthSpec`] cannot gain a variant.
+    pub(crate) fn with_aws(mut self, aws: Option<AwsAuth>) -> Self {
+        let aws = aws.map(Arc::new);
+        for url in &mut self.urls {
+            url.aws.clone_from(&aws);
+        }
+        self
+    }
+
+    pub(super) fn aws(&self) -> Option<&AwsAuth> {
+        self.urls.iter().find_map(|url| url.aws.as_deref())
     }
 
     pub(crate) fn fail_if(&self) -> Option<&[Pointer]> {

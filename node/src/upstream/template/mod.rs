@@ -15,12 +15,14 @@ mod body;
 mod path;
 mod proxy;
 
+use std::sync::Arc;
+
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use url::Url;
 
 pub(crate) use self::proxy::ProxyUrl;
 pub use self::{body::BodyTemplate, path::PathTemplate};
-use crate::upstream::{Pointer, secret::Secrets};
+use crate::upstream::{Pointer, http::auth::AwsAuth, secret::Secrets};
 
 /// All but RFC 3986's unreserved characters.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
@@ -29,7 +31,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'~');
 /// Like `ENCODED`, but keeps `/`.
-const ENCODED_PATH: &AsciiSet = &ENCODED.remove(b'/');
+pub(super) const ENCODED_PATH: &AsciiSet = &ENCODED.remove(b'/');
 
 /// The URL of an upstream, with placeholders in its path and query only.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +47,8 @@ pub struct UrlTemplate {
     pub(crate) proxy: Option<ProxyUrl>,
     /// Where the URL's responses report errors. `None` is the default rule.
     pub(crate) fail_if: Option<Vec<Pointer>>,
+    /// How the URL's requests are signed for AWS.
+    pub(crate) aws: Option<Arc<AwsAuth>>,
 }
 
 /// A header's value or a tag, with placeholders anywhere.
@@ -170,6 +174,7 @@ impl UrlTemplate {
             origin,
             proxy: None,
             fail_if: None,
+            aws: None,
         })
     }
 
@@ -183,6 +188,14 @@ impl UrlTemplate {
         let is_literal = |part: &Part| matches!(part, Part::Literal(_));
         let is_fixed = self.path.iter().chain(&self.query).all(is_literal);
         self.fill(&[], &[]).ok().filter(|_| is_fixed)
+    }
+
+    /// Returns whether the URL uses the key or a capture.
+    pub(crate) fn depends_on_key(&self) -> bool {
+        self.path
+            .iter()
+            .chain(&self.query)
+            .any(|part| matches!(part, Part::Value { .. }))
     }
 
     /// Returns the names of the secrets in the query.

@@ -25,7 +25,7 @@ use http::{Method as Verb, Request, Response, StatusCode, header::CONTENT_TYPE};
 use serde_json::{Map, Value};
 use tonic::body::Body;
 
-pub(super) use self::read::admit_get;
+pub(super) use self::read::{CACHE_STATUS, admit_get, write_cache_status};
 use super::{
     AdmittedRequest, HttpHandler, JSON, headers, json,
     json_text::{self, Piece},

@@ -37,7 +37,25 @@ pub(super) async fn get(
     admitted.authorize(&v1::StatusRequest {})?;
     let gather = Overview::gather(handler, admitted.operation.call());
     let overview = admitted.operation.run(Box::pin(gather)).await?;
-    Ok(super::json(StatusCode::OK, overview.to_json()))
+    let mut fields = overview.to_json();
+    fields.insert("proxies".into(), proxies(handler));
+    Ok(super::json(StatusCode::OK, fields))
+}
+
+/// Describes this node's HTTP proxies.
+fn proxies(handler: &HttpHandler) -> Value {
+    let rules = handler.cache.rules();
+    let proxies = rules.policy_set().node.proxies.iter().map(|proxy| {
+        let counters = handler.usage.operations.metrics().proxy(&proxy.name);
+        json!({
+            "name": *proxy.name,
+            "listen": proxy.listen.to_string(),
+            "upstream": *proxy.upstream,
+            "allow_writes": proxy.allows_writes,
+            "requests": counters.totals().collect::<Value>(),
+        })
+    });
+    proxies.collect()
 }
 
 impl Overview {

@@ -40,7 +40,7 @@ const CONSISTENCY: HeaderName = HeaderName::from_static("holdfast-consistency");
 const STATE: HeaderName = HeaderName::from_static("holdfast-state");
 const REPLICA: HeaderName = HeaderName::from_static("holdfast-replica");
 /// RFC 9211.
-const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
+pub(in crate::api::http) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 /// The usual size of all formatted header values of a GET's response.
 const HEADER_TEXT_BYTES: usize = 192;
@@ -358,7 +358,11 @@ fn write_replica(text: &mut BytesMut, replica: &v1::Replica) {
 }
 
 /// Formats `Cache-Status` (RFC 9211). A miss that went nowhere is neither `hit` nor `fwd`.
-fn write_cache_status(text: &mut BytesMut, answer: &v1::Answer, provenance: Provenance) {
+pub(in crate::api::http) fn write_cache_status(
+    text: &mut BytesMut,
+    answer: &v1::Answer,
+    provenance: Provenance,
+) {
     text.extend_from_slice(b"Holdfast");
     match provenance {
         Provenance::Cache | Provenance::Upstream(_, FetchStatus::Skipped) => {

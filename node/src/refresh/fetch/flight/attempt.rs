@@ -13,7 +13,9 @@ use holdfast_raft::View;
 
 use super::{CallResult, DIRECTIVES_SINCE_LEVEL, FetchedBody, FlightResult};
 use crate::{
-    policy::{ExplicitSettings, Policy, directives, millis, source::SourceHash},
+    policy::{
+        ExplicitSettings, Policy, directives, millis, proxy::ProxySettings, source::SourceHash,
+    },
     refresh::{
         failover::NO_TERM,
         fetch::{
@@ -34,6 +36,8 @@ pub(super) struct FetchAttempt<'a> {
     pub(super) policy: &'a Policy,
     pub(super) explicit: ExplicitSettings,
     pub(super) source: SourceHash,
+    /// The HTTP proxy whose key this is.
+    pub(super) proxy: Option<&'a ProxySettings>,
     pub(super) started: Revision,
     /// The stored entry, even if it is kept only for revalidation.
     pub(super) stored: Option<&'a View>,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use holdfast_proto::{
     content_hash,
     limits::FETCH_TIMEOUT_MAX,
@@ -23,7 +24,10 @@ use crate::{
         },
     },
     telemetry::trace,
-    upstream::{CacheDirectives, Content, FetchFailed, FetchParams, Upstream, Value},
+    upstream::{
+        CacheDirectives, Content, FetchFailed, FetchParams, Upstream, Value,
+        http::reverse::{UNSHARED_NO_STORE, UNSHARED_TYPE},
+    },
 };
 
 /// The result of an upstream call, after applying the policy.
@@ -115,14 +119,18 @@ impl Refresher {
         let requested_ms = self.clock.wall_ms();
         round.flight.set_conditional(known.is_some());
         let lagging_calls = upstream.lagging_calls();
-        let call = upstream.fetch_with_directives(FetchParams {
+        let params = FetchParams {
             key,
             captures: matched.captures.as_slice(),
             headers: &headers,
             known: known.as_ref(),
             is_waited_for: round.flight.has_waiters(),
-        });
-        let called = tokio::time::timeout(FETCH_TIMEOUT_MAX, Box::pin(call.instrument(span))).await;
+        };
+        let call = match round.proxy {
+            Some(proxy) => self.fetch_proxied(upstream, proxy, round, params).boxed(),
+            None => upstream.fetch_with_directives(params).boxed(),
+        };
+        let called = tokio::time::timeout(FETCH_TIMEOUT_MAX, call.instrument(span)).await;
         let called = called.unwrap_or(Err(FailureClass::Timeout.into()));
         let may_lag = upstream.lagging_calls() != lagging_calls;
         let http_directives = called.as_ref().ok().and_then(|(_, directives)| *directives);
@@ -174,8 +182,13 @@ impl Refresher {
                 (FetchedBody::Same(stored.clone()), stored.tags().to_vec())
             }
             Content::Value(value) => {
-                let before = round.live.filter(|live| !live.is_negative()).map(before);
-                round.policy.wanted.judge(&value, before)?;
+                if round.proxy.is_some() {
+                    // The response's own body has been judged. No policy stores the marker.
+                    said.no_store |= value.content_type == UNSHARED_TYPE;
+                } else {
+                    let before = round.live.filter(|live| !live.is_negative()).map(before);
+                    round.policy.wanted.judge(&value, before)?;
+                }
                 let tags = tags::joined(of_policy, own_tags).ok_or(FailureClass::Malformed)?;
                 let is_known =
                     |stored: &&View| stored.tags().to_vec() == tags && is_same(stored, &value);
@@ -217,7 +230,11 @@ impl Refresher {
         round: &FetchAttempt<'_>,
         came: &CallResult,
     ) {
+        // A proxy also passes on private and large responses, which `origin: ignore` would not store.
+        let is_other = round.proxy.is_some()
+            && !matches!(&came.body, FetchedBody::New(marker) if marker.body == UNSHARED_NO_STORE);
         let is_cancelled = came.said.no_store
+            && !is_other
             && round.explicit.stale_if_error
             && round.policy.stale_if_error != Window::For(Duration::ZERO);
         let (key, now) = (&round.flight.key, self.clock.monotonic());
@@ -246,7 +263,8 @@ impl Refresher {
         let (flight, policy) = (round.flight, round.policy);
         let is_not_found =
             failed.class == FailureClass::Status && matches!(failed.status, 404 | 410);
-        if !is_not_found || !flight.replica.can_revalidate() {
+        // A proxy stores the origin's own response instead.
+        if !is_not_found || round.proxy.is_some() || !flight.replica.can_revalidate() {
             return false;
         }
         let caches_absence = !policy.negative_ttl.is_zero();

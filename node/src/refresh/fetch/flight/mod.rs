@@ -13,6 +13,7 @@ mod attempt;
 mod call;
 mod commit;
 mod group;
+mod proxied;
 mod unlogged;
 
 use std::{
@@ -299,6 +300,7 @@ impl Refresher {
                 policy: matched.policy,
                 explicit: rules.policy_set().explicit(key),
                 source: rules.source(key),
+                proxy: rules.policy_set().proxy_of(key),
                 started,
                 stored: stored.as_ref(),
                 live: live.as_ref(),

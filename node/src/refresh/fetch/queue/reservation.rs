@@ -54,6 +54,11 @@ struct CallAccount {
 }
 
 impl FetchQueue {
+    /// Counts a call that is not a flight against a limit per second. Returns false if it must wait.
+    pub(crate) fn try_pace(&self) -> bool {
+        self.flights.lock().slots.try_pace(self.clock.monotonic())
+    }
+
     /// Takes a reserved call, if the upstream needs one. Returns false if none came in time. Only a
     /// repeated attempt usually waits, since a flight gets its slot when a call is reserved for it.
     pub(crate) async fn take_call(&self) -> bool {

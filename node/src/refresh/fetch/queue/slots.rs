@@ -245,6 +245,15 @@ impl Slots {
         self.limits.rate.is_some_and(|rate| rate.quota.is_some())
     }
 
+    /// Lets a call that needs no slot begin, unless a limit per second makes it wait.
+    pub(super) fn try_pace(&mut self, now: Duration) -> bool {
+        let may_begin = self.has_quota() || self.pacer.may_begin(&self.limits, now);
+        if may_begin {
+            self.pacer.begins(&self.limits, now);
+        }
+        may_begin
+    }
+
     /// Takes a slot for a retry, bypassing the queue: the flight has already been admitted.
     pub(crate) fn enter_again(&mut self, cause: FetchCause, now: Duration) {
         self.take(cause, now);

@@ -1,4 +1,4 @@
-//! Authentication schemes that need more than a static header: OAuth 2 and Hawk.
+//! Authentication schemes that need more than a static header: OAuth 2, Hawk and AWS SigV4.
 //!
 //! Credentials go only to the configured origin. If it rejects them, they are renewed at most once
 //! per request.
@@ -6,7 +6,9 @@
 pub mod hawk;
 pub mod oauth2;
 
+mod aws;
 mod exchange;
+mod sts;
 mod token;
 mod token_response;
 
@@ -18,13 +20,20 @@ use http::{
     header::{self, HeaderValue},
 };
 
-pub(crate) use self::exchange::TokenExchange;
 use self::{
+    aws::AwsSigner,
     hawk::{Hawk, SignedBody, SignedRequest, Signer},
     oauth2::{OAuth2, TokenSource},
     token::Token,
 };
-use super::{HttpSpec, InvalidHttp, request::OriginRequest};
+pub(crate) use self::{
+    aws::{AwsAuth, AwsKeys},
+    exchange::TokenExchange,
+    sts::WebIdentity,
+};
+use super::{
+    HttpSpec, InvalidHttp, client::Client, dial::Dialer, proxy::Proxy, request::OriginRequest,
+};
 use crate::upstream::{
     FetchFailed, Parts,
     secret::{Secret, Secrets},
@@ -41,24 +50,26 @@ pub enum AuthSpec {
 pub(super) enum Auth {
     TokenSource(Arc<TokenSource>),
     Signer(Arc<Signer>),
+    Aws(Box<AwsSigner>),
 }
 
 /// The credentials that one request was sent with.
 pub(super) enum Credentials {
     Token(Arc<Token>),
     Signed(Box<SignedRequest>),
+    Aws,
 }
 
 impl Auth {
-    pub(super) fn new(
-        auth: &AuthSpec,
-        spec: &HttpSpec,
-        parts: Parts<'_>,
-    ) -> Result<Self, InvalidHttp> {
-        Ok(match auth {
-            AuthSpec::OAuth2(auth) => Self::TokenSource(TokenSource::new(auth, spec, parts)?),
-            AuthSpec::Hawk(auth) => Self::Signer(Arc::new(Signer::new(auth, parts)?)),
-        })
+    pub(super) fn of(spec: &HttpSpec, parts: Parts<'_>) -> Result<Option<Self>, InvalidHttp> {
+        Ok(Some(match (&spec.auth, spec.aws()) {
+            (Some(AuthSpec::OAuth2(auth)), _) => {
+                Self::TokenSource(TokenSource::new(auth, spec, parts)?)
+            }
+            (Some(AuthSpec::Hawk(auth)), _) => Self::Signer(Arc::new(Signer::new(auth, parts)?)),
+            (None, Some(aws)) => Self::Aws(AwsSigner::new(aws, spec, parts)?.into()),
+            (None, None) => return Ok(None),
+        }))
     }
 
     /// Returns whether responses must be signed.
@@ -71,6 +82,7 @@ impl Auth {
         match self {
             Self::TokenSource(tokens) => tokens.get().await.map(drop),
             Self::Signer(_) => Ok(()),
+            Self::Aws(signer) => signer.keys().await.map(drop),
         }
     }
 
@@ -80,6 +92,7 @@ impl Auth {
         request: &mut OriginRequest,
     ) -> Result<Credentials, FetchFailed> {
         let (proof, mut value) = match self {
+            Self::Aws(signer) => return signer.sign(request).await.map(|()| Credentials::Aws),
             Self::TokenSource(tokens) => {
                 let token = tokens.get().await?;
                 let value = token.header.clone();
@@ -133,10 +146,19 @@ impl Credentials {
     /// that the body must still match.
     pub(super) fn check(&self, response: &HeaderMap) -> Result<Option<SignedBody>, FailureClass> {
         match self {
-            Self::Token(_) => Ok(None),
+            Self::Token(_) | Self::Aws => Ok(None),
             Self::Signed(signed) => signed.check(response),
         }
     }
+}
+
+/// Builds the client for the server that issues an upstream's credentials.
+fn issuer_client(spec: &HttpSpec, parts: Parts<'_>) -> Result<Client, InvalidHttp> {
+    let tls = spec.tls.for_issuer(&parts.shared.system_roots);
+    let tls = tls.client(&parts.shared.system_roots)?;
+    let dialer = Dialer::new(tls, spec.bounds.connect_timeout, parts.shared.clock.clone());
+    let dialer = dialer.with_proxy(Proxy::of(spec, parts.secrets)?);
+    Ok(Client::new(parts.name, dialer, 1, parts.shared))
 }
 
 pub(super) fn secret<'s>(name: &str, secrets: &'s Secrets) -> Result<&'s Secret, InvalidHttp> {

@@ -26,7 +26,7 @@ use url::{
 
 use super::{
     exchange::{TokenExchange, TokenPeers},
-    secret,
+    issuer_client, secret,
     token::{Token, TokenKey},
     token_response::{self, Grant},
 };
@@ -35,9 +35,7 @@ use crate::upstream::{
     http::{
         HttpSpec, InvalidHttp,
         client::{Client, OpenResponse},
-        dial::Dialer,
         failure, headers,
-        proxy::Proxy,
         redirect::AddressPolicy,
         request::OriginRequest,
         response,
@@ -156,10 +154,6 @@ impl TokenSource {
         parts: Parts<'_>,
     ) -> Result<Arc<Self>, InvalidHttp> {
         let (clock, bounds) = (&parts.shared.clock, spec.bounds);
-        let tls = spec.tls.for_issuer(&parts.shared.system_roots);
-        let tls = tls.client(&parts.shared.system_roots)?;
-        let dialer = Dialer::new(tls, bounds.connect_timeout, clock.clone());
-        let dialer = dialer.with_proxy(Proxy::of(spec, parts.secrets)?);
         let secret = match auth.client_secret.as_str() {
             "" if spec.tls.identity.is_some() => None,
             name => Some(secret(name, parts.secrets)?.expose_password()),
@@ -178,7 +172,7 @@ impl TokenSource {
         let source = Arc::new(Self {
             name: parts.name.to_owned(),
             request,
-            client: Client::new(parts.name, dialer, 1, parts.shared),
+            client: issuer_client(spec, parts)?,
             // Leaves the other half for the fetch itself.
             timeout: bounds.fetch_timeout / 2,
             kept,
@@ -469,6 +463,7 @@ fn request(auth: &OAuth2, secret: Option<&str>) -> Result<OriginRequest, Invalid
         }
     }
     Ok(OriginRequest {
+        raw_target: None,
         method: Method::POST,
         url: auth.token_url.clone(),
         headers,
@@ -478,7 +473,7 @@ fn request(auth: &OAuth2, secret: Option<&str>) -> Result<OriginRequest, Invalid
 
 /// Converts an issuer's error status into a fetch failure. Permanent errors become 401, so that an
 /// issuer's 404 is not mistaken for a missing key.
-fn refusal(status: StatusCode, headers: &HeaderMap, clock: &Clock) -> FetchFailed {
+pub(super) fn refusal(status: StatusCode, headers: &HeaderMap, clock: &Clock) -> FetchFailed {
     let is_for_now = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
     let shown = if is_for_now {
         status

@@ -20,6 +20,14 @@ const SAMPLES_MAX = 150;
  * @property {{name: string, runway_ms: number | null}[]} upstreams
  * @property {{nodes: NodeStatus[], per_shard: {leader: string | null, voters: string[]}[]}} cluster
  * @property {{upstreams: Upstream[]}} upstream_status
+ * @property {HttpProxy[]} [proxies]
+ *
+ * @typedef {object} HttpProxy
+ * @property {string} name
+ * @property {string} listen
+ * @property {string} upstream
+ * @property {boolean} allow_writes
+ * @property {Record<string, number>} requests
  *
  * @typedef {object} Usage
  * @property {number} uptime_ms

@@ -4,6 +4,7 @@ import { chart } from "../chart.js";
 import { element, round } from "../dom.js";
 import { percent } from "../format.js";
 import { nodeTable } from "./nodes.js";
+import { proxyTable } from "./proxies.js";
 import { average, hitRatio } from "./rates.js";
 import { upstreamTable } from "./upstreams.js";
 import { replace } from "./verdict.js";
@@ -16,6 +17,8 @@ const WINDOW_SECONDS = 30;
  */
 export function overview(feed) {
   const [figures, nodes, upstreams] = [element("div"), element("div"), element("div")];
+  const proxies = element("div");
+  const proxySection = element("div", { hidden: true }, element("h2", {}, "Proxies on this node"), proxies);
   const times = () => feed.samples.map((sample) => sample.at / 1000);
   /** @param {keyof import("./rates.js").Rates} counter */
   const line = (counter) => [counter, () => feed.samples.map((sample) => sample.rates?.[counter] ?? null)];
@@ -26,6 +29,7 @@ export function overview(feed) {
   const place = element("div", { hidden: true }, figures,
     element("h2", {}, "Nodes"), nodes,
     element("h2", {}, "Upstreams"), upstreams,
+    proxySection,
     element("div", { class: "charts" }, ...charts.map((one) => one.place)));
   return {
     place,
@@ -35,6 +39,8 @@ export function overview(feed) {
       replace(figures, tiles(feed.latest, feed.samples));
       replace(nodes, nodeTable(feed.latest));
       replace(upstreams, upstreamTable(feed.latest));
+      proxySection.hidden = !feed.latest.proxies?.length;
+      replace(proxies, proxyTable(feed.latest.proxies ?? []));
       for (const one of charts) one.update();
     },
   };

@@ -1,0 +1,225 @@
+//! Parses `proxies`, the listeners that put the cache in front of an HTTP upstream.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use http::HeaderName;
+
+use super::{
+    Listen,
+    error::{Place, Problems},
+    fields::{Fields, SectionKeys, check_name},
+    policies::find_upstream,
+    sections::collide,
+    tree::{Key, Tree},
+    upstreams::{DeclaredUpstreams, needed},
+};
+use crate::{
+    policy::{Policy, glob::Glob, proxy::ProxySettings},
+    request::auth::Access,
+    upstream::{
+        Spec,
+        http::{
+            HttpSpec, Verb,
+            auth::{AuthSpec, hawk::ResponseSigning},
+        },
+        template::UrlTemplate,
+    },
+};
+
+pub(super) const PROXY: SectionKeys = SectionKeys::new(&[
+    "listen",
+    "upstream",
+    "allow_writes",
+    "credential_headers",
+    "credential_parameters",
+    "drop_headers",
+]);
+
+/// Requests and fetches search the list.
+const PROXIES_MAX: usize = 64;
+
+/// Parses the section. `may_be_public` says whether the client port could listen beyond loopback.
+pub(super) fn proxies(
+    tree: Option<Tree>,
+    listen: &Listen,
+    may_be_public: bool,
+    access: &Access,
+    upstreams: &DeclaredUpstreams,
+    problems: &Problems,
+) -> Vec<ProxySettings> {
+    let Some(tree) = tree else { return Vec::new() };
+    let mut taken = vec![listen.client, listen.peer, listen.admin];
+    taken.extend(listen.resp);
+    let mut proxies = Vec::new();
+    for (Key { name, place }, tree) in Fields::open_any("proxies", tree, problems).rest() {
+        if let Err(reason) = check_name(&name) {
+            problems.add(&place, reason);
+            continue;
+        }
+        if proxies.len() == PROXIES_MAX {
+            problems.add(&place, format!("there are more than {PROXIES_MAX} proxies"));
+            break;
+        }
+        if let Some(grant) = access
+            .patterns()
+            .into_iter()
+            .find(|grant| is_open_to_queries(grant, &name))
+        {
+            let reason = format!(
+                "the grant `{grant}` would open other URLs of the proxy `{name}`, because a query can supply the text after its `*`; end the grant with its first `*`, or give it a prefix other than `{name}/`"
+            );
+            problems.add(&place, reason);
+        }
+        let mut fields = Fields::open(format!("proxies.{name}"), tree, &PROXY, problems);
+        let listen = needed(&mut fields, "listen", |text| {
+            address(text, &taken, may_be_public)
+        });
+        taken.extend(listen);
+        let upstream = needed(&mut fields, "upstream", |name| upstream(name, upstreams));
+        let allows_writes = fields.boolean("allow_writes").unwrap_or(false);
+        let credential_headers = header_names(&mut fields, "credential_headers");
+        let parameters = fields.texts("credential_parameters");
+        let drop_headers = header_names(&mut fields, "drop_headers");
+        proxies.extend(
+            listen
+                .zip(upstream)
+                .map(|(listen, upstream)| ProxySettings {
+                    name: name.into(),
+                    listen,
+                    upstream,
+                    allows_writes,
+                    credential_headers,
+                    credential_parameters: parameters.into_iter().map(|name| name.value).collect(),
+                    drop_headers,
+                }),
+        );
+    }
+    // Their order in the file must not change the hash of the policies.
+    proxies.sort_by(|one, other| one.name.cmp(&other.name));
+    proxies
+}
+
+/// Gives the keys of a proxy that none of its policies match a policy of the defaults. Reports any other
+/// policy that would take such keys first.
+pub(super) fn add_default_policy<T>(
+    proxy: &ProxySettings,
+    (defaults, settings): (&Policy, T),
+    policies: &mut Vec<(Policy, Place, T)>,
+    problems: &Problems,
+) {
+    let (name, upstream) = (&proxy.name, &proxy.upstream);
+    let prefix = format!("{name}/");
+    let Ok(pattern) = Glob::parse(&format!("{prefix}*")) else {
+        return;
+    };
+    let is_within = |policy: &Policy| proxy.owns(&policy.pattern.literal_prefix());
+    let overlaps = |policy: &Policy| {
+        let start = policy.pattern.literal_prefix();
+        let has_wildcard = start != policy.pattern.as_str().as_bytes();
+        is_within(policy) || (has_wildcard && prefix.as_bytes().starts_with(&start))
+    };
+    let last = policies.iter().rposition(|(policy, ..)| {
+        is_within(policy) || (overlaps(policy) && policy.upstream == *upstream)
+    });
+    let position = last.map_or(0, |last| last + 1);
+    for (policy, place, _) in &policies[..position] {
+        if overlaps(policy) && policy.upstream != *upstream {
+            let remedy = if is_within(policy) {
+                "rename the proxy"
+            } else {
+                "move it below the proxy's policies"
+            };
+            let reason = format!(
+                "`{}` matches keys of the proxy `{name}`; give it `upstream: {upstream}`, or {remedy}",
+                policy.pattern
+            );
+            problems.add(place, reason);
+        }
+    }
+    let policy = Policy {
+        pattern,
+        upstream: upstream.clone(),
+        retry_base: Some(defaults.retry_base()),
+        ..defaults.clone()
+    };
+    policies.insert(position, (policy, Place::Default("proxies"), settings));
+}
+
+/// Returns true for a grant such as `api/*/avatar`, which also matches `api/secrets?x=/avatar`.
+fn is_open_to_queries(grant: &Glob, proxy: &str) -> bool {
+    let (start, prefix) = (grant.literal_prefix(), format!("{proxy}/").into_bytes());
+    let text = grant.as_str();
+    let final_stars = usize::from(text.ends_with('*') && !text.ends_with("\\*"));
+    (start.starts_with(&prefix) || prefix.starts_with(&start))
+        && !start.contains(&b'?')
+        && grant.stars() > final_stars
+}
+
+fn address(text: &str, taken: &[SocketAddr], may_be_public: bool) -> Result<SocketAddr, String> {
+    let address: SocketAddr = text.parse().map_err(|_| {
+        format!("`{text}` is not an IP address and a port: write it like `127.0.0.1:8080`")
+    })?;
+    if !address.ip().to_canonical().is_loopback() && !may_be_public {
+        return Err(format!(
+            "{address} is not on loopback, which needs `tls.client` and `auth`; to run without this protection, set `security: {{insecure: true}}`"
+        ));
+    }
+    if taken.iter().any(|other| collide(address, *other)) {
+        return Err(format!("another listener has the port {}", address.port()));
+    }
+    Ok(address)
+}
+
+fn upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, String> {
+    match upstreams.get(name).and_then(|(_, spec)| spec) {
+        Some(Spec::Http(http)) if http.kind == "http" => match unfit_setting(http) {
+            Some(setting) => Err(format!(
+                "upstream `{name}` has {setting}, but a proxy relays requests and responses unchanged; remove that, or declare another upstream"
+            )),
+            None => Ok(name.into()),
+        },
+        Some(_) => Err(format!("upstream `{name}` is not of the kind `http`")),
+        None => find_upstream(name, upstreams),
+    }
+}
+
+/// Returns a setting that a proxy would have to ignore.
+fn unfit_setting(http: &HttpSpec) -> Option<&'static str> {
+    let has_placeholder = http.urls.iter().any(UrlTemplate::depends_on_key)
+        || http.headers.iter().any(|(_, value)| value.depends_on_key());
+    let sets_coding = http
+        .headers
+        .iter()
+        .any(|(name, _)| name.eq_ignore_ascii_case("accept-encoding"));
+    let verifies = matches!(&http.auth, Some(AuthSpec::Hawk(hawk)) if matches!(hawk.answers, ResponseSigning::Signed));
+    let settings = [
+        (has_placeholder, "a placeholder for the key"),
+        (sets_coding, "an `accept-encoding` header"),
+        (http.verb != Verb::Get, "a `method`"),
+        (http.pointer.is_some(), "a `pointer`"),
+        (!http.select.is_empty(), "`select`"),
+        (
+            http.accept_status != HttpSpec::ACCEPT_STATUS,
+            "`accept_status`",
+        ),
+        (!http.redirects.is_empty(), "`redirects`"),
+        (verifies, "`hawk.verify`"),
+    ];
+    settings
+        .into_iter()
+        .find_map(|(is_set, name)| is_set.then_some(name))
+}
+
+fn header_names(fields: &mut Fields<'_>, key: &str) -> Vec<HeaderName> {
+    let mut names = Vec::new();
+    for text in fields.texts(key) {
+        match HeaderName::try_from(&text.value) {
+            Ok(name) => names.push(name),
+            Err(_) => {
+                let reason = format!("contains `{}`, which is not a header name", text.value);
+                fields.report(&text.place, key, &reason);
+            }
+        }
+    }
+    names
+}
