@@ -1,4 +1,4 @@
-# Every extra* value, and an image mirror.
+# Every extra* value, a proxy and an image mirror.
 fullnameOverride: cache
 commonLabels: {team: platform}
 global: {imageRegistry: registry.example.com}
@@ -11,6 +11,9 @@ service:
   nodePort: 30400
   redisNodePort: 30379
   annotations: {networking.gke.io/load-balancer-type: Internal}
+config:
+  upstreams: {api: {http: {url: "https://api.example.com"}}}
+  proxies: {api: {listen: "0.0.0.0:8080", upstream: api}}
 tolerations: [{key: dedicated, operator: Equal, value: cache, effect: NoSchedule}]
 affinity:
   podAntiAffinity:

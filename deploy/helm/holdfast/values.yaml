@@ -129,7 +129,7 @@ jobs:
   # Default: requests of 10m and 32Mi, and a limit of 128Mi.
   resources: {}
 
-# The Service that applications connect to.
+# The Service that applications connect to. It also has the port of each entry in `config.proxies`.
 service:
   type: ClusterIP
   annotations: {}

@@ -18,7 +18,7 @@ spec:
       app.kubernetes.io/instance: holdfast
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: client}, {port: redis}]
+    - ports: [{port: client}, {port: redis}, {port: proxy-8080}]
       from:
         - namespaceSelector:
             matchLabels:
@@ -99,8 +99,16 @@ data:
       expect: 3
     drain:
       endpoints_lag: 5s
+    proxies:
+      api:
+        listen: 0.0.0.0:8080
+        upstream: api
     security:
       insecure: true
+    upstreams:
+      api:
+        http:
+          url: https://api.example.com
 ---
 # Source: holdfast/templates/extra.yaml
 apiVersion: v1
@@ -161,6 +169,7 @@ spec:
   ports:
     - {name: client, port: 7400, targetPort: client, appProtocol: grpc, nodePort: 30400}
     - {name: redis, port: 6379, targetPort: redis, appProtocol: redis, nodePort: 30379}
+    - {name: proxy-8080, port: 8080, targetPort: proxy-8080, appProtocol: http}
 ---
 # Source: holdfast/templates/statefulset.yaml
 apiVersion: apps/v1
@@ -197,7 +206,7 @@ spec:
         team: platform
       annotations:
         # Covers only the settings that need a restart. The others are reloaded.
-        checksum/config-of-start: 724d3a85e098327767271440fa04d5cdcc3b26fbbbe9a74980468af97b7e13d2
+        checksum/config-of-start: c51124b894418d7e0a042bdd46aebb9019720c1696e7068670f6f478b411b4c4
     spec:
       automountServiceAccountToken: false
       # SIGTERM drains: no preStop hook is needed.
@@ -276,6 +285,7 @@ spec:
             - {name: peer, containerPort: 7401}
             - {name: admin, containerPort: 7402}
             - {name: redis, containerPort: 6379}
+            - {name: proxy-8080, containerPort: 8080}
           startupProbe:
             httpGet: {path: /livez, port: admin, scheme: HTTP}
             failureThreshold: 90
@@ -347,8 +357,16 @@ data:
       expect: 3
     drain:
       endpoints_lag: 5s
+    proxies:
+      api:
+        listen: 0.0.0.0:8080
+        upstream: api
     security:
       insecure: true
+    upstreams:
+      api:
+        http:
+          url: https://api.example.com
 ---
 # Source: holdfast/templates/tests/health.yaml
 # `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.

@@ -31,6 +31,7 @@ them. A section that is new to holdfastd is in it until it is left out here.
 {{- $storage := omit ($config.storage | default dict) "max_bytes" -}}
 {{- $_ := unset $config "storage" -}}
 {{- if $storage }}{{ $_ = set $config "storage" $storage }}{{ end -}}
+{{- range $name, $proxy := $config.proxies }}{{ $_ = set $config.proxies $name $proxy.listen }}{{ end -}}
 {{- omit $config "secrets" "upstreams" "policy_defaults" "policies" "tls" "auth" "limits" "logging" "drain" "doors" "failover" | toYaml -}}
 {{- end }}
 
@@ -96,4 +97,17 @@ operator.{{ include "holdfast.name" . }}.{{ .Release.Namespace }}.svc
 {{- $names := list (printf "*.%s" (include "holdfast.domain" .)) -}}
 {{- if .Values.externalAccess.enabled }}{{ $names = append $names (printf "*.%s" .Values.externalAccess.domain) }}{{ end -}}
 {{- toJson $names -}}
+{{- end }}
+
+{{- /* The ports of `config.proxies`: a JSON list of strings. */ -}}
+{{- define "holdfast.proxyPorts" -}}
+{{- $ports := list -}}
+{{- range $name, $proxy := (.Values.config).proxies -}}
+{{-   $listen := toString ($proxy).listen -}}
+{{-   if not (regexMatch `^(0\.0\.0\.0|\[::\]):[1-9][0-9]{0,4}$` $listen) -}}
+{{-     fail (printf "config.proxies.%s.listen must be reachable through the Service: write it like 0.0.0.0:8080, or [::]:8080 with IPv6" $name) -}}
+{{-   end -}}
+{{-   $ports = append $ports (splitList ":" $listen | last) -}}
+{{- end -}}
+{{- toJson $ports -}}
 {{- end }}

@@ -12,7 +12,7 @@ spec:
       {{- include "holdfast.selector" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: client}{{ if .Values.service.redis }}, {port: redis}{{ end }}]
+    - ports: [{port: client}{{ if .Values.service.redis }}, {port: redis}{{ end }}{{ range include "holdfast.proxyPorts" $ | fromJsonArray }}, {port: proxy-{{ . }}}{{ end }}]
       {{- with .Values.networkPolicy.clients }}
       from:
         {{- toYaml . | nindent 8 }}

@@ -53,6 +53,9 @@ spec:
     {{- if $.Values.service.redis }}
     - {name: redis, port: 6379, targetPort: redis, appProtocol: {{ $redis }}{{ with int $nodePorts.redisNodePort }}, nodePort: {{ . }}{{ end }}}
     {{- end }}
+    {{- range include "holdfast.proxyPorts" $ | fromJsonArray }}
+    - {name: proxy-{{ . }}, port: {{ . }}, targetPort: proxy-{{ . }}, appProtocol: {{ $http }}}
+    {{- end }}
 {{- if $.Values.externalAccess.enabled }}
 {{- range $index := until (int .replicaCount) }}
 {{- $pod := printf "%s-%d" $group.name $index }}

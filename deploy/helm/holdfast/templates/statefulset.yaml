@@ -87,6 +87,9 @@ spec:
             {{- if $.Values.service.redis }}
             - {name: redis, containerPort: 6379}
             {{- end }}
+            {{- range include "holdfast.proxyPorts" $ | fromJsonArray }}
+            - {name: proxy-{{ . }}, containerPort: {{ . }}}
+            {{- end }}
           startupProbe:
             httpGet: {path: /livez, port: admin, scheme: {{ $scheme }}}
             {{- toYaml $.Values.probes.startup | nindent 12 }}
