@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -36,6 +37,9 @@ class Build:
     def server(self) -> str:
         return str(self.directory / "holdfastd")
 
+    def has_proxies(self) -> bool:
+        return b"proxies:" in subprocess.check_output([self.server, "default-config"])
+
 
 @dataclass(frozen=True)
 class Node(Server):
@@ -45,6 +49,7 @@ class Node(Server):
     client_port: int
     admin_port: int
     resp_port: int
+    proxy_port: int
 
     def is_writable(self) -> bool:
         return request(self.admin_port, "GET", "/readyz/write")[0] == 200
@@ -115,10 +120,13 @@ def cluster(
     shards: int = 1,
     launcher: Sequence[str] = (),
 ) -> Iterator[list[Node]]:
-    """Yields the nodes of a new cluster once they accept writes. `launcher` precedes each node's command."""
+    """Yields the nodes of a new cluster once they accept writes. `launcher` precedes each node's command.
+
+    `config` may have one proxy, which gets its `listen` here.
+    """
     with ExitStack() as stack:
         root = stack.enter_context(scratch(directory))
-        ports = iter(free_ports(4 * nodes))
+        ports = iter(free_ports(5 * nodes))
         peers = [f"127.0.0.1:{next(ports)}" for _ in range(nodes)]
         started = []
         for number, peer in enumerate(peers, 1):
@@ -131,11 +139,14 @@ def cluster(
                 "logging": {"requests": "off"},
                 **config,
             }
+            proxy_port = next(ports)
+            if isinstance(proxies := config.get("proxies"), dict):
+                sections["proxies"] = {key: it | {"listen": f"127.0.0.1:{proxy_port}"} for key, it in proxies.items()}
             # JSON is valid YAML.
             path, log = root / f"{name}.yaml", root / f"{name}.log"
             path.write_text(json.dumps(sections, indent=2))
             server = stack.enter_context(spawn([*launcher, holdfastd, "--config", path], log, is_graceful=False))
-            started.append(Node(server.process, log, root / name, own["client"], own["admin"], own["resp"]))
+            started.append(Node(server.process, log, root / name, own["client"], own["admin"], own["resp"], proxy_port))
         for node in started:
             node.wait_until_ready(node.is_writable)
         progress(f"started {nodes} node(s) with {shards} shard(s) in {root}")

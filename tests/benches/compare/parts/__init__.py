@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from ..comparison import Comparison
 from ..settings import Settings
-from . import atomic, idle, origin, refresh, shards, startup, throughput
+from . import atomic, idle, origin, proxy, refresh, shards, startup, throughput
 
 
 @dataclass(frozen=True)
@@ -24,6 +24,7 @@ PARTS = {
     "refresh": Part(refresh.run, programs=("nginx",)),
     "atomic": Part(atomic.run),
     "startup": Part(startup.run),
+    "proxy": Part(proxy.run, programs=("wrk", "nginx")),
     "origin": Part(origin.run, peers=("nginx", "varnishd")),
 }
 QUICK_PARTS = ["idle", "throughput", "shards", "refresh"]

@@ -95,12 +95,17 @@ def start(settings: Settings, stack: ExitStack) -> list[Cache]:
     caches = []
     for build in settings.builds:
         origin = new_origin()
-        config = {
-            "upstreams": {"origin": {"http": {"url": f"http://127.0.0.1:{origin.port}/{{1}}"}}},
+        # A baseline from before the proxy serves the same paths through REST.
+        is_proxy = build.has_proxies()
+        config: dict[str, object] = {
+            "upstreams": {"origin": {"http": {"url": f"http://127.0.0.1:{origin.port}/{'' if is_proxy else '{1}'}"}}},
             "policies": [{"match": "key/*", "upstream": "origin", "ttl": f"{TTL_SECONDS}s"}],
         }
+        if is_proxy:
+            config["proxies"] = {"key": {"upstream": "origin"}}
         nodes = stack.enter_context(holdfast.running(settings.directory, build, config, nodes=INSTANCES)).servers
-        caches.append(Cache(build.name, origin, nodes, [node.client_port for node in nodes]))
+        ports = [node.proxy_port if is_proxy else node.client_port for node in nodes]
+        caches.append(Cache(build.name, origin, nodes, ports))
     for proxy in (peers.nginx_cache, peers.varnish) if settings.has_peers else ():
         origin = new_origin()
         started = [stack.enter_context(proxy(settings, origin.port, TTL_SECONDS)) for _ in range(INSTANCES)]
