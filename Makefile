@@ -3,7 +3,7 @@
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
 .PHONY: lint-quick test-django shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
-.PHONY: examples test-examples test-failover test-failover-redis test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
+.PHONY: examples test-examples test-failover test-failover-redis test-frameworks test-proxy bench-internals sim sim-replay sim-search sim-mutants fuzz
 
 # One target directory for all checkouts. .ci/cargo makes them share what is compiled.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -47,6 +47,7 @@ help:
 	@echo "make test-django     Test the Python client and django-cacheback under Django, gunicorn, Celery and RQ"
 	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
 	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
+	@echo "make test-proxy      Test the HTTP proxy with stock clients, SeaweedFS and http-cache-tests; as root, install them"
 	@echo "make test-examples   Run the Go, Java and Node examples through a leader kill, also behind proxies; as root, install their tools"
 	@echo "make test-failover   Run every client past a killed, frozen, black-holed and isolated node; as root, install them"
 	@echo "make test-failover-redis The same for five Redis libraries; REDIS_CLIENTS selects some"
@@ -145,6 +146,12 @@ test-frameworks: deps
 	@sh .ci/prepare python-libraries
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@HOLDFAST_BIN="$(TARGET)/release" "$(TARGET)/python-libraries/bin/python" -B -m pytest -q tests/libraries/frameworks $(ARGS)
+
+test-proxy: deps
+	@sh .ci/prepare proxy
+	@$(CARGO) build $(ALL) $(BINARIES)
+	@target=$$(cd "$(TARGET)" && pwd) && HOLDFAST_BIN="$$target/release" CACHE_TESTS="$$target/cache-tests/node_modules/http-cache-tests" \
+	PATH="$$PATH:$$target/seaweedfs/bin:/usr/sbin" "$$target/proxy/bin/python" -B -m pytest -q tests/proxy/peers $(ARGS)
 
 examples: deps tools
 	@sh .ci/prepare examples
