@@ -26,8 +26,8 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 FENCED = re.compile(r"^ *```(\w*)[^\n]*\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
-DOCUMENTED_PORT = re.compile(r"\b(74[0-2][0-2]|8000)\b")
-PORT_COUNT = 24
+DOCUMENTED_PORT = re.compile(r"\b(74[0-2][0-3]|8000)\b")
+PORT_COUNT = 25
 COMMAND_TIMEOUT_SECONDS = 60
 
 
