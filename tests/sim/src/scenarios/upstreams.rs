@@ -162,6 +162,9 @@ fn forwarded_refetch(setup: &mut Setup, world: World, request: GetRequest) -> Sc
         let follower = all_but(leader)[0];
         // A follower that has never been current would forward the read at once.
         read(world, follower, "other").await?;
+        // The leader beats at multiples of 50 ms. A delayed beat would hold up the control connection too.
+        let since_beat = world.time().as_millis() as u64 % 50;
+        tokio::time::sleep(ms(50 - since_beat + 15)).await;
         // Only the log is delayed, so the follower hears of the fetch and forwards 100 ms later.
         let (delayed_at, delay) = (world.time(), ms(400));
         world.delay_one_way(leader, follower, delay);
