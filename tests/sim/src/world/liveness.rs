@@ -1,8 +1,10 @@
 //! Checks that writes succeed during faults, wherever enough of the cluster works.
 //!
-//! A voter *works* if it runs, has its data, and its disk is neither stalled nor short of space. A *hub*
-//! is a working voter that reaches a majority of the voters, counting itself and only working ones.
-//! If one hub reaches every voter that any hub reaches, writes must succeed through all of those.
+//! A voter *works* if it runs, has its data, has not been removed on request, and its disk is neither
+//! stalled nor short of space.
+//!
+//! A *hub* is a working voter that reaches a majority of the voters, counting itself and only working
+//! ones. If one hub reaches every voter that any hub reaches, writes must succeed through all of those.
 //! Otherwise no leader suits everyone, and they must succeed through a majority.
 
 use std::{cell::Cell, collections::BTreeSet, future::pending, time::Duration};
@@ -12,7 +14,7 @@ use holdfast_node::error::Error;
 use holdfast_proto::v1;
 use tokio::time::sleep;
 
-use super::{Failure, FaultKind, Moment, NodeId, World};
+use super::{Failure, FaultKind, Moment, NodeId, World, hosts::MemberState};
 
 /// The bound with sound disks and links: the default deadline of a client's call.
 const WRITE_BOUND: Duration = Duration::from_secs(5);
@@ -113,7 +115,11 @@ impl World {
             let has_data = self
                 .node(node)
                 .is_some_and(|up| up.replicas.replicas().all(|one| !one.must_catch_up()));
+            // A node stops serving when it learns of its removal, before every shard has dropped its vote.
+            let has_left = self.member_state(node) == MemberState::Leaving
+                && (self.node(node)).is_some_and(|up| up.replicas.why_retired().is_some());
             self.member_id(node).is_some_and(|id| voters.contains(&id))
+                && !has_left
                 && has_data
                 && !machine.is_frozen()
                 && machine.disk().is_working()
