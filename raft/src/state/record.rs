@@ -48,7 +48,8 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 12    | discarded states |
 /// | 13    | `HoldUpstream`, `ReserveCalls`, `source`, a policy's `tags` in `Txn`, early retirement of tombstones |
 /// | 14    | Redis hashes: `HashEdit`, `guards_next` |
-pub(crate) const FEATURE_LEVEL: u32 = 14;
+/// | 15    | early expiry rows |
+pub(crate) const FEATURE_LEVEL: u32 = 15;
 /// The first feature level at which a replica may discard its state to make room for a snapshot.
 pub(crate) const DISCARDS_SINCE_LEVEL: u32 = 12;
 /// The first feature level at which states are also hashed by log time, so that idle shards need few
@@ -58,6 +59,8 @@ pub(crate) const IDLE_TICKS_SINCE_LEVEL: u32 = 11;
 pub(crate) const TAG_INDEX_SINCE_LEVEL: u32 = 9;
 /// The first feature level at which a sweep removes tombstones that have not expired.
 pub(crate) const RETIRES_TOMBSTONES_SINCE_LEVEL: u32 = 13;
+/// The first feature level at which an expiry row may come due before its entry expires.
+pub(crate) const EARLY_EXPIRY_ROWS_SINCE_LEVEL: u32 = 15;
 
 pub(crate) const APPLIED: &[u8] = b"applied";
 pub(crate) const ROSTER: &[u8] = b"roster";
@@ -90,7 +93,7 @@ impl From<BadRecord> for std::io::Error {
 pub(crate) enum DueKind {
     /// The entry may be refreshed from this time on.
     Refresh = b'r',
-    /// The entry can be removed.
+    /// The entry can be removed, or its row is early and must be refiled.
     Expire = b'x',
     /// The tombstone can be removed.
     Tombstone = b't',
@@ -243,6 +246,27 @@ pub(crate) fn swept_at(old: Option<Millis>, new: &EntryRecord) -> Millis {
     let latest = after(ends, later);
     let at = old.filter(|old| (ends..=latest).contains(old));
     at.or(Some(latest)).filter(|&at| at != ends).unwrap_or(0)
+}
+
+/// Refiling copies the value in memory, which for a larger one costs more than moving the row.
+const REFILED_BYTES_MAX: u64 = 16 << 10;
+
+/// Returns whether an expiry row may stay at `at` although `new` expires later.
+pub(crate) fn keeps_early_row(at: Millis, new: &EntryRecord, now: Millis) -> bool {
+    let ends = Timeline::from(new).kept_until();
+    // The sweep's cursor may have passed a row that is due.
+    now < at
+        && at < ends
+        && ends != FOREVER
+        && new.size_bytes <= REFILED_BYTES_MAX
+        // A refresh comes about once per lifetime, so each one would cause a refiling.
+        && new.origin() != Origin::Fetched
+}
+
+/// Returns whether an entry's expiry row is both early and due.
+pub(crate) fn needs_refiling(record: &EntryRecord, now: Millis) -> bool {
+    let [_, (_, at)] = due_rows(record);
+    at <= now && at < Timeline::from(record).kept_until()
 }
 
 /// Returns an entry's due index rows, with `FOREVER` for an absent one. They depend only on the

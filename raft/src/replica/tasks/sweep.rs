@@ -1,4 +1,5 @@
-//! The leader's sweep: proposes the removal of expired entries, tombstones and leases.
+//! The leader's sweep: proposes the removal of expired entries, tombstones and leases. An entry
+//! whose expiry row is early is proposed too, and apply refiles the row instead.
 
 use std::{io, sync::Arc, time::Duration};
 

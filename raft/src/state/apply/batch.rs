@@ -32,7 +32,7 @@ use crate::{
         leases::{ChangedLeases, Leases},
         memory::{Entry, Lookup, Memory},
         read::joined,
-        record::{self, BadRecord, DueKind, FORMAT},
+        record::{self, BadRecord, DueKind, EARLY_EXPIRY_ROWS_SINCE_LEVEL, FORMAT},
         removals::Removals,
         txn::{
             TxnCost,
@@ -428,10 +428,7 @@ impl ApplyBatch<'_> {
     ) {
         let old_rows = old.map(|old| record::due_rows(&old.record));
         let record = EntryRecord {
-            swept_at_ms: match self.applied.feature_level {
-                0..4 => 0,
-                _ => record::swept_at(old_rows.map(|[_, (_, ends)]| ends), &record),
-            },
+            swept_at_ms: self.swept_at(old_rows.map(|[_, (_, at)]| at), &record),
             ..record
         };
         if let Some(old) = old {
@@ -457,6 +454,17 @@ impl ApplyBatch<'_> {
         let old = old.map(|old| &old.record);
         self.usage.replace(key, old, &record, value.is_some());
         self.entries.insert(key.clone(), Some(entry));
+    }
+
+    /// Returns the `swept_at_ms` of a record whose key has its expiry row at `old`.
+    fn swept_at(&self, old: Option<Millis>, new: &EntryRecord) -> Millis {
+        match self.applied.feature_level {
+            0..4 => 0,
+            4..EARLY_EXPIRY_ROWS_SINCE_LEVEL => record::swept_at(old, new),
+            _ => old
+                .filter(|&at| record::keeps_early_row(at, new, self.applied.log_time_ms))
+                .unwrap_or_else(|| record::swept_at(old, new)),
+        }
     }
 
     /// Removes an entry. A replica that has applied `absent_from` no longer serves it.

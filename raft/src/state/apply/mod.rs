@@ -47,7 +47,10 @@ use super::{
     barriers::{self, BarrierStamp},
     feed::{ChangeKind, KeyChange},
     hash,
-    record::{FEATURE_LEVEL, FORMAT, IDLE_TICKS_SINCE_LEVEL, RETIRES_TOMBSTONES_SINCE_LEVEL},
+    record::{
+        FEATURE_LEVEL, FORMAT, IDLE_TICKS_SINCE_LEVEL, RETIRES_TOMBSTONES_SINCE_LEVEL,
+        needs_refiling,
+    },
     txn::records::{at, may_set, may_touch},
     write::Writer,
 };
@@ -618,16 +621,23 @@ impl ApplyBatch<'_> {
 
     /// Removes expired entries and leases, and expired or retired tombstones. What is removed continues
     /// to fence slow fetches and leases that started before its last change.
+    ///
+    /// Also refiles early expiry rows, which takes no revision and is invisible to readers.
     fn sweep(&mut self, log_id: LogId, sweep: &Sweep) -> Result<Outcome, ApplyError> {
         let now = self.applied.log_time_ms;
         let mut removed = Vec::new();
         for swept in &sweep.keys {
             let key = key(log_id, &swept.key)?;
-            if let Some(old) = self.entry(&key)?
-                && old.record.changed == swept.changed
+            let Some(old) = self.entry(&key)? else {
+                continue;
+            };
+            if old.record.changed == swept.changed
                 && now >= Timeline::from(&old.record).kept_until()
             {
                 removed.push((key, old));
+            } else if needs_refiling(&old.record, now) {
+                // Even if the key has changed, because the leader's cursor moves past this row.
+                self.put_entry(&key, Some(&old), old.record.clone(), None);
             }
         }
         for swept in &sweep.tombstones {

@@ -10,6 +10,7 @@ mod leases;
 mod reads;
 mod removals;
 mod revalidation;
+mod rows;
 mod touch;
 mod txn;
 
