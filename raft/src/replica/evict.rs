@@ -85,7 +85,7 @@ impl Replica {
         self.quota.classes_changed.notify_one();
     }
 
-    /// Returns a page of the entries under `prefix`, starting at `from`. Reads no values.
+    /// Returns a page of the entries under `prefix`, starting at `from`. Reads no `Value` rows.
     pub async fn entry_page(&self, prefix: Bytes, from: Bytes) -> io::Result<EntryPage> {
         let generation = self.state.generation();
         blocking_io(move || {
@@ -97,7 +97,7 @@ impl Replica {
                     page.next = Some(key);
                     break;
                 }
-                let entry: EntryRecord = record::decode("entry", &bytes)?;
+                let entry = record::decode_entry(&bytes)?.record;
                 page.entries
                     .extend(Key::new(key).ok().map(|key| EntryInfo::new(key, &entry)));
             }

@@ -33,7 +33,7 @@ impl HashSum {
         let mut sum = Self::default();
         for row in store.scan(Family::Entry, b"", None) {
             let (key, bytes) = row?;
-            sum.toggle(entry(&key, &record::decode("entry", &bytes)?));
+            sum.toggle(entry(&key, &record::decode_entry(&bytes)?.record));
         }
         for row in store.scan(Family::Tombstone, b"", None) {
             let (key, bytes) = row?;

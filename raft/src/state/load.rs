@@ -173,8 +173,8 @@ fn read_part(
     const CHUNK_ROWS: usize = 128;
     const CHUNK_BYTES: usize = 1 << 20;
     let mut records = store.scan(Family::Entry, from, None);
-    let mut values = store.scan(Family::Value, from, None);
-    let mut value = values.next().transpose()?;
+    let mut values = store.scan(Family::Value, from, None).fuse();
+    let mut value: Option<(Bytes, Bytes)> = None;
     let (mut together, mut together_bytes, mut bytes) = (Vec::new(), 0, 0);
     let mut next = Bytes::new();
     for _ in 0..ROWS {
@@ -182,12 +182,14 @@ fn read_part(
             let _ = read.send(together);
             return Ok(None);
         };
-        while value.as_ref().is_some_and(|(of, _)| *of < key) {
-            value = values.next().transpose()?;
+        // Looking ahead for an inline entry could walk the deletions of all migrated values.
+        while !record::is_inline(&record) && value.as_ref().is_none_or(|(of, _)| *of < key) {
+            let Some(row) = values.next() else { break };
+            value = Some(row?);
         }
         let own = value.as_ref().filter(|(of, _)| *of == key);
         let own = own.map(|(_, value)| value.clone());
-        together_bytes += own.as_ref().map_or(0, Bytes::len);
+        together_bytes += record.len() + own.as_ref().map_or(0, Bytes::len);
         next = after(&key);
         together.push(RawEntry {
             key,
@@ -214,8 +216,8 @@ fn load_row(
     row: RawEntry,
 ) -> io::Result<Option<Bytes>> {
     let RawEntry { key, record, value } = row;
-    let record = record::decode("entry", &record)?;
-    let loaded = match joined(&key, &record, value)? {
+    let row = record::decode_entry(&record)?;
+    let loaded = match joined(&key, &row, value)? {
         Some(entry) => generation.memory.load_one_of(tickets, entry),
         None => LoadOutcome::Changed,
     };

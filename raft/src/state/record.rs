@@ -4,7 +4,8 @@
 //! | family      | key                              | record                                                   |
 //! |-------------|----------------------------------|----------------------------------------------------------|
 //! | `Entry`     | the key                          | `EntryRecord`                                            |
-//! | `Value`     | the key                          | the value's bytes                                        |
+//! | `Entry`     | the key                          | format 2: length (u16 BE), inline value, `EntryRecord`   |
+//! | `Value`     | the key                          | the value's bytes, unless it is inline                   |
 //! | `Due`       | kind, instant (u64 BE), the key  | nothing: the index of scheduled work                     |
 //! | `Due`       | `g`, the tag's length (u16 BE), the tag, the key | nothing: the tag index                   |
 //! | `Barrier`   | `a`, or `p` and the prefix, or `t` and the tag | `BarrierRecord`                            |
@@ -29,8 +30,12 @@ use prost::Message;
 
 use crate::storage::{Record, ShortBytes};
 
-/// The format byte of all records.
+/// The format byte of all records, except entries with an inline value.
 pub(crate) const FORMAT: u8 = 1;
+/// The format byte of an `Entry` row that also holds the value.
+const INLINE_FORMAT: u8 = 2;
+/// The largest inline value. This is part of the format: a larger one always has a `Value` row.
+const INLINE_BYTES_MAX: u64 = 1023;
 /// The newest feature level this version speaks.
 ///
 /// | level | adds |
@@ -48,7 +53,7 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 12    | discarded states |
 /// | 13    | `HoldUpstream`, `ReserveCalls`, `source`, a policy's `tags` in `Txn`, early retirement of tombstones |
 /// | 14    | Redis hashes: `HashEdit`, `guards_next` |
-/// | 15    | early expiry rows |
+/// | 15    | early expiry rows, inline values |
 pub(crate) const FEATURE_LEVEL: u32 = 15;
 /// The first feature level at which a replica may discard its state to make room for a snapshot.
 pub(crate) const DISCARDS_SINCE_LEVEL: u32 = 12;
@@ -61,6 +66,8 @@ pub(crate) const TAG_INDEX_SINCE_LEVEL: u32 = 9;
 pub(crate) const RETIRES_TOMBSTONES_SINCE_LEVEL: u32 = 13;
 /// The first feature level at which an expiry row may come due before its entry expires.
 pub(crate) const EARLY_EXPIRY_ROWS_SINCE_LEVEL: u32 = 15;
+/// The first feature level at which a small value is written to its `Entry` row.
+pub(crate) const INLINE_VALUES_SINCE_LEVEL: u32 = 15;
 
 pub(crate) const APPLIED: &[u8] = b"applied";
 pub(crate) const ROSTER: &[u8] = b"roster";
@@ -75,10 +82,19 @@ pub(crate) type ClientId = [u8; CLIENT_ID_BYTES];
 
 #[derive(Debug, thiserror::Error)]
 pub enum BadRecord {
-    #[error("a {what} record has format {format}, but this version reads up to {FORMAT}")]
+    #[error("a {what} record has format {format}, which this version cannot read")]
     UnknownFormat { what: &'static str, format: u8 },
     #[error("a {what} record is damaged: {reason}")]
     Damaged { what: &'static str, reason: String },
+}
+
+impl BadRecord {
+    pub(crate) fn mismatched_value() -> Self {
+        Self::Damaged {
+            what: "value",
+            reason: "its hash does not match its entry".into(),
+        }
+    }
 }
 
 impl From<BadRecord> for std::io::Error {
@@ -99,6 +115,13 @@ pub(crate) enum DueKind {
     Tombstone = b't',
     /// The barrier has outlasted any fetch. The row ends with the barrier's key.
     Barrier = b'b',
+}
+
+/// A decoded row of the `Entry` family.
+pub(crate) struct EntryRow {
+    pub record: EntryRecord,
+    /// `None` if the value has a row in the `Value` family.
+    pub inline_value: Option<Bytes>,
 }
 
 pub(crate) fn encode<M: Message>(record: &M) -> Bytes {
@@ -129,6 +152,48 @@ pub(crate) fn decode_optional<M: Message + Default>(
     bytes: Option<Bytes>,
 ) -> std::io::Result<Option<M>> {
     Ok(bytes.map(|bytes| decode(what, &bytes)).transpose()?)
+}
+
+/// Returns whether an entry's value is small enough for its `Entry` row.
+pub(crate) fn fits_inline(record: &EntryRecord) -> bool {
+    record.size_bytes <= INLINE_BYTES_MAX
+}
+
+/// Encodes the only row of an entry that [`fits_inline`].
+pub(crate) fn encode_inline(record: &EntryRecord, value: &[u8]) -> Bytes {
+    let mut out = Vec::<u8>::with_capacity(3 + value.len() + record.encoded_len());
+    out.put_u8(INLINE_FORMAT);
+    out.put_u16(value.len() as u16);
+    out.put_slice(value);
+    record.encode_raw(&mut out);
+    out.into()
+}
+
+/// Returns whether an encoded `Entry` row holds its value.
+pub(crate) fn is_inline(row: &[u8]) -> bool {
+    row.first() == Some(&INLINE_FORMAT)
+}
+
+/// Decodes an `Entry` row of either format.
+pub(crate) fn decode_entry(row: &Bytes) -> Result<EntryRow, BadRecord> {
+    if !is_inline(row) {
+        return Ok(EntryRow {
+            record: decode("entry", row)?,
+            inline_value: None,
+        });
+    }
+    let damaged = |reason: String| BadRecord::Damaged {
+        what: "entry",
+        reason,
+    };
+    let (value, record) = row[1..]
+        .split_first_chunk::<2>()
+        .and_then(|(len, rest)| rest.split_at_checked(usize::from(u16::from_be_bytes(*len))))
+        .ok_or_else(|| damaged("its value is truncated".into()))?;
+    Ok(EntryRow {
+        record: EntryRecord::decode(record).map_err(|error| damaged(error.to_string()))?,
+        inline_value: Some(row.slice_ref(value)),
+    })
 }
 
 pub(crate) fn encode_value(value: &[u8]) -> Bytes {
@@ -337,6 +402,19 @@ mod tests {
         assert!(swept_at(at, &fetched(DAY, 60_000)) < DAY + 62_000);
         assert_eq!(swept_at(at, &fetched(DAY, 0)), 0);
         assert_eq!(swept_at(None, &fetched(DAY, FOREVER)), 0);
+    }
+
+    #[test]
+    fn truncated_or_newer_entry_row_is_an_error() {
+        let row = encode_inline(&EntryRecord::default(), b"value");
+        assert_eq!(decode_entry(&row).unwrap().inline_value.unwrap(), "value");
+        for len in 0..row.len() {
+            assert!(decode_entry(&row.slice(..len)).is_err(), "{len} bytes");
+        }
+        assert!(matches!(
+            decode_entry(&Bytes::from_static(&[3])),
+            Err(BadRecord::UnknownFormat { format: 3, .. })
+        ));
     }
 
     #[test]

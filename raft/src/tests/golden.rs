@@ -84,6 +84,11 @@ fn the_state() {
                 stored("state/entry.8", &entry_with_directives());
                 let entry = entry_record();
                 stored("state/entry.4", &entry);
+                let inline = record::encode_inline(&entry, b"a value");
+                let kept = golden("state/entry-inline.15", &inline);
+                let read = record::decode_entry(&kept.into()).unwrap();
+                assert_eq!(read.record, entry);
+                assert_eq!(read.inline_value.unwrap(), "a value");
                 let of_level_2 = peer::EntryRecord {
                     swept_at_ms: 0,
                     ..entry

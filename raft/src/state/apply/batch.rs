@@ -31,8 +31,11 @@ use crate::{
         hash::{self, HashSum},
         leases::{ChangedLeases, Leases},
         memory::{Entry, Lookup, Memory},
-        read::joined,
-        record::{self, BadRecord, DueKind, EARLY_EXPIRY_ROWS_SINCE_LEVEL, FORMAT},
+        read::{joined, read_row, with_value_row},
+        record::{
+            self, BadRecord, DueKind, EARLY_EXPIRY_ROWS_SINCE_LEVEL, FORMAT,
+            INLINE_VALUES_SINCE_LEVEL,
+        },
         removals::Removals,
         txn::{
             TxnCost,
@@ -60,6 +63,8 @@ pub(crate) struct ApplyBatch<'a> {
     pub(crate) applied: AppliedRecord,
     pub(crate) effects: BatchEffects,
     entries: HashMap<Key, Option<Entry>>,
+    /// The keys and versions of the inline values that were read from the store.
+    cold_values: Vec<(Key, Revision)>,
     tombstones: HashMap<Key, Option<TombstoneRecord>>,
     /// Barrier changes, from at most one log entry: the batch ends after such an entry.
     own_barriers: ChangedBarriers,
@@ -89,7 +94,14 @@ pub(crate) struct ApplyBatch<'a> {
 /// The entry that a command finds under a key, with its record decoded.
 pub(crate) struct ExistingEntry {
     pub record: EntryRecord,
+    /// Lacks the value only if that has a row of its own.
     entry: Entry,
+}
+
+impl ExistingEntry {
+    fn has_value_row(&self) -> bool {
+        self.entry.has_value_row(&self.record)
+    }
 }
 
 impl From<Entry> for ExistingEntry {
@@ -150,6 +162,7 @@ impl<'a> ApplyBatch<'a> {
             effects: BatchEffects::new(HashSum(applied.hash_sum)),
             applied,
             entries: HashMap::default(),
+            cold_values: Vec::new(),
             tombstones: HashMap::default(),
             own_barriers: ChangedBarriers::default(),
             barrier_count: barriers.count(),
@@ -168,8 +181,8 @@ impl<'a> ApplyBatch<'a> {
         }
     }
 
-    /// Reserves capacity. A typical command writes an entry, its value and an outcome, and deletes
-    /// an older outcome.
+    /// Reserves capacity. A typical command writes two rows for its entry and an outcome, and
+    /// deletes an older outcome.
     pub(crate) fn reserve(&mut self, commands: usize) {
         const AT_THE_END: usize = 16;
         self.entries.reserve(commands);
@@ -212,7 +225,20 @@ impl<'a> ApplyBatch<'a> {
         self.effects.sum.at(&self.applied, &self.roster())
     }
 
+    /// Keeps a cold entry out of the memory tier if only its record changed. Settling a barrier
+    /// would otherwise evict entries that are being read.
+    fn drop_cold_values(&mut self) {
+        for (key, version) in &self.cold_values {
+            if let Some(Some(entry)) = self.entries.get_mut(key)
+                && entry.version() == *version
+            {
+                *entry = Entry::without_value(key, &entry.record());
+            }
+        }
+    }
+
     pub(crate) fn finish(mut self) -> FinishedBatch {
+        self.drop_cold_values();
         self.clients.finish(&mut self.effects);
         if let Some(roster) = &self.roster {
             self.effects
@@ -254,7 +280,7 @@ impl ApplyBatch<'_> {
             return Ok(Some(stored));
         }
         if let Some(deleted) = cover.deleted() {
-            self.remove_entry(key, &stored.record, deleted.revision);
+            self.remove_entry(key, &stored, deleted.revision);
             // A prefix or "all" barrier fences the key for as long as a tombstone would. A tag
             // barrier does not, because the tags are removed with the entry.
             if self.newest_barrier(key, &[]) < deleted.revision {
@@ -273,7 +299,7 @@ impl ApplyBatch<'_> {
             .map(ExistingEntry::from))
     }
 
-    fn stored_entry(&self, key: &Key) -> Result<Option<Entry>, ApplyError> {
+    fn stored_entry(&mut self, key: &Key) -> Result<Option<Entry>, ApplyError> {
         if let Some(own) = self.entries.get(key) {
             return Ok(own.clone());
         }
@@ -283,10 +309,21 @@ impl ApplyBatch<'_> {
         match self.memory.peek(key) {
             Lookup::Found(entry) => Ok(Some(entry)),
             Lookup::Absent => Ok(None),
-            // Most commands need only the record, so the value stays on disk.
-            Lookup::Unknown(_) => Ok(crate::state::read::read_record(self.store, key)?
-                .map(|record| Entry::without_value(key, &record))),
+            Lookup::Unknown(_) => self.cold_entry(key),
         }
+    }
+
+    fn cold_entry(&mut self, key: &Key) -> Result<Option<Entry>, ApplyError> {
+        let Some(row) = read_row(self.store, key)? else {
+            return Ok(None);
+        };
+        if row.inline_value.is_none() {
+            // Most commands need only the record, so the value stays on disk.
+            return Ok(Some(Entry::split(key, &row.record, None)));
+        }
+        self.cold_values.push((key.clone(), row.record.version));
+        let entry = joined(key, &row, None)?;
+        Ok(Some(entry.ok_or_else(BadRecord::mismatched_value)?))
     }
 
     /// Returns the value of an entry that `entry` returned; empty if there is no entry.
@@ -302,12 +339,9 @@ impl ApplyBatch<'_> {
             return Ok(value);
         }
         // An entry whose value this batch wrote has that value, so the store's is current.
-        let entry = joined(key, &stored.record, self.store.get(Family::Value, key)?)?;
+        let entry = with_value_row(key, &stored.record, self.store.get(Family::Value, key)?)?;
         let value = entry.and_then(|entry| entry.value());
-        Ok(value.ok_or_else(|| BadRecord::Damaged {
-            what: "value",
-            reason: "its hash does not match its entry".into(),
-        })?)
+        Ok(value.ok_or_else(BadRecord::mismatched_value)?)
     }
 
     pub(crate) fn tombstone(&self, key: &Key) -> Result<Option<TombstoneRecord>, ApplyError> {
@@ -437,23 +471,49 @@ impl ApplyBatch<'_> {
         self.effects.sum.toggle(hash::entry(key, &record));
         self.move_due_rows(key, old_rows, Some(record::due_rows(&record)));
         let entry = match (value, old) {
-            (Some(value), _) => {
-                let entry = Entry::hashed(key, &record, value);
-                self.effects.put_whole(key, &entry);
-                entry
-            }
-            (None, Some(old)) => {
-                self.effects
-                    .put(Family::Entry, key, record::encode(&record));
-                old.entry.with_record(&record)
-            }
+            (Some(value), _) => self.write_value(key, old, &record, value),
+            (None, Some(old)) => self.write_record(key, old, &record),
             (None, None) => return,
         };
         let old_tags = old.map_or(&[][..], |old| &old.record.tags);
         self.move_tag_rows(key, old_tags, &record.tags);
+        let writes_value = value.is_some() || !entry.has_value_row(&record);
         let old = old.map(|old| &old.record);
-        self.usage.replace(key, old, &record, value.is_some());
+        self.usage.replace(key, old, &record, writes_value);
         self.entries.insert(key.clone(), Some(entry));
+    }
+
+    /// Writes the rows of a new value.
+    fn write_value(
+        &mut self,
+        key: &Key,
+        old: Option<&ExistingEntry>,
+        record: &EntryRecord,
+        value: &[u8],
+    ) -> Entry {
+        if self.applied.feature_level < INLINE_VALUES_SINCE_LEVEL || !record::fits_inline(record) {
+            let entry = Entry::split(key, record, Some(value));
+            self.effects.put_split(key, &entry);
+            return entry;
+        }
+        let entry = Entry::hashed(key, record, value);
+        self.effects.put_inline(key, &entry);
+        if old.is_some_and(ExistingEntry::has_value_row) {
+            self.effects.delete(Family::Value, key);
+        }
+        entry
+    }
+
+    /// Writes a new record for the same value. The entry keeps its layout, so that the rows do not
+    /// depend on what this replica has in memory.
+    fn write_record(&mut self, key: &Key, old: &ExistingEntry, record: &EntryRecord) -> Entry {
+        let entry = old.entry.with_record(record);
+        if old.has_value_row() {
+            self.effects.put(Family::Entry, key, record::encode(record));
+        } else {
+            self.effects.put_inline(key, &entry);
+        }
+        entry
     }
 
     /// Returns the `swept_at_ms` of a record whose key has its expiry row at `old`.
@@ -468,13 +528,16 @@ impl ApplyBatch<'_> {
     }
 
     /// Removes an entry. A replica that has applied `absent_from` no longer serves it.
-    pub(crate) fn remove_entry(&mut self, key: &Key, old: &EntryRecord, absent_from: Revision) {
+    pub(crate) fn remove_entry(&mut self, key: &Key, old: &ExistingEntry, absent_from: Revision) {
+        let (has_value_row, old) = (old.has_value_row(), &old.record);
         self.removals.record(key, absent_from);
         self.move_due_rows(key, Some(record::due_rows(old)), None);
         self.move_tag_rows(key, &old.tags, &[]);
         self.effects.sum.toggle(hash::entry(key, old));
         self.effects.delete(Family::Entry, key);
-        self.effects.delete(Family::Value, key);
+        if has_value_row {
+            self.effects.delete(Family::Value, key);
+        }
         self.usage.remove(key, old);
         self.entries.insert(key.clone(), None);
     }

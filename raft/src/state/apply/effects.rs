@@ -27,8 +27,21 @@ impl BatchEffects {
         self.batch.put_new(family, key, record);
     }
 
-    /// Writes an entry's record and value. Both share its allocation until they reach the engine.
-    pub(crate) fn put_whole(&mut self, key: &[u8], entry: &Entry) {
+    /// Writes an entry as one row, which shares its allocation until it reaches the engine.
+    pub(crate) fn put_inline(&mut self, key: &[u8], entry: &Entry) {
+        let row = Record::Deferred {
+            source: entry.0.clone(),
+            encode: |packed| {
+                let entry = Entry(packed);
+                record::encode_inline(&entry.record(), entry.value_slice())
+            },
+            size_bytes: entry.len(),
+        };
+        self.put(Family::Entry, key, row);
+    }
+
+    /// Writes an entry as two rows. Both share its allocation until they reach the engine.
+    pub(crate) fn put_split(&mut self, key: &[u8], entry: &Entry) {
         let record = Record::Deferred {
             source: entry.0.clone(),
             encode: |packed| record::encode(&Entry(packed).record()),

@@ -23,7 +23,7 @@ impl ApplyBatch<'_> {
             if let Some(old) = self.entry(&key)?
                 && old.record.changed == chosen.changed
             {
-                self.remove_entry(&key, &old.record, self.applied.revision + 1);
+                self.remove_entry(&key, &old, self.applied.revision + 1);
                 removed.push((key, old));
             }
         }

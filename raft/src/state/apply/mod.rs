@@ -424,7 +424,7 @@ impl ApplyBatch<'_> {
             self.put_entry(key, old, record, value);
         } else {
             if let Some(old) = old {
-                self.remove_entry(key, &old.record, self.applied.revision);
+                self.remove_entry(key, old, self.applied.revision);
             }
             let kept_ms = TOMBSTONE_KEPT.as_millis() as Millis;
             let until = after(self.applied.log_time_ms, kept_ms);
@@ -676,7 +676,7 @@ impl ApplyBatch<'_> {
         let mut events = Vec::with_capacity(removed.len());
         for (key, old) in removed {
             // A replica that has the last change finds the entry expired, even before this sweep.
-            self.remove_entry(&key, &old.record, old.record.changed);
+            self.remove_entry(&key, &old, old.record.changed);
             events.push(self.key_change(ChangeCause::Sweep, &key, Some(&old)));
             self.keep_fence(&key, old.record.changed, old.record.changed_at_ms)?;
         }

@@ -246,7 +246,7 @@ impl RowRange {
         for row in store.scan(self.family, &self.from, end.as_deref()) {
             let (row, bytes) = row?;
             let (key, entry) = if self.family == Family::Entry {
-                (row.clone(), Some(record::decode("entry", &bytes)?))
+                (row.clone(), Some(record::decode_entry(&bytes)?.record))
             } else {
                 let key = row.slice(self.prefix.len()..);
                 let entry = read_record(store, &key)?;

@@ -17,6 +17,8 @@ use holdfast_proto::{
 use prost::Message;
 use triomphe::ThinArc;
 
+use crate::state::record::fits_inline;
+
 /// Overhead per entry outside its allocation: its slots in the table, which is two thirds full, in
 /// an eviction queue and in the ghost queue.
 const OVERHEAD_BYTES: u64 = 25;
@@ -48,6 +50,8 @@ const TAGS: u64 = 1 << 10;
 const DIRECTIVES: u64 = 1 << 21;
 const TEXTS: [u64; 5] = [FAILURE, VALIDATORS, CONTENT_TYPE, TAGS, DIRECTIVES];
 const NEGATIVE: u64 = 1 << 20;
+/// The value would fit inline, but has a `Value` row because it was written below feature level 15.
+const SPLIT: u64 = 1 << 22;
 
 /// Common content types are stored in the marks as a 1-based index.
 const USUAL_TYPE_SHIFT: u32 = 7;
@@ -91,27 +95,38 @@ pub(crate) struct EntryHead {
 
 impl Entry {
     pub(crate) fn new(key: &[u8], record: &EntryRecord, value: &[u8]) -> Self {
-        Self::pack(key, record, Some(value), has_hash_of(record, value))
+        Self::pack(key, record, Some(value), has_hash_of(record, value), false)
     }
 
     /// Like `new`, for a record whose content hash is known to match the value.
     pub(crate) fn hashed(key: &[u8], record: &EntryRecord, value: &[u8]) -> Self {
-        Self::pack(key, record, Some(value), true)
+        Self::pack(key, record, Some(value), true, false)
+    }
+
+    /// Packs an entry that has a `Value` row in the store. A `value` must match the content hash.
+    pub(crate) fn split(key: &[u8], record: &EntryRecord, value: Option<&[u8]>) -> Self {
+        Self::pack(key, record, value, value.is_some(), fits_inline(record))
     }
 
     /// Packs only a record. The memory tier never holds such an entry.
     pub(crate) fn without_value(key: &[u8], record: &EntryRecord) -> Self {
-        Self::pack(key, record, None, has_hash_of(record, b""))
+        Self::pack(key, record, None, has_hash_of(record, b""), false)
     }
 
     /// Returns the same value with a new record, as after a revalidation, invalidation or failure.
     pub(crate) fn with_record(&self, record: &EntryRecord) -> Self {
         let (key, value, _) = self.parts();
         let has_its_hash = has_hash_of(record, value.unwrap_or_default());
-        Self::pack(key, record, value, has_its_hash)
+        Self::pack(key, record, value, has_its_hash, self.is_marked(SPLIT))
     }
 
-    fn pack(key: &[u8], record: &EntryRecord, value: Option<&[u8]>, has_its_hash: bool) -> Self {
+    fn pack(
+        key: &[u8],
+        record: &EntryRecord,
+        value: Option<&[u8]>,
+        has_its_hash: bool,
+        is_split: bool,
+    ) -> Self {
         const NUMBERS_BYTES: usize = 64;
         let bytes = value.unwrap_or_default();
         let mut packed = Vec::with_capacity(key.len() + bytes.len() + NUMBERS_BYTES);
@@ -120,7 +135,7 @@ impl Entry {
         packed.put_slice(key);
         packed.put_slice(bytes);
         let is_hashed_again = has_its_hash && bytes.len() <= REHASH_BYTES_MAX;
-        pack_record(record, bytes, is_hashed_again, &mut packed);
+        pack_record(record, bytes, is_hashed_again, is_split, &mut packed);
         Self(PackedEntry::from_header_and_slice((), &packed))
     }
 }
@@ -130,7 +145,13 @@ fn has_hash_of(record: &EntryRecord, value: &[u8]) -> bool {
     value.len() <= REHASH_BYTES_MAX && record.content_hash == content_hash(value)
 }
 
-fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed: &mut Vec<u8>) {
+fn pack_record(
+    record: &EntryRecord,
+    value: &[u8],
+    is_hashed_again: bool,
+    is_split: bool,
+    packed: &mut Vec<u8>,
+) {
     let Timeline {
         fetched_at,
         refresh_at,
@@ -199,6 +220,7 @@ fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed
         )
         | marked(TAGS, !record.tags.is_empty())
         | marked(DIRECTIVES, record.directives.is_some())
+        | marked(SPLIT, is_split)
         | marked(NEGATIVE, record.is_negative);
 
     pack_number(marks, packed);
@@ -277,6 +299,16 @@ impl Entry {
 
     pub(crate) fn has_value(&self) -> bool {
         self.parts().1.is_some()
+    }
+
+    /// Returns whether the store has a `Value` row for this entry, given its own record.
+    pub(crate) fn has_value_row(&self, record: &EntryRecord) -> bool {
+        !fits_inline(record) || self.is_marked(SPLIT)
+    }
+
+    fn is_marked(&self, mark: u64) -> bool {
+        let (_, _, mut rest) = self.parts();
+        number(&mut rest) & mark != 0
     }
 
     pub(crate) fn value_len(&self) -> usize {

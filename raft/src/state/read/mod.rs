@@ -19,7 +19,7 @@ use super::{
     barriers::{self, BarrierCount, BarrierCover},
     leases::KeyLease,
     memory::{Entry, EntryHead, Lookup, Tags},
-    record::{self, BadRecord, DueKind},
+    record::{self, BadRecord, DueKind, EntryRow},
 };
 use crate::storage::{Family, StateStore};
 
@@ -73,13 +73,13 @@ impl State {
                 Lookup::Absent => None,
                 Lookup::Unknown(ticket) => {
                     let store = generation.store.as_ref();
-                    let Some(record) = read_record(store, key)? else {
+                    let Some(row) = read_row(store, key)? else {
                         return Ok(Some(None));
                     };
-                    if record.size_bytes > bytes_max as u64 {
+                    if row.record.size_bytes > bytes_max as u64 {
                         return Ok(None);
                     }
-                    let entry = match joined(key, &record, store.get(Family::Value, key)?)? {
+                    let entry = match read_joined(store, key, &row)? {
                         Some(entry) => Some(entry),
                         None => read_entry(store, key)?,
                     };
@@ -93,7 +93,7 @@ impl State {
         })
     }
 
-    /// Reads an entry's record, without reading the value from disk or affecting the memory tier.
+    /// Reads an entry's record, without reading a `Value` row or affecting the memory tier.
     pub(crate) fn record(&self, key: &Key) -> io::Result<Option<View>> {
         let generation = self.generation.load_full();
         let look_up = || -> io::Result<Option<Entry>> {
@@ -278,38 +278,65 @@ impl Generation {
     }
 }
 
-/// Combines a record and a value into an entry; `None` if the value is missing or does not match.
+/// Combines an `Entry` row with its inline value, or else with `value_row`; `None` if the value is
+/// missing or does not match.
 pub(super) fn joined(
     key: &[u8],
-    record: &EntryRecord,
-    value: Option<Bytes>,
+    row: &EntryRow,
+    value_row: Option<Bytes>,
 ) -> io::Result<Option<Entry>> {
-    let Some(value) = value else { return Ok(None) };
-    let value = record::decode_value(&value)?;
-    Ok((content_hash(&value) == record.content_hash).then(|| Entry::new(key, record, &value)))
+    let record = &row.record;
+    let Some(value) = &row.inline_value else {
+        return with_value_row(key, record, value_row);
+    };
+    Ok((content_hash(value) == record.content_hash).then(|| Entry::hashed(key, record, value)))
+}
+
+/// Combines a record and a `Value` row; `None` if the row is missing or does not match.
+pub(super) fn with_value_row(
+    key: &[u8],
+    record: &EntryRecord,
+    value_row: Option<Bytes>,
+) -> io::Result<Option<Entry>> {
+    let Some(value_row) = value_row else {
+        return Ok(None);
+    };
+    let value = record::decode_value(&value_row)?;
+    let is_intact = content_hash(&value) == record.content_hash;
+    Ok(is_intact.then(|| Entry::split(key, record, Some(&value[..]))))
+}
+
+/// Like `joined`, but reads the `Value` row if the entry has one.
+fn read_joined(store: &dyn StateStore, key: &[u8], row: &EntryRow) -> io::Result<Option<Entry>> {
+    let value_row = match row.inline_value {
+        Some(_) => None,
+        None => store.get(Family::Value, key)?,
+    };
+    joined(key, row, value_row)
+}
+
+pub(super) fn read_row(store: &dyn StateStore, key: &[u8]) -> io::Result<Option<EntryRow>> {
+    let row = store.get(Family::Entry, key)?;
+    Ok(row.as_ref().map(record::decode_entry).transpose()?)
 }
 
 pub(crate) fn read_record(store: &dyn StateStore, key: &[u8]) -> io::Result<Option<EntryRecord>> {
-    record::decode_optional("entry", store.get(Family::Entry, key)?)
+    Ok(read_row(store, key)?.map(|row| row.record))
 }
 
-/// Reads a key's record and value. The two reads are not atomic, so a hash mismatch means either a
-/// concurrent write, which is retried, or corruption.
+/// Reads a key's record and value. Reads of two rows are not atomic, so a hash mismatch means either
+/// a concurrent write, which is retried, or corruption.
 pub(crate) fn read_entry(store: &dyn StateStore, key: &[u8]) -> io::Result<Option<Entry>> {
     const TRIES: usize = 16;
     for _ in 0..TRIES {
-        let Some(record) = read_record(store, key)? else {
+        let Some(row) = read_row(store, key)? else {
             return Ok(None);
         };
-        if let Some(entry) = joined(key, &record, store.get(Family::Value, key)?)? {
+        if let Some(entry) = read_joined(store, key, &row)? {
             return Ok(Some(entry));
         }
     }
-    Err(BadRecord::Damaged {
-        what: "value",
-        reason: "its hash does not match its entry".into(),
-    }
-    .into())
+    Err(BadRecord::mismatched_value().into())
 }
 
 /// Returns the smallest key greater than `key`.

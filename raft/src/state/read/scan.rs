@@ -8,12 +8,16 @@ use bytes::Bytes;
 use holdfast_proto::{
     Key,
     database::{self, MARKER},
-    peer::EntryRecord,
 };
 
 use super::{InMemory, after, joined, read_entry, view::View};
 use crate::{
-    state::{Generation, State, barriers::BarrierCover, memory::Entry, record},
+    state::{
+        Generation, State,
+        barriers::BarrierCover,
+        memory::Entry,
+        record::{self, EntryRow},
+    },
     storage::Family,
 };
 
@@ -39,13 +43,13 @@ pub struct Scanned {
 /// A scanned record and the barriers' effect on it.
 struct ScanRow {
     key: Key,
-    record: EntryRecord,
+    stored: EntryRow,
     cover: BarrierCover,
 }
 
 impl ScanRow {
     fn without_value(self) -> Option<(Key, View)> {
-        let entry = Entry::without_value(&self.key, &self.record);
+        let entry = Entry::without_value(&self.key, &self.stored.record);
         let head = entry.head();
         View::settled(entry, head, &self.cover).map(|view| (self.key, view))
     }
@@ -106,9 +110,9 @@ impl Generation {
             }
             let retirements = self.barriers.retirements();
             for row in self.store.scan(Family::Entry, &from, end) {
-                let (key, record) = row?;
-                let record: EntryRecord = record::decode("entry", &record)?;
-                let cover = self.cover_of_record(&key, &record);
+                let (key, bytes) = row?;
+                let stored = record::decode_entry(&bytes)?;
+                let cover = self.cover_of_record(&key, &stored.record);
                 // A barrier was retired, so this row may predate its settlement. Keep the rows
                 // already evaluated, or frequent retirements could starve the scan.
                 if self.barriers.retirements() != retirements {
@@ -119,7 +123,7 @@ impl Generation {
                 if cover.deleted().is_none()
                     && let Ok(key) = Key::new(key)
                 {
-                    rows.push(ScanRow { key, record, cover });
+                    rows.push(ScanRow { key, stored, cover });
                 }
                 if rows.len() == limit || looked_at == SCAN_ROWS {
                     return Ok((rows, Some(from)));
@@ -132,7 +136,7 @@ impl Generation {
         }
     }
 
-    /// Adds values to scanned rows: from memory where possible, and otherwise in one batched read.
+    /// Adds values to scanned rows: from memory or the row itself, and otherwise in one batched read.
     fn values(&self, rows: Vec<ScanRow>) -> io::Result<Vec<(Key, View)>> {
         let in_memory: Vec<InMemory> = rows
             .iter()
@@ -142,6 +146,7 @@ impl Generation {
             .iter()
             .zip(&in_memory)
             .filter(|(_, found)| matches!(found, InMemory::Unknown))
+            .filter(|(row, _)| row.stored.inline_value.is_none())
             .map(|(row, _)| &*row.key)
             .collect();
         let mut stored = self.store.get_many(Family::Value, &stored)?.into_iter();
@@ -151,6 +156,9 @@ impl Generation {
             let view = match found {
                 InMemory::Found(view) => Some(view),
                 InMemory::Absent => None,
+                InMemory::Unknown if row.stored.inline_value.is_some() => {
+                    self.with_value(row, None)?
+                }
                 InMemory::Unknown => self.with_value(row, stored.next().flatten())?,
             };
             entries.extend(view.map(|view| (key, view)));
@@ -159,7 +167,7 @@ impl Generation {
     }
 
     fn with_value(&self, row: ScanRow, value: Option<Bytes>) -> io::Result<Option<View>> {
-        if let Some(entry) = joined(&row.key, &row.record, value)? {
+        if let Some(entry) = joined(&row.key, &row.stored, value)? {
             let head = entry.head();
             return Ok(View::settled(entry, head, &row.cover));
         }

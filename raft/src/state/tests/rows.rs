@@ -1,15 +1,24 @@
 //! Tests which rows an entry has in the store, before and after feature level 15.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Key,
+    Key, Scope,
     peer::{self, command::Op},
     timeline::FOREVER,
 };
 
 use super::{applied, empty};
-use crate::state::{State, hash::HashSum, record};
+use crate::{
+    state::{
+        Generation, State,
+        hash::HashSum,
+        memory::Lookup,
+        read::{read_entry, scan::ScanContent},
+        record,
+    },
+    storage::Family,
+};
 
 fn raise(level: u32) -> Op {
     Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level })
@@ -128,5 +137,171 @@ async fn early_row_is_moved_or_removed_when_it_cannot_stay() {
         let state = with_early_row();
         apply(&state, now, op);
         assert_eq!(expiry_rows(&state), rows, "{case}");
+    }
+}
+
+/// Where apply finds an entry.
+#[derive(Clone, Copy)]
+enum Residence {
+    Written,
+    Cold,
+    Read,
+    Loaded,
+}
+
+impl Residence {
+    const ALL: [Self; 4] = [Self::Written, Self::Cold, Self::Read, Self::Loaded];
+
+    async fn arrange(self, state: &Arc<State>) {
+        match self {
+            Self::Written => {}
+            Self::Cold => clear_memory(state),
+            Self::Read => {
+                clear_memory(state);
+                assert!(state.get(&key()).unwrap().is_some());
+            }
+            Self::Loaded => {
+                clear_memory(state);
+                state.load_memory();
+                let loaded = async {
+                    while !is_resident(state) {
+                        tokio::time::sleep(Duration::from_millis(1)).await;
+                    }
+                };
+                tokio::time::timeout(Duration::from_secs(30), loaded)
+                    .await
+                    .unwrap();
+            }
+        }
+    }
+}
+
+fn clear_memory(state: &State) {
+    state.flush().unwrap();
+    let store = state.generation().store.clone();
+    let generation = Generation::new(store, state.visible(), 1 << 20).unwrap();
+    state.generation.store(Arc::new(generation));
+}
+
+fn is_resident(state: &State) -> bool {
+    matches!(state.generation().memory.peek(b"k"), Lookup::Found(_))
+}
+
+fn has_row(state: &State, family: Family) -> bool {
+    state
+        .generation()
+        .store
+        .get(family, b"k")
+        .unwrap()
+        .is_some()
+}
+
+/// Checks the stored value, and that its layout is the one for a value written at `level`.
+#[track_caller]
+fn assert_stored(state: &State, level: u32, bytes: usize) {
+    let store = state.generation().store.clone();
+    let is_inline = level >= 15 && bytes < 1_024;
+    let row = store.get(Family::Entry, b"k").unwrap().unwrap();
+    assert_eq!(record::is_inline(&row), is_inline);
+    assert_eq!(has_row(state, Family::Value), !is_inline);
+    let entry = read_entry(store.as_ref(), b"k").unwrap().unwrap();
+    assert_eq!(entry.value().unwrap(), vec![7_u8; bytes]);
+}
+
+/// Feature levels and value sizes that cover each layout and its bounds.
+const LAYOUTS: [(u32, usize); 6] = [
+    (14, 0),
+    (14, 1_023),
+    (14, 1_024),
+    (15, 0),
+    (15, 1_023),
+    (15, 1_024),
+];
+
+/// Returns a state at level 15 with an entry that was written at `level`.
+fn written_at(level: u32, bytes: usize) -> Arc<State> {
+    let state = at_level(level);
+    apply(&state, 1_000, set(bytes, 1_000));
+    apply(&state, 1_000, raise(15));
+    assert_stored(&state, level, bytes);
+    state
+}
+
+#[tokio::test]
+async fn overwrite_migrates_between_layouts() {
+    for (level, bytes) in LAYOUTS {
+        for residence in Residence::ALL {
+            for new_bytes in [bytes, 10, 2_000] {
+                let state = written_at(level, bytes);
+                residence.arrange(&state).await;
+                apply(&state, 1_100, set(new_bytes, 1_000));
+                assert_stored(&state, 15, new_bytes);
+                assert!(is_resident(&state));
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn record_changes_keep_value_layout_and_residence() {
+    let touch = peer::Touch {
+        key: "k".into(),
+        lifetime: Some(lifetime(5_000)),
+        ..Default::default()
+    };
+    let barrier = peer::AddBarrier {
+        scope: Some(Scope::All.into()),
+        deletes: false,
+    };
+    let settle = peer::Settle {
+        keys: vec!["k".into()],
+        ..Default::default()
+    };
+    let changes = [
+        (1_100, Op::Touch(touch)),
+        (2_000, sweep(2)),
+        (2_100, Op::AddBarrier(barrier)),
+        (2_100, Op::Settle(settle)),
+        (2_200, Op::Invalidate(peer::Invalidate { key: "k".into() })),
+    ];
+    for (level, bytes) in LAYOUTS {
+        for residence in Residence::ALL {
+            let state = written_at(level, bytes);
+            residence.arrange(&state).await;
+            for (now, op) in &changes {
+                apply(&state, *now, op.clone());
+                assert_stored(&state, level, bytes);
+                assert_eq!(is_resident(&state), !matches!(residence, Residence::Cold));
+            }
+            assert_eq!(state.changed(&key()).unwrap(), 4);
+
+            apply(&state, 2_300, Op::Delete(peer::Delete { key: "k".into() }));
+            assert!(!has_row(&state, Family::Entry));
+            assert!(!has_row(&state, Family::Value));
+        }
+    }
+}
+
+#[tokio::test]
+async fn cold_scan_reads_mixed_layouts() {
+    let state = empty();
+    let mut expected = Vec::new();
+    for (name, (level, bytes)) in ["b", "d", "f", "a", "c", "e"].into_iter().zip(LAYOUTS) {
+        let value = name.repeat(bytes).into_bytes();
+        let set = peer::Set {
+            key: name.into(),
+            value: value.clone().into(),
+            ..Default::default()
+        };
+        apply(&state, 1_000, raise(level));
+        apply(&state, 1_000, Op::Set(set));
+        expected.push((name, value));
+    }
+    expected.sort();
+    clear_memory(&state);
+    let page = state.scan(b"", b"", 10, ScanContent::Values).unwrap();
+    assert_eq!(page.entries.len(), expected.len());
+    for ((_, view), (name, value)) in page.entries.iter().zip(expected) {
+        assert_eq!(view.value().unwrap(), value, "{name}");
     }
 }

@@ -33,7 +33,7 @@ use crate::storage::Family;
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 /// The bytes charged to a tag besides its two copies and the key in its index row.
 const TAG_OVERHEAD_BYTES: usize = 16;
-/// A negative entry is all overhead: its four rows each repeat the key.
+/// A negative entry is all overhead: up to four rows each repeat the key.
 const NEGATIVE_ROWS: u64 = 4;
 /// The rows between two checks that the scanned store is still in use.
 const CHECK_EVERY: usize = 256;
@@ -269,17 +269,17 @@ impl UsageDelta {
         }
     }
 
-    /// Counts a written entry.
+    /// Counts a written entry. `writes_value` also holds if an inline value is written again.
     #[inline]
     pub(crate) fn replace(
         &mut self,
         key: &[u8],
         old: Option<&EntryRecord>,
         new: &EntryRecord,
-        has_new_value: bool,
+        writes_value: bool,
     ) {
         if let Some(old) = old {
-            let kept_bytes = if has_new_value { 0 } else { old.size_bytes };
+            let kept_bytes = if writes_value { 0 } else { old.size_bytes };
             self.removed_bytes += record_bytes(key, old) - kept_bytes;
             self.keys.count(key, old, -1);
         }
@@ -440,7 +440,7 @@ impl State {
                 return Ok(());
             }
             let (key, bytes) = row?;
-            let entry: EntryRecord = record::decode("entry", &bytes)?;
+            let entry = record::decode_entry(&bytes)?.record;
             found.replace(&key, None, &entry, true);
         }
         if had_total {
