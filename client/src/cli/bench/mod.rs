@@ -64,6 +64,9 @@ pub(super) struct BenchArguments {
     /// Number of connections that the callers share, each with its own client
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: u32,
+    /// Number of threads that run the callers. One avoids hand-offs between threads [default: one per core]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    threads: Option<u16>,
     /// Requests per second. Time spent queued counts as latency [default: as fast as possible]
     #[arg(long, value_parser = positive)]
     rate: Option<f64>,
@@ -134,7 +137,7 @@ struct Keys {
     skewed: Option<Zipf<f64>>,
 }
 
-/// Builds the clients, and runs the benchmark on all cores.
+/// Builds the clients, and runs the benchmark.
 pub(super) fn bench(
     builder: &Builder,
     arguments: BenchArguments,
@@ -144,7 +147,11 @@ pub(super) fn bench(
     let clients: Vec<Client> = clients
         .collect::<Result<_, _>>()
         .map_err(|error| Failure::usage("endpoints", error.to_string()))?;
-    let runtime = tokio::runtime::Runtime::new()?;
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    if let Some(threads) = arguments.threads {
+        runtime.worker_threads(threads.into());
+    }
+    let runtime = runtime.enable_all().build()?;
     runtime.block_on(run(&clients, arguments, output))
 }
 
