@@ -71,7 +71,8 @@ pub use runtime::{
 pub use state::HotPaths;
 pub use state::{
     Applied, BarrierCount, Change, ChangeKind, Compacted, FeedPosition, InMemory, KeyChange,
-    KeyLease, MemoryUse, Part, ScanContent, Scanned, View, txn,
+    KeyLease, MemoryProbe, MemoryReader, MemoryUse, Part, Preloaded, ScanContent, Scanned, View,
+    txn,
     usage::{KeyCount, Quotas, Usage},
 };
 #[cfg(all(fuzzing, not(feature = "rocksdb")))]

@@ -10,7 +10,10 @@ use super::Replica;
 use crate::{
     error::ReadManyError,
     runtime::task::blocking_io,
-    state::{InMemory, KeyLease, ScanContent, Scanned, View, record::DueKind},
+    state::{
+        InMemory, KeyLease, MemoryReader, Preloaded, ScanContent, Scanned, State, View,
+        record::DueKind,
+    },
 };
 
 /// The entries of a batch of keys, in order.
@@ -40,6 +43,34 @@ impl Replica {
     /// Like `read`, but consults only memory.
     pub fn read_in_memory(&self, key: &Key) -> InMemory {
         self.state.get_in_memory(key)
+    }
+
+    /// Returns a reader that looks up a batch of keys in memory.
+    pub fn memory_reader(&self) -> MemoryReader {
+        self.state.memory_reader()
+    }
+
+    /// Returns whether a read of the key would need the disk.
+    pub fn needs_disk(&self, key: &[u8]) -> bool {
+        self.state.needs_disk(key)
+    }
+
+    /// Reads keys of one node's replicas in one blocking task, in order, up to `bytes_max` of values.
+    pub async fn preload(keys: Vec<(&Self, Key)>, bytes_max: usize) -> Vec<Preloaded> {
+        let Some(&(first, _)) = keys.first() else {
+            return Vec::new();
+        };
+        let mut reads = Vec::with_capacity(keys.len());
+        for (replica, key) in keys {
+            reads.push((replica.state.clone(), key));
+        }
+        let read = first.on_disk(move || Ok(State::preload(reads, bytes_max)));
+        read.await.unwrap_or_default()
+    }
+
+    /// Like `read_in_memory`, for a key that [`Self::preload`] has read.
+    pub fn read_preloaded(&self, loaded: Preloaded) -> InMemory {
+        self.state.get_preloaded(loaded)
     }
 
     /// Like `read` for many keys, in order. One blocking task reads all keys that memory cannot

@@ -63,6 +63,7 @@ pub use self::{
     leases::KeyLease,
     read::{
         InMemory,
+        batch::{MemoryProbe, MemoryReader, Preloaded},
         scan::{ScanContent, Scanned},
         view::View,
     },

@@ -54,7 +54,7 @@ type DueRows = [(DueKind, Millis); 2];
 /// The pending effects of consecutive committed entries.
 pub(crate) struct ApplyBatch<'a> {
     pub(crate) store: &'a dyn StateStore,
-    memory: &'a Memory,
+    pub(super) memory: &'a Memory,
     resident: ResidentEntries,
     barriers: &'a Barriers,
     leases: &'a Leases,

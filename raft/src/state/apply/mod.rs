@@ -60,6 +60,8 @@ const HASH_EVERY: u64 = 256;
 /// They are also compared at the first entry in each such period of log time, for shards with few
 /// entries.
 const HASH_EVERY_MS: Millis = 120_000;
+/// The commands whose entries are loaded into the CPU's cache together.
+const PREFETCHED_COMMANDS: usize = 16;
 
 // ---- batches ----
 
@@ -218,6 +220,13 @@ fn decode(LogId { index, .. }: LogId, encoded: &Bytes) -> Result<LogEntry, Apply
     }
 }
 
+fn key_of_set(command: &Command) -> Option<&[u8]> {
+    match &command.op {
+        Some(Op::Set(set)) => Some(&set.key),
+        _ => None,
+    }
+}
+
 // ---- commands ----
 
 impl ApplyBatch<'_> {
@@ -230,8 +239,13 @@ impl ApplyBatch<'_> {
         self.reserve(entry.commands.len());
         self.entry_budget = EntryBudget::default();
         let mut outcomes = Vec::with_capacity(entry.commands.len());
-        for command in &entry.commands {
-            outcomes.push(self.command(log_id, command)?);
+        for commands in entry.commands.chunks(PREFETCHED_COMMANDS) {
+            if commands.len() > 1 {
+                self.memory.prefetch(commands.iter().filter_map(key_of_set));
+            }
+            for command in commands {
+                outcomes.push(self.command(log_id, command)?);
+            }
         }
         self.commands += outcomes.len();
         self.applied.last_applied = Some(log_id);

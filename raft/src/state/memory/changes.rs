@@ -2,7 +2,7 @@
 //! one of its keys is written, removed or evicted. The parent module explains why.
 
 use std::{
-    hash::{BuildHasher as _, RandomState},
+    hash::{BuildHasher as _, Hasher as _, RandomState},
     sync::atomic::{AtomicU64, Ordering},
 };
 
@@ -36,7 +36,10 @@ impl ChangeCounters {
     }
 
     pub(super) fn hash(&self, key: &[u8]) -> u64 {
-        self.hasher.hash_one(key)
+        // `hash_one` would also hash the length, which SipHash covers itself.
+        let mut hasher = self.hasher.build_hasher();
+        hasher.write(key);
+        hasher.finish()
     }
 
     pub(super) fn ticket(&self, hash: u64) -> FillTicket {

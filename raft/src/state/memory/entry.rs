@@ -21,7 +21,7 @@ use crate::state::record::fits_inline;
 
 /// Overhead per entry outside its allocation: its slots in the table, which is two thirds full, in
 /// an eviction queue and in the ghost queue.
-const OVERHEAD_BYTES: u64 = 25;
+const OVERHEAD_BYTES: u64 = 27;
 /// The allocation's header: reference count and length.
 const COUNT_BYTES: usize = 2 * size_of::<usize>();
 /// Content hashes of values up to this length are recomputed rather than stored.

@@ -20,8 +20,8 @@ pub(super) struct HitCounter(Box<[Stripe; STRIPES]>);
 struct Stripe(AtomicU64);
 
 impl HitCounter {
-    pub(super) fn add_one(&self) {
-        STRIPE.with(|&stripe| self.0[stripe].0.fetch_add(1, Ordering::Relaxed));
+    pub(super) fn add(&self, count: u64) {
+        STRIPE.with(|&stripe| self.0[stripe].0.fetch_add(count, Ordering::Relaxed));
     }
 
     pub(super) fn total(&self) -> u64 {

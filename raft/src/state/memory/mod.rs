@@ -1,7 +1,7 @@
 //! The memory tier of one replica, which serves reads. It holds every entry of the shard while they
 //! fit, and otherwise a cache in front of the store.
 //!
-//! A read takes no lock, never waits for a writer, and finds the key's last applied entry. `Absent`
+//! A read waits at most for the swap of one pointer, and finds the key's last applied entry. `Absent`
 //! means that the store cannot have the key: after the initial load, every stored key is in the
 //! table or the Bloom filter (`filter.rs`), so a lookup of an absent key usually needs no disk
 //! read, even after evictions. Usage exceeds `bytes_max` only briefly, by at most the entry being
@@ -42,7 +42,7 @@
 //!
 //! # Locking
 //!
-//! Readers do one lock-free table lookup. Writers lock one segment, chosen by the key's hash, and
+//! Readers lock only a slot (`slots.rs`). Writers lock one segment, chosen by the key's hash, and
 //! never two. All segments share one budget; eviction picks the fuller of two neighbours, which
 //! keeps their sizes similar.
 
@@ -51,6 +51,8 @@ mod entry;
 mod filter;
 mod hits;
 mod queue;
+mod slots;
+mod staged;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -163,7 +165,7 @@ impl Memory {
         }
     }
 
-    /// Looks up a key without locking, and counts a read for eviction.
+    /// Looks up a key, and counts a read for eviction.
     pub(crate) fn get(&self, key: &[u8]) -> Lookup {
         self.look_up(key, true)
     }
@@ -212,6 +214,11 @@ impl Memory {
     /// Takes a ticket for a subsequent read of `key` from the store.
     pub(crate) fn ticket(&self, key: &[u8]) -> FillTicket {
         self.changes.ticket(self.changes.hash(key))
+    }
+
+    /// Returns whether the key is certainly unchanged since the ticket was taken.
+    pub(crate) fn is_unchanged(&self, key: &[u8], ticket: FillTicket) -> bool {
+        self.changes.none_since(self.changes.hash(key), ticket)
     }
 
     /// Takes tickets for a subsequent read of any range of the store.
@@ -321,10 +328,15 @@ impl Memory {
         let segment = self.segment(hash);
         if let Some(entry) = segment.table.get(KeyToken::of(hash), key, counts) {
             if counts {
-                self.hits.add_one();
+                self.hits.add(1);
             }
             return Lookup::Found(entry);
         }
+        self.missing(hash, is_loaded)
+    }
+
+    /// Returns the result for a key that the table does not have.
+    fn missing(&self, hash: u64, is_loaded: bool) -> Lookup {
         if is_loaded && !self.filters.may_have(hash) {
             Lookup::Absent
         } else {
@@ -447,8 +459,10 @@ impl Memory {
     }
 
     /// Returns a key's segment. The segment count divides the stripe count, so no stripe is split.
+    #[inline]
     fn segment(&self, hash: u64) -> &Segment {
-        &self.segments[stripe(hash) % self.segments.len()]
+        // The count is a power of two.
+        &self.segments[stripe(hash) & (self.segments.len() - 1)]
     }
 }
 

@@ -1,4 +1,4 @@
-//! The hash table of one segment: open addressing with lock-free reads.
+//! The hash table of one segment: open addressing, read without the segment's lock.
 //!
 //! ```text
 //! marks    ·  A   †   B   C  ·      two bytes per slot: fingerprint, queue and read count
@@ -17,10 +17,13 @@ use std::{
     },
 };
 
-use arc_swap::{ArcSwap, ArcSwapAny};
+use arc_swap::ArcSwap;
 use smallvec::SmallVec;
 
-use super::entry::{Entry, PackedEntry, key_of};
+use super::{
+    entry::{Entry, key_of},
+    slots::{Slots, prefetch},
+};
 
 /// The cap on read counts. An entry that is no longer hot leaves the main queue after this many
 /// rounds.
@@ -107,7 +110,7 @@ pub(super) struct Table {
 #[derive(Default)]
 struct TableSlots {
     marks: Box<[AtomicU16]>,
-    entries: Box<[ArcSwapAny<Option<PackedEntry>>]>,
+    entries: Slots,
     /// The numbers of occupied slots and of deleted slots that probes must skip. Written under the
     /// segment's lock.
     used: AtomicUsize,
@@ -115,7 +118,7 @@ struct TableSlots {
 }
 
 impl Table {
-    /// Looks up a key without locking. If `counts`, records a read for eviction.
+    /// Looks up a key. If `counts`, records a read for eviction.
     pub(super) fn get(&self, token: KeyToken, key: &[u8], counts: bool) -> Option<Entry> {
         let places = self.places.load();
         let found = places.find(token, key)?;
@@ -126,6 +129,30 @@ impl Table {
             let _ = places.marks[found.place].compare_exchange(mark, mark + 1, relaxed, relaxed);
         }
         Some(found.entry)
+    }
+
+    /// Looks up a key without recording a read.
+    #[inline]
+    pub(super) fn find(&self, token: KeyToken, key: &[u8]) -> Option<OccupiedSlot> {
+        self.places.load().find(token, key)
+    }
+
+    /// Starts loading the first slot that a lookup will probe.
+    #[inline]
+    pub(super) fn prefetch_slot(&self, token: KeyToken) {
+        let places = self.places.load();
+        let home = token.among(places.marks.len());
+        prefetch(places.marks.as_ptr().wrapping_add(home));
+        places.entries.prefetch_slot(home);
+    }
+
+    /// Starts loading the first entry that a lookup will compare.
+    #[inline]
+    pub(super) fn prefetch_entry(&self, token: KeyToken) {
+        let places = self.places.load();
+        if let Some((place, _)) = places.matching(token).next() {
+            places.entries.prefetch_entry(place);
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -168,7 +195,7 @@ impl Table {
     pub(super) fn replace(&self, token: KeyToken, entry: &Entry) -> Option<(Entry, QueueKind)> {
         let places = self.places.load();
         let found = places.find(token, entry.key())?;
-        places.entries[found.place].store(Some(entry.0.clone()));
+        places.entries.set(found.place, Some(entry.0.clone()));
         let kind = found.kind();
         Some((found.entry, kind))
     }
@@ -218,19 +245,26 @@ impl TableSlots {
         (taken + 1) * 5 <= self.marks.len() * 4
     }
 
-    /// Returns the entries on the token's probe sequence that match its fingerprint.
-    fn probe(&self, token: KeyToken) -> impl Iterator<Item = OccupiedSlot> {
+    /// Returns the slots on the token's probe sequence that match its fingerprint, with their marks.
+    #[inline]
+    fn matching(&self, token: KeyToken) -> impl Iterator<Item = (usize, u16)> {
         let fingerprint = token.fingerprint();
         probed(token, self.marks.len())
             .map(|place| (place, self.marks[place].load(Ordering::Acquire)))
             .take_while(|(_, mark)| *mark != FREE)
             .filter(move |(_, mark)| mark >> FINGERPRINT_SHIFT == fingerprint)
-            .filter_map(|(place, mark)| {
-                let entry = Entry(self.entries[place].load_full()?);
-                Some(OccupiedSlot { entry, place, mark })
-            })
     }
 
+    /// Returns the entries of the matching slots.
+    #[inline]
+    fn probe(&self, token: KeyToken) -> impl Iterator<Item = OccupiedSlot> {
+        self.matching(token).filter_map(|(place, mark)| {
+            let entry = Entry(self.entries.get(place)?);
+            Some(OccupiedSlot { entry, place, mark })
+        })
+    }
+
+    #[inline]
     fn find(&self, token: KeyToken, key: &[u8]) -> Option<OccupiedSlot> {
         self.probe(token).find(|found| found.entry.key() == key)
     }
@@ -243,12 +277,12 @@ impl TableSlots {
             self.gone.fetch_sub(1, Ordering::Relaxed);
         }
         self.used.fetch_add(1, Ordering::Relaxed);
-        self.entries[place].store(Some(entry.0));
+        self.entries.set(place, Some(entry.0));
         self.marks[place].store(mark(token, kind, 0), Ordering::Release);
     }
 
     fn remove(&self, place: usize) {
-        self.entries[place].store(None);
+        self.entries.set(place, None);
         self.used.fetch_sub(1, Ordering::Relaxed);
         self.gone.fetch_add(1, Ordering::Relaxed);
         self.marks[place].store(GONE, Ordering::Release);
@@ -286,20 +320,20 @@ impl TableSlots {
     /// Copies the entries into a table with at least `len` slots.
     fn rebuilt(&self, len: usize, token_of: impl Fn(&[u8]) -> KeyToken) -> Self {
         let (len, used) = (len.max(SLOTS_MIN), self.used.load(Ordering::Relaxed));
-        let (mut marks, mut entries) = (vec![FREE; len], vec![None; len]);
-        for (place, entry) in self.entries.iter().enumerate() {
-            let Some(packed) = entry.load_full() else {
+        let (mut marks, entries) = (vec![FREE; len], Slots::new(len));
+        for place in 0..self.marks.len() {
+            let Some(packed) = self.entries.get(place) else {
                 continue;
             };
             let token = token_of(key_of(&packed));
             let free = probed(token, len).find(|&place| marks[place] == FREE);
             let free = free.expect("it is longer than what is in it");
             marks[free] = self.marks[place].load(Ordering::Relaxed);
-            entries[free] = Some(packed);
+            entries.set(free, Some(packed));
         }
         Self {
             marks: marks.into_iter().map(AtomicU16::new).collect(),
-            entries: entries.into_iter().map(ArcSwapAny::new).collect(),
+            entries,
             used: AtomicUsize::new(used),
             gone: AtomicUsize::new(0),
         }
@@ -307,9 +341,10 @@ impl TableSlots {
 }
 
 /// Returns all slot indexes in probe order.
+#[inline]
 fn probed(token: KeyToken, len: usize) -> impl Iterator<Item = usize> {
     let start = token.among(len);
-    (start..len).chain(0..start)
+    (start..start + len).map(move |place| place.checked_sub(len).unwrap_or(place))
 }
 
 #[cfg(test)]

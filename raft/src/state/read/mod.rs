@@ -1,6 +1,7 @@
 //! Reads of entries, barriers, leases and the due index. Methods that may read the store block, and
 //! must run on a blocking thread.
 
+pub(crate) mod batch;
 pub(crate) mod scan;
 pub(crate) mod view;
 
@@ -42,7 +43,7 @@ pub enum InMemory {
 }
 
 impl State {
-    /// Looks up a key in memory without locking, and counts a read for eviction.
+    /// Looks up a key in memory, and counts a read for eviction.
     pub(crate) fn get_in_memory(&self, key: &Key) -> InMemory {
         let generation = self.generation.load();
         generation.in_memory(|| generation.memory.get(key))

@@ -100,13 +100,18 @@ impl View {
         }
     }
 
+    /// Borrows the value; empty if there is none.
+    pub fn value_slice(&self) -> &[u8] {
+        if self.is_negative() {
+            &[]
+        } else {
+            self.entry.value_slice()
+        }
+    }
+
     /// Returns the value's length; 0 if there is no value.
     pub fn value_len(&self) -> usize {
-        if self.is_negative() {
-            0
-        } else {
-            self.entry.value_len()
-        }
+        self.value_slice().len()
     }
 
     /// The revision of the value.

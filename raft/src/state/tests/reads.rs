@@ -139,6 +139,44 @@ async fn reads_of_a_stored_entry_count_as_hits_or_misses_of_memory() {
 }
 
 #[tokio::test]
+async fn preloaded_entry_is_used_only_while_it_is_current() {
+    let state = empty();
+    applied(&state, 1, 1_000, set("k"));
+    // Nothing fits into memory, so any other lookup needs the disk.
+    counted(&state, 1, &[]);
+    let read = |key: &'static str| (state.clone(), Key::new(key).unwrap());
+    let preload = |key| State::preload(vec![read(key)], 100).remove(0);
+    assert!(matches!(
+        state.get_preloaded(preload("k")),
+        InMemory::Found(_)
+    ));
+    assert!(matches!(
+        state.get_preloaded(preload("new")),
+        InMemory::Absent
+    ));
+    // The value has 10 bytes.
+    assert_eq!(State::preload(vec![read("k"); 5], 35).len(), 3);
+    let too_large = State::preload(vec![read("k"); 5], 9).remove(4);
+    assert!(matches!(state.get_preloaded(too_large), InMemory::Unknown));
+
+    for (key, change) in [
+        ("k", set("k")),
+        ("new", set("new")),
+        ("k", delete_under("k")),
+    ] {
+        let loaded = preload(key);
+        applied(&state, 1, 1_000, change);
+        assert!(
+            matches!(state.get_preloaded(loaded), InMemory::Unknown),
+            "{key}"
+        );
+    }
+    let loaded = preload("absent");
+    counted(&state, 1, &[]);
+    assert!(matches!(state.get_preloaded(loaded), InMemory::Unknown));
+}
+
+#[tokio::test]
 async fn scan_continues_past_removed_rows() {
     let state = empty();
     counted(&state, 1 << 20, &["a", "b", "c"]);
