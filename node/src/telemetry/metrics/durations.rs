@@ -3,7 +3,10 @@
 
 use std::{
     fmt,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -12,10 +15,11 @@ use prometheus_client::{
     metrics::{MetricType, TypedMetric, counter::Counter},
 };
 
-#[derive(Debug)]
+/// Clones share their counts.
+#[derive(Debug, Clone)]
 pub(super) struct DurationHistogram {
     /// Upper bounds in seconds, ascending to infinity, each with its non-cumulative count.
-    buckets: Box<[(f64, AtomicU64)]>,
+    buckets: Arc<[(f64, AtomicU64)]>,
     sum_seconds: Counter<f64, AtomicU64>,
 }
 

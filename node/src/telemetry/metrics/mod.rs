@@ -11,7 +11,7 @@ pub(crate) mod proxy;
 mod tallies;
 pub(crate) mod upstream;
 
-use std::time::Duration;
+use std::{sync::OnceLock, time::Duration};
 
 use holdfast_proto::ShardId;
 use prometheus_client::{
@@ -95,11 +95,21 @@ const RUNWAY_SECONDS: [f64; 10] = [
     2_592_000.0,
 ];
 
+/// The methods and states of most requests. A failure has none of these states.
+const FREQUENT_OUTCOMES: [(&str, &str); 4] = [
+    ("Get", "FRESH"),
+    ("Get", "MISS"),
+    ("BatchGet", ""),
+    ("Set", ""),
+];
+
 #[derive(Debug)]
 pub struct Metrics {
     pub(crate) registry: Registry,
     requests: Family<RequestLabels, Counter>,
     request_duration: Family<DurationLabels, DurationHistogram>,
+    /// The series of [`FREQUENT_OUTCOMES`]. A family hashes the labels under a lock for each lookup.
+    frequent: [OnceLock<(Counter, DurationHistogram)>; FREQUENT_OUTCOMES.len()],
     reads_waited: Family<WhyLabel, Counter>,
     upstreams: UpstreamFamilies,
     commits: Family<OutcomeLabel, Counter>,
@@ -182,6 +192,7 @@ impl Metrics {
                 "Request latency by response state",
                 Family::new_with_constructor(|| DurationHistogram::new(&REQUEST_SECONDS)),
             ),
+            frequent: Default::default(),
             reads_waited: add.plain(
                 "reads_waited",
                 "Reads that could not be served from memory alone, by what they waited for",
@@ -293,15 +304,24 @@ impl Metrics {
             Code::Ok => (method.name, state),
             _ => (method.name, "ERROR"),
         };
-        self.requests
-            .get_or_create(&RequestLabels {
+        let find = || {
+            let labels = RequestLabels {
                 method,
                 state,
                 code: code.name(),
-            })
-            .inc_by(count);
-        let durations = DurationLabels { method, state };
-        let durations = self.request_duration.get_or_create(&durations);
+            };
+            let requests = self.requests.get_or_create_owned(&labels);
+            let labels = DurationLabels { method, state };
+            (requests, self.request_duration.get_or_create_owned(&labels))
+        };
+        let frequent = FREQUENT_OUTCOMES
+            .iter()
+            .position(|outcome| *outcome == (method, state));
+        let (requests, durations) = match frequent {
+            Some(index) => self.frequent[index].get_or_init(find),
+            None => &find(),
+        };
+        requests.inc_by(count);
         durations.observe(took, count);
     }
 
