@@ -99,6 +99,18 @@ impl KeyHash {
     }
 }
 
+impl Access {
+    fn and_read(mut self, at: Millis) -> Self {
+        let gap = at.abs_diff(self.at);
+        if gap >= SAME_READ_MS {
+            let average = |interval: Millis| interval - interval / 4 + gap / 4;
+            self.interval = Some(self.interval.map_or(gap, average));
+        }
+        self.at = self.at.max(at);
+        self
+    }
+}
+
 impl From<Access> for PackedAccess {
     fn from(access: Access) -> Self {
         let interval = access.interval.unwrap_or(0) as f32;
@@ -282,14 +294,15 @@ impl Stripe {
     }
 
     fn mark(&mut self, key: KeyHash, at: Millis) {
-        let mut access = self.access(key).unwrap_or(Access { at, interval: None });
-        let gap = at.abs_diff(access.at);
-        if gap >= SAME_READ_MS {
-            let average = |interval: Millis| interval - interval / 4 + gap / 4;
-            access.interval = Some(access.interval.map_or(gap, average));
+        if let Some(known) = self.marked.get_mut(&key.0) {
+            *known = Access::from(*known).and_read(at).into();
+            return;
         }
-        access.at = access.at.max(at);
-        if self.marked.len() >= self.marked_max && !self.marked.contains_key(&key.0) {
+        let access = match self.marked_before.get(&key.0) {
+            Some(&known) => Access::from(known).and_read(at),
+            None => Access { at, interval: None },
+        };
+        if self.marked.len() >= self.marked_max {
             self.marked_before = std::mem::take(&mut self.marked);
         }
         self.marked.insert(key.0, access.into());
@@ -303,7 +316,7 @@ impl Stripe {
             *known = at.max(*known);
             return true;
         }
-        own_key(key).is_some_and(|key| keys.insert_if_room(key, at))
+        keys.0.len() < REPORTED_MAX && own_key(key).is_some_and(|key| keys.insert_if_room(key, at))
     }
 }
 
