@@ -15,17 +15,17 @@ use prost::Message as _;
 use crate::{
     cache::{
         Cache, Lookup, Mutation, PendingRead, ReadBatch, WriteOrder, Written, name_lease,
-        read::{atomic::AtomicLookup, provenance::Provenance},
+        read::{atomic::AtomicLookup, provenance::Provenance, storage::PreloadedKeys},
     },
     error::{Code, Error},
-    request::{Admission, Answered, Operation, Recorder, RequestInfo},
+    request::{Admission, Answered, Operation, Recorder, ReplySpace, RequestInfo},
     telemetry::{methods::Method, trace::Trace},
 };
 
 /// A larger value must reserve space in the response buffers.
 pub(super) const SMALL_VALUE_BYTES: usize = 4 << 10;
 /// The same for all values of a BatchGet together.
-const SMALL_BATCH_BYTES: usize = 16 << 10;
+pub(super) const SMALL_BATCH_BYTES: usize = 16 << 10;
 /// The size of a write batch. A larger write is a batch of its own.
 const WRITE_BATCH_BYTES: usize = 256 << 10;
 
@@ -129,7 +129,30 @@ impl<'a> Reader<'a> {
     ) -> Result<Read, Error> {
         name_lease(&mut request);
         let lookup = trace.enter(|| self.cache.lookup_get(&mut self.batch, &request));
-        self.finish(request, lookup, trace)
+        self.finish(request, lookup, trace, |_| false)
+    }
+
+    /// Like [`Self::get`], but a large value is ready too if it fits into `space`.
+    #[inline]
+    pub(super) fn get_into(
+        &mut self,
+        mut request: v1::GetRequest,
+        trace: &Trace,
+        space: &mut ReplySpace,
+        timeout: Option<Duration>,
+    ) -> Result<Read, Error> {
+        let admission = self.admission;
+        trace.enter(|| admission.accept(Method::GET, &request))?;
+        name_lease(&mut request);
+        let lookup = trace.enter(|| self.cache.lookup_get(&mut self.batch, &request));
+        self.finish(request, lookup, trace, |bytes| {
+            space.try_add(admission, bytes, timeout)
+        })
+    }
+
+    /// Returns the entries that the next lookups use instead of the disk.
+    pub(super) fn preloaded(&mut self) -> &mut PreloadedKeys {
+        &mut self.batch.preloaded
     }
 
     /// Continues a Get that waited for a ReadIndex round.
@@ -141,7 +164,7 @@ impl<'a> Reader<'a> {
             self.cache
                 .lookup_confirmed(&mut self.batch, read, &get.request)
         });
-        self.finish(get.request, lookup, trace)
+        self.finish(get.request, lookup, trace, |_| false)
     }
 
     /// Admits an atomic BatchGet and looks it up in memory, for a reader made by [`Self::for_session`].
@@ -203,7 +226,9 @@ impl<'a> Reader<'a> {
 
     fn take_batch(&mut self) -> ReadBatch {
         self.has_answers = false;
-        std::mem::replace(&mut self.batch, self.cache.session_batch())
+        let mut taken = std::mem::replace(&mut self.batch, self.cache.session_batch());
+        self.batch.preloaded = std::mem::take(&mut taken.preloaded);
+        taken
     }
 
     #[inline]
@@ -212,10 +237,13 @@ impl<'a> Reader<'a> {
         request: v1::GetRequest,
         lookup: Result<Lookup, Error>,
         trace: &Trace,
+        mut reserve: impl FnMut(usize) -> bool,
     ) -> Result<Read, Error> {
         let info = || RequestInfo::of(Method::GET, &request);
         let next = match lookup {
-            Ok(Lookup::Ready(answer)) if value_len(&answer) <= SMALL_VALUE_BYTES => {
+            Ok(Lookup::Ready(answer))
+                if value_len(&answer) <= SMALL_VALUE_BYTES || reserve(value_len(&answer)) =>
+            {
                 self.has_answers = true;
                 self.recorder.record(
                     Method::GET,

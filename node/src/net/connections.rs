@@ -475,6 +475,12 @@ impl Caller {
         InFlight::of(self.clone())
     }
 
+    /// Counts a request that was answered without a wait.
+    pub(crate) fn note_request(&self) {
+        self.state.requests.fetch_add(1, Ordering::Relaxed);
+        self.state.mark_active();
+    }
+
     pub(crate) async fn ended(&self) {
         self.state.end.cancelled().await;
     }

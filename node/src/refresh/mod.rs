@@ -342,9 +342,32 @@ impl Refresher {
     /// Records a read of a key without an upstream, if its entry may be evictable.
     #[inline]
     pub(crate) fn note_use(&self, key: &Key, view: &View) {
-        if view.origin() == Origin::Fetched || self.evicts_client_values.load(Ordering::Relaxed) {
+        if self.may_evict(view) {
             self.note_read(key, false);
         }
+    }
+
+    /// Records a read at `now` of an entry that is not due.
+    #[inline]
+    pub(crate) fn note_hit(
+        &self,
+        replica: &Replica,
+        key: &[u8],
+        view: &View,
+        has_upstream: bool,
+        now: Millis,
+    ) {
+        if has_upstream || self.may_evict(view) {
+            let hashed = KeyHash::of(key);
+            if !self.marks.is_repeated(hashed, false) {
+                self.record_read(replica, hashed, key, false, now);
+            }
+        }
+    }
+
+    #[inline]
+    fn may_evict(&self, view: &View) -> bool {
+        view.origin() == Origin::Fetched || self.evicts_client_values.load(Ordering::Relaxed)
     }
 
     /// Records a read of a key. `due` means that it is past its refresh point.
@@ -364,6 +387,10 @@ impl Refresher {
         } else {
             replica.now()
         };
+        self.record_read(replica, hashed, key, due, at);
+    }
+
+    fn record_read(&self, replica: &Replica, hashed: KeyHash, key: &[u8], due: bool, at: Millis) {
         if replica.leads().is_none() {
             self.marks.try_report(hashed, key, due, at);
             return;

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::v1::BatchGetResult;
 use holdfast_raft::task;
+use smallvec::SmallVec;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
@@ -79,7 +80,7 @@ pub(crate) struct Recorder<'a> {
     /// Keeps the requests out of the request log.
     pub(super) is_quiet: bool,
     logs_success: bool,
-    counts: Vec<(&'static Method, &'static str, Code, u64)>,
+    counts: SmallVec<[(&'static Method, &'static str, Code, u64); 2]>,
 }
 
 impl Operations {
@@ -180,6 +181,23 @@ impl ClientSession {
         };
         Admission::new(operations, self.caller.clone(), identified)
     }
+
+    /// Makes an earlier admission of this connection the one for the requests that arrive now.
+    #[inline]
+    pub(crate) fn renew(&mut self, admission: &mut Admission) {
+        let operations = &admission.operations;
+        if let Some((by, principal)) = &self.verified
+            && Arc::ptr_eq(by, &operations.access.load())
+            && Arc::ptr_eq(principal, &admission.principal)
+        {
+            admission.arrived = operations.clock.monotonic();
+        } else {
+            *admission = Admission {
+                is_redis: admission.is_redis,
+                ..self.admission(operations)
+            };
+        }
+    }
 }
 
 impl Admission {
@@ -247,6 +265,23 @@ impl Admission {
         charged.map_err(|error| self.refuse(method, Subject::None, error))
     }
 
+    /// Charges one request if the rate limit allows it. Records no refusal.
+    #[inline]
+    pub(crate) fn try_charge(&self) -> bool {
+        self.rejected.is_none() && self.principal.charge_request(self.arrived).is_ok()
+    }
+
+    /// Returns how many requests the rate limit would allow now.
+    pub(crate) fn requests_left(&self) -> usize {
+        self.principal.budget().requests_left(self.arrived)
+    }
+
+    /// Returns whether the client may read a key. Charges and records nothing.
+    #[inline]
+    pub(crate) fn may_read(&self, key: &[u8]) -> bool {
+        self.rejected.is_none() && self.principal.may_read(key)
+    }
+
     /// Charges and records a request that cannot be parsed. Returns the error for its client.
     pub(crate) fn reject(&self, method: &'static Method, error: Error) -> Error {
         match self.charge(method) {
@@ -288,7 +323,7 @@ impl Admission {
             waited: Vec::new(),
             is_quiet: false,
             logs_success: self.operations.log.wants(true, self.elapsed()),
-            counts: Vec::new(),
+            counts: SmallVec::new(),
         }
     }
 
@@ -376,6 +411,33 @@ impl Recorder<'_> {
         self.admission.operations.lookups.add_batch(results, 0);
     }
 
+    /// The same for keys that have no results of their own.
+    pub(crate) fn count_keys(&self, hits: usize, misses: usize) {
+        self.admission
+            .operations
+            .lookups
+            .add(hits as u64, misses as u64);
+    }
+
+    /// Records a successful read that has no span, and nothing to audit.
+    #[inline]
+    pub(crate) fn record_read(
+        &mut self,
+        method: &'static Method,
+        state: &'static str,
+        subject: impl FnOnce() -> Subject,
+    ) {
+        self.count(method, state, Code::Ok);
+        if self.logs_success {
+            self.log(
+                &RequestInfo::unread(method, subject()),
+                Code::Ok,
+                state,
+                None,
+            );
+        }
+    }
+
     /// Records one request. `state` is empty unless the response has one. `info` is called only if a
     /// log may need it.
     #[inline]
@@ -402,7 +464,9 @@ impl Recorder<'_> {
     #[inline]
     fn count(&mut self, method: &'static Method, state: &'static str, code: Code) {
         let same = self.counts.iter_mut().find(|counted| {
-            std::ptr::eq(counted.0, method) && counted.1 == state && counted.2 == code
+            std::ptr::eq(counted.0, method)
+                && (std::ptr::eq(counted.1, state) || counted.1 == state)
+                && counted.2 == code
         });
         match same {
             Some(counted) => counted.3 += 1,

@@ -46,8 +46,11 @@ impl LookupCounts {
         }
         // The results do not say which keys waited. A key usually fails because its fetch did.
         let fetched = waited.saturating_sub(failed).min(found);
-        self.hits.fetch_add(found - fetched, Ordering::Relaxed);
-        let misses = absent + fetched + waited.min(failed);
+        self.add(found - fetched, absent + fetched + waited.min(failed));
+    }
+
+    pub(super) fn add(&self, hits: u64, misses: u64) {
+        self.hits.fetch_add(hits, Ordering::Relaxed);
         self.misses.fetch_add(misses, Ordering::Relaxed);
     }
 

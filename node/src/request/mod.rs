@@ -12,6 +12,7 @@ mod log;
 mod lookups;
 mod operation;
 pub(crate) mod raft_events;
+mod reply_space;
 mod response;
 mod waits;
 mod watch_buffers;
@@ -27,6 +28,7 @@ pub(crate) use self::{
     admission::{Admission, ClientSession, ForwardedRequest, Recorder, RequestInfo},
     byte_budget::{ByteBudget, GrowingReservation, Reservation, UPLOAD_PAUSE, slow_upload_bytes},
     capacity::{Permit, ResponseReservation},
+    reply_space::ReplySpace,
     waits::{Waiting, add_client_name, waiting_for},
 };
 use self::{auth::Access, log::RequestLog, lookups::LookupCounts};

@@ -88,6 +88,16 @@ impl Operation {
         method: &'static Method,
         timeout: Option<Duration>,
     ) -> Result<Self, Error> {
+        Self::try_start(admission, method, timeout)
+            .map_err(|admission| admission.refuse(method, Subject::None, too_many()))
+    }
+
+    /// Like [`Self::start`], but returns the admission instead of recording a refusal.
+    pub(crate) fn try_start(
+        admission: Admission,
+        method: &'static Method,
+        timeout: Option<Duration>,
+    ) -> Result<Self, Admission> {
         let is_patient = timeout.is_none() || admission.is_redis;
         let timeout = bounded(method, timeout);
         let mut permit = None;
@@ -99,7 +109,7 @@ impl Operation {
             let load = &admission.operations.load;
             match load.admit(method.kind, held_for, admission.caller.clone()) {
                 Ok(admitted) => permit = Some(Arc::new(admitted.with_patience(is_patient))),
-                Err(Full) => return Err(admission.refuse(method, Subject::None, too_many())),
+                Err(Full) => return Err(admission),
             }
         }
         let (deadline, respond_by) = deadlines(&admission, timeout);
@@ -127,6 +137,24 @@ impl Operation {
         operation.hold(bytes).ok()?;
         operation.call.permit()?.try_reserve_response(bytes).ok()?;
         Some(Arc::new(operation))
+    }
+
+    /// Holds buffer space for one more response, in an operation that holds nothing else.
+    pub(super) fn try_add_response(&self, bytes: usize) -> bool {
+        let budget = self.call.principal.budget();
+        // Only a client's sole response may exceed its limit, so the earlier ones count as others'.
+        if !budget.hold(0, bytes) {
+            return false;
+        }
+        let total = self.held.load(Ordering::Relaxed) + bytes;
+        let permit = self.call.permit();
+        let is_reserved = permit.is_none_or(|permit| permit.try_reserve_response(total).is_ok());
+        if is_reserved {
+            self.held.store(total, Ordering::Relaxed);
+        } else {
+            budget.release(bytes);
+        }
+        is_reserved
     }
 
     /// Adds an accepted request of `bytes`, and reserves its capacity. A refusal is recorded here.

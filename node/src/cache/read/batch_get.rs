@@ -10,6 +10,7 @@ use holdfast_proto::{
 use super::{
     PendingKey, ReadBatch, Stage,
     forward::Hop,
+    hits::STAGED_KEYS,
     options::{ConsistencyParams, FetchOptions, ReadOptions},
     storage::UNRESERVED_BYTES,
 };
@@ -56,6 +57,9 @@ impl Cache {
     ) -> Result<Vec<v1::BatchGetResult>, Error> {
         let mut results = Vec::with_capacity(keys.len());
         for (index, key) in keys.iter().enumerate() {
+            if index.is_multiple_of(STAGED_KEYS) && index + 1 < keys.len() {
+                self.prefetch(keys[index..].iter().take(STAGED_KEYS).map(|key| &key[..]));
+            }
             let key = principal.check_read(key).and_then(|()| {
                 Key::new(key.clone()).map_err(|invalid| Error::key("keys", invalid))
             });

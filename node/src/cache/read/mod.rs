@@ -6,7 +6,7 @@
 //! resume (asynchronous)                     └─► leader
 //! ```
 //! A pending key continues from the stage at which it stopped, so it is validated and counted once.
-//! This file has the first stage, and `resume` has the second.
+//! This file has the first stage, which begins with `hits`, and `resume` has the second.
 
 pub(super) mod answer;
 pub(crate) mod atomic;
@@ -14,13 +14,14 @@ mod batch_get;
 pub(super) mod census;
 mod forward;
 mod freshness;
+pub(crate) mod hits;
 mod inspect;
 pub(super) mod options;
 pub(crate) mod provenance;
 mod resume;
 pub(super) mod scan;
 pub(super) mod session;
-mod storage;
+pub(crate) mod storage;
 mod wait;
 
 use std::sync::Arc;
@@ -33,6 +34,7 @@ pub(super) use self::forward::is_replaying;
 use self::{
     options::{ConsistencyParams, FetchOptions, ReadOptions},
     provenance::{ForwardReason, Provenance},
+    storage::PreloadedKeys,
     wait::Wait,
 };
 use super::{Cache, lease, merge_replica_info};
@@ -50,6 +52,7 @@ pub(crate) struct ReadBatch {
     /// The revisions of all shards before the first lookup.
     revisions: Vec<(ShardId, Revision)>,
     shards: Vec<ShardRead>,
+    pub(crate) preloaded: PreloadedKeys,
 }
 
 /// The result of the first stage for one Get.
@@ -146,6 +149,7 @@ impl Cache {
             omits_watch_hints: false,
             revisions: Vec::new(),
             shards: Vec::new(),
+            preloaded: PreloadedKeys::default(),
         }
     }
 
@@ -191,7 +195,7 @@ impl Cache {
         };
         let (rules, fetch) = (&*batch.rules, &batch.options.fetch);
         let evaluated = if shard.meets(required) {
-            match replica.read_in_memory(&key) {
+            match batch.preloaded.read(replica, &key) {
                 // Raising the shared position for a newer entry would skip changes to other keys.
                 InMemory::Found(view) if view.version() <= shard.read_position.revision => {
                     self.evaluate_in_session(shard, rules, fetch, &key, Some(view))
@@ -321,6 +325,7 @@ impl ReadBatch {
             session: self.session.clone(),
             omits_watch_hints: self.omits_watch_hints,
             revisions: self.revisions.clone(),
+            preloaded: PreloadedKeys::default(),
         })))
     }
 }
@@ -420,6 +425,7 @@ mod tests {
             omits_watch_hints: false,
             revisions: Vec::new(),
             shards: Vec::new(),
+            preloaded: PreloadedKeys::default(),
         };
         batch.validate(&request)
     }

@@ -122,6 +122,12 @@ impl FetchOptions {
             .is_none_or(|max_age| view.timeline().age(now) <= max_age)
     }
 
+    /// Returns whether the options change nothing about a hit of a fresh entry.
+    #[inline]
+    pub(super) fn takes_any_fresh_value(&self) -> bool {
+        self.max_age.is_none() && !self.no_cache && !self.only_if_cached
+    }
+
     /// Returns the age beyond which a stored value of a key with an upstream is fetched again.
     pub(super) fn age_limit(&self) -> Option<Millis> {
         if self.no_cache { Some(0) } else { self.max_age }

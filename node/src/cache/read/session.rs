@@ -8,7 +8,7 @@ use holdfast_proto::{Key, Revision, ShardId, Token, v1};
 use holdfast_raft::{ReadRequirement, Replica, View};
 
 use super::{
-    ReadBatch, ShardRead, Stage,
+    ReadBatch, ShardRead, Stage, answer,
     options::{FetchOptions, ReadOptions},
 };
 use crate::{cache::Cache, policy::rules::Rules};
@@ -47,6 +47,21 @@ impl Cache {
         view: Option<View>,
     ) -> Result<v1::Answer, Stage> {
         let changed = last_change(&shard.replica, key, view.as_ref());
+        let (replica, now) = (&*shard.replica, shard.now);
+        if fetch.takes_any_fresh_value()
+            && let Some(view) = &view
+            && let Some(policy) = self.plain_hit(replica, rules, key, view, now)
+        {
+            self.refresher
+                .note_hit(replica, key, view, policy.is_some(), now);
+            shard.local_keys += 1;
+            shard.require(changed);
+            return Ok(answer::stored(
+                view,
+                now,
+                self.upstream_status(key, false, policy),
+            ));
+        }
         let evaluated = self.evaluate(shard, rules, fetch, key, view);
         if evaluated.as_ref().is_ok_and(reflects_replica) {
             shard.require(changed);

@@ -3,18 +3,56 @@
 //! A batch reserves once for all its shards. If each shard reserved its own bytes, two batches could
 //! each hold a part of the budget and wait for the rest.
 
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc};
 
+use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_proto::{Key, limits::BATCH_BYTES_MAX};
-use holdfast_raft::{ReadManyError, Replica, View};
+use holdfast_raft::{InMemory, Preloaded, ReadManyError, Replica, View};
 use tokio::sync::OnceCell;
 
 use super::{ShardRead, Stage, batch_get::response_is_full};
-use crate::{error::Error, request::Call};
+use crate::{cache::Cache, error::Error, request::Call};
 
 /// The values that a batch may hold without a reservation. Small reads then take one trip to the disk.
 pub(super) const UNRESERVED_BYTES: usize = 64 << 10;
+
+/// The entries that one trip to the disk has read for several requests. Each request still looks up its
+/// keys in its turn, and sees the changes since.
+#[derive(Default)]
+pub(crate) struct PreloadedKeys(VecDeque<Preloaded>);
+
+impl Cache {
+    /// Returns whether a lookup of the key would have to wait for the disk.
+    pub(crate) fn needs_disk(&self, key: &[u8]) -> bool {
+        self.replicas
+            .of_key(key)
+            .is_some_and(|replica| replica.needs_disk(key))
+    }
+
+    /// Reads as many of the first keys from disk as need no reservation.
+    pub(crate) async fn preload(&self, keys: Vec<Bytes>) -> PreloadedKeys {
+        let located = |key: Bytes| Some((&**self.replicas.of_key(&key)?, Key::new(key).ok()?));
+        let keys = keys.into_iter().filter_map(located).collect();
+        PreloadedKeys(Replica::preload(keys, UNRESERVED_BYTES).await.into())
+    }
+}
+
+impl PreloadedKeys {
+    /// Looks up a key among these entries, and otherwise in memory.
+    #[inline]
+    pub(super) fn read(&mut self, replica: &Replica, key: &Key) -> InMemory {
+        let index = self.0.iter().position(|loaded| loaded.key() == key);
+        match index.and_then(|index| self.0.remove(index)) {
+            Some(loaded) => replica.read_preloaded(loaded),
+            None => replica.read_in_memory(key),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
 
 /// The storage stage of one batch.
 pub(super) struct StorageRead<'a> {

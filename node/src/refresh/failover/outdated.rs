@@ -214,7 +214,7 @@ impl Refresher {
 
     /// Returns whether any shard is in failover mode, or not handed back yet.
     #[inline]
-    pub(in crate::refresh) fn has_outage(&self) -> bool {
+    pub(crate) fn has_outage(&self) -> bool {
         self.failover.has_outage.load(Ordering::Acquire)
     }
 

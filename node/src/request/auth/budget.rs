@@ -78,6 +78,15 @@ impl Budget {
         })
     }
 
+    /// Returns how many calls of [`Self::take`] would succeed at `now`.
+    pub(crate) fn requests_left(&self, now: Duration) -> usize {
+        self.rate.as_ref().map_or(usize::MAX, |rate| {
+            let even_at = Duration::from_nanos(rate.even_at.load(Ordering::Relaxed)).max(now);
+            let left = (now + rate.burst).saturating_sub(even_at);
+            usize::try_from(left.as_nanos() / rate.interval.as_nanos().max(1)).unwrap_or(usize::MAX)
+        })
+    }
+
     /// Reserves `bytes` until `release`, if they fit. A request may exceed the limit if it is the only
     /// one in flight; `own` is what it already holds.
     pub(crate) fn hold(&self, own: usize, bytes: usize) -> bool {

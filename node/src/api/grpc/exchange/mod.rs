@@ -32,10 +32,12 @@ use self::read_index::ReadIndexRounds;
 use super::{adapter::with_codec_reason, session::SessionTokens};
 use crate::{
     api::dispatch::{PendingGet, Read, Reader, SMALL_VALUE_BYTES, WriteBatch, value_len},
-    cache::{Acknowledged, Cache, Mutation, PendingRead, WriteOrder, Written},
+    cache::{
+        Acknowledged, Cache, Mutation, PendingRead, WriteOrder, Written, read::hits::STAGED_KEYS,
+    },
     error::{Code, Error},
     net::Caller,
-    request::{Admission, ClientSession, Operation, Operations},
+    request::{Admission, ClientSession, Operation, Operations, ReplySpace},
     telemetry::{methods::Method, request, trace::Trace},
 };
 
@@ -69,6 +71,10 @@ pub struct Exchange {
     in_flight: usize,
     /// The operations of the large replies in the last message, until the transport takes it.
     buffered: Vec<Arc<Operation>>,
+    /// The same for the large values that memory had.
+    space: ReplySpace,
+    /// How many of the next `calls` have had their keys prefetched.
+    prefetched: usize,
     /// The client sent an empty message, to test the stream.
     is_pinged: bool,
     /// The client has closed its side.
@@ -132,6 +138,8 @@ impl Exchange {
             done: VecDeque::new(),
             in_flight: 0,
             buffered: Vec::new(),
+            space: ReplySpace::default(),
+            prefetched: 0,
             is_pinged: false,
             is_complete: false,
         }
@@ -172,7 +180,7 @@ impl Exchange {
         let (mut message, mut bytes) = (v1::ExchangeResponse::default(), 0);
         while bytes < MESSAGE_BYTES {
             // New calls come first, because polling the running ones costs as much as a Get.
-            let done = if let Some(call) = self.calls.next() {
+            let done = if let Some(call) = self.next_call() {
                 let admission = admitted.get_or_init(|| self.client.admission(&self.operations));
                 self.begin(call, &cache, admission, &mut reader, context)
             } else if let Some(done) = self.done.pop_front() {
@@ -202,6 +210,22 @@ impl Exchange {
             set_position(&mut message, reader);
         }
         Ok(message)
+    }
+
+    /// Takes the next call, and prefetches the keys of several Gets at a time.
+    #[inline]
+    fn next_call(&mut self) -> Option<v1::ExchangeCall> {
+        if self.prefetched == 0 && self.calls.len() > 1 {
+            self.prefetched = self.calls.len().min(STAGED_KEYS);
+            let calls = self.calls.as_slice()[..self.prefetched].iter();
+            self.cache
+                .prefetch(calls.filter_map(|call| match &call.call {
+                    Some(Call::Get(get)) => Some(&get.key[..]),
+                    _ => None,
+                }));
+        }
+        self.prefetched = self.prefetched.saturating_sub(1);
+        self.calls.next()
     }
 
     /// Takes the client's next message. Returns false if there is none.
@@ -258,7 +282,12 @@ impl Exchange {
                 self.session.clone().merge_into(&mut request.token);
                 let header = header(Method::GET);
                 let reader = reader.get_or_insert_with(|| Reader::new(cache, admission));
-                return match reader.get(request, &header.trace) {
+                return match reader.get_into(
+                    request,
+                    &header.trace,
+                    &mut self.space,
+                    header.timeout,
+                ) {
                     Ok(Read::Pending(get))
                         if get.read().is_some_and(PendingRead::needs_read_index) =>
                     {
@@ -407,6 +436,7 @@ impl Stream for Exchange {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         // The transport has taken the previous message.
         self.buffered.clear();
+        self.space = ReplySpace::default();
         if let Some(message) = self.poll_confirmed(context) {
             return Poll::Ready(Some(Ok(message)));
         }

@@ -1,0 +1,217 @@
+//! The first stage of every read: recognizes a plain hit, which is an entry that is fresh, not due and
+//! served as it is. `freshness` evaluates all other entries.
+//!
+//! A [`HitBatch`] runs this stage on borrowed keys, for a front end that sends only values. A key that
+//! it declines has not been counted, and enters the read path as a request.
+
+use std::{cell::Cell, sync::Arc};
+
+use arc_swap::Guard;
+use holdfast_proto::{
+    Revision, Token,
+    timeline::{Millis, Phase},
+};
+use holdfast_raft::{InMemory, MemoryProbe, MemoryReader, ReadRequirement, Replica, View};
+use smallvec::SmallVec;
+
+use crate::{
+    cache::Cache,
+    policy::{Policy, Read, rules::Rules},
+    refresh::is_due,
+};
+
+/// The keys whose cache misses overlap.
+pub(crate) const STAGED_KEYS: usize = 16;
+
+/// Lookups of one session that share a set of policies, and a consistency check in each shard.
+pub(crate) struct HitBatch<'a> {
+    cache: &'a Cache,
+    rules: Guard<Arc<Rules>>,
+    requirement: ReadRequirement,
+    shards: SmallVec<[ShardHits<'a>; 1]>,
+}
+
+/// A key whose lookup has begun.
+pub(crate) struct StagedKey<'k> {
+    pub(crate) key: &'k [u8],
+    /// An index into the batch's shards.
+    shard: usize,
+    probe: MemoryProbe,
+}
+
+/// A plain hit, or a miss of a key without an upstream.
+pub(crate) struct PlainAnswer {
+    pub(crate) view: Option<View>,
+    has_upstream: bool,
+}
+
+struct ShardHits<'a> {
+    replica: &'a Replica,
+    /// The revision and the transaction counter before the first lookup.
+    revision: Revision,
+    txn_sequence: u64,
+    memory: MemoryReader,
+    now: Millis,
+    /// The last change that the accepted answers reflect.
+    required: Cell<Option<Revision>>,
+}
+
+impl Cache {
+    /// Returns a batch for reads that must be at least as new as `session`.
+    #[inline]
+    pub(crate) fn hit_batch(&self, session: &Token) -> HitBatch<'_> {
+        HitBatch {
+            cache: self,
+            rules: self.rules.load(),
+            requirement: if session.is_empty() {
+                ReadRequirement::Anything
+            } else {
+                ReadRequirement::Token(session.clone())
+            },
+            shards: SmallVec::new(),
+        }
+    }
+
+    /// Loads the entries of keys into the CPU's cache together, ahead of their lookups.
+    pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        let mut batch = self.hit_batch(&Token::default());
+        let staged: SmallVec<[_; STAGED_KEYS]> = keys.filter_map(|key| batch.stage(key)).collect();
+        batch.prefetch(&staged);
+    }
+
+    /// Returns whether a key has an upstream, and is not a plain hit now.
+    pub(crate) fn may_wait_for_upstream(&self, key: &[u8]) -> bool {
+        let mut batch = self.hit_batch(&Token::default());
+        batch.rules.policy_set().sourced(key).0.is_some()
+            && batch
+                .stage(key)
+                .is_none_or(|staged| batch.look_up(&staged).is_none())
+    }
+
+    /// Returns the key's policy, if it has one, provided that the entry is a plain hit.
+    #[inline]
+    pub(super) fn plain_hit<'r>(
+        &self,
+        replica: &Replica,
+        rules: &'r Rules,
+        key: &[u8],
+        view: &View,
+        now: Millis,
+    ) -> Option<Option<&'r Policy>> {
+        if view.phase(now) != Phase::Fresh || view.is_negative() || self.refresher.has_outage() {
+            return None;
+        }
+        let (policy, source) = rules.policy_set().sourced(key);
+        let is_plain = match policy {
+            None => !view.is_due(now),
+            Some(policy) => {
+                policy.read != Read::NetworkFirst
+                    && !is_due(view, policy, now)
+                    && !source.differs_from(view)
+                    && !self.refresher.is_failing_over(replica)
+            }
+        };
+        is_plain.then_some(policy)
+    }
+}
+
+impl HitBatch<'_> {
+    /// Begins the lookup of a valid key. Returns `None` if its replica is behind the session.
+    #[inline]
+    pub(crate) fn stage<'k>(&mut self, key: &'k [u8]) -> Option<StagedKey<'k>> {
+        let replica = &**self.cache.replicas.of_key(key)?;
+        let known = self
+            .shards
+            .iter()
+            .position(|shard| std::ptr::eq(shard.replica, replica));
+        let shard = known.unwrap_or(self.shards.len());
+        if known.is_none() {
+            if !replica.has_seen(&self.requirement) {
+                return None;
+            }
+            self.shards.push(ShardHits {
+                replica,
+                revision: replica.applied().revision,
+                txn_sequence: replica.txn_sequence(),
+                memory: replica.memory_reader(),
+                now: replica.now(),
+                required: Cell::new(None),
+            });
+        }
+        let probe = self.shards[shard].memory.probe(key);
+        Some(StagedKey { key, shard, probe })
+    }
+
+    #[inline]
+    pub(crate) fn prefetch(&self, keys: &[StagedKey<'_>]) {
+        for staged in keys {
+            self.shards[staged.shard].memory.prefetch(&staged.probe);
+        }
+    }
+
+    /// Returns a key's answer if it is plain. Has no effect until [`Self::accept`].
+    #[inline]
+    pub(crate) fn look_up(&self, staged: &StagedKey<'_>) -> Option<PlainAnswer> {
+        let (cache, shard, key) = (self.cache, &self.shards[staged.shard], staged.key);
+        match shard.memory.peek(&staged.probe, key) {
+            // A newer entry may belong to a batch of writes that is only partly in memory.
+            InMemory::Found(view) if view.version() <= shard.revision => {
+                let policy = cache.plain_hit(shard.replica, &self.rules, key, &view, shard.now)?;
+                Some(PlainAnswer {
+                    view: Some(view),
+                    has_upstream: policy.is_some(),
+                })
+            }
+            InMemory::Absent => {
+                let has_upstream = self.rules.policy_set().sourced(key).0.is_some()
+                    || cache.leader_policies_differ(shard.replica, &self.rules);
+                (!has_upstream).then_some(PlainAnswer {
+                    view: None,
+                    has_upstream,
+                })
+            }
+            InMemory::Found(_) | InMemory::Unknown => None,
+        }
+    }
+
+    /// Returns whether the answers so far show each transaction entirely or not at all.
+    pub(crate) fn is_atomic(&self) -> bool {
+        self.shards.iter().all(|shard| {
+            shard.txn_sequence.is_multiple_of(2)
+                && shard.txn_sequence == shard.replica.txn_sequence()
+        })
+    }
+
+    /// Counts an answer as served: for eviction, for refreshes, and in the session.
+    #[inline]
+    pub(crate) fn accept(&self, staged: &StagedKey<'_>, answer: &PlainAnswer) {
+        let (shard, key) = (&self.shards[staged.shard], staged.key);
+        let changed = match &answer.view {
+            Some(view) => {
+                shard.memory.count_hit(&staged.probe, key);
+                let refresher = &self.cache.refresher;
+                refresher.note_hit(shard.replica, key, view, answer.has_upstream, shard.now);
+                view.changed()
+            }
+            None => shard.memory.last_removal(key),
+        };
+        shard.required.set(shard.required.get().max(Some(changed)));
+    }
+
+    /// Makes `session` require what the accepted answers reflect.
+    pub(crate) fn extend_session(&self, session: &mut Token) {
+        for ShardHits {
+            replica, required, ..
+        } in &self.shards
+        {
+            if let Some(required) = required.get()
+                && (session.is_empty() || required > session.revision(replica.shard()))
+                && let Some(peers) = self.cache.replicas.peers()
+            {
+                let mut token = Token::new(peers.identity().epoch);
+                token.see(replica.shard(), required.min(replica.visible()));
+                session.merge(&token);
+            }
+        }
+    }
+}
