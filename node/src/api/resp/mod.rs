@@ -23,11 +23,11 @@ mod session;
 mod table;
 
 use std::{
-    pin::pin,
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use holdfast_raft::{Clock, Replicas};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -127,26 +127,43 @@ impl Resp {
         let _connection = self.stats.connection();
         let mut pipeline = Pipeline::new(self, stream, caller.clone());
         let leave = pipeline.leave_token();
+        let mut should_leave = polled_when_woken(async {
+            tokio::select! {
+                () = caller.asked_to_leave() => {}
+                () = drain.cancelled() => {}
+                () = leave.cancelled() => {}
+            }
+        });
+        let mut must_end = polled_when_woken(async {
+            let overdue = async {
+                leave.cancelled().await;
+                tokio::time::sleep(LEAVE_TIMEOUT).await;
+            };
+            tokio::select! {
+                () = overdue => {}
+                () = caller.ended() => {}
+            }
+        });
         let serve = async {
-            let mut left = pin!(leave.cancelled());
             while let Ok(true) = pipeline.run_received().await {
                 tokio::select! {
-                    is_open = pipeline.receive() => if !is_open { return },
+                    biased;
                     // No command is running, and an incomplete one has had no effect.
-                    () = caller.asked_to_leave() => return,
-                    () = drain.cancelled() => return,
-                    () = &mut left => return,
+                    _ = should_leave.next() => return,
+                    is_open = pipeline.receive() => if !is_open { return },
                 }
             }
         };
-        let overdue = async {
-            leave.cancelled().await;
-            tokio::time::sleep(LEAVE_TIMEOUT).await;
-        };
         tokio::select! {
+            biased;
+            _ = must_end.next() => {}
             () = Box::pin(serve) => {}
-            () = overdue => {}
-            () = caller.ended() => {}
         }
     }
+}
+
+/// Gives a future a waker of its own. Each poll of a cancellation token takes locks, which every command
+/// would otherwise pay for.
+fn polled_when_woken<F: Future>(future: F) -> FuturesUnordered<F> {
+    FuturesUnordered::from_iter([future])
 }

@@ -163,14 +163,16 @@ fn map_header(out: &mut BytesMut, is_resp3: bool, pairs: usize) {
     }
 }
 
-fn blob(out: &mut BytesMut, kind: u8, bytes: &[u8]) {
+#[inline]
+pub(super) fn blob(out: &mut BytesMut, kind: u8, bytes: &[u8]) {
     length(out, kind, bytes.len());
-    out.put_slice(bytes);
-    out.put_slice(b"\r\n");
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
 }
 
 /// Writes a length header. It precedes every value, so it avoids the cost of `fmt`.
-fn length(out: &mut BytesMut, kind: u8, mut length: usize) {
+#[inline]
+pub(super) fn length(out: &mut BytesMut, kind: u8, mut length: usize) {
     let mut text = *b"$18446744073709551615\r\n";
     let mut start = text.len() - 3;
     loop {
@@ -181,7 +183,7 @@ fn length(out: &mut BytesMut, kind: u8, mut length: usize) {
         }
     }
     text[start] = kind;
-    out.put_slice(&text[start..]);
+    out.extend_from_slice(&text[start..]);
 }
 
 fn line(out: &mut BytesMut, kind: u8, text: &str) {

@@ -59,6 +59,38 @@ impl Command {
         }
     }
 
+    /// Returns the keys of a command that can join a read batch.
+    pub(super) fn batch_keys(&self) -> Option<&[Bytes]> {
+        match self {
+            Self::Read(read) => Some(std::slice::from_ref(&read.key)),
+            Self::Mget(keys) => Some(keys),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the command may run after later writes of its pipeline, because it changes
+    /// nothing and depends only on keys that it names. If so, adds those to `keys`.
+    pub(super) fn can_run_late(&self, database: Database, keys: &mut impl Extend<Bytes>) -> bool {
+        match self {
+            Self::Read(read) => keys.extend([read.key.clone()]),
+            Self::Mget(read) => keys.extend(read.iter().cloned()),
+            Self::Invalid(_) => {}
+            Self::Other(_, words) => match table::find(&words[0]) {
+                // Taking every argument for a key can only end a batch early.
+                Some(spec) if spec.kind == Kind::Read => {
+                    keys.extend(
+                        words[1..]
+                            .iter()
+                            .filter_map(|name| stored_key(database, name)),
+                    );
+                }
+                spec => return spec.is_some_and(|spec| matches!(spec.name, "PING" | "ECHO")),
+            },
+            Self::Write(_) | Self::Malformed(_) => return false,
+        }
+        true
+    }
+
     /// Returns the command if it can join a batch: it is one Get or BatchGet, or it writes.
     fn batched(spec: &Spec, database: Database, arguments: &[Bytes]) -> Option<Self> {
         if let ("GET" | "GETEX", [name]) = (spec.name, arguments) {

@@ -17,6 +17,7 @@ const PLANS_MAX: usize = 8;
 
 /// Parses the bytes of a connection, and returns whether they have no protocol error.
 pub fn resp(input: &[u8]) -> bool {
+    super::in_place::check_against_parser(input);
     let whole = parse(input, 1);
     assert_eq!(parse(input, READS_MAX), whole, "reads changed the result");
 

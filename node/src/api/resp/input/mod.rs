@@ -5,12 +5,13 @@
 
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
+pub(super) mod in_place;
 mod inline;
 mod parser;
 
 use std::{collections::VecDeque, future::pending, io, sync::Arc, time::Duration};
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use holdfast_proto::limits::DEADLINE_DEFAULT;
 use holdfast_raft::{Clock, Deadline};
 use tokio::io::{AsyncReadExt as _, ReadHalf};
@@ -113,13 +114,33 @@ impl Input {
     pub(super) fn next(&mut self) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         let command = self.parser.next(&mut self.buffer)?;
         if command.is_some() {
-            if !self.command_permit.is_empty() {
-                self.running_permit = std::mem::take(&mut self.command_permit);
-            }
-            self.command_deadline = None;
-            self.declared_until = None;
+            self.end_command();
         }
         Ok(command)
+    }
+
+    /// Returns the received bytes from the start of the next command, unless its parsing has begun.
+    #[inline]
+    pub(super) fn unparsed(&self) -> &[u8] {
+        if self.parser.is_between() {
+            &self.buffer
+        } else {
+            &[]
+        }
+    }
+
+    /// Skips one or more complete commands of [`Self::unparsed`].
+    pub(super) fn consume(&mut self, bytes: usize) {
+        self.buffer.advance(bytes);
+        self.end_command();
+    }
+
+    fn end_command(&mut self) {
+        if !self.command_permit.is_empty() {
+            self.running_permit = std::mem::take(&mut self.command_permit);
+        }
+        self.command_deadline = None;
+        self.declared_until = None;
     }
 
     /// Returns the deadline of the received commands. It counts from their arrival, so timeouts do not add

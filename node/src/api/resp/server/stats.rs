@@ -51,8 +51,8 @@ impl Stats {
     }
 
     #[inline]
-    pub(in crate::api::resp) fn command(&self) {
-        self.stripe().commands.fetch_add(1, Ordering::Relaxed);
+    pub(in crate::api::resp) fn commands(&self, count: u64) {
+        self.stripe().commands.fetch_add(count, Ordering::Relaxed);
     }
 
     /// Counts the lookup of one key by a read command.

@@ -28,11 +28,14 @@ const FRAMING_BYTES: usize = 32;
 /// Looking up sizes may take one part in this many of a command's time.
 const LOOKUP_SHARE: u32 = 4;
 
-/// Consecutive write commands that have not run yet.
+/// Write commands that may share commits, and have not run yet.
+#[derive(Default)]
 pub(in crate::api::resp) struct WriteQueue {
     plans: Vec<Plan>,
     /// The estimate for each plan, once it has been made.
     bytes: Vec<usize>,
+    /// For each plan, whether a read comes between its reply and the previous one.
+    follows_read: Vec<bool>,
 }
 
 /// Estimates the values of consecutive operations.
@@ -45,11 +48,13 @@ struct ValueEstimator<'a> {
 }
 
 impl WriteQueue {
-    pub(in crate::api::resp) fn new(plans: Vec<Plan>) -> Self {
-        Self {
-            plans,
-            bytes: Vec::new(),
-        }
+    pub(in crate::api::resp) fn push(&mut self, plan: Plan, follows_read: bool) {
+        self.plans.push(plan);
+        self.follows_read.push(follows_read);
+    }
+
+    pub(in crate::api::resp) fn len(&self) -> usize {
+        self.plans.len()
     }
 
     pub(in crate::api::resp) fn is_empty(&self) -> bool {
@@ -70,14 +75,20 @@ impl Session {
                 queue.bytes.push(estimator.add(&plan.ops).await);
             }
         }
-        let (mut count, mut total) = (0, 0);
-        for &bytes in &queue.bytes {
+        let (mut count, mut total, mut spans_read) = (0, 0, false);
+        for (&bytes, &follows_read) in queue.bytes.iter().zip(&queue.follows_read) {
+            // A read must not wait for buffer space while the replies behind it hold some.
+            spans_read |= follows_read && count > 0;
+            if spans_read && total + bytes > SMALL_BYTES {
+                break;
+            }
             if total > 0 && bytes > 0 && total + bytes > BATCH_VALUE_BYTES {
                 break;
             }
             (count, total) = (count + 1, total + bytes);
         }
         queue.bytes.drain(..count);
+        queue.follows_read.drain(..count);
         (queue.plans.drain(..count).collect(), total)
     }
 

@@ -123,6 +123,11 @@ impl Session {
         self.client.admission(&self.resp.operations).over_redis()
     }
 
+    /// Updates an earlier result of [`Self::admission`], which is cheaper than a new one.
+    pub(super) fn renew(&mut self, admission: &mut Admission) {
+        self.client.renew(admission);
+    }
+
     pub(super) fn is_authenticated(&mut self) -> bool {
         self.admission().is_authenticated()
     }
@@ -269,16 +274,25 @@ impl Session {
     }
 
     /// Adds all acknowledged writes to the session if this node has applied them. Reads then need not
-    /// look up their keys' slots, which costs a cache miss for each key.
-    pub(super) fn cover_applied_writes(&mut self) {
+    /// look up their keys' slots, which costs a cache miss for each key. Returns whether it has.
+    pub(super) fn cover_applied_writes(&mut self) -> bool {
         if self.resp.acknowledged.count() == self.covered_writes {
-            return;
+            return true;
         }
         let (token, count) = self.resp.acknowledged.snapshot();
-        if self.resp.cache.has_applied(&token) {
+        let has_applied = self.resp.cache.has_applied(&token);
+        if has_applied {
             self.token.merge(&token);
             self.covered_writes = count;
         }
+        has_applied
+    }
+
+    /// Returns the session's token if it is all that the received reads require, whatever their keys.
+    pub(super) fn token_for_any_key(&mut self) -> Option<&mut Token> {
+        let suffices =
+            self.is_readable() && self.resp.restart.is_current() && self.cover_applied_writes();
+        suffices.then_some(&mut self.token)
     }
 
     /// Returns the token for a read of `keys`, or of any key if `None`.

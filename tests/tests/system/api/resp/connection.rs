@@ -63,6 +63,16 @@ impl RespConnection {
         Ok(self.0.write_all(encoded.as_bytes()).await?)
     }
 
+    /// Like [`Self::pipeline`], with inline commands, as typed into a terminal.
+    pub(crate) async fn pipeline_inline(
+        &mut self,
+        commands: &[String],
+    ) -> anyhow::Result<Vec<RespReply>> {
+        let lines = commands.join("\r\n") + "\r\n";
+        self.0.write_all(lines.as_bytes()).await?;
+        self.receive(commands.len()).await
+    }
+
     /// Reads the next `count` replies.
     pub(crate) async fn receive(&mut self, count: usize) -> anyhow::Result<Vec<RespReply>> {
         let mut replies = Vec::with_capacity(count);

@@ -7,6 +7,7 @@ mod consistency;
 mod databases;
 mod discovery;
 mod hashes;
+mod hits;
 mod parity;
 mod pipelines;
 mod policies;

@@ -92,6 +92,132 @@ async fn pipelined_writes_share_log_entries() -> anyhow::Result<()> {
     cluster.stop().await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_share_log_entries_across_reads() -> anyhow::Result<()> {
+    const PAIRS: usize = 50;
+    let cluster = node("").await?;
+    cluster.until_level(10).await?;
+    let mut connection = connect(&cluster, 0).await?;
+    let applied_index = async || cluster.metric(0, "holdfast_applied_index", &[]).await;
+    assert_eq!(connection.call("SET other 7").await?, RespReply::Ok);
+    for (pair, replies) in [
+        (["SET key:# 1", "GET other"], [RespReply::Ok, bulk(7)]),
+        (["INCR key:#", "GET key:#"], [count(2), bulk(2)]),
+        (
+            ["GETSET key:# 3", "MGET other"],
+            [bulk(2), RespReply::Array(vec![bulk(7)])],
+        ),
+        (["EXPIRE key:# 3600", "PING a"], [count(1), bulk("a")]),
+        (["DEL key:#", "EXISTS other key:#"], [count(1), count(1)]),
+    ] {
+        let numbered = |n: usize| pair.map(|command| command.replace('#', &n.to_string()));
+        let commands: Vec<String> = (0..PAIRS).flat_map(numbered).collect();
+        let start = applied_index().await?;
+        assert_eq!(
+            connection.pipeline(&commands).await?,
+            vec![replies; PAIRS].concat()
+        );
+        let entries = applied_index().await? - start;
+        ensure!(entries <= 10.0, "{pair:?} took {entries} log entries");
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_replies_of_writes_and_reads_keep_their_order() -> anyhow::Result<()> {
+    let cluster = node("").await?;
+    cluster.until_level(10).await?;
+    let mut connection = connect(&cluster, 0).await?;
+    let sizes = [10, 300_000, 5_000, 40_000, 40_000, 10, 900_000];
+    let (mut commands, mut expected) = (Vec::new(), Vec::new());
+    for (n, size) in sizes.into_iter().enumerate() {
+        let value = n.to_string().repeat(size);
+        assert_eq!(
+            connection.call(&format!("SET key:{n} {value}")).await?,
+            RespReply::Ok
+        );
+        commands.extend([format!("GETEX key:{n} EX 3600"), format!("GET key:{n}")]);
+        expected.extend([bulk(&value), bulk(&value)]);
+    }
+    ensure!(
+        connection.pipeline(&commands).await? == expected,
+        "wrong replies"
+    );
+    cluster.stop().await
+}
+
+#[cfg(feature = "rocksdb")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_reads_from_disk_are_current_and_count_once() -> anyhow::Result<()> {
+    const KEYS: usize = 6_000;
+    let mut rng = StdRng::seed_from_u64(seed());
+    let setup = in_process().nodes(1, 1).shards(3).resp();
+    let cluster = setup.extra("memory: {max_bytes: 8MiB}").start().await?;
+    let (mut connection, mut model) = (connect(&cluster, 0).await?, SequentialModel::default());
+    let mut check = async |commands: Vec<String>| {
+        for (command, reply) in commands.iter().zip(connection.pipeline(&commands).await?) {
+            ensure!(
+                reply == model.apply(command),
+                "wrong reply to {command:.40}"
+            );
+        }
+        Ok(())
+    };
+    let size = |n: usize| {
+        if n.is_multiple_of(50) {
+            20_000
+        } else {
+            [50, 250, 1_250][n % 3]
+        }
+    };
+    check(
+        (0..KEYS)
+            .map(|n| format!("SET key:{n} {}", format!("{n:04}").repeat(size(n))))
+            .collect(),
+    )
+    .await?;
+
+    let metric = async |name| cluster.metric(0, name, &[]).await;
+    let counts = async || {
+        anyhow::Ok((
+            metric("holdfast_memory_hits_total").await?,
+            metric("holdfast_memory_misses_total").await?,
+        ))
+    };
+    let (hits, misses) = counts().await?;
+    check(
+        (0..KEYS)
+            .step_by(3)
+            .map(|n| format!("GET key:{n}"))
+            .collect(),
+    )
+    .await?;
+    let (hits, misses) = counts().await.map(|now| (now.0 - hits, now.1 - misses))?;
+    ensure!(misses > 500.0, "only {misses} reads needed the disk");
+    // An entry that is evicted between its disk read and its turn is read again.
+    let repeated = hits + misses - (KEYS / 3) as f64;
+    ensure!(
+        (0.0..20.0).contains(&repeated),
+        "{repeated} reads counted twice"
+    );
+
+    for _ in 0..30 {
+        let base = rng.random_range(0..KEYS);
+        let command = |_| {
+            let [a, b] = [(); 2].map(|()| base + rng.random_range(0..60));
+            match rng.random_range(0..20) {
+                0 => format!("SET key:{a} {b}"),
+                1 => format!("DEL key:{a}"),
+                2 | 3 => format!("STRLEN key:{a}"),
+                4..=7 => format!("MGET key:{a} key:{b}"),
+                _ => format!("GET key:{a}"),
+            }
+        };
+        check((0..60).map(command).collect()).await?;
+    }
+    cluster.stop().await
+}
+
 /// A sequential Redis for the commands of [`random_command`]. No TTL elapses during the test.
 #[derive(Default)]
 struct SequentialModel(HashMap<String, String>);
@@ -302,6 +428,30 @@ async fn pipelined_misses_are_fetched_concurrently() -> anyhow::Result<()> {
     let replies = timeout(STALL_TIMEOUT, connection.receive(gets.len())).await??;
     let expected: Vec<RespReply> = (0..KEYS).map(|n| bulk(format!("/{n}"))).collect();
     assert_eq!(replies, expected);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_behind_a_fetch_is_not_committed_early() -> anyhow::Result<()> {
+    let (origin, gate) = (Origin::start().await?, Gate::closed());
+    origin.respond(Behaviour::compute(|path, _| Answer::text(path.to_owned())).after(&gate));
+    let cluster = node(&users(
+        &origin,
+        ", fetch_timeout: 20s",
+        ", hard_timeout: 20s",
+    ))
+    .await?;
+    let (mut connection, mut other) = (connect(&cluster, 0).await?, connect(&cluster, 0).await?);
+    connection
+        .send(&["SET a 1", "GET user/7", "SET lock 1 NX"])
+        .await?;
+    origin.reached(1).await?;
+    assert_eq!(other.call("GET lock").await?, RespReply::Nil);
+    gate.open();
+    assert_eq!(
+        connection.receive(3).await?,
+        [RespReply::Ok, bulk("/7"), RespReply::Ok]
+    );
     cluster.stop().await
 }
 

@@ -1,0 +1,312 @@
+//! Runs the commands of one connection, and sends their replies in order.
+//!
+//! Consecutive reads form a read batch (`hits`, then `reads`). Writes form a write batch, which also
+//! spans the reads between them (`writes`). A read sees the writes before it, and commands on the same
+//! key take effect in order.
+
+mod hits;
+mod output;
+mod reads;
+mod writes;
+
+use std::{collections::VecDeque, io, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use tokio::io::{AsyncWriteExt as _, WriteHalf};
+use tokio_util::sync::CancellationToken;
+
+use self::output::Output;
+use super::{
+    Resp,
+    commands::{self, Command, Transaction},
+    discovery::{Client, Restriction, Subscriptions},
+    input::{CommandKind, Input, ProtocolError},
+    reply::{Protocol, Reply},
+    session::Session,
+};
+use crate::{
+    api::dispatch::SMALL_VALUE_BYTES,
+    cache::read::storage::PreloadedKeys,
+    net::{Caller, MaybeTlsStream},
+    request::{Admission, ReplySpace},
+};
+
+/// Replies are sent when they reach this size, even if more commands have been received.
+const FLUSH_BYTES: usize = 256 << 10;
+/// Not `TRYAGAIN`, because clients would repeat the command's writes.
+const REPLY_DROPPED: &str =
+    "ERR the command has run, but its reply was dropped because the response buffers are full";
+
+pub(super) struct Pipeline {
+    resp: Arc<Resp>,
+    session: Session,
+    /// The admission of the latest hits.
+    admission: Admission,
+    transaction: Transaction,
+    subscriptions: Subscriptions,
+    client: Client,
+    /// What applies to the commands that were received last.
+    restriction: Option<Restriction>,
+    input: Input,
+    /// The commands that were parsed ahead of their turn.
+    queued: VecDeque<Command>,
+    /// The queued commands lie between two writes, so the input does not follow them.
+    is_between_writes: bool,
+    preloaded: PreloadedKeys,
+    stream: WriteHalf<MaybeTlsStream>,
+    output: Output,
+}
+
+impl Pipeline {
+    pub(super) fn new(resp: Arc<Resp>, stream: MaybeTlsStream, caller: Caller) -> Self {
+        let (reader, stream) = tokio::io::split(stream);
+        let input = Input::new(reader, resp.clock.clone(), resp.operations.clone());
+        let mut session = Session::new(resp.clone(), caller);
+        Self {
+            resp,
+            admission: session.admission(),
+            input,
+            client: Client::register(&session),
+            session,
+            subscriptions: Subscriptions::default(),
+            restriction: None,
+            transaction: Transaction::default(),
+            queued: VecDeque::new(),
+            is_between_writes: false,
+            preloaded: PreloadedKeys::default(),
+            stream,
+            output: Output::default(),
+        }
+    }
+
+    /// Returns a token that is cancelled when the client should move to another node.
+    pub(super) fn leave_token(&self) -> CancellationToken {
+        self.client.leave_token()
+    }
+
+    /// Receives more bytes, or a subscriber's messages. Returns false if the connection should close.
+    pub(super) async fn receive(&mut self) -> bool {
+        if self.subscriptions.is_active() {
+            return Box::pin(self.receive_as_subscriber()).await;
+        }
+        let is_covered = self.transaction.is_overdrawn();
+        let is_authenticated = || self.session.is_authenticated();
+        self.input.receive(is_authenticated, is_covered).await
+    }
+
+    async fn receive_as_subscriber(&mut self) -> bool {
+        // A subscriber is never idle.
+        let _in_flight = self.session.caller.begin_request();
+        let is_covered = self.transaction.is_overdrawn();
+        let is_authenticated = self.session.is_authenticated();
+        let messages = tokio::select! {
+            is_open = self.input.receive(move || is_authenticated, is_covered) => return is_open,
+            messages = self.subscriptions.next_messages() => messages,
+        };
+        let Some(messages) = messages else {
+            return false;
+        };
+        self.push(&messages);
+        true
+    }
+
+    /// Runs every complete command that has been received. Returns false if the connection should close.
+    pub(super) async fn run_received(&mut self) -> io::Result<bool> {
+        self.restriction = self.client.restriction();
+        self.session.begin_pipeline();
+        while !self.session.is_closing {
+            let mut space = ReplySpace::default();
+            let has_hits = self.answer_hits(&mut space);
+            let operation = space.take();
+            if has_hits && (operation.is_some() || self.output.len() >= FLUSH_BYTES) {
+                self.flush().await?;
+                continue;
+            }
+            drop(operation);
+            match self.next_command() {
+                Some(Command::Write(write)) => self.run_writes(write).await?,
+                Some(command) => self.run_unless_write(command).await?,
+                None => break,
+            }
+        }
+        self.flush().await?;
+        // An idle connection keeps no buffer.
+        self.output.release();
+        (self.queued, self.preloaded) = Default::default();
+        Ok(!self.session.is_closing)
+    }
+
+    /// Runs a command and those that join its batch. A write goes back into the queue.
+    async fn run_unless_write(&mut self, command: Command) -> io::Result<()> {
+        match command {
+            Command::Read(_) | Command::Mget(_) => self.run_read_batch(command).await?,
+            Command::Write(_) => self.queued.push_front(command),
+            Command::Other(kind, words) => self.run_other(kind, words).await?,
+            Command::Invalid(reply) => self.reply(&reply),
+            Command::Malformed(ProtocolError(why)) => {
+                self.reply(&Reply::error(format!("ERR Protocol error: {why}")));
+                self.session.is_closing = true;
+            }
+        }
+        self.flush_if_full().await
+    }
+
+    async fn run_other(&mut self, kind: CommandKind, words: Vec<Bytes>) -> io::Result<()> {
+        // RESET also runs inside MULTI.
+        if (!self.transaction.is_open() || words[0].eq_ignore_ascii_case(b"RESET"))
+            && let Some(confirmed) = self.subscriptions.answer(&mut self.session, &words)
+        {
+            self.client.set_sentinel(self.subscriptions.is_active());
+            match confirmed {
+                Ok(messages) => self.push(&messages),
+                Err(error) => self.reply(&error.into_reply(&words[0])),
+            }
+            return Ok(());
+        }
+        if kind == CommandKind::Write {
+            self.flush().await?;
+        }
+        let (in_flight, is_authenticated) = self.begin(kind);
+        let run = commands::answer(&mut self.session, &mut self.transaction, words).boxed();
+        let (reply, started) = self.input.run(run, is_authenticated).await;
+        self.session.has_stalled |= reply.is_error();
+        drop(in_flight);
+        self.account(kind, started);
+        self.send_replies(vec![reply]).await
+    }
+
+    /// Adds the replies of commands that have run. Large ones wait for buffer space, unless their
+    /// command reserved it, and are sent at once.
+    async fn send_replies(&mut self, mut replies: Vec<Reply>) -> io::Result<()> {
+        self.session.save_writes().await;
+        let bytes: usize = replies
+            .iter()
+            .map(Reply::size)
+            .filter(|&size| size > SMALL_VALUE_BYTES)
+            .sum();
+        let mut permit = self.session.take_write_buffers(bytes);
+        if permit.is_none() && bytes > FLUSH_BYTES && !self.session.holds_buffers() {
+            let (resp, caller) = (self.session.resp.clone(), self.session.caller.clone());
+            permit = Box::pin(resp.operations.reserve_reply(bytes, caller)).await;
+            for reply in &mut replies {
+                if permit.is_none() && reply.size() > SMALL_VALUE_BYTES {
+                    *reply = Reply::error(REPLY_DROPPED);
+                }
+            }
+        }
+        self.session.release_listing();
+        for reply in replies {
+            self.reply(&reply);
+            drop(reply);
+            self.flush_if_full().await?;
+        }
+        if permit.is_some() {
+            self.flush().await?;
+            self.output.release();
+        }
+        Ok(())
+    }
+
+    /// Sets the deadline of the next commands. Returns a guard that keeps the connection from being
+    /// idle, which must not be held while replies are sent, and whether the client is authenticated.
+    fn begin(&mut self, kind: CommandKind) -> (impl Send + use<>, bool) {
+        self.session.deadline = self.input.deadline(kind);
+        (
+            self.session.caller.begin_request(),
+            self.session.is_authenticated(),
+        )
+    }
+
+    fn account(&mut self, kind: CommandKind, started: Duration) {
+        if std::mem::take(&mut self.session.has_stalled) {
+            self.input.lose_time(kind, started);
+        }
+    }
+
+    fn next_command(&mut self) -> Option<Command> {
+        self.queued.pop_front().or_else(|| self.parse_command())
+    }
+
+    /// Returns a command that has ended a batch to the queue.
+    fn put_back(&mut self, command: Option<Command>) {
+        if let Some(command) = command {
+            self.queued.push_front(command);
+        }
+    }
+
+    fn parse_command(&mut self) -> Option<Command> {
+        if self.is_between_writes {
+            return None;
+        }
+        match self.input.next() {
+            Ok(words) => words.map(|words| {
+                self.resp.stats.commands(1);
+                self.classify(words)
+            }),
+            Err(broken) => Some(Command::Malformed(broken)),
+        }
+    }
+
+    fn classify(&mut self, words: Vec<Bytes>) -> Command {
+        let (is_subscriber, in_multi) =
+            (self.subscriptions.is_active(), self.transaction.is_open());
+        let (client, session) = (&self.client, &mut self.session);
+        client.set_sentinel(is_subscriber || words[0].eq_ignore_ascii_case(b"SENTINEL"));
+        if is_subscriber && let Some(reply) = Subscriptions::intercept(session.protocol, &words) {
+            return Command::Invalid(reply);
+        }
+        if let Some(restriction) = self.restriction
+            && let Some(reply) = client.refusal(restriction, session, in_multi, &words)
+        {
+            return Command::Invalid(reply);
+        }
+        Command::of(words, session.database, in_multi)
+    }
+
+    /// Adds messages for a subscriber, which are arrays. RESP3 marks them as pushed.
+    fn push(&mut self, messages: &[Reply]) {
+        for message in messages {
+            let start = self.output.tail().len();
+            self.reply(message);
+            if self.session.protocol == Protocol::Three {
+                self.output.tail()[start] = b'>';
+            }
+        }
+    }
+
+    fn reply(&mut self, reply: &Reply) {
+        reply.write(self.session.protocol, self.output.tail());
+    }
+
+    async fn flush_if_full(&mut self) -> io::Result<()> {
+        // The next command must not wait for buffer space while this connection holds some.
+        if self.session.holds_buffers() {
+            self.flush().await?;
+            // The allocation has outlived its reservation.
+            self.output.release();
+        } else if self.output.len() >= FLUSH_BYTES {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> io::Result<()> {
+        if self.output.is_empty() {
+            self.session.release_buffers();
+            return Ok(());
+        }
+        self.output.note_size();
+        while !self.output.is_empty() {
+            let write = self.output.write_some(&mut self.stream);
+            self.input
+                .send(write, || self.session.is_authenticated())
+                .await?;
+        }
+        self.input
+            .send(self.stream.flush(), || self.session.is_authenticated())
+            .await?;
+        self.session.release_buffers();
+        Ok(())
+    }
+}
