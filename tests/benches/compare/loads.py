@@ -108,10 +108,11 @@ def wrk(port: int, path: str, seconds: int) -> Sample:
     return Sample(float(rate[1]), seconds, float(p99[1]) * _MILLISECONDS[p99[2]])
 
 
-def library(cluster: Holdfast, work: str, *, prefix: str, keys: int, seconds: int) -> Sample:
+def library(cluster: Holdfast, work: str, *, prefix: str, keys: int, seconds: int, region: str = "") -> Sample:
     """Runs the build's own `holdfast bench`, which measures the nodes' CPU without its fill and warm-up."""
     command: list[object] = [cluster.build.cli, "-e", f"127.0.0.1:{cluster.leader.client_port}", "bench", work]
     command += ["-c", CALLERS, "-d", f"{seconds}s", "--keys", keys, "--prefix", prefix, "--value-bytes", VALUE_BYTES]
+    command += ["--region", region] if region else []
     result = json.loads(run_tool([*command, "--pid", ",".join(map(str, cluster.pids)), "-o", "json"]))
     if result["failed"] or not result["calls"]:
         raise BenchmarkError(f"{result['failed']} calls of `holdfast bench {work}` failed: {result['error']}")

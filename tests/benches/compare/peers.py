@@ -1,22 +1,23 @@
 """Configures the servers that Holdfast is compared with, and nginx as a cheap origin."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 from harness import valkey
 from harness.process import Service, free_ports, program, request, scratch, spawn
 from harness.units import MIB
 
-from .settings import VALUE_BYTES, Settings
+from .settings import TTL_SECONDS, VALUE_BYTES, Settings
 
 # `maxmemory` also counts the 10 MiB replication backlog and the empty server.
 VALKEY_OVERHEAD_BYTES = 12 * MIB
+ORIGIN_BODY = "v" * VALUE_BYTES
 
 NGINX = """
 daemon off;
 {user}
-worker_processes {workers};
+{processes};
 pid nginx.pid;
 events {{ worker_connections 1024; }}
 http {{
@@ -35,6 +36,8 @@ http {{
     }}
 }}
 """
+NGINX_CACHE_PATH = "proxy_cache_path cache keys_zone=cache:8m inactive=30d;"
+NGINX_OPEN_FILES = "open_file_cache max=100;"
 NGINX_CACHE = """
     proxy_pass http://127.0.0.1:{origin};
     proxy_cache cache;
@@ -64,11 +67,14 @@ sub vcl_backend_response {{
 """
 
 
-def replicated_valkey(settings: Settings, max_bytes: int = 0) -> AbstractContextManager[Service]:
-    """A primary and two replicas that sync every write, and that evict beyond `max_bytes` of entries."""
+def replicated_valkey(
+    settings: Settings, max_bytes: int = 0, *, replicas: int = 2, launcher: Sequence[str] = ()
+) -> AbstractContextManager[Service]:
+    """A primary and replicas that sync every write, and that evict beyond `max_bytes` of entries."""
     options: list[object] = ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", 0]
     options += ["--shutdown-timeout", 0, "--maxmemory", max_bytes and max_bytes + VALKEY_OVERHEAD_BYTES]
-    return valkey.running(valkey.resp_program("server"), settings.directory, options, replicas=2)
+    server = valkey.resp_program("server")
+    return valkey.running(server, settings.directory, options, replicas=replicas, launcher=launcher)
 
 
 @contextmanager
@@ -92,14 +98,21 @@ def nginx_cache(
     settings: Settings, origin_port: int, ttl_seconds: int, *, keep_files_open: bool = False
 ) -> AbstractContextManager[Service]:
     """`keep_files_open` makes hits cheaper, but hides a refreshed file for a while."""
-    http = "proxy_cache_path cache keys_zone=cache:8m inactive=30d;"
-    http += " open_file_cache max=100;" if keep_files_open else ""
-    return _nginx(settings, "auto", http, NGINX_CACHE.format(origin=origin_port, ttl=ttl_seconds))
+    http = NGINX_CACHE_PATH + (NGINX_OPEN_FILES if keep_files_open else "")
+    return _nginx(settings, "worker_processes auto", http, NGINX_CACHE.format(origin=origin_port, ttl=ttl_seconds))
+
+
+def single_process_nginx(
+    settings: Settings, origin_port: int, launcher: Sequence[str]
+) -> AbstractContextManager[Service]:
+    """A cache without worker processes, so that one process has all of its CPU time and instructions."""
+    location = NGINX_CACHE.format(origin=origin_port, ttl=TTL_SECONDS)
+    return _nginx(settings, "master_process off", NGINX_CACHE_PATH + NGINX_OPEN_FILES, location, launcher)
 
 
 def nginx_origin(settings: Settings) -> AbstractContextManager[Service]:
     """Serves one value under every path, and responds to every conditional request with 304."""
-    return _nginx(settings, "1", "", NGINX_ORIGIN.format(value="v" * VALUE_BYTES))
+    return _nginx(settings, "worker_processes 1", "", NGINX_ORIGIN.format(value=ORIGIN_BODY))
 
 
 @contextmanager
@@ -121,13 +134,16 @@ def is_ready(port: int) -> bool:
 
 
 @contextmanager
-def _nginx(settings: Settings, workers: str, http: str, location: str) -> Iterator[Service]:
+def _nginx(
+    settings: Settings, processes: str, http: str, location: str, launcher: Sequence[str] = ()
+) -> Iterator[Service]:
     with scratch(settings.directory) as root:
         [port] = free_ports(1)
         # Root's workers would run as `nobody`, who cannot enter the scratch directory.
         user = "user root;" if os.geteuid() == 0 else ""
         config = root / "nginx.conf"
-        config.write_text(NGINX.format(user=user, workers=workers, http=http, port=port, location=location))
-        with spawn([program("nginx"), "-p", root, "-e", "stderr", "-c", config], root / "nginx.log") as server:
+        config.write_text(NGINX.format(user=user, processes=processes, http=http, port=port, location=location))
+        command = [*launcher, program("nginx"), "-p", root, "-e", "stderr", "-c", config]
+        with spawn(command, root / "nginx.log") as server:
             server.wait_until_ready(lambda: is_ready(port))
             yield Service("nginx", [server], port)

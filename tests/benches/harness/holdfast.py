@@ -51,6 +51,10 @@ class Node(Server):
     resp_port: int
     proxy_port: int
 
+    @property
+    def name(self) -> str:
+        return self.data_dir.name
+
     def is_writable(self) -> bool:
         return request(self.admin_port, "GET", "/readyz/write")[0] == 200
 
@@ -58,13 +62,17 @@ class Node(Server):
         """Sums the series of `holdfast_<name>` whose labels contain `label`. Some appear only after the start."""
         deadline = time.monotonic() + METRIC_SECONDS
         while time.monotonic() < deadline:
-            self.check_running()
-            text = request(self.admin_port, "GET", "/metrics")[1]
-            series = re.findall(rf"(?m)^holdfast_{name}(\{{.*\}})? (\S+)$", text)
-            if samples := [float(sample) for labels, sample in series if label in labels]:
+            if samples := self.samples(name, label):
                 return sum(samples)
             time.sleep(0.5)
         raise BenchmarkError(f"{self.log.stem} does not export holdfast_{name} {label}; use a newer holdfastd")
+
+    def samples(self, name: str, label: str = "") -> list[float]:
+        """Returns the series that `metric` sums, without waiting for one to appear."""
+        self.check_running()
+        text = request(self.admin_port, "GET", "/metrics")[1]
+        series = re.findall(rf"(?m)^holdfast_{name}(\{{.*\}})? (\S+)$", text)
+        return [float(sample) for labels, sample in series if label in labels]
 
     def memory_bytes(self, field: str) -> int:
         """Returns a field of /proc/PID/status, such as VmRSS."""
@@ -119,10 +127,12 @@ def cluster(
     nodes: int = 1,
     shards: int = 1,
     launcher: Sequence[str] = (),
+    has_regions: bool = False,
 ) -> Iterator[list[Node]]:
     """Yields the nodes of a new cluster once they accept writes. `launcher` precedes each node's command.
 
-    `config` may have one proxy, which gets its `listen` here.
+    `config` may have one proxy, which gets its `listen` here. With `has_regions`, each node's region is its name,
+    which lets a client choose the node that it reads from.
     """
     with ExitStack() as stack:
         root = stack.enter_context(scratch(directory))
@@ -133,7 +143,7 @@ def cluster(
             name = f"node{number}"
             own = {listener: next(ports) for listener in ("client", "admin", "resp")}
             sections = {
-                "node": {"name": name, "data_dir": str(root / name)},
+                "node": {"name": name, "data_dir": str(root / name)} | ({"region": name} if has_regions else {}),
                 "listen": {"peer": peer} | {listener: f"127.0.0.1:{port}" for listener, port in own.items()},
                 "cluster": {"expect": nodes, "discover": peers, "shards": shards},
                 "logging": {"requests": "off"},
@@ -155,10 +165,20 @@ def cluster(
 
 @contextmanager
 def running(
-    directory: Path, build: Build, config: Mapping[str, object], *, nodes: int = 3, shards: int = 1
+    directory: Path,
+    build: Build,
+    config: Mapping[str, object],
+    *,
+    nodes: int = 3,
+    shards: int = 1,
+    launcher: Sequence[str] = (),
+    has_regions: bool = False,
 ) -> Iterator[Holdfast]:
     """Yields a new cluster once every shard has a leader. Options that `config` omits have their defaults."""
-    with cluster(build.server, directory, {"logging": {}, **config}, nodes=nodes, shards=shards) as started:
+    config = {"logging": {}, **config}
+    with cluster(
+        build.server, directory, config, nodes=nodes, shards=shards, launcher=launcher, has_regions=has_regions
+    ) as started:
         led = _wait_for_leaders(started, shards)
         leader = started[led.index(max(led))]
         yield Holdfast(build.name, started, leader.resp_port, leader, build)

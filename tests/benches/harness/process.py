@@ -69,10 +69,15 @@ class Service:
             with suppress(OSError):
                 fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
                 if pid in pids or int(fields[1]) in pids:
-                    # The ID of clock_getcpuclockid(3). The 10 ms ticks of /proc are too coarse for an idle server.
-                    seconds += time.clock_gettime(~pid << 3 | 2)
+                    seconds += cpu_clock(pid)
                     seconds += (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
         return seconds
+
+
+def cpu_clock(pid: int) -> float:
+    """Returns the CPU seconds of a process. The 10 ms ticks of /proc are too coarse for an idle server."""
+    # The ID of clock_getcpuclockid(3).
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def program(name: str) -> str:

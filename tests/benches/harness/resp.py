@@ -44,13 +44,8 @@ class Connection:
             raise BenchmarkError(f"{words[0].decode()} gave {reply!r:.200}")
 
     def pipeline(self, commands: Sequence[Command]) -> list[Reply]:
-        parts: list[bytes | memoryview] = []
-        for words in commands:
-            parts.append(b"*%d\r\n" % len(words))
-            for word in words:
-                parts += (b"$%d\r\n" % len(word), word, b"\r\n")
         try:
-            (self._socket or self._connect()).sendall(b"".join(parts))
+            (self._socket or self._connect()).sendall(encode(commands))
             return [self._receive() for _ in commands]
         except OSError as error:
             self.close()
@@ -85,6 +80,15 @@ class Connection:
         if kind == b"-":
             return Failure(re.sub(r"\d+", "N", text.decode(errors="replace"))[:100])
         return int(text) if kind == b":" else text
+
+
+def encode(commands: Sequence[Command]) -> bytes:
+    parts: list[bytes | memoryview] = []
+    for words in commands:
+        parts.append(b"*%d\r\n" % len(words))
+        for word in words:
+            parts += (b"$%d\r\n" % len(word), word, b"\r\n")
+    return b"".join(parts)
 
 
 def read_error(reply: Reply, value_bytes: int) -> str | None:

@@ -20,7 +20,9 @@ def resp_program(suffix: str) -> str:
 
 
 @contextmanager
-def running(server: str, directory: Path, options: Sequence[object] = (), *, replicas: int = 0) -> Iterator[Service]:
+def running(
+    server: str, directory: Path, options: Sequence[object] = (), *, replicas: int = 0, launcher: Sequence[str] = ()
+) -> Iterator[Service]:
     """Yields a primary once its replicas are online. If it is given `maxmemory`, it evicts the least used keys."""
     with ExitStack() as stack:
         root, ports = stack.enter_context(scratch(directory)), free_ports(1 + replicas)
@@ -28,7 +30,7 @@ def running(server: str, directory: Path, options: Sequence[object] = (), *, rep
         for number, port in enumerate(ports):
             data = root / f"valkey{number}"
             data.mkdir()
-            command = [server, "--bind", "127.0.0.1", "--port", port, "--dir", data, "--save", ""]
+            command = [*launcher, server, "--bind", "127.0.0.1", "--port", port, "--dir", data, "--save", ""]
             command += ["--maxmemory-policy", "allkeys-lfu", *options]
             command += ["--replicaof", "127.0.0.1", ports[0]] if number else []
             servers.append(stack.enter_context(spawn(command, data.with_suffix(".log"))))
