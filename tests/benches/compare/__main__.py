@@ -18,6 +18,7 @@ from . import page
 from .comparison import Comparison
 from .parts import PARTS, QUICK_PARTS
 from .settings import BASELINE, HOLDFAST, RELEASE, Settings
+from .waves.rows import rows
 
 # Keys, rounds and seconds per run.
 DEFAULT_SIZES = (400_000, 3, 2)
@@ -56,6 +57,8 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
     add("--release", type=Path, metavar="DIR", help="a release build of d655ef6, the reference for revalidations")
     add("--quick", action="store_true", help="compare only the two builds, in short runs; needs --baseline")
     add("--parts", nargs="+", choices=PARTS, metavar="PART", help=f"what to run: {', '.join(PARTS)}")
+    names = list(rows(DEFAULT_SIZES[0]))
+    add("--loads", nargs="+", choices=names, metavar="LOAD", help=f"rows of costs and instructions: {', '.join(names)}")
     for index, (flag, meaning) in enumerate([("--keys", "keys"), ("--rounds", "rounds"), ("--seconds", "run length")]):
         add(flag, type=count, metavar="N", help=f"{meaning} ({DEFAULT_SIZES[index]}; quick: {QUICK_SIZES[index]})")
     launcher.add_options(parser)
@@ -69,6 +72,10 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
             parser.error(f"{build.directory} must hold the executables holdfast and holdfastd")
     if options.quick and not options.baseline:
         parser.error("--quick compares two builds; name the other one with --baseline")
+    if options.loads:
+        options.parts = options.parts or ["costs"]
+        if not {"costs", "instructions"} & set(options.parts):
+            parser.error("--loads selects rows of costs and instructions; add one of them to --parts")
     if options.page and not options.page.parent.is_dir():
         parser.error(f"{options.page.parent} is not a directory")
 
@@ -82,6 +89,7 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
         rounds=options.rounds or rounds,
         seconds=options.seconds or seconds,
         keys=options.keys or keys,
+        loads=tuple(options.loads or ()),
     )
     if options.parts or options.quick or options.allow_busy:
         options.page = None

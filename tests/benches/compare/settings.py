@@ -4,12 +4,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from harness.holdfast import Build
+from harness.units import MIB
 
 HOLDFAST = "Holdfast"
 BASELINE = "Baseline"
 RELEASE = "Earlier release"
 VALUE_BYTES = 256
 TTL_SECONDS = 3600
+# Gives a memory limit of 1 GiB, whose write buffers the default key set exceeds.
+MEMORY_BYTES = 512 * MIB
 
 
 @dataclass(frozen=True)
@@ -24,3 +27,5 @@ class Settings:
     rounds: int
     seconds: int
     keys: int
+    # The rows of the `costs` and `instructions` parts. If empty, each part runs its default rows.
+    loads: tuple[str, ...]

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from ..comparison import Comparison
 from ..settings import Settings
-from . import atomic, idle, origin, proxy, refresh, shards, startup, throughput
+from . import atomic, costs, idle, instructions, origin, proxy, refresh, shards, startup, storage, throughput
 
 
 @dataclass(frozen=True)
@@ -19,6 +19,9 @@ class Part:
 PARTS = {
     "idle": Part(idle.run, peers=("etcd",)),
     "throughput": Part(throughput.in_memory, programs=("wrk",), peers=("nginx",)),
+    "costs": Part(costs.run, programs=("nginx",)),
+    "instructions": Part(instructions.run, programs=("valgrind", "vgdb", "nginx")),
+    "storage": Part(storage.run),
     "eviction": Part(throughput.with_eviction),
     "shards": Part(shards.run),
     "refresh": Part(refresh.run, programs=("nginx",)),

@@ -1,0 +1,107 @@
+"""Measures server CPU in slices of milliseconds that alternate between sides, so that all meet the same noise."""
+
+import math
+import os
+import random
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import stdev
+
+from harness.process import Service, cpu_clock
+
+from .driver import Driver
+from .workloads import Sets
+
+# These threads flush, compact and release memory, in bursts that outlast a slice.
+BACKGROUND_THREADS = ("rocksdb", "state-write", "allocators", "jemalloc", "bio_")
+# A server still has work after its last reply, and followers apply a write after it is acknowledged.
+READ_TAIL_SECONDS = 0.001
+WRITE_TAIL_SECONDS = 0.015
+BLOCKS = 10
+
+
+@dataclass(frozen=True)
+class Slice:
+    # Server CPU per operation.
+    cpu_us: float
+    wave_seconds: Sequence[float] = ()
+    # For writes, the CPU of background threads and child processes since the previous slice, per operation.
+    background_us: float = 0
+
+
+@dataclass(frozen=True)
+class Ratio:
+    value: float
+    # Two standard errors.
+    error: float
+
+    def __str__(self) -> str:
+        return f"{self.value:.3f} ± {self.error:.3f}"
+
+
+class Meter:
+    """Measures the slices of one driver, and keeps the server's background work apart."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        # Keeps the threads that have ended, because the process's clock does too.
+        self._background_ns: dict[Path, int] = {}
+        self._background_seconds = 0.0
+
+    def run_slice(self) -> Slice:
+        driver, durations = self._driver, []
+        waves = driver.prepare()
+        before = self._foreground_seconds(driver.service)
+        for wave in waves:
+            started = time.perf_counter()
+            driver.send([wave])
+            durations.append(time.perf_counter() - started)
+        writes = isinstance(driver.workload, Sets)
+        time.sleep(WRITE_TAIL_SECONDS if writes else READ_TAIL_SECONDS)
+        after, background_before = self._foreground_seconds(driver.service), self._background_seconds
+        if writes:
+            self._background_seconds = driver.service.cpu_seconds() - after
+        scale = 1e6 / driver.workload.operations_per_slice
+        return Slice((after - before) * scale, durations, (self._background_seconds - background_before) * scale)
+
+    def _foreground_seconds(self, service: Service) -> float:
+        seconds = 0.0
+        for pid in service.pids:
+            background = []
+            for thread in os.listdir(f"/proc/{pid}/task"):
+                with suppress(OSError), open(f"/proc/{pid}/task/{thread}/comm") as name:
+                    if name.read().startswith(BACKGROUND_THREADS):
+                        background.append(Path(f"/proc/{pid}/task/{thread}/schedstat"))
+            # These are read last, so that a background thread is unlikely to run before the process's clock is read.
+            for path in background:
+                with suppress(OSError):
+                    self._background_ns[path] = int(path.read_bytes().split()[0])
+            seconds += cpu_clock(pid)
+        return seconds - sum(self._background_ns.values()) / 1e9
+
+
+def alternate(sides: Mapping[str, Callable[[], Slice]], seconds: float) -> dict[str, list[Slice]]:
+    """Runs rounds of one slice per side, in random order: one to warm up, and then at least two."""
+    for run in sides.values():
+        run()
+    results: dict[str, list[Slice]] = {name: [] for name in sides}
+    deadline, rounds = time.monotonic() + seconds, 0
+    while rounds < 2 or time.monotonic() < deadline:
+        for name in random.sample(list(sides), len(sides)):
+            results[name].append(sides[name]())
+        rounds += 1
+    return results
+
+
+def ratio(ours: Sequence[Slice], theirs: Sequence[Slice]) -> Ratio:
+    """Divides the CPU times. The error comes from blocks of rounds, because neighbouring rounds are correlated."""
+
+    def between(start: int, end: int) -> float:
+        return sum(one.cpu_us for one in ours[start:end]) / sum(one.cpu_us for one in theirs[start:end])
+
+    rounds, count = len(ours), min(BLOCKS, len(ours))
+    blocks = [between(block * rounds // count, (block + 1) * rounds // count) for block in range(count)]
+    return Ratio(between(0, rounds), 2 * stdev(blocks) / math.sqrt(count))
