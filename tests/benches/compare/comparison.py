@@ -27,7 +27,7 @@ class Target:
 class Comparison(Report):
     introduction: str = (
         "A result is the median of the rounds, followed by their range. A load's result is the ratio of\n"
-        "Holdfast's rate to the other server's."
+        "Holdfast's rate to the other server's, or of their CPU per operation where the row says so."
     )
     _changes: list[list[str]] = field(default_factory=list)
     _loads: list[list[str]] = field(default_factory=list)
@@ -63,6 +63,12 @@ class Comparison(Report):
         if BASELINE in results:
             cells = (_spread(ratios(ours.values(name), baseline.values(name))) for name in ("rate", "cpu_us"))
             self._changes.append([title, *cells])
+
+    def compare_cpu(self, title: str, results: Mapping[str, Series], peer: str, target: Target | None) -> None:
+        """Records the ratio of each build's CPU per operation to the peer's."""
+        theirs = results[peer].values("cpu_us")
+        ours, before = (ratios(results.get(name, Series()).values("cpu_us"), theirs) for name in (HOLDFAST, BASELINE))
+        self.target(f"CPU: {title}, against {peer}", ours, target, before)
 
     def loads_section(self, title: str, introduction: str) -> None:
         """Adds a table of the loads that were compared since the previous one."""

@@ -30,7 +30,7 @@ def run(settings: Settings, report: Comparison) -> None:
     report.compare(f"Library Set, {SHARDS} shards", many, None, None)
     cost = {name: ratios(many[name].values("cpu_us"), one[name].values("cpu_us")) for name in names}
     title = f"CPU per Set at {SHARDS} shards, against 1 shard"
-    report.target(title, cost[HOLDFAST], Target(3.0, is_upper=True), cost.get(BASELINE, []))
+    report.target(title, cost[HOLDFAST], Target(2.0, is_upper=True), cost.get(BASELINE, []))
     forwarded = {name: many[name].values("forwarded") for name in names}
     title = f"Sets forwarded at {SHARDS} shards"
     report.target(title, forwarded[HOLDFAST], Target(1, is_upper=True, unit="%"), forwarded.get(BASELINE, []))

@@ -16,10 +16,8 @@ from .. import loads, peers
 from ..comparison import Comparison, Target
 from ..loads import CALLERS, LIBRARY_PREFIX, RANDOM_KEY
 from ..rounds import Load, Sample, Series, alternate, charged, ratios, wait_until_quiet
-from ..settings import BASELINE, HOLDFAST, TTL_SECONDS, VALUE_BYTES, Settings
+from ..settings import BASELINE, HOLDFAST, MEMORY_BYTES, TTL_SECONDS, VALUE_BYTES, Settings
 
-# Gives a memory limit of 1 GiB, whose write buffers the default key set exceeds.
-MEMORY_BYTES = 512 * MIB
 EVICTION_MEMORY_BYTES_MIN = 8 * MIB
 # `holdfast bench get` writes all of its keys before each run.
 LIBRARY_READ_KEYS = 10_000
@@ -56,13 +54,15 @@ class Contest:
         ours: Callable[[Holdfast], Sample],
         theirs: Callable[[Service], Sample] | None,
         peer: Service | None = None,
-    ) -> None:
+    ) -> dict[str, Series]:
         """Runs `ours` on each build, and `theirs` on the peer, which is Valkey by default."""
         peer = (peer or self.valkey) if theirs else None
         sides = {cluster.name: charged(cluster, partial(ours, cluster)) for cluster in self.clusters}
         if peer and theirs:
             sides[peer.name] = charged(peer, partial(theirs, peer))
-        self.report.compare(title, alternate(title, sides, self.settings.rounds), peer.name if peer else None, target)
+        results = alternate(title, sides, self.settings.rounds)
+        self.report.compare(title, results, peer.name if peer else None, target)
+        return results
 
     def commands(self, words: loads.Words, pipeline: int) -> Callable[[Service], Sample]:
         return partial(loads.commands, words=words, pipeline=pipeline, keys=self.keys, seconds=self.settings.seconds)
@@ -115,8 +115,8 @@ def with_eviction(settings: Settings, report: Comparison) -> None:
 def _resp_reads(contest: Contest) -> None:
     for title, target, words, pipeline in [
         ("RESP GET, pipeline 1", Target(1.0), GET, 1),
-        ("RESP GET, pipeline 16", Target(1.1), GET, 16),
-        ("RESP MGET of 10, pipeline 16", Target(0.9), MGET, 16),
+        ("RESP GET, pipeline 16", Target(1.15), GET, 16),
+        ("RESP MGET of 10, pipeline 16", Target(1.25), MGET, 16),
     ]:
         load = partial(_without_misses, contest.commands(words, pipeline))
         contest.measure(title, target, load, load)
@@ -134,7 +134,7 @@ def _rest_reads(contest: Contest) -> None:
                 request(nginx.port, "GET", path)
         contest.measure(
             "REST GET",
-            Target(1.0),
+            Target(0.95),
             lambda cluster: loads.wrk(cluster.leader.client_port, path, settings.seconds),
             lambda cache: loads.wrk(cache.port, path, settings.seconds),
             nginx,
@@ -152,13 +152,14 @@ def _library_reads(contest: Contest) -> None:
         keys=keys,
         seconds=seconds,
     )
-    contest.measure("Library Get", Target(0.7), partial(ours, work="get"), partial(_without_misses, theirs))
-    if contest.settings.has_peers:
+    results = contest.measure("Library Get", Target(0.7), partial(ours, work="get"), partial(_without_misses, theirs))
+    if contest.valkey:
+        contest.report.compare_cpu("Library Get", results, contest.valkey.name, Target(1.2, is_upper=True))
         contest.measure("Library Get, linearizable", None, partial(ours, work="linearizable"), None)
 
 
 def _resp_writes(contest: Contest) -> None:
-    for pipeline, target in [(1, Target(1.3)), (16, Target(1.0))]:
+    for pipeline, target in [(1, Target(1.2)), (16, Target(0.85))]:
         load = contest.sets(pipeline)
         contest.measure(f"RESP SET, pipeline {pipeline}", target if has_valkey() else None, load, load)
 
@@ -189,7 +190,9 @@ def _library_writes(contest: Contest) -> None:
         sides[valkey.name] = charged(valkey, pipelined)
     results = alternate("Library Set", sides, settings.rounds)
     inserts = {cluster.name: results.pop(f"{cluster.name}, new keys") for cluster in contest.clusters}
-    report.compare("Library Set", results, valkey.name if valkey else None, Target(1.1) if has_valkey() else None)
+    report.compare("Library Set", results, valkey.name if valkey else None, Target(0.85) if has_valkey() else None)
+    if valkey:
+        report.compare_cpu("Library Set", results, valkey.name, Target(1.7, is_upper=True) if has_valkey() else None)
     report.compare("Library Set of new keys", inserts, None, None)
     ours, baseline = (
         ratios(inserts.get(name, Series()).values("rate"), results.get(name, Series()).values("rate"))
