@@ -61,9 +61,10 @@ pub use self::{
     bench_support::HotPaths,
     feed::{Change, ChangeKind, Compacted, FeedPosition, KeyChange, Part},
     leases::KeyLease,
+    memory::MemoryProbe,
     read::{
         InMemory,
-        batch::{MemoryProbe, MemoryReader, Preloaded},
+        batch::{MemoryReader, Preloaded},
         scan::{ScanContent, Scanned},
         view::View,
     },

@@ -144,9 +144,11 @@ impl HitBatch<'_> {
 
     #[inline]
     pub(crate) fn prefetch(&self, keys: &[StagedKey<'_>]) {
-        for staged in keys {
-            self.shards[staged.shard].memory.prefetch(&staged.probe);
-        }
+        let shards = &self.shards[..];
+        MemoryReader::prefetch(
+            keys.iter()
+                .map(|key| (&shards[key.shard].memory, &key.probe)),
+        );
     }
 
     /// Returns a key's answer if it is plain. Has no effect until [`Self::accept`].

@@ -65,6 +65,7 @@ use std::{
 use holdfast_proto::Key;
 use parking_lot::{Mutex, MutexGuard};
 
+pub use self::staged::MemoryProbe;
 use self::{
     changes::{ChangeCounters, stripe},
     filter::Filters,

@@ -6,11 +6,8 @@ use parking_lot::RwLock;
 
 use super::entry::PackedEntry;
 
-const LINE_BYTES: usize = 64;
 /// The lock takes the place of one pointer.
 const LINE_SLOTS: usize = 7;
-/// Covers an entry with a value of 256 bytes. The hardware prefetcher follows longer ones.
-const PREFETCHED_LINES: usize = 6;
 
 #[derive(Default)]
 pub(super) struct Slots(Box<[SlotLine]>);
@@ -37,26 +34,13 @@ impl Slots {
     }
 
     #[inline]
-    pub(super) fn prefetch_slot(&self, place: usize) {
-        prefetch(self.0.as_ptr().wrapping_add(place / LINE_SLOTS));
+    pub(super) fn slot_address(&self, place: usize) -> usize {
+        self.0.as_ptr().wrapping_add(place / LINE_SLOTS).addr()
     }
 
     #[inline]
-    pub(super) fn prefetch_entry(&self, place: usize) {
-        let line = &self.0[place / LINE_SLOTS].0;
-        let start = line.read()[place % LINE_SLOTS]
-            .as_ref()
-            .map(PackedEntry::heap_ptr);
-        if let Some(start) = start {
-            for line in 0..PREFETCHED_LINES {
-                prefetch(start.wrapping_byte_add(line * LINE_BYTES));
-            }
-        }
+    pub(super) fn entry_address(&self, place: usize) -> Option<usize> {
+        let line = self.0[place / LINE_SLOTS].0.read();
+        Some(line[place % LINE_SLOTS].as_ref()?.heap_ptr().addr())
     }
-}
-
-/// Starts loading a cache line. The address need not be valid.
-#[inline]
-pub(super) fn prefetch<T>(address: *const T) {
-    branches::prefetch_read_data::<T, 0>(address);
 }

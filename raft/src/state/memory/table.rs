@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 
 use super::{
     entry::{Entry, key_of},
-    slots::{Slots, prefetch},
+    slots::Slots,
 };
 
 /// The cap on read counts. An entry that is no longer hot leaves the main queue after this many
@@ -137,22 +137,23 @@ impl Table {
         self.places.load().find(token, key)
     }
 
-    /// Starts loading the first slot that a lookup will probe.
+    /// Returns the addresses of the first mark and slot that a lookup will probe.
     #[inline]
-    pub(super) fn prefetch_slot(&self, token: KeyToken) {
+    pub(super) fn home_addresses(&self, token: KeyToken) -> [usize; 2] {
         let places = self.places.load();
         let home = token.among(places.marks.len());
-        prefetch(places.marks.as_ptr().wrapping_add(home));
-        places.entries.prefetch_slot(home);
+        [
+            places.marks.as_ptr().wrapping_add(home).addr(),
+            places.entries.slot_address(home),
+        ]
     }
 
-    /// Starts loading the first entry that a lookup will compare.
+    /// Returns the address of the first entry that a lookup will compare.
     #[inline]
-    pub(super) fn prefetch_entry(&self, token: KeyToken) {
+    pub(super) fn entry_address(&self, token: KeyToken) -> Option<usize> {
         let places = self.places.load();
-        if let Some((place, _)) = places.matching(token).next() {
-            places.entries.prefetch_entry(place);
-        }
+        let (place, _) = places.matching(token).next()?;
+        places.entries.entry_address(place)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -11,7 +11,7 @@ use holdfast_proto::{Key, Revision};
 use super::{InMemory, view::View};
 use crate::state::{
     Generation, State,
-    memory::{FillTicket, Lookup},
+    memory::{FillTicket, Lookup, Memory, MemoryProbe},
 };
 
 /// Looks up a batch of keys in one replica's memory. It does not follow the installation of a snapshot,
@@ -19,13 +19,6 @@ use crate::state::{
 pub struct MemoryReader {
     generation: Guard<Arc<Generation>>,
     hits: Cell<u64>,
-}
-
-/// One key's progress through the stages of the [`MemoryReader`] that returned it.
-#[derive(Debug, Clone)]
-pub struct MemoryProbe {
-    hash: u64,
-    raises_frequency: Cell<bool>,
 }
 
 /// The result of a disk read, which stays usable until its key may have changed.
@@ -43,37 +36,30 @@ struct DiskRead {
 }
 
 impl MemoryReader {
-    /// Runs the first stage. The cache misses overlap if all keys pass a stage before any enters the next.
+    /// Begins the lookup of a key. The probe is valid only for this reader.
     #[inline]
     pub fn probe(&self, key: &[u8]) -> MemoryProbe {
-        MemoryProbe {
-            hash: self.generation.memory.prefetch_slot(key),
-            raises_frequency: Cell::new(false),
-        }
+        self.generation.memory.probe(key)
     }
 
-    /// Runs the second stage, which is optional.
+    /// Loads the entries of a batch of probes into the CPU's cache, with overlapping cache misses.
     #[inline]
-    pub fn prefetch(&self, probe: &MemoryProbe) {
-        self.generation.memory.prefetch_entry(probe.hash);
+    pub fn prefetch<'a>(probes: impl Iterator<Item = (&'a Self, &'a MemoryProbe)> + Clone) {
+        Memory::prefetch_probed(probes.map(|(reader, probe)| (&reader.generation.memory, probe)));
     }
 
     /// Looks up the probe's key without counting an access.
+    #[inline]
     pub fn peek(&self, probe: &MemoryProbe, key: &[u8]) -> InMemory {
-        self.generation.in_memory(|| {
-            let (lookup, is_below_cap) = self.generation.memory.peek_hashed(probe.hash, key);
-            probe.raises_frequency.set(is_below_cap);
-            lookup
-        })
+        let generation = &**self.generation;
+        generation.in_memory(|| generation.memory.peek_probed(probe, key))
     }
 
     /// Counts an access to the entry that [`Self::peek`] found.
     #[inline]
     pub fn count_hit(&self, probe: &MemoryProbe, key: &[u8]) {
         self.hits.set(self.hits.get() + 1);
-        if probe.raises_frequency.get() {
-            self.generation.memory.raise_frequency(probe.hash, key);
-        }
+        self.generation.memory.raise_frequency(probe, key);
     }
 
     /// Returns a revision from which a key is absent. Call this after [`Self::peek`] has missed it.

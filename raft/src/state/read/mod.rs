@@ -232,6 +232,7 @@ impl Generation {
         })
     }
 
+    #[inline]
     pub(super) fn view(&self, entry: Entry) -> Option<View> {
         let head = entry.head();
         let cover = self.cover(&entry, &head);

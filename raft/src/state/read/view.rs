@@ -24,6 +24,7 @@ pub struct View {
 
 impl View {
     /// Applies barriers to an entry. Returns `None` if one of them deleted it.
+    #[inline]
     pub(in crate::state) fn settled(
         entry: Entry,
         mut head: EntryHead,
