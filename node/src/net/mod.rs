@@ -20,6 +20,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use holdfast_raft::{
     Events,
     task::{self, Tasks},
@@ -309,7 +310,13 @@ async fn connection<S, B>(
     };
     let stream = TokioIo::new(AuthorityRewriter::new(stream));
     let mut connection = std::pin::pin!(builder.serve_connection(stream, service_fn(asked)));
-    let mut is_ending = false;
+    let mut must_end = polled_when_woken(caller.ended());
+    let mut should_leave = polled_when_woken(async {
+        tokio::select! {
+            () = caller.asked_to_leave() => {}
+            () = drain.cancelled() => {}
+        }
+    });
     loop {
         tokio::select! {
             ended = connection.as_mut() => {
@@ -318,17 +325,16 @@ async fn connection<S, B>(
                 }
                 return;
             }
-            () = caller.ended() => return,
-            () = caller.asked_to_leave(), if !is_ending => {
-                is_ending = true;
-                connection.as_mut().graceful_shutdown();
-            }
-            () = drain.cancelled(), if !is_ending => {
-                is_ending = true;
-                connection.as_mut().graceful_shutdown();
-            }
+            _ = must_end.next() => return,
+            Some(()) = should_leave.next() => connection.as_mut().graceful_shutdown(),
         }
     }
+}
+
+/// Gives a future a waker of its own. Each poll of a cancellation token takes locks, which every request
+/// would otherwise pay for.
+pub(crate) fn polled_when_woken<F: Future>(future: F) -> FuturesUnordered<F> {
+    FuturesUnordered::from_iter([future])
 }
 
 fn builder(protocol: Protocol, terms: &ListenerLimits) -> auto::Builder<TokioExecutor> {

@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::StreamExt as _;
 use holdfast_raft::{Clock, Replicas};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -39,7 +39,7 @@ use self::{
 };
 use crate::{
     cache::Cache,
-    net::{Caller, MaybeTlsStream},
+    net::{Caller, MaybeTlsStream, polled_when_woken},
     policy::redis::RedisSettings,
     request::{ByteBudget, Operations},
 };
@@ -160,10 +160,4 @@ impl Resp {
             () = Box::pin(serve) => {}
         }
     }
-}
-
-/// Gives a future a waker of its own. Each poll of a cancellation token takes locks, which every command
-/// would otherwise pay for.
-fn polled_when_woken<F: Future>(future: F) -> FuturesUnordered<F> {
-    FuturesUnordered::from_iter([future])
 }
