@@ -68,11 +68,12 @@ sub vcl_backend_response {{
 
 
 def replicated_valkey(
-    settings: Settings, max_bytes: int = 0, *, replicas: int = 2, launcher: Sequence[str] = ()
+    settings: Settings, max_bytes: int = 0, *, replicas: int = 2, launcher: Sequence[str] = (), rewrites: bool = True
 ) -> AbstractContextManager[Service]:
     """A primary and replicas that sync every write, and that evict beyond `max_bytes` of entries."""
     options: list[object] = ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", 0]
     options += ["--shutdown-timeout", 0, "--maxmemory", max_bytes and max_bytes + VALKEY_OVERHEAD_BYTES]
+    options += [] if rewrites else ["--auto-aof-rewrite-percentage", 0]
     server = valkey.resp_program("server")
     return valkey.running(server, settings.directory, options, replicas=replicas, launcher=launcher)
 

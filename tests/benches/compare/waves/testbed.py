@@ -111,7 +111,9 @@ class Testbed:
 
     @cached_property
     def _valkey(self) -> Service:
-        return self._start(peers.replicated_valkey(self.settings, replicas=self.nodes - 1, launcher=self.launcher))
+        # One rewrite of the append-only file would outweigh all the writes of the short row that it falls into.
+        valkey = peers.replicated_valkey(self.settings, replicas=self.nodes - 1, launcher=self.launcher, rewrites=False)
+        return self._start(valkey)
 
     def _start(self, service: AbstractContextManager[S]) -> S:
         # A server that inherits SCHED_BATCH does not preempt the driver. It finds a whole wave waiting, as it would
