@@ -208,7 +208,9 @@ impl BeatSender {
                 diverged: ack.diverged,
                 ..of_node
             };
-            opened.peers.heard(ack.shard, peer, Some(&reply));
+            opened
+                .peers
+                .heard_since(ack.shard, peer, Some(&reply), answered.sent_at);
             let last_index = replica.log_last_index();
             let stuck_for = follower.stuck_for(ack.shard, ack.applied_index, last_index, now);
             if stuck_for > pace.heartbeat() {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use holdfast_proto::Key;
+
 use super::group::{Node, PATIENCE, leader_of, nodes, patience, set, stop, write_on};
 use crate::{Clock, ReadRequirement, storage::Stores};
 
@@ -164,14 +166,20 @@ async fn wall_clock_jump_adds_to_the_lag_until_the_next_proof() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_stamp_after_a_pause_of_all_machines_includes_it() {
     let machines = Machines::start(3).await;
-    let replica = machines.nodes[leader_of(&machines.nodes).await].replica();
-    // No monotonic clock has counted the pause.
-    for clock in machines.clocks.iter().chain([&machines.right]) {
-        clock.skew_wall_ms(MINUTE_MS);
+    let leader = leader_of(&machines.nodes).await;
+    let replica = machines.nodes[leader].replica();
+    // No monotonic clock has counted the pause. The leader's jump comes last, because a follower that
+    // responds after it, without the pause, has not been paused.
+    for node in [leader + 1, leader + 2, leader] {
+        machines.clocks[node % 3].skew_wall_ms(MINUTE_MS);
     }
+    machines.right.skew_wall_ms(MINUTE_MS);
     let woke_at = machines.right.wall_ms();
     write_on(&replica, set("lock", "v")).await;
-    let stamp = replica.applied().log_time;
+    // The write may have gone to a new leader, and then is not applied here yet.
+    let lock = || replica.state().get(&Key::new("lock").unwrap()).unwrap();
+    until("the write is applied", || lock().is_some()).await;
+    let stamp = lock().unwrap().timeline().fetched_at;
     assert!(
         stamp + TOLERANCE_MS > woke_at,
         "{stamp} is before {woke_at}"

@@ -246,9 +246,10 @@ impl Peers {
         let mut request = Request::new(message);
         self.events.outgoing(request.metadata_mut());
         let channel = self.channels.to(address, Q::PURPOSE);
+        let sent_at = self.clock.monotonic();
         let answer = exchange(channel, deadline, request, given_up).await;
         match &answer {
-            Ok(reply) => self.heard(shard, to, Q::header_of(reply)),
+            Ok(reply) => self.heard_since(shard, to, Q::header_of(reply), sent_at),
             Err(CallError::Refused(status)) => self.note_refusal(to, address, status),
             Err(_) => {}
         }

@@ -34,7 +34,7 @@ use holdfast_proto::{
 use parking_lot::Mutex;
 use tonic::{Status, metadata::AsciiMetadataValue};
 
-use self::time_estimate::{ClockReading, TimeEstimate};
+use self::time_estimate::{ClockReading, ClockSample, TimeEstimate};
 pub use self::{
     call::CallError,
     dial::{Encrypted, PeerLinks},
@@ -57,8 +57,8 @@ use crate::{
 pub(crate) const PROTOCOL: u32 = 1;
 /// The minimum interval between logs of the same rejection. A rejected peer retries forever.
 const LOG_EVERY: Duration = Duration::from_secs(10);
-/// A peer's clock counts as unknown after this long without a response.
-const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(10);
+/// How late a response is assumed to be if the send time of its request is unknown.
+const UNTIMED_DELAY: Duration = Duration::from_secs(1);
 /// The limit on remembered rejections.
 const LOGGED_MAX: usize = 64;
 /// The message prefix by which the sender recognizes a rejection.
@@ -109,7 +109,7 @@ pub struct PeerView {
 /// A peer's latest response header. Callers can build a [`PeerView`], so it cannot gain fields.
 struct PeerReport {
     view: PeerView,
-    clock: ClockReading,
+    clock: ClockSample,
     capacity: DiskCapacity,
 }
 
@@ -343,6 +343,18 @@ impl Peers {
 
     /// Records the response header from a peer's replica.
     pub fn heard(&self, shard: ShardId, from: u64, reply: Option<&ReplyHeader>) {
+        let sent_at = self.clock.monotonic().saturating_sub(UNTIMED_DELAY);
+        self.heard_since(shard, from, reply, sent_at);
+    }
+
+    /// Like [`Self::heard`], for a request that was sent at the monotonic time `sent_at`.
+    pub(crate) fn heard_since(
+        &self,
+        shard: ShardId,
+        from: u64,
+        reply: Option<&ReplyHeader>,
+        sent_at: Duration,
+    ) {
         let Some(reply) = reply else { return };
         let heard_at = self.clock.monotonic();
         let view = PeerView {
@@ -363,12 +375,14 @@ impl Peers {
             quota_bytes: reply.quota_capacity_bytes,
             file_system_bytes: reply.file_system_capacity_bytes,
         };
+        let mut views = self.views.lock();
+        let known = views.get(&(shard, from)).map(|report| report.clock);
         let report = PeerReport {
             view,
-            clock: ClockReading::of(reply),
+            clock: ClockSample::new(reply, sent_at, heard_at).or_newer(known),
             capacity,
         };
-        self.views.lock().insert((shard, from), report);
+        views.insert((shard, from), report);
     }
 
     /// Records a round trip: `took`, minus the time for which the peer held the request.
@@ -422,10 +436,7 @@ impl Peers {
         if id == self.identity.node_id {
             return Some(self.own_clock());
         }
-        let views = self.views.lock();
-        let report = views.get(&(shard, id))?;
-        let age = now.saturating_sub(report.view.heard_at);
-        (age < CLOCK_SAMPLE_TTL).then(|| report.clock.after(age))
+        self.views.lock().get(&(shard, id))?.clock.at(now)
     }
 
     /// Returns a peer's wall clock minus ours.
@@ -564,8 +575,7 @@ fn ahead_ms(wall: Millis, monotonic: Duration) -> i64 {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn a_request_that_is_not_meant_for_this_node_is_refused() {
+    fn second_node(clock: Clock) -> Peers {
         let identity = Identity {
             cluster_id: "c".into(),
             epoch: 1,
@@ -573,7 +583,36 @@ mod tests {
             incarnation: 22,
             session: 2,
         };
-        let peers = Peers::new(Clock::system(), identity, Arc::new(()), Arc::default());
+        Peers::new(clock, identity, Arc::new(()), Arc::default())
+    }
+
+    #[tokio::test]
+    async fn overtaken_response_does_not_set_a_peers_clock_back() {
+        const HOUR_MS: Millis = 3_600_000;
+        let clock = Clock::system();
+        let peers = second_node(clock.clone());
+        let reply = |hour: Millis| ReplyHeader {
+            now_ms: hour * HOUR_MS,
+            ..Default::default()
+        };
+        let hour = || peers.clock_of(0, 1, clock.monotonic()).unwrap().wall / HOUR_MS;
+        let first = clock.monotonic();
+        clock.advance(2 * UNTIMED_DELAY);
+        let second = clock.monotonic() + UNTIMED_DELAY;
+        peers.heard_since(0, 1, Some(&reply(2)), second);
+        peers.heard_since(0, 1, Some(&reply(1)), first);
+        peers.heard(0, 1, Some(&reply(1)));
+        assert_eq!(hour(), 2);
+
+        // The peer's clock has really been set back.
+        clock.advance(2 * UNTIMED_DELAY);
+        peers.heard(0, 1, Some(&reply(1)));
+        assert_eq!(hour(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_request_that_is_not_meant_for_this_node_is_refused() {
+        let peers = second_node(Clock::system());
         let member = Member {
             id: 1,
             incarnation: 11,

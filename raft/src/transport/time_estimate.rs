@@ -24,6 +24,8 @@ const CLOCK: &str = "clock";
 const ERROR_MIN: Duration = Duration::from_millis(250);
 /// How far a right clock may be behind a stamp that other clocks made.
 const BEHIND_MS_MAX: Millis = 1000;
+/// A peer's clock counts as unknown after this long without a response.
+const SAMPLE_TTL: Duration = Duration::from_secs(10);
 
 /// One node's clock at one instant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +35,14 @@ pub(crate) struct ClockReading {
     pub(crate) estimate: Millis,
     /// Whether the node has learned the time since it started, so that `estimate` needs no wall clock.
     pub(crate) is_kept: bool,
+}
+
+/// A peer's clock, read between two monotonic instants of this node.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClockSample {
+    reading: ClockReading,
+    sent_at: Duration,
+    heard_at: Duration,
 }
 
 #[derive(Default)]
@@ -51,25 +61,41 @@ pub(crate) fn is_plausible(time: Millis, last_stamp: Millis) -> bool {
     time.saturating_add(BEHIND_MS_MAX) >= last_stamp
 }
 
-impl ClockReading {
-    /// An older peer sends no estimate.
-    pub(super) fn of(reply: &ReplyHeader) -> Self {
-        Self {
+impl ClockSample {
+    pub(super) fn new(reply: &ReplyHeader, sent_at: Duration, heard_at: Duration) -> Self {
+        let reading = ClockReading {
             wall: reply.now_ms,
+            // An older peer sends no estimate.
             estimate: reply.estimated_time_ms.unwrap_or(reply.now_ms),
             is_kept: reply.keeps_time,
-        }
-    }
-
-    /// Extrapolates to a later instant.
-    pub(super) fn after(self, passed: Duration) -> Self {
+        };
         Self {
-            wall: self.wall.saturating_add(millis(passed)),
-            estimate: self.estimate.saturating_add(millis(passed)),
-            is_kept: self.is_kept,
+            reading,
+            sent_at,
+            heard_at,
         }
     }
 
+    /// Returns the sample whose request was sent last. Responses overtake each other across
+    /// connections, and one from before a pause would hide that pause again.
+    pub(super) fn or_newer(self, known: Option<Self>) -> Self {
+        known
+            .filter(|known| known.sent_at > self.sent_at)
+            .unwrap_or(self)
+    }
+
+    /// Extrapolates to a later instant, unless the sample is too old by then.
+    pub(super) fn at(self, now: Duration) -> Option<ClockReading> {
+        let (reading, age) = (self.reading, now.saturating_sub(self.heard_at));
+        (age < SAMPLE_TTL).then(|| ClockReading {
+            wall: reading.wall.saturating_add(millis(age)),
+            estimate: reading.estimate.saturating_add(millis(age)),
+            is_kept: reading.is_kept,
+        })
+    }
+}
+
+impl ClockReading {
     /// Returns the time for the reads of a replica that has no other clock to compare with. The wall
     /// clock may have been set right, so the saved correction applies only if the log rules it out.
     pub(crate) fn alone(self, last_stamp: Millis) -> Millis {

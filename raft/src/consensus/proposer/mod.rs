@@ -189,9 +189,9 @@ async fn propose(
     (in_flight, wave): (OwnedSemaphorePermit, Option<WavePermit>),
     answering: &Tasks,
 ) {
-    // A stamp that lacks a pause would shorten every TTL. If this fails, the lease has ended.
-    leader_clock.wait_for_fresh_clocks().await;
-    if !may_propose(raft, leader_clock, &commands) {
+    // A stamp that lacks a pause would shorten every TTL.
+    let has_fresh_clocks = leader_clock.wait_for_fresh_clocks().await;
+    if !may_propose(raft, leader_clock, &commands, has_fresh_clocks) {
         fail_all(callers, &WriteError::NoQuorum);
         return;
     }
@@ -262,9 +262,15 @@ async fn propose(
     answering.detach("answers", answer);
 }
 
-/// A leader without a lease rejects commands, because their outcome would be unknown. Ticks and
-/// timeout updates are exempt. On a non-leader, openraft rejects the proposal itself.
-fn may_propose(raft: &RaftHandle, leader_clock: &LeaderClock, commands: &[Command]) -> bool {
+/// A leader without a lease rejects commands, because their outcome would be unknown, and so does one
+/// whose time may lack a pause. Ticks and timeout updates are exempt. On a non-leader, openraft rejects
+/// the proposal itself.
+fn may_propose(
+    raft: &RaftHandle,
+    leader_clock: &LeaderClock,
+    commands: &[Command],
+    has_fresh_clocks: bool,
+) -> bool {
     let of_the_cluster =
         |command: &Command| matches!(command.op, Some(Op::Tick(_) | Op::SetPace(_)));
     let (leads, term) = {
@@ -274,7 +280,7 @@ fn may_propose(raft: &RaftHandle, leader_clock: &LeaderClock, commands: &[Comman
     };
     !leads
         || commands.iter().all(of_the_cluster)
-        || leader_clock.has_lease(term, leader_clock.monotonic())
+        || (has_fresh_clocks && leader_clock.has_lease(term, leader_clock.monotonic()))
 }
 
 #[cfg(test)]
