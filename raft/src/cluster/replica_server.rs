@@ -405,7 +405,9 @@ impl ReplicaServer {
         let given = timeout::remaining(request.metadata()).unwrap_or(PROPOSE_TIMEOUT);
         let message = request.into_inner();
         let replica = self.replica(message.header.as_ref())?;
-        let results = replica.propose_together(message.commands, given).await;
+        let results = replica
+            .propose_together(message.commands.into(), given)
+            .await;
         Ok(Response::new(wire::ProposeManyResponse {
             header: Some(replica.reply()),
             results: results.into_iter().map(proposed).collect(),
@@ -481,7 +483,9 @@ async fn propose(
     message: wire::StreamProposeRequest,
 ) -> wire::StreamProposeResponse {
     let given = Duration::from_micros(message.timeout_us);
-    let results = replica.propose_together(message.commands, given).await;
+    let results = replica
+        .propose_together(message.commands.into(), given)
+        .await;
     wire::StreamProposeResponse {
         header: Some(replica.reply()),
         id: message.id,

@@ -25,6 +25,7 @@ use crate::{
     consensus::{
         leadership::{Leader, LeaderClock},
         proposer::{
+            batch::CommandBatch,
             lanes::WriteSize,
             queue::{
                 CommandQueue, CutOffSignal, MANY_COMMANDS, Outcomes, PendingProposal,
@@ -88,7 +89,7 @@ impl Forwarder {
         Self { queues, route }
     }
 
-    pub(super) async fn forward(&self, commands: Vec<Command>, timeout: Duration) -> Outcomes {
+    pub(super) async fn forward(&self, commands: CommandBatch, timeout: Duration) -> Outcomes {
         let queue = &self.queues[WriteSize::of(&commands).0 as usize];
         queue.outcomes_of(commands, timeout).await
     }
@@ -141,10 +142,10 @@ async fn forward_all(route: LeaderRoute, mut waiting: mpsc::Receiver<PendingProp
             continue;
         }
         // All callers have cancelled.
-        if taken.commands.is_empty() {
+        if taken.commands == 0 {
             continue;
         }
-        gap.set(tokio::time::sleep(match taken.commands.len() {
+        gap.set(tokio::time::sleep(match taken.commands {
             MANY_COMMANDS.. => BATCH_GAP_BUSY,
             _ => BATCH_GAP,
         }));
@@ -175,9 +176,10 @@ impl LeaderRoute {
         leader: Leader,
         stream: Option<Arc<ProposalStream>>,
     ) {
-        let ProposalBatch {
-            commands, callers, ..
-        } = taken;
+        let (mut commands, callers) = (Vec::with_capacity(taken.commands), taken.callers);
+        for batch in taken.batches {
+            commands.extend_from_slice(&batch);
+        }
         // The leader does not propose commands whose callers have timed out.
         let deadline = self.clock.deadline(taken.timeout);
         let results = match stream {

@@ -14,7 +14,7 @@ use super::{Replica, forward};
 use crate::{
     consensus::{
         leadership::Leader,
-        proposer::{fetch_delay::FetchDelay, queue::Outcomes},
+        proposer::{batch::CommandBatch, fetch_delay::FetchDelay, queue::Outcomes},
     },
     error::WriteError,
     runtime::{clock::Deadline, task},
@@ -81,12 +81,12 @@ impl Replica {
         }
     }
 
-    async fn send_until_accepted(&self, commands: &[Command], deadline: &Deadline) -> Outcomes {
+    async fn send_until_accepted(&self, commands: &CommandBatch, deadline: &Deadline) -> Outcomes {
         let delay = FetchDelay::begin(commands, || self.clock.monotonic());
         let mut last = None;
         while !deadline.has_passed() {
             if let Some(leader) = self.leader() {
-                let outcomes = self.send(leader, commands.to_vec(), delay, deadline).await;
+                let outcomes = self.send(leader, commands.clone(), delay, deadline).await;
                 if !is_retryable(&outcomes) {
                     return outcomes;
                 }
@@ -127,7 +127,7 @@ impl Replica {
     /// Proposes commands on this node, in one log entry, except those that a quota refuses.
     pub(crate) async fn propose_together(
         &self,
-        mut commands: Vec<Command>,
+        commands: CommandBatch,
         timeout: Duration,
     ) -> Outcomes {
         let deadline = self.clock.deadline(timeout);
@@ -147,6 +147,7 @@ impl Replica {
         // Half of the time is left for the commit, or for the refusal to reach the client.
         let refusals = Box::pin(self.check_quotas(&commands, timeout / 2)).await;
         let mut is_admitted = refusals.iter().map(Option::is_none);
+        let mut commands = commands.into_commands();
         commands.retain(|_| is_admitted.next().unwrap_or(true));
         if commands.len() < refusals.len() {
             // The writers' batches have shrunk, and their old lengths would reach beyond `commands`.
@@ -155,7 +156,7 @@ impl Replica {
         let mut outcomes = Vec::new();
         if !commands.is_empty() {
             let timeout = deadline.left();
-            outcomes = self.proposer.propose(commands, timeout, delay).await;
+            outcomes = self.proposer.propose(commands.into(), timeout, delay).await;
         }
         for (position, refusal) in refusals.into_iter().enumerate() {
             if let Some(error) = refusal {
@@ -168,7 +169,7 @@ impl Replica {
     async fn send(
         &self,
         leader: Leader,
-        mut commands: Vec<Command>,
+        commands: CommandBatch,
         delay: FetchDelay,
         deadline: &Deadline,
     ) -> Outcomes {
@@ -177,7 +178,7 @@ impl Replica {
             Ok(permit) => permit,
             Err(error) => return vec![Err(error); commands.len()],
         };
-        delay.add_to(&mut commands, || self.clock.monotonic());
+        let commands = delay.add_to(commands, || self.clock.monotonic());
         if leader.is_self {
             return self.propose_together(commands, deadline.left()).await;
         }
@@ -189,7 +190,7 @@ impl Replica {
             return vec![Err(WriteError::Unreachable); commands.len()];
         }
         let mut outcomes: Outcomes = Vec::with_capacity(commands.len());
-        for command in commands {
+        for command in commands.into_commands() {
             // No command may overtake a deferred one.
             if outcomes.last().is_some_and(is_deferred) {
                 outcomes.push(Ok(deferral::deferred()));
@@ -245,10 +246,10 @@ fn refuse_deferred(mut outcomes: Outcomes, error: &WriteError) -> Outcomes {
     outcomes
 }
 
-fn batch(commands: impl IntoIterator<Item = Command>) -> Vec<Command> {
+fn batch(commands: impl IntoIterator<Item = Command>) -> CommandBatch {
     let mut commands: Vec<Command> = commands.into_iter().collect();
     deferral::link_batch(&mut commands);
-    commands
+    commands.into()
 }
 
 fn command((op, request_id): (Op, Option<RequestId>)) -> Command {

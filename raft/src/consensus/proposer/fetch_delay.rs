@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use holdfast_proto::peer::{Command, command::Op, commit_fetch};
 
+use super::batch::CommandBatch;
 use crate::runtime::clock::millis;
 
 /// The start of a wait, on the monotonic clock. Other commands are not timed, to spare them the clock.
@@ -35,13 +36,20 @@ impl FetchDelay {
         wait.is_some_and(|(began, timeout)| now.saturating_sub(began) >= timeout)
     }
 
-    /// Adds the wait so far to each fetch among `commands`.
-    pub(crate) fn add_to(self, commands: &mut [Command], now: impl FnOnce() -> Duration) {
-        let Some(began) = self.began else {
-            return;
-        };
-        let waited_ms = millis(now().saturating_sub(began));
-        for command in commands {
+    /// Returns the batch with the wait so far added to each fetch.
+    pub(crate) fn add_to(
+        self,
+        batch: CommandBatch,
+        now: impl FnOnce() -> Duration,
+    ) -> CommandBatch {
+        let waited_ms = self
+            .began
+            .map_or(0, |began| millis(now().saturating_sub(began)));
+        if waited_ms == 0 {
+            return batch;
+        }
+        let mut commands = batch.into_commands();
+        for command in &mut commands {
             let Some(Op::CommitFetch(commit)) = &mut command.op else {
                 continue;
             };
@@ -53,5 +61,6 @@ impl FetchDelay {
             };
             *took_ms = took_ms.saturating_add(waited_ms);
         }
+        commands.into()
     }
 }

@@ -12,10 +12,9 @@
 use std::time::Duration;
 
 use holdfast_proto::peer::{Command, command::Op};
-use prost::Message as _;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::{WINDOW, WINDOW_BYTES, share_of_bytes};
+use super::{WINDOW, WINDOW_BYTES, batch::CommandBatch, share_of_bytes};
 use crate::error::WriteError;
 
 /// The average size of a batch's commands from which it is medium, and large.
@@ -42,8 +41,8 @@ pub(crate) struct WriteLanes {
 
 impl WriteSize {
     /// Returns the class of a batch, and its bytes.
-    pub(crate) fn of(commands: &[Command]) -> (Self, usize) {
-        let bytes = commands.iter().map(lane_bytes).sum::<usize>();
+    pub(crate) fn of(commands: &CommandBatch) -> (Self, usize) {
+        let bytes = commands.with_lengths().map(lane_bytes).sum::<usize>();
         let size = match bytes / commands.len().max(1) {
             LARGE_BYTES.. => Self::Large,
             MEDIUM_BYTES.. => Self::Medium,
@@ -76,7 +75,7 @@ impl WriteLanes {
     /// Small writes need none. `wait` returns the voters' round trip and the time to wait.
     pub(crate) async fn enter(
         &self,
-        commands: &[Command],
+        commands: &CommandBatch,
         wait: impl FnOnce() -> (Duration, Duration),
     ) -> Result<Option<SemaphorePermit<'_>>, WriteError> {
         let (lane, bytes) = match WriteSize::of(commands) {
@@ -97,10 +96,10 @@ impl WriteLanes {
 
 /// Returns the bytes that count against a lane. Commands that free space count none, because the writes
 /// in a lane may be waiting for that space.
-fn lane_bytes(command: &Command) -> usize {
+fn lane_bytes((command, length): (&Command, usize)) -> usize {
     match command.op {
         Some(Op::Evict(_) | Op::Sweep(_)) => 0,
-        _ => command.encoded_len(),
+        _ => length,
     }
 }
 
@@ -122,12 +121,12 @@ mod tests {
 
     const MB: usize = 1_000_000;
 
-    fn batch(commands: usize, bytes: usize) -> Vec<Command> {
+    fn batch(commands: usize, bytes: usize) -> CommandBatch {
         let command = Command {
             caller: "x".repeat(bytes),
             ..Default::default()
         };
-        vec![command; commands]
+        vec![command; commands].into()
     }
 
     fn patient() -> (Duration, Duration) {
@@ -160,10 +159,12 @@ mod tests {
 
     #[tokio::test]
     async fn an_eviction_passes_a_full_lane() {
-        let (lanes, mut eviction) = (WriteLanes::of_leader(), batch(1, 50_000));
+        let (lanes, write) = (WriteLanes::of_leader(), batch(1, 50_000));
         let _full = lanes.enter(&batch(50, 50_000), patient).await.unwrap();
-        assert!(lanes.enter(&eviction, patient).now_or_never().is_none());
+        assert!(lanes.enter(&write, patient).now_or_never().is_none());
+        let mut eviction = write.into_commands();
         eviction[0].op = Some(Op::Evict(Evict::default()));
+        let eviction = CommandBatch::from(eviction);
         let entered = lanes.enter(&eviction, patient).now_or_never();
         assert!(matches!(entered, Some(Ok(None))));
     }

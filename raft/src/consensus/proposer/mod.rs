@@ -4,6 +4,7 @@
 //! Once a command has left the queue, only openraft's `ForwardToLeader` proves that it was not
 //! applied.
 
+pub(crate) mod batch;
 pub(crate) mod fetch_delay;
 pub(crate) mod lanes;
 mod pacer;
@@ -13,23 +14,20 @@ pub(crate) mod waves;
 
 use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::{
-    codec,
-    peer::{Command, LogEntry, command::Op},
-};
+use holdfast_proto::peer::{Command, command::Op};
 use openraft::{
     errors::ClientWriteError, impls::OneshotResponder,
     type_config::async_runtime::watch::WatchReceiver,
 };
-use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use self::{
+    batch::{CommandBatch, encode_entry},
     fetch_delay::FetchDelay,
     pacer::{Pacer, SentEntry},
     queue::{
-        Caller, CommandQueue, CutOffSignal, MANY_COMMANDS, Outcomes, PendingProposal,
-        ProposalBatch, fail_all, fail_overdue_fetches, respond_each,
+        CommandQueue, CutOffSignal, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch,
+        fail_all, respond_each,
     },
     spans::{EntrySpans, SpanHandle},
     waves::{ShardWaves, WavePermit},
@@ -39,7 +37,7 @@ use super::{
     leadership::LeaderClock,
     types::{self, Types},
 };
-use crate::{error::WriteError, runtime::task::Tasks, state::record::FORMAT};
+use crate::{error::WriteError, runtime::task::Tasks};
 
 /// Entries in flight share a window. Each takes a share by count or by size, whichever is larger.
 /// With nearby voters few are in flight, so commands accumulate: an entry costs more than its
@@ -108,12 +106,11 @@ impl Proposer {
     /// Proposes the commands locally in one log entry and waits for the outcomes. Needs leadership.
     pub(crate) async fn propose(
         &self,
-        commands: Vec<Command>,
+        commands: CommandBatch,
         timeout: Duration,
         delay: FetchDelay,
     ) -> Outcomes {
-        let count = commands.len();
-        let bytes = commands.iter().map(Command::encoded_len).sum();
+        let (count, bytes) = (commands.len(), commands.bytes());
         let enqueue = || self.queue.timed_outcomes_of(commands, timeout, delay);
         let outcomes = self.pacing.pacer.arrive(count, bytes, enqueue);
         self.pacing.waves.arrived(count);
@@ -145,8 +142,8 @@ async fn propose_all(
             return;
         };
         let wave = pacing.ready(&leader_clock).await;
-        let entry = ProposalBatch::all(first, &mut waiting);
-        held_back = entry.next;
+        let mut entry = ProposalBatch::all(first, &mut waiting);
+        held_back = entry.next.take();
         if held_back.is_none() {
             pacing.pacer.drained();
         }
@@ -156,9 +153,8 @@ async fn propose_all(
             };
             taken.merge(more);
         }
-        last = entry.commands.len();
+        last = entry.commands;
         if last > 0 {
-            let entry = (entry.commands, entry.callers);
             let permits = (taken, wave);
             propose(&raft, &leader_clock, &pacing, entry, permits, &answering).await;
         }
@@ -185,41 +181,36 @@ async fn propose(
     raft: &RaftHandle,
     leader_clock: &Arc<LeaderClock>,
     pacing: &Arc<Pacing>,
-    (mut commands, mut callers): (Vec<Command>, Vec<Caller>),
+    mut entry: ProposalBatch,
     (in_flight, wave): (OwnedSemaphorePermit, Option<WavePermit>),
     answering: &Tasks,
 ) {
     // A stamp that lacks a pause would shorten every TTL.
     let has_fresh_clocks = leader_clock.wait_for_fresh_clocks().await;
-    if !may_propose(raft, leader_clock, &commands, has_fresh_clocks) {
-        fail_all(callers, &WriteError::NoQuorum);
+    if !may_propose(raft, leader_clock, &entry.batches, has_fresh_clocks) {
+        fail_all(entry.callers, &WriteError::NoQuorum);
         return;
     }
     let at = leader_clock.monotonic();
-    fail_overdue_fetches(&mut commands, &mut callers, at);
+    entry.fail_overdue_fetches(at);
+    let (batches, callers) = (entry.batches, entry.callers);
     if callers.is_empty() {
         return;
     }
     let sent = SentEntry {
         at,
         callers: callers.len(),
-        commands: commands.len(),
+        commands: entry.commands,
         round_trip: leader_clock.pace().round_trip,
     };
-    let mut start = 0;
-    for caller in &callers {
-        let own = &mut commands[start..start + caller.commands];
-        caller.delay.add_to(own, || sent.at);
-        start += caller.commands;
-    }
-    let entry = LogEntry {
-        format: u32::from(FORMAT),
-        stamp_ms: leader_clock.stamp(),
-        commands,
-    };
+    let batches: Vec<_> = std::iter::zip(batches, &callers)
+        .map(|(batch, caller)| caller.delay.add_to(batch, || at))
+        .collect();
+    let encoded = encode_entry(leader_clock.stamp(), &batches);
+    drop(batches);
     let steps = EntrySpans::begin(callers.iter().map(|caller| &caller.span));
     let commands = types::EncodedCommands {
-        encoded: codec::encoded(b"", &entry).into(),
+        encoded,
         watched: SpanHandle::by(steps.as_ref()),
     };
     let (responder, applied) = OneshotResponder::<Types, _>::new_pair();
@@ -268,7 +259,7 @@ async fn propose(
 fn may_propose(
     raft: &RaftHandle,
     leader_clock: &LeaderClock,
-    commands: &[Command],
+    batches: &[CommandBatch],
     has_fresh_clocks: bool,
 ) -> bool {
     let of_the_cluster =
@@ -279,7 +270,7 @@ fn may_propose(
         (metrics.state.is_leader(), metrics.current_term)
     };
     !leads
-        || commands.iter().all(of_the_cluster)
+        || batches.iter().all(|batch| batch.iter().all(of_the_cluster))
         || (has_fresh_clocks && leader_clock.has_lease(term, leader_clock.monotonic()))
 }
 

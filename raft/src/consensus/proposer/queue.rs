@@ -8,14 +8,13 @@ use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
     limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX},
-    peer::{Command, Outcome},
+    peer::Outcome,
 };
 use parking_lot::Mutex;
-use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tracing::Span;
 
-use super::fetch_delay::FetchDelay;
+use super::{batch::CommandBatch, fetch_delay::FetchDelay};
 use crate::{error::WriteError, runtime::task};
 
 /// The queue's capacity in commands. More are rejected.
@@ -26,7 +25,7 @@ pub(crate) const MANY_COMMANDS: usize = 16;
 const SLOW_AFTER: Duration = Duration::from_millis(250);
 
 /// Emptied exactly once: by the consumer, or by the caller when it withdraws the commands.
-type CommandSlot = Arc<Mutex<Vec<Command>>>;
+type CommandSlot = Arc<Mutex<Option<CommandBatch>>>;
 
 /// The result of each command in a batch, in order.
 pub type Outcomes = Vec<Result<Outcome, WriteError>>;
@@ -53,7 +52,7 @@ pub(crate) struct PendingProposal {
 /// A caller waiting for the outcomes of its commands.
 pub(crate) struct Caller {
     done: oneshot::Sender<Outcomes>,
-    pub(super) commands: usize,
+    commands: usize,
     pub(super) delay: FetchDelay,
     timeout: Duration,
     /// The request's span, if it is traced.
@@ -62,8 +61,10 @@ pub(crate) struct Caller {
 
 /// The commands for one log entry or forwarded message.
 pub(crate) struct ProposalBatch {
-    pub(crate) commands: Vec<Command>,
+    /// One for each caller.
+    pub(crate) batches: Vec<CommandBatch>,
     pub(crate) callers: Vec<Caller>,
+    pub(crate) commands: usize,
     pub(crate) bytes: usize,
     /// The longest timeout among the callers.
     pub(crate) timeout: Duration,
@@ -120,7 +121,7 @@ impl CommandQueue {
     /// so they should fit in one.
     pub(crate) fn outcomes_of(
         &self,
-        commands: Vec<Command>,
+        commands: CommandBatch,
         timeout: Duration,
     ) -> impl Future<Output = Outcomes> + use<> {
         self.timed_outcomes_of(commands, timeout, FetchDelay::default())
@@ -129,7 +130,7 @@ impl CommandQueue {
     /// Like [`Self::outcomes_of`], and passes `delay` on to the consumer.
     pub(super) fn timed_outcomes_of(
         &self,
-        commands: Vec<Command>,
+        commands: CommandBatch,
         timeout: Duration,
         delay: FetchDelay,
     ) -> impl Future<Output = Outcomes> + use<> {
@@ -142,7 +143,7 @@ impl CommandQueue {
                 Ok(queued) => queued,
                 Err(error) => return all(error),
             };
-            let withdrawn = || !std::mem::take(&mut *slot.lock()).is_empty();
+            let withdrawn = || slot.lock().take().is_some();
             match cut_off.limit(timeout, outcomes).await {
                 Ok(Ok(outcomes)) => outcomes,
                 // The consumer stopped without taking the commands.
@@ -157,7 +158,7 @@ impl CommandQueue {
 
     fn push(
         &self,
-        commands: Vec<Command>,
+        commands: CommandBatch,
         timeout: Duration,
         delay: FetchDelay,
     ) -> Result<(CommandSlot, oneshot::Receiver<Outcomes>), WriteError> {
@@ -166,7 +167,7 @@ impl CommandQueue {
         let Ok(room) = self.room.clone().try_acquire_many_owned(wanted) else {
             return Err(WriteError::Overloaded);
         };
-        let slot = Arc::new(Mutex::new(commands));
+        let slot = Arc::new(Mutex::new((count > 0).then_some(commands)));
         let (done, outcomes) = oneshot::channel();
         let pending = PendingProposal {
             slot: slot.clone(),
@@ -194,8 +195,9 @@ impl ProposalBatch {
         waiting: &mut mpsc::Receiver<PendingProposal>,
     ) -> Self {
         let mut taken = Self {
-            commands: Vec::new(),
+            batches: Vec::new(),
             callers: Vec::new(),
+            commands: 0,
             bytes: 0,
             timeout: Duration::ZERO,
             next: None,
@@ -203,29 +205,47 @@ impl ProposalBatch {
         let mut next = Some(first);
         while let Some(pending) = next.take() {
             let PendingProposal { slot, caller, room } = pending;
-            let mut commands = slot.lock();
-            let size: usize = commands.iter().map(Command::encoded_len).sum();
-            let count = taken.commands.len();
-            let is_full =
-                taken.bytes + size > ENTRY_BYTES_MAX || count + commands.len() > ENTRY_COMMANDS_MAX;
-            if count > 0 && is_full {
-                drop(commands);
+            let mut queued = slot.lock();
+            if queued.as_ref().is_some_and(|batch| !taken.has_room(batch)) {
+                drop(queued);
                 taken.next = Some(PendingProposal { slot, caller, room });
                 break;
             }
-            if !commands.is_empty() {
-                taken.bytes += size;
+            if let Some(batch) = queued.take() {
+                taken.commands += batch.len();
+                taken.bytes += batch.bytes();
                 taken.timeout = taken.timeout.max(caller.timeout);
-                match count {
-                    0 => taken.commands = std::mem::take(&mut *commands),
-                    _ => taken.commands.append(&mut commands),
-                }
+                taken.batches.push(batch);
                 taken.callers.push(caller);
             }
-            drop(commands);
+            drop(queued);
             next = waiting.try_recv().ok();
         }
         taken
+    }
+
+    /// Removes and fails the callers whose fetched values have waited beyond their timeout. A value is
+    /// fresh for a moment after its stamp, however old it is, and after a pause of the process a caller's
+    /// timer may not fire first.
+    pub(super) fn fail_overdue_fetches(&mut self, now: Duration) {
+        let mut index = 0;
+        let overdue = self.callers.extract_if(.., |caller| {
+            let is_overdue = caller.delay.is_overdue(now);
+            if is_overdue {
+                self.commands -= caller.commands;
+                self.bytes -= self.batches.remove(index).bytes();
+            } else {
+                index += 1;
+            }
+            is_overdue
+        });
+        fail_all(overdue.collect(), &WriteError::DeadlineBefore);
+    }
+
+    fn has_room(&self, batch: &CommandBatch) -> bool {
+        self.commands == 0
+            || (self.bytes + batch.bytes() <= ENTRY_BYTES_MAX
+                && self.commands + batch.len() <= ENTRY_COMMANDS_MAX)
     }
 }
 
@@ -247,31 +267,10 @@ pub(crate) fn fail_all(callers: Vec<Caller>, error: &WriteError) {
     respond_each(callers, std::iter::empty(), || error.clone());
 }
 
-/// Removes and fails the callers whose fetched values have waited beyond their timeout. A value is
-/// fresh for a moment after its stamp, however old it is, and after a pause of the process a caller's
-/// timer may not fire first.
-pub(super) fn fail_overdue_fetches(
-    commands: &mut Vec<Command>,
-    callers: &mut Vec<Caller>,
-    now: Duration,
-) {
-    let mut start = 0;
-    let overdue = callers.extract_if(.., |caller| {
-        let is_overdue = caller.delay.is_overdue(now);
-        if is_overdue {
-            commands.drain(start..start + caller.commands);
-        } else {
-            start += caller.commands;
-        }
-        is_overdue
-    });
-    fail_all(overdue.collect(), &WriteError::DeadlineBefore);
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use holdfast_proto::peer::{CommitFetch, command::Op};
+    use holdfast_proto::peer::{Command, CommitFetch, command::Op};
 
     use super::*;
 
@@ -279,11 +278,15 @@ mod tests {
         CommandQueue::new(CutOffSignal(watch::channel(false).1))
     }
 
+    fn batch(commands: usize) -> CommandBatch {
+        vec![Command::default(); commands].into()
+    }
+
     #[tokio::test]
     async fn cut_off_fails_sent_commands_and_withdraws_queued_ones() {
         let (is_cut_off, signal) = watch::channel(false);
         let (queue, mut waiting) = CommandQueue::new(CutOffSignal(signal));
-        let ask = || queue.outcomes_of(vec![Command::default()], Duration::from_secs(60));
+        let ask = || queue.outcomes_of(batch(1), Duration::from_secs(60));
         let sent = ask();
         let _in_flight = ProposalBatch::all(waiting.recv().await.unwrap(), &mut waiting);
         let queued = ask();
@@ -291,21 +294,20 @@ mod tests {
         assert!(matches!(sent.await[0], Err(WriteError::Unknown(_))));
         assert_eq!(queued.await[0], Err(WriteError::NoQuorum));
         let first = waiting.recv().await.unwrap();
-        assert!(ProposalBatch::all(first, &mut waiting).commands.is_empty());
+        assert!(ProposalBatch::all(first, &mut waiting).batches.is_empty());
     }
 
     #[tokio::test]
     async fn batch_uses_the_longest_caller_timeout() {
         let (commands, mut waiting) = connected_queue();
-        let one = || vec![Command::default()];
-        let wait = |seconds| commands.outcomes_of(one(), Duration::from_secs(seconds));
+        let wait = |seconds| commands.outcomes_of(batch(1), Duration::from_secs(seconds));
         let mut callers = [1, 3, 2].map(|seconds| Box::pin(wait(seconds)));
         for caller in &mut callers {
             assert!(caller.now_or_never().is_none());
         }
         let first = waiting.recv().await.unwrap();
         let taken = ProposalBatch::all(first, &mut waiting);
-        assert_eq!(taken.commands.len(), 3);
+        assert_eq!(taken.commands, 3);
         assert_eq!(taken.timeout, Duration::from_secs(3));
     }
 
@@ -313,17 +315,17 @@ mod tests {
     async fn each_caller_gets_its_own_outcomes() {
         let (commands, mut waiting) = connected_queue();
         let patience = Duration::from_secs(60);
-        let ask = |count| commands.outcomes_of(vec![Command::default(); count], patience);
+        let ask = |count| commands.outcomes_of(batch(count), patience);
         let mut callers = [2, 1, ENTRY_COMMANDS_MAX].map(|count| Box::pin(ask(count)));
         for caller in &mut callers {
             assert!(caller.now_or_never().is_none());
         }
         assert_eq!(commands.waiting(), 3 + ENTRY_COMMANDS_MAX);
-        let too_many = commands.outcomes_of(vec![Command::default(); QUEUE], patience);
+        let too_many = commands.outcomes_of(batch(QUEUE), patience);
         assert_eq!(too_many.await[0], Err(WriteError::Overloaded));
         let first = waiting.recv().await.unwrap();
         let taken = ProposalBatch::all(first, &mut waiting);
-        assert_eq!(taken.commands.len(), 3);
+        assert_eq!(taken.commands, 3);
         assert!(taken.next.is_some(), "the third caller's do not fit");
         assert_eq!(commands.waiting(), ENTRY_COMMANDS_MAX);
 
@@ -344,7 +346,7 @@ mod tests {
         let ask = |commands: Vec<Command>, seconds| {
             let timeout = Duration::from_secs(seconds);
             let delay = FetchDelay::begin(&commands, || Duration::ZERO).with_timeout(timeout);
-            queue.timed_outcomes_of(commands, timeout, delay)
+            queue.timed_outcomes_of(commands.into(), timeout, delay)
         };
         let _other = ask(vec![Command::default()], 5);
         let overdue = ask(vec![fetch.clone()], 5);
@@ -353,20 +355,21 @@ mod tests {
         let mut taken = ProposalBatch::all(first, &mut waiting);
 
         let now = Duration::from_secs(6);
-        fail_overdue_fetches(&mut taken.commands, &mut taken.callers, now);
-        assert_eq!(taken.commands, [Command::default(), fetch.clone(), fetch]);
-        assert_eq!(taken.callers.len(), 2);
+        taken.fail_overdue_fetches(now);
+        let left: Vec<_> = taken.batches.iter().flat_map(|it| it.to_vec()).collect();
+        assert_eq!(left, [Command::default(), fetch.clone(), fetch]);
+        assert_eq!((taken.callers.len(), taken.commands), (2, 3));
         assert_eq!(overdue.await[0], Err(WriteError::DeadlineBefore));
     }
 
     #[tokio::test]
     async fn expired_commands_are_never_proposed() {
         let (commands, mut waiting) = connected_queue();
-        let outcomes = commands.outcomes_of(vec![Command::default(); 2], Duration::from_millis(1));
+        let outcomes = commands.outcomes_of(batch(2), Duration::from_millis(1));
         let not_taken = [WriteError::DeadlineBefore, WriteError::DeadlineBefore];
         let outcomes = outcomes.await.into_iter().map(Result::unwrap_err);
         assert!(outcomes.eq(not_taken));
         let first = waiting.recv().await.unwrap();
-        assert!(ProposalBatch::all(first, &mut waiting).commands.is_empty());
+        assert!(ProposalBatch::all(first, &mut waiting).batches.is_empty());
     }
 }
