@@ -154,10 +154,21 @@ impl Cache {
         };
         let upgraded_by = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
         for (index, mutation) in mutations.into_iter().enumerate() {
-            if let Err(error) = self
-                .plan(&mut plan, index, mutation, rules, &upgraded_by)
-                .await
-            {
+            let keeps_ttl = matches!(mutation, Mutation::SetKeepingTtl(_));
+            let planned = match mutation {
+                // Building the general future costs more than checking a Set.
+                Mutation::Set(set) | Mutation::SetKeepingTtl(set)
+                    if set.content_type != redis_hash::CONTENT_TYPE =>
+                {
+                    let set = self.set_command(set, keeps_ttl, rules);
+                    set.map(|(replica, op, request_id)| plan.push(replica, index, op, request_id))
+                }
+                other => {
+                    self.plan(&mut plan, index, other, rules, &upgraded_by)
+                        .await
+                }
+            };
+            if let Err(error) = planned {
                 results[index] = Some(Err(error.not_applied()));
             }
         }
@@ -204,19 +215,13 @@ impl Cache {
     ) -> Result<(), Error> {
         let keeps_ttl = matches!(mutation, Mutation::SetKeepingTtl(_));
         let (target, request_id, deletes) = match mutation {
-            Mutation::Set(mut request) | Mutation::SetKeepingTtl(mut request) => {
-                let request_id = check_request_id(request.request_id.take())?;
-                let set = CheckedSet::check(request)?;
-                let (replica, rules) = (self.replica_of(set.key())?, rules.for_write(set.key()));
-                // Only a policy's times depend on the clock and on jitter.
-                let policy = rules.timing();
-                let (now, random) = policy.map_or((0, 0.0), |_| (replica.now(), rand::random()));
-                let mut set = set.into_set(rules, now, random)?;
-                set.keep_ttl = keeps_ttl;
-                if set.content_type == redis_hash::CONTENT_TYPE {
+            Mutation::Set(request) | Mutation::SetKeepingTtl(request) => {
+                let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
+                let (replica, op, request_id) = self.set_command(request, keeps_ttl, rules)?;
+                if is_hash {
                     Box::pin(self.require_hashes(replica, upgraded_by)).await?;
                 }
-                plan.push(replica, index, Op::Set(set), request_id);
+                plan.push(replica, index, op, request_id);
                 return Ok(());
             }
             Mutation::Touch(mut request) => {
@@ -272,6 +277,25 @@ impl Cache {
             }
         }
         Ok(())
+    }
+
+    /// Validates a Set, and returns its replica, its command and its request ID.
+    #[inline]
+    fn set_command(
+        &self,
+        mut request: v1::SetRequest,
+        keeps_ttl: bool,
+        rules: &Rules,
+    ) -> Result<(&Arc<Replica>, Op, Option<v1::RequestId>), Error> {
+        let request_id = check_request_id(request.request_id.take())?;
+        let set = CheckedSet::check(request)?;
+        let (replica, rules) = (self.replica_of(set.key())?, rules.for_write(set.key()));
+        // Only a policy's times depend on the clock and on jitter.
+        let policy = rules.timing();
+        let (now, random) = policy.map_or((0, 0.0), |_| (replica.now(), rand::random()));
+        let mut set = set.into_set(rules, now, random)?;
+        set.keep_ttl = keeps_ttl;
+        Ok((replica, Op::Set(set), request_id))
     }
 
     async fn plan_txn(
