@@ -3,6 +3,10 @@
 use std::io;
 
 use rustls::{CertificateError, pki_types::CertificateDer};
+use tokio::{
+    io::{ReadHalf, WriteHalf},
+    net::tcp::{OwnedReadHalf, OwnedWriteHalf},
+};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
@@ -15,6 +19,19 @@ use super::{
 const HANDSHAKE: u8 = 22;
 
 pub(crate) type MaybeTlsStream = Either<TcpStream, TlsStream<TcpStream>>;
+pub(crate) type StreamReader = Either<OwnedReadHalf, ReadHalf<MaybeTlsStream>>;
+pub(crate) type StreamWriter = Either<OwnedWriteHalf, WriteHalf<MaybeTlsStream>>;
+
+/// Splits a stream. Only the halves of a TLS stream share a lock.
+pub(crate) fn split(stream: MaybeTlsStream) -> (StreamReader, StreamWriter) {
+    #[cfg(not(holdfast_sim))]
+    if let Either::Left(plain) = stream {
+        let (reader, writer) = plain.into_split();
+        return (Either::Left(reader), Either::Left(writer));
+    }
+    let (reader, writer) = tokio::io::split(stream);
+    (Either::Right(reader), Either::Right(writer))
+}
 
 /// Returns the stream and the client's certificate, if it presented one.
 pub(super) async fn accept(

@@ -42,7 +42,7 @@ pub(crate) use self::sim::{TcpListener, TcpSocket, TcpStream};
 use self::{authority::AuthorityRewriter, connections::InFlight};
 pub(crate) use self::{
     connections::{Caller, Connections, ListenerLimits},
-    encryption::MaybeTlsStream,
+    encryption::{MaybeTlsStream, StreamReader, StreamWriter, split},
     listeners::Listeners,
 };
 

@@ -127,7 +127,7 @@ impl Resp {
         let _connection = self.stats.connection();
         let mut pipeline = Pipeline::new(self, stream, caller.clone());
         let leave = pipeline.leave_token();
-        let mut should_leave = polled_when_woken(async {
+        let should_leave = polled_when_woken(async {
             tokio::select! {
                 () = caller.asked_to_leave() => {}
                 () = drain.cancelled() => {}
@@ -144,20 +144,10 @@ impl Resp {
                 () = caller.ended() => {}
             }
         });
-        let serve = async {
-            while let Ok(true) = pipeline.run_received().await {
-                tokio::select! {
-                    biased;
-                    // No command is running, and an incomplete one has had no effect.
-                    _ = should_leave.next() => return,
-                    is_open = pipeline.receive() => if !is_open { return },
-                }
-            }
-        };
         tokio::select! {
             biased;
             _ = must_end.next() => {}
-            () = Box::pin(serve) => {}
+            _ = Box::pin(pipeline.serve(should_leave)) => {}
         }
     }
 }

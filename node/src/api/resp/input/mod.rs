@@ -14,11 +14,11 @@ use std::{collections::VecDeque, future::pending, io, sync::Arc, time::Duration}
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use holdfast_proto::limits::DEADLINE_DEFAULT;
 use holdfast_raft::{Clock, Deadline};
-use tokio::io::{AsyncReadExt as _, ReadHalf};
+use tokio::io::AsyncReadExt as _;
 
 use self::parser::Parser;
 use crate::{
-    net::MaybeTlsStream,
+    net::StreamReader,
     request::{GrowingReservation, Operations, Reservation, UPLOAD_PAUSE, slow_upload_bytes},
 };
 
@@ -51,7 +51,7 @@ pub(super) enum CommandKind {
 pub(super) struct ProtocolError(pub(super) String);
 
 pub(super) struct Input {
-    stream: ReadHalf<MaybeTlsStream>,
+    stream: StreamReader,
     clock: Clock,
     operations: Arc<Operations>,
     buffer: BytesMut,
@@ -87,11 +87,7 @@ impl ProtocolError {
 }
 
 impl Input {
-    pub(super) fn new(
-        stream: ReadHalf<MaybeTlsStream>,
-        clock: Clock,
-        operations: Arc<Operations>,
-    ) -> Self {
+    pub(super) fn new(stream: StreamReader, clock: Clock, operations: Arc<Operations>) -> Self {
         Self {
             stream,
             clock,
@@ -200,7 +196,8 @@ impl Input {
         self.buffer.reserve(READ_BYTES);
         let read = match deadline {
             _ if self.is_closed => return false,
-            Some(deadline) => deadline.limit(self.read_more()).await,
+            // Boxed to keep the future of the usual read small.
+            Some(deadline) => Box::pin(deadline.limit(self.read_more())).await,
             None => Ok(self.stream.read_buf(&mut self.buffer).await),
         };
         self.arrival = Arrival::now(&self.clock);
@@ -267,25 +264,8 @@ impl Input {
         write: impl Future<Output = io::Result<T>>,
         is_authenticated: impl FnOnce() -> bool,
     ) -> io::Result<T> {
-        let blocked = async {
-            tokio::time::sleep(READ_AHEAD_AFTER).await;
-            let limit = if is_authenticated() {
-                BLOCKED_BACKLOG_BYTES
-            } else {
-                SMALL_BYTES
-            };
-            // Other connections may hold the budget for backlogs only briefly.
-            let mut stuck_for = Duration::ZERO;
-            while stuck_for < BLOCKED_TIMEOUT {
-                let before = self.backlog_bytes;
-                self.fill_backlog(limit).await;
-                if self.backlog_bytes > before {
-                    stuck_for = Duration::ZERO;
-                }
-                tokio::time::sleep(READ_AHEAD_AFTER).await;
-                stuck_for += READ_AHEAD_AFTER;
-            }
-        };
+        // Boxed on first use, to keep the future of the usual write small.
+        let blocked = async { Box::pin(self.until_blocked(is_authenticated)).await };
         tokio::select! {
             biased;
             written = write => written,
@@ -293,6 +273,27 @@ impl Input {
                 tracing::info!("closing a Redis connection because the client is not reading its replies");
                 Err(io::ErrorKind::TimedOut.into())
             }
+        }
+    }
+
+    /// Reads ahead, and returns once the backlog has not grown for [`BLOCKED_TIMEOUT`].
+    async fn until_blocked(&mut self, is_authenticated: impl FnOnce() -> bool) {
+        tokio::time::sleep(READ_AHEAD_AFTER).await;
+        let limit = if is_authenticated() {
+            BLOCKED_BACKLOG_BYTES
+        } else {
+            SMALL_BYTES
+        };
+        // Other connections may hold the budget for backlogs only briefly.
+        let mut stuck_for = Duration::ZERO;
+        while stuck_for < BLOCKED_TIMEOUT {
+            let before = self.backlog_bytes;
+            self.fill_backlog(limit).await;
+            if self.backlog_bytes > before {
+                stuck_for = Duration::ZERO;
+            }
+            tokio::time::sleep(READ_AHEAD_AFTER).await;
+            stuck_for += READ_AHEAD_AFTER;
         }
     }
 

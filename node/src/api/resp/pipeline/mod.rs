@@ -12,8 +12,8 @@ mod writes;
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::FutureExt as _;
-use tokio::io::{AsyncWriteExt as _, WriteHalf};
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;
 
 use self::output::Output;
@@ -28,7 +28,7 @@ use super::{
 use crate::{
     api::dispatch::SMALL_VALUE_BYTES,
     cache::read::storage::PreloadedKeys,
-    net::{Caller, MaybeTlsStream},
+    net::{self, Caller, MaybeTlsStream, StreamWriter},
     request::{Admission, ReplySpace},
 };
 
@@ -54,13 +54,13 @@ pub(super) struct Pipeline {
     /// The queued commands lie between two writes, so the input does not follow them.
     is_between_writes: bool,
     preloaded: PreloadedKeys,
-    stream: WriteHalf<MaybeTlsStream>,
+    stream: StreamWriter,
     output: Output,
 }
 
 impl Pipeline {
     pub(super) fn new(resp: Arc<Resp>, stream: MaybeTlsStream, caller: Caller) -> Self {
-        let (reader, stream) = tokio::io::split(stream);
+        let (reader, stream) = net::split(stream);
         let input = Input::new(reader, resp.clock.clone(), resp.operations.clone());
         let mut session = Session::new(resp.clone(), caller);
         Self {
@@ -85,8 +85,46 @@ impl Pipeline {
         self.client.leave_token()
     }
 
+    /// Runs commands until the connection should close, or `should_leave` yields between two pipelines.
+    /// The loops share one future, because building one of that size would cost a tenth of a GET.
+    pub(super) async fn serve(&mut self, mut should_leave: impl Stream + Unpin) -> io::Result<()> {
+        loop {
+            self.restriction = self.client.restriction();
+            self.session.begin_pipeline();
+            while !self.session.is_closing {
+                let mut space = ReplySpace::default();
+                let has_hits = self.answer_hits(&mut space);
+                let operation = space.take();
+                if has_hits && (operation.is_some() || self.output.len() >= FLUSH_BYTES) {
+                    self.flush().await?;
+                    continue;
+                }
+                drop(operation);
+                match self.next_command() {
+                    Some(Command::Write(write)) => self.run_writes(write).await?,
+                    Some(command) => self.run_unless_write(command).await?,
+                    None => break,
+                }
+            }
+            self.flush().await?;
+            // An idle connection keeps no buffer.
+            self.output.release();
+            (self.queued, self.preloaded) = Default::default();
+            let is_open = !self.session.is_closing
+                && tokio::select! {
+                    biased;
+                    // No command is running, and an incomplete one has had no effect.
+                    _ = should_leave.next() => false,
+                    is_open = self.receive() => is_open,
+                };
+            if !is_open {
+                return Ok(());
+            }
+        }
+    }
+
     /// Receives more bytes, or a subscriber's messages. Returns false if the connection should close.
-    pub(super) async fn receive(&mut self) -> bool {
+    async fn receive(&mut self) -> bool {
         if self.subscriptions.is_active() {
             return Box::pin(self.receive_as_subscriber()).await;
         }
@@ -109,32 +147,6 @@ impl Pipeline {
         };
         self.push(&messages);
         true
-    }
-
-    /// Runs every complete command that has been received. Returns false if the connection should close.
-    pub(super) async fn run_received(&mut self) -> io::Result<bool> {
-        self.restriction = self.client.restriction();
-        self.session.begin_pipeline();
-        while !self.session.is_closing {
-            let mut space = ReplySpace::default();
-            let has_hits = self.answer_hits(&mut space);
-            let operation = space.take();
-            if has_hits && (operation.is_some() || self.output.len() >= FLUSH_BYTES) {
-                self.flush().await?;
-                continue;
-            }
-            drop(operation);
-            match self.next_command() {
-                Some(Command::Write(write)) => self.run_writes(write).await?,
-                Some(command) => self.run_unless_write(command).await?,
-                None => break,
-            }
-        }
-        self.flush().await?;
-        // An idle connection keeps no buffer.
-        self.output.release();
-        (self.queued, self.preloaded) = Default::default();
-        Ok(!self.session.is_closing)
     }
 
     /// Runs a command and those that join its batch. A write goes back into the queue.
