@@ -27,6 +27,8 @@ const REPORTED_MAX: usize = 1024;
 const RECENT: usize = 4096;
 /// Bits of a `recent` word that hold the tick and the due flag. The rest come from the key's hash.
 const RECENT_LOW_BITS: u64 = 0xffff;
+/// Marks an access whose key is in the next report, so that further reads need not look for it there.
+const QUEUED: u64 = 1 << 63;
 
 /// A key's hash. Colliding keys share an access time, which costs at most an extra refresh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +42,7 @@ pub(crate) struct Access {
     pub(crate) interval: Option<Millis>,
 }
 
-/// An `Access` as 48 bits of time and the leading 16 bits of the interval as a float.
+/// The [`QUEUED`] bit, 47 bits of time, and the leading 16 bits of the interval as a float.
 #[derive(Clone, Copy)]
 struct PackedAccess(u64);
 
@@ -114,7 +116,7 @@ impl Access {
 impl From<Access> for PackedAccess {
     fn from(access: Access) -> Self {
         let interval = access.interval.unwrap_or(0) as f32;
-        Self(access.at.min(u64::MAX >> 16) << 16 | u64::from(interval.to_bits() >> 16))
+        Self(access.at.min(u64::MAX >> 17) << 16 | u64::from(interval.to_bits() >> 16))
     }
 }
 
@@ -122,7 +124,7 @@ impl From<PackedAccess> for Access {
     fn from(PackedAccess(packed): PackedAccess) -> Self {
         let interval = f32::from_bits((packed as u32) << 16) as Millis;
         Self {
-            at: packed >> 16,
+            at: (packed & !QUEUED) >> 16,
             interval: (interval > 0).then_some(interval),
         }
     }
@@ -195,7 +197,7 @@ impl AccessTimes {
     /// Records a local read. Never blocks.
     pub(crate) fn try_mark(&self, key: KeyHash, at: Millis) {
         match self.stripes[key.stripe()].try_lock() {
-            Some(mut stripe) => stripe.mark(key, at),
+            Some(mut stripe) => _ = stripe.mark(key, at),
             None => self.drop_one(),
         }
     }
@@ -280,7 +282,7 @@ impl AccessTimes {
             let mut stripe = stripe.lock();
             report.due.extend(stripe.due.0.drain());
             if all {
-                report.read.extend(stripe.read.0.drain());
+                stripe.take_reads(&mut report.read);
             }
         }
         report
@@ -293,10 +295,13 @@ impl Stripe {
         Some((*known.or_else(|| self.marked_before.get(&key.0))?).into())
     }
 
-    fn mark(&mut self, key: KeyHash, at: Millis) {
+    /// Records a read, and returns whether the key is known to be in the next report.
+    fn mark(&mut self, key: KeyHash, at: Millis) -> bool {
         if let Some(known) = self.marked.get_mut(&key.0) {
+            let queued = known.0 & QUEUED;
             *known = Access::from(*known).and_read(at).into();
-            return;
+            known.0 |= queued;
+            return queued != 0;
         }
         let access = match self.marked_before.get(&key.0) {
             Some(&known) => Access::from(known).and_read(at),
@@ -306,21 +311,51 @@ impl Stripe {
             self.marked_before = std::mem::take(&mut self.marked);
         }
         self.marked.insert(key.0, access.into());
+        false
     }
 
     /// Returns false if the key does not fit in the next report.
     fn report(&mut self, hashed: KeyHash, key: &[u8], due: bool, at: Millis) -> bool {
-        self.mark(hashed, at);
-        let keys = if due { &mut self.due } else { &mut self.read };
-        if let Some(known) = keys.0.get_mut(key) {
-            *known = at.max(*known);
+        let is_queued = self.mark(hashed, at);
+        if due {
+            return self.due.insert_copy(key, at);
+        }
+        if is_queued {
             return true;
         }
-        keys.0.len() < REPORTED_MAX && own_key(key).is_some_and(|key| keys.insert_if_room(key, at))
+        let is_kept = self.read.insert_copy(key, at);
+        if is_kept && let Some(known) = self.marked.get_mut(&hashed.0) {
+            known.0 |= QUEUED;
+        }
+        is_kept
+    }
+
+    /// Moves the queued reads to `reads`, each with its key's last read time.
+    fn take_reads(&mut self, reads: &mut Vec<(Key, Millis)>) {
+        for (key, queued_at) in self.read.0.drain() {
+            let hashed = KeyHash::of(&key).0;
+            let known = self.marked.get_mut(&hashed);
+            let at = known
+                .or_else(|| self.marked_before.get_mut(&hashed))
+                .map_or(0, |known| {
+                    known.0 &= !QUEUED;
+                    Access::from(*known).at
+                });
+            reads.push((key, at.max(queued_at)));
+        }
     }
 }
 
 impl PendingReads {
+    /// Like [`Self::insert_if_room`], and copies the key only if it is new.
+    fn insert_copy(&mut self, key: &[u8], at: Millis) -> bool {
+        if let Some(known) = self.0.get_mut(key) {
+            *known = at.max(*known);
+            return true;
+        }
+        self.0.len() < REPORTED_MAX && own_key(key).is_some_and(|key| self.insert_if_room(key, at))
+    }
+
     fn insert_if_room(&mut self, key: Key, at: Millis) -> bool {
         let has_room = self.0.len() < REPORTED_MAX;
         if has_room {
@@ -394,6 +429,24 @@ mod tests {
         assert!(marks.is_repeated(hashed(1), true));
         marks.report_due(&key, 2);
         assert_eq!(marks.take_report(false).due.len(), 1);
+    }
+
+    #[test]
+    fn each_report_has_a_keys_last_read() {
+        // Other keys push this one into the older generation, and then out of the table.
+        for others in [0, BYTES_MAX / 32, BYTES_MAX / 4] {
+            let (marks, key) = (AccessTimes::new(BYTES_MAX), usize::MAX.to_be_bytes());
+            let read = |at| marks.try_report(hashed(usize::MAX), &key, false, at);
+            for start in [1_000, 2_000] {
+                read(start);
+                (0..others).for_each(|n| marks.mark(hashed(start as usize * others + n), 1));
+                read(start + 100);
+                read(start + 200);
+                let expected = (own_key(&key).unwrap(), start + 200);
+                assert_eq!(marks.take_report(true).read, [expected], "{others}");
+                assert!(marks.take_report(true).is_empty());
+            }
+        }
     }
 
     #[test]
