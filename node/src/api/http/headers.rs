@@ -3,6 +3,8 @@
 //!
 //! A path names at most one key. Paths that a proxy might rewrite or truncate are rejected.
 
+use std::borrow::Cow;
+
 use http::{HeaderMap, HeaderName, header::CACHE_CONTROL};
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
@@ -31,7 +33,7 @@ pub(super) enum Versions {
 /// Percent-decodes the rest of a path into a key.
 pub(super) fn key(rest: &str) -> Result<Vec<u8>, Error> {
     let wrong = |why: &str| Err(Error::field("key", why));
-    let key: Vec<u8> = percent_decode_str(rest).collect();
+    let key = Cow::from(percent_decode_str(rest)).into_owned();
     let is_encoded = |at: usize| {
         let digits = rest.as_bytes().get(at + 1..at + 3);
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))

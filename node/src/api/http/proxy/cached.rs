@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use holdfast_proto::{Key, reason, v1};
 use holdfast_raft::InMemory;
 use http::{
@@ -264,9 +264,9 @@ impl CachedRead<'_> {
     }
 
     fn stored(&self, mut response: StoredResponse, found: KeyAnswer) -> ProxiedResponse {
-        let mut status = BytesMut::with_capacity(64);
+        let mut status = String::with_capacity(64);
         write_cache_status(&mut status, &found.answer, found.provenance);
-        if let Ok(status) = HeaderValue::from_maybe_shared(status.freeze()) {
+        if let Ok(status) = HeaderValue::try_from(status) {
             response.headers.append(CACHE_STATUS, status);
         }
         response

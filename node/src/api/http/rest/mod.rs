@@ -12,6 +12,7 @@
 //! ```
 //! Field names are those of the protobuf API (see `api::json`). An unknown field is rejected by name.
 
+mod answer_headers;
 mod operator;
 mod overview;
 mod read;
@@ -25,7 +26,10 @@ use http::{Method as Verb, Request, Response, StatusCode, header::CONTENT_TYPE};
 use serde_json::{Map, Value};
 use tonic::body::Body;
 
-pub(super) use self::read::{CACHE_STATUS, admit_get, write_cache_status};
+pub(super) use self::{
+    answer_headers::{CACHE_STATUS, write_cache_status},
+    read::admit_get,
+};
 use super::{
     AdmittedRequest, HttpHandler, JSON, headers, json,
     json_text::{self, Piece},

@@ -1,19 +1,22 @@
 //! The REST read endpoints. Single-key reads use the standard HTTP caching headers.
 
-use std::{fmt::Write as _, time::Duration};
+use std::time::Duration;
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use holdfast_proto::v1::{self, State};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusCode,
-    header::{AGE, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH},
+    header::{CONTENT_LENGTH, CONTENT_TYPE, IF_NONE_MATCH},
     request::Parts,
 };
 use serde_json::{Map, Value};
 use tonic::body::Body;
 
-use super::{AdmittedRequest, HttpHandler, contract, json_response, list_response, plain, problem};
+use super::{
+    AdmittedRequest, HttpHandler,
+    answer_headers::{add_headers, has_version, is_served, state},
+    contract, json_response, list_response, plain, problem,
+};
 use crate::{
     api::{
         authorization_of,
@@ -24,10 +27,7 @@ use crate::{
             respond, timeout_of,
         },
     },
-    cache::{
-        Cache,
-        read::provenance::{FetchStatus, ForwardReason, Provenance},
-    },
+    cache::{Cache, read::provenance::Provenance},
     error::Error,
     net::Caller,
     request::Call,
@@ -37,13 +37,7 @@ use crate::{
 /// The session token. A client that sends it back reads its own writes.
 pub(super) const TOKEN: HeaderName = HeaderName::from_static("holdfast-token");
 const CONSISTENCY: HeaderName = HeaderName::from_static("holdfast-consistency");
-const STATE: HeaderName = HeaderName::from_static("holdfast-state");
-const REPLICA: HeaderName = HeaderName::from_static("holdfast-replica");
-/// RFC 9211.
-pub(in crate::api::http) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
-/// The usual size of all formatted header values of a GET's response.
-const HEADER_TEXT_BYTES: usize = 192;
 
 /// Admits and serves a GET or HEAD. It gets an operation only if it has to wait.
 pub(in crate::api::http) fn admit_get(
@@ -276,129 +270,6 @@ fn shown(
     shown
 }
 
-/// Returns true if the answer's version can be a validator, which an unstored value's cannot.
-fn has_version(answer: &v1::Answer) -> bool {
-    answer.stored && answer.version > 0
-}
-
-fn is_served(answer: &v1::Answer) -> bool {
-    matches!(
-        answer.state(),
-        State::Fresh | State::Stale | State::StaleOnError
-    )
-}
-
-fn state(answer: &v1::Answer) -> &'static str {
-    let name = answer.state().as_str_name();
-    name.strip_prefix("STATE_").unwrap_or(name)
-}
-
-/// Adds the response headers that describe an answer. Their values share one allocation.
-fn add_headers(
-    headers: &mut HeaderMap,
-    answer: &v1::Answer,
-    provenance: Provenance,
-    replica: Option<&v1::Replica>,
-    token: &[u8],
-) {
-    let text = &mut BytesMut::with_capacity(HEADER_TEXT_BYTES);
-    headers.insert(STATE, HeaderValue::from_static(state(answer)));
-    text.extend_from_slice(URL_SAFE_NO_PAD.encode(token).as_bytes());
-    take_header(headers, TOKEN, text);
-    write_cache_status(text, answer, provenance);
-    take_header(headers, CACHE_STATUS, text);
-    // Intermediate caches must revalidate on every request, and must not keep a value that the
-    // cluster does not hold or that a lagging replica served.
-    let is_unstored = is_served(answer) && !answer.stored;
-    let directive = if is_unstored || replica.is_some_and(|replica| replica.stale) {
-        "no-store"
-    } else {
-        "no-cache"
-    };
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static(directive));
-    if has_version(answer) {
-        let _ = write!(text, "\"{}\"", answer.version);
-        take_header(headers, ETAG, text);
-    }
-    if has_version(answer) || is_unstored {
-        let _ = write!(text, "{}", answer.age_ms / 1000);
-        take_header(headers, AGE, text);
-    }
-    if let Some(replica) = replica {
-        write_replica(text, replica);
-        take_header(headers, REPLICA, text);
-    }
-}
-
-/// Moves `text` into a header.
-fn take_header(headers: &mut HeaderMap, name: HeaderName, text: &mut BytesMut) {
-    // These are always valid header values, because regions are validated names.
-    if let Ok(value) = HeaderValue::from_maybe_shared(text.split().freeze()) {
-        headers.insert(name, value);
-    }
-}
-
-fn write_replica(text: &mut BytesMut, replica: &v1::Replica) {
-    let role = match replica.role() {
-        v1::Role::Leader => "leader",
-        v1::Role::Learner => "learner",
-        v1::Role::Voter | v1::Role::Unspecified => "voter",
-    };
-    let (node, revision) = (replica.node_id, replica.revision);
-    let _ = write!(text, "node={node}; role={role}; revision={revision}");
-    if !replica.region.is_empty() {
-        let _ = write!(text, "; region=\"{}\"", replica.region);
-    }
-    if let Some(lag) = replica.replica_lag_ms {
-        let _ = write!(text, "; lag_ms={lag}");
-    }
-    if replica.stale {
-        text.extend_from_slice(b"; stale");
-    }
-}
-
-/// Formats `Cache-Status` (RFC 9211). A miss that went nowhere is neither `hit` nor `fwd`.
-pub(in crate::api::http) fn write_cache_status(
-    text: &mut BytesMut,
-    answer: &v1::Answer,
-    provenance: Provenance,
-) {
-    text.extend_from_slice(b"Holdfast");
-    match provenance {
-        Provenance::Cache | Provenance::Upstream(_, FetchStatus::Skipped) => {
-            if answer.stored || is_served(answer) {
-                text.extend_from_slice(b"; hit");
-            } else if answer.state() == State::Placeholder && answer.refreshing {
-                text.extend_from_slice(b"; fwd=uri-miss");
-            }
-        }
-        Provenance::Upstream(reason, fetch) => {
-            let forward = match reason {
-                ForwardReason::Miss => "; fwd=uri-miss",
-                ForwardReason::Stale => "; fwd=stale",
-                ForwardReason::Request => "; fwd=request",
-                ForwardReason::Policy => "; fwd=bypass",
-            };
-            text.extend_from_slice(forward.as_bytes());
-            match fetch {
-                FetchStatus::Succeeded if answer.stored => text.extend_from_slice(b"; stored"),
-                FetchStatus::Failed { status: Some(code) } => {
-                    let _ = write!(text, "; fwd-status={code}");
-                }
-                _ => {}
-            }
-        }
-        Provenance::Unknown if answer.stored && answer.upstream.is_empty() => {
-            text.extend_from_slice(b"; hit");
-        }
-        Provenance::Unknown => {}
-    }
-    if let Some(ttl) = answer.ttl_ms {
-        let _ = write!(text, "; ttl={}", ttl.div_euclid(1000));
-    }
-    let _ = write!(text, "; detail={}", state(answer));
-}
-
 pub(super) fn etag(version: u64) -> String {
     format!("\"{version}\"")
 }
@@ -453,6 +324,8 @@ pub(super) async fn inspect(
 
 #[cfg(test)]
 mod tests {
+    use http::header::{AGE, CACHE_CONTROL, ETAG};
+
     use super::*;
 
     fn conditional_get(stored: bool, stale: bool) -> Response<Body> {
