@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use holdfast_proto::v1::{
     self, cache_service_client::CacheServiceClient, exchange_call::Call, exchange_reply::Reply,
 };
+use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use crate::{
@@ -65,16 +66,17 @@ impl Connection {
         self.0.credentials.trace_parent().unwrap_or_default()
     }
 
-    /// Sends a call over an Exchange stream, or returns it if it must be a unary RPC.
+    /// Sends a call over an Exchange stream, or returns it if it must be a unary RPC. Its reply is
+    /// overdue after `due`.
     #[inline]
-    pub(crate) fn share(&self, call: Call, left: Duration) -> Dispatch {
+    pub(crate) fn share(&self, call: Call, left: Duration, due: Option<Instant>) -> Dispatch {
         match &call {
             Call::Set(set) if set.value.len() > SMALL_BYTES => Dispatch::Unary(Box::new(call)),
             _ => {
                 let ConnectionInner {
                     channel, exchange, ..
                 } = &*self.0;
-                exchange.send(channel, call, || self.trace_parent(), left)
+                exchange.send(channel, call, || self.trace_parent(), left, due)
             }
         }
     }
@@ -89,7 +91,7 @@ macro_rules! shared {
                 request: $request,
                 left: Duration,
             ) -> Result<Response<$response>, Status> {
-                match self.share(Call::$kind(request), left) {
+                match self.share(Call::$kind(request), left, None) {
                     Dispatch::Batched(asked) => {
                         let response = asked.await?.into_response();
                         let (metadata, reply, extensions) = response.into_parts();

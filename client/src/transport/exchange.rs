@@ -13,10 +13,10 @@
 use std::{
     pin::Pin,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    task::{Context, Poll, Waker},
+    task::{Context, Poll, Wake, Waker, ready},
     time::Duration,
 };
 
@@ -34,6 +34,7 @@ use crate::{
     error::malformed_status,
     transport::{
         deadline::now,
+        message_timer::MessageTimer,
         stub::{Channel, cache},
     },
     types::answer::ReplyPosition,
@@ -88,8 +89,10 @@ struct ExchangeStream(Mutex<CallTable>);
 #[derive(Default)]
 struct CallTable {
     queue: Vec<v1::ExchangeCall>,
-    /// The reply channels, indexed by call ID.
-    waiting: Vec<Option<oneshot::Sender<CallOutcome>>>,
+    /// Indexed by call ID.
+    waiting: Vec<Option<WaitingCall>>,
+    /// The newest timer, until it fires.
+    timer: Option<Arc<MessageTimer>>,
     free_ids: Vec<u64>,
     sender: Option<Waker>,
     /// The callers that got a reply since the last message was sent. Many are about to call again.
@@ -99,12 +102,30 @@ struct CallTable {
     is_closing: bool,
 }
 
+struct WaitingCall {
+    caller: oneshot::Sender<CallEvent>,
+    /// Fires when the reply is overdue.
+    timer: Option<Arc<MessageTimer>>,
+}
+
+pub(crate) enum CallEvent {
+    Replied(CallOutcome),
+    /// The reply is late, and will come on this channel.
+    Overdue(oneshot::Receiver<CallEvent>),
+}
+
+/// Tells a stream's callers that the replies which were due by `at` are overdue.
+struct OverdueAlarm {
+    stream: Weak<ExchangeStream>,
+    at: Instant,
+}
+
 /// The outgoing half of a stream. Yields all queued calls whenever the connection can send.
 struct RequestStream(Arc<ExchangeStream>);
 
 /// A future for the reply to one call.
 pub(crate) enum PendingReply {
-    Waiting(oneshot::Receiver<CallOutcome>),
+    Waiting(oneshot::Receiver<CallEvent>),
     /// The reply has arrived but was not consumed.
     Ready(Option<Box<CallOutcome>>),
 }
@@ -137,6 +158,7 @@ impl Default for SlotState {
 }
 
 impl Exchange {
+    /// Offers a call to a stream. Without a reply by `due`, [`PendingReply::unless_overdue`] ends.
     #[inline]
     pub(crate) fn send(
         &self,
@@ -144,6 +166,7 @@ impl Exchange {
         call: Call,
         traceparent: impl FnOnce() -> String,
         left: Duration,
+        due: Option<Instant>,
     ) -> Dispatch {
         let busy = if matches!(call, Call::Get(_)) {
             IN_FLIGHT_BUSY
@@ -156,7 +179,7 @@ impl Exchange {
         };
         // Count the call before its reply can arrive.
         slot.in_flight.fetch_add(1, Ordering::Relaxed);
-        let sent = stream.send(call, traceparent(), left);
+        let sent = stream.send(call, traceparent(), left, due);
         if matches!(sent, Dispatch::Unary(_)) {
             slot.in_flight.fetch_sub(1, Ordering::Relaxed);
         }
@@ -274,8 +297,14 @@ impl StreamSlot {
 
 impl ExchangeStream {
     #[inline]
-    fn send(&self, call: Call, traceparent: String, left: Duration) -> Dispatch {
-        let (sender, receiver) = oneshot::channel();
+    fn send(
+        self: &Arc<Self>,
+        call: Call,
+        traceparent: String,
+        left: Duration,
+        due: Option<Instant>,
+    ) -> Dispatch {
+        let (caller, receiver) = oneshot::channel();
         let mut calls = self.0.lock();
         if calls.is_closing || calls.in_flight() >= IN_FLIGHT_MAX {
             return Dispatch::Unary(Box::new(call));
@@ -287,7 +316,16 @@ impl ExchangeStream {
                 calls.waiting.len() as u64 - 1
             }
         };
-        calls.waiting[id as usize] = Some(sender);
+        let mut new_timer = None;
+        let timer = due.map(|due| match &calls.timer {
+            Some(timer) if timer.serves(due) => timer.clone(),
+            _ => {
+                let timer = Arc::new(MessageTimer::new(due));
+                (calls.timer, new_timer) = (Some(timer.clone()), Some(timer.clone()));
+                timer
+            }
+        });
+        calls.waiting[id as usize] = Some(WaitingCall { caller, timer });
         calls.queue.push(v1::ExchangeCall {
             id,
             // A timeout of 0 would leave the deadline to the node.
@@ -299,6 +337,11 @@ impl ExchangeStream {
         drop(calls);
         if let Some(sender) = sender {
             sender.wake();
+        }
+        // Outside the lock, which the alarm takes.
+        if let Some(timer) = new_timer {
+            let (stream, at) = (Arc::downgrade(self), timer.at);
+            timer.start(&Arc::new(OverdueAlarm { stream, at }).into());
         }
         Dispatch::Batched(PendingReply::Waiting(receiver))
     }
@@ -342,7 +385,7 @@ impl ExchangeStream {
                 }),
             };
             // The caller may have used another node's response, or given up.
-            let _ = waiting.send(outcome);
+            let _ = waiting.caller.send(CallEvent::Replied(outcome));
         }
         answered
     }
@@ -364,16 +407,38 @@ impl ExchangeStream {
         calls.queue.clear();
         let mut unanswered = 0;
         for waiting in calls.waiting.drain(..).flatten() {
-            let _ = waiting.send(Err(why.clone()));
+            let _ = waiting.caller.send(CallEvent::Replied(Err(why.clone())));
             unanswered += 1;
         }
         unanswered
     }
 }
 
+impl Wake for OverdueAlarm {
+    fn wake(self: Arc<Self>) {
+        let Some(stream) = self.stream.upgrade() else {
+            return;
+        };
+        let has_fired = |timer: &mut Arc<MessageTimer>| timer.at <= self.at;
+        let mut overdue = Vec::new();
+        let mut calls = stream.0.lock();
+        calls.timer.take_if(has_fired);
+        for call in calls.waiting.iter_mut().flatten() {
+            if call.timer.take_if(has_fired).is_some() {
+                let (caller, later) = oneshot::channel();
+                overdue.push((std::mem::replace(&mut call.caller, caller), later));
+            }
+        }
+        drop(calls);
+        for (caller, later) in overdue {
+            let _ = caller.send(CallEvent::Overdue(later));
+        }
+    }
+}
+
 impl CallTable {
-    /// Frees a call ID and returns its reply channel.
-    fn finish(&mut self, id: u64) -> Option<oneshot::Sender<CallOutcome>> {
+    /// Frees a call ID and returns its call.
+    fn finish(&mut self, id: u64) -> Option<WaitingCall> {
         let waiting = self.waiting.get_mut(id as usize)?.take()?;
         self.free_ids.push(id);
         self.woken += 1;
@@ -435,6 +500,28 @@ impl PendingReply {
     pub(crate) fn put_back(&mut self, outcome: CallOutcome) {
         *self = Self::Ready(Some(Box::new(outcome)));
     }
+
+    /// Waits for the reply. Returns `None` once it is overdue, and it then stays pending.
+    pub(crate) fn unless_overdue(&mut self) -> impl Future<Output = Option<CallOutcome>> {
+        std::future::poll_fn(|context| self.poll_event(context))
+    }
+
+    #[inline]
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<CallOutcome>> {
+        Poll::Ready(Some(match self {
+            Self::Waiting(events) => match ready!(Pin::new(&mut *events).poll(context)) {
+                Ok(CallEvent::Replied(outcome)) => outcome,
+                Ok(CallEvent::Overdue(later)) => {
+                    *events = later;
+                    return Poll::Ready(None);
+                }
+                Err(_) => Err(ended()),
+            },
+            Self::Ready(outcome) => outcome
+                .take()
+                .map_or_else(|| Err(ended()), |outcome| *outcome),
+        }))
+    }
 }
 
 impl Future for PendingReply {
@@ -442,16 +529,10 @@ impl Future for PendingReply {
 
     #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CallOutcome> {
-        match &mut *self {
-            Self::Waiting(reply) => {
-                let reply = std::task::ready!(Pin::new(reply).poll(context));
-                Poll::Ready(reply.unwrap_or_else(|_| Err(ended())))
+        loop {
+            if let Some(outcome) = ready!(self.poll_event(context)) {
+                return Poll::Ready(outcome);
             }
-            Self::Ready(outcome) => Poll::Ready(
-                outcome
-                    .take()
-                    .map_or_else(|| Err(ended()), |outcome| *outcome),
-            ),
         }
     }
 }
@@ -518,7 +599,14 @@ mod tests {
     async fn requests_coalesce_after_a_batched_response() {
         let stream = Arc::new(ExchangeStream::default());
         let mut sending = RequestStream(stream.clone()).map(|message| message.calls.len());
-        let call = || drop(stream.send(Call::Get(Default::default()), String::new(), REOPEN_DELAY));
+        let call = || {
+            drop(stream.send(
+                Call::Get(Default::default()),
+                String::new(),
+                REOPEN_DELAY,
+                None,
+            ))
+        };
         let answer = |ids: std::ops::Range<u64>| {
             let reply = |id| v1::ExchangeReply {
                 id,
@@ -552,6 +640,63 @@ mod tests {
         assert_eq!(sent, Some(Some(Some(1))));
     }
 
+    fn get_due(stream: &Arc<ExchangeStream>, due: Instant) -> PendingReply {
+        let get = Call::Get(Default::default());
+        match stream.send(get, String::new(), REOPEN_DELAY, Some(due)) {
+            Dispatch::Batched(reply) => reply,
+            Dispatch::Unary(_) => panic!("the stream is open"),
+        }
+    }
+
+    fn answer(stream: &ExchangeStream, id: u64) {
+        let reply = v1::ExchangeReply {
+            id,
+            reply: Some(Reply::Answer(Default::default())),
+            ..Default::default()
+        };
+        let message = v1::ExchangeResponse {
+            replies: vec![reply],
+            ..Default::default()
+        };
+        assert_eq!(stream.replied(message, None), 1);
+    }
+
+    #[tokio::test]
+    async fn overdue_calls_still_get_their_replies() {
+        let (stream, soon) = (Arc::default(), now() + Duration::from_millis(20));
+        let [mut answered, mut late, mut also_late] = [soon; 3].map(|due| get_due(&stream, due));
+        let mut patient = get_due(&stream, soon + Duration::from_secs(3_600));
+        answer(&stream, 0);
+        assert!(matches!(answered.unless_overdue().await, Some(Ok(_))));
+        for reply in [&mut late, &mut also_late] {
+            assert!(reply.unless_overdue().await.is_none());
+            assert!(now() >= soon);
+        }
+        assert!(patient.unless_overdue().now_or_never().is_none());
+        answer(&stream, 1);
+        assert!(late.await.is_ok());
+        // The timer for this instant has already fired.
+        assert!(get_due(&stream, soon).unless_overdue().await.is_none());
+        stream.end(ended());
+        assert!(also_late.await.is_err());
+    }
+
+    #[test]
+    fn call_becomes_overdue_while_another_runtime_is_idle() {
+        let runtime = || {
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            builder.enable_time().build().unwrap()
+        };
+        let (idle, running) = (runtime(), runtime());
+        let (stream, soon) = (Arc::default(), now() + Duration::from_millis(20));
+        idle.block_on(async { drop(get_due(&stream, soon)) });
+        running.block_on(async {
+            let mut reply = get_due(&stream, soon);
+            let waited = tokio::time::timeout(Duration::from_secs(30), reply.unless_overdue());
+            assert!(matches!(waited.await, Ok(None)));
+        });
+    }
+
     #[tokio::test]
     async fn queued_sets_are_split_into_bounded_messages() {
         let stream = Arc::new(ExchangeStream::default());
@@ -560,7 +705,7 @@ mod tests {
             ..Default::default()
         };
         for _ in 0..100 {
-            drop(stream.send(Call::Set(set.clone()), String::new(), REOPEN_DELAY));
+            drop(stream.send(Call::Set(set.clone()), String::new(), REOPEN_DELAY, None));
         }
         stream.close();
         let sizes = RequestStream(stream).map(|message| message.calls.len());

@@ -6,6 +6,7 @@ pub(crate) mod deadline;
 pub(crate) mod exchange;
 pub(crate) mod hedge;
 pub(crate) mod leaders;
+mod message_timer;
 pub(crate) mod node;
 pub(crate) mod probe;
 pub(crate) mod race;

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::v1::{self, exchange_call::Call, exchange_reply::Reply};
-use tokio::time::{Instant, Timeout};
+use tokio::time::Instant;
 use tonic::Response;
 
 use crate::{
@@ -49,23 +49,27 @@ impl FirstAttempt {
         }
         // The deadline has only just started, so the clock need not be read again.
         let (at, left) = (deadline.began(), deadline.total());
-        let Dispatch::Batched(asked) = connected.wire.share(Call::Get(request()), left) else {
-            return None;
-        };
         let hedging = shared.retry_policy.hedging.as_ref();
         let wait = hedging.map_or(left, |hedging| hedging.delay());
+        let wait = wait.min(left / 2);
+        let sent = connected
+            .wire
+            .share(Call::Get(request()), left, Some(at + wait));
+        let Dispatch::Batched(asked) = sent else {
+            return None;
+        };
         Some(Self {
             node,
             generation: connected.generation,
             asked,
             at,
-            wait: wait.min(left / 2),
+            wait,
         })
     }
 
     /// Waits up to `wait` for the reply, which stays pending after a timeout.
-    pub(crate) fn reply(&mut self) -> Timeout<&mut PendingReply> {
-        tokio::time::timeout_at(self.at + self.wait, &mut self.asked)
+    pub(crate) fn reply(&mut self) -> impl Future<Output = Option<CallOutcome>> {
+        self.asked.unless_overdue()
     }
 
     /// Completes the Get and advances the session if the reply came from memory. Otherwise keeps

@@ -163,7 +163,7 @@ impl Get {
         );
         let mut quick = FirstAttempt::send(&client.shared, || self.request(&token), deadline);
         if let Some(quick) = &mut quick
-            && let Ok(reply) = quick.reply().await
+            && let Some(reply) = quick.reply().await
             && let Some(found) = quick.finish(reply, client)
         {
             return found;
