@@ -107,7 +107,6 @@ impl Pipeline {
                 }
             }
             self.flush().await?;
-            // An idle connection keeps no buffer.
             self.output.release();
             (self.queued, self.preloaded) = Default::default();
             let is_open = !self.session.is_closing

@@ -14,6 +14,8 @@ use crate::api::resp::reply::{blob, length};
 pub(super) const SHARED_BYTES_MIN: usize = 2 << 10;
 /// The most that is allocated for the replies of a read batch in advance.
 const EXPECTED_BYTES_MAX: usize = 64 << 10;
+/// The largest buffer that a connection keeps between pipelines.
+const KEPT_BYTES_MAX: usize = 1 << 10;
 /// The parts of one vectored write.
 const PARTS_MAX: usize = 256;
 
@@ -70,9 +72,13 @@ impl Output {
         self.sent_bytes = self.tail.len();
     }
 
-    /// Frees the buffers, once everything has been sent.
+    /// Frees all but a small buffer, once everything has been sent.
     pub(super) fn release(&mut self) {
-        (self.parts, self.tail) = Default::default();
+        self.parts = VecDeque::new();
+        // The capacity alone leaves out the part of the allocation that was sent.
+        if self.tail.try_reclaim(KEPT_BYTES_MAX + 1) {
+            self.tail = BytesMut::new();
+        }
     }
 
     /// Sends at least one byte.
@@ -95,6 +101,7 @@ impl Output {
         }
         match self.parts.front_mut() {
             Some(part) => part.advance(written),
+            None if written == self.tail.len() => self.tail.clear(),
             None => self.tail.advance(written),
         }
         Ok(())
@@ -115,6 +122,21 @@ mod tests {
     use tokio::io::AsyncReadExt as _;
 
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_small_buffer_outlives_its_replies() {
+        for (bytes, is_kept) in [(100, true), (KEPT_BYTES_MAX + 100, false)] {
+            // Partial writes leave little of the buffer's capacity in sight.
+            let (mut output, (mut near, mut far)) = (Output::default(), tokio::io::duplex(30));
+            output.tail().extend_from_slice(&vec![b'x'; bytes]);
+            while !output.is_empty() {
+                output.write_some(&mut near).await.unwrap();
+                assert!(far.read(&mut [0; 30]).await.unwrap() > 0);
+            }
+            output.release();
+            assert_eq!(output.tail().try_reclaim(100), is_kept, "{bytes} bytes");
+        }
+    }
 
     #[tokio::test]
     async fn partial_writes_keep_the_order_of_copied_and_shared_values() {
