@@ -23,13 +23,14 @@ MUTANTS =
 SECONDS = 300
 TARGETS =
 VERSION =
+PGO =
 REDIS_CLIENTS = redis-py ioredis node-redis go-redis Jedis
 
 help:
 	@echo "make run             Run three nodes and a demo upstream in one process"
 	@echo "make demo            The same on the memory engine, which compiles no RocksDB"
 	@echo "make install         Install holdfast and holdfastd into cargo's bin directory"
-	@echo "make dist            Build a tarball and a Debian package"
+	@echo "make dist            Build a tarball and a Debian package; PGO=1 optimizes the server with a profile"
 	@echo "make release         Also build the wheel, the sdist, the chart and their checksums"
 	@echo "make image           Build the image from the tarballs of make dist; ARGS go to buildah"
 	@echo "make publish         Push the image and the chart to REGISTRY"
@@ -74,6 +75,7 @@ demo:
 
 shipping: deps
 	@$(CARGO) build $(SHIPPING) $(BINARIES)
+	@[ "$(PGO)" != 1 ] || .ci/pgo $(SHIPPING)
 
 dist: shipping
 	@.ci/dist "$(TARGET)/shipping" "$(TARGET)/dist"

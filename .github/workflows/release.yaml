@@ -27,7 +27,8 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Check that the tag matches the version
         run: .ci/version check && test "$GITHUB_REF_NAME" = "v$(.ci/version)"
-      - run: make dist
+      - run: rustup component add llvm-tools
+      - run: make dist PGO=1
       - run: target/shipping/holdfastd --version
       - uses: actions/upload-artifact@v4
         with:
