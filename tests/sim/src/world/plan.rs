@@ -106,7 +106,7 @@ impl Plan {
             clock_offsets: Vec::new(),
             duration: Duration::from_secs(world.range(20..31)),
             faults,
-            checks_liveness: world.chance(0.5),
+            checks_liveness: world.chance(2.0 / 3.0),
         }
     }
 
