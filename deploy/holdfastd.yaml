@@ -54,8 +54,9 @@ cluster:
   ## The number of Raft groups that keys are spread over: 1 to 256. Used only when the cluster forms. Their leaders
   ## spread evenly over the voters.
   shards: 1
-  ## The part of a key that selects its shard: `whole_key`, or `hash_tags` for the text between `{` and `}`. With several
-  ## shards, only keys with the same hash tag can share a transaction. Used only when the cluster forms.
+  ## How a key selects its shard: `whole_key`; `hash_tags`, by the text between `{` and `}`; or `redis`, by its Redis Cluster
+  ## slot, which also follows hash tags. `redis` needs at least 2 shards, because shard 0 stores no keys. With several shards,
+  ## only keys with the same hash tag can share a transaction. Used only when the cluster forms.
   slot_rule: whole_key
   ## Preferred regions for leaders, best first. Leadership returns there once a voter has caught up. Empty: any region.
   leader_regions: []

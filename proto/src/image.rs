@@ -22,6 +22,8 @@ use crate::peer::{ImageFile, ImageHeader, ImageShard};
 const MAGIC: &[u8] = b"holdfast image 1\n";
 /// Format 2 has the same layout. It keeps older versions from restoring keys that hash tags placed.
 const HASH_TAGS_MAGIC: &[u8] = b"holdfast image 2\n";
+/// So has format 3, which keeps older versions from restoring keys that the rule `redis` placed.
+const FORMAT_3_MAGIC: &[u8] = b"holdfast image 3\n";
 /// The prefix that all format versions share.
 const MAGIC_PREFIX: &[u8] = b"holdfast image ";
 /// The number of file bytes between two checksums.
@@ -61,7 +63,9 @@ impl ImageWriter {
             hasher: Xxh3::new(),
         };
         let length = u32::try_from(header.encoded_len()).unwrap_or(u32::MAX);
-        let magic = if header.hash_tags {
+        let magic = if header.redis_slots {
+            FORMAT_3_MAGIC
+        } else if header.hash_tags {
             HASH_TAGS_MAGIC
         } else {
             MAGIC
@@ -116,7 +120,7 @@ impl<R: Read> ImageReader<R> {
             Err(ImageError::CutOff { .. }) => return Err(ImageError::NoImage),
             magic => magic?,
         };
-        if magic != MAGIC && magic != HASH_TAGS_MAGIC {
+        if ![MAGIC, HASH_TAGS_MAGIC, FORMAT_3_MAGIC].contains(&magic.as_slice()) {
             return Err(if magic.starts_with(MAGIC_PREFIX) {
                 ImageError::UnknownFormat
             } else {
@@ -318,7 +322,7 @@ mod tests {
         for other in [&b""[..], b"holdfast", b"PK\x03\x04 and much more of it"] {
             assert!(matches!(check(other), Err(ImageError::NoImage)));
         }
-        let later = b"holdfast image 3\n and its contents";
+        let later = b"holdfast image 4\n and its contents";
         assert!(matches!(check(&later[..]), Err(ImageError::UnknownFormat)));
     }
 
@@ -342,6 +346,7 @@ mod tests {
             }],
             may_be_behind: true,
             hash_tags: false,
+            redis_slots: false,
         };
         let stored = crate::test_support::golden("client/image.1", &image(&header));
         assert_eq!(check(stored.as_slice()).unwrap(), header);
@@ -352,6 +357,14 @@ mod tests {
         };
         let stored = crate::test_support::golden("client/image.2", &image(&header));
         assert!(stored.starts_with(b"holdfast image 2\n"));
+        assert_eq!(check(stored.as_slice()).unwrap(), header);
+
+        let header = ImageHeader {
+            redis_slots: true,
+            ..header
+        };
+        let stored = crate::test_support::golden("client/image.3", &image(&header));
+        assert!(stored.starts_with(b"holdfast image 3\n"));
         assert_eq!(check(stored.as_slice()).unwrap(), header);
     }
 }

@@ -47,7 +47,7 @@ impl ShardLeaders {
 
     /// Builds the table that maps keys to these shards.
     pub fn slot_table(&self) -> SlotTable {
-        SlotTable::even(self.leaders.len() as u32).with_rule(self.rule)
+        SlotTable::new(self.leaders.len() as u32, self.rule)
     }
 
     pub fn rule(&self) -> SlotRule {
@@ -82,8 +82,7 @@ impl ShardLeaders {
     pub fn decode(text: &str) -> Option<Self> {
         let mut parts = text.split(';');
         let (name, addresses, indexes) = (parts.next()?, parts.next()?, parts.next()?);
-        let rules = [SlotRule::WholeKey, SlotRule::HashTags];
-        let rule = rules.into_iter().find(|rule| rule.name() == name)?;
+        let rule = SlotRule::from_name(name)?;
         let addresses: Vec<String> = addresses.split_terminator(',').map(str::to_owned).collect();
         let mut leaders = Vec::new();
         for index in indexes.split(',') {

@@ -45,7 +45,7 @@ pub use generated::holdfast::{peer::v1 as peer, v1};
 pub use key::{InvalidKey, Key};
 pub use leaders::ShardLeaders;
 pub use scope::{InvalidScope, Scope};
-pub use shard::{SLOTS, ShardId, Slot, SlotRule, SlotTable};
+pub use shard::{REDIS_SLOTS, SLOTS, ShardId, Slot, SlotRule, SlotTable, TooFewShards};
 pub use token::{InvalidToken, Token};
 
 /// A shard's count of the commands that changed a key. It is 0 before the first change.

@@ -245,7 +245,7 @@ pub const REASONS: [Reason; 27] = [
         name: CROSS_SLOT,
         code: Code::InvalidArgument,
         meaning: "The cluster has several shards, and the keys of an atomic request belong to different slots. Nothing was changed.",
-        advice: "Send one request per key. In a cluster formed with `cluster.slot_rule: hash_tags`, give the keys the same hash tag, as in `{user:1}:name`.",
+        advice: "Send one request per key. In a cluster formed with `cluster.slot_rule: hash_tags` or `redis`, give the keys the same hash tag, as in `{user:1}:name`.",
     },
     Reason {
         name: NOT_INTEGER,

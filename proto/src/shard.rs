@@ -1,10 +1,20 @@
-//! Assigns keys to shards: `slot = xxh3_64(key) mod 4096`, `shard = table[slot]`. A cluster's
-//! [`SlotRule`] may hash only part of the key.
+//! Assigns keys to shards: a cluster's [`SlotRule`] gives a key's slot, and its [`SlotTable`] the
+//! slot's shard.
 
-use std::sync::Arc;
+use std::{
+    ops::{Range, RangeInclusive},
+    sync::Arc,
+};
 
-/// The number of slots in the key space. It never changes, so moving a shard never rehashes a key.
+use crate::{database, peer};
+
+/// The number of slots under the rules that hash with XXH3. It never changes, so moving a shard never
+/// rehashes a key.
 pub const SLOTS: u16 = 4096;
+/// The number of slots in Redis Cluster, and under [`SlotRule::Redis`].
+pub const REDIS_SLOTS: u16 = 16_384;
+/// The feature level that every member of a cluster with [`SlotRule::Redis`] supports.
+const REDIS_SINCE_LEVEL: u32 = 16;
 
 pub type ShardId = u32;
 
@@ -20,9 +30,14 @@ impl Slot {
     pub fn of_hash(hash: u64) -> Self {
         Self((hash % u64::from(SLOTS)) as u16)
     }
+
+    /// Returns the slot that Redis Cluster gives a key with this name.
+    pub fn of_redis_name(name: &[u8]) -> Self {
+        Self(crc16(hash_tag(name).unwrap_or(name)) % REDIS_SLOTS)
+    }
 }
 
-/// The part of a key that determines its slot. It is chosen when a cluster forms.
+/// How a key determines its slot. It is chosen when a cluster forms.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SlotRule {
@@ -30,10 +45,26 @@ pub enum SlotRule {
     WholeKey,
     /// The bytes between the first `{` and the next `}`, or the whole key if there are none.
     HashTags,
+    /// The slot that Redis Cluster gives the key's name, whatever its database. Shard 0 has no slots.
+    Redis,
 }
 
+/// A shard count that a [`SlotRule`] cannot use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the slot rule `redis` needs at least 2 shards, because shard 0 stores no keys")]
+#[non_exhaustive]
+pub struct TooFewShards;
+
 impl SlotRule {
-    /// Converts the flag that records and peer messages carry.
+    /// Every rule.
+    pub const ALL: &[Self] = &[Self::WholeKey, Self::HashTags, Self::Redis];
+
+    /// Returns the rule with this [name](Self::name).
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|rule| rule.name() == name)
+    }
+
+    /// Converts the `hash_tags` flag alone. To read a record or peer message, use its `slot_rule`.
     pub fn from_flag(hash_tags: bool) -> Self {
         if hash_tags {
             Self::HashTags
@@ -43,7 +74,32 @@ impl SlotRule {
     }
 
     pub fn uses_hash_tags(self) -> bool {
-        self == Self::HashTags
+        self != Self::WholeKey
+    }
+
+    /// Returns the feature level that a node needs to join a cluster with this rule. Support for hash
+    /// tags alone is negotiated with a flag.
+    pub fn required_level(self) -> u32 {
+        match self {
+            Self::WholeKey | Self::HashTags => 0,
+            Self::Redis => REDIS_SINCE_LEVEL,
+        }
+    }
+
+    /// Checks that a cluster with this rule can have `shards` shards.
+    pub fn check_shards(self, shards: u32) -> Result<(), TooFewShards> {
+        if self == Self::Redis && shards < 2 {
+            return Err(TooFewShards);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of slots.
+    pub fn slots(self) -> u16 {
+        match self {
+            Self::WholeKey | Self::HashTags => SLOTS,
+            Self::Redis => REDIS_SLOTS,
+        }
     }
 
     /// Returns the rule's name in the configuration.
@@ -51,6 +107,7 @@ impl SlotRule {
         match self {
             Self::WholeKey => "whole_key",
             Self::HashTags => "hash_tags",
+            Self::Redis => "redis",
         }
     }
 
@@ -58,8 +115,47 @@ impl SlotRule {
         match self {
             Self::WholeKey => Slot::of(key),
             Self::HashTags => Slot::of(hash_tag(key).unwrap_or(key)),
+            Self::Redis => Slot::of_redis_name(database::name(key)),
         }
     }
+}
+
+macro_rules! slot_rule_of {
+    ($($message:ident),*) => {$(
+        impl peer::$message {
+            /// Returns the rule that `hash_tags` and `redis_slots` stand for.
+            pub fn slot_rule(&self) -> SlotRule {
+                if self.redis_slots {
+                    SlotRule::Redis
+                } else {
+                    SlotRule::from_flag(self.hash_tags)
+                }
+            }
+        }
+    )*};
+}
+
+slot_rule_of!(ClusterRecord, Formation, HelloResponse, ImageHeader);
+
+/// Computes CRC-16/XMODEM.
+fn crc16(bytes: &[u8]) -> u16 {
+    const TABLE: [u16; 256] = {
+        let mut table = [0; 256];
+        let mut byte = 0;
+        while byte < table.len() {
+            let (mut crc, mut bit) = ((byte as u16) << 8, 0);
+            while bit < 8 {
+                crc = (crc << 1) ^ if crc & 0x8000 == 0 { 0 } else { 0x1021 };
+                bit += 1;
+            }
+            table[byte] = crc;
+            byte += 1;
+        }
+        table
+    };
+    bytes.iter().fold(0, |crc: u16, &byte| {
+        (crc << 8) ^ TABLE[usize::from((crc >> 8) as u8 ^ byte)]
+    })
 }
 
 fn hash_tag(key: &[u8]) -> Option<&[u8]> {
@@ -68,7 +164,8 @@ fn hash_tag(key: &[u8]) -> Option<&[u8]> {
     (!tag.is_empty()).then_some(tag)
 }
 
-/// Maps slots to shards. The mapping is currently always `slot mod shards`.
+/// Maps slots to shards: `slot mod shards`, or under [`SlotRule::Redis`] one contiguous range for each
+/// shard from 1 on. Stored data and clients depend on both mappings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotTable {
     shards: u32,
@@ -78,17 +175,26 @@ pub struct SlotTable {
 
 impl SlotTable {
     pub fn even(shards: u32) -> Self {
+        Self::new(shards, SlotRule::WholeKey)
+    }
+
+    pub fn new(shards: u32, rule: SlotRule) -> Self {
         let shards = shards.clamp(1, u32::from(SLOTS));
+        let first = first_data_shard(shards, rule);
+        let shard_of = |slot: u32| match rule {
+            SlotRule::WholeKey | SlotRule::HashTags => slot % shards,
+            SlotRule::Redis => first + slot * (shards - first) / u32::from(REDIS_SLOTS),
+        };
         Self {
             shards,
-            table: (0..SLOTS).map(|slot| u32::from(slot) % shards).collect(),
-            rule: SlotRule::WholeKey,
+            table: (0..u32::from(rule.slots())).map(shard_of).collect(),
+            rule,
         }
     }
 
     #[must_use]
     pub fn with_rule(self, rule: SlotRule) -> Self {
-        Self { rule, ..self }
+        Self::new(self.shards, rule)
     }
 
     pub fn rule(&self) -> SlotRule {
@@ -110,6 +216,21 @@ impl SlotTable {
         self.shards
     }
 
+    /// Returns the shards that own slots, and so store keys.
+    pub fn data_shards(&self) -> Range<ShardId> {
+        first_data_shard(self.shards, self.rule)..self.shards
+    }
+
+    /// Returns each run of consecutive slots that one shard owns, in order.
+    pub fn slot_ranges(&self) -> impl Iterator<Item = (RangeInclusive<u16>, ShardId)> + '_ {
+        let runs = self.table.chunk_by(|a, b| a == b);
+        runs.scan(0, |next: &mut u16, run| {
+            let first = *next;
+            *next += run.len() as u16;
+            Some((first..=*next - 1, run[0]))
+        })
+    }
+
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         if self.shards == 1 {
             return 0;
@@ -125,6 +246,11 @@ impl SlotTable {
     pub fn shard_of_slot(&self, slot: Slot) -> ShardId {
         self.table[usize::from(slot.0)]
     }
+}
+
+/// A table with a single shard uses it, so that every key has a shard under any rule.
+fn first_data_shard(shards: u32, rule: SlotRule) -> ShardId {
+    ShardId::from(rule == SlotRule::Redis && shards > 1)
 }
 
 #[cfg(test)]
@@ -166,11 +292,35 @@ mod tests {
     }
 
     #[test]
-    fn every_shard_owns_slots() {
-        for shards in [1, 2, 3, 7, 4096] {
-            let table = SlotTable::even(shards);
-            let owned: std::collections::BTreeSet<_> = table.table.iter().copied().collect();
-            assert_eq!(owned, (0..shards).collect());
+    fn redis_slots_ignore_the_database() {
+        let other = database::Database::new(3).unwrap();
+        for (name, slot) in [("foo", 12_182), ("{}a", 10_875), ("a{b}c", 3300), ("", 0)] {
+            let name = bytes::Bytes::from(name);
+            assert_eq!(SlotRule::Redis.slot_of(&name), Slot(slot));
+            assert_eq!(SlotRule::Redis.slot_of(&other.stored(&name)), Slot(slot));
+        }
+    }
+
+    #[test]
+    fn redis_ranges_are_frozen() {
+        let table = SlotTable::even(4).with_rule(SlotRule::Redis);
+        let ranges: Vec<_> = table.slot_ranges().collect();
+        assert_eq!(
+            ranges,
+            [(0..=5461, 1), (5462..=10_922, 2), (10_923..=16_383, 3)]
+        );
+        assert_eq!((table.data_shards(), table.shard_of(b"foo")), (1..4, 3));
+    }
+
+    #[test]
+    fn every_data_shard_owns_slots() {
+        for &rule in SlotRule::ALL {
+            for shards in [1, 2, 3, 7, 4096] {
+                let table = SlotTable::new(shards, rule);
+                let owned: std::collections::BTreeSet<_> = table.table.iter().copied().collect();
+                assert_eq!(owned, table.data_shards().collect());
+                assert!(rule == SlotRule::Redis || table.data_shards() == (0..shards));
+            }
         }
     }
 }

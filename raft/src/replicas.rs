@@ -356,6 +356,11 @@ impl Replicas {
         Some(&self.local.opened()?.table)
     }
 
+    /// Returns the shards that store keys, which are none until this node belongs to a cluster.
+    pub fn data_shards(&self) -> std::ops::Range<ShardId> {
+        self.slot_table().map_or(0..0, SlotTable::data_shards)
+    }
+
     /// Returns a key's slot, or `None` until this node belongs to a cluster.
     pub fn slot_of(&self, key: &[u8]) -> Option<Slot> {
         Some(self.local.slot_rule()?.slot_of(key))
@@ -540,8 +545,8 @@ impl Replicas {
         let others = (1..shards).map(|shard| open_replica(parts(shard), formation));
         let mut replicas = try_concurrently(others).await?;
         replicas.push(first);
-        let slot_rule = SlotRule::from_flag(cluster.hash_tags);
-        let table = SlotTable::even(cluster.shards).with_rule(slot_rule);
+        let slot_rule = cluster.slot_rule();
+        let table = SlotTable::new(cluster.shards, slot_rule);
         tracing::info!(
             cluster = cluster.cluster_id,
             node_id = cluster.node_id,
@@ -562,11 +567,14 @@ impl Replicas {
     }
 
     fn report_ignored_slot_rule(&self) {
-        if self.local.configured_slot_rule().uses_hash_tags()
-            && self.local.slot_rule() == Some(SlotRule::WholeKey)
+        let configured = self.local.configured_slot_rule();
+        if let Some(actual) = self.local.slot_rule()
+            && ![actual, SlotRule::default()].contains(&configured)
         {
             tracing::warn!(
-                "`cluster.slot_rule: hash_tags` has no effect, because the cluster was formed with `whole_key`; export its keys and import them into a new cluster to change the rule"
+                "`cluster.slot_rule: {}` has no effect, because the cluster was formed with `{}`; to change the rule, convert a snapshot with `holdfastd reshard` and restore it",
+                configured.name(),
+                actual.name()
             );
         }
     }

@@ -31,6 +31,15 @@ def test_slots_match_the_servers() -> None:
         assert tagged.shard_of(key) == whole.shard_of(hashed)
 
 
+def test_redis_slots_match_the_servers() -> None:
+    one_slot_each = Layout(16385, True, True)
+    for key, slot in [(b"foo", 12182), (b"{}a", 10875), (b"a{b}c", 3300), (b"\xff\xffhfdb\xff\x03foo", 12182)]:
+        assert one_slot_each.shard_of(key) == 1 + slot
+    leaders = ShardLeaders.parse("redis;a:1;0,0,0,0")
+    assert leaders is not None
+    assert [leaders.layout.shard_of(key) for key in (b"a{b}c", b"{}a", b"foo")] == [1, 2, 3]
+
+
 def test_malformed_metadata_is_ignored() -> None:
     for text in ("", "whole_key;a:1", "ranges;a:1;0,0", "whole_key;a:1;0,1", "whole_key;a:1;0,-1"):
         assert ShardLeaders.parse(text) is None
@@ -74,7 +83,7 @@ def test_a_leader_that_fails_is_forgotten_in_all_shards(connect: Any) -> None:
     assert len(failing.requests) == 1
 
 
-@pytest.mark.parametrize("rule", ["whole_key", "hash_tags"])
+@pytest.mark.parametrize("rule", ["whole_key", "hash_tags", "redis"])
 def test_writes_reach_every_shards_leader(rule: str) -> None:
     cluster = Cluster(f"{{storage: {{engine: memory}}, cluster: {{shards: 6, slot_rule: {rule}}}}}")
     try:

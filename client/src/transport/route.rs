@@ -673,6 +673,8 @@ mod tests {
         for (reported, key) in [
             ("whole_key;b:1,c:1;0,1,0,0", "greeting"),
             ("hash_tags;b:1,c:1;0,1,0,0", "a{greeting}b"),
+            // Redis gives `b` slot 3300, in the first range.
+            ("redis;b:1,c:1;0,1,0,0", "a{b}c"),
         ] {
             let routes = sharded(reported);
             assert_eq!(order(&routes, write_of(key)), ["c:1", "a:1", "b:1"]);

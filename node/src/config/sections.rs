@@ -458,9 +458,20 @@ fn cluster(mut fields: Fields<'_>) -> (Cluster, SlotRule) {
         }
         _ => {}
     }
-    let shards = fields.count("shards", SHARDS_MAX).unwrap_or(1);
-    let slot_rules = [SlotRule::WholeKey, SlotRule::HashTags].map(|rule| (rule.name(), rule));
-    let slot_rule = fields.choice("slot_rule", &slot_rules).unwrap_or_default();
+    let had_shards = fields.has("shards");
+    let shards: Option<u16> = fields.count("shards", SHARDS_MAX);
+    let slot_rules = SlotRule::ALL.iter().map(|&rule| (rule.name(), rule));
+    let slot_rule = fields.located_choice("slot_rule", &slot_rules.collect::<Vec<_>>());
+    // An invalid shard count has been reported already.
+    if let Some(rule) = &slot_rule
+        && (shards.is_some() || !had_shards)
+        && let Err(why) = rule.value.check_shards(shards.unwrap_or(1).into())
+    {
+        let reason = format!("{why}; raise `cluster.shards`");
+        fields.problems.add(&rule.place, reason);
+    }
+    let shards = shards.unwrap_or(1);
+    let slot_rule = slot_rule.map(|rule| rule.value).unwrap_or_default();
     let regions = fields.texts("leader_regions");
     let leader_regions = each_once("leader_regions", regions, fields.problems, named);
     let autopilot = autopilot(fields.section("autopilot", &AUTOPILOT));

@@ -68,7 +68,7 @@ impl Refresher {
         if !names.iter().any(|name| is_idle(name)) {
             return;
         }
-        let limit = SAMPLED_ENTRIES.div_ceil(self.replicas.shards().max(1) as usize);
+        let limit = SAMPLED_ENTRIES.div_ceil(self.replicas.data_shards().len().max(1));
         let rules = self.current_rules();
         let due = replica.due_for_refresh(0, None, replica.now(), limit).await;
         for (_, key) in due.unwrap_or_default() {

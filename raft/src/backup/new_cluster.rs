@@ -62,6 +62,7 @@ pub(super) fn create_cluster(
         roster: Some(roster),
         predecessors,
         hash_tags: slot_rule.uses_hash_tags(),
+        redis_slots: slot_rule == SlotRule::Redis,
     };
     let founded = Founded {
         name: member.name.clone(),

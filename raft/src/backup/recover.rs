@@ -12,7 +12,7 @@ use std::{
 };
 
 use holdfast_proto::{
-    ShardId, SlotRule,
+    ShardId,
     peer::{self, ClusterRecord, IdentityRecord, LogId, Member, Predecessor, RecoverySource},
 };
 
@@ -232,7 +232,7 @@ fn build(
         members.map(|member| member.name.clone()).collect()
     };
     let epoch = latest_epoch(identity, cluster);
-    let slot_rule = SlotRule::from_flag(cluster.hash_tags);
+    let slot_rule = cluster.slot_rule();
     let (founder, founded) =
         create_cluster(&new, states, epoch, slot_rule, predecessors, node, clock)?;
     drop(new);

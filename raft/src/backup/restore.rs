@@ -4,11 +4,10 @@ use std::{
     cell::Cell,
     fs::File,
     io::{self, BufReader, Read, Seek as _},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use holdfast_proto::{
-    SlotRule,
     image::{self, ImageReader},
     peer::{ImageHeader, Member},
 };
@@ -112,7 +111,7 @@ fn unreadable(image: &Path, error: &io::Error) -> FoundError {
 }
 
 /// Validates the image's storage engine and file names.
-fn check_header(header: &ImageHeader) -> Result<(), FoundError> {
+pub(super) fn check_header(header: &ImageHeader) -> Result<(), FoundError> {
     if engine_family(&header.engine) != ENGINE {
         return Err(FoundError::Refused(format!(
             "the snapshot was written by the `{}` engine; only `{ENGINE}` snapshots can be restored",
@@ -162,33 +161,26 @@ fn build(
     clock: &Clock,
 ) -> Result<Founded, FoundError> {
     let anew = data_dir.join(STAGING_DIR);
-    let unpacked = |shard: usize| anew.join(format!("{UNPACKED}-{shard}"));
-    for shard in 0..reader.header().shards.len() {
-        permissions::create_directory(&unpacked(shard)).map_err(image::ImageError::Unwritable)?;
-    }
-    let header = reader.unpack(|shard, file| {
-        permissions::create_file(&unpacked(shard).join(&file.name)).map(SyncOnFlush)
-    })?;
+    let header = unpack(reader, &anew)?;
     crate::runtime::failpoint!("restore.unpacked");
     let founded = || -> io::Result<Founded> {
         let stores = Stores::open(Engine::Rocksdb, &anew, Budget::default())?;
         let mut states = Vec::new();
         for shard in 0..header.shards.len() {
             let number = u32::try_from(shard).map_err(io::Error::other)?;
-            drop(stores.install_state(number, &unpacked(shard))?);
+            drop(stores.install_state(number, &unpacked(&anew, shard))?);
             states.push(State::unloaded(&stores, number, MEMORY_BYTES)?);
         }
         let node = Member {
             name: name.to_owned(),
             ..Default::default()
         };
-        let slot_rule = SlotRule::from_flag(header.hash_tags);
         // The original may still be running, so it is not a predecessor.
         let (identity, founded) = create_cluster(
             &stores,
             states,
             header.epoch,
-            slot_rule,
+            header.slot_rule(),
             Vec::new(),
             node,
             clock,
@@ -200,15 +192,33 @@ fn build(
     founded().map_err(|error| FoundError::io(data_dir, error))
 }
 
+/// Verifies the rest of an image, and writes each shard's files to its [`unpacked`] directory.
+pub(super) fn unpack(
+    reader: ImageReader<impl Read>,
+    dir: &Path,
+) -> Result<ImageHeader, image::ImageError> {
+    for shard in 0..reader.header().shards.len() {
+        permissions::create_directory(&unpacked(dir, shard))
+            .map_err(image::ImageError::Unwritable)?;
+    }
+    reader.unpack(|shard, file| {
+        permissions::create_file(&unpacked(dir, shard).join(&file.name)).map(SyncOnFlush)
+    })
+}
+
+pub(super) fn unpacked(dir: &Path, shard: usize) -> PathBuf {
+    dir.join(format!("{UNPACKED}-{shard}"))
+}
+
 /// Reports the total number of bytes read.
-struct ProgressReader<R, F> {
+pub(super) struct ProgressReader<R, F> {
     input: R,
     total: u64,
     report: F,
 }
 
 impl<R: Read, F: Fn(u64)> ProgressReader<R, F> {
-    fn buffered(input: R, report: F) -> BufReader<Self> {
+    pub(super) fn buffered(input: R, report: F) -> BufReader<Self> {
         BufReader::new(Self {
             input,
             total: 0,

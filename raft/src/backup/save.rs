@@ -98,6 +98,7 @@ impl SnapshotExport {
             shards: checkpoints.iter().map(shard_of).collect(),
             may_be_behind,
             hash_tags: self.slot_rule.uses_hash_tags(),
+            redis_slots: self.slot_rule == SlotRule::Redis,
         };
         let size_bytes = image::size_bytes(&header);
         tracing::info!(bytes = size_bytes, "saving a snapshot");

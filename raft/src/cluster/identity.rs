@@ -12,7 +12,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use holdfast_proto::{
-    codec,
+    SlotRule, codec,
     peer::{ClusterRecord, Formation, IdentityRecord, Retired, Superseded},
 };
 use parking_lot::Mutex;
@@ -62,6 +62,8 @@ pub(crate) const LOCK: &str = "lock";
 /// The format byte of an identity in a cluster with hash tags. Older versions would ignore the field
 /// and look for keys in the wrong shards, but they stop at an unknown format.
 const HASH_TAGS_FORMAT: u8 = 2;
+/// The same for a cluster with the slot rule `redis`.
+const REDIS_SLOTS_FORMAT: u8 = 3;
 /// The directory in which a restore or recovery builds the new data.
 pub(crate) const STAGING_DIR: &str = "anew";
 
@@ -226,7 +228,7 @@ pub fn stored_node_name(dir: &Path) -> Option<String> {
 pub(crate) fn read_identity(dir: &Path) -> io::Result<Option<IdentityRecord>> {
     match std::fs::read(dir.join(IDENTITY)) {
         Ok(mut bytes) => {
-            if let Some(format @ &mut HASH_TAGS_FORMAT) = bytes.first_mut() {
+            if let Some(format @ &mut (HASH_TAGS_FORMAT | REDIS_SLOTS_FORMAT)) = bytes.first_mut() {
                 *format = record::FORMAT;
             }
             let mut identity: IdentityRecord = record::decode("identity", &bytes.into())?;
@@ -292,12 +294,12 @@ impl Drop for DirectoryLock {
 
 /// Durably replaces the identity file in `dir`.
 pub(crate) fn write_identity(dir: &Path, record: &IdentityRecord) -> io::Result<()> {
-    let hash_tags = record.cluster.as_ref().is_some_and(|it| it.hash_tags)
-        || record.accepted.as_ref().is_some_and(|it| it.hash_tags);
-    let format = if hash_tags {
-        HASH_TAGS_FORMAT
-    } else {
-        record::FORMAT
+    let of_cluster = record.cluster.as_ref().map(ClusterRecord::slot_rule);
+    let rule = of_cluster.or_else(|| record.accepted.as_ref().map(Formation::slot_rule));
+    let format = match rule {
+        Some(SlotRule::Redis) => REDIS_SLOTS_FORMAT,
+        Some(SlotRule::HashTags) => HASH_TAGS_FORMAT,
+        _ => record::FORMAT,
     };
     let mut stored = record.clone();
     if let Some(cluster) = &mut stored.cluster {

@@ -205,6 +205,17 @@ impl LocalNode {
         Some(self.opened()?.table.rule())
     }
 
+    /// Returns the reason why a node that supports `feature_level` cannot join this cluster, if any.
+    pub(crate) fn why_too_old(&self, feature_level: u32) -> Option<String> {
+        let rule = self.identity().record().cluster?.slot_rule();
+        (feature_level < rule.required_level()).then(|| {
+            format!(
+                "the cluster uses the slot rule `{}`, which the joining node's version does not support; upgrade the node",
+                rule.name()
+            )
+        })
+    }
+
     pub(crate) fn options(&self) -> &Options {
         &self.options
     }

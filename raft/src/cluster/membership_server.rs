@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
-use holdfast_proto::peer::{
-    AcceptRequest, AcceptResponse, ChangeMemberRequest, ChangeMemberResponse, ClusterRecord,
-    DrainRequest, DrainResponse, HelloRequest, HelloResponse, JoinRequest, JoinResponse, Member,
-    NodeState, Predecessor, ReportRequest, ReportResponse, join_response,
-    membership_service_server::MembershipService,
+use holdfast_proto::{
+    SlotRule,
+    peer::{
+        AcceptRequest, AcceptResponse, ChangeMemberRequest, ChangeMemberResponse, ClusterRecord,
+        DrainRequest, DrainResponse, HelloRequest, HelloResponse, JoinRequest, JoinResponse,
+        Member, NodeState, Predecessor, ReportRequest, ReportResponse, join_response,
+        membership_service_server::MembershipService,
+    },
 };
 use tonic::{Request, Response, Status};
 
@@ -153,7 +156,7 @@ impl MembershipServer {
         } else {
             None
         };
-        let peers = self.local.peers();
+        let (peers, slot_rule) = (self.local.peers(), self.local.configured_slot_rule());
         Ok(Response::new(HelloResponse {
             self_: Some(self.local.myself()),
             state: state.into(),
@@ -169,7 +172,8 @@ impl MembershipServer {
                 .map_or(0, |verdict| verdict.standing.into()),
             standing_reason: verdict.map(|verdict| verdict.reason).unwrap_or_default(),
             feature_level: FEATURE_LEVEL,
-            hash_tags: self.local.configured_slot_rule().uses_hash_tags(),
+            hash_tags: slot_rule.uses_hash_tags(),
+            redis_slots: slot_rule == SlotRule::Redis,
             successor,
             lineage: succession::lineage(&self.local),
             source_is_live,
@@ -204,6 +208,8 @@ impl MembershipServer {
         let cluster = self.local.identity().record().cluster;
         let result = if !refusal.is_empty() {
             join_response::Result::Refusal(refusal)
+        } else if let Some(why) = self.local.why_too_old(request.feature_level) {
+            join_response::Result::Refusal(why)
         } else if cluster.is_some_and(|cluster| cluster.hash_tags) && !request.supports_hash_tags {
             join_response::Result::Refusal(
                 "the cluster uses hash tags, which this node's version does not support; upgrade the node".into(),

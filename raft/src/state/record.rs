@@ -54,7 +54,8 @@ const INLINE_BYTES_MAX: u64 = 1023;
 /// | 13    | `HoldUpstream`, `ReserveCalls`, `source`, a policy's `tags` in `Txn`, early retirement of tombstones |
 /// | 14    | Redis hashes: `HashEdit`, `guards_next` |
 /// | 15    | early expiry rows, inline values |
-pub(crate) const FEATURE_LEVEL: u32 = 15;
+/// | 16    | the slot rule `redis` |
+pub(crate) const FEATURE_LEVEL: u32 = 16;
 /// The first feature level at which a replica may discard its state to make room for a snapshot.
 pub(crate) const DISCARDS_SINCE_LEVEL: u32 = 12;
 /// The first feature level at which states are also hashed by log time, so that idle shards need few

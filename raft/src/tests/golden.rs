@@ -260,6 +260,7 @@ fn node_identity() {
                     shards: 2,
                     epoch,
                     hash_tags: false,
+                    redis_slots: false,
                 }),
                 cluster: Some(cluster()),
                 retired: Some(peer::Retired {
@@ -456,6 +457,7 @@ fn peer_messages() {
                 predecessors: Vec::new(),
                 pending_predecessors: Vec::new(),
                 hash_tags: false,
+                redis_slots: false,
             })),
         },
     );
@@ -1201,6 +1203,7 @@ fn cluster() -> peer::ClusterRecord {
         roster: Some(roster()),
         predecessors: Vec::new(),
         hash_tags: false,
+        redis_slots: false,
     }
 }
 

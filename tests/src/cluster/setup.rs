@@ -11,6 +11,7 @@ use std::{
 use anyhow::{Context, ensure};
 use holdfast_client::Tls;
 use holdfast_node::upstream::Source;
+use holdfast_proto::SlotRule;
 use holdfast_raft::Clock;
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
@@ -67,8 +68,8 @@ pub struct Setup {
     pub token: String,
     /// Whether nodes also listen for RESP clients.
     pub has_resp: bool,
-    /// Whether the cluster forms with `cluster.slot_rule: hash_tags`.
-    pub has_hash_tags: bool,
+    /// `cluster.slot_rule`.
+    pub slot_rule: SlotRule,
     /// Replaces every upstream of in-process nodes.
     pub source: Option<Arc<dyn Source>>,
 }
@@ -93,7 +94,7 @@ impl Setup {
             tls: None,
             token: String::new(),
             has_resp: false,
-            has_hash_tags: false,
+            slot_rule: SlotRule::WholeKey,
             source: None,
         }
     }
@@ -143,10 +144,11 @@ impl Setup {
 
     /// Forms the cluster with `cluster.slot_rule: hash_tags`.
     pub fn hash_tags(self) -> Self {
-        Self {
-            has_hash_tags: true,
-            ..self
-        }
+        self.slot_rule(SlotRule::HashTags)
+    }
+
+    pub fn slot_rule(self, slot_rule: SlotRule) -> Self {
+        Self { slot_rule, ..self }
     }
 
     pub fn nodes(self, nodes: usize, expect: usize) -> Self {
@@ -259,10 +261,10 @@ impl Setup {
                 "" => String::new(),
                 keys => format!(", autopilot: {{{keys}}}"),
             };
-            let slot_rule = if self.has_hash_tags {
-                ", slot_rule: hash_tags"
-            } else {
-                ""
+            let slot_rule = match self.slot_rule {
+                // Earlier releases do not know the key.
+                SlotRule::WholeKey => String::new(),
+                rule => format!(", slot_rule: {}", rule.name()),
             };
             let resp = match self.has_resp {
                 true => format!(", resp: \"{}\"", addresses.resp),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from binascii import crc_hqx
 from dataclasses import dataclass
 
 from google.protobuf.message import Message
@@ -17,7 +18,10 @@ else:
     _CAN_HASH = True
 
 _SLOTS = 4096
-_RULES = ("whole_key", "hash_tags")
+_REDIS_SLOTS = 16384
+_RULES = ("whole_key", "hash_tags", "redis")
+#: The start of a key outside Redis database 0. The database's number follows in one byte.
+_DATABASE_MARKER = b"\xff\xffhfdb\xff"
 
 
 @dataclass(frozen=True)
@@ -26,12 +30,18 @@ class Layout:
 
     shards: int
     uses_hash_tags: bool
+    #: The slots are those of Redis Cluster, in contiguous ranges over shards 1 and up.
+    has_redis_slots: bool = False
 
     def shard_of(self, key: bytes) -> int:
+        if self.has_redis_slots and key.startswith(_DATABASE_MARKER):
+            key = key[len(_DATABASE_MARKER) + 1 :]
         if self.uses_hash_tags:
             tag, closed, _ = key.partition(b"{")[2].partition(b"}")
             if tag and closed:
                 key = tag
+        if self.has_redis_slots and self.shards > 1:
+            return 1 + crc_hqx(key, 0) % _REDIS_SLOTS * (self.shards - 1) // _REDIS_SLOTS
         return xxh3_64_intdigest(key) % _SLOTS % self.shards
 
 
@@ -51,7 +61,8 @@ class ShardLeaders:
         indexes = parts[2].split(",")
         if len(indexes) > _SLOTS or any(index and index not in named for index in indexes):
             return None
-        return cls(Layout(len(indexes), parts[0] == "hash_tags"), tuple(map(named.get, indexes)))
+        layout = Layout(len(indexes), parts[0] != "whole_key", parts[0] == "redis")
+        return cls(layout, tuple(map(named.get, indexes)))
 
 
 def routing_key(request: Message) -> bytes | None:

@@ -232,7 +232,7 @@ impl TxnOp {
 pub(crate) fn cross_slot() -> Error {
     Error::new(
         reason::CROSS_SLOT,
-        "the keys belong to different slots; send one request per key, or give the keys the same hash tag if `cluster.slot_rule` is `hash_tags`",
+        "the keys belong to different slots; send one request per key, or give the keys the same hash tag if `cluster.slot_rule` is `hash_tags` or `redis`",
     )
 }
 

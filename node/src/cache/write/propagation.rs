@@ -90,7 +90,7 @@ impl Cache {
                     .of_key(&key)
                     .map(|replica| (replica.shard(), key)),
             );
-            if keys.len() == self.replicas.shards() as usize {
+            if keys.len() == self.replicas.data_shards().len() {
                 break;
             }
         }

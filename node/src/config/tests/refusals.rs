@@ -293,8 +293,9 @@ fn a_number_out_of_range_is_refused() {
     refused(
         "cluster:\n  slot_rule: tags\n",
         2,
-        "`whole_key` or `hash_tags`",
+        "`whole_key` or `hash_tags` or `redis`",
     );
+    refused("cluster:\n  slot_rule: redis\n", 2, "at least 2 shards");
     refused("cluster:\n  shards: 257\n", 2, "from 1 to 256");
     refused("cluster:\n  expect: 0\n", 2, "from 1 to 64");
     refused("storage:\n  log_keep_entries: -1\n", 2, "not -1");

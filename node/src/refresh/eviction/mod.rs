@@ -119,7 +119,9 @@ impl Evictor {
     }
 
     async fn enforce_limits(&mut self, refresher: &Refresher) {
-        let replicas = || refresher.replicas.replicas();
+        let shards = refresher.replicas.data_shards();
+        let has_keys = |replica: &&Arc<Replica>| shards.contains(&replica.shard());
+        let replicas = || refresher.replicas.replicas().filter(has_keys);
         let is_led = |replica: &&Arc<Replica>| replica.leads().is_some() && replica.can_evict();
         let led: Vec<_> = replicas().filter(is_led).collect();
         let Some(first) = led.first() else {

@@ -16,9 +16,12 @@ mod rules;
 
 use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
 
-use holdfast_proto::peer::{
-    AcceptRequest, ClusterRecord, Formation, HelloRequest, JoinRequest, Joined, Member, NodeState,
-    join_response,
+use holdfast_proto::{
+    SlotRule,
+    peer::{
+        AcceptRequest, ClusterRecord, Formation, HelloRequest, JoinRequest, Joined, Member,
+        NodeState, join_response,
+    },
 };
 use parking_lot::Mutex;
 
@@ -33,7 +36,7 @@ use super::{
     local::{LocalNode, Membership},
     succession,
 };
-use crate::transport::call_address;
+use crate::{state::record::FEATURE_LEVEL, transport::call_address};
 
 const HELLO_EVERY: Duration = Duration::from_millis(150);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +48,8 @@ const WARN_AFTER: Duration = Duration::from_secs(60);
 /// The bootstrap state of a node that does not belong to a cluster yet.
 pub(crate) struct Bootstrap {
     local: Arc<LocalNode>,
-    /// Incarnations of the empty nodes that responded in the last round, including this one.
+    /// Incarnations of the empty nodes with this node's slot rule that responded in the last round,
+    /// including this one.
     sees: Mutex<BTreeSet<u64>>,
     /// The address of a formed cluster to which an operator's `AddMember` invited this node.
     invited_by: Mutex<Option<String>>,
@@ -93,7 +97,7 @@ impl Bootstrap {
         match succession::successor(&self.local) {
             // `sees` stays empty, so no proposal can include this node.
             Some(successor) => met.retain(|met| met.hello.cluster_id == successor.cluster_id),
-            None => *self.sees.lock() = rules::sees(&self.mine(), &met),
+            None => *self.sees.lock() = rules::candidates(&self.mine(), &met),
         }
         met
     }
@@ -102,7 +106,7 @@ impl Bootstrap {
         LocalState {
             member: self.local.myself(),
             expect: self.local.options().expect,
-            hash_tags: self.local.configured_slot_rule().uses_hash_tags(),
+            slot_rule: self.local.configured_slot_rule(),
             accepted: self.local.identity().record().accepted,
         }
     }
@@ -147,12 +151,14 @@ impl Bootstrap {
     }
 
     fn propose(&self, members: Vec<Member>, epoch: u64) -> io::Result<bool> {
+        let slot_rule = self.local.configured_slot_rule();
         let formation = Formation {
             cluster_id: random_cluster_id(),
             members,
             shards: self.local.options().shards,
             epoch,
-            hash_tags: self.local.configured_slot_rule().uses_hash_tags(),
+            hash_tags: slot_rule.uses_hash_tags(),
+            redis_slots: slot_rule == SlotRule::Redis,
         };
         let accepted = self.local.identity().accept(&formation)?;
         if accepted {
@@ -210,6 +216,7 @@ impl Bootstrap {
             roster: None,
             predecessors: Vec::new(),
             hash_tags: formation.hash_tags,
+            redis_slots: formation.redis_slots,
         })
     }
 
@@ -249,6 +256,7 @@ impl Bootstrap {
         let request = JoinRequest {
             member: Some(self.local.myself()),
             supports_hash_tags: true,
+            feature_level: FEATURE_LEVEL,
         };
         let deadline = self.local.clock().deadline(JOIN_TIMEOUT);
         let links = &self.local.options().peer_links;
@@ -333,5 +341,6 @@ fn member_of(joined: Joined) -> ClusterRecord {
         roster: joined.roster,
         predecessors: [joined.pending_predecessors, joined.predecessors].concat(),
         hash_tags: joined.hash_tags,
+        redis_slots: joined.redis_slots,
     }
 }

@@ -8,7 +8,10 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use holdfast_proto::peer::{Formation, HelloResponse, Member, NodeState};
+use holdfast_proto::{
+    SlotRule,
+    peer::{Formation, HelloResponse, Member, NodeState},
+};
 
 const SLOT_RULES_DIFFER: &str = "`cluster.slot_rule` differs between the nodes";
 
@@ -17,7 +20,7 @@ const SLOT_RULES_DIFFER: &str = "`cluster.slot_rule` differs between the nodes";
 pub(super) struct LocalState {
     pub(super) member: Member,
     pub(super) expect: u32,
-    pub(super) hash_tags: bool,
+    pub(super) slot_rule: SlotRule,
     pub(super) accepted: Option<Formation>,
 }
 
@@ -75,13 +78,23 @@ impl DiscoveredNode {
 }
 
 /// Returns the incarnations of the nodes that can bootstrap a cluster, including this one.
-pub(super) fn sees(mine: &LocalState, met: &[DiscoveredNode]) -> BTreeSet<u64> {
+fn sees(mine: &LocalState, met: &[DiscoveredNode]) -> BTreeSet<u64> {
     let others = met.iter().filter(|met| met.can_bootstrap());
     let mut sees: BTreeSet<u64> = others.map(DiscoveredNode::incarnation).collect();
     if !mine.member.learner_only {
         sees.insert(mine.member.incarnation);
     }
     sees
+}
+
+/// Returns the nodes with which this one would form a cluster, to report to the others. An older
+/// version does not notice a rule that it does not know, but proposes nothing until all report it.
+pub(super) fn candidates(mine: &LocalState, met: &[DiscoveredNode]) -> BTreeSet<u64> {
+    let mut candidates = sees(mine, met);
+    for other in met.iter().filter(|met| has_other_slot_rule(mine, met)) {
+        candidates.remove(&other.incarnation());
+    }
+    candidates
 }
 
 /// Returns the next step. `just_accepted` lists the nodes that accepted after `met` was collected.
@@ -123,9 +136,9 @@ pub(super) fn is_misconfigured(mine: &LocalState, met: &[DiscoveredNode]) -> boo
         || met.iter().any(|met| has_other_slot_rule(mine, met))
 }
 
-/// Versions without hash tags never report them, so they cannot take part in such a formation.
+/// Versions without a rule never report it, so they cannot take part in such a formation.
 fn has_other_slot_rule(mine: &LocalState, met: &DiscoveredNode) -> bool {
-    met.can_bootstrap() && met.hello.hash_tags != mine.hash_tags
+    met.can_bootstrap() && met.hello.slot_rule() != mine.slot_rule
 }
 
 /// Decides the next step when no formed cluster was discovered.
@@ -236,6 +249,8 @@ fn finish(
     }
     let to_ask: Vec<(u64, SocketAddr)> = of_formation
         .filter(|met| met.hello.state() == NodeState::Empty)
+        // A node that was downgraded since the proposal would accept it without its rule.
+        .filter(|met| met.hello.feature_level >= formation.slot_rule().required_level())
         .map(|met| (met.incarnation(), met.address))
         .filter(|(incarnation, _)| !accepted.contains(incarnation))
         .collect();
@@ -280,7 +295,7 @@ pub(super) fn may_accept(
     if formation.shards != shards {
         return Err("`cluster.shards` differs between the nodes");
     }
-    if formation.hash_tags != mine.hash_tags {
+    if formation.slot_rule() != mine.slot_rule {
         return Err(SLOT_RULES_DIFFER);
     }
     Ok(())
@@ -309,7 +324,7 @@ mod tests {
         LocalState {
             member: member(incarnation),
             expect: 3,
-            hash_tags: false,
+            slot_rule: SlotRule::WholeKey,
             accepted: None,
         }
     }
@@ -337,7 +352,7 @@ mod tests {
             members: of.iter().copied().map(member).collect(),
             shards: 1,
             epoch: 1,
-            hash_tags: false,
+            ..Default::default()
         }
     }
 
@@ -374,6 +389,34 @@ mod tests {
         }
         let why = waits(next(&mine(2), &[empty(1), empty(3)]));
         assert!(why.contains("waiting for the cluster to form"), "{why}");
+    }
+
+    #[test]
+    fn redis_rule_forms_with_no_other_rule_or_older_node() {
+        let redis = LocalState {
+            slot_rule: SlotRule::Redis,
+            ..mine(1)
+        };
+        let mut others = [2, 3].map(|incarnation| met(incarnation, NodeState::Empty, &ALL));
+        for other in &mut others {
+            other.hello.hash_tags = true;
+        }
+        others[0].hello.redis_slots = true;
+        others[0].hello.feature_level = 16;
+        assert!(waits(next(&redis, &others)).contains(SLOT_RULES_DIFFER));
+        assert_eq!(candidates(&redis, &others), BTreeSet::from([1, 2]));
+
+        let proposer = LocalState {
+            accepted: Some(Formation {
+                redis_slots: true,
+                ..formation(&ALL)
+            }),
+            ..redis
+        };
+        match next(&proposer, &others) {
+            BootstrapStep::RequestAccept { nodes, .. } => assert_eq!(nodes, [(2, address(2))]),
+            other => panic!("{other:?}"),
+        }
     }
 
     #[test]

@@ -128,6 +128,9 @@ impl ChangeCoordinator {
                 "the node at {peer_address} belongs to another cluster"
             )));
         }
+        if let Some(why) = self.local.why_too_old(answer.feature_level) {
+            return Err(ChangeError::Refused(why));
+        }
         // A known member has moved. Using its new address at once may allow a leader to be elected.
         if let Some(peers) = self.local.peers()
             && let Some(known) = peers.member(found.id)
@@ -288,6 +291,7 @@ impl ChangeCoordinator {
             predecessors: confirmed.to_vec(),
             pending_predecessors: pending.to_vec(),
             hash_tags: cluster.hash_tags,
+            redis_slots: cluster.redis_slots,
         }))
     }
 

@@ -85,9 +85,10 @@ impl NodeMaintenance {
             };
             let shards = opened.replicas().count() as u64;
             let disk = DiskShare::new(usage.limit_bytes, usage.used_permille, shards);
+            let data_shards = opened.table.data_shards().len() as u64;
             let (mut is_complete, mut bookkeeping_bytes) = (true, 0);
             for replica in opened.replicas() {
-                replica.update_allowance(usage.limit_bytes, shards);
+                replica.update_allowance(usage.limit_bytes, data_shards);
                 bookkeeping_bytes += replica.state().bookkeeping_bytes();
                 is_complete &= matches!(self.sample(replica, disk, &mut states).await, Ok(true));
             }

@@ -320,7 +320,7 @@ async fn non_proposer_accepts_only_valid_proposals() -> anyhow::Result<()> {
             members,
             shards: 1,
             epoch: 1,
-            hash_tags: false,
+            ..Default::default()
         }
     };
     let unseen = Member {
@@ -401,7 +401,7 @@ async fn no_proposal_to_disagreeing_or_committed_peers() -> anyhow::Result<()> {
         members: vec![member(UNSEEN), member(GREATEST)],
         shards: 1,
         epoch: 1,
-        hash_tags: false,
+        ..Default::default()
     };
     stranger.says(|said| {
         (said.state, said.formation, said.sees) =

@@ -58,7 +58,7 @@ async fn exec_tagged_keys(cluster: &Cluster, node: usize) -> anyhow::Result<Resp
     replies.pop().context("a reply")
 }
 
-fn set_rule(cluster: &Cluster, node: usize, from: &str, to: &str) -> anyhow::Result<()> {
+pub(super) fn set_rule(cluster: &Cluster, node: usize, from: &str, to: &str) -> anyhow::Result<()> {
     let config = std::fs::read_to_string(cluster.config_file(node))?;
     ensure!(config.contains(from), "{config}");
     Ok(std::fs::write(
@@ -67,13 +67,13 @@ fn set_rule(cluster: &Cluster, node: usize, from: &str, to: &str) -> anyhow::Res
     )?)
 }
 
-fn run_offline(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<()> {
+pub(super) fn run_offline(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<()> {
     let config = cluster.config_file(0).to_string_lossy();
     let arguments = [arguments, &["--config", &config]].concat();
     succeeded(&holdfastd(cluster.dir(), &arguments, &[]).output()?)
 }
 
-fn succeeded(output: &Output) -> anyhow::Result<()> {
+pub(super) fn succeeded(output: &Output) -> anyhow::Result<()> {
     ensure!(output.status.success(), "{output:?}");
     Ok(())
 }
@@ -100,7 +100,7 @@ async fn joining_node_adopts_the_rule_and_an_older_version_is_refused() -> anyho
             incarnation: 7,
             ..Default::default()
         }),
-        supports_hash_tags: false,
+        ..Default::default()
     };
     let mut peer = MembershipServiceClient::connect(address).await?;
     let result = peer.join(request).await?.into_inner().result;

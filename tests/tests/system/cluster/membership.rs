@@ -288,6 +288,7 @@ async fn one_name_joins_once() -> anyhow::Result<()> {
                 .join(JoinRequest {
                     member,
                     supports_hash_tags: true,
+                    ..Default::default()
                 })
                 .await
         });

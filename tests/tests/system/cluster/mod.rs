@@ -11,6 +11,8 @@ pub(crate) mod hash_tags;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod health;
 pub(crate) mod membership;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod redis_slots;
 pub(crate) mod removal;
 pub(crate) mod rolling_configuration;
 #[cfg(feature = "rocksdb")]

@@ -14,10 +14,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use holdfast_proto::Slot;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::{Discovery, Endpoint, cluster};
+use super::{Discovery, Endpoint};
 use crate::{
     api::resp::{
         reply::Reply,
@@ -159,7 +160,7 @@ impl Client {
             _ => None,
         };
         if let (Some(key), Some(Endpoint { host, port })) = (key, target.map(Endpoint::of)) {
-            let slot = cluster::key_slot(key);
+            let Slot(slot) = Slot::of_redis_name(key);
             return Some(Reply::error(format!("MOVED {slot} {host}:{port}")));
         }
         session.is_closing = true;

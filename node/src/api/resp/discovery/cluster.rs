@@ -1,7 +1,8 @@
 //! CLUSTER, with `redis.mode: cluster`: one shard with all slots on the named node, and the other nodes
-//! as its replicas. These slots are Redis's, and unrelated to those of Holdfast's shards.
+//! as its replicas. These slots are Redis's, whatever the cluster's slot rule.
 
 use bytes::Bytes;
+use holdfast_proto::{REDIS_SLOTS, Slot};
 
 use super::{Node, Topology};
 use crate::{
@@ -13,8 +14,7 @@ use crate::{
     policy::redis::RedisMode,
 };
 
-const SLOTS: u16 = 16_384;
-const LAST_SLOT: i64 = SLOTS as i64 - 1;
+const LAST_SLOT: i64 = REDIS_SLOTS as i64 - 1;
 const SUBCOMMANDS: &[&str] = &[
     "HELP", "INFO", "KEYSLOT", "MYID", "NODES", "SHARDS", "SLOTS",
 ];
@@ -39,7 +39,7 @@ pub(in crate::api::resp) async fn answer(
     session.require_authentication()?;
     let upper = subcommand.to_ascii_uppercase();
     let format: fn(&Topology) -> Option<Reply> = match (upper.as_slice(), arguments) {
-        (b"KEYSLOT", [key]) => return Ok(Reply::Integer(key_slot(key).into())),
+        (b"KEYSLOT", [key]) => return Ok(Reply::Integer(Slot::of_redis_name(key).0.into())),
         (b"HELP", []) => return Ok(Reply::help("CLUSTER", SUBCOMMANDS)),
         (b"SLOTS", []) => slots,
         (b"SHARDS", []) => shards,
@@ -53,24 +53,6 @@ pub(in crate::api::resp) async fn answer(
     format(&discovery.topology(session).await).ok_or(CommandError::Message(
         "CLUSTERDOWN this node knows no node that serves clients; ask another node",
     ))
-}
-
-/// Returns Redis's slot of a key: the CRC-16/XMODEM of its hash tag, or else of all of it.
-pub(super) fn key_slot(key: &[u8]) -> u16 {
-    let tag = key.iter().position(|&byte| byte == b'{').and_then(|open| {
-        let rest = &key[open + 1..];
-        let length = rest.iter().position(|&byte| byte == b'}')?;
-        (length > 0).then_some(&rest[..length])
-    });
-    let mut crc = 0_u16;
-    for &byte in tag.unwrap_or(key) {
-        crc ^= u16::from(byte) << 8;
-        for _ in 0..8 {
-            let feedback = if crc & 0x8000 == 0 { 0 } else { 0x1021 };
-            crc = (crc << 1) ^ feedback;
-        }
-    }
-    crc % SLOTS
 }
 
 fn slots(topology: &Topology) -> Option<Reply> {
@@ -134,12 +116,12 @@ fn nodes(topology: &Topology) -> Option<Reply> {
 
 fn info(topology: &Topology) -> Reply {
     let (state, ok, failed) = match topology.master {
-        Some(_) => ("ok", SLOTS, 0),
-        None => ("fail", 0, SLOTS),
+        Some(_) => ("ok", REDIS_SLOTS, 0),
+        None => ("fail", 0, REDIS_SLOTS),
     };
     let (nodes, epoch) = (topology.nodes().count(), topology.epoch);
     let text = format!(
-        "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{ok}\r\n\
+        "cluster_state:{state}\r\ncluster_slots_assigned:{REDIS_SLOTS}\r\ncluster_slots_ok:{ok}\r\n\
          cluster_slots_pfail:0\r\ncluster_slots_fail:{failed}\r\ncluster_known_nodes:{nodes}\r\n\
          cluster_size:1\r\ncluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n"
     );
@@ -149,16 +131,4 @@ fn info(topology: &Topology) -> Reply {
 fn own_id(topology: &Topology) -> Option<Reply> {
     let own = topology.nodes().find(|node| node.is_self)?;
     Some(Reply::text(own.id.as_str()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn slots_are_those_of_redis() {
-        for (key, slot) in [("foo", 12_182), ("{}a", 10_875), ("a{b}c", 3300), ("", 0)] {
-            assert_eq!(key_slot(key.as_bytes()), slot, "{key}");
-        }
-    }
 }

@@ -24,7 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::join_all;
-use holdfast_proto::{SLOTS, ShardId, Slot, SlotTable, Token};
+use holdfast_proto::{ShardId, Slot, SlotTable, Token};
 use holdfast_raft::{Deadline, Replica, Replicas};
 use tokio::sync::watch;
 
@@ -190,7 +190,11 @@ fn slots<'a>(
     keys: Option<&'a [Bytes]>,
 ) -> impl Iterator<Item = (Slot, ShardId)> + 'a {
     let of_keys = keys.unwrap_or_default().iter();
-    let all = if keys.is_none() { 0..SLOTS } else { 0..0 };
+    let all = if keys.is_none() {
+        0..table.rule().slots()
+    } else {
+        0..0
+    };
     of_keys
         .map(move |key| table.rule().slot_of(key))
         .chain(all.map(Slot))

@@ -4,6 +4,8 @@
 //! ```text
 //! "hfresp1\n" · epoch u64 · 4,096 × revision u64          integers little-endian
 //! ```
+//! Under the slot rule `redis`, the file grows to 16,384 revisions.
+//!
 //! A write is in the file before its reply is sent, so a killed process loses nothing. No reply waits
 //! for a sync or for a stalled disk. A revision lies within one sector, so a power loss leaves an older
 //! value at worst.
@@ -21,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::{Revision, SLOTS, Slot};
+use holdfast_proto::{REDIS_SLOTS, Revision, SLOTS, Slot};
 use holdfast_raft::task::blocking;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -32,6 +34,7 @@ const MAGIC: u64 = u64::from_le_bytes(*b"hfresp1\n");
 const EPOCH: usize = 1;
 const FIRST_SLOT: usize = 2;
 const WORDS: usize = FIRST_SLOT + SLOTS as usize;
+const WORDS_MAX: usize = FIRST_SLOT + REDIS_SLOTS as usize;
 /// How long replies wait for the file before its disk counts as stalled.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The pause after a sync, and after a failed write.
@@ -70,7 +73,7 @@ impl SavedWrites {
         if words.first() != Some(&MAGIC) {
             words.clear();
         }
-        words.resize(WORDS, 0);
+        words.resize(words.len().clamp(WORDS, WORDS_MAX), 0);
         Self {
             path,
             table: Mutex::new(Table {
@@ -87,10 +90,9 @@ impl SavedWrites {
     /// Returns the revision of a slot's last write in this epoch, or 0.
     pub(super) fn revision(&self, epoch: u64, slot: Slot) -> Revision {
         let table = self.table.lock();
-        if table.words[EPOCH] == epoch {
-            table.words[FIRST_SLOT + usize::from(slot.0)]
-        } else {
-            0
+        match table.words.get(FIRST_SLOT + usize::from(slot.0)) {
+            Some(&revision) if table.words[EPOCH] == epoch => revision,
+            _ => 0,
         }
     }
 
@@ -103,6 +105,9 @@ impl SavedWrites {
             table.mark(0..WORDS);
         }
         let at = FIRST_SLOT + usize::from(slot.0);
+        if at >= table.words.len() {
+            table.words.resize(WORDS_MAX, 0);
+        }
         if revision > table.words[at] {
             table.words[at] = revision;
             table.mark(at..at + 1);
@@ -247,8 +252,9 @@ mod tests {
     async fn file_keeps_the_highest_revisions_of_one_epoch() {
         let dir = tempfile::tempdir().unwrap();
         let open = || SavedWrites::open(dir.path());
-        let revisions = |epoch| [0, 7, SLOTS - 1].map(|slot| open().revision(epoch, Slot(slot)));
-        save(&open(), 1, &[(0, 5), (SLOTS - 1, 9), (0, 4)]).await;
+        let revisions =
+            |epoch| [0, 7, REDIS_SLOTS - 1].map(|slot| open().revision(epoch, Slot(slot)));
+        save(&open(), 1, &[(0, 5), (REDIS_SLOTS - 1, 9), (0, 4)]).await;
         save(&open(), 1, &[(7, 10)]).await;
         assert_eq!((revisions(1), revisions(2)), ([5, 10, 9], [0; 3]));
         save(&open(), 2, &[(7, 3)]).await;
