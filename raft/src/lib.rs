@@ -4,7 +4,7 @@
 //! | Module | Job |
 //! |--|--|
 //! | `replicas` | Opens and closes all replicas of a node |
-//! | `backup` | Saves, restores and recovers a cluster's data |
+//! | `backup` | Saves, reshards, restores and recovers a cluster's data |
 //! | `cluster` | Bootstrap, membership, and the RPC services for peers |
 //! | `replica` | One replica of one shard: reads, writes and background tasks |
 //! | `consensus` | The openraft integration: log, proposer, elections, ReadIndex and snapshots |
@@ -43,7 +43,8 @@ mod transport;
 
 pub use backup::{
     FoundError, Founded, FoundedShard, ImagePart, Lineage, Recovered, Recovery, RecoveryReport,
-    SaveError, recover, recover_as, request_rejoin, restore, restore_file, restore_stream,
+    ReshardError, ReshardStep, Resharded, SaveError, recover, recover_as, request_rejoin, reshard,
+    restore, restore_file, restore_stream,
 };
 pub use cluster::{
     identity::{IdentityError, stored_node_name},

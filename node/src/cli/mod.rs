@@ -61,6 +61,8 @@ enum Command {
     Dev(dev::Arguments),
     /// Restore a snapshot into an empty data directory, as the first node of a new cluster
     Restore(offline::Restore),
+    /// Convert a snapshot to another shard count or slot rule
+    Reshard(offline::reshard::Reshard),
     /// Turn a surviving node into a new cluster that replaces one without a quorum
     Recover(offline::Recover),
     /// Let a superseded voter set its data aside and join the recovered cluster
@@ -109,6 +111,7 @@ pub fn main() -> ! {
         }
         Some(Command::Dev(arguments)) => with_runtime(dev::run(arguments)),
         Some(Command::Restore(arguments)) => offline::restore(&arguments),
+        Some(Command::Reshard(arguments)) => offline::reshard::run(&arguments),
         Some(Command::Recover(arguments)) => offline::recover(&arguments),
         Some(Command::Rejoin(data_dir)) => offline::rejoin(&data_dir),
     };

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! save      checkpoints of all shards ─► one file
+//! reshard   that file ─► one with another shard count or slot rule
 //! restore   that file ──────────────────────────────┐
 //! recover   a surviving node's states and whole log ┴─► new_cluster ─► staging: moved into place
 //! rejoin    a superseded node's data ─► staging: set aside
@@ -13,6 +14,7 @@
 mod new_cluster;
 mod recover;
 pub(crate) mod rejoin;
+mod reshard;
 mod restore;
 mod save;
 mod staging;
@@ -27,6 +29,7 @@ use holdfast_proto::{Revision, image::ImageError, peer::LogId, timeline::Millis}
 pub use self::{
     recover::{Lineage, Recovered, Recovery, RecoveryReport, recover, recover_as},
     rejoin::request_rejoin,
+    reshard::{ReshardError, ReshardStep, Resharded, reshard},
     restore::{restore, restore_file, restore_stream},
     save::{ImagePart, SaveError},
 };

@@ -27,6 +27,7 @@ pub(crate) mod owner;
 mod read;
 pub(crate) mod record;
 mod removals;
+pub(crate) mod reshard;
 mod sequence;
 #[cfg(test)]
 mod tests;

@@ -18,7 +18,7 @@ pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
 }
 
 /// Syncs the parent of `path`, which is the working directory for a bare file name.
-pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     match path.parent() {
         None => Ok(()),
         Some(parent) if parent.as_os_str().is_empty() => sync_directory(Path::new(".")),

@@ -1,7 +1,8 @@
-//! `restore` and `recover`, which create a new cluster in the data directory of a stopped node, and
-//! `rejoin`. All print the result and the operator's next steps to stdout.
+//! `restore` and `recover`, which create a new cluster in the data directory of a stopped node,
+//! `rejoin` and `reshard`. All print the result and the operator's next steps to stdout.
 
 mod owner;
+pub(super) mod reshard;
 mod service;
 
 use std::{

@@ -39,11 +39,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-pub(crate) use self::{receive::is_plain_name, send::read_chunk};
+pub(crate) use self::{
+    receive::is_plain_name,
+    send::{list_files, read_chunk},
+};
 use self::{
     receive::receive_files,
     room::{Reservation, SnapshotRoom},
-    send::{TransferProgress, chunks, fill_checksums, list_files, stalled},
+    send::{TransferProgress, chunks, fill_checksums, stalled},
 };
 use crate::{
     error::invalid_data,

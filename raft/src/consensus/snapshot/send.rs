@@ -123,7 +123,7 @@ async fn read_up_to(file: &mut File, bytes: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Lists a checkpoint's files and their sizes.
-pub(super) fn list_files(dir: &Path) -> io::Result<Vec<SnapshotFile>> {
+pub(crate) fn list_files(dir: &Path) -> io::Result<Vec<SnapshotFile>> {
     let mut files = Vec::new();
     for item in std::fs::read_dir(dir)? {
         let item = item?;

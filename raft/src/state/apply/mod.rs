@@ -4,7 +4,7 @@
 //! It uses no clock, no randomness and no I/O outside its batch, so every replica reaches the same
 //! state regardless of batch sizes.
 
-mod batch;
+pub(super) mod batch;
 pub(crate) mod clients;
 pub(crate) mod deferral;
 mod effects;

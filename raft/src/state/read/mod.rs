@@ -309,7 +309,11 @@ pub(super) fn with_value_row(
 }
 
 /// Like `joined`, but reads the `Value` row if the entry has one.
-fn read_joined(store: &dyn StateStore, key: &[u8], row: &EntryRow) -> io::Result<Option<Entry>> {
+pub(super) fn read_joined(
+    store: &dyn StateStore,
+    key: &[u8],
+    row: &EntryRow,
+) -> io::Result<Option<Entry>> {
     let value_row = match row.inline_value {
         Some(_) => None,
         None => store.get(Family::Value, key)?,

@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 
 use crate::{PROGRAMS, processes};
 
-const RELEASES: [&str; 2] = ["969df4d", "d655ef6"];
+pub(super) const RELEASES: [&str; 2] = ["969df4d", "d655ef6"];
 
 /// Configures a stopped cluster on the release's data directories.
-fn unpack(release: &str) -> anyhow::Result<Cluster> {
+pub(super) fn unpack(release: &str) -> anyhow::Result<Cluster> {
     let cluster = processes().shards(2).configure()?;
     let path = format!("{}/fixtures/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
     let archive = flate2::read::GzDecoder::new(fs::File::open(path)?);

@@ -5,6 +5,7 @@ mod hashes;
 #[cfg(target_os = "linux")]
 mod owner;
 mod promotion;
+mod reshard;
 mod retention;
 mod streams;
 
