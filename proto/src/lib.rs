@@ -35,6 +35,7 @@ mod key;
 mod leaders;
 mod scope;
 mod shard;
+mod shard_map;
 #[cfg(any(test, feature = "test-support"))]
 #[doc(hidden)]
 pub mod test_support;

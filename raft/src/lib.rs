@@ -5,7 +5,8 @@
 //! |--|--|
 //! | `replicas` | Opens and closes all replicas of a node |
 //! | `backup` | Saves, reshards, restores and recovers a cluster's data |
-//! | `cluster` | Bootstrap, membership, and the RPC services for peers |
+//! | `cluster` | Bootstrap, membership, placement, and the RPC services for peers |
+//! | `route` | The way to each shard: a local replica, or the holders that peers report |
 //! | `replica` | One replica of one shard: reads, writes and background tasks |
 //! | `consensus` | The openraft integration: log, proposer, elections, ReadIndex and snapshots |
 //! | `transport` | Connections and calls to peers |
@@ -30,6 +31,7 @@ mod consensus;
 mod error;
 mod replica;
 mod replicas;
+mod route;
 mod runtime;
 mod state;
 #[allow(
@@ -61,6 +63,7 @@ pub use replica::{
     evict::{EntryInfo, EntryPage},
 };
 pub use replicas::{OpenError, Replicas};
+pub use route::{HeldReplicas, Route, Routed};
 #[cfg(holdfast_sim)]
 pub use runtime::sim;
 pub use runtime::{

@@ -199,6 +199,7 @@ pub(super) fn status(status: &ClusterStatus) -> Object {
         voters: shard.voters.clone(),
         learners: shard.learners.clone(),
         log_time_ahead_ms: shard.log_time_ahead_ms,
+        ..Default::default()
     });
     let message = v1::StatusResponse {
         cluster_id: status.cluster_id.clone(),
@@ -209,6 +210,7 @@ pub(super) fn status(status: &ClusterStatus) -> Object {
         per_shard: per_shard.collect(),
         expect: status.expect,
         removed: status.removed.clone(),
+        placement: None,
     };
     encode("StatusResponse", &message, Style::Cli)
 }
@@ -319,6 +321,7 @@ fn wire_node(node: &NodeStatus) -> v1::NodeStatus {
         policy_hash: node.policy_hash,
         policies_differ: node.policies_differ,
         learner_only: node.learner_only,
+        ..Default::default()
     }
 }
 

@@ -81,6 +81,7 @@ pub(crate) fn status() -> v1::StatusResponse {
         }],
         expect: 3,
         removed: Vec::new(),
+        placement: None,
     }
 }
 

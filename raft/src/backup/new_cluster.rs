@@ -51,6 +51,7 @@ pub(super) fn create_cluster(
         voters: vec![member.id],
         version: old.version + 1,
         removed: Vec::new(),
+        placement: None,
     };
     let cluster = ClusterRecord {
         cluster_id: identity::random_cluster_id(),

@@ -104,6 +104,21 @@ impl CatchUpTracker {
         catch_up.is_some_and(|catch_up| catch_up.installing_for >= SLOW_INSTALL)
     }
 
+    /// Returns why the last snapshot for a replica failed, unless one has succeeded since.
+    pub(crate) fn snapshot_error(&self, shard: ShardId) -> Option<String> {
+        self.0.lock().get(&shard)?.snapshot_error.clone()
+    }
+
+    /// Forgets a deleted replica.
+    pub(crate) fn forget(&self, shard: ShardId) {
+        self.update(shard, |catch_up| {
+            *catch_up = CatchUp {
+                snapshots_in_progress: catch_up.snapshots_in_progress,
+                ..CatchUp::default()
+            };
+        });
+    }
+
     pub(crate) fn begin_snapshot(&self, shard: ShardId) -> SnapshotAttempt<'_> {
         self.update(shard, |catch_up| catch_up.snapshots_in_progress += 1);
         SnapshotAttempt {

@@ -53,8 +53,7 @@ pub(crate) async fn run(local: Arc<LocalNode>) {
             _ = every.tick() => None,
         };
         let now = local.clock().monotonic();
-        let first = opened.replica(0);
-        let pace = first.map(|first| first.pace()).unwrap_or_default();
+        let pace = opened.routes.first().pace();
         if let Some(answered) = answered {
             sender.record(opened, answered, now, pace);
             continue;
@@ -66,7 +65,12 @@ pub(crate) async fn run(local: Arc<LocalNode>) {
         }
         let was_paused = now.saturating_sub(checked_at) >= PAUSE_THRESHOLD;
         checked_at = now;
-        for replica in opened.replicas().filter(|replica| !replica.is_resting(now)) {
+        for replica in opened
+            .routes
+            .held()
+            .iter()
+            .filter(|replica| !replica.is_resting(now))
+        {
             replica.campaign().check_timer(now, was_paused);
         }
     }
@@ -103,8 +107,7 @@ pub(super) fn answer(local: &LocalNode, request: &BeatRequest) -> Result<BeatRes
 /// Returns the peers whose links to this node matter to a leader: all but those between two learners.
 fn members_to_probe(opened: &OpenReplicas) -> Vec<u64> {
     let me = opened.peers.identity().node_id;
-    let voters = opened.replica(0).map(|first| first.voters());
-    let voters = voters.unwrap_or_default();
+    let voters = opened.routes.first().voters();
     let members = opened.peers.members().into_iter().map(|member| member.id);
     members
         .filter(|id| *id != me && (voters.contains(&me) || voters.contains(id)))
@@ -142,7 +145,12 @@ impl BeatSender {
         }
         if !opened.peers.is_closed() {
             beats.extend(self.probed.iter().map(|&peer| (peer, Vec::new())));
-            for replica in opened.replicas().filter(|replica| !replica.is_resting(now)) {
+            for replica in opened
+                .routes
+                .held()
+                .iter()
+                .filter(|replica| !replica.is_resting(now))
+            {
                 replica.collect_beats(|peer, beat| beats.entry(peer).or_default().push(beat));
             }
         }

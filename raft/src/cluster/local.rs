@@ -4,7 +4,7 @@
 //! Bootstrap, membership and the peer services all use this module. It depends on none of them.
 
 use std::{
-    collections::BTreeMap,
+    borrow::Cow,
     path::{Path, PathBuf},
     sync::{
         Arc, OnceLock,
@@ -15,7 +15,7 @@ use std::{
 
 use holdfast_proto::{
     ShardId, SlotRule, SlotTable,
-    peer::{Member, Retired, Standing},
+    peer::{Member, PlacementSettings, Retired, Standing},
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -29,8 +29,10 @@ use super::{
 };
 use crate::{
     consensus::{election::timeouts::is_slower, log::LogKept},
-    replica::Replica,
+    replica::{Replica, ReplicaParts, evict::EntryInfo},
+    route::{HeldReplicas, RouteTable},
     runtime::clock::Clock,
+    state::record::PLACES_SINCE_LEVEL,
     transport::{PeerLinks, Peers},
 };
 
@@ -121,39 +123,49 @@ pub(crate) struct LocalNode {
     conditions: OnceLock<ConditionSource>,
     /// The rule with which this node would form a cluster, set by the caller.
     configured_slot_rule: Mutex<SlotRule>,
+    /// The placement with which this node would form a cluster, set by the caller.
+    configured_placement: Mutex<Option<PlacementSettings>>,
+    /// The bytes per second at which this node receives a moved replica, set by the caller.
+    move_rate: AtomicU64,
+    /// Decides whether an entry may be evicted, set by the caller.
+    eviction_rule: OnceLock<EvictionRule>,
 }
 
 type ConditionSource = Box<dyn Fn() -> Vec<String> + Send + Sync>;
+type EvictionRule = Box<dyn Fn(&EntryInfo) -> bool + Send + Sync>;
+
+const DEFAULT_MOVE_RATE: u64 = 64 << 20;
 
 /// The peers, replicas and slot table of a node that belongs to a cluster.
 pub(crate) struct OpenReplicas {
     pub(crate) peers: Arc<Peers>,
-    replicas: BTreeMap<ShardId, Arc<Replica>>,
+    pub(crate) routes: RouteTable,
     pub(crate) table: SlotTable,
+    /// What a further replica opens with. Its memory budget is that of the whole node.
+    pub(crate) parts: ReplicaParts,
 }
 
 impl OpenReplicas {
-    pub(crate) fn new(
-        peers: Arc<Peers>,
-        replicas: impl IntoIterator<Item = Arc<Replica>>,
-        table: SlotTable,
-    ) -> Self {
-        let by_shard = |replica: Arc<Replica>| (replica.shard(), replica);
-        Self {
-            peers,
-            replicas: replicas.into_iter().map(by_shard).collect(),
-            table,
+    /// Returns this node's replica of the shard, even if it does not serve.
+    pub(crate) fn replica(&self, shard: ShardId) -> Option<Cow<'_, Arc<Replica>>> {
+        self.routes.get(shard)?.replica()
+    }
+
+    pub(crate) fn has_keys(&self, shard: ShardId) -> bool {
+        self.table.data_shards().contains(&shard)
+    }
+
+    /// Returns true if it is known that no Raft group needs this member any more.
+    pub(crate) fn has_released(&self, id: u64) -> bool {
+        let first = self.routes.first();
+        match &first.state().roster().placement {
+            Some(map) => first.has_released(id) && map.held_by(id) == 0,
+            None => self
+                .routes
+                .held()
+                .iter()
+                .all(|group| group.has_released(id)),
         }
-    }
-
-    /// Returns `None` if this node has no replica of the shard.
-    pub(crate) fn replica(&self, shard: ShardId) -> Option<&Arc<Replica>> {
-        self.replicas.get(&shard)
-    }
-
-    /// Returns the replicas in shard order.
-    pub(crate) fn replicas(&self) -> impl DoubleEndedIterator<Item = &Arc<Replica>> + Clone {
-        self.replicas.values()
     }
 }
 
@@ -177,6 +189,9 @@ impl LocalNode {
             failover_after: Mutex::default(),
             conditions: OnceLock::new(),
             configured_slot_rule: Mutex::default(),
+            configured_placement: Mutex::default(),
+            move_rate: AtomicU64::new(DEFAULT_MOVE_RATE),
+            eviction_rule: OnceLock::new(),
         }
     }
 
@@ -200,6 +215,18 @@ impl LocalNode {
         *self.configured_slot_rule.lock() = rule;
     }
 
+    pub(crate) fn configured_placement(&self) -> &Mutex<Option<PlacementSettings>> {
+        &self.configured_placement
+    }
+
+    pub(crate) fn move_rate(&self) -> &AtomicU64 {
+        &self.move_rate
+    }
+
+    pub(crate) fn eviction_rule(&self) -> &OnceLock<EvictionRule> {
+        &self.eviction_rule
+    }
+
     /// Returns the cluster's slot rule, or `None` until the replicas are open.
     pub(crate) fn slot_rule(&self) -> Option<SlotRule> {
         Some(self.opened()?.table.rule())
@@ -207,6 +234,14 @@ impl LocalNode {
 
     /// Returns the reason why a node that supports `feature_level` cannot join this cluster, if any.
     pub(crate) fn why_too_old(&self, feature_level: u32) -> Option<String> {
+        let is_placed = self
+            .opened()
+            .is_some_and(|opened| opened.routes.is_placed());
+        if is_placed && feature_level < PLACES_SINCE_LEVEL {
+            return Some(
+                "the cluster uses placement, which the joining node's version does not support; upgrade the node".into(),
+            );
+        }
         let rule = self.identity().record().cluster?.slot_rule();
         (feature_level < rule.required_level()).then(|| {
             format!(
@@ -419,13 +454,25 @@ impl LocalNode {
         self.opened().map(|opened| opened.peers.clone())
     }
 
-    pub(crate) fn replica(&self, shard: ShardId) -> Option<&Arc<Replica>> {
+    /// Returns the replica of shard 0, which every member has.
+    pub(crate) fn first(&self) -> Option<&Arc<Replica>> {
+        Some(self.opened()?.routes.first())
+    }
+
+    pub(crate) fn replica(&self, shard: ShardId) -> Option<Cow<'_, Arc<Replica>>> {
         self.opened()?.replica(shard)
     }
 
-    /// Returns this node's replicas. There are none until it belongs to a cluster.
-    pub(crate) fn replicas(&self) -> impl DoubleEndedIterator<Item = &Arc<Replica>> + Clone {
-        self.opened().into_iter().flat_map(OpenReplicas::replicas)
+    /// Returns all open replicas. There are none until this node belongs to a cluster.
+    pub(crate) fn held(&self) -> HeldReplicas {
+        let held = self.opened().map(|opened| opened.routes.held());
+        held.unwrap_or_default()
+    }
+
+    /// Like `held`, without the replicas that are arriving or withdrawn.
+    pub(crate) fn serving(&self) -> HeldReplicas {
+        let serving = self.opened().map(|opened| opened.routes.serving());
+        serving.unwrap_or_default()
     }
 
     /// Returns the cluster's shard count, or 0 until this node belongs to one.

@@ -178,6 +178,7 @@ impl MembershipServer {
             lineage: succession::lineage(&self.local),
             source_is_live,
             copies: record.copies,
+            placement: *self.local.configured_placement().lock(),
         }))
     }
 
@@ -216,7 +217,7 @@ impl MembershipServer {
             )
         } else {
             match self.changes.admit(member).await {
-                Ok(Admission::Here(joined)) => join_response::Result::Joined(joined),
+                Ok(Admission::Here(joined)) => join_response::Result::Joined(*joined),
                 Ok(Admission::AskLeader(address)) => {
                     join_response::Result::LeaderPeerAddress(address)
                 }
@@ -238,7 +239,10 @@ impl MembershipServer {
         let change = MemberChange::try_from(request.change).map_err(Status::invalid_argument)?;
         let mut response = ChangeMemberResponse::default();
         match self.changes.run_here(shard, change).await {
-            Ok(changed) => (response.id, response.leader) = (changed.id, changed.leader),
+            Ok(changed) => {
+                (response.id, response.leader) = (changed.id, changed.leader);
+                response.placement = changed.placement;
+            }
             Err(error) => {
                 response.reason = error.reason().to_owned();
                 response.message = error.to_string();
@@ -252,8 +256,21 @@ impl MembershipServer {
         &self,
         request: Request<ReportRequest>,
     ) -> Result<Response<ReportResponse>, Status> {
-        self.peers()?.check(request.into_inner().header.as_ref())?;
-        Ok(Response::new(membership::report(&self.local)))
+        let request = request.into_inner();
+        self.peers()?.check(request.header.as_ref())?;
+        let mut response = if request.routes_only {
+            membership::report_routes(&self.local)
+        } else {
+            membership::report(&self.local)
+        };
+        if request.measures_unevictable {
+            let measured = membership::unevictable::measure(&self.local).await;
+            for report in &mut response.shards {
+                let own = measured.iter().find(|(shard, _)| *shard == report.shard);
+                report.unevictable_bytes = own.map(|&(_, bytes)| bytes);
+            }
+        }
+        Ok(Response::new(response))
     }
 
     async fn drain(

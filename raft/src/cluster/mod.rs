@@ -4,6 +4,7 @@ pub(crate) mod bootstrap;
 mod catch_up;
 pub(crate) mod concurrent;
 pub(crate) mod heartbeats;
+pub(crate) mod host;
 pub(crate) mod identity;
 pub(crate) mod lineage;
 pub(crate) mod local;

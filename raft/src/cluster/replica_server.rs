@@ -1,8 +1,12 @@
 //! The gRPC service for Raft RPCs and forwarded writes, served on the peer listener.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use futures::{Stream, StreamExt, stream::BoxStream};
+use futures::{FutureExt as _, Stream, StreamExt, stream::BoxStream};
 use holdfast_proto::{
     ShardId,
     peer::{
@@ -62,9 +66,20 @@ impl ReplicaServer {
     }
 
     fn of_shard(&self, shard: ShardId) -> Result<Arc<Replica>, Status> {
-        self.local.replica(shard).cloned().ok_or_else(|| {
-            Status::failed_precondition(format!("this node has no replica of shard {shard}"))
-        })
+        self.local
+            .replica(shard)
+            .map(Cow::into_owned)
+            .ok_or_else(|| {
+                Status::failed_precondition(format!("this node has no replica of shard {shard}"))
+            })
+    }
+
+    /// Like `replica`, for forwarded writes. The sender may have an outdated route, and must learn that
+    /// nothing was applied.
+    fn proposer(&self, header: Option<&Header>) -> Result<Option<Arc<Replica>>, Status> {
+        let peers = self.local.peers().ok_or_else(not_formed)?;
+        let replica = self.local.replica(peers.check(header)?.shard);
+        Ok(replica.map(Cow::into_owned))
     }
 
     /// Refuses to vote right after a restart, until any lease granted before it has expired.
@@ -335,7 +350,16 @@ impl ReplicaServer {
             }));
         }
         // The old state keeps serving reads until it is replaced, if there is room for both.
-        let received = replica.snapshots().receive(&header, &mut parts).await;
+        let move_rate = self.local.move_rate().load(Ordering::Relaxed);
+        replica
+            .intake()
+            .set_limit(replica.is_arriving().then_some(move_rate));
+        let snapshots = replica.snapshots();
+        let received = tokio::select! {
+            biased;
+            () = replica.closed() => return Err(fatal("it is being deleted")),
+            received = snapshots.receive(&header, &mut parts) => received,
+        };
         attempt.record(received.as_ref().err());
         let (dir, applied, bytes) =
             received.map_err(|error| Status::data_loss(error.to_string()))?;
@@ -387,14 +411,14 @@ impl ReplicaServer {
     ) -> Result<Response<wire::ProposeResponse>, Status> {
         let given = timeout::remaining(request.metadata()).unwrap_or(PROPOSE_TIMEOUT);
         let message = request.into_inner();
-        let replica = self.replica(message.header.as_ref())?;
+        let replica = self.proposer(message.header.as_ref())?;
         let command = message
             .command
             .ok_or_else(|| Status::invalid_argument("the command is missing"))?;
-        let result = replica.propose_here(command, given).await;
+        let (header, mut results) = propose(replica, vec![command], given).await;
         Ok(Response::new(wire::ProposeResponse {
-            header: Some(replica.reply()),
-            ..proposed(result)
+            header,
+            result: results.pop().and_then(|response| response.result),
         }))
     }
 
@@ -404,14 +428,9 @@ impl ReplicaServer {
     ) -> Result<Response<wire::ProposeManyResponse>, Status> {
         let given = timeout::remaining(request.metadata()).unwrap_or(PROPOSE_TIMEOUT);
         let message = request.into_inner();
-        let replica = self.replica(message.header.as_ref())?;
-        let results = replica
-            .propose_together(message.commands.into(), given)
-            .await;
-        Ok(Response::new(wire::ProposeManyResponse {
-            header: Some(replica.reply()),
-            results: results.into_iter().map(proposed).collect(),
-        }))
+        let replica = self.proposer(message.header.as_ref())?;
+        let (header, results) = propose(replica, message.commands, given).await;
+        Ok(Response::new(wire::ProposeManyResponse { header, results }))
     }
 
     async fn stream_propose(
@@ -422,7 +441,16 @@ impl ReplicaServer {
         // Check every message, because the sender may have been removed since the previous one.
         let (proposals, refusal) = until_refused(request.into_inner().map(move |message| {
             let message = message?;
-            Ok(propose(server.replica(message.header.as_ref())?, message))
+            let replica = server.proposer(message.header.as_ref())?;
+            let (id, given) = (message.id, Duration::from_micros(message.timeout_us));
+            let proposed = propose(replica, message.commands, given);
+            Ok(
+                proposed.map(move |(header, results)| wire::StreamProposeResponse {
+                    header,
+                    id,
+                    results,
+                }),
+            )
         }));
         let answers = proposals.buffer_unordered(proposals::IN_FLIGHT_MAX);
         Ok(Response::new(
@@ -479,18 +507,17 @@ fn until_refused<T>(
 }
 
 async fn propose(
-    replica: Arc<Replica>,
-    message: wire::StreamProposeRequest,
-) -> wire::StreamProposeResponse {
-    let given = Duration::from_micros(message.timeout_us);
-    let results = replica
-        .propose_together(message.commands.into(), given)
-        .await;
-    wire::StreamProposeResponse {
-        header: Some(replica.reply()),
-        id: message.id,
-        results: results.into_iter().map(proposed).collect(),
-    }
+    replica: Option<Arc<Replica>>,
+    commands: Vec<wire::Command>,
+    given: Duration,
+) -> (Option<ReplyHeader>, Vec<wire::ProposeResponse>) {
+    let Some(replica) = replica else {
+        let refusal = proposed(Err(WriteError::NotLeader { leader: None }));
+        return (None, vec![refusal; commands.len()]);
+    };
+    let results = replica.propose_together(commands.into(), given).await;
+    let results = results.into_iter().map(proposed).collect();
+    (Some(replica.reply()), results)
 }
 
 /// Converts a proposal's result to a response without a header.

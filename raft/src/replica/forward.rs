@@ -21,11 +21,13 @@ use holdfast_proto::{
 };
 use tokio::sync::{mpsc, watch};
 
+use super::{Replica, Throttles};
 use crate::{
     consensus::{
         leadership::{Leader, LeaderClock},
         proposer::{
             batch::CommandBatch,
+            fetch_delay::FetchDelay,
             lanes::WriteSize,
             queue::{
                 CommandQueue, CutOffSignal, MANY_COMMANDS, Outcomes, PendingProposal,
@@ -69,6 +71,50 @@ pub(super) struct Forwarder {
     /// Indexed by [`WriteSize`].
     queues: [CommandQueue; 3],
     route: LeaderRoute,
+}
+
+/// Forwards the writes of a node that has no replica of the shard.
+pub(crate) struct RemoteWriter {
+    forwarder: Forwarder,
+    throttles: Arc<Throttles>,
+}
+
+impl RemoteWriter {
+    /// `first` is the node's replica of shard 0, whose timeouts are those of the whole cluster.
+    pub(crate) fn start(
+        first: &Replica,
+        shard: ShardId,
+        leader: watch::Receiver<Option<Leader>>,
+        cut_off: &CutOffSignal,
+        tasks: &Tasks,
+    ) -> Self {
+        let route = LeaderRoute {
+            shard,
+            leader,
+            ..first.forwarder.route.clone()
+        };
+        Self {
+            forwarder: Forwarder::start(tasks, route, cut_off),
+            throttles: first.throttles.clone(),
+        }
+    }
+
+    /// Makes one attempt.
+    pub(crate) async fn send(
+        &self,
+        commands: CommandBatch,
+        delay: FetchDelay,
+        deadline: &Deadline,
+    ) -> Outcomes {
+        let route = &self.forwarder.route;
+        let wait = || (route.leader_clock.pace().round_trip, deadline.left());
+        let _lane = match self.throttles.sent.enter(&commands, wait).await {
+            Ok(permit) => permit,
+            Err(error) => return vec![Err(error); commands.len()],
+        };
+        let commands = delay.add_to(commands, || route.clock.monotonic());
+        self.forwarder.forward(commands, deadline.left()).await
+    }
 }
 
 /// The most recently opened stream.

@@ -25,7 +25,7 @@ use super::Replica;
 use crate::{
     consensus::{
         log::SpacePurge,
-        snapshot::{STALLED, ScratchDir, SnapshotError},
+        snapshot::{Intake, STALLED, ScratchDir, SnapshotError},
         types::{Types, Vote, log_id_from},
     },
     runtime::task,
@@ -67,6 +67,10 @@ impl Replica {
     /// newer one.
     pub(crate) fn must_help_leader(&self, leader_commit: u64) -> bool {
         self.leader_is_behind.load(Ordering::Relaxed) && leader_commit < self.applied().index
+    }
+
+    pub(crate) fn intake(&self) -> Arc<Intake> {
+        self.snapshots.intake(self.shard)
     }
 
     pub(crate) fn snapshots(self: &Arc<Self>) -> IncomingSnapshots<'_> {

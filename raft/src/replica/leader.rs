@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The pause between two attempts to reach the leader.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(15);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(15);
 /// The timeout of each phase of a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(2);
 

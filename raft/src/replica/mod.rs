@@ -12,10 +12,11 @@ mod open;
 mod outage;
 mod quota;
 mod read;
+mod service;
 mod tasks;
 mod throttles;
 mod unlogged;
-mod write;
+pub(crate) mod write;
 
 use std::{
     collections::BTreeSet,
@@ -36,9 +37,18 @@ use holdfast_proto::{
 use openraft::type_config::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
-use self::{forward::Forwarder, outage::OutageTracker, quota::QuotaState, tasks::Wakeups};
+use self::{
+    forward::Forwarder, outage::OutageTracker, quota::QuotaState, service::ServiceState,
+    tasks::Wakeups,
+};
+pub(crate) use self::{
+    forward::RemoteWriter,
+    leader::RETRY_PAUSE,
+    open::ReplicaParts,
+    outage::{CUT_OFF_AFTER, LEADER_WAIT_MAX},
+    throttles::Throttles,
+};
 pub use self::{lookup::Inspected, read::ReadRequirement};
-pub(crate) use self::{open::ReplicaParts, throttles::Throttles};
 use crate::{
     consensus::{
         RaftHandle,
@@ -102,8 +112,11 @@ pub struct Replica {
     campaign: Arc<Campaign>,
     /// The replica joined and has not caught up with the leader yet.
     must_catch_up: AtomicBool,
-    /// The log lost acknowledged entries and has not caught up with the leader since.
+    /// The log may lack entries that this node acknowledged, and has not caught up with the leader since.
     log_is_short: Arc<AtomicBool>,
+    /// The disk, and not a move, is why the log is short.
+    has_lost_entries: AtomicBool,
+    service: ServiceState,
     /// The number of snapshot installations in progress.
     installing: AtomicUsize,
     leader: watch::Sender<Option<Leader>>,
@@ -298,7 +311,7 @@ impl Replica {
     /// Returns true if the log lost acknowledged entries. Until it has caught up, the replica does
     /// not vote, campaign or serve local reads.
     pub fn log_is_short(&self) -> bool {
-        self.log_is_short.load(Ordering::Relaxed)
+        self.has_lost_entries.load(Ordering::Relaxed)
     }
 
     /// Returns true while a received snapshot is replacing the state.
@@ -498,6 +511,7 @@ impl Replica {
     }
 
     /// Returns the members of the latest membership in the log, committed or not.
+    #[cfg(test)]
     pub(crate) fn members(&self) -> Vec<peer::Member> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -15,6 +15,7 @@ use super::{
     Replica, Throttles,
     forward::{Forwarder, LeaderRoute},
     outage::OutageTracker,
+    service::ServiceState,
 };
 use crate::{
     consensus::{
@@ -41,6 +42,7 @@ use crate::{
 };
 
 /// The dependencies and settings of a replica.
+#[derive(Clone)]
 pub(crate) struct ReplicaParts {
     pub(crate) shard: ShardId,
     pub(crate) clock: Clock,
@@ -55,6 +57,8 @@ pub(crate) struct ReplicaParts {
     pub(crate) throttles: Arc<Throttles>,
     pub(crate) log_kept: LogKept,
     pub(crate) must_catch_up: bool,
+    /// The log has the `Incomplete` mark.
+    pub(crate) is_arriving: bool,
 }
 
 impl Replica {
@@ -73,6 +77,7 @@ impl Replica {
             throttles,
             log_kept,
             must_catch_up,
+            is_arriving,
         } = parts;
         // Use a blocking thread, so that other shards' heartbeats continue while this one loads.
         let (opening, cluster_id) = (stores.clone(), peers.identity().cluster_id.clone());
@@ -132,11 +137,14 @@ impl Replica {
         .map_err(io::Error::other)?;
         let lost = log.lost_acknowledged()?;
         if let Some(lost) = lost {
-            lost_log(&raft, &log, lost, shard, peers.identity().node_id).await?;
+            // An arriving replica may have no voters yet, or replay a time when it was the only one.
+            if !is_arriving {
+                lost_log(&raft, &log, lost, shard, peers.identity().node_id).await?;
+            }
             peers.set_log_is_short(true);
         }
 
-        let log_is_short = Arc::new(AtomicBool::new(lost.is_some()));
+        let log_is_short = Arc::new(AtomicBool::new(lost.is_some() || is_arriving));
         let proof = Arc::new(LeaderProof {
             shard,
             raft: raft.clone(),
@@ -191,8 +199,10 @@ impl Replica {
             monitor,
             log_kept,
             events,
-            must_catch_up: AtomicBool::new(must_catch_up || lost.is_some()),
+            must_catch_up: AtomicBool::new(must_catch_up || lost.is_some() || is_arriving),
             log_is_short,
+            has_lost_entries: AtomicBool::new(lost.is_some()),
+            service: ServiceState::new(is_arriving),
             installing: AtomicUsize::new(0),
             leader,
             leads: watch::Sender::new(None),

@@ -12,10 +12,10 @@ use super::{Replica, leader::RETRY_PAUSE};
 use crate::{consensus::proposer::queue::CutOffSignal, runtime::clock::millis};
 
 /// After this long without a leader, an election is unlikely to end within a request's deadline.
-const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
+pub(crate) const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A replica is cut off once it has reached no quorum for this long, and has had no leader for this
 /// much longer than an election takes.
-const CUT_OFF_AFTER: Duration = Duration::from_millis(1500);
+pub(crate) const CUT_OFF_AFTER: Duration = Duration::from_millis(1500);
 /// A longer gap between two observations is a process pause, which says nothing about the leader.
 const STEP_MAX: Duration = Duration::from_secs(1);
 /// The value of `leaderless_ms` while there is a leader.

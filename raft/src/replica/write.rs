@@ -24,6 +24,83 @@ use crate::{
 /// Once a batch's outcomes take this much, its deferred commands are refused.
 const BATCH_OUTCOME_BYTES_MAX: usize = 256 << 20;
 
+/// A way to a shard's leader.
+pub(crate) trait WritePath: Sync {
+    /// Sends the commands until a leader takes them, or certainly none will in time.
+    fn send_until_accepted(
+        &self,
+        commands: &CommandBatch,
+        deadline: &Deadline,
+    ) -> impl Future<Output = Outcomes> + Send;
+}
+
+pub(crate) async fn write_batch(
+    path: &impl WritePath,
+    commands: Vec<(Op, Option<RequestId>)>,
+    deadline: &Deadline,
+) -> Outcomes {
+    let commands = batch(commands.into_iter().map(command));
+    let outcomes = path.send_until_accepted(&commands, deadline).await;
+    if !outcomes.iter().any(is_deferred) {
+        return outcomes;
+    }
+    // Boxed to keep the future of the usual write small.
+    Box::pin(resend_deferred(path, &commands, outcomes, deadline)).await
+}
+
+/// Sends the deferred commands again, until none is left or a limit is reached.
+async fn resend_deferred(
+    path: &impl WritePath,
+    commands: &[Command],
+    mut outcomes: Outcomes,
+    deadline: &Deadline,
+) -> Outcomes {
+    loop {
+        let deferred: Vec<usize> = (0..outcomes.len())
+            .filter(|&index| is_deferred(&outcomes[index]))
+            .collect();
+        if deferred.is_empty() {
+            return outcomes;
+        }
+        if deadline.has_passed() {
+            return refuse_deferred(outcomes, &WriteError::DeadlineBefore);
+        }
+        let held: usize = outcomes.iter().flatten().map(Outcome::encoded_len).sum();
+        if held >= BATCH_OUTCOME_BYTES_MAX {
+            return refuse_deferred(outcomes, &WriteError::Overloaded);
+        }
+        let rest = batch(deferred.iter().map(|&index| commands[index].clone()));
+        let resent = path.send_until_accepted(&rest, deadline).await;
+        for (index, outcome) in deferred.into_iter().zip(resent) {
+            outcomes[index] = outcome;
+        }
+    }
+}
+
+impl WritePath for Replica {
+    async fn send_until_accepted(&self, commands: &CommandBatch, deadline: &Deadline) -> Outcomes {
+        let delay = FetchDelay::begin(commands, || self.clock.monotonic());
+        let mut last = None;
+        while !deadline.has_passed() {
+            if let Some(leader) = self.leader() {
+                let outcomes = self.send(leader, commands.clone(), delay, deadline).await;
+                if !is_retryable(&outcomes) {
+                    return outcomes;
+                }
+                last = Some(outcomes);
+            } else if self.cut_off_for().is_some() {
+                break;
+            }
+            // It may hear of no further leader.
+            if self.is_withdrawn() {
+                break;
+            }
+            self.next_leader(deadline).await;
+        }
+        last.unwrap_or_else(|| vec![Err(WriteError::NoLeader); commands.len()])
+    }
+}
+
 impl Replica {
     /// Writes one command, as a batch of one.
     pub async fn write(
@@ -43,60 +120,7 @@ impl Replica {
         commands: Vec<(Op, Option<RequestId>)>,
         deadline: &Deadline,
     ) -> Outcomes {
-        let commands = batch(commands.into_iter().map(command));
-        let outcomes = self.send_until_accepted(&commands, deadline).await;
-        if !outcomes.iter().any(is_deferred) {
-            return outcomes;
-        }
-        // Boxed to keep the future of the usual write small.
-        Box::pin(self.resend_deferred(&commands, outcomes, deadline)).await
-    }
-
-    /// Sends the deferred commands again, until none is left or a limit is reached.
-    async fn resend_deferred(
-        &self,
-        commands: &[Command],
-        mut outcomes: Outcomes,
-        deadline: &Deadline,
-    ) -> Outcomes {
-        loop {
-            let deferred: Vec<usize> = (0..outcomes.len())
-                .filter(|&index| is_deferred(&outcomes[index]))
-                .collect();
-            if deferred.is_empty() {
-                return outcomes;
-            }
-            if deadline.has_passed() {
-                return refuse_deferred(outcomes, &WriteError::DeadlineBefore);
-            }
-            let held: usize = outcomes.iter().flatten().map(Outcome::encoded_len).sum();
-            if held >= BATCH_OUTCOME_BYTES_MAX {
-                return refuse_deferred(outcomes, &WriteError::Overloaded);
-            }
-            let rest = batch(deferred.iter().map(|&index| commands[index].clone()));
-            let resent = self.send_until_accepted(&rest, deadline).await;
-            for (index, outcome) in deferred.into_iter().zip(resent) {
-                outcomes[index] = outcome;
-            }
-        }
-    }
-
-    async fn send_until_accepted(&self, commands: &CommandBatch, deadline: &Deadline) -> Outcomes {
-        let delay = FetchDelay::begin(commands, || self.clock.monotonic());
-        let mut last = None;
-        while !deadline.has_passed() {
-            if let Some(leader) = self.leader() {
-                let outcomes = self.send(leader, commands.clone(), delay, deadline).await;
-                if !is_retryable(&outcomes) {
-                    return outcomes;
-                }
-                last = Some(outcomes);
-            } else if self.cut_off_for().is_some() {
-                break;
-            }
-            self.next_leader(deadline).await;
-        }
-        last.unwrap_or_else(|| vec![Err(WriteError::NoLeader); commands.len()])
+        write_batch(self, commands, deadline).await
     }
 
     /// Makes a single attempt of [`write_batch`](Self::write_batch).
@@ -222,7 +246,7 @@ impl Replica {
 }
 
 /// Returns whether no command reached a log, and the next leader might accept one of them.
-fn is_retryable(outcomes: &Outcomes) -> bool {
+pub(crate) fn is_retryable(outcomes: &Outcomes) -> bool {
     let is_absent = |outcome: &Result<Outcome, WriteError>| {
         outcome.as_ref().is_err_and(WriteError::not_applied)
     };
@@ -260,7 +284,7 @@ fn command((op, request_id): (Op, Option<RequestId>)) -> Command {
     }
 }
 
-fn only(outcomes: Outcomes) -> Result<Outcome, WriteError> {
+pub(crate) fn only(outcomes: Outcomes) -> Result<Outcome, WriteError> {
     let nothing = || Err(WriteError::Unknown("no outcome was reported".into()));
     outcomes.into_iter().next().unwrap_or_else(nothing)
 }

@@ -33,6 +33,7 @@ impl State {
     /// free once the last reader has finished. The cluster must be at [`DISCARDS_SINCE_LEVEL`].
     pub(crate) fn discard(&self, index: u64, mode: InstallMode) -> io::Result<()> {
         let _writer = self.writer.lock();
+        self.check_not_dropped()?;
         if self.is_discarded() || !self.may_discard(index, mode) {
             return Ok(());
         }

@@ -78,6 +78,11 @@ impl HashSum {
             .voters
             .iter()
             .for_each(|&voter| _ = fields.number(voter));
+        if let Some(map) = &roster.placement {
+            fields
+                .number(u64::from(b'p'))
+                .bytes(&prost::Message::encode_to_vec(map));
+        }
         if applied.unfenced_revision != 0 {
             fields.number(applied.unfenced_revision);
         }

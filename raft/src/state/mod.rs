@@ -55,7 +55,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub(crate) use self::{
-    apply::deferral, budgets::SharedBudgets, read::OldBarrier, write::InstallMode,
+    apply::{deferral, placement as shard_map},
+    budgets::SharedBudgets,
+    read::OldBarrier,
+    write::InstallMode,
 };
 pub use self::{
     barriers::BarrierCount,
@@ -164,7 +167,9 @@ impl From<peer::Entry> for Committed {
 pub struct State {
     shard: ShardId,
     stores: Stores,
-    memory_bytes_max: u64,
+    memory_bytes_max: AtomicU64,
+    /// Set under the writer's lock once the replica is to be deleted. No snapshot then recreates its files.
+    is_dropped: AtomicBool,
     budgets: Arc<SharedBudgets>,
     generation: ArcSwap<Generation>,
     visible: AtomicU64,
@@ -292,7 +297,8 @@ impl State {
         Ok(Arc::new(Self {
             shard,
             stores: stores.clone(),
-            memory_bytes_max,
+            memory_bytes_max: AtomicU64::new(memory_bytes_max),
+            is_dropped: AtomicBool::new(false),
             generation: ArcSwap::from_pointee(generation),
             visible: AtomicU64::new(applied.revision),
             absent_fence: AtomicU64::new(writer.published.applied.absent_fence_revision),
@@ -410,6 +416,12 @@ impl State {
         }
     }
 
+    /// Changes the memory tier's budget, and evicts what no longer fits. Blocks.
+    pub(crate) fn resize_memory(&self, bytes_max: u64) {
+        self.memory_bytes_max.store(bytes_max, Ordering::Relaxed);
+        self.generation().memory.resize(bytes_max);
+    }
+
     // ---- positions ----
 
     /// Returns the revision for a session token. Read after a lookup, it covers all that was seen.
@@ -478,6 +490,24 @@ impl State {
     pub(crate) fn close(&self) {
         let closed = Generation::unreadable(Arc::new(ClosedStore), self.visible());
         self.generation.store(Arc::new(closed));
+    }
+
+    /// Like [`close`](Self::close), for a state whose files are to be deleted. Also frees its share of
+    /// the node's budgets.
+    pub(crate) fn close_for_deletion(&self) {
+        let mut writer = self.writer.lock();
+        self.is_dropped.store(true, Ordering::Relaxed);
+        writer.clients = Default::default();
+        self.close();
+        self.feed.restart(self.applied().revision);
+    }
+
+    /// Fails once the state is closed for deletion. Call it under the writer's lock.
+    fn check_not_dropped(&self) -> io::Result<()> {
+        if self.is_dropped.load(Ordering::Relaxed) {
+            return closed::closed();
+        }
+        Ok(())
     }
 }
 

@@ -55,7 +55,10 @@ const INLINE_BYTES_MAX: u64 = 1023;
 /// | 14    | Redis hashes: `HashEdit`, `guards_next` |
 /// | 15    | early expiry rows, inline values |
 /// | 16    | the slot rule `redis` |
-pub(crate) const FEATURE_LEVEL: u32 = 16;
+/// | 17    | the shard map: `ChangePlacement`, `MarkPlaced`, `Incomplete` marks |
+pub(crate) const FEATURE_LEVEL: u32 = 17;
+/// The first feature level at which shards may be placed on subsets of the nodes.
+pub(crate) const PLACES_SINCE_LEVEL: u32 = 17;
 /// The first feature level at which a replica may discard its state to make room for a snapshot.
 pub(crate) const DISCARDS_SINCE_LEVEL: u32 = 12;
 /// The first feature level at which states are also hashed by log time, so that idle shards need few

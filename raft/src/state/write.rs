@@ -62,6 +62,7 @@ impl State {
         install: InstallMode,
     ) -> io::Result<Arc<AppliedRecord>> {
         let mut writer = self.writer.lock();
+        self.check_not_dropped()?;
         let here = applied_of(&writer.published.applied);
         let there = self
             .stores
@@ -78,7 +79,8 @@ impl State {
         }
         let store = self.stores.install_state(self.shard, dir)?;
         *writer = Writer::load(store.as_ref())?;
-        let generation = Generation::new(store, there.revision, self.memory_bytes_max)?;
+        let memory_bytes_max = self.memory_bytes_max.load(Ordering::Relaxed);
+        let generation = Generation::new(store, there.revision, memory_bytes_max)?;
         let record = writer.published.applied.clone();
         self.visible.store(record.revision, Ordering::Release);
         self.absent_fence

@@ -10,7 +10,7 @@
 //! | where | key | record | written |
 //! |--|--|--|--|
 //! | log, entries | shard u32, `1`, index u64 | one Raft log entry | with a WAL, synced by group commit |
-//! | log, marks | shard u32, `0`, mark u64 | vote, committed, purged, cluster | in the same batches |
+//! | log, marks | shard u32, `0`, mark u64 | vote, committed, purged, cluster, incomplete | in the same batches |
 //! | log, `SYNCED` | | each shard's last synced position | after each sync, in place |
 //! | state, `entry` | key | times, version, changed, tags, origin, hash, failure | without a WAL: the log is the WAL |
 //! | state, `value` | key | the value's bytes | 〃 |
@@ -176,10 +176,18 @@ pub enum LogMark {
     Purged,
     /// The cluster that the log belongs to.
     Cluster,
+    /// A move created or emptied the replica.
+    Incomplete,
 }
 
 impl LogMark {
-    pub const ALL: [Self; 4] = [Self::Vote, Self::Committed, Self::Purged, Self::Cluster];
+    pub const ALL: [Self; 5] = [
+        Self::Vote,
+        Self::Committed,
+        Self::Purged,
+        Self::Cluster,
+        Self::Incomplete,
+    ];
 }
 
 /// The column families of a state. All are created with the database, so that no upgrade has to add
@@ -237,6 +245,7 @@ enum LogChange {
     TruncateFrom(ShardId, u64),
     PurgeTo(ShardId, u64),
     SetMark(ShardId, LogMark, Bytes),
+    ClearMark(ShardId, LogMark),
 }
 
 impl LogChange {
@@ -246,7 +255,8 @@ impl LogChange {
             Self::Put(shard, ..)
             | Self::TruncateFrom(shard, _)
             | Self::PurgeTo(shard, _)
-            | Self::SetMark(shard, ..) => *shard,
+            | Self::SetMark(shard, ..)
+            | Self::ClearMark(shard, _) => *shard,
         }
     }
 }
@@ -270,6 +280,10 @@ impl LogBatch {
     pub fn set_mark(&mut self, shard: ShardId, mark: LogMark, record: Bytes) {
         self.size_bytes += record.len();
         self.changes.push(LogChange::SetMark(shard, mark, record));
+    }
+
+    pub fn clear_mark(&mut self, shard: ShardId, mark: LogMark) {
+        self.changes.push(LogChange::ClearMark(shard, mark));
     }
 
     /// Appends the changes of `later`, so that several appends share one sync.

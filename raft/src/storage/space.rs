@@ -50,6 +50,14 @@ pub struct DiskCapacity {
     pub file_system_bytes: u64,
 }
 
+impl DiskCapacity {
+    /// Returns the smaller of the known capacities.
+    pub(crate) fn least(self) -> Option<u64> {
+        let both = [self.quota_bytes, self.file_system_bytes].into_iter();
+        both.filter(|&bytes| bytes > 0).min()
+    }
+}
+
 /// A measurement of disk usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct DiskUsage {

@@ -256,6 +256,16 @@ impl Stores {
         }
     }
 
+    /// Deletes a shard's state, if there is one. Fails with `ResourceBusy` while it is open. A crash
+    /// may leave a part of it, so the caller must have recorded that it is to be deleted.
+    pub(crate) fn remove_state(&self, shard: ShardId) -> io::Result<()> {
+        match &self.disk {
+            Disk::Memory(disk) => disk.remove_state(shard),
+            #[cfg(feature = "rocksdb")]
+            Disk::Rocks(disk) => disk.remove_state(shard),
+        }
+    }
+
     /// Returns the directory with a shard's state, or `None` for the memory engine.
     pub(crate) fn state_dir(&self, shard: ShardId) -> Option<PathBuf> {
         match &self.disk {

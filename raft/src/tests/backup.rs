@@ -184,7 +184,7 @@ mod durable {
         node.stores = Stores::open(Engine::Rocksdb, dir, Budget::default()).expect("stores");
         node.start().await;
         node.member().await;
-        for replica in node.replicas().replicas() {
+        for replica in node.replicas().held().iter() {
             let first = replica.applied().revision;
             assert!(issued < first && first < 1 << 53, "{first} after {issued}");
         }

@@ -39,7 +39,9 @@ async fn until_quiet(nodes: &[Node]) {
             (heartbeats, since) = (count, now);
         }
         let age = (now - since).saturating_sub(QUIET_FOR);
-        let mut replicas = nodes.iter().flat_map(|node| node.replicas().replicas());
+        let mut replicas = nodes
+            .iter()
+            .flat_map(|node| node.replicas().held().to_vec());
         replicas.all(|replica| is_current(replica, age))
     })
     .await;
@@ -69,7 +71,7 @@ async fn shards_fail_over_and_become_quiet_while_a_node_is_down() {
     let mut down = nodes.remove(0);
     let id = down.replica().node_id();
     down.stop().await;
-    let replicas: Vec<Arc<Replica>> = nodes[0].replicas().replicas().cloned().collect();
+    let replicas: Vec<Arc<Replica>> = nodes[0].replicas().held().to_vec();
     for replica in &replicas {
         write_on(replica, set("k", "v")).await;
     }

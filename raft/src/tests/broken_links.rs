@@ -30,7 +30,7 @@ fn cut(from: &Uplink, to: &Node, how: Cut) {
 /// Returns the number of shards that each node leads.
 fn led(nodes: &[Node]) -> Vec<usize> {
     let count = |node: &Node| {
-        let replicas = node.replicas().replicas();
+        let replicas = node.replicas().held().to_vec().into_iter();
         replicas.filter(|one| one.leads().is_some()).count()
     };
     nodes.iter().map(count).collect()
@@ -38,7 +38,7 @@ fn led(nodes: &[Node]) -> Vec<usize> {
 
 /// Writes to every shard through `node`, without a retry, and reads the result there.
 async fn write_through(node: &Node, text: &str) {
-    for replica in node.replicas().replicas() {
+    for replica in node.replicas().held().iter() {
         let deadline = patience();
         let written = replica.write(set("k", text), None, &deadline).await;
         written.expect("the write waits for a leader that it reaches");

@@ -45,6 +45,7 @@ fn log_entries() {
         ("log/commands.9", ops_of_level_9()),
         ("log/commands.10", ops_of_level_10()),
         ("log/hash-commands.14", hash_ops_of_level_14()),
+        ("log/commands.17", ops_of_level_17()),
     ] {
         let commands = peer::LogEntry {
             format: u32::from(record::FORMAT),
@@ -71,6 +72,13 @@ fn log_marks() {
             LogMark::Vote => stored("log/vote.1", &vote()),
             LogMark::Committed | LogMark::Purged => stored("log/log-id.1", &log_id(7)),
             LogMark::Cluster => stored("log/cluster.1", &cluster()),
+            LogMark::Incomplete => {
+                let mark = peer::IncompleteRecord {
+                    highest_index: 7,
+                    is_dropped: true,
+                };
+                stored("log/incomplete.17", &mark);
+            }
         }
     }
 }
@@ -261,6 +269,7 @@ fn node_identity() {
                     epoch,
                     hash_tags: false,
                     redis_slots: false,
+                    placement: None,
                 }),
                 cluster: Some(cluster()),
                 retired: Some(peer::Retired {
@@ -1133,7 +1142,63 @@ fn roster() -> peer::RosterRecord {
             incarnation: 33,
             name: "holdfast-3".into(),
         }],
+        placement: None,
     }
+}
+
+#[test]
+fn shard_map() {
+    let shard = peer::ShardPlacement {
+        generation: 6,
+        voters: vec![4, 2],
+        learners: vec![5],
+        holders: vec![2, 3, 4, 5],
+        placed_generation: 5,
+        placed_voters: vec![2, 3],
+        placed_learners: vec![4],
+        placed_at: Some(log_id(7)),
+    };
+    let map = peer::ShardMap {
+        version: 11,
+        replicas: 3,
+        region_copies: 2,
+        paused: true,
+        leaving: vec![3],
+        shards: vec![peer::ShardPlacement::default(), shard],
+    };
+    let placement = Some(map);
+    stored(
+        "state/roster.17",
+        &peer::RosterRecord {
+            placement,
+            ..roster()
+        },
+    );
+}
+
+fn ops_of_level_17() -> Vec<Op> {
+    let target = peer::ShardTarget {
+        shard: 1,
+        voters: vec![4, 2],
+        learners: vec![5],
+    };
+    vec![
+        Op::ChangePlacement(peer::ChangePlacement {
+            if_version: 11,
+            if_roster_version: 9,
+            shards: 2,
+            replicas: 3,
+            region_copies: 2,
+            paused: true,
+            leaving: vec![3],
+            targets: vec![target],
+        }),
+        Op::MarkPlaced(peer::MarkPlaced {
+            shard: 1,
+            generation: 6,
+            placed_at: Some(log_id(7)),
+        }),
+    ]
 }
 
 // ---- agreement ----

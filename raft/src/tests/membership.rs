@@ -93,7 +93,7 @@ async fn member_removed_while_down_retires_permanently() {
         let why = retired(&nodes[gone]).await;
         assert!(why.contains("this node was removed from cluster"), "{why}");
         assert!(why.contains("remove its data directory"), "{why}");
-        assert!(nodes[gone].replicas().of_key(b"k").is_none());
+        assert!(nodes[gone].replicas().route(b"k").is_none());
         // Its own word, after a restart too, whoever is there to tell it.
         nodes[gone].stop().await;
         nodes[gone].options.discover.clear();
@@ -116,7 +116,7 @@ async fn member_removed_while_running_retires() {
         .expect("removed");
     let why = retired(&nodes[gone]).await;
     assert!(why.contains("this node was removed from cluster"), "{why}");
-    assert!(nodes[gone].replicas().of_key(b"k").is_none());
+    assert!(nodes[gone].replicas().route(b"k").is_none());
     write_on(&nodes[leader].replica(), set("k", "v")).await;
     stop_all(&mut nodes).await;
 }
@@ -152,7 +152,7 @@ async fn duplicate_of_a_live_member_is_retired() {
     copy.start().await;
     let why = retired(&copy).await;
     assert!(why.contains("another process with the identity"), "{why}");
-    assert!(copy.replicas().of_key(b"k").is_none());
+    assert!(copy.replicas().route(b"k").is_none());
 
     // The original still counts for the quorum.
     nodes[others(3, leader)[1]].stop().await;

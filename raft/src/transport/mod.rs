@@ -405,6 +405,11 @@ impl Peers {
         views.get(&(shard, peer)).map(|report| report.view)
     }
 
+    /// Forgets what the peers reported about a shard that this node no longer holds.
+    pub(crate) fn forget_shard(&self, shard: ShardId) {
+        self.views.lock().retain(|&(of, _), _| of != shard);
+    }
+
     /// Returns true if this node's disk is full, or a peer's was in its last report for any shard.
     pub(crate) fn knows_full_disk(&self) -> bool {
         const FULL_PERMILLE: u32 = 1000;

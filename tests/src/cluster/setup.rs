@@ -70,6 +70,10 @@ pub struct Setup {
     pub has_resp: bool,
     /// `cluster.slot_rule`.
     pub slot_rule: SlotRule,
+    /// Further keys of every node's `cluster` section.
+    pub cluster_keys: String,
+    /// Each node's zone. It replaces the one that `regions` gives.
+    pub zones: &'static [&'static str],
     /// Replaces every upstream of in-process nodes.
     pub source: Option<Arc<dyn Source>>,
 }
@@ -95,6 +99,8 @@ impl Setup {
             token: String::new(),
             has_resp: false,
             slot_rule: SlotRule::WholeKey,
+            cluster_keys: String::new(),
+            zones: &[],
             source: None,
         }
     }
@@ -149,6 +155,16 @@ impl Setup {
 
     pub fn slot_rule(self, slot_rule: SlotRule) -> Self {
         Self { slot_rule, ..self }
+    }
+
+    /// Adds keys to the `cluster` section, as in `replicas: 3`.
+    pub fn cluster_keys(mut self, keys: &str) -> Self {
+        self.cluster_keys += &format!(", {keys}");
+        self
+    }
+
+    pub fn zones(self, zones: &'static [&'static str]) -> Self {
+        Self { zones, ..self }
     }
 
     pub fn nodes(self, nodes: usize, expect: usize) -> Self {
@@ -239,9 +255,15 @@ impl Setup {
             } else {
                 "voter"
             };
-            let place = self.regions.get(number).map_or_else(String::new, |region| {
-                format!(", region: {region}, zone: z{number}")
-            });
+            let region = self.regions.get(number);
+            let zone = self.zones.get(number).map(ToString::to_string);
+            let zone = zone.or_else(|| region.map(|_| format!("z{number}")));
+            let place = region
+                .map(|region| format!(", region: {region}"))
+                .unwrap_or_default()
+                + &zone
+                    .map(|zone| format!(", zone: {zone}"))
+                    .unwrap_or_default();
             let client = match &self.advertise_clients {
                 Some(clients) => format!(", client: \"{}\"", clients[number]),
                 None => String::new(),
@@ -271,7 +293,7 @@ impl Setup {
                 false => String::new(),
             };
             let config = format!(
-                "node: {{name: {name}, role: {role}{place}, data_dir: \"{}\"}}\n{advertise}listen: {{client: \"{}\", peer: \"{}\", admin: \"{}\"{resp}}}\ncluster: {{expect: {}, discover: [{}], shards: {}{slot_rule}{leaders}{autopilot}}}\n{}\n",
+                "node: {{name: {name}, role: {role}{place}, data_dir: \"{}\"}}\n{advertise}listen: {{client: \"{}\", peer: \"{}\", admin: \"{}\"{resp}}}\ncluster: {{expect: {}, discover: [{}], shards: {}{slot_rule}{leaders}{autopilot}{}}}\n{}\n",
                 data_dir.display(),
                 addresses.client,
                 addresses.peer,
@@ -279,6 +301,7 @@ impl Setup {
                 self.expect,
                 discover.join(", "),
                 self.shards,
+                self.cluster_keys,
                 self.extra,
             );
             let file = dir.path().join(format!("{name}.yaml"));

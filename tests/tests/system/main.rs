@@ -13,6 +13,8 @@ mod external;
 mod guarantees;
 mod linux;
 mod operations;
+#[cfg(feature = "rocksdb")]
+mod placement;
 mod refresh;
 mod released_paths;
 mod storage;

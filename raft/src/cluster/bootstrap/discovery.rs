@@ -134,7 +134,7 @@ fn hello(local: &LocalNode) -> HelloRequest {
             .unwrap_or_default(),
         expect: local.options().expect,
         session: local.session(),
-        log_is_short: local.replicas().any(|replica| replica.log_is_short()),
+        log_is_short: local.held().iter().any(|replica| replica.log_is_short()),
         last_index: last_indexes(local),
         is_probe: false,
         successor: succession::announcement(local),
@@ -143,8 +143,10 @@ fn hello(local: &LocalNode) -> HelloRequest {
 }
 
 fn last_indexes(local: &LocalNode) -> Vec<u64> {
-    let logs = local.replicas();
-    logs.map(|replica| replica.highest_log_index()).collect()
+    // Also of the shards that this node has dropped, or their deletion would look like a lost log.
+    let routes = local.opened().map(|opened| opened.routes.all());
+    let routes = routes.unwrap_or_default().iter();
+    routes.map(|route| route.highest_log_index()).collect()
 }
 
 pub(crate) fn state_of(record: &IdentityRecord) -> NodeState {

@@ -107,6 +107,7 @@ impl Bootstrap {
             member: self.local.myself(),
             expect: self.local.options().expect,
             slot_rule: self.local.configured_slot_rule(),
+            placement: *self.local.configured_placement().lock(),
             accepted: self.local.identity().record().accepted,
         }
     }
@@ -156,6 +157,7 @@ impl Bootstrap {
             cluster_id: random_cluster_id(),
             members,
             shards: self.local.options().shards,
+            placement: *self.local.configured_placement().lock(),
             epoch,
             hash_tags: slot_rule.uses_hash_tags(),
             redis_slots: slot_rule == SlotRule::Redis,

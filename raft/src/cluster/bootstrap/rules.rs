@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 
 use holdfast_proto::{
     SlotRule,
-    peer::{Formation, HelloResponse, Member, NodeState},
+    peer::{Formation, HelloResponse, Member, NodeState, PlacementSettings},
 };
 
 const SLOT_RULES_DIFFER: &str = "`cluster.slot_rule` differs between the nodes";
@@ -21,6 +21,7 @@ pub(super) struct LocalState {
     pub(super) member: Member,
     pub(super) expect: u32,
     pub(super) slot_rule: SlotRule,
+    pub(super) placement: Option<PlacementSettings>,
     pub(super) accepted: Option<Formation>,
 }
 
@@ -123,7 +124,7 @@ pub(super) fn decide(
 }
 
 /// Returns true if waiting cannot help: there is a foreign cluster, there are more empty nodes than
-/// expected, another node has this node's name, or the slot rules differ.
+/// expected, another node has this node's name, or the slot rules or placements differ.
 pub(super) fn is_misconfigured(mine: &LocalState, met: &[DiscoveredNode]) -> bool {
     if let Some(formation) = &mine.accepted {
         return met.iter().any(|met| {
@@ -134,11 +135,17 @@ pub(super) fn is_misconfigured(mine: &LocalState, met: &[DiscoveredNode]) -> boo
     sees(mine, met).len() > mine.expect as usize
         || others.any(|other| other.name == mine.member.name)
         || met.iter().any(|met| has_other_slot_rule(mine, met))
+        || met.iter().any(|met| has_other_placement(mine, met))
 }
 
 /// Versions without a rule never report it, so they cannot take part in such a formation.
 fn has_other_slot_rule(mine: &LocalState, met: &DiscoveredNode) -> bool {
     met.can_bootstrap() && met.hello.slot_rule() != mine.slot_rule
+}
+
+/// Versions without placement never report it, so they cannot take part in such a formation.
+fn has_other_placement(mine: &LocalState, met: &DiscoveredNode) -> bool {
+    met.can_bootstrap() && met.hello.placement != mine.placement
 }
 
 /// Decides the next step when no formed cluster was discovered.
@@ -187,6 +194,9 @@ fn must_wait(
     }
     if others.iter().any(|met| has_other_slot_rule(mine, met)) {
         return Some(format!("{SLOT_RULES_DIFFER}; set the same rule on all"));
+    }
+    if others.iter().any(|met| has_other_placement(mine, met)) {
+        return Some("the nodes differ in `cluster.replicas` or `cluster.region_copies`, or one does not support them; set the same values on all".into());
     }
     let agrees = |met: &&&DiscoveredNode| {
         met.hello.expect == mine.expect
@@ -326,6 +336,7 @@ mod tests {
             expect: 3,
             slot_rule: SlotRule::WholeKey,
             accepted: None,
+            placement: None,
         }
     }
 

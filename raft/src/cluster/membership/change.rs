@@ -10,25 +10,35 @@ use holdfast_proto::{
         Outcome, PromoteMember, RemoveMember, RosterRecord, change_member_request, command::Op,
         outcome,
     },
+    v1,
 };
 
 use super::{
-    CAUGHT_UP_ENTRIES, CHANGE_TIMEOUT, LeaderPlacement, entries_behind, members_of, propose, rules,
-    status::request_report, unexpected,
+    CAUGHT_UP_ENTRIES, CHANGE_TIMEOUT, LeaderPlacement, entries_behind, members_of,
+    moves::request::{self, Removal},
+    propose, rules,
+    status::request_report,
+    unexpected,
 };
 use crate::{
     cluster::{
-        bootstrap::discovery, concurrent::try_concurrently, lineage::source, local::LocalNode,
+        bootstrap::discovery,
+        concurrent::try_concurrently,
+        lineage::source,
+        local::{LocalNode, OpenReplicas},
         succession,
     },
     error::{ChangeError, WriteError},
     replica::{ReadRequirement, Replica},
+    route::HeldReplicas,
     runtime::clock::Deadline,
     transport::{CallError, Peers},
 };
 
 const POLL_EVERY: Duration = Duration::from_millis(50);
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Short enough for the response to reach a client before its deadline.
+const EMPTIED_TIMEOUT: Duration = Duration::from_secs(2);
 const SUSPEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A membership change requested by an operator.
@@ -40,7 +50,10 @@ pub(crate) enum MemberChange {
         name: String,
         /// If set, removes the member only if it has this ID.
         id: Option<u64>,
+        /// With placement, does not wait for the member's replicas to move.
+        is_forced: bool,
     },
+    SetPlacement(v1::SetPlacementRequest),
     TransferLeader(String),
     /// Goes to every member, not to a leader.
     SuspendBalancing,
@@ -53,10 +66,20 @@ impl TryFrom<Option<change_member_request::Change>> for MemberChange {
         match change.ok_or("the change is missing")? {
             change_member_request::Change::Add(member) => Ok(Self::Add(member)),
             change_member_request::Change::Promote(name) => Ok(Self::Promote(name)),
-            change_member_request::Change::Remove(name) => Ok(Self::Remove { name, id: None }),
-            change_member_request::Change::RemoveMember(RemoveMember { name, id }) => {
-                Ok(Self::Remove { name, id: Some(id) })
+            change_member_request::Change::Remove(name) => Ok(Self::Remove {
+                name,
+                id: None,
+                is_forced: false,
+            }),
+            change_member_request::Change::RemoveMember(RemoveMember { name, id, force }) => {
+                let id = (id != 0 || !force).then_some(id);
+                Ok(Self::Remove {
+                    name,
+                    id,
+                    is_forced: force,
+                })
             }
+            change_member_request::Change::SetPlacement(request) => Ok(Self::SetPlacement(request)),
             change_member_request::Change::TransferLeaderTo(name) => Ok(Self::TransferLeader(name)),
             change_member_request::Change::SuspendBalancing(_) => Ok(Self::SuspendBalancing),
         }
@@ -68,10 +91,21 @@ impl From<MemberChange> for change_member_request::Change {
         match change {
             MemberChange::Add(member) => Self::Add(member),
             MemberChange::Promote(name) => Self::Promote(name),
-            MemberChange::Remove { name, id: None } => Self::Remove(name),
-            MemberChange::Remove { name, id: Some(id) } => {
-                Self::RemoveMember(RemoveMember { name, id })
-            }
+            MemberChange::Remove {
+                name,
+                id: None,
+                is_forced: false,
+            } => Self::Remove(name),
+            MemberChange::Remove {
+                name,
+                id,
+                is_forced,
+            } => Self::RemoveMember(RemoveMember {
+                name,
+                id: id.unwrap_or(0),
+                force: is_forced,
+            }),
+            MemberChange::SetPlacement(request) => Self::SetPlacement(request),
             MemberChange::TransferLeader(name) => Self::TransferLeaderTo(name),
             MemberChange::SuspendBalancing => Self::SuspendBalancing(true),
         }
@@ -83,11 +117,12 @@ pub(crate) struct ChangeOutcome {
     pub(crate) id: u64,
     /// The name of the new leader, after a transfer.
     pub(crate) leader: String,
+    pub(crate) placement: Option<v1::SetPlacementResponse>,
 }
 
 /// The response to a join request: admitted, or redirected to the leader's address.
 pub(crate) enum Admission {
-    Here(Joined),
+    Here(Box<Joined>),
     AskLeader(String),
 }
 
@@ -166,9 +201,21 @@ impl ChangeCoordinator {
         let shards = self.local.shards();
         if shards > 1 {
             self.suspend_balancing().await;
-            try_concurrently((1..shards).map(|shard| self.transfer_shard(shard, to))).await?;
+            let moved = (1..shards).filter(|&shard| self.can_lead(shard, to));
+            try_concurrently(moved.map(|shard| self.transfer_shard(shard, to))).await?;
         }
         Ok(leader)
+    }
+
+    /// Returns false if the map does not make the member `name` a voter of the shard.
+    fn can_lead(&self, shard: ShardId, name: &str) -> bool {
+        let roster = self.local.first().map(|first| first.state().roster());
+        let roster = roster.unwrap_or_default();
+        let placement = roster.placement.as_ref().and_then(|map| map.shard(shard));
+        let member = roster.members.iter().find(|member| member.name == name);
+        placement.zip(member).is_none_or(|(placement, member)| {
+            placement.voters.contains(&member.id) && placement.placed_voters.contains(&member.id)
+        })
     }
 
     async fn transfer_shard(&self, shard: ShardId, to: &str) -> Result<String, ChangeError> {
@@ -222,10 +269,14 @@ impl ChangeCoordinator {
         }
         let deadline = self.local.clock().deadline(CHANGE_TIMEOUT);
         loop {
-            let (Some(peers), Some(group)) = (self.local.peers(), self.local.replica(shard)) else {
+            let route = self
+                .local
+                .opened()
+                .and_then(|opened| opened.routes.get(shard));
+            let (Some(peers), Some(route)) = (self.local.peers(), route) else {
                 return Err(ChangeError::Write(WriteError::NoLeader));
             };
-            match group.leader() {
+            match route.leader() {
                 Some(leader) if leader.is_self => return self.run_here(shard, change).await,
                 Some(leader) => return ask_leader(&peers, shard, leader.id, change).await,
                 None if deadline.has_passed() => {
@@ -262,6 +313,7 @@ async fn ask_leader(
     Ok(ChangeOutcome {
         id: answer.id,
         leader: answer.leader,
+        placement: answer.placement,
     })
 }
 
@@ -270,7 +322,7 @@ async fn ask_leader(
 impl ChangeCoordinator {
     /// Assigns an ID to a joining node if this node leads shard 0, and redirects it otherwise.
     pub(crate) async fn admit(&self, member: Member) -> Result<Admission, ChangeError> {
-        let (Some(peers), Some(first)) = (self.local.peers(), self.local.replica(0)) else {
+        let (Some(peers), Some(first)) = (self.local.peers(), self.local.first()) else {
             return Err(WriteError::NoLeader.into());
         };
         let leader = first.leader().ok_or(WriteError::NoLeader)?;
@@ -282,7 +334,7 @@ impl ChangeCoordinator {
         let identity = peers.identity();
         let cluster = self.local.identity().record().cluster.unwrap_or_default();
         let (pending, confirmed) = source::split(&cluster.predecessors);
-        Ok(Admission::Here(Joined {
+        Ok(Admission::Here(Box::new(Joined {
             cluster_id: identity.cluster_id.clone(),
             epoch: identity.epoch,
             shards: self.local.shards(),
@@ -292,7 +344,7 @@ impl ChangeCoordinator {
             pending_predecessors: pending.to_vec(),
             hash_tags: cluster.hash_tags,
             redis_slots: cluster.redis_slots,
-        }))
+        })))
     }
 
     /// Admits a node. A volatile node replaces a volatile member of the same name.
@@ -327,22 +379,39 @@ impl ChangeCoordinator {
         change: MemberChange,
     ) -> Result<ChangeOutcome, ChangeError> {
         let group = self.local.replica(shard).ok_or(WriteError::NoLeader)?;
-        let first = self.local.replica(0).ok_or(WriteError::NoLeader)?;
+        let opened = self.local.opened().ok_or(WriteError::NoLeader)?;
+        let first = opened.routes.first();
         match change {
-            MemberChange::Add(member) => admit(first, member).await.map(changed),
+            MemberChange::Add(member) => {
+                let id = admit(first, member).await?;
+                request::cancel_removal(opened, id).await?;
+                Ok(changed(id))
+            }
             MemberChange::Promote(name) => {
                 // Two changes that each leave a quorum may together leave none, so the second must
                 // see the result of the first.
                 let _one = self.changing.lock().await;
                 wait_for_read_index(first).await?;
-                self.promote(first, &name).await.map(changed)
+                self.promote(opened, &name).await.map(changed)
             }
-            MemberChange::Remove { name, id } => {
+            MemberChange::Remove {
+                name,
+                id,
+                is_forced,
+            } => {
+                let removed = self.remove(opened, &name, id, is_forced);
+                Box::pin(removed).await.map(changed)
+            }
+            MemberChange::SetPlacement(placement) => {
                 let _one = self.changing.lock().await;
                 wait_for_read_index(first).await?;
-                self.remove(first, &name, id).await.map(changed)
+                let planned = request::set_placement(&self.local, opened, placement);
+                Ok(ChangeOutcome {
+                    placement: Some(Box::pin(planned).await?),
+                    ..ChangeOutcome::default()
+                })
             }
-            MemberChange::TransferLeader(name) => self.transfer(group, &name).await,
+            MemberChange::TransferLeader(name) => self.transfer(&group, &name).await,
             MemberChange::SuspendBalancing => {
                 self.placement.suspend_balancing();
                 Ok(ChangeOutcome::default())
@@ -356,7 +425,8 @@ impl ChangeCoordinator {
         found.ok_or_else(|| ChangeError::NoMember(name.into()))
     }
 
-    async fn promote(&self, first: &Replica, name: &str) -> Result<u64, ChangeError> {
+    async fn promote(&self, opened: &OpenReplicas, name: &str) -> Result<u64, ChangeError> {
+        let first = opened.routes.first();
         let member = self.find(first, name)?;
         if member.learner_only {
             return Err(ChangeError::Refused(format!(
@@ -377,6 +447,7 @@ impl ChangeCoordinator {
             instead_of: 0,
         };
         propose(first, Op::PromoteMember(promote)).await?;
+        request::cancel_removal(opened, member.id).await?;
         self.wait_until(|group| group.settled_voters().contains(&member.id))
             .await?;
         Ok(member.id)
@@ -384,24 +455,35 @@ impl ChangeCoordinator {
 
     async fn remove(
         &self,
-        first: &Replica,
+        opened: &OpenReplicas,
         name: &str,
         wanted: Option<u64>,
+        is_forced: bool,
     ) -> Result<u64, ChangeError> {
+        let first = opened.routes.first();
+        let one = self.changing.lock().await;
+        wait_for_read_index(first).await?;
         let id = match (self.find(first, name), wanted) {
             // The member is already gone, and another one has its name.
             (Ok(member), Some(id)) if member.id != id => id,
             (Ok(member), _) => {
                 self.may_remove(first, &member).await?;
+                if !is_forced
+                    && let Removal::OnceEmpty =
+                        request::prepare_removal(&self.local, opened, &member).await?
+                {
+                    // The controller needs the lock to remove the member.
+                    drop(one);
+                    return await_emptied(first, member.id).await;
+                }
                 propose(first, Op::ForgetMember(ForgetMember { id: member.id })).await?;
                 member.id
             }
             // Already out of the roster, but not of every group. A repeated command waits for that.
             (Err(error), _) => {
-                let mut groups = self.local.replicas();
-                groups
-                    .find_map(|group| group.node_named(name))
-                    .ok_or(error)?
+                let groups = self.roster_groups();
+                let id = groups.iter().find_map(|group| group.node_named(name));
+                id.ok_or(error)?
             }
         };
         self.wait_until(|group| {
@@ -439,9 +521,21 @@ impl ChangeCoordinator {
         rules::may_remove(&voters, &alive, &gone, &member.name).map_err(ChangeError::Refused)
     }
 
+    /// Returns the groups that have the roster's members. With placement, that is only shard 0.
+    fn roster_groups(&self) -> HeldReplicas {
+        match self
+            .local
+            .opened()
+            .filter(|opened| opened.routes.is_placed())
+        {
+            Some(opened) => Arc::new([opened.routes.first().clone()]),
+            None => self.local.held(),
+        }
+    }
+
     async fn wait_until(&self, done: impl Fn(&Replica) -> bool) -> Result<(), ChangeError> {
         let all_done = async {
-            while !self.local.replicas().all(|replica| done(replica)) {
+            while !self.roster_groups().iter().all(|replica| done(replica)) {
                 tokio::time::sleep(POLL_EVERY).await;
             }
         };
@@ -452,7 +546,7 @@ impl ChangeCoordinator {
 
     /// Transfers leadership and returns the new leader, which is another voter if that one won.
     async fn transfer(&self, group: &Replica, name: &str) -> Result<ChangeOutcome, ChangeError> {
-        let first = self.local.replica(0).ok_or(WriteError::NoLeader)?;
+        let first = self.local.first().ok_or(WriteError::NoLeader)?;
         let to = if name.is_empty() {
             None
         } else {
@@ -477,6 +571,7 @@ impl ChangeCoordinator {
         Ok(ChangeOutcome {
             id,
             leader: leader.map(|member| member.name).unwrap_or_default(),
+            placement: None,
         })
     }
 }
@@ -486,6 +581,18 @@ fn changed(id: u64) -> ChangeOutcome {
         id,
         ..ChangeOutcome::default()
     }
+}
+
+/// Waits briefly for the removal of a member that is giving up its replicas.
+async fn await_emptied(first: &Replica, id: u64) -> Result<u64, ChangeError> {
+    let deadline = first.deadline(EMPTIED_TIMEOUT);
+    while !first.has_released(id) {
+        if deadline.has_passed() {
+            return Err(ChangeError::Unfinished);
+        }
+        tokio::time::sleep(POLL_EVERY).await;
+    }
+    Ok(id)
 }
 
 /// Waits for a ReadIndex round. A new leader may not have applied its predecessor's changes yet.

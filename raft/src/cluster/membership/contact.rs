@@ -126,7 +126,7 @@ impl HelloExchange {
         let mut every = every(SEARCH_EVERY);
         loop {
             every.tick().await;
-            let (Some(opened), Some(first)) = (self.local.opened(), self.local.replica(0)) else {
+            let (Some(opened), Some(first)) = (self.local.opened(), self.local.first()) else {
                 continue;
             };
             if first.leader().is_some() || opened.peers.is_closed() {
@@ -249,7 +249,7 @@ impl HelloExchange {
             }
             (Standing::Member, None) => {
                 if hello.log_is_short {
-                    for replica in opened.replicas() {
+                    for replica in opened.routes.held().iter() {
                         replica.allow_log_revert(member.id).await;
                     }
                 }
@@ -312,10 +312,7 @@ impl HelloExchange {
 /// Checks this node's own replicas, because the verdict is final: a roster learned from a peer drops a
 /// member before the Raft groups do.
 fn is_removal_committed(opened: &OpenReplicas, id: u64) -> bool {
-    let knows_member = opened
-        .replica(0)
-        .is_some_and(|first| id < first.state().roster().next_id);
-    knows_member && opened.replicas().all(|group| group.has_released(id))
+    id < opened.routes.first().state().roster().next_id && opened.has_released(id)
 }
 
 // ---- acknowledged log positions ----
@@ -324,7 +321,8 @@ impl HelloExchange {
     /// Records each member's acknowledged position in the shards that this node leads.
     pub(crate) async fn note_acknowledged(self: Arc<Self>) {
         let opened = self.local.until_opened().await;
-        join_all(opened.replicas().map(|group| note_progress(opened, group))).await;
+        let note = |group| note_progress(opened, group);
+        opened.routes.for_each(note).await;
     }
 
     /// Persists the acknowledged positions when they change.
@@ -352,10 +350,10 @@ impl HelloExchange {
 }
 
 /// Records a shard's acknowledged positions whenever Raft reports progress.
-async fn note_progress(opened: &OpenReplicas, replica: &Replica) {
+async fn note_progress(opened: &OpenReplicas, replica: Arc<Replica>) {
     let mut metrics = replica.raft().metrics();
     loop {
-        let positions = acknowledged(opened, replica);
+        let positions = acknowledged(opened, &replica);
         opened.peers.acknowledged().note(&positions);
         until_next(NOTE_EVERY).await;
         if metrics.changed().await.is_err() {

@@ -5,7 +5,10 @@
 
 use std::time::Duration;
 
-use holdfast_proto::{peer::Accusation, verdict::Condition};
+use holdfast_proto::{
+    peer::{Accusation, ShardPlacement},
+    verdict::Condition,
+};
 
 use super::CAUGHT_UP_ENTRIES;
 use crate::{
@@ -38,7 +41,7 @@ pub(crate) fn own_problems(local: &LocalNode, opened: &OpenReplicas) -> Vec<Stri
         problems.push(format!("its disk is slow: a log sync takes {ms} ms"));
     }
     let now = local.clock().monotonic();
-    for replica in opened.replicas() {
+    for replica in opened.routes.serving().iter() {
         let shard = replica.shard();
         if let Some(cause) = local.catch_up().cause(shard) {
             let problem = format!("it cannot catch up with shard {shard}: {cause}");
@@ -98,8 +101,9 @@ pub(super) fn in_failover(local: &LocalNode) -> bool {
     let Some(after) = *local.failover_after().lock() else {
         return false;
     };
-    let mut outages = local
-        .replicas()
+    let serving = local.serving();
+    let mut outages = serving
+        .iter()
         .filter_map(|replica| replica.leaderless_for());
     local.why_retired().is_none() && outages.any(|outage| outage >= after)
 }
@@ -114,9 +118,8 @@ pub(crate) fn peer_problems(local: &LocalNode, opened: &OpenReplicas) -> Vec<Acc
             is_refused: true,
         })
         .collect();
-    let led = opened
-        .replicas()
-        .filter(|replica| replica.leads().is_some());
+    let held = opened.routes.held();
+    let led = held.iter().filter(|replica| replica.leads().is_some());
     for replica in led {
         accusations.extend(of_followers(local, opened, replica));
     }
@@ -152,7 +155,17 @@ fn of_followers(local: &LocalNode, opened: &OpenReplicas, replica: &Replica) -> 
                 is_refused: false,
             })
     };
-    let others = replica.matched().into_iter().filter(|&(id, _)| id != me);
+    // The status of a move reports on the learners that come and go.
+    let map = opened.routes.map();
+    let placement = map.as_ref().and_then(|map| map.shard(shard));
+    let voters = replica.voters();
+    let is_passing = |id: u64| {
+        let is_moved =
+            |it: &ShardPlacement| !it.targets(id) || it.destinations().any(|to| to == id);
+        !voters.contains(&id) && placement.is_some_and(is_moved)
+    };
+    let matched = replica.matched().into_iter();
+    let others = matched.filter(|&(id, _)| id != me && !is_passing(id));
     others.flat_map(follower).collect()
 }
 

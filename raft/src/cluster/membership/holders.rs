@@ -1,7 +1,10 @@
 //! Counts the members that have a complete copy of the data, by asking them.
 
 use futures::future::join_all;
-use holdfast_proto::peer::ReportResponse;
+use holdfast_proto::{
+    ShardId,
+    peer::{ReportResponse, ShardMap},
+};
 
 use super::status::request_report;
 use crate::{cluster::local::LocalNode, storage::copies::HolderCount};
@@ -24,8 +27,10 @@ pub(crate) async fn count_others(local: &LocalNode) -> HolderCount {
         }
     }
     let reports = join_all(requests).await;
-    let shards = local.replicas().count();
-    tally(me, &ids, &reports, shards)
+    match local.opened().and_then(|opened| opened.routes.map()) {
+        Some(map) => tally_placed(me, &ids, &reports, &map),
+        None => tally(me, &ids, &reports, local.shards() as usize),
+    }
 }
 
 /// Evaluates the `reports` of the members `ids` for node `me`.
@@ -46,6 +51,29 @@ fn tally(me: u64, ids: &[u64], reports: &[Option<ReportResponse>], shards: usize
         }
     }
     count
+}
+
+/// Like `tally`, for members that hold different shards. Counts the copies of the scarcest shard.
+fn tally_placed(
+    me: u64,
+    ids: &[u64],
+    reports: &[Option<ReportResponse>],
+    map: &ShardMap,
+) -> HolderCount {
+    let holds = |report: &Option<ReportResponse>, shard: ShardId| {
+        let mut replicas = report.iter().flat_map(|report| &report.shards);
+        replicas.any(|replica| replica.shard == shard && replica.holds_data)
+    };
+    let copies = |shard| reports.iter().filter(|report| holds(report, shard)).count();
+    let has_its_shards = |(&id, report): (&u64, &Option<ReportResponse>)| {
+        let mut own = map.placements().filter(|(_, it)| it.targets(id));
+        id > me || holds(report, 0) && own.all(|(shard, _)| holds(report, shard))
+    };
+    let shards = 0..map.shards.len() as ShardId;
+    HolderCount {
+        members: shards.map(copies).min().unwrap_or(0),
+        is_next: ids.iter().zip(reports).all(has_its_shards),
+    }
 }
 
 fn holds_all(report: &ReportResponse, shards: usize) -> bool {

@@ -5,6 +5,7 @@
 //! ```text
 //! change      an operator's request, on any node ─► a command in shard 0
 //! reconcile   every leader ─► its Raft group follows the roster
+//! moves       with placement, shards other than shard 0 follow the map instead
 //! promotions  shard 0's leader ─► caught-up learners replace missing or dead voters
 //! placement   every leader ─► leadership spreads over the voters of the preferred regions
 //! contact     the `Hello` handshake: verifies members and tracks their addresses
@@ -19,11 +20,13 @@ mod change;
 mod contact;
 pub(crate) mod health;
 pub(crate) mod holders;
+pub(crate) mod moves;
 mod placement;
 mod promotions;
 mod reconcile;
 mod rules;
 mod status;
+pub(crate) mod unevictable;
 
 use std::time::Duration;
 
@@ -34,7 +37,7 @@ pub(crate) use self::{
     contact::HelloExchange,
     placement::LeaderPlacement,
     reconcile::Reconciler,
-    status::{members, report, request_report, status},
+    status::{members, report, report_routes, request_report, status},
 };
 use super::local::LocalNode;
 use crate::{error::ChangeError, replica::Replica, transport::Peers};

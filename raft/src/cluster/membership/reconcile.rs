@@ -1,9 +1,9 @@
 //! Reconciles each Raft group that this node leads with the roster, one change at a time.
 
-use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use holdfast_proto::peer::{AdmitMember, Member, RosterRecord, command::Op};
-use openraft::ChangeMembers;
+use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 
 use super::{
     promotions::AutoPromoter,
@@ -37,15 +37,16 @@ impl Reconciler {
     /// Takes one step in each group that this node leads. Returns true if there is nothing to do
     /// until the roster or a group changes.
     pub(crate) async fn step_groups(&self, opened: &OpenReplicas) -> bool {
-        let Some(first) = opened.replica(0) else {
-            return false;
-        };
+        let first = opened.routes.first();
         let roster = first.state().roster();
         if roster.members.is_empty() {
             return false;
         }
         let is_leaving = opened.peers.roster().is_leaving(first.node_id());
-        let led = opened.replicas().filter(|group| group.leads().is_some());
+        let held = opened.routes.held();
+        let led = held
+            .iter()
+            .filter(|group| group.leads().is_some() && follows(group, &roster));
         let steps = concurrently(led.map(|group| step_group(first, group, &roster, is_leaving)));
         let has_stepped = steps.await.contains(&true);
         !is_leaving && !has_stepped
@@ -83,6 +84,11 @@ impl Reconciler {
     }
 }
 
+/// Returns true if the group follows the roster, and not the shard map.
+fn follows(group: &Replica, roster: &RosterRecord) -> bool {
+    group.shard() == 0 || roster.placement.is_none()
+}
+
 /// Returns true if the group needed a step.
 async fn step_group(
     first: &Replica,
@@ -103,16 +109,8 @@ async fn step_group(
 }
 
 fn group_of(group: &Replica) -> GroupMembership {
-    GroupMembership {
-        voters: group.voters().into_iter().collect(),
-        learners: group.learners().into_iter().collect(),
-        members: group
-            .members()
-            .into_iter()
-            .map(|member| (member.id, member))
-            .collect(),
-        is_joint: group.changes_voters(),
-    }
+    let metrics = group.raft().metrics();
+    GroupMembership::of(metrics.borrow_watched().membership_config.membership())
 }
 
 async fn reconcile(first: &Replica, group: &Replica) {
@@ -125,7 +123,7 @@ async fn reconcile(first: &Replica, group: &Replica) {
     let roster = first.state().roster();
     let membership = group_of(group);
     // A leader that has removed itself leads for another moment. Its successor takes the next step.
-    if !membership.members.contains_key(&group.node_id()) {
+    if !membership.members.contains_key(&group.node_id()) || !follows(group, &roster) {
         return;
     }
     let Some(step) = rules::next_step(&membership, &roster) else {
@@ -146,20 +144,7 @@ async fn reconcile(first: &Replica, group: &Replica) {
 }
 
 async fn take(group: &Replica, step: ReconcileStep) -> io::Result<()> {
-    let raft = group.raft();
-    let (change, retain) = match step {
-        ReconcileStep::AddLearner(member) => {
-            let added = raft.add_learner(member.id, member, false).await;
-            return added.map(|_| ()).map_err(io::Error::other);
-        }
-        // An empty change leaves the joint configuration. It is refused, and retried, until that
-        // configuration is committed.
-        ReconcileStep::FinishVoters => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
-        ReconcileStep::SetVoters(voters) => (ChangeMembers::ReplaceAllVoters(voters), true),
-        ReconcileStep::RemoveVoters(voters) => (ChangeMembers::RemoveVoters(voters), false),
-        ReconcileStep::RemoveLearners(gone) => (ChangeMembers::RemoveNodes(gone), false),
-        ReconcileStep::UpdateMembers(members) => (ChangeMembers::SetNodes(members), true),
-    };
-    let changed = raft.change_membership(change, retain).await;
+    let (change, retain) = step.into_change();
+    let changed = group.raft().change_membership(change, retain).await;
     changed.map(|_| ()).map_err(io::Error::other)
 }

@@ -6,6 +6,9 @@ use std::{
 };
 
 use holdfast_proto::peer::{Member, RosterRecord};
+use openraft::ChangeMembers;
+
+use crate::consensus::types::Membership;
 
 /// The members of one Raft group.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -50,8 +53,36 @@ impl fmt::Display for ReconcileStep {
     }
 }
 
+impl ReconcileStep {
+    /// Returns openraft's change, and whether it retains demoted voters as learners.
+    pub(super) fn into_change(self) -> (ChangeMembers<u64, Member>, bool) {
+        match self {
+            Self::AddLearner(member) => {
+                (ChangeMembers::AddNodes([(member.id, member)].into()), true)
+            }
+            // An empty change leaves the joint configuration. It is refused, and retried, until that
+            // configuration is committed.
+            Self::FinishVoters => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
+            Self::SetVoters(voters) => (ChangeMembers::ReplaceAllVoters(voters), true),
+            Self::RemoveVoters(voters) => (ChangeMembers::RemoveVoters(voters), false),
+            Self::RemoveLearners(gone) => (ChangeMembers::RemoveNodes(gone), false),
+            Self::UpdateMembers(members) => (ChangeMembers::SetNodes(members), true),
+        }
+    }
+}
+
 impl GroupMembership {
-    fn present(&self) -> BTreeSet<u64> {
+    pub(super) fn of(membership: &Membership) -> Self {
+        let members = membership.nodes().map(|(&id, member)| (id, member.clone()));
+        Self {
+            voters: membership.voter_ids().collect(),
+            learners: membership.learner_ids().collect(),
+            members: members.collect(),
+            is_joint: membership.get_joint_config().len() > 1,
+        }
+    }
+
+    pub(super) fn present(&self) -> BTreeSet<u64> {
         self.voters.union(&self.learners).copied().collect()
     }
 }
@@ -88,7 +119,10 @@ pub(super) fn next_step(group: &GroupMembership, roster: &RosterRecord) -> Optio
 }
 
 /// Returns the members whose roster entry differs from the group's.
-fn changed(group: &GroupMembership, roster: &RosterRecord) -> Option<BTreeMap<u64, Member>> {
+pub(super) fn changed(
+    group: &GroupMembership,
+    roster: &RosterRecord,
+) -> Option<BTreeMap<u64, Member>> {
     let differs = |member: &&Member| {
         group
             .members

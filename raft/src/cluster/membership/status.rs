@@ -1,28 +1,38 @@
 //! Builds the cluster status from this node's state and a fresh report from each member.
 
-use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures::future::join_all;
 use holdfast_proto::{
     ShardId,
-    peer::{Accusation, Member, ReportRequest, ReportResponse, ShardReport},
+    peer::{Accusation, Member, ReportRequest, ReportResponse, ShardMap, ShardReport},
     v1,
     verdict::{IN_FAILOVER, SUPERSEDED},
 };
 
-use super::{health, members_of};
+use super::{
+    health, members_of,
+    moves::{self, status::Survey},
+};
 use crate::{cluster::local::LocalNode, replica::Replica, transport::Peers};
 
 const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Returns the status. Needs no leader or quorum, and is empty on a node without a cluster.
 pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
-    let (Some(peers), Some(first)) = (local.peers(), local.replica(0)) else {
+    let (Some(peers), Some(first)) = (local.peers(), local.first()) else {
         return retired_status(local);
     };
     // To a node that is out of service, the quorum appears to be lost. That would suggest a
     // recovery, which fences the healthy cluster.
-    let lacks_leader = local.replicas().any(|replica| replica.leader().is_none());
+    let lacks_leader = local
+        .serving()
+        .iter()
+        .any(|replica| replica.leader().is_none());
     if local
         .why_retired()
         .is_some_and(|why| lacks_leader || why.starts_with(SUPERSEDED))
@@ -40,7 +50,8 @@ pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
     };
     let identity = peers.identity();
     let roster = first.state().roster();
-    v1::StatusResponse {
+    let mut status = v1::StatusResponse {
+        placement: None,
         cluster_id: identity.cluster_id.clone(),
         epoch: identity.epoch,
         shards: local.shards(),
@@ -50,7 +61,8 @@ pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
             .unwrap_or_default(),
         nodes: nodes(&peers, first, &members, &reports),
         per_shard: local
-            .replicas()
+            .held()
+            .iter()
             .map(|shard| of_shard(shard, name))
             .collect(),
         expect: local.options().expect,
@@ -59,12 +71,17 @@ pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
             .iter()
             .map(|gone| gone.name.clone())
             .collect(),
+    };
+    if let Some(opened) = local.opened() {
+        let (members, reports) = (&members[..], &reports[..]);
+        moves::status::add_placement(&mut status, local, opened, Survey { members, reports });
     }
+    status
 }
 
 /// Returns the members in ID order, for client discovery. Empty if this node is out of service.
 pub(crate) fn members(local: &LocalNode) -> Vec<v1::Member> {
-    let first = local.replica(0).filter(|_| local.why_retired().is_none());
+    let first = local.first().filter(|_| local.why_retired().is_none());
     let Some(first) = first else {
         return Vec::new();
     };
@@ -147,7 +164,7 @@ impl Reports<'_> {
                 refused.into_iter().collect()
             };
         };
-        let behind = own.shards.iter().filter_map(|of| {
+        let behind = settled(own).filter_map(|of| {
             let lag = self.furthest(of.shard).saturating_sub(of.applied_index);
             health::is_behind(lag)
                 .then(|| format!("it is {lag} entries behind in shard {}", of.shard))
@@ -209,14 +226,22 @@ fn nodes(
             }),
             learner_only: member.learner_only,
             replica_lag_ms: answer.as_ref().and_then(lag_ms),
+            ..Default::default()
         }
     };
     members.iter().zip(reports).map(node).collect()
 }
 
+/// Returns a node's replicas without those that are arriving or withdrawn.
+fn settled(report: &ReportResponse) -> impl Iterator<Item = &ShardReport> {
+    let is_withdrawn = |it: &ShardReport| it.generation > 0 && it.holds_data && !it.is_serving;
+    let replicas = report.shards.iter();
+    replicas.filter(move |it| !it.is_arriving && !is_withdrawn(it))
+}
+
 /// Returns the lag of the shard that is furthest behind.
 fn lag_ms(report: &ReportResponse) -> Option<u64> {
-    let lags = report.shards.iter().map(|shard| shard.lag_ms);
+    let lags = settled(report).map(|shard| shard.lag_ms);
     lags.reduce(|one, other| Some(one?.max(other?))).flatten()
 }
 
@@ -232,6 +257,7 @@ fn of_shard(replica: &Replica, name: impl Fn(u64) -> String) -> v1::ShardStatus 
         voters: replica.settled_voters().into_iter().map(&name).collect(),
         learners: replica.learners().into_iter().map(&name).collect(),
         log_time_ahead_ms: replica.log_time_ahead_ms(),
+        ..Default::default()
     }
 }
 
@@ -257,13 +283,11 @@ pub(crate) async fn request_report(
 
 /// Builds this node's own report.
 pub(crate) fn report(local: &LocalNode) -> ReportResponse {
-    let first = local.replica(0);
+    let first = local.first();
     let peers = local.peers();
     ReportResponse {
-        policy_hash: local.policy_hash().load(Ordering::Relaxed),
         header: peers.map(|peers| peers.reply(first.map(|first| first.state().as_ref()))),
         version: holdfast_proto::version::full().into(),
-        shards: local.replicas().map(|shard| of(shard)).collect(),
         problems: local
             .opened()
             .map(|opened| health::own_problems(local, opened))
@@ -274,28 +298,70 @@ pub(crate) fn report(local: &LocalNode) -> ReportResponse {
             .get()
             .map_or_else(Vec::new, |list| list()),
         is_stuck: local
-            .replicas()
+            .serving()
+            .iter()
             .any(|replica| local.catch_up().cause(replica.shard()).is_some()),
         accusations: local
             .opened()
             .map(|opened| health::peer_problems(local, opened))
             .unwrap_or_default(),
+        ..report_routes(local)
     }
 }
 
-fn of(replica: &Replica) -> ShardReport {
-    let applied = replica.applied();
-    ShardReport {
+/// Builds the part of this node's report from which others route their requests.
+pub(crate) fn report_routes(local: &LocalNode) -> ReportResponse {
+    let map = local.opened().and_then(|opened| opened.routes.map());
+    let is_retired = local.why_retired().is_some();
+    let of = |replica: &Arc<Replica>| {
+        let mut report = report_replica(replica, map.as_deref());
+        report.is_serving &= !is_retired;
+        if report.is_arriving {
+            let error = local.catch_up().snapshot_error(replica.shard());
+            report.obstacle = error.unwrap_or_default();
+        }
+        report
+    };
+    let capacity = local.peers().and_then(|it| it.disk_capacity().least());
+    ReportResponse {
+        policy_hash: local.policy_hash().load(Ordering::Relaxed),
+        shards: local.held().iter().map(of).collect(),
+        capacity_bytes: capacity.unwrap_or(0),
+        ..Default::default()
+    }
+}
+
+pub(super) fn report_replica(replica: &Replica, map: Option<&ShardMap>) -> ShardReport {
+    let (applied, leader) = (replica.applied(), replica.leader());
+    let report = ShardReport {
         shard: replica.shard(),
         term: replica.term(),
         applied_index: applied.index,
         revision: applied.revision,
-        leader: replica.leader().map_or(0, |leader| leader.id),
+        leader: leader.map_or(0, |leader| leader.id),
         role: replica.role().into(),
         holds_data: !replica.must_catch_up(),
         lag_ms: replica
             .lag()
             .and_then(|lag| u64::try_from(lag.as_millis()).ok()),
+        ..Default::default()
+    };
+    let Some(map) = map else { return report };
+    let usage = replica.usage();
+    ShardReport {
+        is_serving: replica.is_in_service() && report.holds_data,
+        is_arriving: replica.is_arriving(),
+        generation: map.shard(report.shard).map_or(0, |it| it.generation),
+        leader_term: leader.map_or(0, |leader| leader.term),
+        voters: replica.settled_voters().into_iter().collect(),
+        learners: replica.learners(),
+        feature_level: replica.feature_level(),
+        stored_bytes: usage.as_ref().map(|usage| usage.total_bytes),
+        class_bytes: usage.map(|usage| usage.class_bytes).unwrap_or_default(),
+        received_bytes: replica.intake().received_bytes(),
+        log_time_ahead_ms: replica.log_time_ahead_ms(),
+        refuses_values: replica.refuses_values(),
+        ..report
     }
 }
 

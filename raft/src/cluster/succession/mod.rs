@@ -350,9 +350,10 @@ fn fence(local: &LocalNode) -> Option<Superseded> {
     let opened = local.opened()?;
     opened.peers.retire();
     let me = opened.peers.identity().node_id;
-    let was_voter = opened
-        .replicas()
-        .any(|replica| replica.voters().contains(&me) || replica.settled_voters().contains(&me));
+    let was_voter =
+        opened.routes.held().iter().any(|replica| {
+            replica.voters().contains(&me) || replica.settled_voters().contains(&me)
+        });
     Some(Superseded {
         successor: None,
         peers: other_members(local),

@@ -12,9 +12,7 @@ impl NodeMaintenance {
     pub(crate) async fn compare_clock(self: Arc<Self>) {
         let opened = self.local.until_opened().await;
         // All shards follow the same clocks, and every node has shard 0.
-        let Some(first) = opened.replica(0) else {
-            return;
-        };
+        let first = opened.routes.first();
         let (clock, estimate) = (self.local.clock(), opened.peers.time_estimate());
         let (mut every, mut has_failed) = (every(COMPARE_EVERY), false);
         loop {

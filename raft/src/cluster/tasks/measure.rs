@@ -9,6 +9,7 @@ use holdfast_proto::ShardId;
 use super::NodeMaintenance;
 use crate::{
     cluster::{local::OpenReplicas, membership::holders},
+    route::Route,
     runtime::task::{self, every},
     state::Applied,
     storage::space::DiskUsage,
@@ -159,7 +160,7 @@ impl NodeMaintenance {
             let is_full = opened.peers.knows_full_disk();
             let decides_all = is_scheduled || is_full || was_full;
             was_full = is_full;
-            for replica in opened.replicas() {
+            for replica in opened.routes.held().iter() {
                 if decides_all || replica.refuses_values() {
                     replica.update_disk_decision();
                 }
@@ -179,8 +180,9 @@ impl NodeMaintenance {
         lists_all: bool,
     ) -> Option<u64> {
         let (log, now) = (self.log.clone(), self.local.clock().monotonic());
-        let mut outdated = Vec::new();
-        for replica in opened.replicas() {
+        let (held, mut outdated) = (opened.routes.held(), Vec::new());
+        listings.retain(|shard, _| held.iter().any(|replica| replica.shard() == *shard));
+        for replica in held.iter() {
             let (last, applied) = (listings.get(&replica.shard()), replica.applied());
             if lists_all || last.is_none_or(|last| last.is_outdated(applied.index, now)) {
                 outdated.push((replica.state().clone(), applied));
@@ -188,7 +190,11 @@ impl NodeMaintenance {
         }
         let (space, limit_bytes) = (self.space.clone(), self.measured.borrow().usage.limit_bytes);
         // Until the node has caught up, an earlier epoch may be the only data that it has.
-        let may_delete = limit_bytes > 0 && opened.replicas().all(|one| !one.must_catch_up());
+        let has_data = |route: &Route| match route.local() {
+            Some(replica) => !replica.must_catch_up(),
+            None => route.leader().is_some(),
+        };
+        let may_delete = limit_bytes > 0 && opened.routes.all().iter().all(has_data);
         let listed = self.on_stores(move || {
             if let Err(error) = space.limit_copies(limit_bytes, may_delete) {
                 tracing::debug!(%error, "cannot measure or delete the kept copies");

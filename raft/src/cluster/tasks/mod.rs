@@ -126,8 +126,9 @@ impl NodeMaintenance {
                     STALL.as_secs()
                 );
             }
-            let led = opened
-                .replicas()
+            let held = opened.routes.held();
+            let led = held
+                .iter()
                 .filter(|replica| replica.leader().is_some_and(|leader| leader.is_self));
             join_all(
                 led.map(|replica| tokio::time::timeout(HAND_OVER_TIMEOUT, replica.hand_over(None))),

@@ -52,13 +52,14 @@ impl NodeMaintenance {
             full_since =
                 (measurement.usage.used_permille >= 1000).then_some(full_since.unwrap_or(now));
             let is_stuck = full_since.is_some_and(|since| now >= since + FULL_FOR_FOLLOWERS);
-            let sizes: Vec<u64> = opened.replicas().map(|one| one.log_bytes()).collect();
+            let held = opened.routes.held();
+            let sizes: Vec<u64> = held.iter().map(|one| one.log_bytes()).collect();
             let mut planned = purges(measurement, &sizes, is_stuck);
             if planned.is_empty() {
                 planned = pool_purges(self.local.options().log_kept.bytes, &sizes);
             }
-            let purges: Vec<_> = opened
-                .replicas()
+            let purges: Vec<_> = held
+                .iter()
                 .zip(planned)
                 .map(|(replica, limits)| replica.purge_for_space(limits))
                 .collect();
@@ -83,11 +84,17 @@ impl NodeMaintenance {
             let Some(opened) = self.local.opened() else {
                 continue;
             };
-            let shards = opened.replicas().count() as u64;
+            let held = opened.routes.held();
+            states.retain(|shard, _| held.iter().any(|replica| replica.shard() == *shard));
+            let shards = held.len() as u64;
             let disk = DiskShare::new(usage.limit_bytes, usage.used_permille, shards);
-            let data_shards = opened.table.data_shards().len() as u64;
+            let data_shards = held
+                .iter()
+                .filter(|it| opened.has_keys(it.shard()))
+                .count()
+                .max(1) as u64;
             let (mut is_complete, mut bookkeeping_bytes) = (true, 0);
-            for replica in opened.replicas() {
+            for replica in held.iter() {
                 replica.update_allowance(usage.limit_bytes, data_shards);
                 bookkeeping_bytes += replica.state().bookkeeping_bytes();
                 is_complete &= matches!(self.sample(replica, disk, &mut states).await, Ok(true));
@@ -180,7 +187,9 @@ impl NodeMaintenance {
         tracing::debug!(shard, ?step, garbage_bytes, "reclaiming disk space");
         let store = replica.state().store();
         let reclaimed = self.on_stores(move || store.reclaim(step)).await;
-        if let Err(error) = &reclaimed {
+        if let Err(error) = &reclaimed
+            && !replica.is_closed()
+        {
             tracing::warn!(%error, shard, "compaction failed");
         }
         tracked

@@ -45,7 +45,15 @@ impl NodeMaintenance {
         if gate.is_open.load(Ordering::Relaxed) {
             return None;
         }
-        if opened.replicas().all(|replica| replica.leader().is_some()) {
+        if !has_routes(opened) {
+            return Some("asking the other members for their shards".to_owned());
+        }
+        if opened
+            .routes
+            .serving()
+            .iter()
+            .all(|replica| replica.leader().is_some())
+        {
             gate.is_open.store(true, Ordering::Relaxed);
             return None;
         }
@@ -77,13 +85,18 @@ impl NodeMaintenance {
             }
             let has_leader = reported.as_ref().is_some_and(|until| !until.has_passed());
             let is_electing = has_quorum(opened, &reports) && !election.has_passed();
-            if !has_leader && !is_electing {
+            if !has_leader && !is_electing && has_routes(opened) {
                 break;
             }
             every.tick().await;
         }
         self.startup.is_open.store(true, Ordering::Relaxed);
     }
+}
+
+/// Returns true once this node knows where to send requests for the shards that it does not hold.
+fn has_routes(opened: &OpenReplicas) -> bool {
+    !opened.routes.is_placed() || opened.routes.reports().has_first_round()
 }
 
 /// Returns the ID and the report of each other member that responds.
@@ -112,7 +125,7 @@ async fn request_report(peers: &Peers, id: u64) -> Option<(u64, ReportResponse)>
 /// Returns true if a peer reports a leader for a shard in which this node has none.
 fn reports_unheard_leader(opened: &OpenReplicas, reports: &[(u64, ReportResponse)]) -> bool {
     let is_unheard = |report: &ShardReport| {
-        let replica = opened.replica(report.shard);
+        let replica = opened.routes.get(report.shard).and_then(|it| it.local());
         report.leader != 0 && replica.is_some_and(|replica| replica.leader().is_none())
     };
     let mut shards = reports.iter().flat_map(|(_, report)| &report.shards);
@@ -121,8 +134,7 @@ fn reports_unheard_leader(opened: &OpenReplicas, reports: &[(u64, ReportResponse
 
 /// Returns true if the peers that responded can elect a leader without this node.
 fn has_quorum(opened: &OpenReplicas, reports: &[(u64, ReportResponse)]) -> bool {
-    let voters = opened.replica(0).map(|first| first.voters());
-    let voters = voters.unwrap_or_default();
+    let voters = opened.routes.first().voters();
     let responding = reports.iter().filter(|(id, _)| voters.contains(id));
     responding.count() > voters.len() / 2
 }

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use futures::future::join_all;
 use holdfast_proto::peer::{Member, RaiseFeatureLevel, Standing, command::Op};
 
 use super::NodeMaintenance;
@@ -26,9 +25,7 @@ const RECHECK_ROUNDS: u32 = 50;
 impl NodeMaintenance {
     pub(crate) async fn maintain(self: Arc<Self>) {
         let opened = self.local.until_opened().await;
-        let Some(first) = opened.replica(0) else {
-            return;
-        };
+        let first = opened.routes.first();
         let mut every = every(MAINTAIN_EVERY);
         // The applied and the learned roster for which the groups were last found to need nothing.
         let mut settled_for = None;
@@ -52,7 +49,8 @@ impl NodeMaintenance {
     pub(crate) async fn watch_groups(self: Arc<Self>) {
         let opened = self.local.until_opened().await;
         let note = || self.groups_changed.store(true, Ordering::Release);
-        join_all(opened.replicas().map(|group| group.on_group_change(note))).await;
+        let watch = |group: Arc<Replica>| async move { group.on_group_change(note).await };
+        opened.routes.for_each(watch).await;
     }
 
     /// Takes one step in every group. Returns true if none needs another.
@@ -67,14 +65,14 @@ impl NodeMaintenance {
     /// Updates the peer list from shard 0's applied roster and from the Raft groups, which may know
     /// a member earlier or need it for longer.
     pub(super) fn update_peers(&self, opened: &OpenReplicas) {
-        let Some(first) = opened.replica(0) else {
-            return;
-        };
+        let first = opened.routes.first();
         let roster = first.state().roster();
         if roster.members.is_empty() {
             return;
         }
-        let groups = opened.replicas().flat_map(|group| group.participants());
+        opened.routes.learn_map(roster.placement.as_ref());
+        let held = opened.routes.held();
+        let groups = held.iter().flat_map(|group| group.participants());
         let groups: Vec<Member> = groups.collect();
         let me = opened.peers.identity().node_id;
         if me < roster.next_id && roster.members.iter().all(|member| member.id != me) {
@@ -82,7 +80,7 @@ impl NodeMaintenance {
                 "this node was removed from cluster {}",
                 opened.peers.identity().cluster_id
             );
-            if opened.replicas().all(|group| group.has_released(me)) {
+            if opened.has_released(me) {
                 self.local.retire(Standing::Removed, reason);
             } else {
                 // The remaining voters may need its vote or its log to commit the removal.
@@ -101,7 +99,7 @@ impl NodeMaintenance {
         let Some(mut cluster) = self.local.identity().record().cluster else {
             return false;
         };
-        if cluster.caught_up || opened.replicas().any(|replica| replica.must_catch_up()) {
+        if cluster.caught_up || opened.routes.serving().iter().any(|it| it.must_catch_up()) {
             return cluster.caught_up;
         }
         cluster.caught_up = true;
@@ -117,8 +115,9 @@ impl NodeMaintenance {
 /// Raises each led shard's feature level to what all members support. Nothing above it is written.
 /// Returns true if all of them were already at this node's own level.
 async fn raise_feature_levels(opened: &OpenReplicas) -> bool {
-    let below = opened
-        .replicas()
+    let held = opened.routes.held();
+    let below = held
+        .iter()
         .filter(|replica| replica.leads().is_some() && replica.feature_level() < FEATURE_LEVEL);
     let raised = concurrently(below.map(|replica| raise_feature_level(opened, replica)));
     raised.await.is_empty()
@@ -142,5 +141,10 @@ fn common_feature_level(opened: &OpenReplicas, replica: &Replica) -> u32 {
         view.map_or(0, |view| view.feature_level)
     };
     let others = members.filter(|&id| id != me).map(spoken_by);
-    others.min().unwrap_or(FEATURE_LEVEL).min(FEATURE_LEVEL)
+    let level = others.min().unwrap_or(FEATURE_LEVEL).min(FEATURE_LEVEL);
+    // With placement, the shard may move to any member, and only shard 0 has them all.
+    if replica.shard() != 0 && opened.routes.is_placed() {
+        return level.min(opened.routes.first().feature_level());
+    }
+    level
 }

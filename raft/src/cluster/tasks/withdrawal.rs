@@ -46,8 +46,9 @@ impl NodeMaintenance {
         answers: &mut Answers,
     ) -> Option<String> {
         let catch_up = self.local.catch_up();
-        let replicas = opened.replicas();
+        let replicas = opened.routes.serving();
         let stuck: Vec<_> = replicas
+            .iter()
             .filter(|replica| catch_up.sample(replica))
             .collect();
         let Some(first) = stuck.first() else {
@@ -61,9 +62,10 @@ impl NodeMaintenance {
         };
         let others = substitutes(opened.peers.members(), opened.peers.identity().node_id);
         // The leader of every shard cannot be stuck, whether or not its report arrives.
-        let leads_all = opened
-            .replicas()
-            .all(|replica| replica.leader().is_some_and(|it| it.id == leader.id));
+        let leads_all = !opened.routes.is_placed()
+            && replicas
+                .iter()
+                .all(|replica| replica.leader().is_some_and(|it| it.id == leader.id));
         let leader_serves = leads_all && others.iter().any(|member| member.id == leader.id);
         let ask = |member: Member| async move {
             let report = request_report(&self.local, &opened.peers, &member).await?;

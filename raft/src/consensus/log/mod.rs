@@ -11,6 +11,7 @@
 //! that restarts alone shows what was committed. Group commit uses no timer: a batch is whatever
 //! arrived during the previous sync.
 
+mod incomplete;
 pub(crate) mod pins;
 mod shard;
 mod sync_times;
@@ -65,6 +66,9 @@ const READ_AHEAD_BYTES: usize = 2 << 20;
 const PURGE_SHARE: u64 = 8;
 /// Subscribers to the turnover wake at most once for this many bytes.
 const TURNOVER_STEP_BYTES: u64 = 256 << 10;
+
+/// The search for other shards' logs ends after this many empty ones.
+const SHARD_GAP_MAX: ShardId = 32;
 
 /// How much log a replica retains for followers that need to catch up.
 #[derive(Debug, Clone, Copy)]
@@ -484,13 +488,14 @@ fn stored_size(store: &dyn LogStore, shard: ShardId) -> io::Result<LogSize> {
         return Ok(LogSize::default());
     };
     let mut all = 0u64;
-    // Shards are numbered from 0, and a shard whose log is empty has no share.
-    for other in 0.. {
-        match store.bounds(other)? {
-            Some((first, last)) => all += last - first + 1,
-            None if other >= shard => break,
-            None => {}
+    // Shards are numbered from 0, and this node may hold only some of them.
+    let (mut other, mut end) = (0, shard + SHARD_GAP_MAX);
+    while other < end {
+        if let Some((first, last)) = store.bounds(other)? {
+            all += last - first + 1;
+            end = end.max(other + SHARD_GAP_MAX);
         }
+        other += 1;
     }
     let entries = last - first + 1;
     let share =

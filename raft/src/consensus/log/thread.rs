@@ -61,6 +61,12 @@ pub(super) enum Write {
         /// The approximate size of the purged entries.
         bytes: u64,
     },
+    /// Sets or clears the `Incomplete` mark. A mark that is dropped also empties the log, but for its vote.
+    Incomplete {
+        shard: ShardId,
+        mark: Option<peer::IncompleteRecord>,
+        done: oneshot::Sender<io::Result<()>>,
+    },
     /// Completes once everything before it is durable.
     Barrier {
         done: oneshot::Sender<()>,
@@ -313,6 +319,20 @@ impl Syncer {
                 batch.purge_to(shard, to.index());
                 crate::runtime::failpoint!("log.purge.staged");
             }
+            Write::Incomplete { shard, mark, done } => {
+                match mark {
+                    Some(mark) => batch.set_mark(shard, LogMark::Incomplete, record::encode(&mark)),
+                    None => batch.clear_mark(shard, LogMark::Incomplete),
+                }
+                if mark.is_some_and(|mark| mark.is_dropped) {
+                    self.committed.of.remove(&shard);
+                    batch.truncate_from(shard, 0);
+                    batch.clear_mark(shard, LogMark::Purged);
+                    batch.clear_mark(shard, LogMark::Committed);
+                }
+                crate::runtime::failpoint!("log.incomplete.staged");
+                waiting.marks.push(done);
+            }
             Write::Barrier { done } => waiting.barriers.push(done),
             Write::Close => waiting.durable = true,
         }
@@ -340,7 +360,7 @@ struct PendingAppend {
 #[derive(Default)]
 struct BatchWaiters {
     appends: Vec<PendingAppend>,
-    /// For vote and owner writes.
+    /// For the writes of marks.
     marks: Vec<oneshot::Sender<io::Result<()>>>,
     barriers: Vec<oneshot::Sender<()>>,
     durable: bool,

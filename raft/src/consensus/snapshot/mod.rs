@@ -39,14 +39,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-pub(crate) use self::{
-    receive::is_plain_name,
-    send::{list_files, read_chunk},
-};
 use self::{
     receive::receive_files,
     room::{Reservation, SnapshotRoom},
     send::{TransferProgress, chunks, fill_checksums, stalled},
+};
+pub(crate) use self::{
+    receive::{Intake, is_plain_name},
+    send::{list_files, read_chunk},
 };
 use crate::{
     error::invalid_data,
@@ -110,6 +110,7 @@ pub(crate) struct Sender {
     receiving: Semaphore,
     /// Each shard's latest incoming transfer. Its token is cancelled when it ends, or to end it.
     incoming: Mutex<BTreeMap<ShardId, (Precedence, CancellationToken)>>,
+    intakes: Mutex<BTreeMap<ShardId, Arc<Intake>>>,
     serial: AtomicU64,
 }
 
@@ -187,6 +188,7 @@ impl Sender {
             sending: Semaphore::new(AT_A_TIME),
             receiving: Semaphore::new(AT_A_TIME),
             incoming: Mutex::default(),
+            intakes: Mutex::default(),
             serial: AtomicU64::new(0),
         })
     }
@@ -289,6 +291,15 @@ impl Sender {
         task::blocking_io(move || state.checkpoint(scratch.path()).map(|()| scratch)).await
     }
 
+    pub(crate) fn intake(&self, shard: ShardId) -> Arc<Intake> {
+        self.intakes.lock().entry(shard).or_default().clone()
+    }
+
+    /// Forgets a deleted replica's progress.
+    pub(crate) fn forget(&self, shard: ShardId) {
+        self.intakes.lock().remove(&shard);
+    }
+
     /// Returns true if the snapshot fits beside the state that it replaces.
     pub(crate) async fn fits(&self, header: &SnapshotHeader) -> io::Result<bool> {
         self.room.fits(header).await
@@ -357,7 +368,8 @@ impl Sender {
             permissions::create_directories(scratch.path()).map(|()| scratch)
         });
         let scratch = made.await?;
-        let received = receive_files(scratch.path(), header, parts);
+        let intake = self.intake(state.shard());
+        let received = receive_files(scratch.path(), header, parts, &intake);
         tokio::time::timeout(transfer_timeout(bytes), received)
             .await
             .map_err(|_| SnapshotError::TooSlow(transfer_timeout(bytes)))??;

@@ -155,7 +155,8 @@ impl Replica {
                         );
                         self.events.leader_changed(self.shard);
                     }
-                    None => tracing::warn!(shard = self.shard, "no leader"),
+                    None if self.is_in_service() => tracing::warn!(shard = self.shard, "no leader"),
+                    None => {}
                 }
             }
             self.watch_own_leadership(leader).await;
@@ -218,16 +219,13 @@ impl Replica {
             && self.applies_within_round(index).await
         {
             // The replica has applied a read index that a leader confirmed after it started.
-            if self.log_is_short() {
-                if let Err(error) = self.log.clear_lost().await {
-                    tracing::warn!(%error, shard = self.shard, "cannot record that the log is complete again");
-                    return;
-                }
-                self.log_is_short.store(false, Ordering::Relaxed);
-                self.peers.set_log_is_short(false);
+            if let Err(error) = self.note_complete().await {
+                tracing::warn!(%error, shard = self.shard, "cannot record that the log is complete");
+                return;
             }
             tracing::info!(shard = self.shard, "this replica has caught up");
             self.must_catch_up.store(false, Ordering::Relaxed);
+            self.note_arrived();
         }
     }
 

@@ -66,6 +66,11 @@ impl TaskScheduler {
         self.replicas.lock().push(Arc::downgrade(replica));
     }
 
+    pub(in crate::replica) fn remove(&self, replica: &Replica) {
+        let mut replicas = self.replicas.lock();
+        replicas.retain(|known| !std::ptr::eq(known.as_ptr(), replica));
+    }
+
     pub(super) async fn run(&self) {
         let mut every = every(VISIT_EVERY);
         let mut visits = 0u32;

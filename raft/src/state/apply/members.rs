@@ -105,6 +105,9 @@ fn forget(roster: &mut RosterRecord, id: u64) {
     };
     let gone = roster.members.remove(at);
     roster.voters.retain(|&voter| voter != id);
+    if let Some(map) = &mut roster.placement {
+        super::placement::forget(map, id);
+    }
     roster.removed.push(RemovedMember {
         id,
         incarnation: gone.incarnation,

@@ -13,6 +13,7 @@ mod evict;
 mod inline;
 mod leases;
 mod members;
+pub(crate) mod placement;
 mod tag_index;
 mod txn;
 mod upstreams;
@@ -310,6 +311,8 @@ impl ApplyBatch<'_> {
             Op::AdmitMember(admit) => self.admit_member(log_id, admit.member.as_ref()),
             Op::PromoteMember(promote) => Ok(self.promote_member(promote)),
             Op::ForgetMember(forget) => Ok(self.forget_member(forget.id)),
+            Op::ChangePlacement(change) => Ok(self.change_placement(change)),
+            Op::MarkPlaced(placed) => Ok(self.mark_placed(placed)),
             Op::RaiseFeatureLevel(raise) => self.raise_feature_level(raise.level),
             Op::AddBarrier(add) => {
                 self.add_barrier(&scope(log_id, add.scope.as_ref())?, add.deletes)

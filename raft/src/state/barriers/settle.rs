@@ -1,7 +1,7 @@
 //! Finds the leader's work on barriers: the entries that they still cover, the entries that the tag
 //! index lacks, and the barriers that can be retired. These reads block.
 
-use std::io;
+use std::{io, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -140,7 +140,8 @@ impl State {
         if self.applied_record().feature_level < RETIRES_EARLY_SINCE_LEVEL {
             return 0;
         }
-        let kept = (self.memory_bytes_max / MEMORY_DIVISOR).clamp(KEPT_BYTES_MIN, KEPT_BYTES_MAX);
+        let memory_bytes = self.memory_bytes_max.load(Ordering::Relaxed);
+        let kept = (memory_bytes / MEMORY_DIVISOR).clamp(KEPT_BYTES_MIN, KEPT_BYTES_MAX);
         let bytes = self.generation().barriers.bytes();
         let on_disk = self
             .bytes_of(RowKind::Barrier)

@@ -109,7 +109,9 @@ pub(crate) enum LoadOutcome {
 
 pub(crate) struct Memory {
     /// The budget for entries, excluding the filters' share.
-    bytes_max: u64,
+    bytes_max: AtomicU64,
+    /// The filters' share of the budget, which is fixed.
+    reserved_bytes: u64,
     segments: Box<[Segment]>,
     changes: ChangeCounters,
     filters: Filters,
@@ -147,12 +149,26 @@ impl Memory {
         Self::with_room(bytes_max - 2 * filter_bytes, filter_bytes)
     }
 
+    /// Changes the budget, and evicts what no longer fits.
+    pub(crate) fn resize(&self, bytes_max: u64) {
+        // A tier that shrinks a lot keeps some room for entries beside its filters.
+        let room = bytes_max.saturating_sub(self.reserved_bytes);
+        self.bytes_max
+            .store(room.max(bytes_max / 2), Ordering::Relaxed);
+        while self.entry_bytes() > self.bytes_max() && self.evict_one() {}
+    }
+
+    fn bytes_max(&self) -> u64 {
+        self.bytes_max.load(Ordering::Relaxed)
+    }
+
     fn with_room(bytes_max: u64, filter_bytes: u64) -> Self {
         let segments = (bytes_max / SEGMENT_BYTES)
             .clamp(1, SEGMENTS_MAX)
             .next_power_of_two();
         Self {
-            bytes_max,
+            bytes_max: AtomicU64::new(bytes_max),
+            reserved_bytes: 2 * filter_bytes,
             segments: (0..segments).map(|_| Segment::default()).collect(),
             changes: ChangeCounters::new(RandomState::new()),
             filters: Filters::new(filter_bytes),
@@ -352,7 +368,7 @@ impl Memory {
         let mut queues = segment.lock();
         self.changes.raise(hash);
         // An entry without its value is left for the next reader to fill.
-        if cost > self.bytes_max || !entry.has_value() {
+        if cost > self.bytes_max() || !entry.has_value() {
             self.filters.insert(hash);
             self.take_out(segment, &mut queues, hash, entry.key());
         } else {
@@ -368,7 +384,7 @@ impl Memory {
         drop(queues);
         // Evict afterwards, because an overwrite may need no space. Apply is serial, so the budget
         // is exceeded by at most one entry.
-        while self.entry_bytes() > self.bytes_max && self.evict_one() {}
+        while self.entry_bytes() > self.bytes_max() && self.evict_one() {}
     }
 
     fn remove(&self, key: &[u8]) {
@@ -405,7 +421,7 @@ impl Memory {
     }
 
     fn make_room(&self, cost: u64) -> bool {
-        if cost > self.bytes_max {
+        if cost > self.bytes_max() {
             return false;
         }
         while !self.take_room(cost) {
@@ -417,7 +433,11 @@ impl Memory {
     }
 
     fn take_room(&self, cost: u64) -> bool {
-        let within = |bytes: u64| bytes.checked_add(cost).filter(|sum| *sum <= self.bytes_max);
+        let within = |bytes: u64| {
+            bytes
+                .checked_add(cost)
+                .filter(|sum| *sum <= self.bytes_max())
+        };
         self.bytes
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, within)
             .is_ok()

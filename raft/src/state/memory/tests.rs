@@ -220,7 +220,7 @@ fn an_entry_larger_than_a_segments_share_is_kept() {
     let memory = loaded(Memory::with_room(16 * SEGMENT_BYTES, FILTER_BYTES));
     assert_eq!(memory.segments.len(), 16);
     memory.apply((0..20).map(|n| set(n, 1, 2 * SEGMENT_BYTES as usize)));
-    assert!(memory.entry_bytes() <= memory.bytes_max);
+    assert!(memory.entry_bytes() <= memory.bytes_max());
     assert_eq!(memory.entries(), 7, "as many as fit with their overhead");
     assert_eq!(memory.evicted_total(), 13);
 }
@@ -433,7 +433,7 @@ fn compare(memory: &Memory, store: &HashMap<usize, Entry>) {
         }
     }
     assert_eq!(memory.entry_bytes(), bytes, "every byte is accounted for");
-    assert!(bytes <= memory.bytes_max);
+    assert!(bytes <= memory.bytes_max());
 }
 
 proptest! {
@@ -581,7 +581,7 @@ fn readers_never_see_a_key_go_back_while_it_is_applied_filled_and_evicted() {
             scope.spawn(|| stress_read(&memory, &versions));
         }
     });
-    assert!(memory.evicted_total() > 0 && memory.entry_bytes() <= memory.bytes_max);
+    assert!(memory.evicted_total() > 0 && memory.entry_bytes() <= memory.bytes_max());
 }
 
 #[test]

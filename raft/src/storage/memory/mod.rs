@@ -90,6 +90,15 @@ impl MemoryDisk {
         self.states.lock().contains_key(&shard)
     }
 
+    pub(super) fn remove_state(&self, shard: ShardId) -> io::Result<()> {
+        let mut states = self.states.lock();
+        if let Some(slot) = states.get(&shard) {
+            refuse_second(&slot.open, "the state")?;
+        }
+        states.remove(&shard);
+        Ok(())
+    }
+
     pub(super) fn install_state(
         &self,
         shard: ShardId,
@@ -202,6 +211,9 @@ impl LogStore for MemoryLog {
                 }
                 LogChange::SetMark(shard, mark, record) => {
                     shards.entry(shard).or_default().marks.insert(mark, record);
+                }
+                LogChange::ClearMark(shard, mark) => {
+                    shards.entry(shard).or_default().marks.remove(&mark);
                 }
             }
         }

@@ -43,6 +43,8 @@ pub(super) struct RocksDisk {
     shared: SharedResources,
     threads: threads::BackgroundThreads,
     states: Mutex<HashMap<ShardId, Arc<LatestState>>>,
+    /// The replaced states that readers may still hold. Each removes its directory when it is dropped.
+    retired: Mutex<Vec<(ShardId, Weak<RocksState>)>>,
 }
 
 /// The latest handle of one shard. The lock serializes the shard's opens and installs.
@@ -61,6 +63,7 @@ impl RocksDisk {
             shared: SharedResources::new(budget.block_cache, sizes),
             threads: threads::BackgroundThreads::claim()?,
             states: Mutex::default(),
+            retired: Mutex::default(),
         })
     }
 
@@ -154,7 +157,7 @@ impl RocksDisk {
         generations.point_to(next)?;
         crate::runtime::failpoint!("install.switched");
         match old {
-            Some(old) => old.retire(),
+            Some(old) => self.retire(shard, &old),
             None => current.map_or(Ok(()), |current| generations.discard(current))?,
         }
         Ok(Arc::new(state))
@@ -177,10 +180,33 @@ impl RocksDisk {
         generations.point_to(next)?;
         crate::runtime::failpoint!("discard.switched");
         if let Some(old) = latest.upgrade() {
-            old.retire();
+            self.retire(shard, &old);
         }
         *latest = Arc::downgrade(&state);
         Ok(state)
+    }
+
+    pub(super) fn remove_state(&self, shard: ShardId) -> io::Result<()> {
+        let latest = self.latest_state(shard);
+        let latest = latest.lock();
+        let is_held = |(of, old): &(ShardId, Weak<_>)| *of == shard && old.strong_count() > 0;
+        if latest.strong_count() > 0 || self.retired.lock().iter().any(is_held) {
+            return Err(io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                format!("the state of shard {shard} is still open"),
+            ));
+        }
+        if !self.has_state(shard)? {
+            return Ok(());
+        }
+        durable::remove_directory(&self.root(shard))
+    }
+
+    fn retire(&self, shard: ShardId, old: &Arc<RocksState>) {
+        old.retire();
+        let mut retired = self.retired.lock();
+        retired.retain(|(_, state)| state.strong_count() > 0);
+        retired.push((shard, Arc::downgrade(old)));
     }
 
     fn latest_state(&self, shard: ShardId) -> Arc<LatestState> {

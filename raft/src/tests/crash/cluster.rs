@@ -85,7 +85,7 @@ impl Cluster {
         let (options, stores) = (self.options(node), self.stores(node)?);
         let opening = Replicas::open(options, stores, Clock::system(), Arc::new(()));
         let replicas = Box::pin(opening).await?;
-        let has_lost = replicas.replicas().any(|replica| replica.log_is_short());
+        let has_lost = replicas.held().iter().any(|replica| replica.log_is_short());
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         let shutdown = CancellationToken::new();
         let server = Server::builder()

@@ -222,7 +222,7 @@ async fn restart(cluster: &mut Cluster, workload: Workload, writes: u64) -> Chec
 
     for replicas in cluster.running() {
         let name = &replicas.options().name;
-        for replica in replicas.replicas() {
+        for replica in replicas.held().iter() {
             let (shard, state) = (replica.shard(), replica.state());
             let prefixes = matching_prefixes(state, cluster.shards, writes + 1)?;
             if prefixes.last().is_none_or(|last| *last < writes) {

@@ -166,7 +166,7 @@ async fn maintain(cluster: &mut Cluster, writes: &mut u64) -> Checked {
 /// Purges the logs of all running nodes up to their applied entries.
 async fn purge(cluster: &Cluster) -> Checked {
     cluster.settle().await?;
-    for replica in cluster.running().flat_map(|node| node.replicas()) {
+    for replica in cluster.running().flat_map(|node| node.held().to_vec()) {
         // The entry before the first retained one is the last to go.
         let target = replica.applied().index - 1;
         let attempt = async || {

@@ -64,7 +64,7 @@ impl LeaderPlacement {
         let order = LeaderOrder::new(founders, self.regions());
         let shards = self.local.shards();
         let later = self.local.clock().monotonic() + HEAD_START + HEAD_START_PER_SHARD * shards;
-        for group in self.local.replicas() {
+        for group in self.local.held().iter() {
             let preferred = order.of_shard(group.shard()).first().copied();
             let yields = shards > 1
                 && group.log_last_index() == 0
@@ -83,8 +83,7 @@ impl LeaderPlacement {
         loop {
             every.tick().await;
             let fit = self.fit_transfers(opened);
-            let pace = opened.replica(0).map(|first| first.pace());
-            let round_trip = pace.unwrap_or_default().round_trip;
+            let round_trip = opened.routes.first().pace().round_trip;
             let due = timers.take_due(self.local.clock().monotonic(), round_trip, &fit);
             concurrently(due.into_iter().map(|due| attempt(opened, due))).await;
         }
@@ -107,8 +106,8 @@ impl LeaderPlacement {
         let (peers, roster) = (&opened.peers, self.roster());
         let order = LeaderOrder::of_roster(&roster, self.regions());
         let cut_off = peers.cut_off(&roster.voters);
-        let mut transfers = Vec::new();
-        for group in opened.replicas() {
+        let (held, mut transfers) = (opened.routes.held(), Vec::new());
+        for group in held.iter() {
             let leads = group.leader().is_some_and(|leader| leader.is_self);
             if !leads || group.voters().len() < 2 {
                 continue;
@@ -140,7 +139,12 @@ impl LeaderPlacement {
             sync_time: peers.completed_sync_time(),
         };
         let mut transfers = Vec::new();
-        for group in opened.replicas().filter(|group| group.leads().is_some()) {
+        for group in opened
+            .routes
+            .held()
+            .iter()
+            .filter(|group| group.leads().is_some())
+        {
             let earlier = order.before(group.shard(), group.node_id(), balances);
             for (voter, merit) in ranked(group, peers, &order, &cut_off) {
                 let has_quorum = merit.cut_off.at_least.voters * 2 < cut_off.len();
@@ -175,7 +179,7 @@ impl LeaderPlacement {
     }
 
     fn roster(&self) -> Arc<RosterRecord> {
-        let first = self.local.replica(0);
+        let first = self.local.first();
         first
             .map(|first| first.state().roster())
             .unwrap_or_default()

@@ -14,6 +14,8 @@ use holdfast_proto::{
 pub(super) struct LeaderOrder {
     /// The voters of each preferred region, best first, and then all others. Each is in ID order.
     tiers: Vec<Vec<u64>>,
+    /// With placement, each shard's voters in the map's order, which applies within a tier.
+    placed: BTreeMap<ShardId, Vec<u64>>,
 }
 
 impl LeaderOrder {
@@ -31,13 +33,22 @@ impl LeaderOrder {
         for tier in &mut tiers {
             tier.sort_unstable();
         }
-        Self { tiers }
+        Self {
+            tiers,
+            placed: BTreeMap::new(),
+        }
     }
 
     pub(super) fn of_roster(roster: &RosterRecord, regions: &[String]) -> Self {
         let members = roster.members.iter();
         let voters = members.filter(|member| roster.voters.contains(&member.id));
-        Self::new(voters, regions)
+        let placements = roster.placement.iter().flat_map(|map| map.placements());
+        Self {
+            placed: placements
+                .map(|(shard, it)| (shard, it.voters.clone()))
+                .collect(),
+            ..Self::new(voters, regions)
+        }
     }
 
     /// Returns all voters, best first. A tier begins with its voter number `shard mod count`. The
@@ -45,6 +56,10 @@ impl LeaderOrder {
     pub(super) fn of_shard(&self, shard: ShardId) -> Vec<u64> {
         let mut order = Vec::new();
         for tier in &self.tiers {
+            if let Some(placed) = self.placed.get(&shard) {
+                order.extend(placed.iter().filter(|voter| tier.contains(voter)));
+                continue;
+            }
             let (mut remaining, mut number) = (tier.clone(), shard as usize);
             for count in (1..=tier.len()).rev() {
                 order.push(remaining.remove(number % count));

@@ -71,6 +71,7 @@ struct Writer {
 enum Row {
     Entry(Vec<u8>, Bytes),
     Mark(Vec<u8>, Bytes),
+    DeleteMark(Vec<u8>),
     DeleteEntries(Vec<u8>, Vec<u8>),
 }
 
@@ -139,6 +140,9 @@ impl RocksLog {
                 LogChange::SetMark(shard, mark, record) => {
                     prepared.push(Row::Mark(mark_key(shard, mark), record));
                 }
+                LogChange::ClearMark(shard, mark) => {
+                    prepared.push(Row::DeleteMark(mark_key(shard, mark)));
+                }
             }
         }
         Ok(prepared)
@@ -152,6 +156,7 @@ impl RocksLog {
             match row {
                 Row::Entry(key, entry) => batch.put_cf(entries, key, entry),
                 Row::Mark(key, record) => batch.put_cf(marks, key, record),
+                Row::DeleteMark(key) => batch.delete_cf(marks, key),
                 Row::DeleteEntries(from, end) => batch.delete_range_cf(entries, from, end),
             }
         }
@@ -363,6 +368,7 @@ fn mark_key(shard: ShardId, mark: LogMark) -> Vec<u8> {
         LogMark::Committed => 1,
         LogMark::Purged => 2,
         LogMark::Cluster => 3,
+        LogMark::Incomplete => 4,
     };
     key(shard, MARK, number)
 }

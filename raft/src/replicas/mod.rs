@@ -1,6 +1,8 @@
-//! A node's replicas, one per shard, with their shared log and the node's cluster membership. This
+//! A node's replicas, with their shared log and the node's cluster membership. This
 //! is the crate's composition root: the server opens one [`Replicas`], serves its services on the
 //! peer listener and starts it.
+
+mod shards;
 
 use std::{
     io,
@@ -8,12 +10,12 @@ use std::{
     time::Duration,
 };
 
-use futures::{Stream, StreamExt as _, stream::FuturesUnordered};
+use futures::Stream;
 use holdfast_proto::{
     ShardId, Slot, SlotRule, SlotTable,
     limits::PEER_MESSAGE_BYTES_MAX,
     peer::{
-        ClusterRecord, Formation, Member, membership_service_server::MembershipServiceServer,
+        ClusterRecord, membership_service_server::MembershipServiceServer,
         replica_service_server::ReplicaServiceServer,
     },
     v1,
@@ -24,25 +26,28 @@ use crate::{
     backup::{self, ImagePart, SaveError, SnapshotExport, rejoin},
     cluster::{
         bootstrap::Bootstrap,
-        concurrent::{concurrently, try_concurrently},
-        heartbeats,
+        concurrent::concurrently,
+        heartbeats, host,
         identity::{IdentityError, IdentityFile},
-        local::{LocalNode, Membership, OpenReplicas, Options},
-        membership::{self, ChangeCoordinator, HelloExchange, LeaderPlacement, MemberChange},
+        local::{LocalNode, Membership, Options},
+        membership::{
+            self, ChangeCoordinator, HelloExchange, LeaderPlacement, MemberChange,
+            moves::{self, MoveController, ReplicaKeeper},
+        },
         membership_server::MembershipServer,
         replica_server::ReplicaServer,
         succession::rivals,
         tasks::NodeMaintenance,
     },
-    consensus::{election::timeouts::SharedTimeouts, log::SharedLog, snapshot},
+    consensus::{log::SharedLog, snapshot},
     error::{ChangeError, invalid_data},
-    replica::{Replica, ReplicaParts, Throttles},
+    replica::ReplicaParts,
     runtime::{
         clock::{Clock, Deadline},
         events::Events,
         task::{DUTY, Tasks, every},
     },
-    state::SharedBudgets,
+    state::{SharedBudgets, record::PLACES_SINCE_LEVEL},
     storage::{MemoryBudget, Stores, copies::SNAPSHOTS_DIR, space::DiskSpace},
     transport::{Identity, Peers},
 };
@@ -183,6 +188,16 @@ impl Replicas {
             NodeMaintenance::notify_former_members,
         );
         self.duty("place leaders", &self.placement, LeaderPlacement::keep);
+        self.duty("keep routes", self, |this| async move {
+            let opened = this.local.until_opened().await;
+            opened.routes.maintain(&this.tasks).await;
+        });
+        self.duty("plan moves", self, |this| {
+            MoveController::run(this.local.clone(), this.changes.clone())
+        });
+        self.duty("drive moves", &self.local, moves::drive_all);
+        let keeper = ReplicaKeeper::run(self.local.clone(), self.tasks.stopping().clone());
+        self.tasks.spawn_apart("keep replicas", keeper);
         let contact = &self.contact;
         self.duty("greet members", contact, HelloExchange::greet);
         self.duty("search members", contact, HelloExchange::search);
@@ -247,7 +262,8 @@ impl Replicas {
     /// Returns the bytes in use of the budgets that this crate enforces, under the names of
     /// [`MemoryBudget::by_name`].
     pub fn memory_used(&self) -> [(&'static str, usize); 6] {
-        let values = self.replicas().map(|replica| replica.memory_use().bytes);
+        let held = self.held();
+        let values = held.iter().map(|replica| replica.memory_use().bytes);
         [
             ("values", values.sum::<u64>() as usize),
             ("block_cache", self.stores.block_cache_bytes()),
@@ -264,20 +280,6 @@ impl Replicas {
 
     pub fn peers(&self) -> Option<Arc<Peers>> {
         self.local.peers()
-    }
-
-    pub fn replica(&self, shard: ShardId) -> Option<Arc<Replica>> {
-        self.local.replica(shard).cloned()
-    }
-
-    /// Returns this node's replicas. There are none until it belongs to a cluster.
-    pub fn replicas(&self) -> impl Iterator<Item = &Arc<Replica>> + Clone {
-        self.local.replicas()
-    }
-
-    /// Returns the cluster's shard count, or 0 until this node belongs to one.
-    pub fn shards(&self) -> u32 {
-        self.local.shards()
     }
 
     /// Returns the reason this node is out of service, even if its replicas are open: it was
@@ -373,15 +375,6 @@ impl Replicas {
         opened.is_none_or(|opened| opened.table.can_combine(keys))
     }
 
-    /// Returns the replica that owns a key, or `None` unless the node is an active member.
-    pub fn of_key(&self, key: &[u8]) -> Option<&Arc<Replica>> {
-        if self.local.why_retired().is_some() {
-            return None;
-        }
-        let table = &self.local.opened()?.table;
-        self.local.replica(table.shard_of(key))
-    }
-
     #[cfg(all(test, feature = "rocksdb"))]
     pub(crate) fn local(&self) -> Arc<LocalNode> {
         self.local.clone()
@@ -399,7 +392,10 @@ impl Replicas {
         }
         let peers = self.local.peers();
         let peers = peers.ok_or_else(|| not_ready("this node does not belong to a cluster yet"))?;
-        let replicas: Vec<_> = self.replicas().cloned().collect();
+        let replicas = self.serving().to_vec();
+        if replicas.len() != self.shards() as usize {
+            return Err(not_ready("this node does not hold every shard"));
+        }
         if replicas.iter().any(|replica| replica.must_catch_up()) {
             return Err(not_ready("this node has not caught up yet"));
         }
@@ -429,11 +425,49 @@ impl Replicas {
         self.changes.run(0, change).await.map(|_| ())
     }
 
-    /// Removes the member `name`. If `id` is given, the member must have that ID.
+    /// Removes the member `name`. If `id` is given, the member must have that ID. With placement, a
+    /// member that responds first gives up its replicas: repeat the call while it is unfinished.
     pub async fn remove(&self, name: &str, id: Option<u64>) -> Result<(), ChangeError> {
-        let name = name.into();
-        let removed = self.changes.run(0, MemberChange::Remove { name, id }).await;
-        removed.map(|_| ())
+        self.remove_member(name.into(), id, false).await
+    }
+
+    /// Like [`remove`](Self::remove), but at once, even if a shard other than shard 0 loses its quorum.
+    pub async fn remove_forcibly(&self, name: &str, id: Option<u64>) -> Result<(), ChangeError> {
+        self.remove_member(name.into(), id, true).await
+    }
+
+    async fn remove_member(
+        &self,
+        name: String,
+        id: Option<u64>,
+        is_forced: bool,
+    ) -> Result<(), ChangeError> {
+        let change = MemberChange::Remove {
+            name,
+            id,
+            is_forced,
+        };
+        self.changes.run(0, change).await.map(|_| ())
+    }
+
+    /// Enables or changes placement, and returns the plan. The moves follow in the background.
+    pub async fn set_placement(
+        &self,
+        request: v1::SetPlacementRequest,
+    ) -> Result<v1::SetPlacementResponse, ChangeError> {
+        // An older leader would not understand the request.
+        if self
+            .first()
+            .is_some_and(|first| first.feature_level() < PLACES_SINCE_LEVEL)
+        {
+            let why = "some member does not support placement; upgrade all members first";
+            return Err(ChangeError::Refused(why.into()));
+        }
+        let changed = self
+            .changes
+            .run(0, MemberChange::SetPlacement(request))
+            .await?;
+        Ok(changed.placement.unwrap_or_default())
     }
 
     /// Transfers the leadership of every shard to the voter `to` or, if that is empty, to the most
@@ -485,7 +519,7 @@ impl Replicas {
         }
     }
 
-    /// Opens a replica of each of the cluster's shards and becomes a member.
+    /// Opens this node's replicas and becomes a member.
     async fn enter(&self, cluster: ClusterRecord) -> io::Result<()> {
         let record = self.local.identity().record();
         // Checked before the log is claimed, or the next start would accept the empty log.
@@ -520,33 +554,27 @@ impl Replicas {
             peers.acknowledged().read(dir)?;
             peers.time_estimate().load(dir);
         }
-        let pace = Arc::new(SharedTimeouts::default());
-        let throttles = Arc::new(Throttles::default());
-        let shards = cluster.shards.max(1);
-        self.stores.set_shards(shards);
-        let parts = |shard: ShardId| ReplicaParts {
-            shard,
+        let parts = ReplicaParts {
+            shard: 0,
             clock: self.local.clock().clone(),
             stores: self.stores.clone(),
             log: self.log.clone(),
-            peers: peers.clone(),
-            pace: pace.clone(),
-            throttles: throttles.clone(),
+            peers,
+            pace: Arc::default(),
+            throttles: Arc::default(),
             snapshots: self.snapshots.clone(),
             events: self.events.clone(),
-            memory_bytes_max: self.local.options().memory_bytes_max / u64::from(shards),
+            memory_bytes_max: self.local.options().memory_bytes_max,
             budgets: self.budgets.clone(),
             log_kept: self.local.options().log_kept,
             must_catch_up: !cluster.founder && !cluster.caught_up,
+            is_arriving: false,
         };
         let formation = record.accepted.as_ref().filter(|_| cluster.founder);
-        // Shard 0 goes first, because it stores the Raft timeouts that the others start with.
-        let first = open_replica(parts(0), formation).await?;
-        let others = (1..shards).map(|shard| open_replica(parts(shard), formation));
-        let mut replicas = try_concurrently(others).await?;
-        replicas.push(first);
         let slot_rule = cluster.slot_rule();
         let table = SlotTable::new(cluster.shards, slot_rule);
+        let joined_with = cluster.roster.as_ref().and_then(|it| it.placement.as_ref());
+        let opened = host::open_all(parts, table, formation, joined_with).await?;
         tracing::info!(
             cluster = cluster.cluster_id,
             node_id = cluster.node_id,
@@ -554,7 +582,6 @@ impl Replicas {
             slot_rule = slot_rule.name(),
             "this node is a cluster member"
         );
-        let opened = OpenReplicas::new(peers, replicas, table);
         if !self.local.open(opened) {
             return Err(io::Error::other("this node already belongs to a cluster"));
         }
@@ -592,19 +619,24 @@ impl Replicas {
                 Err(_) => "the log is closed".into(),
             }
         };
-        let replicas = async {
-            let _ = membership
-                .wait_for(|membership| *membership == Membership::Member)
-                .await;
-            let ends = self.replicas().map(|replica| async move {
+        let replicas = self.for_each_replica(|replica| {
+            let local = &self.local;
+            async move {
                 let why = replica.died().await;
-                format!("the replica of shard {} stopped: {why}", replica.shard())
-            });
-            let mut ends: FuturesUnordered<_> = ends.collect();
-            ends.next().await.unwrap_or_default()
-        };
-        let why = tokio::select! { why = log => why, why = replicas => why };
-        self.local.fail(why);
+                if !replica.is_closed() {
+                    local.fail(format!(
+                        "the replica of shard {} stopped: {why}",
+                        replica.shard()
+                    ));
+                }
+            }
+        });
+        tokio::select! {
+            why = log => self.local.fail(why),
+            () = replicas => {}
+            // Only the first cause is reported.
+            _ = membership.wait_for(|it| matches!(it, Membership::Failed(_))) => {}
+        }
     }
 
     // ---- stopping ----
@@ -631,7 +663,8 @@ impl Replicas {
         if let Some(peers) = self.local.peers() {
             peers.retire();
         }
-        let closing = self.replicas().map(|replica| async move {
+        let held = self.held();
+        let closing = held.iter().map(|replica| async move {
             if let Err(error) = replica.close().await {
                 tracing::error!(%error, shard = replica.shard(), "closing a replica failed");
             }
@@ -640,31 +673,4 @@ impl Replicas {
         self.log.close().await;
         self.local.identity().release();
     }
-}
-
-/// Opens a replica, and on a founding member initialises its Raft group.
-async fn open_replica(
-    parts: ReplicaParts,
-    formation: Option<&Formation>,
-) -> io::Result<Arc<Replica>> {
-    let replica = Replica::open(parts).await?;
-    if let Some(formation) = formation {
-        initialize_group(&replica, formation).await?;
-    }
-    Ok(replica)
-}
-
-/// Initialises the Raft group. Every founding member does so with the same formation; a replica
-/// that already has a log is left unchanged.
-async fn initialize_group(replica: &Replica, formation: &Formation) -> io::Result<()> {
-    let raft = replica.raft();
-    if raft.is_initialized().await.map_err(io::Error::other)? {
-        return Ok(());
-    }
-    let members: std::collections::BTreeMap<u64, Member> = formation
-        .members
-        .iter()
-        .map(|member| (member.id, member.clone()))
-        .collect();
-    raft.initialize(members).await.map_err(io::Error::other)
 }

@@ -1,0 +1,89 @@
+//! Places shards on subsets of the members. The map in shard 0 states each shard's target, and every
+//! step towards it can be repeated by whichever node leads next.
+//!
+//! ```text
+//! controller  shard 0's leader     records a target that `plan` proposes
+//! keeper      the destination      opens an empty, marked replica
+//! driver      the shard's leader   adds the learner, swaps voters, drops the old replica, records `MarkPlaced`
+//! keeper      the former holder    deletes its replica
+//! ```
+//! - A shard's own log decides its membership.
+//! - A shard's `holders` include every member of any configuration that can still take effect.
+
+mod controller;
+mod driver;
+mod keeper;
+mod plan;
+pub(super) mod request;
+pub(super) mod status;
+mod step;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use holdfast_proto::{
+    ShardId,
+    peer::{ChangePlacement, RosterRecord, ShardMap},
+};
+
+use self::plan::Conditions;
+pub(crate) use self::{controller::MoveController, driver::drive_all, keeper::ReplicaKeeper};
+use crate::cluster::local::{LocalNode, OpenReplicas};
+
+/// Returns the logical size of a shard above which it must evict: the least, over its current and
+/// future holders, of a node's capacity per shard. A destination therefore has room before it receives.
+pub(crate) fn shard_capacity(opened: &OpenReplicas, shard: ShardId) -> Option<u64> {
+    let map = opened.routes.map()?;
+    let holders = match map.shard(shard) {
+        Some(placement) => placement.holders.clone(),
+        None => opened.peers.members().iter().map(|it| it.id).collect(),
+    };
+    let shares = holders.into_iter();
+    shares
+        .filter_map(|id| capacity_per_shard(opened, &map, id))
+        .min()
+}
+
+/// Returns `None` for a member whose capacity is unknown, or that holds no keys.
+fn capacity_per_shard(opened: &OpenReplicas, map: &ShardMap, id: u64) -> Option<u64> {
+    let held = map.held_by(id) + usize::from(opened.has_keys(0));
+    let capacity = opened.routes.reports().capacity(id)?;
+    capacity.checked_div(held as u64)
+}
+
+/// Returns the planner's inputs as this node sees them, as if no member had joined or left lately.
+fn conditions(local: &LocalNode, opened: &OpenReplicas, roster: &RosterRecord) -> Conditions {
+    let reports = opened.routes.reports();
+    let ids = roster.members.iter().map(|member| member.id);
+    let silent: BTreeSet<u64> = ids.filter(|&id| !reports.is_reachable(id)).collect();
+    // Several silent members may be a partition, which an operator must judge.
+    let patience = local.options().autopilot.replaces_dead_after;
+    let is_dead = |id: &u64| reports.silent_for(*id) >= patience.unwrap_or(Duration::MAX);
+    let only = silent.first().copied().filter(|_| silent.len() == 1);
+    let routes = opened.routes.all().iter();
+    Conditions {
+        dead: only.filter(is_dead),
+        silent,
+        avoided: BTreeSet::new(),
+        leaderless: routes
+            .filter(|route| route.leader().is_none())
+            .map(|route| route.shard())
+            .collect(),
+        is_stable: true,
+        leader_regions: local.options().leader_regions.clone(),
+    }
+}
+
+/// Returns a command that changes nothing, unless it creates the map.
+fn unchanged(roster: &RosterRecord, shards: u32) -> ChangePlacement {
+    let map = roster.placement.as_ref();
+    ChangePlacement {
+        if_version: map.map_or(0, |map| map.version),
+        if_roster_version: roster.version,
+        shards,
+        replicas: map.map_or(0, |map| map.replicas),
+        region_copies: map.map_or(1, |map| map.region_copies),
+        paused: map.is_some_and(|map| map.paused),
+        leaving: map.map(|map| map.leaving.clone()).unwrap_or_default(),
+        targets: Vec::new(),
+    }
+}

@@ -1,0 +1,362 @@
+//! Checks and records an operator's changes to the placement, on shard 0's leader. A change that is
+//! refused changes nothing.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::future::join_all;
+use holdfast_proto::{
+    ShardId,
+    peer::{
+        ChangePlacement, Member, ReportRequest, ReportResponse, RosterRecord, ShardMap,
+        ShardReport, command::Op,
+    },
+    v1,
+};
+
+use super::{conditions, plan, unchanged};
+use crate::{
+    cluster::{
+        local::{LocalNode, OpenReplicas},
+        membership::{propose, status::request_report, unevictable},
+    },
+    error::ChangeError,
+    runtime::task,
+    state::shard_map,
+};
+
+const REGION_COPIES_MAX: u32 = 64;
+/// How often a change is repeated that conflicts with the moves in progress.
+const ATTEMPTS: usize = 10;
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// How a member may be removed.
+pub(in crate::cluster::membership) enum Removal {
+    Now,
+    /// The member is giving up its replicas.
+    OnceEmpty,
+}
+
+/// The members' fresh reports, by ID. A silent member has none.
+type Reports = BTreeMap<u64, ReportResponse>;
+
+pub(in crate::cluster::membership) async fn set_placement(
+    local: &LocalNode,
+    opened: &OpenReplicas,
+    request: v1::SetPlacementRequest,
+) -> Result<v1::SetPlacementResponse, ChangeError> {
+    let edit = |change: &mut ChangePlacement| {
+        change.replicas = request.replicas.unwrap_or(change.replicas);
+        change.region_copies = request.region_copies.unwrap_or(change.region_copies);
+        change.paused = request.paused.unwrap_or(change.paused);
+    };
+    let roster = opened.routes.first().state().roster();
+    let mut change = unchanged(&roster, opened.table.shards());
+    edit(&mut change);
+    let is_replanned = request.replicas.is_some() || request.region_copies.is_some();
+    if roster.placement.is_none() {
+        if request.replicas == Some(0) {
+            return Ok(v1::SetPlacementResponse::default());
+        }
+        may_enable(opened, &roster, &request)?;
+    }
+    if is_replanned {
+        check_settings(&roster, &change, "")?;
+    }
+    let reports = fresh_reports(local, opened, &roster).await;
+    let (before, after) = preview(local, opened, &roster, &change, &reports).await?;
+    if is_replanned {
+        check_capacity(local, opened, &roster, (&before, &after), &reports).await?;
+    }
+    if !request.dry_run {
+        commit(opened, edit).await?;
+    }
+    Ok(describe(&roster, &before, &after, &reports))
+}
+
+/// Starts to empty a member that responds. Checks that every shard can do without one that does not.
+pub(in crate::cluster::membership) async fn prepare_removal(
+    local: &LocalNode,
+    opened: &OpenReplicas,
+    member: &Member,
+) -> Result<Removal, ChangeError> {
+    let roster = opened.routes.first().state().roster();
+    let Some(map) = roster
+        .placement
+        .as_ref()
+        .filter(|it| it.held_by(member.id) > 0)
+    else {
+        return Ok(Removal::Now);
+    };
+    let reports = fresh_reports(local, opened, &roster).await;
+    if !reports.contains_key(&member.id) {
+        check_quorums(map, member, &reports)?;
+        return Ok(Removal::Now);
+    }
+    if map.leaving.contains(&member.id) {
+        return Ok(Removal::OnceEmpty);
+    }
+    let edit = |change: &mut ChangePlacement| {
+        change.leaving.retain(|&id| id != member.id);
+        change.leaving.push(member.id);
+    };
+    let mut change = unchanged(&roster, opened.table.shards());
+    edit(&mut change);
+    check_settings(&roster, &change, &format!("without `{}`, ", member.name))?;
+    let (before, after) = preview(local, opened, &roster, &change, &reports).await?;
+    check_capacity(local, opened, &roster, (&before, &after), &reports).await?;
+    commit(opened, edit).await?;
+    tracing::info!(
+        name = member.name,
+        "moving a member's replicas before its removal"
+    );
+    Ok(Removal::OnceEmpty)
+}
+
+/// Lets a member that is being emptied stay.
+pub(in crate::cluster::membership) async fn cancel_removal(
+    opened: &OpenReplicas,
+    id: u64,
+) -> Result<(), ChangeError> {
+    let roster = opened.routes.first().state().roster();
+    if roster.placement.iter().any(|map| map.leaving.contains(&id)) {
+        commit(opened, |change| change.leaving.retain(|&it| it != id)).await?;
+    }
+    Ok(())
+}
+
+/// Returns true if no group has a member that the roster has dropped. A new map would not list it.
+pub(super) fn has_settled_groups(opened: &OpenReplicas, roster: &RosterRecord) -> bool {
+    let is_listed = |member: &Member| roster.members.iter().any(|it| it.id == member.id);
+    let groups = opened.routes.held();
+    !roster.members.is_empty()
+        && groups
+            .iter()
+            .all(|group| group.participants().iter().all(is_listed))
+}
+
+fn refused<T>(why: impl Into<String>) -> Result<T, ChangeError> {
+    Err(ChangeError::Refused(why.into()))
+}
+
+fn may_enable(
+    opened: &OpenReplicas,
+    roster: &RosterRecord,
+    request: &v1::SetPlacementRequest,
+) -> Result<(), ChangeError> {
+    if request.replicas.is_none() {
+        return refused("placement is not enabled; run `holdfast placement set --replicas 3`");
+    }
+    if opened.table.shards() < 2 {
+        return refused(
+            "the cluster has one shard, which every node holds; save a snapshot, convert it with `holdfastd reshard`, and restore it into a new cluster",
+        );
+    }
+    if !has_settled_groups(opened, roster) {
+        return refused("a member is still being removed; repeat the command once it is gone");
+    }
+    Ok(())
+}
+
+fn check_settings(
+    roster: &RosterRecord,
+    change: &ChangePlacement,
+    context: &str,
+) -> Result<(), ChangeError> {
+    let replicas = change.replicas;
+    if ![0, 3, 5].contains(&replicas) {
+        return refused(format!("replicas must be 3, 5 or all, not {replicas}"));
+    }
+    if change.region_copies > REGION_COPIES_MAX {
+        return refused(format!(
+            "region copies must be at most {REGION_COPIES_MAX}, not {}",
+            change.region_copies
+        ));
+    }
+    let staying = roster
+        .voters
+        .iter()
+        .filter(|id| !change.leaving.contains(id));
+    let voters = staying.count();
+    if voters < replicas.max(1) as usize {
+        return refused(format!(
+            "{context}the cluster has {voters} voters, but each shard needs {}; add voters and raise `cluster.expect`, or lower the replicas with `holdfast placement set`",
+            replicas.max(1)
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that each shard in which the silent `member` votes has a quorum, and keeps one without it.
+fn check_quorums(map: &ShardMap, member: &Member, reports: &Reports) -> Result<(), ChangeError> {
+    let lacks_quorum = |&(shard, placement): &(ShardId, &holdfast_proto::peer::ShardPlacement)| {
+        let can_vote = |id: &&u64| {
+            let replicas = reports.get(id).into_iter().flat_map(|it| &it.shards);
+            replicas
+                .filter(|it| it.shard == shard)
+                .any(|it| !it.is_arriving)
+        };
+        let voters = furthest(reports, shard).map_or(&placement.placed_voters, |it| &it.voters);
+        voters.contains(&member.id) && voters.iter().filter(can_vote).count() <= voters.len() / 2
+    };
+    let lost = map.placements().filter(lacks_quorum);
+    let lost: Vec<String> = lost.map(|(shard, _)| shard.to_string()).collect();
+    if lost.is_empty() {
+        return Ok(());
+    }
+    refused(format!(
+        "`{}` does not respond, and shards {} have no quorum without it. Bring a voter back, or remove it with `--force` and run `holdfast shard recover`",
+        member.name,
+        lost.join(", ")
+    ))
+}
+
+/// Checks that each member that gains replicas has room for what eviction cannot remove.
+async fn check_capacity(
+    local: &LocalNode,
+    opened: &OpenReplicas,
+    roster: &RosterRecord,
+    (before, after): (&ShardMap, &ShardMap),
+    reports: &Reports,
+) -> Result<(), ChangeError> {
+    let overfull = |size: &dyn Fn(ShardId) -> u64| {
+        roster.members.iter().find_map(|member| {
+            let capacity = reports.get(&member.id)?.capacity_bytes;
+            let load = |map: &ShardMap| {
+                let held = map.placements().filter(|(_, it)| it.targets(member.id));
+                size(0) + held.map(|(shard, _)| size(shard)).sum::<u64>()
+            };
+            let needed = load(after);
+            let is_overfull = capacity > 0 && needed > capacity && needed > load(before);
+            is_overfull.then_some((member, needed, capacity))
+        })
+    };
+    if overfull(&|shard| size_of_shard(reports, shard)).is_none() {
+        return Ok(());
+    }
+    let measured = measure_unevictable(local, opened, reports).await;
+    let unevictable = |shard| measured.get(&shard).copied();
+    match overfull(&|shard| unevictable(shard).unwrap_or_else(|| size_of_shard(reports, shard))) {
+        None => Ok(()),
+        Some((member, needed, capacity)) => refused(format!(
+            "`{}` would hold {needed} bytes that cannot be evicted, but has room for {capacity}; add a node, raise `storage.max_bytes`, or delete keys",
+            member.name
+        )),
+    }
+}
+
+/// Asks the leaders how much of their shards eviction cannot remove.
+async fn measure_unevictable(
+    local: &LocalNode,
+    opened: &OpenReplicas,
+    reports: &Reports,
+) -> BTreeMap<ShardId, u64> {
+    let (peers, deadline) = (&opened.peers, &local.clock().deadline(MEASURE_TIMEOUT));
+    let measure = |id: u64| async move {
+        if id == peers.identity().node_id {
+            return unevictable::measure(local).await;
+        }
+        let request = ReportRequest {
+            routes_only: true,
+            measures_unevictable: true,
+            header: None,
+        };
+        let response = peers.call(peers.header(id, 0), deadline, request).await;
+        let shards = response.map(|it| it.shards).unwrap_or_default().into_iter();
+        shards
+            .filter_map(|it| Some((it.shard, it.unevictable_bytes?)))
+            .collect()
+    };
+    let measured = join_all(reports.keys().copied().map(measure)).await;
+    measured.into_iter().flatten().collect()
+}
+
+async fn fresh_reports(local: &LocalNode, opened: &OpenReplicas, roster: &RosterRecord) -> Reports {
+    let mut requests = Vec::new();
+    for member in &roster.members {
+        requests.push(async move {
+            let ask = || request_report(local, &opened.peers, member);
+            // A busy member must not be taken for a dead one.
+            let report = match ask().await {
+                Some(report) => report,
+                None => ask().await?,
+            };
+            Some((member.id, report))
+        });
+    }
+    join_all(requests).await.into_iter().flatten().collect()
+}
+
+fn furthest(reports: &Reports, shard: ShardId) -> Option<&ShardReport> {
+    super::status::furthest(reports.values(), shard)
+}
+
+fn size_of_shard(reports: &Reports, shard: ShardId) -> u64 {
+    super::status::size_of_shard(reports.values(), shard)
+}
+
+/// Returns the map right after `change`, and once all its moves have ended.
+async fn preview(
+    local: &LocalNode,
+    opened: &OpenReplicas,
+    roster: &RosterRecord,
+    change: &ChangePlacement,
+    reports: &Reports,
+) -> Result<(ShardMap, ShardMap), ChangeError> {
+    let before = shard_map::changed(roster, change).or_else(refused)?;
+    let ids = roster.members.iter().map(|member| member.id);
+    let conditions = plan::Conditions {
+        silent: ids.filter(|id| !reports.contains_key(id)).collect(),
+        leaderless: Default::default(),
+        ..conditions(local, opened, roster)
+    };
+    let changed = RosterRecord {
+        placement: Some(before.clone()),
+        ..roster.clone()
+    };
+    let after = task::blocking(move || plan::outcome(changed, &conditions)).await;
+    Ok((before, after.or_else(|error| refused(error.to_string()))?))
+}
+
+/// Applies `edit` to the current settings.
+async fn commit(
+    opened: &OpenReplicas,
+    edit: impl Fn(&mut ChangePlacement),
+) -> Result<(), ChangeError> {
+    let first = opened.routes.first();
+    let mut attempts = 1;
+    loop {
+        let mut change = unchanged(&first.state().roster(), opened.table.shards());
+        edit(&mut change);
+        match propose(first, Op::ChangePlacement(change)).await {
+            Err(ChangeError::Remote { .. }) if attempts < ATTEMPTS => attempts += 1,
+            result => {
+                opened
+                    .routes
+                    .learn_map(first.state().roster().placement.as_ref());
+                return result.map(drop);
+            }
+        }
+    }
+}
+
+fn describe(
+    roster: &RosterRecord,
+    before: &ShardMap,
+    after: &ShardMap,
+    reports: &Reports,
+) -> v1::SetPlacementResponse {
+    let names = |ids: &[u64]| super::status::names(&roster.members, ids.iter().copied());
+    let mut response = v1::SetPlacementResponse::default();
+    for ((shard, old), (_, new)) in before.placements().zip(after.placements()) {
+        let created = new.target().filter(|&id| !old.targets(id)).count();
+        response.created += created as u32;
+        response.deleted += old.target().filter(|&id| !new.targets(id)).count() as u32;
+        response.copied_bytes += created as u64 * size_of_shard(reports, shard);
+        response.shards.push(v1::ShardPlan {
+            shard,
+            voters: names(&new.voters),
+            learners: names(&new.learners),
+        });
+    }
+    response
+}

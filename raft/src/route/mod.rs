@@ -1,0 +1,188 @@
+//! Routes requests to shards. Each shard has one [`Route`], which outlives this node's replicas of it.
+//!
+//! ```text
+//! request ─► route ─► local replica, if it serves
+//!                  └► a holder (reads) or the leader (writes), as the peers' reports name them
+//! ```
+//! Routes come from reports and not from the shard map, so they need no quorum in shard 0. They are
+//! hints: a node that no longer serves a shard refuses its requests without applying them.
+
+mod poll;
+mod read;
+mod remote;
+mod table;
+mod write;
+
+use std::{
+    borrow::Cow,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwapOption;
+use holdfast_proto::{
+    Revision, ShardId,
+    peer::{Header, ShardReport},
+};
+
+pub(crate) use self::table::RouteTable;
+use self::{poll::PeerReports, remote::RemoteShard};
+pub use self::{read::Routed, table::HeldReplicas};
+use crate::{
+    consensus::leadership::Leader,
+    replica::{RETRY_PAUSE, Replica},
+    runtime::clock::Deadline,
+    state::usage::Usage,
+    transport::Peers,
+};
+
+/// The way from this node to one shard.
+pub struct Route {
+    shard: ShardId,
+    peers: Arc<Peers>,
+    /// The replica that was open at startup. Requests borrow it, which takes no reference count.
+    initial: OnceLock<Arc<Replica>>,
+    initial_serves: AtomicBool,
+    /// The open replica, whether or not it serves.
+    open: ArcSwapOption<Replica>,
+    /// The highest log index of this node's former replicas.
+    former_index: AtomicU64,
+    remote: RemoteShard,
+    reports: Arc<PeerReports>,
+}
+
+impl Route {
+    pub fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    /// Returns the replica that serves this node's requests. Without placement there always is one.
+    /// With it, there is none while a replica arrives, or once it is [withdrawn](Replica::withdrawn).
+    #[inline]
+    pub fn local(&self) -> Option<Cow<'_, Arc<Replica>>> {
+        if self.initial_serves.load(Ordering::Acquire) {
+            return self.initial.get().map(Cow::Borrowed);
+        }
+        let open = self.open.load_full()?;
+        open.is_in_service().then_some(Cow::Owned(open))
+    }
+
+    /// Returns the other nodes that serve the shard: those that respond first, and then the nearest.
+    /// The order is stable, so this node's reads stay with one holder.
+    pub fn holders(&self) -> Arc<[u64]> {
+        self.remote.holders()
+    }
+
+    /// Reports that a request to `holder` failed. It comes last until it reports the shard again.
+    pub fn holder_failed(&self, holder: u64) {
+        self.remote.suspect(holder);
+        self.refresh();
+    }
+
+    /// Returns the shard's leader, as the local replica or else the holders know it.
+    pub fn leader(&self) -> Option<Leader> {
+        match self.local() {
+            Some(replica) => replica.leader(),
+            None => self.remote.leader(),
+        }
+    }
+
+    /// Pauses briefly before a retry, while the holders are asked for news.
+    pub async fn next_leader(&self, deadline: &Deadline) {
+        if let Some(replica) = self.local() {
+            return replica.next_leader(deadline).await;
+        }
+        self.refresh();
+        let pause = deadline.at_most(RETRY_PAUSE);
+        let _ = pause.limit(self.remote.leader_changed()).await;
+    }
+
+    /// Returns how long the shard has had no leader, once requests have stopped waiting for one.
+    pub fn cut_off_for(&self) -> Option<Duration> {
+        match self.local() {
+            Some(replica) => replica.cut_off_for(),
+            None => self.remote.cut_off_for(self.peers.clock().monotonic()),
+        }
+    }
+
+    /// Returns the latest report of the other holder that is furthest ahead. It is about a second
+    /// old, or older if no holder responds.
+    pub fn report(&self) -> Option<Arc<ShardReport>> {
+        self.remote.furthest()
+    }
+
+    /// Returns the shard's feature level, or 0 if no holder has reported it.
+    pub fn feature_level(&self) -> u32 {
+        match self.local() {
+            Some(replica) => replica.feature_level(),
+            None => self.report().map_or(0, |report| report.feature_level),
+        }
+    }
+
+    /// Returns a revision that the shard has reached, or `None` if no holder has reported one.
+    pub fn revision(&self) -> Option<Revision> {
+        match self.local() {
+            Some(replica) => Some(replica.applied().revision),
+            None => Some(self.report()?.revision),
+        }
+    }
+
+    /// Returns the logical size of the shard's entries, once a holder has counted them. Another
+    /// holder counts the classes of its own policies.
+    pub fn usage(&self) -> Option<Usage> {
+        if let Some(replica) = self.local() {
+            return replica.usage();
+        }
+        let report = self.report()?;
+        Some(Usage {
+            total_bytes: report.stored_bytes?,
+            class_bytes: report.class_bytes.clone(),
+        })
+    }
+
+    /// Returns the hash of a member's policies, from its latest report.
+    pub fn policy_hash_of(&self, member: u64) -> Option<u64> {
+        self.reports.policy_hash(member)
+    }
+
+    /// Returns the header for a request to a peer about this shard.
+    pub fn header(&self, to: u64) -> Header {
+        self.peers.header(to, self.shard)
+    }
+
+    /// Returns the open replica, even if it does not serve.
+    pub(crate) fn replica(&self) -> Option<Cow<'_, Arc<Replica>>> {
+        self.local()
+            .or_else(|| self.open.load_full().map(Cow::Owned))
+    }
+
+    /// Returns a member's latest report of this shard, if it responds and has a replica.
+    pub(crate) fn report_of(&self, member: u64) -> Option<Arc<ShardReport>> {
+        self.remote.report_of(member)
+    }
+
+    /// Returns the highest index that any of this node's replicas of the shard has reached.
+    pub(crate) fn highest_log_index(&self) -> u64 {
+        // In this order, because a replica is recorded as a former one before it is removed.
+        let open = self.open.load_full();
+        let open = open.map_or(0, |replica| replica.highest_log_index());
+        open.max(self.former_index.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn note_log_index(&self, index: u64) {
+        self.former_index.fetch_max(index, Ordering::AcqRel);
+    }
+
+    /// Asks the holders for new reports at once, or all members if none responds.
+    fn refresh(&self) {
+        let holders = self.remote.reporters();
+        if holders.iter().any(|&id| self.reports.is_reachable(id)) {
+            self.reports.hurry(holders);
+        } else {
+            self.reports.hurry_all();
+        }
+    }
+}

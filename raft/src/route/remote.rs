@@ -1,0 +1,250 @@
+//! What the other nodes report about one shard, and the holders and the leader that follow from it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use holdfast_proto::{ShardId, peer::ShardReport};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::{
+    consensus::{leadership::Leader, proposer::queue::CutOffSignal},
+    replica::{CUT_OFF_AFTER, LEADER_WAIT_MAX, RemoteWriter, Replica},
+    runtime::task::Tasks,
+};
+
+pub(super) struct RemoteShard {
+    known: Mutex<Known>,
+    holders: ArcSwap<Arc<[u64]>>,
+    furthest: ArcSwapOption<ShardReport>,
+    leader: watch::Sender<Option<Leader>>,
+    is_cut_off: watch::Sender<bool>,
+    writer: OnceLock<RemoteWriter>,
+}
+
+/// Instants are monotonic.
+struct Known {
+    by_node: BTreeMap<u64, Holder>,
+    leaderless_since: Option<Duration>,
+    unreachable_since: Option<Duration>,
+}
+
+/// Another node's replica.
+pub(super) struct Holder {
+    pub(super) report: Arc<ShardReport>,
+    pub(super) rank: HolderRank,
+}
+
+/// Orders the holders for reads, best first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct HolderRank {
+    pub(super) is_silent: bool,
+    pub(super) has_failed: bool,
+    pub(super) is_outside_target: bool,
+    pub(super) is_in_other_region: bool,
+    /// A replica without a leader falls behind.
+    pub(super) lacks_leader: bool,
+    pub(super) is_in_other_zone: bool,
+    /// Spreads the readers of a shard over equal holders.
+    pub(super) spread: u64,
+}
+
+impl RemoteShard {
+    pub(super) fn new(now: Duration) -> Self {
+        Self {
+            known: Mutex::new(Known {
+                by_node: BTreeMap::new(),
+                leaderless_since: Some(now),
+                unreachable_since: None,
+            }),
+            holders: ArcSwap::from_pointee(Arc::from([])),
+            furthest: ArcSwapOption::empty(),
+            leader: watch::Sender::new(None),
+            is_cut_off: watch::Sender::new(false),
+            writer: OnceLock::new(),
+        }
+    }
+
+    /// Starts forwarding writes, with the timeouts of `first`.
+    pub(super) fn start(&self, shard: ShardId, first: &Replica, tasks: &Tasks) {
+        self.writer.get_or_init(|| {
+            let cut_off = CutOffSignal(self.is_cut_off.subscribe());
+            RemoteWriter::start(first, shard, self.leader.subscribe(), &cut_off, tasks)
+        });
+    }
+
+    pub(super) fn writer(&self) -> Option<&RemoteWriter> {
+        self.writer.get()
+    }
+
+    pub(super) fn holders(&self) -> Arc<[u64]> {
+        Arc::clone(&self.holders.load())
+    }
+
+    /// Returns the nodes that have reported a replica, whether or not it serves.
+    pub(super) fn reporters(&self) -> Vec<u64> {
+        self.known.lock().by_node.keys().copied().collect()
+    }
+
+    pub(super) fn furthest(&self) -> Option<Arc<ShardReport>> {
+        self.furthest.load_full()
+    }
+
+    pub(super) fn report_of(&self, node: u64) -> Option<Arc<ShardReport>> {
+        let known = self.known.lock();
+        let holder = known.by_node.get(&node)?;
+        (!holder.rank.is_silent).then(|| holder.report.clone())
+    }
+
+    pub(super) fn leader(&self) -> Option<Leader> {
+        *self.leader.borrow()
+    }
+
+    pub(super) async fn leader_changed(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.leader.subscribe().changed().await;
+    }
+
+    pub(super) fn cut_off_for(&self, now: Duration) -> Option<Duration> {
+        let is_cut_off = *self.is_cut_off.borrow();
+        let since = self.known.lock().leaderless_since;
+        Some(now.saturating_sub(since.filter(|_| is_cut_off)?))
+    }
+
+    /// Records a node's replica, or with `None` that it has none.
+    pub(super) fn record(&self, node: u64, holder: Option<Holder>, now: Duration) {
+        let mut known = self.known.lock();
+        match holder {
+            Some(holder) => known.by_node.insert(node, holder),
+            None => known.by_node.remove(&node),
+        };
+        self.publish(&mut known, now);
+    }
+
+    /// Records that a node did not respond. Its last report still says where the shard was.
+    pub(super) fn silence(&self, node: u64, now: Duration) {
+        let mut known = self.known.lock();
+        if let Some(holder) = known.by_node.get_mut(&node) {
+            holder.rank.is_silent = true;
+        }
+        self.publish(&mut known, now);
+    }
+
+    pub(super) fn suspect(&self, node: u64) {
+        let mut known = self.known.lock();
+        if let Some(holder) = known.by_node.get_mut(&node) {
+            holder.rank.has_failed = true;
+            self.holders.store(Arc::new(known.holders()));
+        }
+    }
+
+    fn publish(&self, known: &mut Known, now: Duration) {
+        self.holders.store(Arc::new(known.holders()));
+        let reports = known.by_node.values().map(|holder| &holder.report);
+        let furthest = reports
+            .filter(|report| report.is_serving)
+            .max_by_key(|report| (report.applied_index, report.stored_bytes.is_some()));
+        if let Some(furthest) = furthest {
+            self.furthest.store(Some(furthest.clone()));
+        }
+
+        let leader = known.leader();
+        let since = |holds: bool, since: Option<Duration>| holds.then(|| since.unwrap_or(now));
+        known.leaderless_since = since(leader.is_none(), known.leaderless_since);
+        let is_unreachable = known.responding().next().is_none();
+        known.unreachable_since = since(is_unreachable, known.unreachable_since);
+        let has_lasted = |since: Option<Duration>, time| since.is_some_and(|at| now >= at + time);
+        let is_cut_off = has_lasted(known.leaderless_since, LEADER_WAIT_MAX)
+            || has_lasted(known.unreachable_since, CUT_OFF_AFTER);
+        self.leader
+            .send_if_modified(|known| std::mem::replace(known, leader) != leader);
+        self.is_cut_off
+            .send_if_modified(|was| std::mem::replace(was, is_cut_off) != is_cut_off);
+    }
+}
+
+impl Known {
+    fn responding(&self) -> impl Iterator<Item = &ShardReport> {
+        let responding = self.by_node.values().filter(|it| !it.rank.is_silent);
+        responding.map(|holder| &*holder.report)
+    }
+
+    fn holders(&self) -> Arc<[u64]> {
+        let serving = self.by_node.iter().filter(|(_, it)| it.report.is_serving);
+        let mut ranked: Vec<_> = serving.map(|(&id, holder)| (holder.rank, id)).collect();
+        ranked.sort_unstable();
+        ranked.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Returns the leader of the latest term that a responding holder names.
+    fn leader(&self) -> Option<Leader> {
+        let naming = self.responding().filter(|report| report.leader != 0);
+        let latest = naming.max_by_key(|report| report.leader_term)?;
+        Some(Leader {
+            id: latest.leader,
+            term: latest.leader_term,
+            is_self: false,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn holder(leader: u64, leader_term: u64, is_in_other_zone: bool) -> Option<Holder> {
+        let report = ShardReport {
+            is_serving: true,
+            leader,
+            leader_term,
+            ..ShardReport::default()
+        };
+        Some(Holder {
+            report: Arc::new(report),
+            rank: HolderRank {
+                is_in_other_zone,
+                ..HolderRank::default()
+            },
+        })
+    }
+
+    #[test]
+    fn nearest_responding_holder_comes_first() {
+        let shard = RemoteShard::new(Duration::ZERO);
+        shard.record(1, holder(1, 2, true), SECOND);
+        shard.record(2, holder(1, 2, false), SECOND);
+        assert_eq!(*shard.holders(), [2, 1]);
+        shard.suspect(2);
+        assert_eq!(*shard.holders(), [1, 2]);
+        shard.record(2, holder(1, 2, false), SECOND);
+        assert_eq!(*shard.holders(), [2, 1]);
+        shard.record(2, None, SECOND);
+        assert_eq!(*shard.holders(), [1]);
+    }
+
+    #[test]
+    fn leader_is_that_of_the_latest_term() {
+        let shard = RemoteShard::new(Duration::ZERO);
+        shard.record(1, holder(1, 2, false), SECOND);
+        shard.record(2, holder(3, 3, false), SECOND);
+        assert_eq!(shard.leader().map(|leader| leader.id), Some(3));
+    }
+
+    #[test]
+    fn shard_without_a_responding_holder_is_soon_cut_off() {
+        let shard = RemoteShard::new(Duration::ZERO);
+        shard.record(1, holder(1, 2, false), SECOND);
+        shard.silence(1, 2 * SECOND);
+        assert_eq!(shard.leader(), None);
+        assert_eq!(shard.cut_off_for(2 * SECOND), None);
+        shard.silence(1, 4 * SECOND);
+        assert_eq!(shard.cut_off_for(4 * SECOND), Some(2 * SECOND));
+        assert_eq!(*shard.holders(), [1], "a silent holder is still tried");
+    }
+}
