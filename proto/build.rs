@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "holdfast/v1/upstream.proto",
         "holdfast/peer/v1/record.proto",
         "holdfast/peer/v1/peer.proto",
+        "holdfast/peer/v1/keys.proto",
     ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");

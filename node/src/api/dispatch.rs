@@ -15,7 +15,9 @@ use prost::Message as _;
 use crate::{
     cache::{
         Cache, Lookup, Mutation, PendingRead, ReadBatch, WriteOrder, Written, name_lease,
-        read::{atomic::AtomicLookup, provenance::Provenance, storage::PreloadedKeys},
+        read::{
+            atomic::AtomicLookup, provenance::Provenance, remote::RemoteGet, storage::PreloadedKeys,
+        },
     },
     error::{Code, Error},
     request::{Admission, Answered, Operation, Recorder, ReplySpace, RequestInfo},
@@ -60,7 +62,15 @@ enum Continuation {
 pub(super) struct FinishedGet {
     request: v1::GetRequest,
     operation: Arc<Operation>,
-    result: Result<(v1::GetResponse, Provenance), Error>,
+    progress: GetProgress,
+    is_remote: bool,
+}
+
+#[expect(clippy::large_enum_variant, reason = "nearly every Get has been read")]
+enum GetProgress {
+    Read(Result<(v1::GetResponse, Provenance), Error>),
+    /// A holder is asked again, in the turn of the response.
+    Unread(RemoteGet),
 }
 
 pub(super) enum BatchRead {
@@ -308,24 +318,64 @@ impl PendingGet {
             request.encoded_len(),
         )?;
         let operation = Arc::new(operation);
-        let result = match next {
-            Continuation::Buffer(response) => Ok((*response, Provenance::Cache)),
+        let is_remote = matches!(next, Continuation::Read(PendingRead::Remote(_)));
+        let progress = match next {
+            Continuation::Buffer(response) => GetProgress::Read(Ok((*response, Provenance::Cache))),
+            // A large value must not hold buffer space while earlier responses wait for theirs.
+            Continuation::Read(PendingRead::Remote(mut get)) => {
+                let deadline = &operation.call().deadline;
+                let read = Box::pin(cache.try_holder(&mut get, &request, deadline));
+                let result = operation.wait(read).await.transpose();
+                result.map_or(GetProgress::Unread(get), GetProgress::Read)
+            }
             Continuation::Read(read) => {
                 let resumed = Box::pin(cache.resume_get(read, &request, operation.call()));
-                operation.wait(resumed).await
+                GetProgress::Read(operation.wait(resumed).await)
             }
         };
         Ok(FinishedGet {
             request,
             operation,
-            result,
+            progress,
+            is_remote,
         })
     }
 }
 
 impl FinishedGet {
+    pub(super) fn key(&self) -> &Bytes {
+        &self.request.key
+    }
+
+    pub(super) fn is_remote(&self) -> bool {
+        self.is_remote
+    }
+
     pub(super) fn error(&self) -> Option<&Error> {
-        self.result.as_ref().err()
+        match &self.progress {
+            GetProgress::Read(result) => result.as_ref().err(),
+            GetProgress::Unread(_) => None,
+        }
+    }
+
+    /// Returns whether a holder is asked again: for a large value, or because its answer is older than
+    /// what `seen` requires.
+    pub(super) fn must_repeat(&self, cache: &Cache, seen: &Token) -> bool {
+        match &self.progress {
+            GetProgress::Read(Ok((response, Provenance::Cache))) if self.is_remote => {
+                cache.predates(&self.request.key, response, seen)
+            }
+            GetProgress::Read(_) => false,
+            GetProgress::Unread(_) => true,
+        }
+    }
+
+    /// Makes [`Self::buffer`] read the key again, in the session of `token`.
+    pub(super) fn repeat(&mut self, token: Bytes) {
+        self.request.token = token;
+        if matches!(self.progress, GetProgress::Read(_)) {
+            self.progress = GetProgress::Unread(RemoteGet::default());
+        }
     }
 
     /// Reserves buffer space for the response, and records the Get.
@@ -333,15 +383,18 @@ impl FinishedGet {
         self,
         cache: &Cache,
     ) -> Result<(v1::GetResponse, Provenance, Arc<Operation>), Error> {
-        let Self {
-            request,
-            operation,
-            result,
-        } = self;
-        let again = || cache.get_with_provenance(request, operation.call());
-        let (response, provenance) = operation
-            .run_read_from(std::future::ready(result), again)
-            .await?;
+        let (request, operation) = (self.request, self.operation);
+        let (call, progress) = (operation.call(), self.progress);
+        let read = async {
+            match progress {
+                GetProgress::Read(result) => result,
+                GetProgress::Unread(get) => {
+                    Box::pin(cache.get_from_holder(get, &request, call)).await
+                }
+            }
+        };
+        let again = || cache.get_with_provenance(request.clone(), call);
+        let (response, provenance) = operation.run_read_from(read, again).await?;
         Ok((response, provenance, operation))
     }
 }

@@ -17,6 +17,7 @@ pub(crate) mod http;
 pub(crate) mod members;
 pub mod peer;
 pub mod ready;
+pub(crate) mod relay;
 
 mod dispatch;
 mod json;

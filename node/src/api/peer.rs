@@ -2,7 +2,7 @@
 //!
 //! Only members of the cluster are served, and a request is never forwarded again.
 
-use std::{iter, sync::Arc, time::Duration};
+use std::{iter, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -23,7 +23,7 @@ use tonic::{Extensions, Request, Response, Status, Streaming, metadata::Metadata
 
 use super::usage::UsageSources;
 use crate::{
-    cache::{Cache, ConsistencyParams, FetchOptions},
+    cache::{Cache, relay::while_in_service},
     error::Error,
     refresh::{FetchResponseStream, ReadReport, Refresher},
     request::{
@@ -89,9 +89,9 @@ impl PeerServer {
             .peers()
             .ok_or_else(|| Status::unavailable("this node does not belong to a cluster yet"))?;
         let shard = peers.check(header)?.shard;
-        self.replicas.replica(shard).ok_or_else(|| {
-            Status::failed_precondition(format!("this node has no replica of shard {shard}"))
-        })
+        // The sender takes this node for the leader, which has since given up its replica.
+        let replica = self.replicas.replica(shard);
+        replica.ok_or_else(|| Error::no_leader().not_applied().into())
     }
 }
 
@@ -267,22 +267,11 @@ impl PeerServer {
             keys => (Method::BATCH_GET, Subject::Keys(keys.len())),
         };
         let operation = self.begin(&metadata, &extensions, asked, header)?;
-        let level = ConsistencyParams {
-            consistency: message.consistency,
-            token: message.token.clone(),
-            max_staleness: message.max_staleness,
-            on_behind: message.on_behind,
+        let read = async {
+            let read = pin!(self.cache.read_for_peer(&message, operation.call()));
+            let response = while_in_service(&replica, read).await;
+            response.unwrap_or_else(|| Err(Error::no_leader()))
         };
-        let demand = FetchOptions {
-            max_age: message.max_age_ms,
-            only_if_cached: message.only_if_cached,
-            no_cache: message.no_cache,
-            fetch_on_miss: message.fetch_on_miss(),
-            // The sender expects a leader's answer.
-            allows_overlay: false,
-        };
-        let (keys, call) = (message.keys, operation.call());
-        let read = self.cache.read_for_peer(keys, level, demand, call);
         let response = operation.run(Box::pin(read)).await?;
         Ok(Response::new(ReadResponse {
             header: Some(replica.reply()),

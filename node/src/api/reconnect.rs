@@ -131,7 +131,8 @@ impl ClosePolicy {
             // An election causes these too, on every node.
             reason::NO_LEADER | reason::NO_QUORUM | reason::BEHIND => self
                 .replicas
-                .replicas()
+                .serving()
+                .iter()
                 .any(|replica| replica.cut_off_for().is_some()),
             _ => false,
         };

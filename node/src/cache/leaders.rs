@@ -13,7 +13,7 @@ impl Cache {
             return None;
         }
         let (rule, peers) = (self.replicas.slot_rule()?, self.replicas.peers()?);
-        let leader_ids = (0..shards).map(|shard| Some(self.replicas.replica(shard)?.leader()?.id));
+        let leader_ids = (0..shards).map(|shard| Some(self.replicas.route_to(shard)?.leader()?.id));
         let address_of = |id| peers.member(id).map(|member| member.client_address);
         Some(ShardLeaders::new(rule, leader_ids, address_of))
     }

@@ -9,17 +9,20 @@
 //! No command is proposed if this replica already knows the holder. Only the log decides whether a
 //! computed value is accepted.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use holdfast_proto::{
     Key, content_hash,
     limits::{CLIENT_ID_BYTES, FETCH_TIMEOUT_MAX, LEASE_TIMEOUT_DEFAULT},
-    peer::{self, AbandonLease, AcquireLease, FetchFailed, Leased, command::Op, outcome},
+    peer::{
+        self, AbandonLease, AcquireLease, FetchFailed, LeaseProgress, Leased, command::Op,
+        key_call::Request, key_reply::Response, outcome,
+    },
     reason, redis_hash,
     timeline::{Millis, Phase},
     v1::{self, FailureClass, LeaseState},
 };
-use holdfast_raft::{Deadline, InMemory, Replica, View};
+use holdfast_raft::{Deadline, InMemory, Replica, Route, View};
 use tracing::Instrument as _;
 
 use super::{
@@ -27,8 +30,10 @@ use super::{
     read::{
         answer::{self, UpstreamStatus},
         options::{ConsistencyParams, FetchOptions, ReadOptions},
+        remote::RemoteGet,
         session::{furthest_read, request_token},
     },
+    relay::{unexpected_response, while_in_service},
     times::millis,
     write::{
         check_request_id, rejection_error,
@@ -113,12 +118,29 @@ impl Cache {
     /// Reads like `get`, and may grant the caller the lease.
     pub(super) async fn get_leased(
         &self,
-        request: v1::GetRequest,
+        request: &v1::GetRequest,
         call: &Call,
     ) -> Result<v1::GetResponse, Error> {
-        let rules = self.rules.load_full();
-        let request = LeaseRequest::check(request, &rules)?;
-        let (replica, deadline) = (self.replica_of(&request.key)?, &call.deadline);
+        let (rules, mut request) = (self.rules.load_full(), request.clone());
+        // Another replica must recognize a lease that the first one acquired.
+        name_lease(&mut request);
+        let checked = LeaseRequest::check(request.clone(), &rules)?;
+        if let Some(replica) = self.route_of(&checked.key)?.local() {
+            let read = pin!(self.read_leased(&checked, &replica, &call.deadline));
+            if let Some(response) = while_in_service(&replica, read).await {
+                return response;
+            }
+        }
+        let relayed = self.get_from_holder(RemoteGet::default(), &request, call);
+        Ok(Box::pin(relayed).await?.0)
+    }
+
+    async fn read_leased(
+        &self,
+        request: &LeaseRequest<'_>,
+        replica: &Replica,
+        deadline: &Deadline,
+    ) -> Result<v1::GetResponse, Error> {
         if replica.must_catch_up() {
             let why = "this replica has not caught up with its leader; retry on another node";
             return Err(Error::not_ready(Some(why.to_owned())));
@@ -132,7 +154,7 @@ impl Cache {
         };
         let revisions = self.shard_revisions();
         let read_position = replica.standing();
-        let (answer, lease) = self.answer_leased(&request, replica, deadline).await?;
+        let (answer, lease) = self.answer_leased(request, replica, deadline).await?;
         let read_position = read_position.showing(answer.version);
         let (position, mut token) = self.position(&*self.peers()?, &[(replica, read_position)]);
         let session = request_token(&request.options).revision(replica.shard());
@@ -305,7 +327,13 @@ impl Cache {
             timeout_ms: request.timeout_ms,
         });
         let peers = self.peers()?;
-        let outcome = self.propose(&peers, replica, op, None, wait_deadline);
+        let outcome = self.propose(
+            &peers,
+            self.route_of(&request.key)?,
+            op,
+            None,
+            wait_deadline,
+        );
         match outcome.await?.result {
             Some(outcome::Result::Rejected(rejected)) => Err(rejection_error(rejected)),
             Some(result) => Ok(result),
@@ -350,7 +378,7 @@ impl Cache {
     ) -> Result<Acknowledged<v1::CompleteLeaseResponse>, Error> {
         let rules = self.rules.load_full();
         let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
-        let build_command = || {
+        let build_command = async {
             let v1::CompleteLeaseRequest {
                 key,
                 lease_id,
@@ -375,32 +403,29 @@ impl Cache {
                 content_type,
                 ..Default::default()
             })?;
-            let key = set.key().clone();
-            let replica = self.replica_of(&key)?;
-            let now = replica.now();
-            let lease = replica.lease(&key, None);
-            let took = lease.map_or(0, |lease| now.saturating_sub(lease.given_at()));
+            let (route, progress) = self.ending_lease(set.key(), &call.deadline).await?;
+            let now = progress.now_ms;
             let computation = Computation {
-                took: Duration::from_millis(took),
-                after_miss: matches!(replica.in_memory(&key), InMemory::Absent),
+                took: Duration::from_millis(progress.held_ms),
+                after_miss: progress.failures.is_none(),
             };
             let op = set.into_completion(lease_id, &rules, now, rand::random(), computation)?;
-            Ok((replica, op, request_id))
+            Ok::<_, Error>((route, op, request_id))
         };
-        let (replica, op, request_id) = build_command().map_err(Error::not_applied)?;
+        let (route, op, request_id) = build_command.await.map_err(Error::not_applied)?;
         if is_hash {
-            let supported = self.require_hashes(replica, &call.deadline).await;
+            let supported = self.require_hashes(route, &call.deadline).await;
             supported.map_err(Error::not_applied)?;
         }
         let peers = self.peers().map_err(Error::not_applied)?;
         let revisions = self.shard_revisions();
-        let outcome = self.propose(&peers, replica, op, request_id, &call.deadline);
+        let outcome = self.propose(&peers, route, op, request_id, &call.deadline);
         let outcome = outcome.await?;
         if matches!(outcome.result, Some(outcome::Result::Fenced(_))) {
             self.metrics.lease("lost");
-            return Err(lost().with_leader(self.remote_leader_address(replica)));
+            return Err(lost().with_leader(self.client_address_of(route.leader())));
         }
-        let written = self.acknowledger(&peers, replica, &revisions)(outcome)?;
+        let written = self.acknowledger(&peers, route, &revisions)(outcome)?;
         self.metrics.lease("completed");
         Ok(written.into())
     }
@@ -412,7 +437,7 @@ impl Cache {
         call: &Call,
     ) -> Result<Acknowledged<v1::AbandonLeaseResponse>, Error> {
         let rules = self.rules.load_full();
-        let build_command = || {
+        let build_command = async {
             let request_id = check_request_id(request.request_id)?;
             let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
             let retry_after = request
@@ -426,19 +451,19 @@ impl Cache {
             if retry_after.is_some_and(|retry_after| retry_after > RETRY_AFTER_MAX) {
                 return Err(Error::field("retry_after", "must be at most 1 day"));
             }
-            let replica = self.replica_of(&key)?;
-            let failed = || failure(replica, &key, rules.leased(&key), retry_after);
+            let (route, progress) = self.ending_lease(&key, &call.deadline).await?;
+            let failed = || failure(progress.failures, rules.leased(&key), retry_after);
             let op = Op::AbandonLease(AbandonLease {
                 id: request.lease_id,
                 failed: request.failed.then(failed),
                 key: key.into(),
             });
-            Ok((replica, op, request_id))
+            Ok::<_, Error>((route, op, request_id))
         };
-        let (replica, op, request_id) = build_command().map_err(Error::not_applied)?;
+        let (route, op, request_id) = build_command.await.map_err(Error::not_applied)?;
         let peers = self.peers().map_err(Error::not_applied)?;
         let revisions = self.shard_revisions();
-        let outcome = self.propose(&peers, replica, op, request_id, &call.deadline);
+        let outcome = self.propose(&peers, route, op, request_id, &call.deadline);
         let mut outcome = outcome.await?;
         let ended = match outcome.result {
             Some(outcome::Result::Unchanged(at)) => Some((at.revision, true)),
@@ -448,13 +473,40 @@ impl Cache {
         if let Some((revision, existed)) = ended {
             outcome = outcome::Result::Done(peer::Done { revision, existed }).into();
         }
-        let written = self.acknowledger(&peers, replica, &revisions)(outcome)?;
+        let written = self.acknowledger(&peers, route, &revisions)(outcome)?;
         self.metrics.lease(if request.failed {
             "failed"
         } else {
             "abandoned"
         });
         Ok(written.into())
+    }
+
+    /// Asks a replica about a lease. The command that ends it takes the write path, which knows
+    /// whether it was applied.
+    async fn ending_lease(
+        &self,
+        key: &Key,
+        deadline: &Deadline,
+    ) -> Result<(&Route, LeaseProgress), Error> {
+        let (route, request) = (self.route_of(key)?, Request::Lease(key.as_bytes().clone()));
+        match self.relay(route, request, deadline).await? {
+            Response::Lease(progress) => Ok((route, progress)),
+            _ => Err(unexpected_response()),
+        }
+    }
+}
+
+pub(super) fn lease_progress(replica: &Replica, key: &Key) -> LeaseProgress {
+    let (now_ms, lease) = (replica.now(), replica.lease(key, None));
+    LeaseProgress {
+        now_ms,
+        held_ms: lease.map_or(0, |lease| now_ms.saturating_sub(lease.given_at())),
+        failures: match replica.in_memory(key) {
+            InMemory::Found(view) => view.failure().map(|failure| failure.count).or(Some(0)),
+            InMemory::Unknown => Some(0),
+            InMemory::Absent => None,
+        },
     }
 }
 
@@ -465,17 +517,7 @@ fn lost() -> Error {
 }
 
 /// Builds the next failure record, with the same backoff as a failed fetch.
-fn failure(
-    replica: &Replica,
-    key: &Key,
-    policy: &Policy,
-    retry_after: Option<Millis>,
-) -> FetchFailed {
-    let before = match replica.in_memory(key) {
-        InMemory::Found(view) => view.failure().map(|failure| failure.count).or(Some(0)),
-        InMemory::Unknown => Some(0),
-        InMemory::Absent => None,
-    };
+fn failure(before: Option<u32>, policy: &Policy, retry_after: Option<Millis>) -> FetchFailed {
     let count = before.unwrap_or(0).saturating_add(1);
     let delay = match before {
         Some(_) => policy.retry_delay(count, rand::random()),

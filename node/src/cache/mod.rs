@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! api ─► cache ─► raft (state, proposals)          every request
-//!              └► refresh ─► upstream              a miss, or a stale value past its window
+//!              ├► refresh ─► upstream              a miss, or a stale value past its window
+//!              └► relay ─► a holder                a read of a shard that this node does not hold
 //! ```
 //! A request is validated once, here, before it has any effect. A read of a value inside its stale
 //! window waits for at most one disk read. Every response reports its freshness and the replica that
@@ -13,6 +14,7 @@ mod lease;
 mod preview;
 pub(crate) mod read;
 mod refresh;
+pub(crate) mod relay;
 pub(crate) mod target;
 mod times;
 mod turns;
@@ -21,10 +23,13 @@ mod upstreams;
 mod watch;
 mod write;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
-use holdfast_proto::{Key, Token, reason, v1};
-use holdfast_raft::{Deadline, Peers, ReadPosition, Replica, Replicas};
+use holdfast_proto::{Key, Token, reason, timeline::Millis, v1};
+use holdfast_raft::{Deadline, Leader, Peers, ReadPosition, Replica, Replicas, Route};
 use tokio_util::sync::CancellationToken;
 
 use self::watch::{dispatch::WatchDispatcher, start::AcknowledgedRevisions};
@@ -40,11 +45,7 @@ use crate::{
 pub(crate) use self::watch::start::ConcurrentWrites;
 pub(crate) use self::{
     lease::name_lease,
-    read::{
-        Lookup, PendingRead, ReadBatch,
-        census::NodeFigures,
-        options::{ConsistencyParams, FetchOptions},
-    },
+    read::{Lookup, PendingRead, ReadBatch, census::NodeFigures},
     txn::{ExpiryCondition, Speculation, Txn, TxnOp},
     write::{Mutation, WriteOrder, Written, pause::WritePause},
 };
@@ -73,6 +74,7 @@ impl<T> Answered for Acknowledged<T> {}
 
 /// The entry point for all protocol front ends. One per node.
 pub struct Cache {
+    this: Weak<Self>,
     replicas: Arc<Replicas>,
     rules: CurrentRules,
     refresher: Arc<Refresher>,
@@ -80,6 +82,7 @@ pub struct Cache {
     watches: WatchDispatcher,
     acknowledged: AcknowledgedRevisions,
     turns: turns::Turns,
+    holder_streams: relay::HolderStreams,
     lagging: write::propagation::LaggingMembers,
     pauses: Arc<write::pause::ActivePauses>,
     metrics: Arc<Metrics>,
@@ -93,7 +96,8 @@ impl Cache {
         settings: Settings,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
-        Arc::new(Self {
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             replicas,
             rules,
             refresher,
@@ -102,6 +106,7 @@ impl Cache {
             acknowledged: AcknowledgedRevisions::new(),
             lagging: Default::default(),
             turns: turns::Turns::default(),
+            holder_streams: relay::HolderStreams::default(),
             pauses: Arc::default(),
             metrics,
         })
@@ -119,6 +124,25 @@ impl Cache {
 
     pub(crate) fn rules(&self) -> Arc<Rules> {
         self.rules.load_full()
+    }
+
+    /// Returns a handle for work that outlives a borrow.
+    fn shared(&self) -> Result<Arc<Self>, Error> {
+        self.this.upgrade().ok_or_else(|| Error::not_ready(None))
+    }
+
+    #[inline]
+    fn route_of(&self, key: &[u8]) -> Result<&Route, Error> {
+        let route = self.replicas.route(key);
+        route.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))
+    }
+
+    /// Returns a shard's log time. Shard 0 supplies it for a shard that this node does not hold.
+    fn time_of(&self, route: &Route) -> Millis {
+        match route.local() {
+            Some(replica) => replica.now(),
+            None => self.replicas.first().map_or(0, |first| first.now()),
+        }
     }
 
     fn peers(&self) -> Result<Arc<Peers>, Error> {
@@ -172,7 +196,11 @@ impl Cache {
 
     /// Returns the leader's client address, if another node leads.
     fn remote_leader_address(&self, replica: &Replica) -> Option<String> {
-        let leader = replica.leader().filter(|leader| !leader.is_self)?;
+        self.client_address_of(replica.leader())
+    }
+
+    fn client_address_of(&self, leader: Option<Leader>) -> Option<String> {
+        let leader = leader.filter(|leader| !leader.is_self)?;
         self.replicas
             .peers()?
             .member(leader.id)
@@ -199,10 +227,7 @@ impl Cache {
             reason::BEHIND => replica.leader_lost_for(),
             _ => None,
         };
-        match leaderless {
-            Some(leaderless) => error.with(reason::LEADERLESS_MS, leaderless.as_millis()),
-            None => error,
-        }
+        with_leaderless(error, leaderless)
     }
 
     /// Builds a response's replica info and token. Each position must be taken before the lookups, so
@@ -245,6 +270,20 @@ impl Cache {
             stale: false,
         };
         (replica, token)
+    }
+}
+
+/// Returns whether a shard has a feature that predates placement. Only a cluster with placement has
+/// shards without a local replica.
+#[inline]
+fn supports(route: &Route, has_feature: fn(&Replica) -> bool) -> bool {
+    route.local().is_none_or(|replica| has_feature(&replica))
+}
+
+fn with_leaderless(error: Error, leaderless: Option<Duration>) -> Error {
+    match leaderless {
+        Some(leaderless) => error.with(reason::LEADERLESS_MS, leaderless.as_millis()),
+        None => error,
     }
 }
 

@@ -1,15 +1,23 @@
 //! Refresh: refetches stored entries in full on request, whether or not they are fresh.
+//!
+//! The nodes that hold the target's shards do the work, one after another.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
-use holdfast_proto::{Key, Revision, ShardId, limits::FETCH_TIMEOUT_MAX, reason, v1};
-use holdfast_raft::{Deadline, Replica, ScanContent};
+use futures::{StreamExt as _, future::select_all, stream};
+use holdfast_proto::{
+    Key, Revision, ShardId, Token,
+    limits::FETCH_TIMEOUT_MAX,
+    peer::{RelayedRefresh, RelayedRefreshResult, key_call::Request, key_reply::Response},
+    reason, v1,
+};
+use holdfast_raft::{Deadline, Replica, Route, ScanContent};
 
 use super::{
-    Cache,
+    Cache, merge_replica_info,
     read::{answer::last_error, options::ReadOptions},
+    relay::unexpected_response,
     target::Target,
 };
 use crate::{
@@ -91,24 +99,110 @@ impl Cache {
         request: v1::RefreshRequest,
         call: &Call,
     ) -> Result<v1::RefreshResponse, Error> {
-        let target = Target::try_from(request.target)?;
-        let peers = self.peers()?;
-        let replicas = self.all_replicas()?;
-        let options = ReadOptions::default();
+        let target = Target::try_from(request.target.clone())?;
+        self.peers()?;
+        let revisions = self.shard_revisions();
+        let mut shards: Vec<ShardId> = (0..self.replicas.shards()).collect();
+        if let (Target::Key(key), true) = (&target, self.replicas.is_placed()) {
+            shards = vec![self.route_of(key)?.shard()];
+        }
+        let mut response = self
+            .refresh_shards(&request, shards, &call.deadline)
+            .await?;
+        let token = Token::decode(&response.token)?.unwrap_or_default();
+        response.token = token.with_other_shards(&revisions).encode();
+        Ok(response)
+    }
+
+    /// Has each shard refreshed by one of its holders. A holder takes all the shards that it can,
+    /// because it runs only a few background refreshes at once.
+    async fn refresh_shards(
+        &self,
+        request: &v1::RefreshRequest,
+        mut shards: Vec<ShardId>,
+        deadline: &Deadline,
+    ) -> Result<v1::RefreshResponse, Error> {
+        let (mut total, mut token) = (v1::RefreshResponse::default(), Token::default());
+        while let Some(&first) = shards.first() {
+            let route = self.replicas.route_to(first);
+            let route = route.ok_or_else(|| Error::not_here(first))?;
+            let relayed = Request::Refresh(RelayedRefresh {
+                request: Some(request.clone()),
+                shards: shards.clone(),
+            });
+            let part = match self.relay(route, relayed, deadline).await? {
+                Response::Refresh(part) if part.shards.contains(&first) => part,
+                _ => return Err(unexpected_response()),
+            };
+            shards.retain(|shard| !part.shards.contains(shard));
+            let part = part.response.unwrap_or_default();
+            token.merge(&Token::decode(&part.token)?.unwrap_or_default());
+            total.keys += part.keys;
+            total.refreshed += part.refreshed;
+            total.failed += part.failed;
+            total.last_error = part.last_error.or(total.last_error);
+            total.replica = match (total.replica, part.replica) {
+                (Some(one), Some(other)) => Some(merge_replica_info(one, &other)),
+                (one, other) => one.or(other),
+            };
+        }
+        total.token = token.encode();
+        Ok(total)
+    }
+
+    /// Refreshes the target in those of the shards that this node serves.
+    pub(super) async fn serve_refresh(
+        self: &Arc<Self>,
+        relayed: RelayedRefresh,
+        deadline: &Deadline,
+    ) -> Result<Response, Error> {
+        let mut replicas = self.replicas.serving().to_vec();
+        replicas.retain(|replica| relayed.shards.contains(&replica.shard()));
+        if replicas.is_empty() {
+            return Ok(Response::NotHeld(true));
+        }
+        let mut withdrawals = Vec::with_capacity(replicas.len());
         for replica in &replicas {
-            self.wait_for_local_read(replica, &options, &call.deadline)
+            withdrawals.push(Box::pin(replica.withdrawn()));
+        }
+        let request = relayed.request.unwrap_or_default();
+        let response = tokio::select! {
+            biased;
+            _ = select_all(withdrawals) => None,
+            response = self.refresh_replicas(request, &replicas, deadline) => Some(response),
+        };
+        let is_served = replicas.iter().all(|replica| replica.is_in_service());
+        Ok(match response.filter(|_| is_served) {
+            Some(response) => Response::Refresh(RelayedRefreshResult {
+                response: Some(response?),
+                shards: replicas.iter().map(|replica| replica.shard()).collect(),
+            }),
+            None => Response::NotHeld(true),
+        })
+    }
+
+    async fn refresh_replicas(
+        self: &Arc<Self>,
+        request: v1::RefreshRequest,
+        replicas: &[Arc<Replica>],
+        deadline: &Deadline,
+    ) -> Result<v1::RefreshResponse, Error> {
+        let target = Target::try_from(request.target.clone())?;
+        let peers = self.peers()?;
+        let options = ReadOptions::default();
+        for replica in replicas {
+            self.wait_for_local_read(replica, &options, deadline)
                 .await?;
         }
         let positions: Vec<_> = replicas
             .iter()
             .map(|replica| (&**replica, replica.standing()))
             .collect();
-        let deadline = &call.deadline;
         let count = match target {
             Target::Key(key) => self.refresh_one(key, request.wait, deadline).await?,
             target if request.wait => {
                 let mut count = RefreshTotals::default();
-                let mut keys = self.keys(target)?;
+                let mut keys = self.keys(target, replicas);
                 while let Some(chunk) = keys.next().await? {
                     if deadline.has_passed() {
                         return Err(Error::deadline());
@@ -119,7 +213,10 @@ impl Cache {
                 }
                 count
             }
-            target => self.refresh_in_background(target, deadline).await?,
+            target => {
+                self.refresh_in_background(request, target, replicas, deadline)
+                    .await?
+            }
         };
         let (replica, mut token) = self.position(&peers, &positions);
         for (shard, revision) in count.committed {
@@ -164,21 +261,36 @@ impl Cache {
     /// Counts the keys, then fetches them in a task that outlives the request.
     async fn refresh_in_background(
         self: &Arc<Self>,
+        request: v1::RefreshRequest,
         target: Target,
+        replicas: &[Arc<Replica>],
         deadline: &Deadline,
     ) -> Result<RefreshTotals, Error> {
         let mut count = RefreshTotals::default();
-        let mut counted = self.keys(target.clone())?;
+        let mut counted = self.keys(target.clone(), replicas);
         while let Some(chunk) = counted.next().await? {
             if deadline.has_passed() {
                 return Err(Error::deadline());
             }
             count.keys += chunk.len() as u64;
         }
-        let (this, mut keys) = (self.clone(), self.keys(target)?);
+        let (this, replicas) = (self.clone(), replicas.to_vec());
         self.run_in_background(async move {
-            while let Ok(Some(chunk)) = keys.next().await {
-                this.fetch_all(chunk, &this.long_deadline(), |_| {}).await;
+            let mut moved = Vec::new();
+            for replica in replicas {
+                let mut keys = this.keys(target.clone(), std::slice::from_ref(&replica));
+                while replica.is_in_service()
+                    && let Ok(Some(chunk)) = keys.next().await
+                {
+                    this.fetch_all(chunk, &this.long_deadline(), |_| {}).await;
+                }
+                if !replica.is_in_service() {
+                    moved.push(replica.shard());
+                }
+            }
+            let deadline = this.long_deadline();
+            if let Err(error) = this.refresh_shards(&request, moved, &deadline).await {
+                tracing::warn!(%error, "cannot finish a refresh in shards that have moved");
             }
         })?;
         Ok(count)
@@ -198,13 +310,13 @@ impl Cache {
         }
     }
 
-    fn keys(self: &Arc<Self>, target: Target) -> Result<KeyScanner, Error> {
-        Ok(KeyScanner {
+    fn keys(self: &Arc<Self>, target: Target, replicas: &[Arc<Replica>]) -> KeyScanner {
+        KeyScanner {
             cache: self.clone(),
             from: Some(target.prefix()),
             target,
-            left: self.all_replicas()?,
-        })
+            left: replicas.to_vec(),
+        }
     }
 
     /// Fetches `keys`, at most `FETCH_CONCURRENCY` at a time.
@@ -231,8 +343,7 @@ impl Cache {
             }
             None => FetchOutcome::NoPolicy,
         };
-        let replica = self.replicas.of_key(&key);
-        let shard = replica.map(|replica| replica.shard()).unwrap_or_default();
+        let shard = self.replicas.route(&key).map_or(0, Route::shard);
         (shard, outcome)
     }
 

@@ -10,8 +10,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use holdfast_proto::peer::{EndTurnRequest, TakeTurnRequest};
-use holdfast_raft::{Deadline, Leader, Replica, task};
+use holdfast_proto::{
+    Token,
+    peer::{EndTurnRequest, TakeTurnRequest},
+};
+use holdfast_raft::{Deadline, Leader, Replica, Route, task};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use xxhash_rust::xxh3::xxh3_64;
@@ -39,23 +42,25 @@ pub(crate) struct Turn {
     _permits: Vec<OwnedSemaphorePermit>,
     /// Dropping this returns a turn that another node has lent.
     _borrowed: Option<oneshot::Sender<()>>,
+    /// The writes of earlier turns, which loads from a holder must wait for.
+    pub(crate) token: Token,
 }
 
 impl Cache {
-    /// Waits for a turn on `keys` from the leader of the first, and until this node has applied the
-    /// writes of earlier turns.
+    /// Waits for a turn on `keys` from the leader of the first, and until this node's replica, if it
+    /// has one, has applied the writes of earlier turns.
     pub(crate) async fn take_turn(&self, keys: &[Bytes], deadline: &Deadline) -> Option<Turn> {
-        let replica = self.replicas.of_key(keys.first()?)?;
-        let (leader, deadline) = (replica.leader()?, deadline.at_most(WAIT_MAX));
+        let route = self.replicas.route(keys.first()?)?;
+        let (leader, deadline) = (route.leader()?, deadline.at_most(WAIT_MAX));
         let hashes = keys.iter().take(KEYS_MAX).map(|key| xxh3_64(key)).collect();
         if leader.is_self {
             return deadline.limit(self.turns.take(hashes)).await.ok()?;
         }
-        if is_replaying(replica) {
+        if route.local().is_some_and(|replica| is_replaying(&replica)) {
             // It would hold up the other nodes while it waits for the earlier turns' writes.
             return None;
         }
-        self.borrow_turn(replica, leader, hashes, &deadline).await
+        self.borrow_turn(route, leader, hashes, &deadline).await
     }
 
     /// Waits for a turn on behalf of a peer, and returns its ID.
@@ -79,29 +84,33 @@ impl Cache {
 
     async fn borrow_turn(
         &self,
-        replica: &Replica,
+        route: &Route,
         leader: Leader,
         key_hashes: Vec<u64>,
         deadline: &Deadline,
     ) -> Option<Turn> {
-        let (peers, header) = (self.replicas.peers()?, replica.header(leader.id));
+        let (peers, header) = (self.replicas.peers()?, route.header(leader.id));
         let request = TakeTurnRequest {
             header: None,
             key_hashes,
             pauses_writes: false,
         };
         let deposed = async {
-            while replica.leader().is_some_and(|now| now.id == leader.id) {
+            while route.leader().is_some_and(|now| now.id == leader.id) {
                 tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             }
         };
         let call = peers.call_until(header, deadline, request, deposed);
         let granted = call.await.ok()?;
-        let (header, expiry) = (replica.header(leader.id), replica.deadline(LOAN_MAX));
+        let (header, expiry) = (
+            route.header(leader.id),
+            self.replicas.clock().deadline(LOAN_MAX),
+        );
         let request = EndTurnRequest {
             header: None,
             turn: granted.turn,
         };
+        let mut token = Token::new(peers.identity().epoch);
         let (borrowed, dropped) = oneshot::channel::<()>();
         task::spawn(async move {
             if expiry.limit(dropped).await.is_ok() {
@@ -109,12 +118,18 @@ impl Cache {
                 let _ = peers.call(header, &expiry, request).await;
             }
         });
-        let (revision, mut applied) = (granted.revision, replica.watch_applied());
-        let caught_up = async { applied.wait_for(|at| at.revision >= revision).await.is_ok() };
-        let _ = deadline.at_most(LOAN_MAX).limit(caught_up).await;
+        let revision = granted.revision;
+        if let Some(replica) = route.local() {
+            let mut applied = replica.watch_applied();
+            let caught_up = async { applied.wait_for(|at| at.revision >= revision).await.is_ok() };
+            let _ = deadline.at_most(LOAN_MAX).limit(caught_up).await;
+        } else {
+            token.see(route.shard(), revision);
+        }
         Some(Turn {
             _permits: Vec::new(),
             _borrowed: Some(borrowed),
+            token,
         })
     }
 }
@@ -132,6 +147,7 @@ impl Turns {
         Some(Turn {
             _permits: permits,
             _borrowed: None,
+            token: Token::default(),
         })
     }
 

@@ -144,6 +144,19 @@ impl Operations {
         Ok(Arc::new(operation))
     }
 
+    /// Reserves capacity for a call that a node without the replica has relayed. That node has
+    /// authorized the request and records it, so this one does neither.
+    pub(crate) fn begin_relayed(
+        self: &Arc<Self>,
+        timeout: Duration,
+    ) -> Result<Arc<Operation>, Error> {
+        let admission = Admission::new(self, None, Ok(Arc::default()));
+        let operation = Operation::try_start(admission, Method::GET, Some(timeout));
+        operation
+            .map(Arc::new)
+            .map_err(|_| super::operation::too_many())
+    }
+
     /// Records a request that is refused before its client is identified.
     pub(crate) fn refuse_unidentified(
         self: &Arc<Self>,

@@ -29,7 +29,7 @@ pub(crate) use self::{
     byte_budget::{ByteBudget, GrowingReservation, Reservation, UPLOAD_PAUSE, slow_upload_bytes},
     capacity::{Permit, ResponseReservation},
     reply_space::ReplySpace,
-    waits::{Waiting, add_client_name, waiting_for},
+    waits::{Waiting, add_client_name, note_upstream_waits, waiting_for},
 };
 use self::{auth::Access, log::RequestLog, lookups::LookupCounts};
 pub use self::{

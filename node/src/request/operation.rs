@@ -234,6 +234,11 @@ impl Operation {
         &self.call
     }
 
+    /// Returns how many keys have waited for their upstream.
+    pub(crate) fn upstream_waits(&self) -> u64 {
+        self.waits.misses()
+    }
+
     /// Runs `work` until the deadline, and records its result.
     pub(crate) async fn run<T: Answered>(
         self: &Arc<Self>,
@@ -563,6 +568,16 @@ impl Drop for Operation {
 }
 
 impl Call {
+    /// Returns a call for a part of a request that is already authorized and holds its capacity.
+    pub(crate) fn unmetered(deadline: &Deadline) -> Self {
+        Self {
+            deadline: deadline.clone(),
+            principal: Arc::default(),
+            access_changed: None,
+            permit: None,
+        }
+    }
+
     #[cfg(holdfast_sim)]
     pub(crate) fn without_permit(admission: &Admission, deadline: Deadline) -> Self {
         Self {
@@ -632,7 +647,7 @@ fn deadlines(admission: &Admission, timeout: Duration) -> (Deadline, Deadline) {
     (before(reserve), before(reserve / 2))
 }
 
-fn too_many() -> Error {
+pub(super) fn too_many() -> Error {
     Error::new(
         reason::OVERLOADED,
         "too many requests are in flight; retry later",

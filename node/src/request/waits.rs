@@ -59,6 +59,20 @@ impl Waiting {
     }
 }
 
+/// Counts keys of the current operation that waited for their upstream on another node.
+pub(crate) fn note_upstream_waits(keys: u64) {
+    if keys > 0 {
+        let _ = CURRENT.try_with(|operation| {
+            operation
+                .waits
+                .misses
+                .fetch_add(keys - 1, Ordering::Relaxed);
+        });
+        // A Get is counted as a miss by the name of its wait.
+        drop(waiting_for(MISS_WAIT));
+    }
+}
+
 /// Adds the current client's name to a request to a peer.
 pub(crate) fn add_client_name(metadata: &mut MetadataMap) {
     let _ = CURRENT.try_with(|operation| {

@@ -48,6 +48,7 @@ use crate::{
         http::{Http, HttpHandler, cachish::CachishPaths},
         peer,
         ready::{self, Readiness},
+        relay,
         resp::{Discovery, Resp},
         usage::UsageSources,
     },
@@ -531,7 +532,13 @@ impl NodeComponents {
             self.refresher.clone(),
             self.operations.clone(),
         );
+        let keys = relay::key_service(
+            self.replicas.clone(),
+            self.cache.clone(),
+            self.operations.clone(),
+        );
         let mut routes = Routes::new(self.replicas.replica_service())
+            .add_service(OnRuntime::current(keys))
             .add_service(self.replicas.membership_service())
             .add_service(OnRuntime::current(for_clients));
         if let Some(resp) = resp {

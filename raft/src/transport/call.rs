@@ -26,7 +26,8 @@ use std::{
 use bytes::Bytes;
 use futures::Stream;
 use holdfast_proto::peer::{
-    IntroduceRequest, IntroduceResponse,
+    IntroduceRequest, IntroduceResponse, KeyCalls, KeyReplies,
+    key_service_client::KeyServiceClient,
     redis_discovery_service_client::RedisDiscoveryServiceClient,
 };
 use holdfast_proto::{
@@ -218,6 +219,25 @@ impl Peers {
             }
             Err(_) => Err(CallError::Timeout),
         }
+    }
+
+    /// Opens a stream of calls for keys to a holder. The caller limits the wait.
+    pub async fn open_relay(
+        &self,
+        to: u64,
+        calls: impl Stream<Item = KeyCalls> + Send + 'static,
+    ) -> Result<Streaming<KeyReplies>, CallError> {
+        let Some(member) = self.member(to) else {
+            let unknown = format!("node {to} is not a known member");
+            return Err(CallError::NeverSent(unknown));
+        };
+        let channel = self
+            .channels
+            .to(&member.peer_address, ChannelPurpose::Fetch);
+        let mut client = KeyServiceClient::new(channel)
+            .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
+        Ok(client.relay(calls).await?.into_inner())
     }
 
     /// Calls a member at the address that its Raft group has, since the roster drops members first.

@@ -110,7 +110,11 @@ impl Resp {
     /// Runs the background work that connections depend on. Never returns.
     pub(crate) async fn run(&self) {
         let discovery = Box::pin(self.discovery.run());
-        tokio::join!(self.restart.run(), script::sync::run(self), discovery);
+        tokio::join!(
+            self.restart.run(&self.cache, &self.acknowledged),
+            script::sync::run(self),
+            discovery
+        );
     }
 
     pub(crate) fn discovery(&self) -> Arc<Discovery> {

@@ -2,7 +2,7 @@
 //!
 //! A replica publishes a transaction key by key, and its sequence counter shows whether a read
 //! overlapped with that. Such a read is repeated, and finally runs as a read-only transaction. Only the
-//! first attempt may call an upstream.
+//! first attempt may call an upstream. A holder does all this for the keys of its shard.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -14,7 +14,7 @@ use holdfast_proto::{
     reason,
     v1::{self, batch_get_result::Result as KeyResult},
 };
-use holdfast_raft::ReadRequirement;
+use holdfast_raft::{ReadRequirement, Replica, Route};
 
 use super::{
     ReadBatch,
@@ -23,7 +23,7 @@ use super::{
     options::{ConsistencyParams, FetchOptions, ReadOptions},
 };
 use crate::{
-    cache::{Cache, Mutation, Txn, TxnOp, WriteOrder, txn::cross_slot},
+    cache::{Cache, Mutation, Txn, TxnOp, WriteOrder, supports, txn::cross_slot},
     error::Error,
     request::{Call, auth::Principal},
 };
@@ -143,8 +143,8 @@ impl Cache {
         // Only the keys' own shards count: on a joining node, others may not have caught up yet.
         let can_txn = |key: &Bytes| {
             self.replicas
-                .of_key(key)
-                .is_some_and(|replica| replica.can_txn())
+                .route(key)
+                .is_some_and(|route| supports(route, Replica::can_txn))
         };
         let is_final = match isolation {
             Isolation::Atomic => true,
@@ -193,8 +193,8 @@ impl Cache {
             }
         }
         options.fetch.only_if_cached = true;
-        // The first attempt's ReadIndex round covers the later ones.
-        if options.requirement == ReadRequirement::Everything {
+        // The first attempt's ReadIndex round covers the later ones, if they use the same replicas.
+        if options.requirement == ReadRequirement::Everything && !self.replicas.is_placed() {
             options.requirement = ReadRequirement::Anything;
         }
         let repeated: Vec<Bytes> = indexes.iter().map(|&index| keys[index].clone()).collect();
@@ -225,7 +225,7 @@ impl Cache {
         replace(response, &indexes, logged)
     }
 
-    fn begin_attempt(
+    pub(super) fn begin_attempt(
         &self,
         batch: &mut ReadBatch,
         keys: &[Bytes],
@@ -235,6 +235,7 @@ impl Cache {
     ) -> Result<AtomicLookup, Error> {
         let sequence = self.sequence_sum(keys);
         batch.set_options(options);
+        batch.is_atomic = true;
         let results = self.lookup_keys(batch, keys, principal)?;
         Ok(AtomicLookup {
             results,
@@ -258,7 +259,7 @@ impl Cache {
         let response = self.resume_keys(batch, keys, results, hop, call).await?;
         let isolation = if batch.shards.iter().any(|shard| !shard.forwarded.is_empty()) {
             Isolation::Forwarded
-        } else if self.is_undisturbed(keys, sequence) {
+        } else if self.is_undisturbed(keys, sequence) && !batch.has_moved() {
             Isolation::Atomic
         } else {
             Isolation::Overlapped
@@ -271,13 +272,14 @@ impl Cache {
         before.is_some() && before == self.sequence_sum(keys)
     }
 
-    /// Adds the sequence counters of the keys' replicas, or returns `None` if one is odd. The counters
+    /// Adds the sequence counters of the keys' local replicas, or returns `None` if one is odd. The counters
     /// only grow, so an equal sum means that none has moved.
     fn sequence_sum(&self, keys: &[Bytes]) -> Option<u64> {
         let has_one_shard = self.replicas.shards() == 1;
         let count = if has_one_shard { 1 } else { keys.len() };
         keys.iter().take(count).try_fold(0_u64, |sum, key| {
-            let sequence = self.txn_sequence(key);
+            let replica = self.replicas.route(key).and_then(Route::local);
+            let sequence = replica.map_or(0, |replica| replica.txn_sequence());
             sequence
                 .is_multiple_of(2)
                 .then(|| sum.wrapping_add(sequence))
@@ -335,6 +337,18 @@ impl Cache {
         }
         response.token = token.encode();
         Ok(response)
+    }
+}
+
+impl ReadBatch {
+    /// Returns whether a replica that answered keys has arrived or was withdrawn during the read. Its
+    /// counter then does not cover all the keys of its shard.
+    fn has_moved(&self) -> bool {
+        let mut answering = self.shards.iter().filter(|own| own.local_keys > 0);
+        answering.any(|own| {
+            let shard = own.replica.shard();
+            !own.replica.is_in_service() || self.remote.iter().any(|part| part.shard == shard)
+        })
     }
 }
 

@@ -1,9 +1,11 @@
 //! BatchGet, and the reads that other nodes forward to the leader. Each key has its own result.
 
 use bytes::Bytes;
+use futures::future::join;
 use holdfast_proto::{
     Key,
     limits::{BATCH_BYTES_MAX, BATCH_KEYS_MAX},
+    peer::ReadRequest,
     v1::{self, batch_get_result::Result as KeyResult},
 };
 
@@ -11,7 +13,7 @@ use super::{
     PendingKey, ReadBatch, Stage,
     forward::Hop,
     hits::STAGED_KEYS,
-    options::{ConsistencyParams, FetchOptions, ReadOptions},
+    options::{ConsistencyParams, ReadOptions},
     storage::UNRESERVED_BYTES,
 };
 use crate::{
@@ -28,9 +30,20 @@ impl Cache {
     ) -> Result<v1::BatchGetResponse, Error> {
         let options = check(&request.keys, ConsistencyParams::of_batch(&request))?;
         let mut batch = self.read_batch();
+        self.read_keys(&mut batch, &request.keys, options, call)
+            .await
+    }
+
+    pub(super) async fn read_keys(
+        &self,
+        batch: &mut ReadBatch,
+        keys: &[Bytes],
+        options: ReadOptions,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
         batch.set_options(options);
-        let results = self.lookup_keys(&mut batch, &request.keys, call.principal())?;
-        self.resume_keys(&mut batch, &request.keys, results, Hop::Allowed, call)
+        let results = self.lookup_keys(batch, keys, call.principal())?;
+        self.resume_keys(batch, keys, results, Hop::Allowed, call)
             .await
     }
 
@@ -38,13 +51,12 @@ impl Cache {
     /// because a joining node cannot repeat it as a transaction before it knows the feature level.
     pub(crate) async fn read_for_peer(
         &self,
-        keys: Vec<Bytes>,
-        consistency: ConsistencyParams,
-        fetch: FetchOptions,
+        read: &ReadRequest,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
-        let options = check(&keys, consistency)?.with(fetch)?;
-        self.read_atomically(&keys, options, Hop::Forwarded, call)
+        // The sender expects a leader's answer, which never comes from the overlay.
+        let options = ReadOptions::of_peer(read, false)?;
+        self.read_atomically(&read.keys, options, Hop::Forwarded, call)
             .await
     }
 
@@ -64,9 +76,16 @@ impl Cache {
                 Key::new(key.clone()).map_err(|invalid| Error::key("keys", invalid))
             });
             let result = match key {
-                Ok(key) => self
-                    .lookup(batch, index, key, false)?
-                    .map(KeyResult::Answer),
+                Ok(key) => {
+                    let route = self.route_of(&key)?;
+                    if let Some(replica) = route.local() {
+                        self.lookup(batch, &replica, index, key, false)
+                            .map(KeyResult::Answer)
+                    } else {
+                        batch.push_remote(route.shard(), index);
+                        None
+                    }
+                }
                 Err(error) => Some(KeyResult::Error(error.into())),
             };
             results.push(v1::BatchGetResult { result });
@@ -85,8 +104,25 @@ impl Cache {
     ) -> Result<v1::BatchGetResponse, Error> {
         if results.iter().any(|result| result.result.is_none()) {
             let is_large = self.release_hits(batch, keys, &mut results)?;
-            let resumed = Box::pin(self.resume(batch, keys, hop, is_large, call));
-            for (index, result) in resumed.await {
+            let mut remote = std::mem::take(&mut batch.remote);
+            let shared = (!remote.is_empty()).then(|| batch.for_holders(keys, hop, call));
+            let local = Box::pin(self.resume(batch, keys, hop, is_large, call));
+            let resumed = match &shared {
+                Some(shared) => {
+                    join(local, Box::pin(self.ask_holders(&mut remote, shared)))
+                        .await
+                        .0
+                }
+                None => local.await,
+            };
+            // The keys of the replicas that were withdrawn meanwhile.
+            remote.append(&mut batch.remote);
+            if !remote.is_empty() {
+                let shared = shared.unwrap_or_else(|| batch.for_holders(keys, hop, call));
+                Box::pin(self.finish_remote(&mut remote, &shared, &mut results)).await;
+                batch.remote = remote;
+            }
+            for (index, result) in resumed {
                 results[index] = slot(match result {
                     Ok((answer, _)) => KeyResult::Answer(answer),
                     Err(error) => KeyResult::Error(error.into()),
@@ -132,7 +168,7 @@ impl Cache {
             }
             let key =
                 Key::new(keys[index].clone()).map_err(|invalid| Error::key("keys", invalid))?;
-            let id = self.replica_of(&key)?.shard();
+            let id = self.route_of(&key)?.shard();
             if let Some(shard) = batch
                 .shards
                 .iter_mut()

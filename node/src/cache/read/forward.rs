@@ -4,8 +4,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, Token, peer::ReadRequest, reason, v1};
-use holdfast_raft::{CallError, Deadline, Leader, ReadError, ReadRequirement, Replica};
+use holdfast_proto::{Key, Token, reason, v1};
+use holdfast_raft::{CallError, Deadline, Leader, ReadError, ReadRequirement, Replica, Route};
 use tracing::{Instrument as _, Span};
 
 use super::options::ReadOptions;
@@ -120,10 +120,10 @@ impl Cache {
 
     /// Returns whether the replica of `key` lacks what `token` requires, and is not worth waiting for.
     pub(crate) fn is_far_behind(&self, key: &[u8], token: &[u8]) -> bool {
-        let replica = self.replicas.of_key(key);
+        let replica = self.replicas.route(key).and_then(Route::local);
         replica.is_some_and(|replica| {
             let lacks = |token: Token| token.revision(replica.shard()) > replica.applied().revision;
-            is_replaying(replica) && Token::decode(token).ok().flatten().is_some_and(lacks)
+            is_replaying(&replica) && Token::decode(token).ok().flatten().is_some_and(lacks)
         })
     }
 
@@ -131,7 +131,7 @@ impl Cache {
     pub(crate) fn without_replaying_shards(&self, token: &Token) -> Token {
         let mut rest = Token::new(token.epoch());
         for (shard, revision) in token.seen() {
-            let replica = self.replicas.replica(shard);
+            let replica = self.replicas.route_to(shard).and_then(Route::local);
             if replica.is_none_or(|replica| !is_replaying(&replica)) {
                 rest.see(shard, revision);
             }
@@ -249,18 +249,7 @@ impl Cache {
     ) -> Result<v1::BatchGetResponse, Error> {
         let peers = self.peers()?;
         let header = replica.header(leader.id);
-        let request = ReadRequest {
-            header: None,
-            keys: keys.iter().map(|key| key.as_bytes().clone()).collect(),
-            consistency: options.params.consistency,
-            token: options.params.token.clone(),
-            max_staleness: options.params.max_staleness,
-            on_behind: options.params.on_behind,
-            max_age_ms: options.fetch.max_age,
-            only_if_cached: options.fetch.only_if_cached,
-            no_cache: options.fetch.no_cache,
-            fetch_on_miss: options.fetch.fetch_on_miss.into(),
-        };
+        let request = options.peer_request(keys.iter().map(|key| key.as_bytes().clone()).collect());
         let may_be_ignored = replica.feature_level() < READ_OPTIONS_SINCE_LEVEL;
         let sent = self.replicas.clock().monotonic();
         let waits = self.start_wait("forwarded");

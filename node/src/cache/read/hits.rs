@@ -4,14 +4,14 @@
 //! A [`HitBatch`] runs this stage on borrowed keys, for a front end that sends only values. A key that
 //! it declines has not been counted, and enters the read path as a request.
 
-use std::{cell::Cell, sync::Arc};
+use std::{borrow::Cow, cell::Cell, sync::Arc};
 
 use arc_swap::Guard;
 use holdfast_proto::{
     Revision, Token,
     timeline::{Millis, Phase},
 };
-use holdfast_raft::{InMemory, MemoryProbe, MemoryReader, ReadRequirement, Replica, View};
+use holdfast_raft::{InMemory, MemoryProbe, MemoryReader, ReadRequirement, Replica, Route, View};
 use smallvec::SmallVec;
 
 use crate::{
@@ -46,7 +46,8 @@ pub(crate) struct PlainAnswer {
 }
 
 struct ShardHits<'a> {
-    replica: &'a Replica,
+    route: &'a Route,
+    replica: Cow<'a, Arc<Replica>>,
     /// The revision and the transaction counter before the first lookup.
     revision: Revision,
     txn_sequence: u64,
@@ -116,26 +117,29 @@ impl Cache {
 }
 
 impl HitBatch<'_> {
-    /// Begins the lookup of a valid key. Returns `None` if its replica is behind the session.
+    /// Begins the lookup of a valid key. Returns `None` if its replica is behind the session, or on
+    /// another node.
     #[inline]
     pub(crate) fn stage<'k>(&mut self, key: &'k [u8]) -> Option<StagedKey<'k>> {
-        let replica = &**self.cache.replicas.of_key(key)?;
+        let route = self.cache.replicas.route(key)?;
         let known = self
             .shards
             .iter()
-            .position(|shard| std::ptr::eq(shard.replica, replica));
+            .position(|shard| std::ptr::eq(shard.route, route));
         let shard = known.unwrap_or(self.shards.len());
         if known.is_none() {
+            let replica = route.local()?;
             if !replica.has_seen(&self.requirement) {
                 return None;
             }
             self.shards.push(ShardHits {
-                replica,
+                route,
                 revision: replica.applied().revision,
                 txn_sequence: replica.txn_sequence(),
                 memory: replica.memory_reader(),
                 now: replica.now(),
                 required: Cell::new(None),
+                replica,
             });
         }
         let probe = self.shards[shard].memory.probe(key);
@@ -158,7 +162,7 @@ impl HitBatch<'_> {
         match shard.memory.peek(&staged.probe, key) {
             // A newer entry may belong to a batch of writes that is only partly in memory.
             InMemory::Found(view) if view.version() <= shard.revision => {
-                let policy = cache.plain_hit(shard.replica, &self.rules, key, &view, shard.now)?;
+                let policy = cache.plain_hit(&shard.replica, &self.rules, key, &view, shard.now)?;
                 Some(PlainAnswer {
                     view: Some(view),
                     has_upstream: policy.is_some(),
@@ -166,7 +170,7 @@ impl HitBatch<'_> {
             }
             InMemory::Absent => {
                 let has_upstream = self.rules.policy_set().sourced(key).0.is_some()
-                    || cache.leader_policies_differ(shard.replica, &self.rules);
+                    || cache.leader_policies_differ(&shard.replica, &self.rules);
                 (!has_upstream).then_some(PlainAnswer {
                     view: None,
                     has_upstream,
@@ -192,7 +196,7 @@ impl HitBatch<'_> {
             Some(view) => {
                 shard.memory.count_hit(&staged.probe, key);
                 let refresher = &self.cache.refresher;
-                refresher.note_hit(shard.replica, key, view, answer.has_upstream, shard.now);
+                refresher.note_hit(&shard.replica, key, view, answer.has_upstream, shard.now);
                 view.changed()
             }
             None => shard.memory.last_removal(key),

@@ -5,6 +5,8 @@
 //!                           └────► pending: consistency ─► disk ─► upstream
 //! resume (asynchronous)                     └─► leader
 //! ```
+//! A key whose shard this node does not hold is pending too, and `remote` has a holder run both stages.
+//!
 //! A pending key continues from the stage at which it stopped, so it is validated and counted once.
 //! This file has the first stage, which begins with `hits`, and `resume` has the second.
 
@@ -18,6 +20,7 @@ pub(crate) mod hits;
 mod inspect;
 pub(super) mod options;
 pub(crate) mod provenance;
+pub(crate) mod remote;
 mod resume;
 pub(super) mod scan;
 pub(super) mod session;
@@ -34,6 +37,7 @@ pub(super) use self::forward::is_replaying;
 use self::{
     options::{ConsistencyParams, FetchOptions, ReadOptions},
     provenance::{ForwardReason, Provenance},
+    remote::{RemoteGet, RemoteRead},
     storage::PreloadedKeys,
     wait::Wait,
 };
@@ -52,6 +56,9 @@ pub(crate) struct ReadBatch {
     /// The revisions of all shards before the first lookup.
     revisions: Vec<(ShardId, Revision)>,
     shards: Vec<ShardRead>,
+    remote: Vec<RemoteRead>,
+    /// The answers must show each transaction entirely or not at all.
+    is_atomic: bool,
     pub(crate) preloaded: PreloadedKeys,
 }
 
@@ -69,6 +76,8 @@ pub(crate) enum PendingRead {
     ReadIndex(Key),
     /// A Get with `lease`, which may have to write to the log.
     Lease,
+    /// A Get whose shard this node does not hold.
+    Remote(RemoteGet),
 }
 
 /// The part of a batch that belongs to one shard.
@@ -149,6 +158,8 @@ impl Cache {
             omits_watch_hints: false,
             revisions: Vec::new(),
             shards: Vec::new(),
+            remote: Vec::new(),
+            is_atomic: false,
             preloaded: PreloadedKeys::default(),
         }
     }
@@ -164,10 +175,13 @@ impl Cache {
             return Ok(Lookup::Pending(PendingRead::Lease));
         }
         let key = batch.validate(request)?;
+        let Some(replica) = self.route_of(&key)?.local() else {
+            return Ok(Lookup::Pending(batch.remote_get()));
+        };
         if batch.options.requirement == ReadRequirement::Everything {
             return Ok(Lookup::Pending(PendingRead::ReadIndex(key)));
         }
-        let answer = self.lookup(batch, 0, key, false)?;
+        let answer = self.lookup(batch, &replica, 0, key, false);
         Ok(batch.finish_get(answer, request))
     }
 
@@ -177,11 +191,11 @@ impl Cache {
     fn lookup(
         &self,
         batch: &mut ReadBatch,
+        replica: &Arc<Replica>,
         index: usize,
         key: Key,
         is_confirmed: bool,
-    ) -> Result<Option<v1::Answer>, Error> {
-        let replica = self.replica_of(&key)?;
+    ) -> Option<v1::Answer> {
         let is_same = |shard: &ShardRead| Arc::ptr_eq(&shard.replica, replica);
         let shard = match batch.shards.iter().position(is_same) {
             Some(known) => &mut batch.shards[known],
@@ -209,11 +223,11 @@ impl Cache {
         match evaluated {
             Ok(answer) => {
                 shard.inherit(&batch.session, &batch.options.requirement);
-                Ok(Some(answer))
+                Some(answer)
             }
             Err(stage) => {
                 shard.pending.push(PendingKey { index, key, stage });
-                Ok(None)
+                None
             }
         }
     }
@@ -240,12 +254,21 @@ impl Cache {
         let mut local: Vec<_> = local
             .map(|shard| (&*shard.replica, shard.read_position))
             .collect();
-        let mut forwarded = shards().flat_map(|shard| &shard.forwarded).peekable();
+        let relayed = || {
+            batch
+                .remote
+                .iter()
+                .filter_map(|part| part.position.as_ref())
+        };
+        let forwarded = shards().flat_map(|shard| &shard.forwarded);
+        let mut forwarded = forwarded.chain(relayed()).peekable();
         if local.is_empty() && forwarded.peek().is_none() {
-            if let Some(error) = shards().find_map(|shard| shard.failure.clone()) {
-                return Err(error);
+            let failures = shards().map(|shard| &shard.failure);
+            let failures = failures.chain(batch.remote.iter().map(|part| &part.failure));
+            if let Some(error) = failures.flatten().next() {
+                return Err(error.clone());
             }
-            let first = self.replicas.replicas().next();
+            let first = self.replicas.first();
             local.extend(first.map(|first| (&**first, first.standing())));
         }
         let (mut position, mut token) = self.position(&*self.peers()?, &local);
@@ -268,6 +291,16 @@ impl Cache {
                 token.set_watch_start(shard.replica.shard(), shard.read_position.revision);
             }
         }
+        for part in &batch.remote {
+            let Some((holder, seen)) = &part.position else {
+                continue;
+            };
+            position.revision = position.revision.min(holder.revision);
+            if let Some(own) = batch.answered_locally(part.shard) {
+                let start = own.read_position.revision.min(seen.watch_start(part.shard));
+                token.set_watch_start(part.shard, start);
+            }
+        }
         if !batch.omits_watch_hints {
             for shard in shards() {
                 token.note_lag(shard.replica.shard(), shard.furthest_read);
@@ -278,6 +311,25 @@ impl Cache {
 }
 
 impl ReadBatch {
+    /// Prepares the batch for a Get whose response covers no earlier one. The parsed options stay.
+    pub(in crate::cache) fn forget_reads(&mut self) {
+        self.shards.clear();
+        if std::mem::take(&mut self.omits_watch_hints) {
+            self.set_options(ReadOptions::default());
+        }
+    }
+
+    fn remote_get(&self) -> PendingRead {
+        PendingRead::Remote(RemoteGet::after(self.revisions.clone()))
+    }
+
+    /// Returns the local part of a shard, if it has answered keys. The shard also has a remote part if
+    /// its replica arrived or was withdrawn during the read.
+    fn answered_locally(&self, shard: ShardId) -> Option<&ShardRead> {
+        let mut parts = self.shards.iter();
+        parts.find(|own| own.replica.shard() == shard && own.local_keys > 0)
+    }
+
     /// Returns the key of a Get, and makes its options the batch's.
     #[inline]
     fn validate(&mut self, request: &v1::GetRequest) -> Result<Key, Error> {
@@ -320,6 +372,8 @@ impl ReadBatch {
             .filter(|shard| !shard.pending.is_empty());
         Lookup::Pending(PendingRead::Key(Box::new(Self {
             shards: waiting.map(ShardRead::split_pending).collect(),
+            remote: Vec::new(),
+            is_atomic: false,
             rules: self.rules.clone(),
             options: self.options.clone(),
             session: self.session.clone(),
@@ -334,6 +388,11 @@ impl PendingRead {
     /// Returns whether the read waits for a ReadIndex round.
     pub(crate) fn needs_read_index(&self) -> bool {
         matches!(self, Self::ReadIndex(_))
+    }
+
+    /// Returns whether a holder answers the read.
+    pub(crate) fn is_remote(&self) -> bool {
+        matches!(self, Self::Remote(_))
     }
 
     /// Returns whether the read waits only for a fetch.
@@ -351,7 +410,7 @@ impl PendingRead {
     fn pending(&self) -> impl Iterator<Item = &PendingKey> {
         let shards = match self {
             Self::Key(batch) => &batch.shards[..],
-            Self::ReadIndex(_) | Self::Lease => &[],
+            Self::ReadIndex(_) | Self::Lease | Self::Remote(_) => &[],
         };
         shards.iter().flat_map(|shard| &shard.pending)
     }
@@ -389,11 +448,16 @@ impl ShardRead {
             && !matches!(required, ReadRequirement::Within(bound) if !is_within(*bound))
     }
 
+    /// Returns the number of pending keys that `local_keys` already counts.
+    fn awaiting_upstream(&self) -> usize {
+        let is_evaluated = |key: &&PendingKey| matches!(key.stage, Stage::Upstream(..));
+        self.pending.iter().filter(is_evaluated).count()
+    }
+
     /// Moves the pending keys into a new part at the same position.
     fn split_pending(&mut self) -> Self {
+        let local_keys = self.awaiting_upstream();
         let pending = std::mem::take(&mut self.pending);
-        let is_evaluated = |key: &&PendingKey| matches!(key.stage, Stage::Upstream(..));
-        let local_keys = pending.iter().filter(is_evaluated).count();
         self.local_keys -= local_keys;
         Self {
             pending,
@@ -425,6 +489,8 @@ mod tests {
             omits_watch_hints: false,
             revisions: Vec::new(),
             shards: Vec::new(),
+            remote: Vec::new(),
+            is_atomic: false,
             preloaded: PreloadedKeys::default(),
         };
         batch.validate(&request)

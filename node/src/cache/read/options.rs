@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_proto::{
     Token,
+    peer::ReadRequest,
     timeline::Millis,
     v1::{self, Consistency, FetchOnMiss, OnBehind},
 };
@@ -211,6 +212,39 @@ impl ReadOptions {
                 ..FetchOptions::default()
             },
         })
+    }
+
+    /// Validates a read that another node has sent.
+    pub(super) fn of_peer(read: &ReadRequest, allows_overlay: bool) -> Result<Self, Error> {
+        let params = ConsistencyParams {
+            consistency: read.consistency,
+            token: read.token.clone(),
+            max_staleness: read.max_staleness,
+            on_behind: read.on_behind,
+        };
+        super::batch_get::check(&read.keys, params)?.with(FetchOptions {
+            max_age: read.max_age_ms,
+            only_if_cached: read.only_if_cached,
+            no_cache: read.no_cache,
+            fetch_on_miss: read.fetch_on_miss(),
+            allows_overlay,
+        })
+    }
+
+    /// Builds the request that has another node read `keys` with these options.
+    pub(super) fn peer_request(&self, keys: Vec<Bytes>) -> ReadRequest {
+        ReadRequest {
+            header: None,
+            keys,
+            consistency: self.params.consistency,
+            token: self.params.token.clone(),
+            max_staleness: self.params.max_staleness,
+            on_behind: self.params.on_behind,
+            max_age_ms: self.fetch.max_age,
+            only_if_cached: self.fetch.only_if_cached,
+            no_cache: self.fetch.no_cache,
+            fetch_on_miss: self.fetch.fetch_on_miss.into(),
+        }
     }
 
     pub(crate) fn with(self, fetch: FetchOptions) -> Result<Self, Error> {

@@ -1,7 +1,7 @@
 //! The second stage of the read path: waits for consistency, reads the disk, and waits for upstreams.
 //! The pending keys of one shard share one consistency wait and one trip to the disk.
 
-use std::{collections::HashSet, slice, sync::Arc};
+use std::{collections::HashSet, pin::pin, slice, sync::Arc};
 
 use bytes::Bytes;
 use futures::{
@@ -9,7 +9,8 @@ use futures::{
     future::{BoxFuture, join_all},
 };
 use holdfast_proto::{Key, Token, reason, v1};
-use holdfast_raft::{Deadline, ReadRequirement, Replica};
+use holdfast_raft::{Deadline, ReadRequirement, Replica, Route};
+use smallvec::SmallVec;
 
 use super::{
     Lookup, PendingKey, PendingRead, ReadBatch, ShardRead, Stage,
@@ -18,12 +19,13 @@ use super::{
     omit_known_value,
     options::{FetchOptions, ReadOptions},
     provenance::Provenance,
+    remote::RemoteGet,
     session::reflects_replica,
     storage::StorageRead,
     wait::KeyRead,
 };
 use crate::{
-    cache::{Cache, watch::start::ConcurrentWrites},
+    cache::{Cache, relay::while_in_service, watch::start::ConcurrentWrites},
     error::Error,
     policy::rules::Rules,
     request::Call,
@@ -52,22 +54,27 @@ impl Cache {
     ) -> Result<(v1::GetResponse, Provenance), Error> {
         let (mut response, provenance) = match read {
             PendingRead::Lease => {
-                let leased = Box::pin(self.get_leased(request.clone(), call));
+                let leased = Box::pin(self.get_leased(request, call));
                 (leased.await?, Provenance::Cache)
             }
             PendingRead::ReadIndex(key) => {
                 let mut batch = self.read_batch();
                 batch.use_options(request, FetchOptions::of(request)?)?;
-                let replica = self.replica_of(&key)?.clone();
-                let shard = batch.shards.push_mut(ShardRead::new(replica));
-                shard.pending.push(PendingKey {
-                    index: 0,
-                    key,
-                    stage: Stage::Consistency,
-                });
+                let route = self.route_of(&key)?;
+                if let Some(replica) = route.local() {
+                    let shard = batch.shards.push_mut(ShardRead::new(replica.into_owned()));
+                    shard.pending.push(PendingKey {
+                        index: 0,
+                        key,
+                        stage: Stage::Consistency,
+                    });
+                } else {
+                    batch.push_remote(route.shard(), 0);
+                }
                 self.resume_key(&mut batch, request, call).await?
             }
             PendingRead::Key(mut batch) => self.resume_key(&mut batch, request, call).await?,
+            PendingRead::Remote(get) => Box::pin(self.get_from_holder(get, request, call)).await?,
         };
         if let Some(answer) = &mut response.answer {
             omit_known_value(answer, request);
@@ -83,6 +90,10 @@ impl Cache {
     ) -> Result<(v1::GetResponse, Provenance), Error> {
         let keys = slice::from_ref(&request.key);
         let mut results = self.resume(batch, keys, Hop::Allowed, false, call).await;
+        if !batch.remote.is_empty() {
+            let get = RemoteGet::after(std::mem::take(&mut batch.revisions));
+            return Box::pin(self.get_from_holder(get, request, call)).await;
+        }
         let (answer, provenance) = results.pop().ok_or_else(missing_result)?.1?;
         Ok((self.get_response(batch, answer)?, provenance))
     }
@@ -97,27 +108,28 @@ impl Cache {
         let mut replicas: Vec<Arc<Replica>> = Vec::new();
         for read in reads {
             let replica = match read {
-                PendingRead::ReadIndex(key) => self.replicas.of_key(key),
-                PendingRead::Key(_) | PendingRead::Lease => None,
+                PendingRead::ReadIndex(key) => self.replicas.route(key).and_then(Route::local),
+                PendingRead::Key(_) | PendingRead::Lease | PendingRead::Remote(_) => None,
             };
             let Some(replica) = replica else {
                 return std::future::ready(false).boxed();
             };
-            if !replicas.iter().any(|known| Arc::ptr_eq(known, replica)) {
-                replicas.push(replica.clone());
+            if !replicas.iter().any(|known| Arc::ptr_eq(known, &replica)) {
+                replicas.push(replica.into_owned());
             }
         }
         self.metrics.reads_waited("read_index", reads.len() as u64);
         let rounds = replicas.into_iter().map(|replica| {
             let deadline = deadline.clone();
             async move {
-                let round = replica.wait_until_seen(
+                let round = pin!(replica.wait_until_seen(
                     &ReadRequirement::Everything,
                     deadline.left(),
                     &deadline,
-                );
+                ));
                 // A replica that has not caught up since it joined forwards its reads.
-                !replica.must_catch_up() && round.await.is_ok()
+                !replica.must_catch_up()
+                    && matches!(while_in_service(&replica, round).await, Some(Ok(())))
             }
         });
         let rounds = join_all(rounds);
@@ -135,12 +147,16 @@ impl Cache {
             return Ok(Lookup::Pending(read));
         };
         batch.use_options(request, FetchOptions::of(request)?)?;
-        let answer = self.lookup(batch, 0, key, true)?;
+        let Some(replica) = self.route_of(&key)?.local() else {
+            return Ok(Lookup::Pending(batch.remote_get()));
+        };
+        let answer = self.lookup(batch, &replica, 0, key, true);
         Ok(batch.finish_get(answer, request))
     }
 
     /// Returns the results of the batch's pending keys, in no order. `keys` are all requested keys.
-    /// `is_large` means that their values must be reserved even if memory has them.
+    /// `is_large` means that their values must be reserved even if memory has them. The keys of a
+    /// replica that is withdrawn meanwhile get no result, and move to the batch's remote part.
     pub(super) async fn resume(
         &self,
         batch: &mut ReadBatch,
@@ -174,21 +190,54 @@ impl Cache {
         {
             shard.inherit(&batch.session, &batch.options.requirement);
             shards.push(Box::pin(async move {
-                let mut results = Vec::with_capacity(shard.pending.len());
-                // Boxed, because many reads of many shards may queue for the disk at once.
-                let is_unconfirmed = |key: &PendingKey| matches!(key.stage, Stage::Consistency);
-                if shard.pending.iter().any(is_unconfirmed) {
-                    Box::pin(self.resume_consistency(shard, context, &mut results)).await;
-                }
-                self.resume_storage(shard, context, &mut results).await;
-                if !shard.pending.is_empty() {
-                    Box::pin(self.resume_upstream(shard, context, &mut results)).await;
-                }
-                shard.advance(keys, &results);
-                results
+                let replica = shard.replica.clone();
+                let indexes: SmallVec<[usize; 2]> =
+                    shard.pending.iter().map(|key| key.index).collect();
+                let answered = shard.local_keys.saturating_sub(shard.awaiting_upstream());
+                let results = {
+                    let stages = pin!(self.resume_shard(shard, keys, context));
+                    while_in_service(&replica, stages).await
+                };
+                results.ok_or_else(|| {
+                    shard.abandon_pending(answered);
+                    (replica.shard(), indexes)
+                })
             }));
         }
-        join_all(shards).await.into_iter().flatten().collect()
+        let mut results = Vec::new();
+        let resumed = join_all(shards).await;
+        for shard in resumed {
+            match shard {
+                Ok(own) if results.is_empty() => results = own,
+                Ok(own) => results.extend(own),
+                Err((shard, indexes)) => {
+                    for index in indexes {
+                        batch.push_remote(shard, index);
+                    }
+                }
+            }
+        }
+        results
+    }
+
+    async fn resume_shard(
+        &self,
+        shard: &mut ShardRead,
+        keys: &[Bytes],
+        context: ReadContext<'_>,
+    ) -> Vec<KeyResult> {
+        let mut results = Vec::with_capacity(shard.pending.len());
+        // Boxed, because many reads of many shards may queue for the disk at once.
+        let is_unconfirmed = |key: &PendingKey| matches!(key.stage, Stage::Consistency);
+        if shard.pending.iter().any(is_unconfirmed) {
+            Box::pin(self.resume_consistency(shard, context, &mut results)).await;
+        }
+        self.resume_storage(shard, context, &mut results).await;
+        if !shard.pending.is_empty() {
+            Box::pin(self.resume_upstream(shard, context, &mut results)).await;
+        }
+        shard.advance(keys, &results);
+        results
     }
 
     async fn resume_consistency(
@@ -305,6 +354,13 @@ impl Cache {
 }
 
 impl ShardRead {
+    /// Forgets the second stage, so that the response covers only the `answered` keys of the first.
+    fn abandon_pending(&mut self, answered: usize) {
+        self.pending.clear();
+        self.forwarded.clear();
+        (self.local_keys, self.is_behind, self.failure) = (answered, false, None);
+    }
+
     /// Removes the keys that are at a stage, and returns them with their indexes.
     fn take_pending(&mut self, is_at: fn(&Stage) -> bool) -> (Vec<usize>, Vec<Key>) {
         let taken = self.pending.extract_if(.., |pending| is_at(&pending.stage));

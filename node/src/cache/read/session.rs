@@ -14,12 +14,17 @@ use super::{
 use crate::{cache::Cache, policy::rules::Rules};
 
 impl Cache {
-    /// Returns whether this node can serve a session with this token without waiting.
+    /// Returns whether this node can serve a session with this token without waiting. For a shard
+    /// that it does not hold, the holders' reports decide.
     pub(crate) fn has_applied(&self, token: &Token) -> bool {
         let required = ReadRequirement::Token(token.clone());
         token.seen().all(|(shard, _)| {
-            let replica = self.replicas.replica(shard);
-            replica.is_some_and(|replica| replica.has_seen(&required))
+            self.replicas
+                .route_to(shard)
+                .is_some_and(|route| match route.local() {
+                    Some(replica) => replica.has_seen(&required),
+                    None => route.revision() >= Some(token.revision(shard)),
+                })
         })
     }
 

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_proto::{Key, limits::BATCH_BYTES_MAX};
-use holdfast_raft::{InMemory, Preloaded, ReadManyError, Replica, View};
+use holdfast_raft::{InMemory, Preloaded, ReadManyError, Replica, Route, View};
 use tokio::sync::OnceCell;
 
 use super::{ShardRead, Stage, batch_get::response_is_full};
@@ -26,14 +26,21 @@ impl Cache {
     /// Returns whether a lookup of the key would have to wait for the disk.
     pub(crate) fn needs_disk(&self, key: &[u8]) -> bool {
         self.replicas
-            .of_key(key)
+            .route(key)
+            .and_then(Route::local)
             .is_some_and(|replica| replica.needs_disk(key))
     }
 
     /// Reads as many of the first keys from disk as need no reservation.
     pub(crate) async fn preload(&self, keys: Vec<Bytes>) -> PreloadedKeys {
-        let located = |key: Bytes| Some((&**self.replicas.of_key(&key)?, Key::new(key).ok()?));
-        let keys = keys.into_iter().filter_map(located).collect();
+        let located = |key: Bytes| {
+            Some((
+                self.replicas.route(&key)?.local()?.into_owned(),
+                Key::new(key).ok()?,
+            ))
+        };
+        let (replicas, keys): (Vec<_>, Vec<_>) = keys.into_iter().filter_map(located).unzip();
+        let keys = replicas.iter().map(Arc::as_ref).zip(keys).collect();
         PreloadedKeys(Replica::preload(keys, UNRESERVED_BYTES).await.into())
     }
 }

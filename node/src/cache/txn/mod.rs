@@ -3,18 +3,28 @@
 //! Front ends build a [`Txn`] and send it down the write path as a mutation. The state machine's
 //! evaluator gives the operations their meaning, also inside a [`Speculation`].
 
+pub(super) mod load;
 mod permission;
 pub(super) mod resolve;
 mod service;
 mod speculation;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use holdfast_proto::{Key, Token, peer::txn_modify::Change, reason, redis_hash, v1};
-use holdfast_raft::{Deadline, ReadRequirement, Replica};
+use holdfast_proto::{
+    Revision, Token,
+    limits::DEADLINE_DEFAULT,
+    peer::{
+        MeasureValues, MeasuredValues, key_call::Request, key_reply::Response, txn_modify::Change,
+    },
+    reason, redis_hash, v1,
+};
+use holdfast_raft::{Deadline, Replica, Route};
 use prost::Message as _;
 
 pub(crate) use self::speculation::Speculation;
-use super::Cache;
+use super::{Cache, relay::unexpected_response, supports};
 use crate::error::Error;
 
 /// A transaction before validation.
@@ -74,6 +84,12 @@ pub(crate) struct ExpiryCondition {
     pub(crate) if_earlier: bool,
 }
 
+/// A replica's transaction counter before a series of reads.
+pub(crate) struct TxnMark {
+    replica: Arc<Replica>,
+    sequence: u64,
+}
+
 impl Cache {
     /// Returns whether one transaction may use all of `keys`.
     pub(crate) fn can_combine<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
@@ -83,8 +99,8 @@ impl Cache {
 
     /// Returns whether every member of every shard supports transactions.
     pub(crate) fn supports_txn(&self) -> bool {
-        let mut replicas = self.replicas.replicas().peekable();
-        replicas.peek().is_some() && replicas.all(|replica| replica.can_txn())
+        let routes = self.replicas.routes();
+        !routes.is_empty() && routes.iter().all(|route| supports(route, Replica::can_txn))
     }
 
     /// Waits for [`Self::supports_txn`], which takes a moment after a start or an upgrade.
@@ -102,58 +118,102 @@ impl Cache {
     /// upgrade.
     pub(super) async fn require_hashes(
         &self,
-        replica: &Replica,
+        route: &Route,
         deadline: &Deadline,
     ) -> Result<(), Error> {
-        let is_supported = || replica.feature_level() >= redis_hash::SINCE_LEVEL;
+        let is_supported = || {
+            supports(route, |replica| {
+                replica.feature_level() >= redis_hash::SINCE_LEVEL
+            })
+        };
         if self.wait_for_feature(is_supported, deadline).await {
             return Ok(());
         }
         let message = format!(
             "hashes need feature level {}, but the cluster is at level {}; upgrade every member first",
             redis_hash::SINCE_LEVEL,
-            replica.feature_level()
+            route.feature_level()
         );
         Err(Error::new(reason::MEMBERSHIP, message))
     }
 
     /// Returns whether this node knows a leader for every shard.
     pub(crate) fn knows_all_leaders(&self) -> bool {
-        let mut replicas = self.replicas.replicas();
-        replicas.all(|replica| replica.leader().is_some())
+        let mut routes = self.replicas.routes().iter();
+        routes.all(|route| route.leader().is_some())
     }
 
-    /// Waits until every replica has all writes that were acknowledged so far, and returns a token that
-    /// covers them. Needs a quorum.
+    /// Waits until a replica of every shard has all writes that were acknowledged so far, and returns a
+    /// token that covers them. Needs a quorum.
     pub(crate) async fn catch_up_all(&self, deadline: &Deadline) -> Result<Token, Error> {
-        let (replicas, everything) = (self.all_replicas()?, ReadRequirement::Everything);
-        let mut waits = Vec::with_capacity(replicas.len());
-        for replica in &replicas {
-            waits.push(replica.wait_until_seen(&everything, deadline.left(), deadline));
-        }
-        futures::future::try_join_all(waits).await?;
         let mut token = Token::new(self.peers()?.identity().epoch);
-        for replica in &replicas {
-            token.see(replica.shard(), replica.applied().revision);
+        let routes = self.replicas.routes();
+        if routes.is_empty() {
+            return Err(Error::not_ready(None));
+        }
+        let mut waits = Vec::with_capacity(routes.len());
+        for route in routes {
+            waits.push(self.catch_up(route, deadline));
+        }
+        let revisions = futures::future::try_join_all(waits).await?;
+        for (route, revision) in routes.iter().zip(revisions) {
+            token.see(route.shard(), revision);
         }
         Ok(token)
     }
 
-    /// Returns whether this node has a value for a key. Neither reads the value nor counts an access.
-    pub(crate) async fn has_value(&self, key: Bytes) -> Result<bool, Error> {
-        let key = Key::new(key).map_err(|invalid| Error::key("key", invalid))?;
-        let replica = self.replicas.of_key(&key);
-        let replica = replica.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))?;
-        let view = replica.peek(&key).await;
-        let view = view.map_err(|error| Error::disk(&error))?;
-        Ok(view.is_some_and(|view| view.is_live(replica.now()) && !view.is_negative()))
+    /// Like [`Self::catch_up_all`], for one shard.
+    pub(crate) async fn catch_up(
+        &self,
+        route: &Route,
+        deadline: &Deadline,
+    ) -> Result<Revision, Error> {
+        match self.relay(route, Request::CatchUp(true), deadline).await? {
+            Response::Revision(revision) => Ok(revision),
+            _ => Err(unexpected_response()),
+        }
     }
 
-    /// Returns a counter that is odd while the key's replica publishes a transaction of several keys.
-    /// Reads between two equal, even values observe no partial transaction.
-    pub(crate) fn txn_sequence(&self, key: &[u8]) -> u64 {
-        let replica = self.replicas.of_key(key);
-        replica.map_or(0, |replica| replica.txn_sequence())
+    /// Returns whether a key has a value. Neither reads the value nor counts an access.
+    pub(crate) async fn has_value(&self, key: Bytes) -> Result<bool, Error> {
+        let deadline = self.replicas.clock().deadline(DEADLINE_DEFAULT);
+        Ok(self.measure(vec![key], &deadline).await?.has_value)
+    }
+
+    /// Measures the values of keys that share a shard.
+    async fn measure(
+        &self,
+        keys: Vec<Bytes>,
+        deadline: &Deadline,
+    ) -> Result<MeasuredValues, Error> {
+        let Some(first) = keys.first() else {
+            return Ok(MeasuredValues::default());
+        };
+        let route = self.route_of(first)?;
+        match self
+            .relay(route, Request::Measure(MeasureValues { keys }), deadline)
+            .await?
+        {
+            Response::Measure(measured) => Ok(measured),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    /// Marks the start of reads of the key's shard. Returns `None` if this node does not hold the shard,
+    /// and so cannot tell whether they observe part of a transaction.
+    pub(crate) fn txn_mark(&self, key: &[u8]) -> Option<TxnMark> {
+        let replica = self.replicas.route(key)?.local()?.into_owned();
+        let sequence = replica.txn_sequence();
+        Some(TxnMark { replica, sequence })
+    }
+}
+
+impl TxnMark {
+    /// Returns whether the reads since the mark have observed no partial transaction.
+    pub(crate) fn is_undisturbed(&self) -> bool {
+        self.sequence.is_multiple_of(2)
+            && self.replica.txn_sequence() == self.sequence
+            && self.replica.is_in_service()
     }
 }
 

@@ -1,6 +1,8 @@
 //! The Txn and Incr methods of the public API: converts their requests to mutations, and the outcomes
 //! to responses.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use holdfast_proto::{
     Key,
@@ -24,6 +26,8 @@ use crate::{
 const RESPONSE_BYTES: usize = 1 << 10;
 const RESULT_BYTES: usize = 32;
 const ANSWER_BYTES: usize = 512;
+/// How long a request waits for a holder to measure values.
+const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Cache {
     /// Evaluates comparisons and runs one of two lists of operations, atomically.
@@ -133,25 +137,20 @@ impl Cache {
         })
     }
 
-    /// Estimates the size of a branch's response from the entries that this node has now.
+    /// Estimates the size of a branch's response from the entries that are stored now.
     async fn expected_response_bytes(&self, reads: &[Option<Bytes>]) -> usize {
-        let mut bytes = RESPONSE_BYTES + RESULT_BYTES * reads.len();
-        for read in reads {
-            let Some(key) = read else { continue };
-            bytes += ANSWER_BYTES + self.stored_bytes(key).await;
-        }
-        bytes.min(CLIENT_MESSAGE_BYTES_MAX)
+        let keys: Vec<Bytes> = reads.iter().flatten().cloned().collect();
+        let framing = RESPONSE_BYTES + RESULT_BYTES * reads.len() + ANSWER_BYTES * keys.len();
+        let values = self.stored_bytes(keys).await;
+        framing.saturating_add(values).min(CLIENT_MESSAGE_BYTES_MAX)
     }
 
-    /// Returns the size of the value that this node has for a key, without reading the value.
-    pub(crate) async fn stored_bytes(&self, key: &Bytes) -> usize {
-        if let Ok(key) = Key::new(key.clone())
-            && let Some(replica) = self.replicas.of_key(&key)
-            && let Ok(Some(view)) = replica.peek(&key).await
-        {
-            return usize::try_from(view.size_bytes()).unwrap_or(TXN_BYTES_MAX);
-        }
-        0
+    /// Returns the size of the values of keys that share a shard, without reading the values. Returns 0
+    /// if the shard cannot be read, which the write itself reports.
+    pub(crate) async fn stored_bytes(&self, keys: Vec<Bytes>) -> usize {
+        let deadline = self.replicas.clock().deadline(MEASURE_TIMEOUT);
+        let measured = self.measure(keys, &deadline).await.unwrap_or_default();
+        usize::try_from(measured.bytes).unwrap_or(TXN_BYTES_MAX)
     }
 
     async fn commit_txn(&self, txn: Txn, call: &Call) -> Result<(TxnOutcome, Written), Error> {

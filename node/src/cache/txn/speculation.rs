@@ -11,25 +11,30 @@
 //! - An absolute expiry that an operation set may pass before the commit. A later operation that builds
 //!   on that value is therefore replaced by its result.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, Revision, Token,
+    Key, Revision,
     limits::{REDIS_TXN_ITEMS_MAX, TXN_BYTES_MAX},
-    peer::{self, TxnError, TxnOpResult},
+    peer::{
+        self, LoadEntries, LoadedEntry, TxnError, TxnOpResult, key_call::Request,
+        key_reply::Response,
+    },
     reason,
     timeline::{Millis, timestamp},
     v1::{self, txn_compare::Condition},
 };
-use holdfast_raft::{
-    Deadline, ReadManyError, ReadRequirement, Replica, Replicas, View, txn::Overlay,
-};
+use holdfast_raft::{Deadline, txn::Overlay};
 
-use super::{ExpiryCondition, Txn, TxnOp, cross_slot, resolve};
+use super::{ExpiryCondition, Txn, TxnOp, cross_slot, load::too_much_data, resolve};
 use crate::{
     cache::{
         Cache,
+        relay::unexpected_response,
         times::{INSTANT_MAX, duration},
     },
     error::Error,
@@ -40,13 +45,10 @@ use crate::{
 const LOADED_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
 /// An upper bound on what a comparison or operation adds to the command, besides its key and value.
 const ITEM_OVERHEAD_BYTES: usize = 96;
-/// How long a load waits for a replica that has not caught up since it joined.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Operations that have run locally, and the stored entries that they ran on.
 pub(crate) struct Speculation {
-    replicas: Arc<Replicas>,
+    cache: Weak<Cache>,
     rules: Arc<Rules>,
     /// The session token that loads must satisfy.
     token: Bytes,
@@ -54,6 +56,8 @@ pub(crate) struct Speculation {
     overlay: Overlay,
     keys: HashMap<Bytes, LoadedKey>,
     loaded_bytes: usize,
+    /// No transaction was published during the latest load.
+    is_load_atomic: bool,
     compare: Vec<v1::TxnCompare>,
     compare_size: CommandSize,
     writes: Vec<SpeculativeWrite>,
@@ -68,8 +72,7 @@ pub(crate) struct Savepoint {
 }
 
 struct LoadedKey {
-    /// The entry, unless it is absent, expired or negative.
-    stored: Option<View>,
+    stored: LoadedEntry,
     /// `stored` reflects every change to the key up to this revision.
     read_at: Revision,
     /// The strongest dependency on `stored` that the commit already checks.
@@ -105,16 +108,17 @@ struct CommandSize {
 impl Cache {
     /// Starts a speculation whose reads reflect the session `token`, which may be empty.
     pub(crate) fn speculate(&self, token: Bytes) -> Speculation {
-        let first = self.replicas.replicas().next();
+        let first = self.replicas.first();
         let now = first.map_or(0, |replica| replica.now());
         Speculation {
-            replicas: self.replicas.clone(),
+            cache: self.this.clone(),
             rules: self.rules.load_full(),
             token,
             now,
             overlay: Overlay::new(now),
             keys: HashMap::new(),
             loaded_bytes: 0,
+            is_load_atomic: true,
             compare: Vec::new(),
             compare_size: CommandSize::default(),
             writes: Vec::new(),
@@ -126,30 +130,39 @@ impl Cache {
 impl Speculation {
     /// Reads the stored entries of the keys that are not loaded yet. Never calls an upstream.
     pub(crate) async fn load(&mut self, keys: &[Bytes], deadline: &Deadline) -> Result<(), Error> {
-        let keys = self.missing_keys(keys)?;
+        let cache = self.cache.upgrade().ok_or_else(|| Error::not_ready(None))?;
+        let keys = self.missing_keys(&cache, keys)?;
         let Some(first) = keys.first() else {
             return Ok(());
         };
-        let replica = self.replicas.of_key(first).cloned();
-        let replica = replica.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))?;
-        if self.keys.is_empty() {
-            wait_for_session(&replica, &self.token, deadline).await?;
-            // Each shard has its own log time.
-            self.now = replica.now();
+        let is_first = self.keys.is_empty();
+        let request = Request::Load(LoadEntries {
+            keys: keys.clone(),
+            token: self.token.clone(),
+            at_ms: (!is_first).then_some(self.now),
+            value_bytes_max: LOADED_BYTES_MAX.saturating_sub(self.loaded_bytes) as u64,
+        });
+        let loaded = match cache
+            .relay(cache.route_of(first)?, request, deadline)
+            .await?
+        {
+            Response::Load(loaded) if loaded.entries.len() == keys.len() => loaded,
+            _ => return Err(unexpected_response()),
+        };
+        if is_first {
+            self.now = loaded.at_ms;
             self.overlay = Overlay::new(self.now);
         }
-        // Taken before the lookups, so that it never covers a change that they missed.
-        let applied = replica.standing().revision;
-        let bytes_left = LOADED_BYTES_MAX.saturating_sub(self.loaded_bytes);
-        let views = replica.read_many(&keys, bytes_left).await;
-        for (key, view) in keys.into_iter().zip(views) {
-            let view = view.map_err(|error| match error {
-                ReadManyError::OverBound => too_much_data(),
-                ReadManyError::Disk(error) => Error::disk(&error),
-            })?;
-            self.insert(key.into(), view, applied)?;
+        self.is_load_atomic = loaded.is_atomic;
+        for (key, entry) in keys.into_iter().zip(loaded.entries) {
+            self.insert(key, entry, loaded.revision)?;
         }
         Ok(())
+    }
+
+    /// Returns whether the latest load shows each transaction entirely or not at all.
+    pub(crate) fn is_load_atomic(&self) -> bool {
+        self.is_load_atomic
     }
 
     pub(crate) fn is_loaded(&self, key: &[u8]) -> bool {
@@ -227,8 +240,11 @@ impl Speculation {
 
     /// Returns the `if_version` that a single Set or Touch needs to match the stored entry.
     pub(in crate::cache) fn stored_version(&self, key: &[u8]) -> Revision {
-        let stored = self.keys.get(key).and_then(|loaded| loaded.stored.as_ref());
-        stored.map_or(0, View::version)
+        let stored = self
+            .keys
+            .get(key)
+            .and_then(|loaded| loaded.stored.record.as_ref());
+        stored.map_or(0, |record| record.version)
     }
 
     /// Returns the Set that stores a loaded key's current value and times, if it has a value.
@@ -268,31 +284,32 @@ impl Speculation {
     }
 
     /// Validates the keys that are not loaded, and returns each once.
-    fn missing_keys(&self, keys: &[Bytes]) -> Result<Vec<Key>, Error> {
+    fn missing_keys(&self, cache: &Cache, keys: &[Bytes]) -> Result<Vec<Bytes>, Error> {
         let mut missing = Vec::new();
         for key in keys.iter().filter(|key| !self.is_loaded(key)) {
-            missing.push(Key::new(key.clone()).map_err(|invalid| Error::key("key", invalid))?);
+            missing.push(Bytes::from(
+                Key::new(key.clone()).map_err(|invalid| Error::key("key", invalid))?,
+            ));
         }
         missing.sort_unstable();
         missing.dedup();
         check_items(self.keys.len() + missing.len())?;
         let all = self.keys.keys().take(1).chain(keys);
-        if !self.replicas.can_combine(all.map(|key| &key[..])) {
+        if !cache.can_combine(all) {
             return Err(cross_slot());
         }
         Ok(missing)
     }
 
-    fn insert(&mut self, key: Bytes, view: Option<View>, applied: Revision) -> Result<(), Error> {
-        let live = view.filter(|view| view.is_live(self.now) && !view.is_negative());
-        let bytes = self.loaded_bytes + key.len() + live.as_ref().map_or(0, View::value_len);
+    fn insert(&mut self, key: Bytes, stored: LoadedEntry, applied: Revision) -> Result<(), Error> {
+        let bytes = self.loaded_bytes + key.len() + stored.value.len();
         if bytes > LOADED_BYTES_MAX {
             return Err(too_much_data());
         }
         self.loaded_bytes = bytes;
         let loaded = LoadedKey {
-            read_at: applied.max(live.as_ref().map_or(0, View::changed)),
-            stored: live,
+            read_at: applied.max(stored.record.as_ref().map_or(0, |record| record.changed)),
+            stored,
             compared: Dependency::Nothing,
             first_write: None,
             first_absolute_expiry: None,
@@ -324,10 +341,10 @@ impl Speculation {
         let Some(loaded) = self.keys.get_mut(key).filter(is_unconfirmed) else {
             return Ok(());
         };
-        let (conditions, compared) = match &loaded.stored {
+        let (conditions, compared) = match &loaded.stored.record {
             Some(_) if needed == Dependency::Existence => (vec![Condition::Exists(true)], needed),
-            Some(view) => {
-                let version = Condition::VersionEquals(view.version());
+            Some(record) => {
+                let version = Condition::VersionEquals(record.version);
                 (
                     vec![version, Condition::UnchangedSince(loaded.read_at)],
                     needed,
@@ -396,8 +413,8 @@ impl Speculation {
 
 impl LoadedKey {
     fn load_into(&self, overlay: &mut Overlay, key: &Bytes) {
-        let stored = self.stored.as_ref();
-        let stored = stored.map(|view| (view.record(), view.value().unwrap_or_default()));
+        let LoadedEntry { record, value } = self.stored.clone();
+        let stored = record.map(|record| (record, value));
         overlay.load(key.clone(), stored);
     }
 }
@@ -425,26 +442,6 @@ impl CommandSize {
         check_items(self.items + other.items)?;
         resolve::check_bytes(self.bytes + other.bytes)
     }
-}
-
-/// Waits until the replica may serve reads, and has applied what the session has seen.
-async fn wait_for_session(
-    replica: &Replica,
-    token: &[u8],
-    deadline: &Deadline,
-) -> Result<(), Error> {
-    let caught_up_by = deadline.at_most(CATCH_UP_TIMEOUT);
-    while replica.must_catch_up() {
-        if caught_up_by.has_passed() {
-            let message = "this replica has not caught up with its leader; retry on another node";
-            return Err(Error::new(reason::NOT_READY, message));
-        }
-        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
-    }
-    let requirement =
-        Token::decode(token)?.map_or(ReadRequirement::Anything, ReadRequirement::Token);
-    let seen = replica.wait_until_seen(&requirement, deadline.left(), deadline);
-    Ok(seen.await?)
 }
 
 /// Returns whether an operation's effect is independent of the stored entry.
@@ -507,9 +504,4 @@ fn plain_set(request: v1::SetRequest, keep_ttl: bool) -> TxnOp {
 fn check_items(items: usize) -> Result<(), Error> {
     let checked = resolve::check_items(items, REDIS_TXN_ITEMS_MAX);
     checked.map_err(|error| Error::new(reason::TOO_LARGE, error.to_string()))
-}
-
-fn too_much_data() -> Error {
-    let message = "the transaction reads or writes too much data; use fewer or smaller values";
-    Error::new(reason::TOO_LARGE, message)
 }

@@ -10,11 +10,11 @@ use holdfast_proto::{
     peer::{TxnError, TxnOutcome, outcome},
     reason, v1,
 };
-use holdfast_raft::{Deadline, ReadRequirement};
+use holdfast_raft::{Deadline, ReadRequirement, Replica};
 
 use super::{Mutation, Written, only};
 use crate::{
-    cache::{Cache, Speculation, Txn, TxnOp},
+    cache::{Cache, Speculation, Txn, TxnOp, supports},
     error::Error,
     policy::rules::Rules,
 };
@@ -29,8 +29,8 @@ impl Cache {
         let (Mutation::Txn(txn), Some(key)) = (mutation, mutation.key()) else {
             return false;
         };
-        let replica = self.replicas.of_key(key);
-        replica.is_some_and(|replica| !replica.can_txn())
+        let route = self.replicas.route(key);
+        route.is_some_and(|route| !supports(route, Replica::can_txn))
             && txn.request_id.is_none()
             && !txn.writes_hash()
             && txn.compare.is_empty()
@@ -90,9 +90,9 @@ impl Cache {
             written.txn = Some(evaluation);
             return Ok(written);
         }
-        let (peers, replica) = (self.peers()?, self.replica_of(&key)?);
+        let (peers, route) = (self.peers()?, self.route_of(&key)?);
         let revisions = self.shard_revisions();
-        let acknowledge = self.acknowledger(&peers, replica, &revisions);
+        let acknowledge = self.acknowledger(&peers, route, &revisions);
         acknowledge(outcome::Result::Txn(evaluation).into())
     }
 
@@ -104,11 +104,14 @@ impl Cache {
         key: &Key,
         deadline: &Deadline,
     ) -> Result<(TxnOutcome, Option<Mutation>), Error> {
-        let replica = self.replica_of(key)?;
+        let route = self.route_of(key)?;
+        let replica = route
+            .local()
+            .ok_or_else(|| Error::not_here(route.shard()))?;
         replica
             .wait_until_seen(&ReadRequirement::Everything, deadline.left(), deadline)
             .await
-            .map_err(|error| self.with_leader_hint(replica, error.into()))?;
+            .map_err(|error| self.with_leader_hint(&replica, error.into()))?;
         let mut speculation = self.speculate(Bytes::new());
         let keys = slice::from_ref(key.as_bytes());
         speculation.load(keys, deadline).await?;

@@ -3,7 +3,7 @@
 
 use futures::future::join_all;
 use holdfast_proto::{Token, peer::ForwardSetRequest, reason, v1};
-use holdfast_raft::{CallError, Deadline, Leader, Replica};
+use holdfast_raft::{CallError, Deadline, Leader, Route};
 
 use super::{Mutation, WriteOrder, Written, only};
 use crate::{
@@ -20,7 +20,7 @@ impl Cache {
         request: v1::SetRequest,
         call: &Call,
     ) -> Result<v1::SetResponse, Error> {
-        let replica = self.replicas.of_key(&request.key);
+        let replica = self.replicas.route(&request.key).and_then(Route::local);
         if replica.is_none_or(|replica| replica.leads().is_none()) {
             return Err(Error::no_leader().not_applied());
         }
@@ -36,14 +36,21 @@ impl Cache {
             let Mutation::Set(set) = mutation else {
                 return false;
             };
-            let replica = self.replicas.of_key(&set.key);
-            let Some(replica) = replica.filter(|replica| !checked.contains(&replica.shard()))
-            else {
+            let route = self.replicas.route(&set.key);
+            let Some(route) = route.filter(|route| !checked.contains(&route.shard())) else {
                 return false;
             };
-            checked.push(replica.shard());
-            self.leader_policies_differ(replica, rules)
+            checked.push(route.shard());
+            self.leader_with_other_policies(route, rules).is_some()
         })
+    }
+
+    fn leader_with_other_policies(&self, route: &Route, rules: &Rules) -> Option<Leader> {
+        if let Some(replica) = route.local() {
+            return self.refresher.judged_by(&replica, rules);
+        }
+        let leader = route.leader()?;
+        (route.policy_hash_of(leader.id)? != rules.hash()).then_some(leader)
     }
 
     /// Writes each mutation separately, because the forwarding RPC takes one Set and an emulated
@@ -79,13 +86,13 @@ impl Cache {
             return Box::pin(self.emulate(mutation, rules, deadline)).await;
         }
         while let Mutation::Set(request) = &mutation
-            && let Some(replica) = self.replicas.of_key(&request.key)
-            && let Some(leader) = self.refresher.judged_by(replica, rules)
+            && let Some(route) = self.replicas.route(&request.key)
+            && let Some(leader) = self.leader_with_other_policies(route, rules)
         {
-            match self.forward_set(replica, leader, request, deadline).await {
+            match self.forward_set(route, leader, request, deadline).await {
                 // The node was unreachable or no longer leads, so the next leader decides.
                 Err(error) if error.is_not_applied() && error.reason() == reason::NO_LEADER => {
-                    replica.next_leader(deadline).await;
+                    route.next_leader(deadline).await;
                     if deadline.has_passed() {
                         return Err(error);
                     }
@@ -98,7 +105,7 @@ impl Cache {
 
     async fn forward_set(
         &self,
-        replica: &Replica,
+        route: &Route,
         leader: Leader,
         request: &v1::SetRequest,
         deadline: &Deadline,
@@ -108,7 +115,7 @@ impl Cache {
             header: None,
             set: Some(request.clone()),
         };
-        let header = replica.header(leader.id);
+        let header = route.header(leader.id);
         let answered = peers.call(header, deadline, forwarded).await;
         let response = answered.map_err(|error| match error {
             CallError::NeverSent(_) => Error::no_leader().not_applied(),
@@ -134,7 +141,7 @@ impl Cache {
             token: token
                 .map_err(|invalid| Error::from(invalid).maybe_applied())?
                 .unwrap_or_default(),
-            leader: self.remote_leader_address(replica),
+            leader: self.client_address_of(route.leader()),
             txn: None,
         })
     }

@@ -8,8 +8,6 @@ pub(super) mod pause;
 pub(super) mod propagation;
 pub(super) mod set;
 
-use std::sync::Arc;
-
 use futures::future::join_all;
 use holdfast_proto::{
     Key, Revision, ShardId,
@@ -17,15 +15,16 @@ use holdfast_proto::{
     peer::{AddBarrier, Delete, Done, Invalidate, Outcome, Rejected, command::Op, outcome},
     reason, redis_hash, v1,
 };
-use holdfast_raft::{Deadline, Peers, Replica, WriteError};
+use holdfast_raft::{Deadline, Peers, Replica, Route, WriteError};
 use tracing::Instrument as _;
 
 pub(crate) use self::mutation::{Mutation, Written};
 use self::set::{CheckedSet, CheckedTouch};
 use super::{
-    Acknowledged, Cache, FEATURE_LEVEL_TIMEOUT, Txn, TxnOp, merge_replica_info,
+    Acknowledged, Cache, FEATURE_LEVEL_TIMEOUT, Txn, TxnOp, merge_replica_info, supports,
     target::Target,
     txn::{cross_slot, resolve, unsupported},
+    with_leaderless,
 };
 use crate::{
     error::Error,
@@ -42,10 +41,10 @@ pub(crate) enum WriteOrder {
 
 /// The commands of a batch, by shard.
 #[derive(Default)]
-struct WritePlan {
+struct WritePlan<'a> {
     /// The room to reserve for the first shard, which mostly gets all commands.
     shard_capacity: usize,
-    shards: Vec<ShardWrites>,
+    shards: Vec<ShardWrites<'a>>,
     refreshes: Vec<Invalidation>,
 }
 
@@ -58,8 +57,8 @@ struct Invalidation {
     operation: Option<(bool, usize)>,
 }
 
-struct ShardWrites {
-    replica: Arc<Replica>,
+struct ShardWrites<'a> {
+    route: &'a Route,
     /// The index in the batch of each command.
     indexes: Vec<usize>,
     commands: Vec<(Op, Option<v1::RequestId>)>,
@@ -126,9 +125,9 @@ impl Cache {
     /// Returns the shard of a mutation that can join a batch without delaying it. Other mutations span
     /// all shards, or wait for a cluster's older members.
     pub(crate) fn batching_shard(&self, mutation: &Mutation) -> Option<ShardId> {
-        let replica = self.replicas.of_key(mutation.key()?)?;
+        let route = self.replicas.route(mutation.key()?)?;
         // Batched forwarding came with the same feature level as Touch.
-        replica.can_touch().then(|| replica.shard())
+        supports(route, Replica::can_touch).then(|| route.shard())
     }
 
     pub(super) async fn write_one<T: From<Written>>(
@@ -161,7 +160,7 @@ impl Cache {
                     if set.content_type != redis_hash::CONTENT_TYPE =>
                 {
                     let set = self.set_command(set, keeps_ttl, rules);
-                    set.map(|(replica, op, request_id)| plan.push(replica, index, op, request_id))
+                    set.map(|(route, op, request_id)| plan.push(route, index, op, request_id))
                 }
                 other => {
                     self.plan(&mut plan, index, other, rules, &upgraded_by)
@@ -205,9 +204,9 @@ impl Cache {
 
     /// Validates a mutation and adds its commands to the plan. Waits only if the cluster's feature level
     /// is too low for it.
-    async fn plan(
-        &self,
-        plan: &mut WritePlan,
+    async fn plan<'a>(
+        &'a self,
+        plan: &mut WritePlan<'a>,
         index: usize,
         mutation: Mutation,
         rules: &Rules,
@@ -217,26 +216,26 @@ impl Cache {
         let (target, request_id, deletes) = match mutation {
             Mutation::Set(request) | Mutation::SetKeepingTtl(request) => {
                 let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
-                let (replica, op, request_id) = self.set_command(request, keeps_ttl, rules)?;
+                let (route, op, request_id) = self.set_command(request, keeps_ttl, rules)?;
                 if is_hash {
-                    Box::pin(self.require_hashes(replica, upgraded_by)).await?;
+                    Box::pin(self.require_hashes(route, upgraded_by)).await?;
                 }
-                plan.push(replica, index, op, request_id);
+                plan.push(route, index, op, request_id);
                 return Ok(());
             }
             Mutation::Touch(mut request) => {
                 let request_id = check_request_id(request.request_id.take())?;
                 let touch = CheckedTouch::check(request)?;
-                let (replica, policy) = (self.replica_of(touch.key())?, rules.policy(touch.key()));
+                let (route, policy) = (self.route_of(touch.key())?, rules.policy(touch.key()));
                 if !self
-                    .wait_for_feature(|| replica.can_touch(), upgraded_by)
+                    .wait_for_feature(|| supports(route, Replica::can_touch), upgraded_by)
                     .await
                 {
                     let message = "a cluster member runs a version that does not support Touch; upgrade every member first";
                     return Err(Error::new(reason::MEMBERSHIP, message));
                 }
-                let op = touch.into_op(policy, replica.now(), rand::random());
-                plan.push(replica, index, op, request_id);
+                let op = touch.into_op(policy, self.time_of(route), rand::random());
+                plan.push(route, index, op, request_id);
                 return Ok(());
             }
             Mutation::Txn(txn) => {
@@ -250,12 +249,12 @@ impl Cache {
         let request_id = check_request_id(request_id)?;
         match target {
             Target::Key(key) if deletes => {
-                let replica = self.replica_of(&key)?;
+                let route = self.route_of(&key)?;
                 let op = Op::Delete(Delete { key: key.into() });
-                plan.push(replica, index, op, request_id);
+                plan.push(route, index, op, request_id);
             }
             Target::Key(key) => {
-                let replica = self.replica_of(&key)?;
+                let route = self.route_of(&key)?;
                 if rules.policy(&key).is_some() {
                     plan.refreshes.push(Invalidation {
                         index,
@@ -264,43 +263,43 @@ impl Cache {
                     });
                 }
                 let op = Op::Invalidate(Invalidate { key: key.into() });
-                plan.push(replica, index, op, request_id);
+                plan.push(route, index, op, request_id);
             }
             Target::Many(scope) => {
                 let replicas = self.all_replicas()?;
                 self.require_barriers(&replicas, upgraded_by).await?;
                 let scope = Some(scope.into());
                 let op = Op::AddBarrier(AddBarrier { scope, deletes });
-                for replica in &replicas {
-                    plan.push(replica, index, op.clone(), request_id.clone());
+                for route in self.replicas.routes() {
+                    plan.push(route, index, op.clone(), request_id.clone());
                 }
             }
         }
         Ok(())
     }
 
-    /// Validates a Set, and returns its replica, its command and its request ID.
+    /// Validates a Set, and returns its route, its command and its request ID.
     #[inline]
     fn set_command(
         &self,
         mut request: v1::SetRequest,
         keeps_ttl: bool,
         rules: &Rules,
-    ) -> Result<(&Arc<Replica>, Op, Option<v1::RequestId>), Error> {
+    ) -> Result<(&Route, Op, Option<v1::RequestId>), Error> {
         let request_id = check_request_id(request.request_id.take())?;
         let set = CheckedSet::check(request)?;
-        let (replica, rules) = (self.replica_of(set.key())?, rules.for_write(set.key()));
+        let (route, rules) = (self.route_of(set.key())?, rules.for_write(set.key()));
         // Only a policy's times depend on the clock and on jitter.
         let policy = rules.timing();
-        let (now, random) = policy.map_or((0, 0.0), |_| (replica.now(), rand::random()));
+        let (now, random) = policy.map_or((0, 0.0), |_| (self.time_of(route), rand::random()));
         let mut set = set.into_set(rules, now, random)?;
         set.keep_ttl = keeps_ttl;
-        Ok((replica, Op::Set(set), request_id))
+        Ok((route, Op::Set(set), request_id))
     }
 
-    async fn plan_txn(
-        &self,
-        plan: &mut WritePlan,
+    async fn plan_txn<'a>(
+        &'a self,
+        plan: &mut WritePlan<'a>,
         index: usize,
         mut txn: Txn,
         rules: &Rules,
@@ -310,34 +309,35 @@ impl Cache {
         let first = txn.keys().next().ok_or_else(|| {
             Error::field("then", "at least one comparison or operation is required")
         })?;
-        let replica = self.replicas.of_key(first);
-        let replica = replica.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))?;
+        let route = self.route_of(first)?;
         let (is_one_slot, writes_hash) = (self.can_combine(txn.keys()), txn.writes_hash());
         plan.note_invalidations(index, &txn, rules);
         // An invalid key is reported as such, although it has a slot of its own.
-        let mut command = resolve::command(txn, rules, replica.now())?;
+        let mut command = resolve::command(txn, rules, self.time_of(route))?;
         if !is_one_slot {
             return Err(cross_slot());
         }
         if writes_hash {
-            self.require_hashes(replica, upgraded_by).await?;
+            self.require_hashes(route, upgraded_by).await?;
         }
-        if !replica.can_txn()
+        if !supports(route, Replica::can_txn)
             && !self
-                .wait_for_feature(|| replica.can_txn(), upgraded_by)
+                .wait_for_feature(|| supports(route, Replica::can_txn), upgraded_by)
                 .await
         {
             return Err(unsupported());
         }
-        resolve::fit_to_level(&mut command, replica.feature_level());
-        plan.push(replica, index, Op::Txn(command), request_id);
+        if let Some(replica) = route.local() {
+            resolve::fit_to_level(&mut command, replica.feature_level());
+        }
+        plan.push(route, index, Op::Txn(command), request_id);
         Ok(())
     }
 
     /// Returns the indexes of a shard's commands in their batch, and their results.
     async fn commit_shard<'a>(
         &'a self,
-        shard: ShardWrites,
+        shard: ShardWrites<'a>,
         revisions: &'a [(ShardId, Revision)],
         peers: &'a Peers,
         deadline: &Deadline,
@@ -345,13 +345,13 @@ impl Cache {
         Vec<usize>,
         impl Iterator<Item = Result<Written, Error>> + use<'a>,
     ) {
-        let (replica, waiting) = (shard.replica, waiting_for("commit"));
-        let outcomes = replica.write_batch(shard.commands, deadline);
+        let (route, waiting) = (shard.route, waiting_for("commit"));
+        let outcomes = route.write_batch(shard.commands, deadline);
         let outcomes = outcomes.instrument(waiting.span()).await;
-        let acknowledge = self.acknowledger(peers, &replica, revisions);
+        let acknowledge = self.acknowledger(peers, route, revisions);
         let results = outcomes.into_iter().map(move |outcome| match outcome {
             Ok(outcome) => acknowledge(outcome),
-            Err(failed) => Err(self.write_error(peers, &replica, failed)),
+            Err(failed) => Err(self.write_error(peers, route, failed)),
         });
         (shard.indexes, results)
     }
@@ -360,18 +360,18 @@ impl Cache {
     pub(super) async fn propose(
         &self,
         peers: &Peers,
-        replica: &Replica,
+        route: &Route,
         op: Op,
         request_id: Option<v1::RequestId>,
         deadline: &Deadline,
     ) -> Result<Outcome, Error> {
         let waiting = waiting_for("commit");
-        let outcome = replica
+        let outcome = route
             .write(op, request_id, deadline)
             .instrument(waiting.span());
         outcome
             .await
-            .map_err(|failed| self.write_error(peers, replica, failed))
+            .map_err(|failed| self.write_error(peers, route, failed))
     }
 
     /// Returns a function that turns the outcomes of one log entry into results. `revisions` are those
@@ -379,12 +379,20 @@ impl Cache {
     pub(super) fn acknowledger<'a>(
         &'a self,
         peers: &Peers,
-        replica: &Replica,
+        route: &Route,
         revisions: &'a [(ShardId, Revision)],
     ) -> impl Fn(Outcome) -> Result<Written, Error> + use<'a> {
-        let leader = self.remote_leader_address(replica);
-        let (position, _) = self.position(peers, &[(replica, replica.standing())]);
-        let (epoch, shard) = (peers.identity().epoch, replica.shard());
+        let leader = self.client_address_of(route.leader());
+        let local = route.local();
+        let position = match &local {
+            Some(replica) => self.position(peers, &[(replica, replica.standing())]).0,
+            // This node has no role in the shard, and no lag that could be known.
+            None => v1::Replica {
+                replica_lag_ms: None,
+                ..self.position(peers, &[]).0
+            },
+        };
+        let (epoch, shard, is_held) = (peers.identity().epoch, route.shard(), local.is_some());
         move |outcome| {
             let mut replica = position.clone();
             let (revision, existed, txn) = match outcome.result {
@@ -400,6 +408,9 @@ impl Cache {
                     (revision, existed, None)
                 }
             };
+            if !is_held {
+                replica.revision = revision;
+            }
             Ok(Written {
                 revision,
                 existed,
@@ -413,21 +424,23 @@ impl Cache {
         }
     }
 
-    fn write_error(&self, peers: &Peers, replica: &Replica, failed: WriteError) -> Error {
+    fn write_error(&self, peers: &Peers, route: &Route, failed: WriteError) -> Error {
         let named = failed.leader().and_then(|id| peers.member(id));
         let named = named.map(|member| member.client_address);
-        let leader = named.or_else(|| self.remote_leader_address(replica));
-        self.with_outage(replica, Error::from(failed).with_leader(leader))
+        let leader = named.or_else(|| self.client_address_of(route.leader()));
+        let error = Error::from(failed).with_leader(leader);
+        let is_outage = matches!(error.reason(), reason::NO_LEADER | reason::NO_QUORUM);
+        with_leaderless(error, route.cut_off_for().filter(|_| is_outage))
     }
 }
 
-impl WritePlan {
-    fn push(&mut self, replica: &Arc<Replica>, index: usize, op: Op, id: Option<v1::RequestId>) {
-        let is_same = |shard: &ShardWrites| Arc::ptr_eq(&shard.replica, replica);
+impl<'a> WritePlan<'a> {
+    fn push(&mut self, route: &'a Route, index: usize, op: Op, id: Option<v1::RequestId>) {
+        let is_same = |shard: &ShardWrites<'_>| std::ptr::eq(shard.route, route);
         let shard = match self.shards.iter().position(is_same) {
             Some(known) => &mut self.shards[known],
             None => self.shards.push_mut(ShardWrites {
-                replica: replica.clone(),
+                route,
                 indexes: Vec::with_capacity(self.shard_capacity),
                 commands: Vec::with_capacity(std::mem::take(&mut self.shard_capacity)),
             }),

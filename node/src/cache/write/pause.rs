@@ -47,7 +47,8 @@ pub(in crate::cache) struct ActivePauses {
 impl Cache {
     /// Asks every node to pause the writes to `keys`, without waiting for the responses.
     pub(crate) fn pause_writes(&self, keys: &[Bytes]) -> Option<WritePause> {
-        let replica = self.replicas.of_key(keys.first()?)?;
+        // Every node holds shard 0, and so accepts its header.
+        let replica = self.replicas.first().filter(|_| !keys.is_empty())?;
         let peers = self.replicas.peers()?;
         let hashes: Vec<u64> = keys.iter().take(KEYS_MAX).map(|key| xxh3_64(key)).collect();
         let (end, expiry) = (CancellationToken::new(), replica.deadline(PAUSE_MAX));

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::join_all;
-use holdfast_proto::{Token, peer::ReadRequest, v1};
+use holdfast_proto::{ShardId, Token, peer::ReadRequest, v1};
 use holdfast_raft::CallError;
 use parking_lot::Mutex;
 
@@ -27,7 +27,7 @@ const PROBE_KEYS_MAX: u32 = 1 << 16;
 pub(in crate::cache) struct LaggingMembers(Mutex<HashMap<u64, Duration>>);
 
 impl Cache {
-    /// Returns whether this node has applied what `token` requires.
+    /// Returns whether the replicas that serve this node have applied what `token` requires.
     pub(crate) async fn wait_until_applied_everywhere(&self, token: &Token) -> bool {
         let Ok(peers) = self.peers() else {
             return false;
@@ -36,7 +36,6 @@ impl Cache {
         let deadline = clock.deadline(CONFIRM_TIMEOUT);
         // A member answers a session read only once it has reached the token.
         let read = ReadRequest {
-            keys: self.key_of_each_shard(),
             consistency: v1::Consistency::Session.into(),
             on_behind: v1::OnBehind::Error.into(),
             token: token.encode(),
@@ -49,8 +48,16 @@ impl Cache {
             lagging.retain(|_, until| clock.monotonic() < *until);
             others.retain(|id| *id != peers.identity().node_id && !lagging.contains_key(id));
         }
-        let (peers, deadline, read) = (&peers, &deadline, &read);
+        let probes = self.key_of_each_shard();
+        let (peers, deadline, read, probes) = (&peers, &deadline, &read, &probes);
         let confirmations = others.into_iter().map(|id| async move {
+            let read = ReadRequest {
+                keys: self.probes_for(id, probes),
+                ..read.clone()
+            };
+            if read.keys.is_empty() {
+                return;
+            }
             loop {
                 match peers
                     .call(peers.header(id, 0), deadline, read.clone())
@@ -69,31 +76,41 @@ impl Cache {
                 .insert(id, clock.monotonic() + SKIPPED_FOR);
         });
         join_all(confirmations).await;
-        for replica in self.all_replicas().unwrap_or_default() {
-            if replica
-                .wait_for_revision(token.revision(replica.shard()), deadline)
-                .await
-                .is_err()
-            {
+        for route in self.replicas.routes() {
+            let revision = token.revision(route.shard());
+            let is_applied = match route.local() {
+                Some(replica) => replica.wait_for_revision(revision, deadline).await.is_ok(),
+                None => {
+                    let has_confirmed = |id: &u64| !self.lagging.0.lock().contains_key(id);
+                    revision == 0 || route.holders().first().is_some_and(has_confirmed)
+                }
+            };
+            if !is_applied {
                 return false;
             }
         }
         true
     }
 
-    fn key_of_each_shard(&self) -> Vec<Bytes> {
+    /// Returns the keys of the shards that a member serves.
+    fn probes_for(&self, member: u64, probes: &BTreeMap<ShardId, Bytes>) -> Vec<Bytes> {
+        let serves = |shard| {
+            let route = self.replicas.route_to(shard);
+            !self.replicas.is_placed() || route.is_some_and(|it| it.holders().contains(&member))
+        };
+        let served = probes.iter().filter(|(shard, _)| serves(**shard));
+        served.map(|(_, key)| key.clone()).collect()
+    }
+
+    fn key_of_each_shard(&self) -> BTreeMap<ShardId, Bytes> {
         let mut keys = BTreeMap::new();
         for number in 0..PROBE_KEYS_MAX {
             let key = Bytes::from(format!("holdfast-probe-{number}"));
-            keys.extend(
-                self.replicas
-                    .of_key(&key)
-                    .map(|replica| (replica.shard(), key)),
-            );
+            keys.extend(self.replicas.route(&key).map(|route| (route.shard(), key)));
             if keys.len() == self.replicas.data_shards().len() {
                 break;
             }
         }
-        keys.into_values().collect()
+        keys
     }
 }

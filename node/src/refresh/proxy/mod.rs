@@ -69,11 +69,11 @@ impl ProxyCall {
         self.private_response.lock().take()
     }
 
-    pub(super) fn set_private_response(&self, response: Bytes) {
+    pub(crate) fn set_private_response(&self, response: Bytes) {
         *self.private_response.lock() = Some(response);
     }
 
-    pub(super) fn current() -> Option<Arc<Self>> {
+    pub(crate) fn current() -> Option<Arc<Self>> {
         CURRENT.try_with(Clone::clone).ok().flatten()
     }
 }

@@ -1,6 +1,9 @@
 //! Shards on subsets of the nodes: routing, moves, backups and the operator's commands.
 
 mod moves;
+mod proxy;
+mod redis;
+mod routing;
 
 use std::time::Duration;
 

@@ -139,7 +139,7 @@ impl Cluster<'_> {
                 .await
                 .expect("the cluster forms in time")
                 .unwrap();
-            for replica in node.replicas.replicas() {
+            for replica in node.replicas.held().iter() {
                 let mut leader = replica.watch_leader();
                 tokio::time::timeout(PATIENCE, leader.wait_for(Option::is_some))
                     .await

@@ -164,10 +164,10 @@ impl CachedRead<'_> {
         })
     }
 
-    /// Returns a response that is in memory, with its version. Unlike a Get, this never waits for a
+    /// Returns a response that is in this node's memory, with its version. Unlike a Get, this never waits for a
     /// variant that the caller does not need.
     fn peek(&self, key: &Key) -> Option<(u64, StoredResponse)> {
-        match self.proxy.node.replicas.of_key(key)?.in_memory(key) {
+        match self.proxy.node.replicas.route(key)?.local()?.in_memory(key) {
             InMemory::Found(view) if view.content_type() == RESPONSE_TYPE => {
                 Some((view.version(), StoredResponse::decode(&view.value()?)?))
             }

@@ -76,10 +76,10 @@ pub(super) async fn read(
     let slot = session.deadline.limit(resp.long_mget_slots.acquire()).await;
     let message = "too many long MGETs are in flight; retry later";
     let _slot = slot.map_err(|_| Error::new(reason::OVERLOADED, message))?;
-    let before = resp.cache.txn_sequence(&keys[0]);
+    let mark = resp.cache.txn_mark(&keys[0]);
     let results = read_batches(session, &keys, with_values).await?;
     // Each batch is atomic, but a transaction may have been applied between two of them.
-    let is_atomic = before.is_multiple_of(2) && resp.cache.txn_sequence(&keys[0]) == before;
+    let is_atomic = mark.is_some_and(|mark| mark.is_undisturbed());
     let fits_one_txn = || {
         keys.len() <= REDIS_TXN_ITEMS_MAX
             && resp.cache.supports_txn()

@@ -135,8 +135,10 @@ impl Discovery {
     /// Returns whether a replica may be further behind than `redis.max_staleness`.
     fn is_stale(&self) -> bool {
         self.max_staleness.is_some_and(|max| {
-            let mut replicas = self.replicas.replicas();
-            replicas.any(|replica| replica.lag().is_none_or(|lag| lag > max))
+            let replicas = self.replicas.serving();
+            replicas
+                .iter()
+                .any(|replica| replica.lag().is_none_or(|lag| lag > max))
         })
     }
 

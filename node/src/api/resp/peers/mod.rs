@@ -40,7 +40,7 @@ impl RedisPeers {
 
     /// Returns the cluster time, or 0 if this node belongs to no cluster yet.
     pub(super) fn now(&self) -> Millis {
-        let first = self.replicas.replicas().next();
+        let first = self.replicas.first();
         first.map_or(0, |replica| replica.now())
     }
 

@@ -1,10 +1,11 @@
 //! Runs consecutive single-key reads, or consecutive MGETs, as one batch. They are looked up in order,
-//! but share their trips to the disk, and wait for their fetches together.
+//! but share their trips to the disk, and wait for their fetches and for other nodes together.
 
 use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use futures::future::join_all;
+use holdfast_proto::Token;
 
 use super::{FLUSH_BYTES, Pipeline};
 use crate::{
@@ -154,13 +155,16 @@ impl Pipeline {
             self.session.note_failure(error);
         }
         self.account(CommandKind::Read, started);
-        let mut finished = finished.into_iter();
+        let (mut finished, mut relayed) = (finished.into_iter(), Token::default());
         for reply in held {
             match reply {
                 HeldReply::Ready(reply) => self.reply(&reply),
                 HeldReply::Pending(format) => {
                     let Some(get) = finished.next() else { break };
-                    match (self.session.finish_get(get, &format).await, format) {
+                    match (
+                        self.session.finish_get(get, &format, &mut relayed).await,
+                        format,
+                    ) {
                         (Ok(Reply::Bulk(value)), ReadReply::Value) => self.output.push_value(value),
                         (reply, _) => self.reply(&reply.unwrap_or_else(Reply::from)),
                     }
@@ -185,13 +189,15 @@ impl Pipeline {
         let mut reader = Reader::for_session(&resp.cache, admission);
         std::mem::swap(reader.preloaded(), &mut self.preloaded);
         let (mut pending, mut held): (Vec<Box<PendingGet>>, _) = (Vec::new(), Vec::new());
-        let mut read = first;
+        let (mut read, mut remote) = (first, 0);
+        let is_remote = |get: &PendingGet| get.read().is_some_and(PendingRead::is_remote);
         loop {
             let request = self.session.with_token(read.request());
             let reply = match reader.get(request, &Trace::Outside) {
                 Ok(Read::Ready(answer)) => HeldReply::Ready(read.reply.format(&resp, answer)),
                 Err(error) => HeldReply::Ready(error.into()),
                 Ok(Read::Pending(get)) => {
+                    remote += usize::from(is_remote(&get));
                     pending.push(get);
                     HeldReply::Pending(read.reply)
                 }
@@ -200,16 +206,24 @@ impl Pipeline {
                 HeldReply::Ready(reply) if held.is_empty() => self.reply(&reply),
                 reply => held.push(reply),
             }
-            // Only fetches overlap. Other waits serve the later reads too, or hold a value in memory.
-            let overlaps = |get: &PendingGet| get.read().is_some_and(PendingRead::needs_upstream);
-            let is_full = pending.len() >= FETCHES_MAX
+            // Only fetches and reads from holders overlap. Other waits serve the later reads too, or hold
+            // a value in memory.
+            let overlaps = |get: &PendingGet| {
+                is_remote(get) || get.read().is_some_and(PendingRead::needs_upstream)
+            };
+            let is_full = pending.len() - remote >= FETCHES_MAX
                 || held.len() >= HELD_REPLIES_MAX
                 || self.output.len() >= FLUSH_BYTES;
             if is_full || pending.last().is_some_and(|get| !overlaps(get)) {
                 break;
             }
             match self.next_in_batch(&mut reader) {
-                Some(Command::Read(next)) if pending.iter().all(|get| *get.key() != next.key) => {
+                Some(Command::Read(next))
+                    if pending.len() == remote
+                        || pending
+                            .iter()
+                            .all(|get| is_remote(get) || *get.key() != next.key) =>
+                {
                     read = next
                 }
                 other => {

@@ -11,10 +11,14 @@
 //! the leader serves a read that the replica cannot. Without a leader, only the slots fail whose last
 //! write the replica lacks. That includes a write that it had applied, if the process was killed before
 //! the commit index reached the log.
+//!
+//! This node cannot tell when the holders of its other shards are current. Their leaders' revisions
+//! therefore become acknowledged writes, which reads always require.
 
 mod saved;
 
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -24,12 +28,16 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::join_all;
-use holdfast_proto::{ShardId, Slot, SlotTable, Token};
-use holdfast_raft::{Deadline, Replica, Replicas};
+use holdfast_proto::{Revision, ShardId, Slot, SlotTable, Token};
+use holdfast_raft::{Deadline, Replica, Replicas, Route};
 use tokio::sync::watch;
 
 use self::saved::SavedWrites;
-use crate::error::Error;
+use super::session::AcknowledgedWrites;
+use crate::{
+    cache::{Cache, relay::while_in_service},
+    error::Error,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long reads depend on a leader that is expected but does not answer. Less than their deadline.
@@ -39,7 +47,7 @@ pub(super) struct RestartGuard {
     replicas: Arc<Replicas>,
     /// `None` with the memory engine, whose replicas forward reads until they have caught up.
     saved: Option<SavedWrites>,
-    /// The leader's revision of each shard that was opened from disk, or 0 if reads do not require it.
+    /// The leader's revision of each shard, or 0 if reads do not require it.
     leader_revisions: Box<[AtomicU64]>,
     /// The number of shards for which reads still wait.
     loading: watch::Sender<usize>,
@@ -50,7 +58,13 @@ pub(super) struct RestartGuard {
 impl RestartGuard {
     /// Call this before the replicas start, so that it sees only those that were opened from disk.
     pub(super) fn new(replicas: Arc<Replicas>) -> Self {
-        let (shards, data_dir) = (replicas.replicas().count(), &replicas.options().data_dir);
+        let has_restarted = !replicas.held().is_empty();
+        let shards = if has_restarted {
+            replicas.shards() as usize
+        } else {
+            0
+        };
+        let data_dir = &replicas.options().data_dir;
         Self {
             saved: replicas.is_durable().then(|| SavedWrites::open(data_dir)),
             leader_revisions: (0..shards).map(|_| AtomicU64::new(0)).collect(),
@@ -61,10 +75,20 @@ impl RestartGuard {
     }
 
     /// Follows the replicas until they are current, and maintains the saved revisions. Never returns.
-    pub(super) async fn run(&self) {
+    pub(super) async fn run(&self, cache: &Cache, acknowledged: &AcknowledgedWrites) {
         let confirm = async {
-            let shards = self.replicas.replicas().zip(&self.leader_revisions);
-            join_all(shards.map(|(replica, revision)| self.follow(replica, revision))).await;
+            let mut shards = Vec::new();
+            for (shard, required) in (0..).zip(&self.leader_revisions) {
+                shards.push(self.follow_shard(cache, shard, required));
+            }
+            let remote: Vec<_> = join_all(shards).await.into_iter().flatten().collect();
+            if let Some(peers) = self.replicas.peers().filter(|_| !remote.is_empty()) {
+                let mut token = Token::new(peers.identity().epoch);
+                for (shard, revision) in remote {
+                    token.see(shard, revision);
+                }
+                acknowledged.record_all(&token);
+            }
             self.is_current.store(true, Ordering::Release);
         };
         let save = async {
@@ -140,8 +164,51 @@ impl RestartGuard {
         }
     }
 
+    /// Returns the leader's revision if the shard has no local replica that has become current.
+    async fn follow_shard(
+        &self,
+        cache: &Cache,
+        shard: ShardId,
+        required: &AtomicU64,
+    ) -> Option<(ShardId, Revision)> {
+        let mut is_loading = true;
+        let mut loaded = || {
+            if std::mem::take(&mut is_loading) {
+                self.loading.send_modify(|shards| *shards -= 1);
+            }
+        };
+        if let Some(replica) = self.replicas.replica(shard).filter(|it| it.is_in_service()) {
+            let follow = pin!(self.follow(&replica, required, &mut loaded));
+            if while_in_service(&replica, follow).await.is_some() {
+                return None;
+            }
+        }
+        while self.replicas.why_awaiting_leader().is_some() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        loop {
+            let deadline = self.replicas.clock().deadline(LEADER_TIMEOUT);
+            while !deadline.has_passed()
+                && let Some(route) = self
+                    .replicas
+                    .route_to(shard)
+                    .filter(|it| may_have_leader(it))
+            {
+                if let Ok(revision) = cache.catch_up(route, &deadline).await {
+                    required.store(revision, Ordering::Release);
+                    loaded();
+                    return Some((shard, revision));
+                }
+                tokio::time::sleep(5 * POLL_INTERVAL).await;
+            }
+            // Reads continue without a leader.
+            loaded();
+            tokio::time::sleep(5 * POLL_INTERVAL).await;
+        }
+    }
+
     /// Keeps a shard's entry in `leader_revisions` until its replica is current.
-    async fn follow(&self, replica: &Replica, required: &AtomicU64) {
+    async fn follow(&self, replica: &Replica, required: &AtomicU64, mut loaded: impl FnMut()) {
         let is_current = || replica.lag().is_some();
         while !is_current() && self.replicas.why_awaiting_leader().is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -157,7 +224,7 @@ impl RestartGuard {
             replica.next_leader(&deadline).await;
         }
         required.store(revision.unwrap_or(0), Ordering::Release);
-        self.loading.send_modify(|shards| *shards -= 1);
+        loaded();
 
         while !is_current() {
             if revision.is_none() && replica.leader().is_some() {
@@ -182,6 +249,14 @@ impl RestartGuard {
             .filter(|&&voter| voter == replica.node_id() || has_responded(voter));
         replica.leader().is_some() || present.count() > voters.len() / 2
     }
+}
+
+/// Returns whether a shard has a leader, or enough holders have reported it to elect one.
+fn may_have_leader(route: &Route) -> bool {
+    let has_quorum = route
+        .report()
+        .is_some_and(|it| route.holders().len() > it.voters.len() / 2);
+    route.leader().is_some() || has_quorum && route.cut_off_for().is_none()
 }
 
 /// Returns the slots of `keys`, or all slots if `None`, with their shards.

@@ -298,7 +298,7 @@ impl Job {
     pub(super) async fn wait_for_replicas(&mut self, cache: &Cache) -> Result<(), Error> {
         if self.catch_up == CatchUp::Pending {
             let caught_up = Box::pin(cache.catch_up_all(&self.deadline)).await;
-            caught_up.map_err(Error::not_applied)?;
+            self.token.merge(&caught_up.map_err(Error::not_applied)?);
             self.catch_up = CatchUp::Done;
         }
         Ok(())

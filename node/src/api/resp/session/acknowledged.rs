@@ -32,7 +32,7 @@ impl AcknowledgedWrites {
     }
 
     /// Records a write that may have changed any key.
-    pub(super) fn record_all(&self, token: &Token) {
+    pub(in crate::api::resp) fn record_all(&self, token: &Token) {
         for slot in &self.by_slot {
             slot.lock().merge(token);
         }

@@ -238,7 +238,9 @@ impl<'a> ValueEstimator<'a> {
     async fn size(&self, key: &Bytes) -> usize {
         let mut stored = VALUE_BYTES_DEFAULT;
         if !self.lookups_by.has_passed() {
-            let lookup = self.lookups_by.limit(self.cache.stored_bytes(key));
+            let lookup = self
+                .lookups_by
+                .limit(self.cache.stored_bytes(vec![key.clone()]));
             stored = lookup.await.unwrap_or(stored);
         }
         stored.max(self.written.get(key).copied().unwrap_or(0))

@@ -1,10 +1,10 @@
-//! The reads of a connection. They are served locally, at least as new as the session's token.
+//! The reads of a connection. They are at least as new as the session's token.
 
 use std::{slice, time::Duration};
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use holdfast_proto::{limits::TXN_BYTES_MAX, peer::TxnOutcome, reason, v1};
+use holdfast_proto::{Token, limits::TXN_BYTES_MAX, peer::TxnOutcome, reason, v1};
 use holdfast_raft::Deadline;
 
 use super::{DISK_TIMEOUT, Session, writes::results_too_large};
@@ -20,7 +20,7 @@ use crate::{
             reply::Reply,
         },
     },
-    cache::{Cache, PendingRead, Txn, TxnOp},
+    cache::{Cache, PendingRead, Txn, TxnOp, read::provenance::Provenance},
     error::{Code, Error},
     telemetry::{methods::Method, trace::Trace},
 };
@@ -98,8 +98,8 @@ impl Session {
     }
 
     pub(in crate::api::resp) fn timeout_for(&self, get: &PendingGet) -> Option<Duration> {
-        let needs_disk = get.read().is_some_and(PendingRead::needs_storage);
-        let least = if needs_disk {
+        let needs_replica = |read: &PendingRead| read.needs_storage() || read.is_remote();
+        let least = if get.read().is_some_and(needs_replica) {
             DISK_TIMEOUT
         } else {
             Duration::ZERO
@@ -107,13 +107,24 @@ impl Session {
         Some(self.deadline.left().max(least))
     }
 
-    /// Completes a pipelined read that had to wait.
+    /// Completes a pipelined read that had to wait. Holders may answer the reads of a batch in any
+    /// order, so `relayed` collects what they have shown, and a read that is older than that is repeated.
     pub(in crate::api::resp) async fn finish_get(
         &mut self,
         get: Result<FinishedGet, Error>,
         reply: &ReadReply,
+        relayed: &mut Token,
     ) -> Result<Reply, Error> {
-        let (response, _, operation) = get?.buffer(&self.resp.cache).await?;
+        let mut get = get?;
+        if get.must_repeat(&self.resp.cache, relayed) {
+            let token = self.read_token(Some(slice::from_ref(get.key())));
+            get.repeat(token);
+        }
+        let is_remote = get.is_remote();
+        let (response, provenance, operation) = get.buffer(&self.resp.cache).await?;
+        if is_remote && provenance == Provenance::Cache {
+            relayed.merge(&Token::decode(&response.token)?.unwrap_or_default());
+        }
         self.saw(&response.token);
         let reply = reply.format(&self.resp, response.answer.unwrap_or_default());
         if reply.size() > SMALL_VALUE_BYTES {
@@ -280,19 +291,14 @@ async fn read_locally(
     if keys.first().is_some_and(is_far_behind) && cache.supports_txn() {
         return Ok(None);
     }
-    let sequence = || match keys {
-        [first, _, ..] => cache.txn_sequence(first),
-        _ => 0,
-    };
     for _ in 0..LOCAL_ATTEMPTS {
-        let before = sequence();
         let mut speculation = cache.speculate(token.clone());
         match speculation.load(keys, deadline).await {
             // This loads every value, whereas the state machine loads only those that it returns.
             Err(error) if error.reason() == reason::TOO_LARGE => break,
             loaded => loaded?,
         }
-        if before.is_multiple_of(2) && sequence() == before {
+        if speculation.is_load_atomic() {
             return Ok(Some(TxnOutcome {
                 succeeded: true,
                 results: speculation.run(ops.to_vec())?,

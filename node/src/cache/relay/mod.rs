@@ -1,0 +1,137 @@
+//! Takes a request for keys to a replica of their shard: this node's, or else a holder's.
+//!
+//! ```text
+//! relay ─► route ─► local replica ───────────► serve
+//!                └► stream ─► holder (api) ──► serve ─► leader, as for the holder's own clients
+//! ```
+//! Every call is safe to repeat, so it goes to the next holder when one fails or gives up its replica.
+//! The receiving node authorizes and counts the client's request; the holder does neither.
+
+mod serve;
+mod stream;
+
+use std::{pin::Pin, time::Duration};
+
+use holdfast_proto::{
+    peer::{KeyCall, KeyReply, key_call::Request, key_reply::Response},
+    reason,
+};
+use holdfast_raft::{CallError, Deadline, Replica, Route, Routed};
+use tonic::Status;
+
+pub(crate) use self::serve::{PendingCall, Relayed, error_reply};
+pub(super) use self::stream::HolderStreams;
+use super::Cache;
+use crate::{
+    error::Error,
+    request::{Call, note_upstream_waits},
+};
+
+/// The pause before a call starts again because the local replica was withdrawn.
+const RESTART_PAUSE: Duration = Duration::from_millis(5);
+
+impl Cache {
+    /// Returns a replica's response. Fails with UNAVAILABLE if no holder can be reached.
+    pub(super) async fn relay(
+        &self,
+        route: &Route,
+        request: Request,
+        deadline: &Deadline,
+    ) -> Result<Response, Error> {
+        response_of(Box::pin(self.relay_for_reply(route, request, deadline)).await?)
+    }
+
+    /// Like [`Self::relay`], but leaves the replica's error in its reply.
+    pub(super) async fn relay_for_reply(
+        &self,
+        route: &Route,
+        request: Request,
+        deadline: &Deadline,
+    ) -> Result<KeyReply, Error> {
+        let call = KeyCall {
+            shard: route.shard(),
+            request: Some(request),
+            ..KeyCall::default()
+        };
+        loop {
+            // A local replica serves from memory even after the deadline.
+            if route.local().is_none() {
+                let mut untried = route.holders().len();
+                let asked = route.ask(deadline, |holder| {
+                    untried = untried.saturating_sub(1);
+                    self.ask_holder(holder, &call, untried > 0, deadline)
+                });
+                if let Routed::Remote(reply) = asked.await.map_err(|why| no_holder(route, why))? {
+                    note_upstream_waits(reply.upstream_waits);
+                    return Ok(reply);
+                }
+            }
+            let (pending, own) = (PendingCall::from(call.clone()), Call::unmetered(deadline));
+            let reply = self.shared()?.finish_relayed(pending, own).await;
+            if !matches!(reply.response, Some(Response::NotHeld(_))) {
+                return Ok(reply);
+            }
+            if deadline.has_passed() {
+                return Err(Error::not_here(route.shard()));
+            }
+            tokio::time::sleep(RESTART_PAUSE).await;
+        }
+    }
+
+    /// Fails if another holder should be asked.
+    async fn ask_holder(
+        &self,
+        holder: u64,
+        call: &KeyCall,
+        has_alternative: bool,
+        deadline: &Deadline,
+    ) -> Result<KeyReply, CallError> {
+        let streams = &self.holder_streams;
+        let reply = streams.call(&self.replicas, holder, call.clone(), deadline);
+        let reply = reply.await?;
+        let why = match &reply.response {
+            Some(Response::NotHeld(_)) => "it no longer serves the shard",
+            Some(Response::Error(error)) if error.reason == reason::NOT_READY => &error.message,
+            // Another replica may be far enough, even without a leader.
+            Some(Response::Error(error)) if error.reason == reason::BEHIND && has_alternative => {
+                &error.message
+            }
+            _ => return Ok(reply),
+        };
+        Err(CallError::Refused(Status::unavailable(why)))
+    }
+}
+
+/// Runs `work` on a local replica. Returns `None` if the replica was withdrawn before it ended, because
+/// it may then wait for ever, or have read a state that was being deleted.
+pub(crate) async fn while_in_service<T>(
+    replica: &Replica,
+    work: Pin<&mut impl Future<Output = T>>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        done = work => replica.is_in_service().then_some(done),
+        () = replica.withdrawn() => None,
+    }
+}
+
+pub(super) fn response_of(reply: KeyReply) -> Result<Response, Error> {
+    match reply.response {
+        Some(Response::Error(error)) => Err(Error::from_key_error(error)),
+        response => response.ok_or_else(unexpected_response),
+    }
+}
+
+pub(super) fn unexpected_response() -> Error {
+    let what = "a holder of the key's shard returned an unexpected response";
+    Error::internal(what, "it does not match the request")
+}
+
+fn no_holder(route: &Route, why: CallError) -> Error {
+    if matches!(why, CallError::Timeout) {
+        return Error::deadline();
+    }
+    let shard = route.shard();
+    let message = format!("no node that holds shard {shard} can serve it; retry later ({why})");
+    super::with_leaderless(Error::new(reason::NO_LEADER, message), route.cut_off_for())
+}

@@ -1,0 +1,179 @@
+//! Serves a call from this node's replica. As in the read path, a hit needs no future.
+
+use std::{pin::pin, sync::Arc};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, future::BoxFuture};
+use holdfast_proto::{
+    Key,
+    peer::{KeyCall, KeyReply, RelayedGet, key_call::Request, key_reply::Response},
+};
+use holdfast_raft::{ReadRequirement, Replica};
+
+use super::while_in_service;
+use crate::{
+    cache::{
+        Cache, Lookup, PendingRead, ReadBatch,
+        lease::lease_progress,
+        read::{provenance::Provenance, remote::relayed_answer},
+        txn::load::{load_entries, measure_values},
+    },
+    error::Error,
+    refresh::ProxyCall,
+    request::Call,
+    upstream::http::reverse::ProxyRequest,
+};
+
+/// The result of the first stage for a call from another node.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost every hit an allocation"
+)]
+pub(crate) enum Relayed {
+    Ready(KeyReply),
+    Pending(Box<PendingCall>),
+}
+
+/// A call that [`Cache::finish_relayed`] continues.
+pub(crate) struct PendingCall {
+    pub(crate) call: KeyCall,
+    /// The state of a Get that has been looked up.
+    read: Option<PendingRead>,
+}
+
+impl Cache {
+    /// Answers a call from another node, unless it has to wait. The calls of a message share `batch`.
+    pub(crate) fn begin_relayed(&self, batch: &mut ReadBatch, call: KeyCall) -> Relayed {
+        let response = match &call.request {
+            Some(Request::Get(
+                get @ RelayedGet {
+                    request: Some(request),
+                    ..
+                },
+            )) => {
+                batch.forget_reads();
+                match self.lookup_get(batch, request) {
+                    Ok(Lookup::Ready(answer)) => self
+                        .get_response(batch, answer)
+                        .map(|response| relayed_answer(get, response, Provenance::Cache)),
+                    Ok(Lookup::Pending(PendingRead::Remote(_))) => Ok(Response::NotHeld(true)),
+                    Ok(Lookup::Pending(read)) => {
+                        let read = Some(read);
+                        return Relayed::Pending(Box::new(PendingCall { call, read }));
+                    }
+                    Err(error) => Err(error),
+                }
+            }
+            Some(Request::Load(load))
+                if (load.keys.first()).is_some_and(|key| self.is_far_behind(key, &load.token)) =>
+            {
+                let why = "this replica has not caught up with its leader";
+                Err(Error::not_ready(Some(why.to_owned())))
+            }
+            _ => return Relayed::Pending(Box::new(call.into())),
+        };
+        Relayed::Ready(reply(call.id, response))
+    }
+
+    /// Boxed, because a handler relays its own request if its replica is withdrawn.
+    pub(crate) fn finish_relayed(
+        self: Arc<Self>,
+        pending: PendingCall,
+        call: Call,
+    ) -> BoxFuture<'static, KeyReply> {
+        async move {
+            let (id, shard) = (pending.call.id, pending.call.shard);
+            let not_held = || reply(id, Ok(Response::NotHeld(true)));
+            let route = self.replicas.route_to(shard);
+            let Some(replica) = route.and_then(|route| route.local()) else {
+                return not_held();
+            };
+            let served = pin!(self.serve_call(&replica, pending, &call));
+            let served = while_in_service(&replica, served).await;
+            served.map_or_else(not_held, |reply| KeyReply { id, ..reply })
+        }
+        .boxed()
+    }
+
+    async fn serve_call(
+        self: &Arc<Self>,
+        replica: &Replica,
+        pending: PendingCall,
+        call: &Call,
+    ) -> KeyReply {
+        let deadline = &call.deadline;
+        let response = match pending.call.request {
+            Some(Request::Get(get)) => {
+                return Box::pin(self.serve_get(get, pending.read, call)).await;
+            }
+            Some(Request::BatchGet(read)) => Box::pin(self.serve_batch_get(read, call)).await,
+            Some(Request::Load(load)) => {
+                let loaded = load_entries(replica, load, deadline).await;
+                loaded.map(Response::Load)
+            }
+            Some(Request::Measure(measure)) => {
+                let measured = measure_values(replica, measure).await;
+                measured.map(Response::Measure)
+            }
+            Some(Request::Lease(key)) => {
+                checked(key).map(|key| Response::Lease(lease_progress(replica, &key)))
+            }
+            Some(Request::Refresh(refresh)) => {
+                Box::pin(self.serve_refresh(refresh, deadline)).await
+            }
+            Some(Request::CatchUp(_)) => replica
+                .wait_until_seen(&ReadRequirement::Everything, deadline.left(), deadline)
+                .await
+                .map(|()| Response::Revision(replica.applied().revision))
+                .map_err(Error::from),
+            None => Err(Error::field("request", "this node does not know the call")),
+        };
+        reply(0, response)
+    }
+
+    async fn serve_get(&self, get: RelayedGet, read: Option<PendingRead>, call: &Call) -> KeyReply {
+        let Some(request) = &get.request else {
+            return error_reply(0, Error::field("request", "the call contains no Get"));
+        };
+        let proxy = ProxyRequest::decode(&get.proxy_request).map(ProxyCall::new);
+        let read = async {
+            match read {
+                Some(read) => self.resume_get(read, request, call).await,
+                None => self.get_with_provenance(request.clone(), call).await,
+            }
+        };
+        let result = ProxyCall::scope(proxy.clone(), Box::pin(read)).await;
+        let errors = &self.refresher.proxies.errors;
+        let has_failed = proxy.is_some() && result.is_err();
+        let error_response = has_failed.then(|| errors.get(&request.key)).flatten();
+        let private_response = proxy.and_then(|proxy| proxy.take_private_response());
+        let answer = |(response, provenance)| relayed_answer(&get, response, provenance);
+        KeyReply {
+            private_response: private_response.unwrap_or_default(),
+            error_response: error_response.unwrap_or_default(),
+            ..reply(0, result.map(answer))
+        }
+    }
+}
+
+impl From<KeyCall> for PendingCall {
+    fn from(call: KeyCall) -> Self {
+        Self { call, read: None }
+    }
+}
+
+pub(crate) fn error_reply(id: u64, error: Error) -> KeyReply {
+    reply(id, Err(error))
+}
+
+fn reply(id: u64, response: Result<Response, Error>) -> KeyReply {
+    KeyReply {
+        id,
+        response: Some(response.unwrap_or_else(|error| Response::Error(error.into()))),
+        ..KeyReply::default()
+    }
+}
+
+fn checked(key: Bytes) -> Result<Key, Error> {
+    Key::new(key).map_err(|invalid| Error::key("key", invalid))
+}

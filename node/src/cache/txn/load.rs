@@ -1,0 +1,102 @@
+//! Reads stored entries for scripts and transactions, on the replica that a call was relayed to. These
+//! reads never call an upstream.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Key, Token,
+    peer::{LoadEntries, LoadedEntries, LoadedEntry, MeasureValues, MeasuredValues},
+    reason,
+};
+use holdfast_raft::{Deadline, ReadManyError, ReadRequirement, Replica};
+
+use crate::error::Error;
+
+/// How long a load waits for a replica that has not caught up since it joined.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(in crate::cache) async fn load_entries(
+    replica: &Replica,
+    load: LoadEntries,
+    deadline: &Deadline,
+) -> Result<LoadedEntries, Error> {
+    let keys: Result<Vec<_>, _> = load.keys.into_iter().map(checked).collect();
+    let keys = keys?;
+    wait_for_session(replica, &load.token, deadline).await?;
+    // Each shard has its own log time.
+    let at_ms = load.at_ms.unwrap_or_else(|| replica.now());
+    // Taken before the lookups, so that it never covers a change that they missed.
+    let (revision, sequence) = (replica.standing().revision, replica.txn_sequence());
+    let bytes_max = usize::try_from(load.value_bytes_max).unwrap_or(usize::MAX);
+    let views = replica.read_many(&keys, bytes_max).await;
+    let is_undisturbed = sequence.is_multiple_of(2) && replica.txn_sequence() == sequence;
+    let (mut entries, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+    for view in views {
+        let view = view.map_err(|error| match error {
+            ReadManyError::OverBound => too_much_data(),
+            ReadManyError::Disk(error) => Error::disk(&error),
+        })?;
+        let live = view.filter(|view| view.is_live(at_ms) && !view.is_negative());
+        let entry = live.map_or_else(LoadedEntry::default, |view| LoadedEntry {
+            record: Some(view.record()),
+            value: view.value().unwrap_or_default(),
+        });
+        bytes += entry.value.len();
+        if bytes > bytes_max {
+            return Err(too_much_data());
+        }
+        entries.push(entry);
+    }
+    Ok(LoadedEntries {
+        entries,
+        at_ms,
+        revision,
+        is_atomic: keys.len() < 2 || is_undisturbed,
+    })
+}
+
+pub(in crate::cache) async fn measure_values(
+    replica: &Replica,
+    measure: MeasureValues,
+) -> Result<MeasuredValues, Error> {
+    let mut measured = MeasuredValues::default();
+    for key in measure.keys {
+        let view = replica.peek(&checked(key)?).await;
+        if let Some(view) = view.map_err(|error| Error::disk(&error))? {
+            measured.bytes = measured.bytes.saturating_add(view.size_bytes());
+            measured.has_value |= view.is_live(replica.now()) && !view.is_negative();
+        }
+    }
+    Ok(measured)
+}
+
+pub(super) fn too_much_data() -> Error {
+    let message = "the transaction reads or writes too much data; use fewer or smaller values";
+    Error::new(reason::TOO_LARGE, message)
+}
+
+fn checked(key: Bytes) -> Result<Key, Error> {
+    Key::new(key).map_err(|invalid| Error::key("key", invalid))
+}
+
+/// Waits until the replica may serve reads, and has applied what the session has seen.
+async fn wait_for_session(
+    replica: &Replica,
+    token: &[u8],
+    deadline: &Deadline,
+) -> Result<(), Error> {
+    let caught_up_by = deadline.at_most(CATCH_UP_TIMEOUT);
+    while replica.must_catch_up() {
+        if caught_up_by.has_passed() {
+            let message = "this replica has not caught up with its leader; retry on another node";
+            return Err(Error::new(reason::NOT_READY, message));
+        }
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+    let requirement =
+        Token::decode(token)?.map_or(ReadRequirement::Anything, ReadRequirement::Token);
+    let seen = replica.wait_until_seen(&requirement, deadline.left(), deadline);
+    Ok(seen.await?)
+}

@@ -1,0 +1,137 @@
+//! Redis commands through a node that does not hold their keys.
+
+use super::{placed, remote_key, start, status};
+use crate::{
+    api::resp::connection::{RespConnection, RespReply},
+    in_process,
+};
+
+fn bulk(text: impl ToString) -> RespReply {
+    RespReply::Bulk(text.to_string())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_the_shard_runs_redis_commands() -> anyhow::Result<()> {
+    let cluster = start(placed(in_process(), 5, 7).resp()).await?;
+    let tag = remote_key(&cluster, &status(&cluster, 0).await?, 0, "tag-");
+    let address = cluster.addresses(0).resp;
+    let mut one = RespConnection::open(address).await?;
+    let mut other = RespConnection::open(address).await?;
+    single_keys(&mut one, &mut other, &tag).await?;
+    pipelines(&mut one).await?;
+    transactions(&mut one, &mut other, &tag).await?;
+    long_mgets(&mut one, &mut other, &tag).await?;
+    cluster.stop().await
+}
+
+/// Each command sees the one before it, although they alternate between two connections.
+async fn single_keys(
+    one: &mut RespConnection,
+    other: &mut RespConnection,
+    tag: &str,
+) -> anyhow::Result<()> {
+    let steps = [
+        ("GET @a", RespReply::Nil),
+        ("SET @a 1", RespReply::Ok),
+        ("GET @a", bulk(1)),
+        ("TTL @a", RespReply::Integer(-1)),
+        ("EXPIREAT @a 4102444800", RespReply::Integer(1)),
+        ("EXPIRETIME @a", RespReply::Integer(4_102_444_800)),
+        ("INCRBY @a 4", RespReply::Integer(5)),
+        ("GETSET @a 6", bulk(5)),
+        ("HSET @h field value", RespReply::Integer(1)),
+        ("HGET @h field", bulk("value")),
+        ("EXISTS @a @h @none", RespReply::Integer(2)),
+        (
+            "MGET @a @none",
+            RespReply::Array(vec![bulk(6), RespReply::Nil]),
+        ),
+        ("DEL @a", RespReply::Integer(1)),
+        ("GET @a", RespReply::Nil),
+    ];
+    let connections = [one, other];
+    for (index, (command, expected)) in steps.into_iter().enumerate() {
+        let command = command.replace('@', &format!("{{{tag}}}"));
+        assert_eq!(
+            connections[index % 2].call(&command).await?,
+            expected,
+            "{command}"
+        );
+    }
+    Ok(())
+}
+
+/// Local and remote keys, repeated ones and large values keep their order.
+async fn pipelines(connection: &mut RespConnection) -> anyhow::Result<()> {
+    let value = |number: usize| {
+        number
+            .to_string()
+            .repeat(if number < 10 { 100_000 } else { 1 })
+    };
+    let sets: Vec<_> = (0..200)
+        .map(|number| format!("SET key-{number} {}", value(number)))
+        .collect();
+    assert_eq!(connection.pipeline(&sets).await?, vec![RespReply::Ok; 200]);
+    let numbers = || (0..600).map(|step| step / 2 * 7 % 200);
+    let gets: Vec<_> = numbers()
+        .map(|number| format!("GET key-{number}"))
+        .collect();
+    let values: Vec<_> = numbers().map(|number| bulk(value(number))).collect();
+    assert!(connection.pipeline(&gets).await? == values);
+    let keys: Vec<_> = numbers().map(|number| format!("key-{number}")).collect();
+    let all = connection.call(&format!("MGET {}", keys.join(" "))).await?;
+    assert!(all == RespReply::Array(values));
+    Ok(())
+}
+
+async fn transactions(
+    one: &mut RespConnection,
+    other: &mut RespConnection,
+    tag: &str,
+) -> anyhow::Result<()> {
+    const SCRIPT: &str =
+        "local n = (redis.call('GET', KEYS[1]) or 0) + 1; redis.call('SET', KEYS[1], n); return n";
+    let key = format!("{{{tag}}}counter");
+    for count in 1..=3 {
+        let reply = one.call_words(&["EVAL", SCRIPT, "1", &key]).await?;
+        assert_eq!(reply, RespReply::Integer(count));
+    }
+    let (watch, incr) = (format!("WATCH {key}"), format!("INCR {key}"));
+    let replies = one.pipeline(&[&*watch, "MULTI", &*incr, "EXEC"]).await?;
+    assert_eq!(replies[3], RespReply::Array(vec![RespReply::Integer(4)]));
+
+    assert_eq!(one.call(&watch).await?, RespReply::Ok);
+    assert_eq!(other.call(&incr).await?, RespReply::Integer(5));
+    let replies = one.pipeline(&["MULTI", &*incr, "EXEC"]).await?;
+    assert_eq!(replies[2], RespReply::Nil);
+    Ok(())
+}
+
+/// The first and the last key are in different batches, and are always written together.
+async fn long_mgets(
+    reader: &mut RespConnection,
+    writer: &mut RespConnection,
+    tag: &str,
+) -> anyhow::Result<()> {
+    let keys: Vec<_> = (0..1_200)
+        .map(|number| format!("{{{tag}}}{number}"))
+        .collect();
+    let mget = format!("MGET {}", keys.join(" "));
+    let mset = |round: usize| format!("MSET {} {round} {} {round}", keys[0], keys[1_199]);
+    assert_eq!(writer.call(&mset(0)).await?, RespReply::Ok);
+    for round in 1..=10 {
+        let mset = mset(round);
+        let (read, written) = tokio::join!(reader.call(&mget), writer.call(&mset));
+        assert_eq!(written?, RespReply::Ok);
+        let RespReply::Array(values) = read? else {
+            anyhow::bail!("MGET returned no array");
+        };
+        assert!(
+            [bulk(round - 1), bulk(round)].contains(&values[0]),
+            "{:?}",
+            values[0]
+        );
+        assert_eq!(values[0], values[1_199]);
+    }
+    Ok(())
+}
