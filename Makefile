@@ -183,7 +183,7 @@ torture: deps
 	HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} HOLDFAST_ENTRIES=$${HOLDFAST_ENTRIES:-1000000} \
 	HOLDFAST_KEYS=$${HOLDFAST_KEYS:-100000} $(CARGO) test $(ALL) --no-fail-fast --test system -- \
 	frozen_leader p9_ p1_acknowledged_write_survives a_tag_of_many_entries dead_upstream_bounds_calls region_loss::
-	@HOLDFAST_CRASHES=all $(CARGO) test $(ALL) --lib -- tests::crash::
+	@HOLDFAST_CRASHES=all HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} $(CARGO) test $(ALL) --lib -- tests::crash:: tests::moves::
 
 sim:
 	@sh .ci/prepare demo

@@ -15,6 +15,8 @@ mod leader_removal;
 mod leadership;
 mod link;
 mod membership;
+#[cfg(all(feature = "rocksdb", target_os = "linux"))]
+mod moves;
 mod quiet;
 #[cfg(feature = "rocksdb")]
 mod recovery;

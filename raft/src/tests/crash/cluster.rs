@@ -23,9 +23,14 @@ use crate::{
     tests::group::{PATIENCE, patience},
 };
 
-/// The addresses that are stored in the release fixture. Nodes advertise them, but every connection
+/// The first three are stored in the release fixture. Nodes advertise them, but every connection
 /// is redirected, so that many copies of one cluster can run at once.
-const ADVERTISED: [&str; 3] = ["127.0.0.1:37013", "127.0.0.1:45543", "127.0.0.1:47995"];
+const ADVERTISED: [&str; 4] = [
+    "127.0.0.1:37013",
+    "127.0.0.1:45543",
+    "127.0.0.1:47995",
+    "127.0.0.1:47996",
+];
 
 pub(super) struct Cluster {
     root: PathBuf,
@@ -149,9 +154,9 @@ impl Cluster {
     /// Writes until the outcome is known. The request ID makes the retries apply once.
     pub(super) async fn write(&self, shard: ShardId, op: Op, id: Option<RequestId>) -> Checked {
         let attempt = async || {
-            let replica = self.nodes().find_map(|node| self.replica(node, shard))?;
-            let deadline = replica.deadline(Duration::from_secs(2));
-            replica.write(op.clone(), id.clone(), &deadline).await.ok()
+            let route = self.running().find_map(|node| node.route_to(shard))?;
+            let deadline = Clock::system().deadline(Duration::from_secs(2));
+            route.write(op.clone(), id.clone(), &deadline).await.ok()
         };
         match self.until("a write", attempt).await?.result {
             Some(outcome::Result::Done(_) | outcome::Result::Unchanged(_)) => Ok(()),
@@ -159,15 +164,25 @@ impl Cluster {
         }
     }
 
-    /// Waits until every running node has applied all acknowledged writes.
+    /// Waits until every running node has applied all acknowledged writes, and has only its own shards.
     pub(super) async fn settle(&self) -> Checked {
         for replicas in self.running() {
             for shard in 0..self.shards {
                 let attempt = async || {
-                    let (replica, deadline) = (replicas.replica(shard)?, patience());
+                    let (first, deadline) = (replicas.first()?, patience());
+                    let roster = first.state().roster();
+                    let placement = roster.placement.as_ref().and_then(|map| map.shard(shard));
+                    if placement.is_some_and(|it| it.is_moving()) {
+                        return None;
+                    }
+                    if placement.is_some_and(|it| !it.targets(first.node_id())) {
+                        let dir = replicas.options().data_dir.join(format!("state/{shard}"));
+                        return (!dir.exists() && replicas.replica(shard).is_none()).then_some(());
+                    }
+                    let replica = replicas.route_to(shard)?.local()?;
                     let everything = &ReadRequirement::Everything;
                     let seen = replica.wait_until_seen(everything, PATIENCE, &deadline);
-                    seen.await.ok()
+                    seen.await.ok().map(drop)
                 };
                 self.until("a node to catch up", attempt).await?;
             }

@@ -68,6 +68,11 @@ fn cluster_keeps_acknowledged_writes_and_votes() {
 }
 
 #[test]
+fn deleted_replica_keeps_its_vote_and_returns() {
+    check(&Recording::new(Workload::Moved, Crash::default()), &[]);
+}
+
+#[test]
 fn migration_keeps_the_data_of_the_first_release() {
     let home = tempfile::tempdir().unwrap();
     let archive = source_dir().join("../tests/fixtures/969df4d.tar.gz");
@@ -219,11 +224,17 @@ fn choose_crashes(recording: &Recording, more_points: &[&str]) -> Vec<(usize, Lo
         Err(_) => RANDOM_CRASHES,
     });
     for point in recording.workload.crash_points().iter().chain(more_points) {
-        let position = *recording.marks(point).choose(&mut rng).unwrap();
-        crashes.push((position, Loss::Everything));
-        // The step that follows the point is then partly written.
-        let next_sync = syncs.iter().find(|sync| **sync >= position);
-        crashes.push((*next_sync.unwrap_or(&position), Loss::Scattered));
+        let mut positions = recording.marks(point);
+        // A move passes one point with different marks.
+        if recording.workload != Workload::Moved {
+            positions = vec![*positions.choose(&mut rng).unwrap()];
+        }
+        for position in positions {
+            crashes.push((position, Loss::Everything));
+            // The step that follows the point is then partly written.
+            let next_sync = syncs.iter().find(|sync| **sync >= position);
+            crashes.push((*next_sync.unwrap_or(&position), Loss::Scattered));
+        }
     }
     crashes
 }

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use holdfast_proto::{
     Key, ShardId,
-    peer::{Delete, Vote, command::Op},
+    peer::{Delete, IncompleteRecord, Vote, command::Op},
     v1::RequestId,
 };
 use rand::{RngExt as _, SeedableRng as _, distr::Alphanumeric, rngs::StdRng};
@@ -22,7 +22,7 @@ use super::{
     workloads::Workload,
 };
 use crate::{
-    Replicas,
+    Replicas, Stores,
     cluster::identity::{IdentityFile, STAGING_DIR, read_identity},
     runtime::failpoint::mark,
     state::{
@@ -85,7 +85,7 @@ pub(super) fn verify(workload: Workload, root: &Path, acknowledged: Acknowledged
         complete_command(workload, root, &cluster.data_dir(0), acknowledged)?;
     }
     for node in cluster.nodes() {
-        check_stores(&cluster, node, acknowledged)
+        check_stores(&cluster, workload, node, acknowledged)
             .map_err(|error| format!("{}: {error}", name(node)))?;
     }
     block_on(async {
@@ -167,10 +167,16 @@ fn complete_command(
 }
 
 /// Checks the stores before a replay of the log can hide anything.
-fn check_stores(cluster: &Cluster, node: usize, acknowledged: Acknowledged) -> Checked {
+fn check_stores(
+    cluster: &Cluster,
+    workload: Workload,
+    node: usize,
+    acknowledged: Acknowledged,
+) -> Checked {
     let stores = cluster.stores(node)?;
     for shard in 0..cluster.shards {
-        if !stores.has_state(shard)? {
+        let is_dropped = workload == Workload::Moved && is_dropped(&stores, shard)?;
+        if is_dropped || !stores.has_state(shard)? {
             continue;
         }
         let state = State::unloaded(&stores, shard, 1 << 20)?;
@@ -191,6 +197,22 @@ fn check_stores(cluster: &Cluster, node: usize, acknowledged: Acknowledged) -> C
         }
     }
     Ok(())
+}
+
+/// Returns true if a shard's files are to be deleted. Checks that a marked log kept its vote and index.
+fn is_dropped(stores: &Stores, shard: ShardId) -> Checked<bool> {
+    let log = stores.open_log()?;
+    let mark = log.mark(shard, LogMark::Incomplete)?;
+    let Some(mark) = record::decode_optional::<IncompleteRecord>("mark", mark)? else {
+        return Ok(false);
+    };
+    if mark.highest_index == 0 || log.mark(shard, LogMark::Vote)?.is_none() {
+        return Err(format!("shard {shard} has forgotten its vote or its index").into());
+    }
+    if mark.is_dropped && log.bounds(shard)?.is_some() {
+        return Err(format!("the log of the dropped shard {shard} has entries").into());
+    }
+    Ok(mark.is_dropped)
 }
 
 /// Returns the hash of a state's records. It equals the stored hash only if all column families

@@ -21,6 +21,7 @@ use crate::{
     runtime::failpoint::mark,
     state::{InstallMode, State, record},
     storage::LogBatch,
+    tests::moves::approach,
 };
 
 const BACKUP: &str = "backup";
@@ -36,6 +37,8 @@ pub(super) enum Workload {
     /// Three nodes truncate a log, install a snapshot with and without room for two copies, and grant
     /// a vote.
     Replicated,
+    /// One of four nodes deletes its replica of a shard, and gets it back.
+    Moved,
     /// Three nodes start on the data directories of the first release.
     Migrate,
     /// One node writes and saves a backup, which prepares the disk for the two offline commands.
@@ -45,11 +48,12 @@ pub(super) enum Workload {
 }
 
 impl Workload {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Single,
         Self::Resume,
         Self::Sharded,
         Self::Replicated,
+        Self::Moved,
         Self::Migrate,
         Self::Backup,
         Self::Restore,
@@ -88,6 +92,13 @@ impl Workload {
                 "written",
                 "voted",
             ],
+            Self::Moved => &[
+                "log.incomplete.staged",
+                "move.dropped",
+                "move.deleted",
+                "move.marked",
+                "move.complete",
+            ],
             Self::Migrate => &["migrate.replayed", "migrate.recorded"],
             Self::Backup => &["state.checkpointed"],
             Self::Restore => &[
@@ -114,6 +125,7 @@ impl Workload {
             Self::Single | Self::Resume | Self::Backup | Self::Recover => Cluster::new(root, 1, 2),
             Self::Sharded => Cluster::new(root, 1, 8),
             Self::Replicated => Cluster::new(root, 3, 1),
+            Self::Moved => Cluster::new(root, 4, 2),
             Self::Migrate => Cluster::new(root, 3, 2),
             Self::Restore => Cluster::new(&root.join("restored"), 1, 2),
         }
@@ -138,6 +150,7 @@ impl Workload {
                         }
                         grant_vote(&mut cluster).await?;
                     }
+                    Self::Moved => move_replica(&cluster, &mut writes).await?,
                     Self::Backup => save(&cluster, &backup).await?,
                     _ => {}
                 }
@@ -236,6 +249,17 @@ async fn grant_vote(cluster: &mut Cluster) -> Checked {
         return Err("the vote was refused".into());
     }
     mark(&format!("voted {voter} {}", vote.term));
+    Ok(())
+}
+
+async fn move_replica(cluster: &Cluster, writes: &mut u64) -> Checked {
+    let replicas = cluster.running().next().ok_or("no node is running")?;
+    for voters in [&[1, 2, 3][..], &[1, 2, 3, 4]] {
+        let is_placed = async || approach(replicas, voters, &[]).await.then_some(());
+        cluster.until("a move", is_placed).await?;
+        cluster.settle().await?;
+        write(cluster, writes, 5).await?;
+    }
     Ok(())
 }
 
