@@ -58,6 +58,13 @@ cluster:
   ## slot, which also follows hash tags. `redis` needs at least 2 shards, because shard 0 stores no keys. With several shards,
   ## only keys with the same hash tag can share a transaction. Used only when the cluster forms.
   slot_rule: whole_key
+  ## The voters of each shard: `all`, or 3 or 5 so that each node holds only some shards and more nodes add capacity.
+  ## Needs several shards and the `rocksdb` engine. Used only when the cluster forms; see `holdfast placement set`.
+  replicas: all
+  ## With 3 or 5 replicas, the least number of copies of each shard in each region. Used only when the cluster forms.
+  region_copies: 1
+  ## The bytes per second at which this node receives shards that move to it: at least 64KiB. Can be reloaded.
+  move_rate: 64MiB
   ## Preferred regions for leaders, best first. Leadership returns there once a voter has caught up. Empty: any region.
   leader_regions: []
   autopilot:

@@ -3,7 +3,8 @@
 //! Reads need only a member that has caught up, not a leader, a quorum or an upstream. Writes also
 //! need a leader and enough disk space. If the cluster has a leader, a starting node is not ready
 //! until that leader has reached it. A node that hears a leader and cannot catch up is not ready
-//! either.
+//! either. Only the replicas that serve here count, so that one lost shard or a move cannot make every
+//! node unready.
 
 use std::{
     fmt,
@@ -15,7 +16,8 @@ use std::{
 };
 
 use holdfast_proto::v1::{
-    cache_service_server, cluster_service_server, txn_service_server, upstream_service_server,
+    cache_service_server, cluster_service_server, placement_service_server, txn_service_server,
+    upstream_service_server,
 };
 use holdfast_raft::{Membership, Replica, Replicas, task};
 use tonic_health::{
@@ -29,10 +31,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often it is updated otherwise. A shutdown or a change of membership updates it at once.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The names that the health service reports on: the whole node, and each service.
-const SERVICES: [&str; 5] = [
+const SERVICES: [&str; 6] = [
     "",
     cache_service_server::SERVICE_NAME,
     cluster_service_server::SERVICE_NAME,
+    placement_service_server::SERVICE_NAME,
     txn_service_server::SERVICE_NAME,
     upstream_service_server::SERVICE_NAME,
 ];
@@ -100,7 +103,7 @@ impl Readiness {
     pub fn to_write(&self) -> Checks {
         let mut checks = self.to_read();
         let without = self.shards_where(|replica| replica.leader().is_none());
-        let no_leader = if self.replicas.replicas().next().is_none() {
+        let no_leader = if self.replicas.first().is_none() {
             Some("no shard is open".to_owned())
         } else {
             (!without.is_empty()).then(|| format!("no leader: {without}"))
@@ -136,9 +139,9 @@ impl Readiness {
     }
 
     fn shards_where(&self, holds: impl Fn(&Replica) -> bool) -> String {
-        let shards = self
-            .replicas
-            .replicas()
+        let serving = self.replicas.serving();
+        let shards = serving
+            .iter()
             .filter(|replica| holds(replica))
             .map(|replica| format!("shard {}", replica.shard()));
         shards.collect::<Vec<_>>().join(", ")

@@ -35,7 +35,7 @@ pub fn config(input: &[u8]) -> bool {
     };
     let config = tree.and_then(|mut tree| {
         replace_paths(&mut tree, false);
-        sections::read(tree, &environment)
+        sections::read(tree, &environment, false)
     });
     assert!(!format!("{config:?}").contains(SECRET), "a secret is shown");
     match config {

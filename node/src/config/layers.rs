@@ -29,7 +29,10 @@ pub(super) type Environment = BTreeMap<String, Option<String>>;
 
 /// Settings from the command line, which override all other layers.
 #[derive(Debug, Clone, Default)]
-pub struct Overrides(Vec<Override>);
+pub struct Overrides {
+    settings: Vec<Override>,
+    is_development: bool,
+}
 
 #[derive(Debug, Clone)]
 struct Override {
@@ -64,8 +67,18 @@ impl Overrides {
         self.with(flag, list, Setting::Prepend(yaml.into()))
     }
 
+    /// Marks the configuration as that of `holdfastd dev`, whose data is expendable.
+    pub(crate) fn for_development(mut self) -> Self {
+        self.is_development = true;
+        self
+    }
+
+    pub(super) fn is_development(&self) -> bool {
+        self.is_development
+    }
+
     fn with(mut self, flag: &str, path: &str, setting: Setting) -> Self {
-        self.0.push(Override {
+        self.settings.push(Override {
             flag: flag.into(),
             path: path.to_owned(),
             setting,
@@ -90,7 +103,7 @@ pub(super) fn stack(
             problems.extend(put.err());
         }
     }
-    for flag in &overrides.0 {
+    for flag in &overrides.settings {
         problems.extend(put_flag(&mut tree, flag).err());
     }
     if problems.is_empty() {

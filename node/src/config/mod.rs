@@ -19,6 +19,7 @@ pub(crate) mod fuzz;
 mod layers;
 mod limits;
 mod memory;
+mod placement;
 mod policies;
 mod proxies;
 mod quantity;
@@ -47,6 +48,7 @@ use std::{
 
 use holdfast_proto::SlotRule;
 
+pub(crate) use self::placement::MEMORY_ENGINE_REFUSAL;
 pub use self::{
     address::Address,
     doors::Cachish,
@@ -56,7 +58,7 @@ pub use self::{
 };
 use crate::{
     net::{self, tls::ListenerTls},
-    policy::Policies,
+    policy::{PlacementSettings, Policies},
     request::{Logging, auth::Access},
     upstream::{Limits, Spec, secret::Secrets},
 };
@@ -227,6 +229,10 @@ impl Config {
         self.policies.node.slot_rule
     }
 
+    pub(crate) fn placement(&self) -> PlacementSettings {
+        self.policies.node.placement
+    }
+
     /// Returns `failover.after`, the time without a leader after which failover mode begins, if the
     /// mode is on.
     pub fn failover_after(&self) -> Option<Duration> {
@@ -282,7 +288,7 @@ impl Config {
         let environment = layers::environment(environment);
         let file = file.map(holdfast_proto::input::expand_home);
         let tree = layers::stack(file.as_deref(), &environment, overrides)?;
-        let mut config = sections::read(tree, &environment)?;
+        let mut config = sections::read(tree, &environment, overrides.is_development())?;
         config.files.extend(file);
         Ok(config)
     }
@@ -297,6 +303,7 @@ impl Config {
             &self.policies.node.redis_identity,
             &new.policies.node.redis_identity,
         );
+        let formation = |it: PlacementSettings| (it.replicas, it.region_copies);
         let changed = [
             ("`node`", self.node != new.node),
             ("`listen`", self.listen != new.listen),
@@ -306,7 +313,9 @@ impl Config {
             ),
             (
                 "`cluster`",
-                self.cluster != new.cluster || self.slot_rule() != new.slot_rule(),
+                self.cluster != new.cluster
+                    || self.slot_rule() != new.slot_rule()
+                    || formation(self.placement()) != formation(new.placement()),
             ),
             ("`storage`", storage != new.storage),
             (

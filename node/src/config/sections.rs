@@ -19,7 +19,7 @@ use super::{
     failover,
     fields::{Fields, Located, SectionKeys, WAIT_MAX, check_name},
     layers::Environment,
-    limits, memory, policies, proxies, redis, secrets, service, shown, tls,
+    limits, memory, placement, policies, proxies, redis, secrets, service, shown, tls,
     tree::{Tree, Value},
     upstreams,
 };
@@ -60,6 +60,9 @@ pub(super) const CLUSTER: SectionKeys = SectionKeys::new(&[
     "discover",
     "shards",
     "slot_rule",
+    "replicas",
+    "region_copies",
+    "move_rate",
     "leader_regions",
     "autopilot",
 ]);
@@ -72,7 +75,7 @@ pub(super) const DRAIN: SectionKeys = SectionKeys::new(&["endpoints_lag"]);
 pub(super) const LOGGING: SectionKeys = SectionKeys::new(&["requests", "slow", "redact_keys"]);
 
 /// The maximum of `cluster.expect`, far above any sensible number of voters.
-const EXPECT_MAX: u64 = 64;
+pub(super) const EXPECT_MAX: u64 = 64;
 const SHARDS_MAX: u64 = 256;
 /// A restarting node must not be taken for dead.
 const DEAD_AFTER: RangeInclusive<Duration> =
@@ -89,7 +92,11 @@ pub(super) const SIZE_MAX: u64 = 1 << 50;
 const ENDPOINTS_LAG_MAX: Duration = Duration::from_secs(300);
 const SESSION_WAIT_DEFAULT: Duration = Duration::from_millis(100);
 
-pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, ConfigError> {
+pub(super) fn read(
+    tree: Tree,
+    environment: &Environment,
+    is_development: bool,
+) -> Result<Config, ConfigError> {
     let problems = Problems::default();
     let shown = shown::shown(&tree);
     let mut top = Fields::open("", without_anchors(tree), &TOP, &problems);
@@ -124,11 +131,18 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
         &listen,
         &listen_places,
     );
-    let (cluster, slot_rule) = cluster(top.section("cluster", &CLUSTER));
+    let mut cluster_fields = top.section("cluster", &CLUSTER);
+    let (cluster, slot_rule) = cluster(&mut cluster_fields);
     if node.role == Role::Learner && cluster.discover.is_empty() {
         problems.add(&role_place, "`node.role: learner` needs `cluster.discover`: a learner can only join an existing cluster");
     }
     let (storage, engine) = storage(top.section("storage", &STORAGE));
+    let placement = placement::placement(
+        &mut cluster_fields,
+        &cluster,
+        storage.engine,
+        is_development,
+    );
     if !has_name {
         node.name = default_name(&node.data_dir, storage.engine, &name_place, &problems);
     }
@@ -156,6 +170,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     let (memory, memory_limit) = memory::memory(top.section("memory", &memory::MEMORY));
     policies.node.memory_limit = memory_limit;
     policies.node.slot_rule = slot_rule;
+    policies.node.placement = placement;
     policies.node.per_node_upstreams = declared.per_node();
     policies.node.failover =
         failover::failover(top.section("failover", &failover::FAILOVER), memory_limit);
@@ -437,7 +452,7 @@ fn reachable(text: &str) -> Result<Address, String> {
     Ok(address)
 }
 
-fn cluster(mut fields: Fields<'_>) -> (Cluster, SlotRule) {
+fn cluster(fields: &mut Fields<'_>) -> (Cluster, SlotRule) {
     let had_expect = fields.has("expect");
     let expect = fields.integer("expect", 1..=EXPECT_MAX);
     let discover_place = fields.place_of("discover");

@@ -98,8 +98,33 @@ pub(crate) struct NodeSettings {
     pub(crate) redis_identity: redis::RedisIdentity,
     pub(crate) proxies: Vec<Arc<proxy::ProxySettings>>,
     pub(crate) slot_rule: holdfast_proto::SlotRule,
+    pub(crate) placement: PlacementSettings,
     /// The upstreams with `limits_per: node`.
     pub(crate) per_node_upstreams: std::collections::BTreeSet<String>,
+}
+
+/// The placement settings in the `cluster` section of the configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PlacementSettings {
+    /// The voters of each shard, or 0 to keep every shard on every node. Used only at formation.
+    pub(crate) replicas: u32,
+    /// Used only at formation.
+    pub(crate) region_copies: u32,
+    /// The bytes per second at which this node receives replicas.
+    pub(crate) move_rate: u64,
+    /// Set only in development clusters and simulations.
+    pub(crate) allows_memory_engine: bool,
+}
+
+impl Default for PlacementSettings {
+    fn default() -> Self {
+        Self {
+            replicas: 0,
+            region_copies: 1,
+            move_rate: 64 << 20,
+            allows_memory_engine: false,
+        }
+    }
 }
 
 /// The `failover` section of the configuration.

@@ -70,8 +70,8 @@ impl SourceHistory {
             next.used_until.clear();
         }
         if let Some(replicas) = self.replicas.upgrade() {
-            let times = replicas.replicas().map(|replica| replica.now());
-            let now = times.max().unwrap_or(0);
+            let held = replicas.held();
+            let now = held.iter().map(|replica| replica.now()).max().unwrap_or(0);
             if sources != new {
                 next.changed_at = Some(now);
             }
@@ -92,7 +92,7 @@ impl SourceHistory {
             return true;
         };
         self.replicas.upgrade().is_some_and(|replicas| {
-            let first = replicas.replicas().next();
+            let first = replicas.first();
             first.is_some_and(|replica| replica.node_id() == fetcher)
         })
     }

@@ -46,8 +46,7 @@ fn is_in_charge(replica: &Replica) -> bool {
 impl Refresher {
     /// Returns the current time according to this node's first replica.
     pub(crate) fn now(&self) -> Millis {
-        let first = self.replicas.replicas().next();
-        first.map_or(0, |replica| replica.now())
+        self.replicas.first().map_or(0, |replica| replica.now())
     }
 
     /// Returns this node's status of each upstream, for operators.
@@ -110,10 +109,8 @@ impl Refresher {
 
     pub(crate) fn upstream_backlogs(&self) -> Vec<UpstreamBacklog> {
         // On a node that leads no shard, the recorded failures may be out of date.
-        let leads = self
-            .replicas
-            .replicas()
-            .any(|replica| replica.leads().is_some());
+        let replicas = self.data_replicas();
+        let leads = replicas.iter().any(|replica| replica.leads().is_some());
         let of = |queue: &Arc<FetchQueue>| {
             let backlog = queue.backlog();
             let (failed_end, idle_end) =
@@ -130,8 +127,8 @@ impl Refresher {
     pub(crate) fn upstream_health(&self) -> Vec<UpstreamHealth> {
         let (rules, now) = (self.rules.load_full(), self.now());
         let (calls, backlogs) = (self.upstreams_here(), self.upstream_backlogs());
-        let replicas = || self.replicas.replicas();
-        let is_caller = replicas().any(|replica| is_in_charge(replica));
+        let replicas = self.data_replicas();
+        let is_caller = replicas.iter().any(|replica| is_in_charge(replica));
         let health = |upstream: &Arc<Upstream>| {
             let name = upstream.name();
             let own = calls.iter().filter(|at| at.upstream == name && is_caller);
@@ -147,13 +144,12 @@ impl Refresher {
             // A single key that always fails is no outage.
             let is_out = is_failing
                 || seen.nodes.iter().any(|at| at.calls_failed * 10 > at.calls)
-                || is_caller && replicas().any(is_blocked);
+                || is_caller && replicas.iter().any(is_blocked);
             let backlog = backlogs.iter().find(|backlog| backlog.upstream == name);
             let end = backlog.and_then(|backlog| backlog.first_end);
             let end = end.filter(|&end| is_out && end != FOREVER);
             let key = upstream.no_store.unprotected_key(self.clock.monotonic());
-            let key =
-                key.filter(|key| self.replicas.of_key(key).is_some_and(|it| is_in_charge(it)));
+            let key = key.filter(|key| self.replica_of(key).is_some_and(|it| is_in_charge(&it)));
             let policy = key.and_then(|key| rules.policy(&key));
             UpstreamHealth {
                 name: name.to_owned(),

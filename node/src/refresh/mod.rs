@@ -6,13 +6,14 @@
 //! - `remote` carries followers' fetch requests and read reports to the leader.
 //! - `proxy` carries the requests of HTTP proxies to flights, and limits those that pass through.
 //! - `eviction` removes the entries that are read least when space runs out.
-//! - `events` wakes the background tasks, which sleep while there is nothing to do.
+//! - `events` starts and ends each replica's tasks, and wakes the others, which sleep while idle.
 //! - `runway` estimates when values expire while their upstream is not called.
 //! - `failover` lets a node that has long had no leader fetch into a local overlay.
 //!
 //! Outside failover mode, only the leader of a key's shard calls the upstream, with at most one flight
 //! per key and term. A fetch that fails, or that a newer change overtakes, leaves the stored value
-//! unchanged. All queues and waits are bounded.
+//! unchanged. All queues and waits are bounded. A node that does not hold a key's shard never fetches
+//! the key: it only reports reads and invalidations to the leader.
 
 mod access_times;
 mod backlog;
@@ -32,6 +33,7 @@ mod test_support;
 mod tests;
 
 use std::{
+    borrow::Cow,
     collections::HashMap,
     sync::{
         Arc,
@@ -103,7 +105,7 @@ pub struct Refresher {
     rules: CurrentRules,
     /// Signals a reload of the rules.
     reloaded: watch::Sender<()>,
-    /// Signals a reload, and a change in any shard's leadership or failover mode.
+    /// Signals a reload, a replica that opens or closes, and a change in leadership or failover mode.
     reconfigured: watch::Sender<()>,
     /// Signals a write to any shard, for eviction.
     written: Notify,
@@ -212,8 +214,9 @@ impl Refresher {
         })
     }
 
-    /// Starts the background tasks. The per-shard tasks wait until this node is a cluster member.
+    /// Starts the background tasks. Each replica gets its own tasks when it opens.
     pub fn start(self: &Arc<Self>) {
+        self.set_eviction_rule();
         self.duty("refresh.hints", Self::follow_hints);
         self.duty("refresh.report", Self::report_reads);
         self.duty("refresh.pace", Self::pace);
@@ -226,23 +229,7 @@ impl Refresher {
         self.duty("refresh.runway", Self::estimate_idle_runways);
         self.duty("refresh.failover", Self::follow_failover);
         self.duty("refresh.handback", Self::hand_back_outages);
-        self.duty("refresh.start", |this| async move {
-            if !this.wait_for_membership().await {
-                return;
-            }
-            for replica in this.replicas.replicas() {
-                let (scanned, watched) = (replica.clone(), replica.clone());
-                let (warmed, relayed) = (replica.clone(), replica.clone());
-                this.duty("refresh.events", move |this| {
-                    this.relay_events(relayed.clone())
-                });
-                this.duty("refresh.due", move |this| this.refresh_due(scanned.clone()));
-                this.duty("refresh.warm", move |this| this.warm_up(warmed.clone()));
-                this.duty("refresh.claims", move |this| {
-                    this.end_lost_claims(watched.clone())
-                });
-            }
-        });
+        self.duty("refresh.start", Self::follow_replicas);
     }
 
     /// Ends all flights with `NotLeading`. First sends the access times to any leader that lacks
@@ -253,7 +240,7 @@ impl Refresher {
             tracing::debug!("cannot report key accesses to the leader");
         }
         self.stop.cancel();
-        for replica in self.replicas.replicas() {
+        for replica in self.replicas.held().iter() {
             self.end_flights(replica.shard(), None);
         }
         self.tasks.stop().await;
@@ -304,7 +291,7 @@ impl Refresher {
         if self.is_refreshing(key, policy) {
             return true;
         }
-        let Some(replica) = self.replicas.of_key(key) else {
+        let Some(replica) = &self.replica_of(key) else {
             return false;
         };
         if self.is_failing(replica, key, None, policy) {
@@ -377,17 +364,16 @@ impl Refresher {
         if self.marks.is_repeated(hashed, due) {
             return;
         }
-        let Some(replica) = self.replicas.of_key(key) else {
+        let Some(route) = self.replicas.route(key) else {
             return;
         };
         // A read that finds the key due must precede the refresh that it triggers, even if both
         // round to the same millisecond.
-        let at = if due {
-            replica.now().saturating_sub(ROUNDING_MS)
-        } else {
-            replica.now()
-        };
-        self.record_read(replica, hashed, key, due, at);
+        let at = |now: Millis| now.saturating_sub(if due { ROUNDING_MS } else { 0 });
+        match &route.local() {
+            Some(replica) => self.record_read(replica, hashed, key, due, at(replica.now())),
+            None => self.marks.try_report(hashed, key, due, at(self.now())),
+        }
     }
 
     fn record_read(&self, replica: &Replica, hashed: KeyHash, key: &[u8], due: bool, at: Millis) {
@@ -407,12 +393,21 @@ impl Refresher {
     /// Refreshes an invalidated key even if it has no readers, or its next reader would get the old
     /// value.
     pub fn refresh_invalidated(self: &Arc<Self>, key: &Key) {
-        match self.replicas.of_key(key) {
+        self.refresh_on_leader(key);
+    }
+
+    /// Requests a background refresh, here if this node leads the key's shard, else by a report.
+    fn refresh_on_leader(self: &Arc<Self>, key: &Key) {
+        let Some(route) = self.replicas.route(key) else {
+            return;
+        };
+        // A report goes to the next leader, which may be this node.
+        match route.local() {
             Some(replica) if replica.leads().is_some() => {
                 self.request_refresh(key, FetchCause::Requested)
             }
             Some(replica) => self.marks.report_due(key, replica.now()),
-            None => {}
+            None => self.marks.report_due(key, self.now()),
         }
     }
 
@@ -464,7 +459,7 @@ impl Refresher {
 
     /// Returns a failure if the key's upstream is paused, or its breaker is open or half open.
     pub(crate) fn left_alone(&self, key: &Key, policy: &Policy) -> Option<Failure> {
-        let replica = self.replicas.of_key(key)?;
+        let replica = &self.replica_or_first(key)?;
         let record = self.upstream_record(replica, &policy.upstream)?;
         self.queue(&policy.upstream)
             .gate
@@ -474,7 +469,7 @@ impl Refresher {
     /// Returns why a key has no value, as far as this node knows: its last fetch failed, or its
     /// upstream is suspended, whichever lasts longer.
     pub(crate) fn why_absent(&self, key: &Key, policy: &Policy) -> Option<Failure> {
-        let now = self.replicas.of_key(key)?.now();
+        let now = self.replica_or_first(key)?.now();
         let queues = self.queues.load();
         let queue = queues.get(&*policy.upstream);
         let own = queue.and_then(|queue| queue.gate.failures.absent(key, now));
@@ -500,7 +495,7 @@ impl Refresher {
     /// `None` if no node can fetch it, the key or its upstream is known to fail, the key's fetch is
     /// already older than the soft timeout, or the upstream is slow.
     pub(crate) fn soft_wait(&self, key: &Key, view: &View, policy: &Policy) -> Option<SoftWait> {
-        let replica = self.replicas.of_key(key)?;
+        let replica = &self.replica_of(key)?;
         if policy.soft_timeout.is_zero() {
             return None;
         }
@@ -548,6 +543,25 @@ impl Refresher {
             queue.set_limits(upstream);
         }
         queue
+    }
+
+    /// Returns the replica that serves a key on this node, if there is one.
+    #[inline]
+    fn replica_of(&self, key: &[u8]) -> Option<Cow<'_, Arc<Replica>>> {
+        self.replicas.route(key)?.local()
+    }
+
+    /// Like `replica_of`, or else shard 0's, which also has the time and the upstreams' state.
+    fn replica_or_first(&self, key: &[u8]) -> Option<Cow<'_, Arc<Replica>>> {
+        let local = self.replicas.route(key)?.local();
+        local.or_else(|| self.replicas.first().map(Cow::Borrowed))
+    }
+
+    /// Returns the serving replicas of the shards that have slots.
+    fn data_replicas(&self) -> Vec<Arc<Replica>> {
+        let (shards, serving) = (self.replicas.data_shards(), self.replicas.serving());
+        let with_slots = serving.iter().filter(|it| shards.contains(&it.shard()));
+        with_slots.cloned().collect()
     }
 
     /// Waits until this node is a member. Returns `false` if the membership channel closes first.
@@ -598,13 +612,7 @@ impl Refresher {
     async fn follow_hints(self: Arc<Self>) {
         let mut hinted = self.hinted.lock().await;
         while let Some(key) = hinted.recv().await {
-            match self.replicas.of_key(&key) {
-                Some(replica) if replica.leads().is_none() => {
-                    // The report goes to the next leader, which may be this node again.
-                    self.marks.report_due(&key, replica.now());
-                }
-                _ => self.request_refresh(&key, FetchCause::Requested),
-            }
+            self.refresh_on_leader(&key);
         }
     }
 }

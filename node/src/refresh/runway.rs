@@ -10,7 +10,7 @@ use holdfast_raft::{Replica, task};
 use super::Refresher;
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
-/// How many due entries an estimate reads, over all shards.
+/// How many due entries an estimate reads, over all of this node's shards.
 const SAMPLED_ENTRIES: usize = 256;
 /// How many outdated expiries of one upstream a round drops.
 const DROPPED_MAX: usize = 1024;
@@ -24,8 +24,11 @@ impl Refresher {
                 continue;
             }
             let mut first_ends = HashMap::new();
-            for replica in self.replicas.replicas() {
-                self.sample_ends(replica, &names, &mut first_ends).await;
+            let replicas = self.data_replicas();
+            let limit = SAMPLED_ENTRIES.div_ceil(replicas.len().max(1));
+            for replica in replicas {
+                self.sample_ends(&replica, &names, limit, &mut first_ends)
+                    .await;
             }
             for name in &names {
                 *self.queue(name).idle_end.lock() = first_ends.remove(name);
@@ -43,8 +46,13 @@ impl Refresher {
             let Some(key) = failures.first_to_end() else {
                 return;
             };
-            let Some(replica) = self.replicas.of_key(&key) else {
+            let Some(route) = self.replicas.route(&key) else {
                 return;
+            };
+            let Some(replica) = route.local() else {
+                // The shard has moved, and its holders report the key.
+                failures.forget(&key);
+                continue;
             };
             let Ok(stored) = replica.peek(&key).await else {
                 return;
@@ -60,6 +68,7 @@ impl Refresher {
         &self,
         replica: &Replica,
         names: &[String],
+        limit: usize,
         first_ends: &mut HashMap<String, Millis>,
     ) {
         let is_leaderless = replica.leader().is_none();
@@ -68,7 +77,6 @@ impl Refresher {
         if !names.iter().any(|name| is_idle(name)) {
             return;
         }
-        let limit = SAMPLED_ENTRIES.div_ceil(self.replicas.data_shards().len().max(1));
         let rules = self.current_rules();
         let due = replica.due_for_refresh(0, None, replica.now(), limit).await;
         for (_, key) in due.unwrap_or_default() {

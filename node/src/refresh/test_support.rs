@@ -261,7 +261,7 @@ impl Node {
     }
 
     pub(super) fn replica(&self) -> &Arc<Replica> {
-        self.replicas.replicas().next().unwrap()
+        self.replicas.first().unwrap()
     }
 
     /// Other rules from here on, as another configuration would have.

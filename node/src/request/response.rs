@@ -112,4 +112,5 @@ impl Answered for v1::PromoteResponse {}
 impl Answered for v1::RemoveResponse {}
 impl Answered for v1::TransferLeaderResponse {}
 impl Answered for v1::DrainResponse {}
+impl Answered for v1::SetPlacementResponse {}
 impl Answered for v1::SaveSnapshotResponse {}

@@ -231,6 +231,9 @@ impl Node {
         let opened = raft_threads.run(opening).await;
         let replicas = opened.map_err(|error| open_error(&config, error))?;
         replicas.configure_slot_rule(config.slot_rule());
+        let placement = config.placement();
+        replicas.configure_placement(placement.replicas, placement.region_copies);
+        replicas.set_move_rate(placement.move_rate);
         shared.tokens.connect(&replicas);
 
         let rules = Rules::new(config.policies.clone(), upstreams)
@@ -424,7 +427,7 @@ impl NodeComponents {
     ) -> Result<Node, StartError> {
         let (health, health_service) = health_reporter();
         ready::set_health(&health, false).await;
-        let client = self.serve_clients(opened.client, health_service)?;
+        let client = self.serve_clients(&config, opened.client, health_service)?;
         let redis = addresses.resp.map(|bound| self.build_resp(&config, bound));
         let peer = self.serve_peers(opened.peer, redis.clone());
         let admin_policy = Arc::new(ArcSwap::from_pointee(DataPolicy::new(&config)));
@@ -469,6 +472,7 @@ impl NodeComponents {
 
     fn serve_clients<H: Health>(
         &self,
+        config: &Config,
         listener: TcpListener,
         health: HealthServer<H>,
     ) -> Result<ServerHandle, StartError> {
@@ -489,6 +493,10 @@ impl NodeComponents {
             self.replicas.clone(),
             self.diagnosis.clone(),
             self.cache.stopping().clone(),
+        ))
+        .add_service(grpc::placement_service(
+            self.replicas.clone(),
+            config.placement().allows_memory_engine,
         ))
         .add_service(grpc::upstream_service(self.cache.clone()))
         .add_service(health.max_decoding_message_size(bytes_max))

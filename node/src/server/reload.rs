@@ -1,5 +1,5 @@
 //! Applies a new configuration to a running node: policies, upstreams, secrets, certificates,
-//! access rules, limits, the disk quota, failover mode and logging.
+//! access rules, limits, the disk quota, the move rate, failover mode and logging.
 //!
 //! A reload is all or nothing. An invalid configuration, or one that changes a setting that needs a
 //! restart, is rejected and logged. Requests in flight finish under the rules they started with.
@@ -54,6 +54,7 @@ impl Node {
             ConfigError::at(new.places.data_dir.clone(), reason)
         })?;
         disk::set_quota(&self.parts.replicas, disk_quota);
+        self.parts.replicas.set_move_rate(new.placement().move_rate);
         new.access = Arc::new(new.access.after(&config.access));
         let names = new.upstreams.iter().map(|upstream| upstream.name.as_str());
         self.parts.metrics.init_upstreams(names);

@@ -62,7 +62,8 @@ const fn operator(name: &'static str, path: &'static str) -> Method {
     method(name, path, Kind::Operator, true)
 }
 
-/// All methods, most frequent first. A test checks the table against the protobuf descriptors.
+/// The methods, most frequent first. [`Method::all`] adds those that this table's public type has no
+/// room for. A test checks them against the protobuf descriptors.
 pub static METHODS: [Method; 33] = [
     read("Get", "/holdfast.v1.CacheService/Get"),
     read("BatchGet", "/holdfast.v1.CacheService/BatchGet"),
@@ -154,6 +155,11 @@ pub static METHODS: [Method; 33] = [
     method("other", "/", Kind::Read, false),
 ];
 
+static FURTHER_METHODS: [Method; 2] = [
+    operator("SetPlacement", "/holdfast.v1.PlacementService/SetPlacement"),
+    operator("ForceRemove", "/holdfast.v1.PlacementService/ForceRemove"),
+];
+
 impl Kind {
     /// Returns the label in metrics.
     pub(crate) fn name(self) -> &'static str {
@@ -179,11 +185,17 @@ impl Method {
     pub(crate) const INCR: &'static Self = &METHODS[7];
     pub(crate) const ATOMIC_GET: &'static Self = &METHODS[8];
 
+    /// Returns every method.
+    pub fn all() -> impl Iterator<Item = &'static Self> {
+        METHODS.iter().chain(&FURTHER_METHODS)
+    }
+
     /// Looks up a method by its gRPC path.
     pub fn of(path: &str) -> &'static Self {
         let (last, named) = METHODS.split_last().expect("the table is not empty");
         named
             .iter()
+            .chain(&FURTHER_METHODS)
             .find(|method| {
                 if method.path.ends_with('.') {
                     path.starts_with(method.path)
@@ -230,13 +242,12 @@ mod tests {
                 service.method.iter().map(move |method| path(method.name()))
             })
             .collect();
-        let known: BTreeSet<String> = METHODS
-            .iter()
+        let known: BTreeSet<String> = Method::all()
             .map(|method| method.path.to_owned())
             .filter(|path| path.starts_with("/holdfast."))
             .collect();
         assert_eq!(described, known);
-        for method in &METHODS {
+        for method in Method::all() {
             assert!(
                 method.path.ends_with('.')
                     || method.path == "/"
@@ -258,7 +269,7 @@ mod tests {
 
     #[test]
     fn mutations_use_write_or_operator_pools() {
-        for method in &METHODS {
+        for method in Method::all() {
             let changes = [Kind::Write, Kind::Operator].contains(&method.kind);
             assert_eq!(method.is_mutation, changes, "{method:?}");
         }

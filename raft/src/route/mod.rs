@@ -143,6 +143,28 @@ impl Route {
         })
     }
 
+    /// Returns the bytes under each policy's quota, as counted here or by a responding holder whose
+    /// policies have this hash. Other policies have other classes.
+    pub fn class_bytes(&self, policy_hash: u64) -> Option<Vec<u64>> {
+        let local = self.local().and_then(|replica| replica.usage());
+        let local = local.map(|usage| usage.class_bytes);
+        local.filter(|bytes| !bytes.is_empty()).or_else(|| {
+            let holders = self.holders();
+            let reports = holders
+                .iter()
+                .filter(|&&holder| self.policy_hash_of(holder) == Some(policy_hash))
+                .filter_map(|&holder| self.report_of(holder))
+                .filter(|report| !report.class_bytes.is_empty());
+            let furthest = reports.max_by_key(|report| report.applied_index)?;
+            Some(furthest.class_bytes.clone())
+        })
+    }
+
+    /// Returns true if the shard serves here, or one of its holders responds.
+    pub fn is_reachable(&self) -> bool {
+        self.local().is_some() || self.holders().iter().any(|&id| self.responds(id))
+    }
+
     /// Returns the hash of a member's policies, from its latest report.
     pub fn policy_hash_of(&self, member: u64) -> Option<u64> {
         self.reports.policy_hash(member)
@@ -177,7 +199,7 @@ impl Route {
     }
 
     /// Asks the holders for new reports at once, or all members if none responds.
-    fn refresh(&self) {
+    pub fn refresh(&self) {
         let holders = self.remote.reporters();
         if holders.iter().any(|&id| self.reports.is_reachable(id)) {
             self.reports.hurry(holders);

@@ -73,7 +73,7 @@ impl Route {
         }
     }
 
-    fn responds(&self, holder: u64) -> bool {
+    pub(super) fn responds(&self, holder: u64) -> bool {
         self.reports.is_reachable(holder) && !self.peers.link_is_down(holder)
     }
 

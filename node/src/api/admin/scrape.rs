@@ -4,7 +4,7 @@
 use std::{collections::HashSet, fmt, sync::atomic::AtomicU64};
 
 use holdfast_proto::{ShardId, timeline::FOREVER};
-use holdfast_raft::{Peers, Replica, Replicas};
+use holdfast_raft::{Peers, Replica, Replicas, Route};
 use prometheus_client::{
     encoding::{
         EncodeLabelSet,
@@ -16,7 +16,6 @@ use prometheus_client::{
 
 use crate::{
     net::{Listeners, resources},
-    policy::rules::Rules,
     refresh::Refresher,
     request::Load,
     telemetry::{
@@ -112,15 +111,15 @@ impl Metrics {
         if let Some(peers) = sources.replicas.peers() {
             register_peers(&mut add, &peers, sources.replicas.disk_quota());
         }
-        register_capacity(
-            &mut add,
-            sources.replicas,
-            &sources.refresher.current_rules(),
-        );
+        register_capacity(&mut add, sources.replicas, sources.refresher);
+        register_placement(&mut add, sources.replicas);
         register_conditions(&mut add, sources.replicas, sources.refresher);
         let gauges = ReplicaGauges::register(&mut add);
-        for replica in sources.replicas.replicas() {
-            gauges.read(replica, sources.refresher);
+        for route in sources.replicas.routes() {
+            match route.local() {
+                Some(replica) => gauges.read(&replica, sources.refresher),
+                None => gauges.read_remote(route),
+            }
         }
 
         let mut text = String::new();
@@ -138,7 +137,7 @@ fn register_node(add: &mut Registrar, is_ready: bool) {
     ready.set(is_ready.into());
 }
 
-/// Registers the membership of shard 0, which the other shards follow.
+/// Registers the membership of shard 0, which every node holds.
 fn register_voters(add: &mut Registrar, replicas: &Replicas) {
     let expected: Gauge = add.plain("voters_expected", "cluster.expect");
     expected.set(replicas.options().expect.into());
@@ -154,6 +153,33 @@ fn register_voters(add: &mut Registrar, replicas: &Replicas) {
         let count: Gauge = add.plain("voters", "Voters in the cluster, running or not");
         count.set(signed(voters.len()));
     }
+}
+
+fn register_placement(add: &mut Registrar, replicas: &Replicas) {
+    let mut set = |name: &str, help: &str, count: usize| {
+        add.plain::<Gauge>(name, help).set(signed(count));
+    };
+    let (held, routes) = (replicas.held(), replicas.routes());
+    set(
+        "replicas_held",
+        "Replicas on this node, including arriving ones",
+        held.len(),
+    );
+    set(
+        "replicas_arriving",
+        "Replicas that a move is bringing to this node, and that do not serve yet",
+        held.iter().filter(|it| it.is_arriving()).count(),
+    );
+    set(
+        "shards_unreachable",
+        "Shards that this node cannot read, because it neither serves them nor reaches a holder",
+        routes.iter().filter(|it| !it.is_reachable()).count(),
+    );
+    set(
+        "shards_leaderless",
+        "Shards for which this node knows no leader",
+        routes.iter().filter(|it| it.leader().is_none()).count(),
+    );
 }
 
 fn register_connections(add: &mut Registrar, listeners: &Listeners) {
@@ -292,7 +318,7 @@ fn register_conditions(add: &mut Registrar, replicas: &Replicas, refresher: &Ref
         "replica_is_stuck",
         "1 if this replica hears a leader and cannot catch up with it",
     );
-    for shard in 0..replicas.shards() {
+    for shard in replicas.held().iter().map(|replica| replica.shard()) {
         let is_stuck = replicas.why_stuck(shard).is_some();
         stuck
             .get_or_create(&ShardLabel { shard })
@@ -353,7 +379,7 @@ fn register_peers(add: &mut Registrar, peers: &Peers, disk_bytes_max: u64) {
 
 /// Registers the logical sizes that eviction compares with their limits. A size that is still being
 /// counted has no series, because a partial sum would look like free space.
-fn register_capacity(add: &mut Registrar, replicas: &Replicas, rules: &Rules) {
+fn register_capacity(add: &mut Registrar, replicas: &Replicas, refresher: &Refresher) {
     let stored: ByShard = add.bytes(
         "stored",
         "Logical size of the shard's entries: keys, values and 64 bytes each",
@@ -368,26 +394,23 @@ fn register_capacity(add: &mut Registrar, replicas: &Replicas, rules: &Rules) {
         "policy_refuses_writes",
         "1 if this node refused a write at the policy's max_bytes, and the policy has been full since",
     );
-    let mut usages = Vec::new();
-    let mut capacities = Vec::new();
-    for replica in replicas.replicas() {
-        let usage = replica.usage();
-        if let Some(usage) = &usage {
+    for replica in replicas.held().iter() {
+        if let Some(usage) = replica.usage() {
             let shard = replica.shard();
             stored
                 .get_or_create(&ShardLabel { shard })
                 .set(signed(usage.total_bytes));
         }
-        usages.push(usage);
-        capacities.extend(replica.disk_capacity());
     }
-    if let Some(bytes) = capacities.into_iter().min() {
+    if let Some(bytes) = refresher.disk_capacity() {
         let capacity: Gauge = add.bytes(
             "capacity",
-            "Logical size of all shards' entries at which eviction starts",
+            "Logical size of the entries of this node's replicas at which eviction starts",
         );
         capacity.set(signed(bytes));
     }
+    let rules = refresher.current_rules();
+    let usage = refresher.policy_usage(&rules);
     // A policy from the command line may shadow one with the same pattern.
     let mut patterns = HashSet::new();
     for (class, (policy, quota)) in rules
@@ -407,11 +430,7 @@ fn register_capacity(add: &mut Registrar, replicas: &Replicas, rules: &Rules) {
             .replica(0)
             .is_some_and(|it| it.quota_refuses(class));
         policy_refuses.get_or_create(&label).set(refuses.into());
-        let bytes: Option<u64> = usages
-            .iter()
-            .map(|usage| usage.as_ref()?.class_bytes.get(class).copied())
-            .sum();
-        if let Some(bytes) = bytes {
+        if let Some(&bytes) = usage.bytes.get(class).filter(|_| usage.is_complete) {
             policy_stored.get_or_create(&label).set(signed(bytes));
         }
     }
@@ -497,6 +516,15 @@ impl ReplicaGauges {
                 "Entries that this replica removed because a leader evicted them",
             ),
         }
+    }
+
+    /// Reads a shard that this node does not serve. Without this series, no alert would fire for a
+    /// shard whose holders are all down.
+    fn read_remote(&self, route: &Route) {
+        let shard = route.shard();
+        self.has_leader
+            .get_or_create(&ShardLabel { shard })
+            .set(route.leader().is_some().into());
     }
 
     fn read(&self, replica: &Replica, refresher: &Refresher) {

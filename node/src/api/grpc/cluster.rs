@@ -1,4 +1,4 @@
-//! ClusterService over gRPC.
+//! ClusterService and PlacementService over gRPC.
 
 use std::sync::Arc;
 
@@ -11,6 +11,7 @@ use holdfast_proto::{
     v1::{
         self,
         cluster_service_server::{ClusterService, ClusterServiceServer},
+        placement_service_server::{PlacementService, PlacementServiceServer},
     },
 };
 use holdfast_raft::{ChangeError, ImagePart, Replicas, SaveError};
@@ -20,6 +21,7 @@ use tonic::{Request, Response, Status};
 use super::{CONTROL_MESSAGE_BYTES_MAX, authorized};
 use crate::{
     api::{diagnosis::Diagnosis, members},
+    config::MEMORY_ENGINE_REFUSAL,
     error::{Code, Error},
     request::{Answered, Operation},
 };
@@ -38,6 +40,18 @@ pub fn cluster_service(
     .max_decoding_message_size(CONTROL_MESSAGE_BYTES_MAX)
 }
 
+/// Builds the PlacementService for the client listener.
+pub(crate) fn placement_service(
+    replicas: Arc<Replicas>,
+    allows_memory_engine: bool,
+) -> PlacementServiceServer<PlacementServer> {
+    PlacementServiceServer::new(PlacementServer {
+        replicas,
+        allows_memory_engine,
+    })
+    .max_decoding_message_size(CONTROL_MESSAGE_BYTES_MAX)
+}
+
 pub struct ClusterServer {
     replicas: Arc<Replicas>,
     diagnosis: Arc<Diagnosis>,
@@ -45,29 +59,9 @@ pub struct ClusterServer {
     stopping: CancellationToken,
 }
 
-impl ClusterServer {
-    /// Runs a change until the deadline. After that its outcome is unknown, and a retry is safe.
-    async fn change<T: Answered>(
-        &self,
-        operation: &Arc<Operation>,
-        change: impl Future<Output = Result<T, Error>>,
-    ) -> Result<Response<T>, Status> {
-        let change = async { change.await.map_err(|error| self.sent_to_leader(error)) };
-        Ok(Response::new(operation.run(change).await?))
-    }
-
-    fn sent_to_leader(&self, error: Error) -> Error {
-        if error.code() != Code::Unavailable {
-            return error;
-        }
-        let leader = self
-            .replicas
-            .replica(0)
-            .and_then(|first| first.leader())
-            .filter(|leader| !leader.is_self);
-        let member = leader.and_then(|leader| self.replicas.peers()?.member(leader.id));
-        error.with_leader(member.map(|member| member.client_address))
-    }
+pub(crate) struct PlacementServer {
+    replicas: Arc<Replicas>,
+    allows_memory_engine: bool,
 }
 
 type WatchMembersStream = BoxStream<'static, Result<v1::WatchMembersResponse, Status>>;
@@ -134,7 +128,7 @@ impl ClusterServer {
                 id: added.map_err(failed)?,
             })
         });
-        self.change(&operation, change).await
+        run_change(&self.replicas, &operation, change).await
     }
 
     async fn promote(
@@ -147,7 +141,7 @@ impl ClusterServer {
             promoted.map_err(failed)?;
             Ok(v1::PromoteResponse {})
         });
-        self.change(&operation, change).await
+        run_change(&self.replicas, &operation, change).await
     }
 
     async fn remove(
@@ -160,7 +154,7 @@ impl ClusterServer {
             removed.map_err(failed)?;
             Ok(v1::RemoveResponse {})
         });
-        self.change(&operation, change).await
+        run_change(&self.replicas, &operation, change).await
     }
 
     async fn transfer_leader(
@@ -172,7 +166,7 @@ impl ClusterServer {
             let leader = self.replicas.transfer_leader(&to).await.map_err(failed)?;
             Ok(v1::TransferLeaderResponse { leader })
         });
-        self.change(&operation, change).await
+        run_change(&self.replicas, &operation, change).await
     }
 
     async fn drain(
@@ -217,6 +211,73 @@ impl ClusterServer {
         let parts = operation.run_stream(told).await?;
         Ok(Response::new(Box::pin(parts.map_err(Status::from))))
     }
+}
+
+holdfast_proto::serve! {
+    impl PlacementService for PlacementServer {
+        fn set_placement(v1::SetPlacementRequest) -> v1::SetPlacementResponse;
+        fn force_remove(v1::RemoveRequest) -> v1::RemoveResponse;
+    }
+}
+
+impl PlacementServer {
+    async fn set_placement(
+        &self,
+        request: Request<v1::SetPlacementRequest>,
+    ) -> Result<Response<v1::SetPlacementResponse>, Status> {
+        let (operation, request) = authorized(request)?;
+        let change = Box::pin(async {
+            let is_allowed = self.allows_memory_engine || self.replicas.is_durable();
+            if !is_allowed && request.replicas.is_some_and(|replicas| replicas > 0) {
+                let why = format!("placement {MEMORY_ENGINE_REFUSAL}");
+                return Err(Error::new(reason::MEMBERSHIP, why).not_applied());
+            }
+            self.replicas.set_placement(request).await.map_err(failed)
+        });
+        run_change(&self.replicas, &operation, change).await
+    }
+
+    async fn force_remove(
+        &self,
+        request: Request<v1::RemoveRequest>,
+    ) -> Result<Response<v1::RemoveResponse>, Status> {
+        let (operation, v1::RemoveRequest { name, id }) = authorized(request)?;
+        let change = Box::pin(async {
+            let removed = self
+                .replicas
+                .remove_forcibly(named("name", &name)?, id)
+                .await;
+            removed.map_err(failed)?;
+            Ok(v1::RemoveResponse {})
+        });
+        run_change(&self.replicas, &operation, change).await
+    }
+}
+
+/// Runs a change until the deadline. After that its outcome is unknown, and a retry is safe.
+async fn run_change<T: Answered>(
+    replicas: &Replicas,
+    operation: &Arc<Operation>,
+    change: impl Future<Output = Result<T, Error>>,
+) -> Result<Response<T>, Status> {
+    let change = async {
+        change
+            .await
+            .map_err(|error| sent_to_leader(replicas, error))
+    };
+    Ok(Response::new(operation.run(change).await?))
+}
+
+fn sent_to_leader(replicas: &Replicas, error: Error) -> Error {
+    if error.code() != Code::Unavailable {
+        return error;
+    }
+    let leader = replicas
+        .first()
+        .and_then(|first| first.leader())
+        .filter(|leader| !leader.is_self);
+    let member = leader.and_then(|leader| replicas.peers()?.member(leader.id));
+    error.with_leader(member.map(|member| member.client_address))
 }
 
 fn named<'a>(field: &'static str, text: &'a str) -> Result<&'a str, Error> {

@@ -27,7 +27,9 @@ pub use self::{
     trace::TraceLayer,
     upstream::{UpstreamServer, upstream_service},
 };
-pub(crate) use self::{gzip::GzipLayer, txn::txn_service, unary_get::GetLayer};
+pub(crate) use self::{
+    cluster::placement_service, gzip::GzipLayer, txn::txn_service, unary_get::GetLayer,
+};
 use crate::{
     error::Error,
     request::{Operation, auth::ClientRequest},

@@ -59,6 +59,15 @@ pub struct Arguments {
     /// Several regions turn on failover mode
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     regions: u16,
+    /// Number of shards
+    #[arg(long, value_name = "COUNT")]
+    shards: Option<u16>,
+    /// The part of a key that selects its shard: whole_key, hash_tags or redis
+    #[arg(long, value_name = "RULE")]
+    slot_rule: Option<String>,
+    /// Voters per shard: all, 3 or 5. With 3 or 5, each node holds only some of the shards
+    #[arg(long, value_name = "COUNT")]
+    replicas: Option<String>,
     /// Client port of the first node; each further node adds 10. A node's peer port is its client
     /// port + 1, and its admin port is + 2
     #[arg(long, default_value_t = 7400, value_parser = clap::value_parser!(u16).range(1..=i64::from(u16::MAX - NODES_MAX * PORTS_PER_NODE)))]
@@ -262,8 +271,9 @@ impl Arguments {
             .map(|number| self.peer(number).to_string())
             .collect();
         let name = format!("holdfast-{number}");
-        let overrides = upstreams
+        let mut overrides = upstreams
             .clone()
+            .for_development()
             .text(
                 "--data-dir",
                 "node.data_dir",
@@ -280,6 +290,15 @@ impl Arguments {
             )
             .yaml("--nodes", "cluster.expect", self.voters().to_string())
             .yaml("--nodes", "cluster.discover", json!(peers).to_string());
+        if let Some(shards) = self.shards {
+            overrides = overrides.yaml("--shards", "cluster.shards", shards.to_string());
+        }
+        if let Some(rule) = &self.slot_rule {
+            overrides = overrides.text("--slot-rule", "cluster.slot_rule", rule);
+        }
+        if let Some(replicas) = &self.replicas {
+            overrides = overrides.text("--replicas", "cluster.replicas", replicas);
+        }
         let overrides = match self.regions {
             1 => overrides,
             _ => {
@@ -476,6 +495,21 @@ mod tests {
         assert_eq!(regions("9", "2"), [1, 1, 1, 1, 1, 2, 2, 2, 2]);
         let too_many = arguments(&["--nodes", "2", "--regions", "3"]);
         assert!(too_many.check_regions().is_err());
+    }
+
+    #[test]
+    fn placement_flags_are_validated_like_the_configuration() {
+        let dir = tempfile::tempdir().unwrap();
+        let config =
+            |line: &[&str]| arguments(line).config_of(1, dir.path(), &Overrides::default());
+        let placed = config(&["--shards", "7", "--slot-rule", "redis", "--replicas", "3"]).unwrap();
+        assert_eq!((placed.cluster.shards, placed.placement().replicas), (7, 3));
+        assert_eq!(placed.slot_rule().name(), "redis");
+        let error = config(&["--replicas", "3"]).unwrap_err().to_string();
+        assert!(
+            error.contains("--replicas") && error.contains("more than one shard"),
+            "{error}"
+        );
     }
 
     #[test]

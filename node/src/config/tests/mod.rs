@@ -4,6 +4,8 @@ mod contradictions;
 mod eviction;
 mod failover;
 mod loaders;
+#[cfg(feature = "rocksdb")]
+mod placement;
 mod postgres;
 mod redis;
 mod refusals;

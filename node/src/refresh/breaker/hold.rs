@@ -38,7 +38,7 @@ impl Refresher {
         let queues = self.queues.load();
         let queue = queues.get(upstream);
         let local = queue.map_or(0, |queue| queue.gate.held_until.load(Ordering::Acquire));
-        let first = self.first_replica()?;
+        let first = self.replicas.first()?;
         let record = first.upstream(upstream);
         let until = local.max(record.map_or(0, |record| record.held_until_ms));
         (until != 0 && first.now() < until).then_some(until)
@@ -56,7 +56,7 @@ impl Refresher {
         if !is_throttled || delay.is_zero() {
             return;
         }
-        let Some(first) = self.first_replica().cloned() else {
+        let Some(first) = self.replicas.first().cloned() else {
             return;
         };
         let until = later(first.now(), delay);

@@ -59,14 +59,9 @@ impl Refresher {
         if self.replicas.shards() <= 1 {
             return None;
         }
-        self.first_replica()
+        self.replicas
+            .first()
             .filter(|first| first.feature_level() >= CLUSTER_BREAKERS_SINCE_LEVEL)
-    }
-
-    /// Returns the replica of shard 0.
-    pub(crate) fn first_replica(&self) -> Option<&Arc<Replica>> {
-        let mut replicas = self.replicas.replicas();
-        replicas.find(|replica| replica.shard() == 0)
     }
 
     /// Replicates a verdict of this node, for the other leaders, the followers and the next leader.
@@ -81,14 +76,14 @@ impl Refresher {
                 "circuit breaker closed: the upstream has recovered"
             ),
         }
-        let replicas = || self.replicas.replicas();
+        let replicas = self.replicas.serving();
         let first = self.breaker_replica();
         if first.is_some_and(|first| first.leaderless_for().is_some())
-            || replicas().any(|replica| self.is_failing_over(replica))
+            || replicas.iter().any(|replica| self.is_failing_over(replica))
         {
             self.keep_verdict(queue, verdict);
         }
-        for replica in replicas().filter(|replica| replica.leads().is_some()) {
+        for replica in replicas.iter().filter(|replica| replica.leads().is_some()) {
             self.write_verdict(queue, first.unwrap_or(replica), verdict);
             if first.is_some() {
                 break;

@@ -1,14 +1,19 @@
 //! Evicts entries through the log when the disks or a policy's quota fill up.
 //!
 //! A limit covers all shards. When their sum passes it, each leader brings its own shards back to
-//! their share of the target. This file decides when and how much; `round` and `rank` choose the entries.
+//! their share of the target. With placement, each shard has its own disk limit instead, which falls
+//! before a move if the destination needs room.
+//!
+//! This file decides when and how much; `usage` measures, and `round` and `rank` choose the entries.
 
 mod rank;
 mod round;
+mod usage;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, slice, sync::Arc, time::Duration};
 
-use holdfast_proto::Revision;
+use futures::FutureExt as _;
+use holdfast_proto::{Revision, ShardId};
 use holdfast_raft::{Quotas, Replica, Usage, task};
 
 use self::round::EvictionRound;
@@ -31,6 +36,8 @@ const REST_FACTOR: u32 = 100;
 const REST_MIN: Duration = Duration::from_secs(1);
 /// …or until usage has grown by this share of the limit.
 const REST_GROWTH_PERCENT: u64 = 2;
+/// With placement, the time until the reports show what the other leaders have evicted.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Limit {
@@ -38,6 +45,9 @@ enum Limit {
     /// The quota of the declared policy with this index.
     Policy(usize),
 }
+
+/// A limit, and its shard if it covers only one.
+type LimitScope = (Limit, Option<ShardId>);
 
 /// The logical bytes under one limit.
 #[derive(Debug, Clone, Copy)]
@@ -65,7 +75,9 @@ struct Rest {
 struct Evictor {
     rules: Arc<Rules>,
     quotas: Option<Arc<Quotas>>,
-    rests: HashMap<Limit, Rest>,
+    rests: HashMap<LimitScope, Rest>,
+    /// Until when each policy's usage may still count entries that other leaders have evicted.
+    outdated_until: HashMap<Limit, Duration>,
 }
 
 impl Refresher {
@@ -73,29 +85,27 @@ impl Refresher {
         if !self.wait_for_membership().await {
             return;
         }
-        let mut reconfigured = self.reconfigured.subscribe();
-        let mut evictor = Evictor::new(&self);
         loop {
-            if self.rules.load().hash() != evictor.rules.hash() {
-                evictor = Evictor::new(&self);
-            }
-            evictor.enforce_limits(&self).await;
-            let poll = async {
-                tokio::select! {
-                    () = task::until_next(IDLE_INTERVAL) => return,
-                    () = self.written.notified() => {}
-                    _ = reconfigured.changed() => {}
-                }
-                task::until_next(POLL_INTERVAL).await;
-            };
-            match &evictor.quotas {
-                Some(quotas) => tokio::select! {
-                    () = poll => {}
-                    () = quotas.pressure() => {}
-                },
-                None => poll.await,
+            let evictor = Evictor::new(&self);
+            let (rules, quotas) = (evictor.rules.clone(), evictor.quotas.clone());
+            tokio::select! {
+                biased;
+                () = self.maintain_quotas(&rules, quotas.as_ref()).boxed() => {}
+                () = evictor.run(&self) => {}
             }
         }
+    }
+
+    /// Tells the replicas which entries may be evicted, so that they can refuse to remove a member
+    /// whose other entries would not fit elsewhere.
+    pub(super) fn set_eviction_rule(self: &Arc<Self>) {
+        let this = Arc::downgrade(self);
+        self.replicas.set_eviction_rule(move |entry| {
+            this.upgrade().is_some_and(|this| {
+                let retention = this.rules.load().policy_set().retention(&entry.key);
+                rank::is_evictable(entry, retention.eviction, false)
+            })
+        });
     }
 }
 
@@ -108,66 +118,90 @@ impl Evictor {
             let policies = rules.policy_set().clone();
             Arc::new(Quotas::new(max_bytes(), move |key| policies.position(key)))
         });
-        for replica in refresher.replicas.replicas() {
+        for replica in refresher.replicas.held().iter() {
             replica.set_quotas(quotas.clone());
         }
         Self {
             rules,
             quotas,
             rests: HashMap::new(),
+            outdated_until: HashMap::new(),
+        }
+    }
+
+    /// Enforces the limits until the policies change.
+    async fn run(mut self, refresher: &Refresher) {
+        let mut reconfigured = refresher.reconfigured.subscribe();
+        while refresher.rules.load().hash() == self.rules.hash() {
+            self.enforce_limits(refresher).await;
+            let poll = async {
+                tokio::select! {
+                    () = task::until_next(IDLE_INTERVAL) => return,
+                    () = refresher.written.notified() => {}
+                    _ = reconfigured.changed() => {}
+                }
+                task::until_next(POLL_INTERVAL).await;
+            };
+            match &self.quotas {
+                Some(quotas) => tokio::select! {
+                    () = poll => {}
+                    () = quotas.pressure() => refresher.hurry_usage_reports(),
+                },
+                None => poll.await,
+            }
         }
     }
 
     async fn enforce_limits(&mut self, refresher: &Refresher) {
-        let shards = refresher.replicas.data_shards();
-        let has_keys = |replica: &&Arc<Replica>| shards.contains(&replica.shard());
-        let replicas = || refresher.replicas.replicas().filter(has_keys);
-        let is_led = |replica: &&Arc<Replica>| replica.leads().is_some() && replica.can_evict();
-        let led: Vec<_> = replicas().filter(is_led).collect();
+        let mut led = refresher.data_replicas();
+        led.retain(|replica| replica.leads().is_some() && replica.can_evict());
         let Some(first) = led.first() else {
             return;
         };
-        let rules = self.rules.clone();
-        let quotas = rules
-            .policy_set()
-            .quotas()
-            .enumerate()
-            .filter_map(|(index, quota)| {
-                let start = percent(quota?, QUOTA_START_PERCENT);
-                Some((Limit::Policy(index), start))
-            });
-        let disk = first.disk_capacity().map(|start| (Limit::Disk, start));
-        let limits: Vec<_> = quotas.chain(disk).collect();
-        for (limit, start) in limits {
-            let (Some(used), Some(led_used)) = (limit.used(replicas()), limit.used(led.clone()))
-            else {
-                continue;
-            };
-            if used <= start {
-                self.rests.remove(&limit);
-                continue;
-            }
-            let fill = Fill {
-                start,
-                used,
-                shards: replicas().count() as u64,
-                led_used,
-                led_shards: led.len() as u64,
-            };
-            self.enforce(refresher, limit, fill, &led).await;
+        let (rules, replicas) = (self.rules.clone(), &refresher.replicas);
+        let shards = replicas.data_shards().len();
+        let quotas: Vec<_> = rules.policy_set().quotas().collect();
+        for (index, quota) in quotas.into_iter().enumerate() {
+            let Some(quota) = quota else { continue };
+            // Another node's shard may stay unknown, so a lower bound has to do.
+            let usage = refresher.policy_usage(&rules);
+            let used = (usage.is_complete || replicas.is_placed()).then(|| usage.bytes[index]);
+            let (limit, start) = (Limit::Policy(index), percent(quota, QUOTA_START_PERCENT));
+            let fill = limit.fill(Some(start), used, shards, &led);
+            self.enforce(refresher, (limit, None), fill, &led).await;
+        }
+        let disk = Limit::Disk;
+        if !replicas.is_placed() {
+            let used = disk.used(&replicas.held());
+            let fill = disk.fill(first.disk_capacity(), used, shards, &led);
+            return self.enforce(refresher, (disk, None), fill, &led).await;
+        }
+        for replica in &led {
+            let (shard, led) = (replica.shard(), slice::from_ref(replica));
+            let fill = disk.fill(replicas.shard_capacity(shard), disk.used(led), 1, led);
+            self.enforce(refresher, (disk, Some(shard)), fill, led)
+                .await;
         }
     }
 
+    /// Runs a round if `fill` is known and above its limit.
     async fn enforce(
         &mut self,
         refresher: &Refresher,
-        limit: Limit,
-        fill: Fill,
-        led: &[&Arc<Replica>],
+        scope: LimitScope,
+        fill: Option<Fill>,
+        led: &[Arc<Replica>],
     ) {
+        let (Some(fill), (limit, _)) = (fill, scope) else {
+            return;
+        };
+        if fill.used <= fill.start {
+            self.rests.remove(&scope);
+            return;
+        }
         let began = refresher.clock.monotonic();
         let revisions = led.iter().map(|replica| replica.applied().revision).sum();
-        if let Some(rest) = self.rests.get_mut(&limit) {
+        if let Some(rest) = self.rests.get_mut(&scope) {
             rest.used = rest.used.min(fill.used);
             let has_grown = fill.used - rest.used > percent(fill.start, REST_GROWTH_PERCENT);
             if !has_grown && (began < rest.until || revisions == rest.revisions) {
@@ -178,9 +212,23 @@ impl Evictor {
             Limit::Disk => fill.led_share(percent(fill.start, KEPT_PERCENT)),
             Limit::Policy(_) => 0,
         };
+        // On outdated reports, every leader would go on until it had evicted the whole excess.
+        let outdated_until = self.outdated_until.get(&limit);
+        let is_outdated = outdated_until.is_some_and(|&until| began < until);
+        let bytes = if is_outdated {
+            fill.above_share()
+        } else {
+            fill.excess()
+        };
+        if is_outdated && bytes == 0 {
+            return;
+        }
+        if limit != Limit::Disk && refresher.replicas.is_placed() {
+            self.outdated_until.insert(limit, began + REPORT_DELAY);
+        }
         let round = EvictionRound::new(refresher, &self.rules, limit, led);
-        match round.run(fill.excess(), kept_bytes).await {
-            Ok(true) => _ = self.rests.remove(&limit),
+        match round.run(bytes, kept_bytes).await {
+            Ok(true) => _ = self.rests.remove(&scope),
             Ok(false) => {
                 let now = refresher.clock.monotonic();
                 let rest = Rest {
@@ -188,7 +236,7 @@ impl Evictor {
                     used: fill.used,
                     revisions,
                 };
-                self.rests.insert(limit, rest);
+                self.rests.insert(scope, rest);
             }
             Err(error) if led.iter().any(|replica| replica.leads().is_none()) => {
                 tracing::debug!(%error, "eviction stopped because leadership changed");
@@ -211,25 +259,51 @@ impl Limit {
     }
 
     /// Returns the bytes that the replicas hold under this limit, once all are counted.
-    fn used<'r>(self, replicas: impl IntoIterator<Item = &'r Arc<Replica>>) -> Option<u64> {
+    fn used(self, replicas: &[Arc<Replica>]) -> Option<u64> {
         let bytes = |usage: Usage| match self {
             Self::Disk => Some(usage.total_bytes),
             Self::Policy(index) => usage.class_bytes.get(index).copied(),
         };
-        let each = replicas.into_iter().map(|replica| bytes(replica.usage()?));
+        let each = replicas.iter().map(|replica| bytes(replica.usage()?));
         each.sum()
+    }
+
+    /// Returns the fill of `shards` shards that include `led`, if all of its sizes are known.
+    fn fill(
+        self,
+        start: Option<u64>,
+        used: Option<u64>,
+        shards: usize,
+        led: &[Arc<Replica>],
+    ) -> Option<Fill> {
+        Some(Fill {
+            start: start?,
+            used: used?,
+            shards: shards as u64,
+            led_used: self.used(led)?,
+            led_shards: led.len() as u64,
+        })
     }
 }
 
 impl Fill {
     /// Returns the bytes that this node has to evict.
     fn excess(&self) -> u64 {
-        let target = percent(self.start, TARGET_PERCENT);
-        let total = self.used.saturating_sub(target);
-        let above_share = self.led_used.saturating_sub(self.led_share(target));
+        let total = self.total_excess();
         // Shards below their share contribute too, because the others may have nothing evictable.
         let proportional = scale(total, self.led_used, self.used);
-        above_share.max(proportional / 2).min(total)
+        self.above_share().max(proportional / 2).min(total)
+    }
+
+    /// Returns the part of the excess by which this node's shards exceed their share of the target.
+    fn above_share(&self) -> u64 {
+        let share = self.led_share(percent(self.start, TARGET_PERCENT));
+        self.led_used.saturating_sub(share).min(self.total_excess())
+    }
+
+    fn total_excess(&self) -> u64 {
+        self.used
+            .saturating_sub(percent(self.start, TARGET_PERCENT))
     }
 
     fn led_share(&self, bytes: u64) -> u64 {

@@ -52,11 +52,8 @@ impl Rank {
     ) -> Option<Self> {
         let is_fetched = entry.origin == Origin::Fetched;
         let goes_first = entry.is_negative && !is_protected;
-        match eviction {
-            _ if goes_first => {}
-            Eviction::All => {}
-            Eviction::Refetchable if is_fetched => {}
-            Eviction::Refetchable | Eviction::Never => return None,
+        if !is_evictable(entry, eviction, is_protected) {
+            return None;
         }
         let (used_at, interval) = match access() {
             None => (entry.changed_at, None),
@@ -78,6 +75,15 @@ impl Rank {
         let tier = usize::from(!is_protected) + usize::from(goes_first);
         Some(Self(tier * TIER_RANKS + logarithm(score)))
     }
+}
+
+pub(super) fn is_evictable(entry: &EntryInfo, eviction: Eviction, is_protected: bool) -> bool {
+    let is_allowed = match eviction {
+        Eviction::All => true,
+        Eviction::Refetchable => entry.origin == Origin::Fetched,
+        Eviction::Never => false,
+    };
+    is_allowed || entry.is_negative && !is_protected
 }
 
 /// Estimates the time until a key's next read, in arbitrary units.

@@ -49,13 +49,13 @@ impl<'a> EvictionRound<'a> {
         refresher: &'a Refresher,
         rules: &'a Rules,
         limit: Limit,
-        led: &[&'a Arc<Replica>],
+        led: &'a [Arc<Replica>],
     ) -> Self {
         let prefixes = match limit {
             Limit::Disk => vec![Bytes::new()],
             Limit::Policy(index) => rules.policy_set().stored_prefixes(index),
         };
-        let shard = |&replica: &&'a Arc<Replica>| {
+        let shard = |replica: &'a Arc<Replica>| {
             let upstreams = rules.policies().map(|policy| &*policy.upstream);
             LedShard {
                 replica,

@@ -39,8 +39,9 @@ impl Refresher {
             if !self.has_outage() {
                 self.failover.outage_noted.notified().await;
             }
-            let mut handbacks = Vec::new();
-            for replica in self.replicas.replicas() {
+            let (held, mut handbacks) = (self.replicas.held(), Vec::new());
+            self.abandon_outages_except(&held);
+            for replica in held.iter() {
                 let shard = replica.shard();
                 let has_outage = self.failover.outdated.read().outages.contains_key(&shard);
                 if has_outage && replica.leader().is_some() {
@@ -56,6 +57,22 @@ impl Refresher {
                 CHECK_INTERVAL
             };
             tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Drops the results of the shards that have moved away. As after a crash, they are not handed back.
+    fn abandon_outages_except(&self, held: &[Arc<Replica>]) {
+        let is_held = |shard| held.iter().any(|replica| replica.shard() == shard);
+        let mut outdated = self.failover.outdated.write();
+        let outages = outdated.outages.len();
+        outdated.outages.retain(|&shard, _| is_held(shard));
+        if outdated.outages.len() < outages {
+            let has_outage = !outdated.outages.is_empty();
+            self.failover
+                .has_outage
+                .store(has_outage, Ordering::Release);
+            drop(outdated);
+            self.failover.overlay.retain_shards(is_held);
         }
     }
 

@@ -11,7 +11,7 @@ mod outdated;
 mod overlay;
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap},
     io,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
@@ -55,7 +55,7 @@ impl Refresher {
     pub(crate) fn is_failing_over(&self, replica: &Replica) -> bool {
         replica.leaderless_for().is_some_and(|leaderless| {
             let delay = self.rules.load().policy_set().node.failover.after;
-            delay.is_some_and(|delay| leaderless >= delay)
+            delay.is_some_and(|delay| leaderless >= delay) && replica.is_in_service()
         })
     }
 
@@ -77,7 +77,7 @@ impl Refresher {
         view: &View,
         policy: &Policy,
     ) -> Option<Failure> {
-        let replica = self.replicas.of_key(key)?;
+        let replica = &self.replica_of(key)?;
         let queue = self.queue(&policy.upstream);
         if !self.is_refreshing(key, policy) && !self.is_failing(replica, key, Some(view), policy) {
             let request = FlightRequest {
@@ -186,35 +186,38 @@ impl Refresher {
 
     /// Reports shards that enter or leave the mode.
     pub(super) async fn follow_failover(self: Arc<Self>) {
-        let mut active = HashSet::new();
+        let mut active = BTreeSet::new();
         let mut reconfigured = self.reconfigured.subscribe();
         loop {
             task::until_next(CHECK_INTERVAL).await;
             reconfigured.mark_unchanged();
             let delay = self.rules.load().policy_set().node.failover.after;
             let mut lacks_leader = false;
-            for replica in self.replicas.replicas() {
+            let was_active = std::mem::take(&mut active);
+            for replica in self.replicas.held().iter() {
                 lacks_leader |= replica.watch_leader().borrow().is_none();
                 replica.set_leader_wait(delay);
                 let revision = replica.applied().revision;
-                let (shard, is_active) = (replica.shard(), self.is_failing_over(replica));
-                if is_active {
+                if self.is_failing_over(replica) {
                     self.note_outage(replica, revision);
+                    active.insert(replica.shard());
                 }
-                if is_active && active.insert(shard) {
-                    tracing::warn!(
-                        shard,
-                        "entering failover mode: without a leader, reads may be stale and fetched values are not stored"
-                    );
-                    // A former leader's flights cannot commit, and would block their keys.
-                    self.end_flights(shard, Some(NO_TERM));
-                    self.metrics.failover_active(shard, true);
-                    self.reconfigured.send_replace(());
-                } else if !is_active && active.remove(&shard) {
-                    tracing::info!(shard, "leaving failover mode");
-                    self.metrics.failover_active(shard, false);
-                    self.reconfigured.send_replace(());
-                }
+            }
+            for &shard in active.difference(&was_active) {
+                tracing::warn!(
+                    shard,
+                    "entering failover mode: without a leader, reads may be stale and fetched values are not stored"
+                );
+                // A former leader's flights cannot commit, and would block their keys.
+                self.end_flights(shard, Some(NO_TERM));
+                self.metrics.failover_active(shard, true);
+            }
+            for &shard in was_active.difference(&active) {
+                tracing::info!(shard, "leaving failover mode");
+                self.metrics.failover_active(shard, false);
+            }
+            if active != was_active {
+                self.reconfigured.send_replace(());
             }
             let FailoverState {
                 overlay, breakers, ..

@@ -37,7 +37,7 @@ impl Refresher {
         need: Need,
         allows_overlay: bool,
     ) -> FetchReport {
-        let Some(replica) = self.replicas.of_key(key) else {
+        let Some(replica) = &self.replica_of(key) else {
             return FetchOutcome::NotLeading.into();
         };
         if need == Need::IfDue
@@ -67,6 +67,7 @@ impl Refresher {
                 None if !is_local() => tokio::select! {
                     leader = replica.some_leader(deadline.left().min(ELECTION_WAIT_MAX)) => leader,
                     () = replica.leader_lost() => None,
+                    () = replica.withdrawn() => None,
                 },
                 leader => leader,
             };
@@ -87,7 +88,9 @@ impl Refresher {
                 (None, _) if replica.leader().is_some() => FetchOutcome::NotLeading.into(),
                 (None, _) => return FetchOutcome::NotLeading.into(),
             };
-            if report.outcome != FetchOutcome::NotLeading || deadline.has_passed() {
+            // Once the replica is withdrawn, the caller has to ask a holder.
+            let may_retry = !deadline.has_passed() && replica.is_in_service();
+            if report.outcome != FetchOutcome::NotLeading || !may_retry {
                 return report;
             }
             replica.next_leader(deadline).await;

@@ -23,14 +23,11 @@ impl Refresher {
         if !self.has_upstreams() {
             return;
         }
-        // These shards have equal numbers of slots, to within one.
-        let shards = self.replicas.data_shards();
-        let led = self
-            .replicas
-            .replicas()
-            .filter(|replica| shards.contains(&replica.shard()))
-            .filter(|replica| replica.leads().is_some() || self.is_failing_over(replica));
-        let share = LimitShare::new(led.count() as u32, shards.len() as u32);
+        // The shards with slots have equal numbers of them, to within one.
+        let replicas = self.data_replicas().into_iter();
+        let led =
+            replicas.filter(|replica| replica.leads().is_some() || self.is_failing_over(replica));
+        let share = LimitShare::new(led.count() as u32, self.replicas.data_shards().len() as u32);
         let rules = self.rules.load();
         let per_node = &rules.policy_set().node.per_node_upstreams;
         for upstream in rules.upstreams() {

@@ -193,6 +193,7 @@ impl Refresher {
             // Abandon a hung leader as soon as there is another.
             () = replica.another_leader(link.leader) => {}
             () = replica.leader_lost() => {}
+            () = replica.closed() => {}
             () = self.stop.cancelled() => {}
         }
         let mut links = self.links.lock();

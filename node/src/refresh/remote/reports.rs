@@ -3,7 +3,7 @@
 //! the key's next reader requests the refresh.
 //!
 //! Messages are bounded, with one in flight per shard. A key that was read on any node stays
-//! refreshed across leader changes, as long as a node that knows of the read is alive.
+//! refreshed across leader changes and moves, as long as a holder that knows of the read is alive.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +12,7 @@ use std::{
 };
 
 use holdfast_proto::{Key, ShardId, peer::ReportReadsRequest, timeline::Millis};
-use holdfast_raft::{Leader, Replica, task};
+use holdfast_raft::{Leader, task};
 
 use crate::{
     policy::{Refresh, rules::Rules},
@@ -34,6 +34,8 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 const MARKS_MAX: usize = 50_000;
 /// Keys per message: a few MiB even with the longest keys.
 const KEYS_MAX: usize = 4_000;
+/// How often a node that has given up a shard tries to send its access times to the leader.
+const HANDOVER_ATTEMPTS: usize = 10;
 
 impl Refresher {
     pub(crate) async fn report_reads(self: Arc<Self>) {
@@ -82,7 +84,7 @@ impl Refresher {
     pub(crate) fn apply_report(self: &Arc<Self>, report: ReadReport) {
         let rules = self.rules.load();
         let hear = |(key, read_at): &(Key, Millis), due: bool| {
-            let Some(replica) = self.replicas.of_key(key) else {
+            let Some(replica) = self.replica_of(key) else {
                 return;
             };
             // A report may be late, and the key refreshed since.
@@ -117,37 +119,64 @@ impl Refresher {
         self.rules.load().hash()
     }
 
-    /// Sends all known access times once to each shard's leader, if that is another node. They
-    /// include the reads reported to this node while it led. Returns whether every shard has a leader
-    /// that has them.
+    /// Sends all known access times once to the leader of each of this node's shards. They include the
+    /// reads reported to this node while it led. Returns whether every shard has a leader that has them.
     pub(crate) async fn sync_access_times(&self) -> bool {
         let (mut informed, mut is_complete) = (BTreeSet::new(), true);
-        for replica in self.replicas.replicas() {
-            let Some(leader) = replica.leader() else {
-                is_complete = false;
-                continue;
-            };
-            let known = self.reported.load().get(&replica.shard()).copied();
-            if !leader.is_self && known.is_none_or(|reported| reported.leader != leader) {
-                let is_repeat = informed.contains(&leader.id);
-                if self.send_access_times(replica, leader, is_repeat).await {
-                    informed.insert(leader.id);
-                } else {
-                    is_complete = false;
-                }
-            }
+        for replica in self.replicas.held().iter() {
+            is_complete &= self
+                .inform_leader(replica.shard(), replica.leader(), &mut informed)
+                .await;
         }
         is_complete
+    }
+
+    /// Sends the access times of a shard that this node has given up, unless the leader has them. The
+    /// replica may have closed before it heard of that leader.
+    pub(in crate::refresh) async fn hand_over_access_times(&self, shard: ShardId) {
+        for _ in 0..HANDOVER_ATTEMPTS {
+            let leader = self.replicas.route_to(shard).and_then(|it| it.leader());
+            if self
+                .inform_leader(shard, leader, &mut BTreeSet::new())
+                .await
+            {
+                return;
+            }
+            tokio::time::sleep(READ_EVERY).await;
+        }
+    }
+
+    /// Returns whether the shard has a leader that has this node's access times. `informed` collects
+    /// the nodes that have just received them.
+    async fn inform_leader(
+        &self,
+        shard: ShardId,
+        leader: Option<Leader>,
+        informed: &mut BTreeSet<u64>,
+    ) -> bool {
+        let Some(leader) = leader else {
+            return false;
+        };
+        let known = self.reported.load().get(&shard).copied();
+        if leader.is_self || known.is_some_and(|reported| reported.leader == leader) {
+            return true;
+        }
+        let is_repeat = informed.contains(&leader.id);
+        let is_sent = self.send_access_times(shard, leader, is_repeat).await;
+        if is_sent {
+            informed.insert(leader.id);
+        }
+        is_sent
     }
 
     /// Sends the access times of a shard's keys, and returns whether the leader received them. With hash
     /// tags, a key's hash does not give its shard, so a leader gets the times of all keys. If it has just
     /// received them for another shard (`is_repeat`), one is enough to mark this shard as reported.
-    async fn send_access_times(&self, replica: &Replica, leader: Leader, is_repeat: bool) -> bool {
+    async fn send_access_times(&self, shard: ShardId, leader: Leader, is_repeat: bool) -> bool {
         let mut marks: Vec<(KeyHash, Millis)> = Vec::new();
         for mark in self.marks.all().flatten() {
             match self.replicas.shard_of_hash(mark.0.0) {
-                Some(shard) if shard != replica.shard() => {}
+                Some(owner) if owner != shard => {}
                 None if is_repeat && !marks.is_empty() => break,
                 _ => marks.push(mark),
             }
@@ -162,13 +191,13 @@ impl Refresher {
                 read_before_at_ms: marks.iter().map(|&(_, at)| at).collect(),
                 ..Default::default()
             };
-            heard = self.tell(replica, leader, message).await;
+            heard = self.tell(shard, leader, message).await;
             if heard.is_none() {
                 return false;
             }
         }
         if let Some(policy_hash) = heard {
-            self.remember_report(replica.shard(), leader, policy_hash);
+            self.remember_report(shard, leader, policy_hash);
         }
         true
     }
@@ -187,7 +216,7 @@ impl Refresher {
 
     fn by_shard(&self, report: ReadReport) -> BTreeMap<ShardId, ReadReport> {
         let mut by_shard: BTreeMap<ShardId, ReadReport> = BTreeMap::new();
-        let shard_of = |key: &Key| self.replicas.of_key(key).map(|replica| replica.shard());
+        let shard_of = |key: &Key| self.replicas.route(key).map(|route| route.shard());
         for read in report.read {
             let shard = shard_of(&read.0).unwrap_or_default();
             by_shard.entry(shard).or_default().read.push(read);
@@ -200,23 +229,19 @@ impl Refresher {
     }
 
     pub(crate) async fn report(self: &Arc<Self>, shard: ShardId, report: ReadReport) {
-        let Some(replica) = self.replicas.replica(shard) else {
+        let Some(route) = self.replicas.route_to(shard) else {
             return;
         };
-        match replica.leader() {
-            Some(leader) if leader.is_self && replica.leads().is_some() => {
-                self.apply_report(report)
-            }
+        let leads = route.local().is_some_and(|it| it.leads().is_some());
+        match route.leader() {
+            Some(leader) if leader.is_self && leads => self.apply_report(report),
             Some(leader) if !leader.is_self => {
                 let mut is_heard = true;
                 for message in messages(report) {
                     // After one failure, further attempts would only add delay. The remaining
                     // messages wait for the next round or the next leader.
-                    is_heard = is_heard
-                        && self
-                            .tell(&replica, leader, message.request())
-                            .await
-                            .is_some();
+                    is_heard =
+                        is_heard && self.tell(shard, leader, message.request()).await.is_some();
                     if !is_heard {
                         self.marks.put_back(message);
                     }
@@ -230,19 +255,19 @@ impl Refresher {
     /// Sends one message. Returns the leader's policy hash, or `None` on failure.
     async fn tell(
         &self,
-        replica: &Replica,
+        shard: ShardId,
         leader: Leader,
         report: ReportReadsRequest,
     ) -> Option<u64> {
         let peers = self.replicas.peers()?;
-        let header = replica.header(leader.id);
+        let header = self.replicas.route_to(shard)?.header(leader.id);
         let deadline = self.clock.deadline(TIMEOUT);
         let response = peers.call(header, &deadline, report).await.ok()?;
-        if let Some(reported) = self.reported.load().get(&replica.shard())
+        if let Some(reported) = self.reported.load().get(&shard)
             && reported.leader == leader
             && reported.policy_hash != response.policy_hash
         {
-            self.remember_report(replica.shard(), leader, response.policy_hash);
+            self.remember_report(shard, leader, response.policy_hash);
         }
         Some(response.policy_hash)
     }

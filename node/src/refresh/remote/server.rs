@@ -53,7 +53,7 @@ impl Refresher {
         let (answers, stream) = mpsc::channel(RESPONSE_BUFFER);
         let follower = FollowerStream {
             refresher: self.clone(),
-            replica,
+            replica: replica.clone(),
             answers,
             running: JoinSet::new(),
             by_id: HashMap::new(),
@@ -62,6 +62,7 @@ impl Refresher {
         self.tasks.spawn("answer peers", async move {
             tokio::select! {
                 () = follower.answer(first, questions) => {}
+                () = replica.closed() => {}
                 () = stop.cancelled() => {}
             }
         });
@@ -137,7 +138,7 @@ impl FollowerStream {
     ) -> impl Future<Output = u64> + Send + 'static {
         let (refresher, replica) = (self.refresher.clone(), self.replica.clone());
         let (answers, id) = (self.answers.clone(), question.id);
-        let owner = refresher.replicas.of_key(&question.key);
+        let owner = refresher.replicas.route(&question.key);
         let is_ours = owner.is_some_and(|owner| owner.shard() == replica.shard());
         let key = Key::new(question.key).ok().filter(|_| is_ours);
         let need = if !question.anew {

@@ -57,7 +57,8 @@ impl Refresher {
             }
             let pending: Vec<Arc<Replica>> = self
                 .replicas
-                .replicas()
+                .held()
+                .iter()
                 .filter(|replica| !scanned.contains(&replica.shard()) && replica.leads().is_some())
                 .cloned()
                 .collect();

@@ -4,11 +4,16 @@
 //! other nodes, watchers and near caches, starts the stale windows, and makes the values due. Followers
 //! scan too: after a restart, only the node that fetched a value knows that its source has changed.
 
-use std::{collections::HashSet, io, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    io,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key,
+    Key, ShardId,
     limits::ENTRY_COMMANDS_MAX,
     peer::{self, command::Op, txn_op},
     timeline::Phase,
@@ -25,33 +30,36 @@ use crate::{
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Refresher {
-    /// Scans every shard after a start, and again whenever the sources change.
+    /// Scans each replica once it serves, and again whenever the sources change.
     pub(crate) async fn follow_sources(self: Arc<Self>) {
         if !self.wait_for_membership().await {
             return;
         }
         let mut reconfigured = self.reconfigured.subscribe();
-        let (mut hash, mut scanned) = (None, HashSet::new());
+        let mut hash = None;
+        let mut scanned: HashMap<ShardId, Weak<Replica>> = HashMap::new();
         loop {
             reconfigured.mark_unchanged();
             let current = self.rules.load().sources_hash();
             if hash.replace(current) != Some(current) {
                 scanned.clear();
             }
-            let replicas: Vec<Arc<Replica>> = self.replicas.replicas().cloned().collect();
-            for replica in &replicas {
-                let shard = replica.shard();
-                if scanned.contains(&shard) {
+            let mut is_complete = true;
+            for replica in self.replicas.held().iter() {
+                let (shard, this) = (replica.shard(), Arc::downgrade(replica));
+                if scanned.get(&shard).is_some_and(|known| known.ptr_eq(&this)) {
                     continue;
                 }
-                match self.invalidate_in_shard(replica).await {
-                    Ok(()) => _ = scanned.insert(shard),
-                    Err(error) => {
-                        tracing::debug!(shard, %error, "cannot invalidate outdated values; retrying");
-                    }
+                if !replica.is_in_service() {
+                    is_complete = false;
+                } else if let Err(error) = self.invalidate_in_shard(replica).await {
+                    tracing::debug!(shard, %error, "cannot invalidate outdated values; retrying");
+                    is_complete = false;
+                } else {
+                    scanned.insert(shard, this);
                 }
             }
-            if scanned.len() < replicas.len() {
+            if !is_complete {
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if reconfigured.changed().await.is_err() {
                 return;
@@ -86,10 +94,14 @@ impl Refresher {
         Ok(())
     }
 
-    /// Returns whether the node that fetched the entry has left, and so cannot vouch for its source.
-    fn has_lost_fetcher(&self, view: &View) -> bool {
+    /// Returns whether the node that fetched the entry has left the cluster or the shard, and so
+    /// cannot vouch for its source.
+    fn has_lost_fetcher(&self, replica: &Replica, view: &View) -> bool {
+        let holds = |node| replica.voters().contains(&node) || replica.learners().contains(&node);
         let known = view.fetched_by().zip(self.replicas.peers());
-        known.is_some_and(|(fetcher, peers)| peers.member(fetcher).is_none())
+        known.is_some_and(|(fetcher, peers)| {
+            peers.member(fetcher).is_none() || self.replicas.is_placed() && !holds(fetcher)
+        })
     }
 
     /// Returns whether a reload has changed what the same upstream fetches for a key.
@@ -111,7 +123,7 @@ impl Refresher {
             for (key, view) in chunk {
                 if view.phase(now) == Phase::Fresh
                     && rules.source(key).differs_from(view)
-                    && (rules.outdates(key, view) || self.has_lost_fetcher(view))
+                    && (rules.outdates(key, view) || self.has_lost_fetcher(replica, view))
                 {
                     commands.push((invalidation(key, view), None));
                 }

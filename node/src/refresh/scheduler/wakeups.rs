@@ -62,7 +62,7 @@ impl Wakeups {
         self.update(shard, |wakeup| wakeup.signal.notify_one());
     }
 
-    fn wake_due(&self, led: &[&Arc<Replica>]) {
+    fn wake_due(&self, led: &[Arc<Replica>]) {
         let mut wakeups = self.0.lock();
         for replica in led {
             if let Some(wakeup) = wakeups.get_mut(&replica.shard())
@@ -86,12 +86,8 @@ impl Refresher {
         let mut observed = HashMap::new();
         loop {
             reconfigured.mark_unchanged();
-            let mut led: Vec<&Arc<Replica>> = Vec::new();
-            for replica in self.replicas.replicas() {
-                if replica.leads().is_some() {
-                    led.push(replica);
-                }
-            }
+            let mut led = self.replicas.held().to_vec();
+            led.retain(|replica| replica.leads().is_some());
             if led.is_empty() || !self.has_upstreams() {
                 let _ = reconfigured.changed().await;
                 continue;
@@ -106,7 +102,7 @@ impl Refresher {
 
     fn observe_upstreams(
         self: &Arc<Self>,
-        led: &[&Arc<Replica>],
+        led: &[Arc<Replica>],
         observed: &mut HashMap<Arc<str>, ObservedGate>,
     ) {
         // Any shard will do. One whose own record differs is woken by the write that changes it.
@@ -143,7 +139,7 @@ impl Refresher {
                 }
             };
             for key in queue.gate.failures.retries(now, retries) {
-                if let Some(own) = self.replicas.of_key(&key) {
+                if let Some(own) = &self.replica_of(&key) {
                     self.refresh_if_due(&rules, own, &key);
                 }
             }

@@ -110,7 +110,7 @@ impl Refresher {
                 holds.is_some_and(|holds| std::ptr::eq(holds, *policy))
             })
             .filter(|(_, key)| {
-                let own = self.replicas.of_key(key);
+                let own = self.replicas.route(key);
                 own.is_some_and(|own| own.shard() == replica.shard())
             })
             .map(|(_, key)| key.clone())

@@ -315,6 +315,24 @@ targeted!(
     v1::RefreshRequest, refresh_request
 );
 
+impl ClientRequest for v1::SetPlacementRequest {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Admin
+    }
+
+    /// Names the requested settings, so that the log shows what an operator changed.
+    fn subject(&self) -> Subject {
+        let settings = [
+            self.replicas.map(|count| format!("replicas={count}")),
+            self.region_copies
+                .map(|count| format!("region_copies={count}")),
+            self.paused.map(|paused| format!("paused={paused}")),
+            self.dry_run.then(|| "dry_run".to_owned()),
+        ];
+        Subject::Named(Vec::from_iter(settings.into_iter().flatten()).join(","))
+    }
+}
+
 /// Admin requests, each with the field that names its subject.
 macro_rules! administrative {
     ($($request:ty: $($name:ident)?);+) => {$(

@@ -30,7 +30,7 @@ use self::{
     proxy::ProxyFamily, upstream::UpstreamFamilies,
 };
 pub(crate) use self::{tallies::Tally, upstream::UpstreamMetrics};
-use super::methods::{METHODS, Method};
+use super::methods::Method;
 use crate::error::Code;
 
 /// The content type of a scrape response.
@@ -241,7 +241,7 @@ impl Metrics {
 
     /// Creates the known series at 0, so that alerts see the first event as an increase.
     pub(crate) fn begin<'a>(&self, shards: ShardId, upstreams: impl IntoIterator<Item = &'a str>) {
-        for method in &METHODS {
+        for method in Method::all() {
             let states: &[&'static str] = if method.name == "Get" {
                 &SERVED_STATES
             } else {

@@ -4,7 +4,7 @@
 use holdfast_proto::ShardId;
 
 use super::{DurationLabels, Metrics, RequestLabels, ShardLabel};
-use crate::{error::Code, telemetry::methods::METHODS};
+use crate::{error::Code, telemetry::methods::Method};
 
 /// The values of the `state` label of a request that succeeded.
 const STATES: [&str; 8] = [
@@ -52,7 +52,7 @@ impl Metrics {
                 bad: FAILURES.into_iter().map(failed).sum(),
             }
         };
-        let methods = METHODS.iter().map(|method| method.name);
+        let methods = Method::all().map(|method| method.name);
         methods
             .filter(|method| !["health", "reflection", "other"].contains(method))
             .map(|method| (method, tally(method)))

@@ -213,3 +213,12 @@ async fn usage_follows_writes_and_quotas_cover_all_shards() {
     two.count_usage(None).unwrap();
     assert!(!quotas.has_full_class());
 }
+
+#[test]
+fn cluster_totals_replace_the_local_count() {
+    let quotas = Quotas::new([None, Some(1_000)], |_: &[u8]| Some(1));
+    for (bytes, is_full) in [(600, false), (600, false), (1_000, true), (999, false)] {
+        quotas.set_totals(&[5_000, bytes]);
+        assert_eq!(quotas.has_full_class(), is_full, "{bytes}");
+    }
+}

@@ -47,7 +47,7 @@ pub struct Usage {
 }
 
 /// Byte quotas for classes of keys. All replicas of a node share one value, so a quota covers all
-/// shards.
+/// shards. With placement, [`set_totals`](Self::set_totals) adds those of other nodes.
 pub struct Quotas {
     classify: Box<Classifier>,
     classes: Vec<ClassQuota>,
@@ -146,6 +146,16 @@ impl Quotas {
     /// Resolves when a write waits for room in a class.
     pub async fn pressure(&self) {
         self.pressure.notified().await;
+    }
+
+    /// Sets the bytes of each class over the whole cluster. This node's replicas add their changes until
+    /// the next call, which also takes back those of replicas that are arriving or withdrawn.
+    pub fn set_totals(&self, class_bytes: &[u64]) {
+        let change = |(class, &bytes): (&ClassQuota, &u64)| {
+            let total = i64::try_from(bytes).unwrap_or(i64::MAX);
+            total.saturating_sub(class.used_bytes.load(Ordering::Relaxed))
+        };
+        self.add(self.classes.iter().zip(class_bytes).map(change));
     }
 
     pub(crate) fn signal_pressure(&self) {

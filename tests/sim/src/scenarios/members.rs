@@ -33,7 +33,7 @@ pub(super) fn atomic_read_while_joining(setup: &mut Setup, world: World) -> Scri
             let Some(node) = world.node(JOINER) else {
                 return;
             };
-            let is_partly_joined = node.replicas.replicas().any(|replica| !replica.can_txn());
+            let is_partly_joined = node.replicas.held().iter().any(|replica| !replica.can_txn());
             let first = node.replicas.replica(0);
             if is_partly_joined && first.is_some_and(|first| !first.must_catch_up()) {
                 count.set(count.get() + 1);

@@ -152,7 +152,8 @@ impl InterleavedRead {
     fn is_due(&self, node: &Node) -> bool {
         self.query.keys.iter().any(|key| {
             let key = Key::new(key.clone()).expect("the workload's keys are valid");
-            node.replicas.of_key(&key).is_some_and(|replica| {
+            let replica = node.replicas.route(&key).and_then(|route| route.local());
+            replica.is_some_and(|replica| {
                 let applied = replica.applied().revision;
                 matches!(replica.read_in_memory(&key), InMemory::Found(view) if view.version() > applied)
             })

@@ -135,10 +135,10 @@ impl World {
             if !is_listed && self.member_state(id) == MemberState::Leaving {
                 self.record_removal(id);
             } else if let Some(node) = self.node(id) {
-                let mut replicas = node.replicas.replicas();
+                let replicas = node.replicas.held();
                 if !is_listed || node.replicas.shards() == 0 {
                     return Err(format!("n{id} has not joined"));
-                } else if replicas.any(|replica| replica.must_catch_up()) {
+                } else if replicas.iter().any(|replica| replica.must_catch_up()) {
                     return Err(format!("n{id} has not caught up"));
                 }
             }

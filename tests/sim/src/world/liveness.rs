@@ -80,7 +80,7 @@ impl World {
     pub(crate) fn agreed_voters(self) -> Option<BTreeSet<u64>> {
         let mut views: BTreeSet<BTreeSet<u64>> = BTreeSet::new();
         for node in self.nodes().into_iter().filter_map(|node| self.node(node)) {
-            for replica in node.replicas.replicas() {
+            for replica in node.replicas.held().iter() {
                 views.extend([
                     BTreeSet::from_iter(replica.voters()),
                     replica.settled_voters(),
@@ -114,7 +114,7 @@ impl World {
             let machine = self.machine(node);
             let has_data = self
                 .node(node)
-                .is_some_and(|up| up.replicas.replicas().all(|one| !one.must_catch_up()));
+                .is_some_and(|up| up.replicas.held().iter().all(|one| !one.must_catch_up()));
             // A node stops serving when it learns of its removal, before every shard has dropped its vote.
             let has_left = self.member_state(node) == MemberState::Leaving
                 && (self.node(node)).is_some_and(|up| up.replicas.why_retired().is_some());

@@ -41,7 +41,7 @@ impl World {
                 let Some(node) = self.node(id) else {
                     continue;
                 };
-                for replica in node.replicas.replicas() {
+                for replica in node.replicas.held().iter() {
                     monitor.check_leader(self, id, replica);
                     monitor.check_state(self, id, &node, replica);
                 }

@@ -17,7 +17,7 @@ use crate::{in_process, storage::durability::is_disk_full, stored};
 
 const DISK_BYTES: usize = 16 << 20;
 const POLICY_BYTES: usize = 1 << 20;
-const VALUE_BYTES: usize = 50_000;
+pub(crate) const VALUE_BYTES: usize = 50_000;
 /// The number of values that add up to `storage.max_bytes`.
 const DISK_VALUES: usize = DISK_BYTES / VALUE_BYTES;
 /// The number of values that add up to a policy's `max_bytes`.
@@ -285,7 +285,7 @@ async fn origin() -> anyhow::Result<Origin> {
 }
 
 /// Returns an incompressible value. Values repeat only at a distance that no compressor looks back.
-fn value(number: usize) -> Bytes {
+pub(crate) fn value(number: usize) -> Bytes {
     const DISTINCT: usize = 32;
     static VALUES: LazyLock<Bytes> = LazyLock::new(|| {
         let mut random = StdRng::seed_from_u64(0);
@@ -319,7 +319,11 @@ async fn get_all(client: &Client, prefix: &str, numbers: Range<usize>) -> anyhow
     gets.try_collect().await
 }
 
-async fn set_all(client: &Client, prefix: &str, numbers: Range<usize>) -> anyhow::Result<()> {
+pub(crate) async fn set_all(
+    client: &Client,
+    prefix: &str,
+    numbers: Range<usize>,
+) -> anyhow::Result<()> {
     let set = |number| async move {
         client
             .set(format!("{prefix}/{number}"), value(number))

@@ -4,7 +4,7 @@ mod bookkeeping;
 #[cfg(feature = "rocksdb")]
 mod disk;
 #[cfg(feature = "rocksdb")]
-mod eviction;
+pub(crate) mod eviction;
 mod fairness;
 pub(crate) mod fill;
 mod invalidation;

@@ -110,6 +110,7 @@ async fn clients_and_peers_each_see_their_own_services_only() -> anyhow::Result<
         "grpc.reflection.v1.ServerReflection",
         "holdfast.v1.CacheService",
         "holdfast.v1.ClusterService",
+        "holdfast.v1.PlacementService",
         "holdfast.v1.TxnService",
         "holdfast.v1.UpstreamService",
     ];

@@ -1,8 +1,10 @@
 //! Shards on subsets of the nodes: routing, moves, backups and the operator's commands.
 
+mod eviction;
 mod moves;
 mod proxy;
 mod redis;
+mod refresh;
 mod routing;
 
 use std::time::Duration;

@@ -49,7 +49,7 @@ impl Load {
 }
 
 /// Repeats the removal of a member until it has given up its replicas.
-async fn remove(cluster: &Cluster, asked: usize, node: usize) -> anyhow::Result<()> {
+pub(super) async fn remove(cluster: &Cluster, asked: usize, node: usize) -> anyhow::Result<()> {
     let mut client = ClusterServiceClient::new(cluster.channel(asked));
     let request = v1::RemoveRequest {
         name: cluster.name(node).to_owned(),

@@ -130,8 +130,11 @@ impl ConditionMonitor {
     /// Reports each condition for the worst shard only.
     fn check_shards(&self, problems: &mut Problems) {
         let node = &self.node;
-        let mut replicas = node.replicas.replicas();
-        if replicas.any(|replica| replica.leads().is_some() && replica.clock_is_skewed()) {
+        let replicas = node.replicas.serving();
+        if replicas
+            .iter()
+            .any(|replica| replica.leads().is_some() && replica.clock_is_skewed())
+        {
             let text = "its clock differs from the other voters'";
             problems.push((Condition::ClockSkewed, text.to_owned()));
         }
@@ -215,10 +218,10 @@ impl ConditionMonitor {
         if !NEARLY_FULL_PERMILLE.contains(&permille) {
             return None;
         }
-        let replicas = self.node.replicas.replicas();
-        let usages = replicas.clone().filter_map(|replica| replica.usage());
+        let replicas = self.node.replicas.held();
+        let usages = replicas.iter().filter_map(|replica| replica.usage());
         let stored: u64 = usages.map(|usage| usage.total_bytes).sum();
-        let capacity = replicas.filter_map(|replica| replica.disk_capacity()).min();
+        let capacity = self.node.refresher.disk_capacity();
         let percent = permille / 10;
         capacity
             .is_none_or(|capacity| stored > capacity)

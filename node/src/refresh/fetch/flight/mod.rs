@@ -113,7 +113,7 @@ impl Refresher {
     /// Requests a background refresh, if this node leads and the key needs one.
     pub(crate) fn request_refresh(self: &Arc<Self>, key: &Key, cause: FetchCause) {
         let rules = self.rules.load();
-        if let (Some(policy), Some(replica)) = (rules.policy(key), self.replicas.of_key(key)) {
+        if let (Some(policy), Some(replica)) = (rules.policy(key), &self.replica_of(key)) {
             self.request_refresh_with(policy, replica, key, cause, Need::IfDue);
         }
     }
@@ -122,7 +122,7 @@ impl Refresher {
     /// failure, so the key's backoff does not apply.
     pub(crate) fn refetch_changed(self: &Arc<Self>, key: &Key) {
         let rules = self.rules.load();
-        if let (Some(policy), Some(replica)) = (rules.policy(key), self.replicas.of_key(key)) {
+        if let (Some(policy), Some(replica)) = (rules.policy(key), &self.replica_of(key)) {
             if self.is_failing_over(replica) {
                 return self.refetch_into_overlay(replica, key, policy);
             }

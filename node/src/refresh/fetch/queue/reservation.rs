@@ -122,7 +122,7 @@ impl Refresher {
     fn call_account(&self, queue: &Arc<FetchQueue>) -> Option<CallAccount> {
         let allowance = queue.flights.lock().slots.allowance.clone();
         let quota = allowance.quota()?;
-        let first = self.first_replica()?.clone();
+        let first = self.replicas.first()?.clone();
         let rules = self.rules.load();
         let per_node = &rules.policy_set().node.per_node_upstreams;
         let is_per_node = per_node.contains(&**queue.upstream());

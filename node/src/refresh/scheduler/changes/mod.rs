@@ -1,12 +1,18 @@
 //! Applies change notifications from upstreams: a changed key is invalidated and refetched, and a
 //! changed tag is invalidated. The invalidation is replicated, so that any later fetch is in full.
 //!
-//! Every node listens, and the leader of the key's shard acts, as does a node in failover mode.
+//! Every node listens, and the leader of the key's shard acts, as does a holder in failover mode.
 //! Notifications that were missed or could not be applied are made up for by [`recovery`].
 
 mod recovery;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures::{
     FutureExt as _, StreamExt as _,
@@ -17,6 +23,7 @@ use holdfast_proto::{
     peer::{AddBarrier, Invalidate, command::Op, outcome},
 };
 use holdfast_raft::{Replica, task};
+use tokio::sync::Notify;
 
 use self::recovery::GapRecovery;
 use crate::{
@@ -58,16 +65,27 @@ impl Refresher {
         let Some(events) = upstream.events() else {
             return;
         };
-        let mut recoveries = HashMap::new();
-        for replica in self.replicas.replicas() {
-            let recovery = GapRecovery::new(self, rules, upstream.name(), replica);
-            recoveries.insert(replica.shard(), recovery);
-        }
-        let recoveries = &recoveries;
+        let gaps: &Vec<Arc<Notify>> = &(0..self.replicas.shards())
+            .map(|_| Arc::default())
+            .collect();
+        let has_subscribed = &AtomicBool::new(false);
+        let recover = |replica: Arc<Replica>| {
+            let gap = gaps[replica.shard() as usize].clone();
+            // A replica that opens later has missed the subscription, which is the first gap.
+            if has_subscribed.load(Ordering::Relaxed) {
+                gap.notify_one();
+            }
+            GapRecovery::new(self, rules, upstream.name(), replica, gap).run()
+        };
         let apply = |event: UpstreamEvent| async move {
-            let replicas: Vec<&Arc<Replica>> = match &event {
-                UpstreamEvent::Changed(key) => self.replicas.of_key(key).into_iter().collect(),
-                _ => self.replicas.replicas().collect(),
+            if matches!(event, UpstreamEvent::Subscribed) {
+                has_subscribed.store(true, Ordering::Relaxed);
+            }
+            let replicas = match &event {
+                UpstreamEvent::Changed(key) => {
+                    Vec::from_iter(self.replica_of(key).map(|replica| replica.into_owned()))
+                }
+                _ => self.replicas.held().to_vec(),
             };
             let mut tasks = Vec::with_capacity(replicas.len());
             for replica in replicas {
@@ -77,18 +95,16 @@ impl Refresher {
                 tasks.push((replica.shard(), task::spawn(applied)));
             }
             for (shard, applied) in tasks {
-                if !applied.await.unwrap_or(false)
-                    && let Some(recovery) = recoveries.get(&shard)
-                {
-                    recovery.report_gap();
+                if !applied.await.unwrap_or(false) {
+                    gaps[shard as usize].notify_one();
                 }
             }
         };
         let applied = events
             .for_each_concurrent(CONCURRENT_INVALIDATIONS, apply)
             .boxed();
-        let recovered = join_all(recoveries.values().map(GapRecovery::run));
-        join(applied, recovered).await;
+        let recovered = self.replicas.for_each_replica(recover).boxed();
+        join(recovered, applied).await;
     }
 
     /// Applies an event to one shard. Returns false if that leaves a gap.
@@ -133,7 +149,7 @@ impl Refresher {
         let Some(policy) = policy.filter(|policy| *policy.upstream == *upstream) else {
             return true;
         };
-        let replica = self.replicas.of_key(key);
+        let replica = self.replica_of(key);
         let Some(replica) = replica.filter(|replica| replica.leads().is_some()) else {
             return false;
         };

@@ -1,4 +1,4 @@
-//! Recovers from gaps in change notifications: a reconnect, an election, a restart or a reload.
+//! Recovers from gaps in change notifications: a reconnect, an election, a move, a restart or a reload.
 //!
 //! After a gap, the shard's leader refetches every fresh entry that was fetched before it, in full,
 //! recently read entries first. The fetches go through the upstream's queue at low priority, so its
@@ -38,7 +38,8 @@ pub(super) struct GapRecovery {
     rules: Arc<Rules>,
     queue: Arc<FetchQueue>,
     replica: Arc<Replica>,
-    gap: Notify,
+    /// Signals that notifications may have been lost. Recovery starts once this node leads.
+    gap: Arc<Notify>,
 }
 
 /// The end of a gap: entries fetched after `time` are current for as long as `term` lasts.
@@ -68,9 +69,9 @@ impl Refresher {
         key: &Key,
         entry: &View,
     ) -> bool {
-        self.replicas.of_key(key).is_some_and(|replica| {
+        self.replicas.route(key).is_some_and(|route| {
             let gaps = self.gaps.lock();
-            let gap_end = gaps.get(&(upstream.to_owned(), replica.shard()));
+            let gap_end = gaps.get(&(upstream.to_owned(), route.shard()));
             gap_end.is_some_and(|&time| was_fetched_before(entry, time))
         })
     }
@@ -81,24 +82,20 @@ impl GapRecovery {
         refresher: &Arc<Refresher>,
         rules: &Arc<Rules>,
         upstream: &str,
-        replica: &Arc<Replica>,
+        replica: Arc<Replica>,
+        gap: Arc<Notify>,
     ) -> Self {
         Self {
             refresher: refresher.clone(),
             rules: rules.clone(),
             queue: refresher.queue(upstream),
-            replica: replica.clone(),
-            gap: Notify::new(),
+            replica,
+            gap,
         }
     }
 
-    /// Records that notifications may have been lost. Recovery starts once this node leads.
-    pub(super) fn report_gap(&self) {
-        self.gap.notify_one();
-    }
-
     /// Recovers from each reported gap and, after the first, from each election that this node wins.
-    pub(super) async fn run(&self) {
+    pub(super) async fn run(self) {
         let mut leads = self.replica.watch_leads();
         self.gap.notified().await;
         loop {
@@ -146,7 +143,7 @@ impl GapRecovery {
             CONCURRENT_INVALIDATIONS,
             |key| async move {
                 if !self.refresher.apply_change(upstream, &key).await {
-                    self.report_gap();
+                    self.gap.notify_one();
                 }
             },
         );

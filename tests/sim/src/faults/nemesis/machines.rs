@@ -107,7 +107,7 @@ impl Nemesis {
         world.start(node).await;
         let is_installing = || {
             let up = world.node(node);
-            up.is_some_and(|up| up.replicas.replicas().any(|one| one.is_installing()))
+            up.is_some_and(|up| up.replicas.held().iter().any(|one| one.is_installing()))
         };
         let installs = async {
             while !is_installing() {

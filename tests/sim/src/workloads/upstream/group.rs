@@ -85,7 +85,7 @@ impl Group {
         let reply = world.request(node, REQUEST_TIMEOUT, move |cache, call| async move {
             let replicas = world.node(node).map(|node| node.replicas);
             let serving = replicas.filter(|replicas| replicas.why_retired().is_none());
-            let replica = serving.and_then(|replicas| replicas.of_key(&request.key).cloned());
+            let replica = serving.and_then(|replicas| Some(replicas.route(&request.key)?.local()?.into_owned()));
             let Some(replica) = replica.filter(|replica| !replica.must_catch_up()) else {
                 return cache.get(request, &call).await;
             };

@@ -1,0 +1,74 @@
+//! Parses the placement settings in the `cluster` section.
+
+use super::{
+    Cluster, Engine,
+    fields::{Fields, Located},
+    sections::{EXPECT_MAX, SIZE_MAX},
+    tree::Value,
+};
+use crate::policy::PlacementSettings;
+
+/// Completes a sentence about placement.
+pub(crate) const MEMORY_ENGINE_REFUSAL: &str = "needs `storage.engine: rocksdb`: with the memory engine, a restart of a few nodes loses every copy of a shard. Use `holdfastd dev` to try it in memory";
+
+/// A lower rate is probably a wrong unit.
+const MOVE_RATE_MIN: u64 = 64 << 10;
+
+pub(super) fn placement(
+    fields: &mut Fields<'_>,
+    cluster: &Cluster,
+    engine: Engine,
+    is_development: bool,
+) -> PlacementSettings {
+    let default = PlacementSettings::default();
+    let allows_memory_engine = is_development || cfg!(holdfast_sim);
+    let replicas = replicas(fields);
+    if let Some(Located { value, place }) = &replicas {
+        let is_durable = cfg!(feature = "rocksdb") && engine == Engine::Rocksdb;
+        let refuse = |why: &str| {
+            let reason = format!("`cluster.replicas` {value} {why}");
+            fields.problems.add(place, reason);
+        };
+        if u64::from(*value) > cluster.expect {
+            refuse(&format!(
+                "is more than `cluster.expect` {}, the number of voters; raise that, or use `all`",
+                cluster.expect
+            ));
+        }
+        if cluster.shards == 1 {
+            refuse(
+                "needs more than one shard, because every node holds shard 0; raise `cluster.shards`",
+            );
+        }
+        if !is_durable && !allows_memory_engine {
+            refuse(MEMORY_ENGINE_REFUSAL);
+        }
+    }
+    PlacementSettings {
+        replicas: replicas.map_or(default.replicas, |set| set.value),
+        region_copies: fields
+            .integer("region_copies", 0..=EXPECT_MAX)
+            .map_or(default.region_copies, |set| set.value as u32),
+        move_rate: fields
+            .size("move_rate", MOVE_RATE_MIN..=SIZE_MAX)
+            .unwrap_or(default.move_rate),
+        allows_memory_engine,
+    }
+}
+
+/// Returns `None` for `all`.
+fn replicas(fields: &mut Fields<'_>) -> Option<Located<u32>> {
+    let tree = fields.take("replicas")?;
+    let count = match &tree.value {
+        Value::Text(text) if text == "all" => return None,
+        Value::Text(text) => text.parse().ok(),
+        Value::Integer(count) => u32::try_from(*count).ok(),
+        _ => None,
+    };
+    if let Some(count @ (3 | 5)) = count {
+        return Some(Located::new(count, tree.place));
+    }
+    let reason = "`cluster.replicas` must be `all`, 3 or 5";
+    fields.problems.add(&tree.place, reason);
+    None
+}
