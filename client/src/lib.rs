@@ -144,6 +144,7 @@ pub use ops::{
     diagnosis::Diagnosis,
     lease::{AbandonLease, CompleteLease, GetLease, Lease, Leased, Maker},
     load::{GetOrLoad, LoadError},
+    placement::{PlacementPlan, PlacementStatus, SetPlacement, ShardMove, ShardPlan, ZoneRisk},
     read::{BatchGet, FetchOnMiss, Get, Inspect},
     refresh::{Refresh, Refreshed},
     scan::{Scan, ScanStream},

@@ -48,6 +48,15 @@ const UNSET_IF_EMPTY: [&str; 5] = [
 ];
 /// Fields that are omitted instead of null when unset, because they were not requested.
 const OMITTED_IF_UNSET: [&str; 3] = [".answer", ".lease", "ScanEntry.entry"];
+/// Fields of a status, its nodes and its shards that appear only in a cluster with placement.
+const PLACEMENT_FIELDS: [&str; 6] = [
+    "placement",
+    "replicas",
+    "stored_bytes",
+    "capacity_bytes",
+    "wanted_voters",
+    "move",
+];
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(crate::DESCRIPTORS).expect("the build wrote the descriptors")
@@ -86,6 +95,20 @@ impl Object {
         self.0
             .retain(|(field, _)| field.trim_end_matches(BASE64_SUFFIX) != name);
     }
+
+    /// Removes the [`PLACEMENT_FIELDS`], also from the objects in lists.
+    fn remove_placement(&mut self) {
+        self.0
+            .retain(|(name, _)| !PLACEMENT_FIELDS.contains(&name.as_str()));
+        for (_, value) in &mut self.0 {
+            let Node::List(items) = value else { continue };
+            for item in items {
+                if let Node::Object(object) = item {
+                    object.remove_placement();
+                }
+            }
+        }
+    }
 }
 
 impl Serialize for Object {
@@ -104,9 +127,14 @@ impl From<Object> for Map<String, Value> {
 /// Encodes `message`, whose type in `holdfast.v1` is `name`. Panics if there is no such type.
 pub fn encode(name: &str, message: &impl Message, style: Style) -> Object {
     let bytes = message.encode_to_vec();
-    DynamicMessage::decode(descriptor(name), bytes.as_slice())
-        .map(|message| object(&message, style))
-        .unwrap_or_default()
+    let Ok(message) = DynamicMessage::decode(descriptor(name), bytes.as_slice()) else {
+        return Object::default();
+    };
+    let mut encoded = object(&message, style);
+    if matches!(name, "StatusResponse" | "NodeStatus") && !message.has_field_by_name("placement") {
+        encoded.remove_placement();
+    }
+    encoded
 }
 
 /// Returns the descriptor of a `holdfast.v1` message. Panics if there is no such message.

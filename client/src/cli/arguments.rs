@@ -20,6 +20,7 @@ use super::{
     },
     lease::LeaseCommand,
     output::OutputFormat,
+    placement::PlacementCommand,
     scale_down::ScaleDownArguments,
     security::SecurityArguments,
     snapshot::SnapshotCommand,
@@ -122,6 +123,11 @@ pub(super) enum Command {
     Member {
         #[command(subcommand)]
         command: MemberCommand,
+    },
+    /// Place shards on subsets of the nodes, and control their moves
+    Placement {
+        #[command(subcommand)]
+        command: PlacementCommand,
     },
     /// Shut a node down gracefully, as SIGTERM does: fail readiness, transfer leadership, finish
     /// requests and flush state

@@ -8,10 +8,11 @@ use serde::Serialize;
 
 use super::{
     Outcome,
-    failure::{Failure, print_stderr},
+    failure::Failure,
     health::{self, Health},
     json,
     output::{Output, OutputFormat, safe, time},
+    placement::{self, removal::MemberRemoval},
     recover::{self, RecoverArguments},
     replace::Replacement,
     times::timeout,
@@ -53,9 +54,17 @@ pub(super) enum MemberCommand {
     },
     /// Promote a learner to voter
     Promote { name: String },
-    /// Remove a member permanently; its ID is never reused. After a lost disk, use `member replace`
-    /// instead
-    Remove { name: String },
+    /// Remove a member permanently; its ID is never reused. With placement, a running member first
+    /// gives up its replicas. After a lost disk, use `member replace` instead
+    Remove {
+        name: String,
+        /// With placement, remove the member at once, even if a shard loses its quorum or its data
+        #[arg(long)]
+        force: bool,
+        /// With placement, how long to wait for the member's replicas to move
+        #[arg(long, value_parser = timeout, default_value = "24h")]
+        within: Duration,
+    },
     /// Replace a member with a new node, or with itself after a lost disk. A new node joins,
     /// catches up and is promoted before the old member is removed. If interrupted, run the command
     /// again to resume
@@ -119,7 +128,7 @@ pub(super) async fn drain(
     let name = node.unwrap_or_default();
     client.cluster().drain(&name).await?;
     let label = if name.is_empty() { "the node" } else { &name };
-    print_done("draining", label, output)?;
+    output.done(&format!("draining {label}"))?;
     Ok(Outcome::Ok)
 }
 
@@ -128,6 +137,7 @@ pub(super) async fn member(
     command: MemberCommand,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
+    let prints_progress = output.format == OutputFormat::Table;
     match command {
         MemberCommand::List => print_members(&client.cluster().status().await?.nodes, output)?,
         MemberCommand::Add { name, address } => {
@@ -136,11 +146,20 @@ pub(super) async fn member(
         }
         MemberCommand::Promote { name } => {
             client.cluster().promote(&name).await?;
-            print_done("promoted", &name, output)?;
+            output.done(&format!("promoted {name}"))?;
         }
-        MemberCommand::Remove { name } => {
-            client.cluster().remove(&name).await?;
-            print_done("removed", &name, output)?;
+        MemberCommand::Remove {
+            name,
+            force,
+            within,
+        } => {
+            if force {
+                client.cluster().remove_forcibly(&name).await?;
+            } else {
+                let removal = MemberRemoval::new(client, prints_progress);
+                Box::pin(removal.remove(&name, within)).await?;
+            }
+            output.done(&format!("removed {name}"))?;
         }
         MemberCommand::Replace {
             old,
@@ -148,7 +167,6 @@ pub(super) async fn member(
             address,
             within,
         } => {
-            let prints_progress = output.format == OutputFormat::Table;
             let replacement = Replacement::new(old, new, address, prints_progress);
             print_id(replacement.run(client, within).await?, output)?;
         }
@@ -173,6 +191,7 @@ fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
         ("epoch", Some(status.epoch.to_string())),
         ("shards", Some(status.shards.to_string())),
         ("leader", Some(leader_or_none(status.leader.as_deref()))),
+        ("placement", placement::summary(status)),
     ])?;
     output.line("")?;
     let header = [
@@ -274,17 +293,6 @@ fn print_members(nodes: &[NodeStatus], output: &mut Output) -> io::Result<()> {
                 &["NAME", "ID", "ROLE", "REGION", "HEALTHY", "CLIENT", "PEER"],
                 nodes.iter().map(row),
             )
-        }
-    }
-}
-
-fn print_done(action: &str, name: &str, output: &mut Output) -> io::Result<()> {
-    match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&serde_json::json!({})),
-        OutputFormat::Raw => Ok(()),
-        OutputFormat::Table => {
-            print_stderr(&format!("{action} {}", safe(name)));
-            Ok(())
         }
     }
 }

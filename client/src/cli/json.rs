@@ -12,8 +12,8 @@ use serde::Serialize;
 
 use crate::{
     Answer, AtomicRead, ClusterStatus, Done, Event, Found, Incremented, Inspection, LastError,
-    NodeStatus, Preview, Refreshed, Replica, Scanned, Scope, Stored, StoredEntry, Subject, Token,
-    Ttl, Watched,
+    NodeStatus, PlacementPlan, PlacementStatus, Preview, Refreshed, Replica, Scanned, Scope,
+    ShardMove, Stored, StoredEntry, Subject, Token, Ttl, Watched,
 };
 
 /// `inspect`: unlike everywhere else, the answer is nested.
@@ -199,7 +199,9 @@ pub(super) fn status(status: &ClusterStatus) -> Object {
         voters: shard.voters.clone(),
         learners: shard.learners.clone(),
         log_time_ahead_ms: shard.log_time_ahead_ms,
-        ..Default::default()
+        stored_bytes: shard.stored_bytes,
+        wanted_voters: shard.wanted_voters,
+        r#move: shard.moving.as_ref().map(wire_move),
     });
     let message = v1::StatusResponse {
         cluster_id: status.cluster_id.clone(),
@@ -210,9 +212,24 @@ pub(super) fn status(status: &ClusterStatus) -> Object {
         per_shard: per_shard.collect(),
         expect: status.expect,
         removed: status.removed.clone(),
-        placement: None,
+        placement: status.placement.as_ref().map(wire_placement),
     };
     encode("StatusResponse", &message, Style::Cli)
+}
+
+pub(super) fn plan(plan: &PlacementPlan) -> Object {
+    let shards = plan.shards.iter().map(|shard| v1::ShardPlan {
+        shard: shard.shard,
+        voters: shard.voters.clone(),
+        learners: shard.learners.clone(),
+    });
+    let message = v1::SetPlacementResponse {
+        created: plan.created,
+        deleted: plan.deleted,
+        copied_bytes: plan.copied_bytes,
+        shards: shards.collect(),
+    };
+    encode("SetPlacementResponse", &message, Style::Cli)
 }
 
 pub(super) fn node(node: &NodeStatus) -> Object {
@@ -321,7 +338,38 @@ fn wire_node(node: &NodeStatus) -> v1::NodeStatus {
         policy_hash: node.policy_hash,
         policies_differ: node.policies_differ,
         learner_only: node.learner_only,
-        ..Default::default()
+        replicas: node.replicas,
+        stored_bytes: node.stored_bytes,
+        capacity_bytes: node.capacity_bytes,
+    }
+}
+
+fn wire_placement(placement: &PlacementStatus) -> v1::PlacementStatus {
+    let zone_risks = placement.zone_risks.iter().map(|risk| v1::ZoneRisk {
+        region: risk.region.clone(),
+        zone: risk.zone.clone(),
+        shards: risk.shards.clone(),
+    });
+    v1::PlacementStatus {
+        replicas: placement.replicas.unwrap_or(0),
+        region_copies: placement.region_copies,
+        paused: placement.paused,
+        leaving: placement.leaving.clone(),
+        limiting_node: placement.limiting_node.clone().unwrap_or_default(),
+        capacity_bytes: placement.capacity_bytes,
+        zone_risks: zone_risks.collect(),
+        is_balanced: placement.is_balanced,
+    }
+}
+
+fn wire_move(moving: &ShardMove) -> v1::ShardMove {
+    v1::ShardMove {
+        to: moving.to.clone(),
+        from: moving.from.clone(),
+        step: moving.step.clone(),
+        received_bytes: moving.received_bytes,
+        entries_behind: moving.entries_behind,
+        obstacle: moving.obstacle.clone().unwrap_or_default(),
     }
 }
 

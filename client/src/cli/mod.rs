@@ -19,6 +19,7 @@ mod keys;
 mod lease;
 mod output;
 mod paths;
+mod placement;
 mod recover;
 mod replace;
 mod retention;
@@ -57,8 +58,8 @@ const EXIT_CODES: &str = "Exit codes:
   4  unavailable: no connection, no leader, no quorum, overload, or the upstream failed
   5  deadline: no response within --timeout
   6  precondition: --if-version, --if-absent or a comparison of `txn` failed, a counter is not an
-     integer or would overflow, a lease was lost, a membership change was refused, or a watch's
-     history is no longer available
+     integer or would overflow, a lease was lost, a membership or placement change was refused,
+     or a watch's history is no longer available
   7  not authenticated, or not permitted
   8  degraded: `cluster health` or `check` found a problem, `import` skipped entries, or `txn`
      continued after a failed operation
@@ -218,6 +219,7 @@ async fn dispatch(
         Command::Watch(arguments) => watch::watch(client, arguments, output).await,
         Command::Cluster { command } => cluster::cluster(client, command, output).await,
         Command::Member { command } => cluster::member(client, command, output).await,
+        Command::Placement { command } => placement::placement(client, command, output).await,
         Command::Drain { node } => cluster::drain(client, node, output).await,
         Command::Upstream { command } => upstream::upstream(client, command, output).await,
         Command::Snapshot { command } => snapshot::snapshot(client, command, output).await,

@@ -105,6 +105,19 @@ impl Output {
         }
     }
 
+    /// Confirms a command that has no result: `{}` in JSON, or else `message` on stderr for people.
+    pub(super) fn done(&mut self, message: &str) -> io::Result<()> {
+        match self.format {
+            OutputFormat::Json | OutputFormat::Jsonl => self.object(&serde_json::json!({})),
+            OutputFormat::Raw => Ok(()),
+            OutputFormat::Table => {
+                // The command has succeeded, even if stderr is closed.
+                let _ = writeln!(io::stderr(), "{}", safe(message));
+                Ok(())
+            }
+        }
+    }
+
     /// Prints an array in the field `name` with `-o json`, else one object per line.
     pub(super) fn objects(
         &mut self,
@@ -277,6 +290,18 @@ pub(super) fn time(duration: Duration) -> String {
         Duration::from_secs(duration.as_secs())
     };
     humantime::format_duration(rounded).to_string()
+}
+
+/// Formats a number of bytes, such as `1.5 GiB`.
+pub(super) fn size(bytes: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    match bytes.max(1).ilog2() / 10 {
+        0 => format!("{bytes} B"),
+        unit => {
+            let scaled = bytes as f64 / (1_u64 << (10 * unit)) as f64;
+            format!("{scaled:.1} {}", UNITS[unit as usize])
+        }
+    }
 }
 
 pub(super) fn ttl(ttl: Option<Ttl>) -> String {

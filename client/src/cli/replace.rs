@@ -5,13 +5,15 @@
 //! with itself, disk lost   old one is removed ─► it joins ─► catches up ─► votes
 //! ```
 //! The next step is derived from the cluster's status, so the command can be interrupted and run
-//! again. The cluster rejects any step that would lose the quorum.
+//! again. The cluster rejects any step that would lose the quorum. With placement, a running member
+//! gives up its replicas before it is removed, and the command ends once every shard has its voters.
 
 use std::time::Duration;
 
 use super::{
     failure::{Failure, print_stderr},
     output::safe,
+    placement::removal::{departure, describe_wait},
 };
 use crate::{Client, ClusterStatus, Error, NodeStatus, ShardStatus, types::answer::Role};
 
@@ -177,6 +179,39 @@ impl Replacement {
     }
 
     fn next(&mut self, status: &ClusterStatus) -> Step {
+        let step = self.next_member_change(status);
+        let Some(placement) = &status.placement else {
+            return step;
+        };
+        let wait = |state: Result<String, String>| state.map_or_else(Step::Refuse, Step::Wait);
+        match step {
+            // The cluster removes a leaving member by itself.
+            Step::Remove(_) if self.old != self.new && placement.leaving.contains(&self.old) => {
+                wait(departure(status, &self.old))
+            }
+            Step::Remove(removal) => Step::Remove(Removal {
+                replacement_id: None,
+                ..removal
+            }),
+            Step::Done(_) => self.missing_voters(status).map_or(step, wait),
+            step => step,
+        }
+    }
+
+    /// Describes the wait for placed shards that lack a voter. A voter that is only down does not count.
+    fn missing_voters(&self, status: &ClusterStatus) -> Option<Result<String, String>> {
+        let removed_id = self.removed.map(|removed| removed.id);
+        let stays = |node: &NodeStatus| Some(node.id) != removed_id;
+        let state = status.missing_shard_voters(stays)?;
+        let is_short = |shard: &&ShardStatus| {
+            let voters = status.voters_of(shard).filter(|node| stays(node));
+            voters.count() < shard.wanted_voters as usize
+        };
+        let short: Vec<&ShardStatus> = status.per_shard.iter().filter(is_short).collect();
+        Some(describe_wait(status, &short, state))
+    }
+
+    fn next_member_change(&mut self, status: &ClusterStatus) -> Step {
         let removed_id = self.removed.map(|removed| removed.id);
         let find = |name: &str| {
             let mut nodes = status.nodes.iter();
@@ -240,7 +275,10 @@ impl Replacement {
                 new = self.new,
             ));
         }
-        let leads = |shard: &ShardStatus| shard.leader.as_deref() == Some(&*self.old);
+        // The new node may not vote in a placed shard, whose move hands over its leadership.
+        let leads = |shard: &ShardStatus| {
+            shard.wanted_voters == 0 && shard.leader.as_deref() == Some(&*self.old)
+        };
         match self.next_after_join(new, new_votes || !old_votes) {
             Step::Done(_)
                 if !self.has_transferred_leadership && status.per_shard.iter().any(leads) =>
@@ -340,7 +378,7 @@ mod tests {
     use holdfast_proto::v1;
 
     use super::*;
-    use crate::test_support::operators::{node, status};
+    use crate::test_support::operators::{node, placed_status, status};
 
     fn replacement(old: &str, new: Option<&str>) -> Replacement {
         Replacement::new(old.into(), new.map(Into::into), None, false)
@@ -402,6 +440,30 @@ mod tests {
             next(&mut a_by_d, &with_d(v1::Role::Voter)),
             removal(1, Some(4))
         );
+    }
+
+    #[test]
+    fn placed_replacement_waits_for_replicas_and_voters() {
+        let waits_for =
+            |step: Step, text: &str| matches!(step, Step::Wait(why) if why.contains(text));
+        let mut placed = placed_status();
+        placed.expect = 3;
+        // `b` leads shard 2, which its move hands over.
+        let mut b_by_d = replacement("b", Some("d"));
+        assert_eq!(next(&mut b_by_d, &placed), removal(2, None));
+        placed.placement.as_mut().unwrap().leaving = vec!["b".into()];
+        assert!(waits_for(next(&mut b_by_d, &placed), "holds 2 shards"));
+
+        placed.nodes.remove(1);
+        placed.removed = vec!["b".into()];
+        assert!(waits_for(next(&mut b_by_d, &placed), "shards 1, 2 have"));
+        let mut paused = placed.clone();
+        paused.placement.as_mut().unwrap().paused = true;
+        assert!(matches!(next(&mut b_by_d, &paused), Step::Refuse(why) if why.contains("paused")));
+        for shard in &mut placed.per_shard {
+            shard.voters = ["a", "c", "d"].map(str::to_owned).to_vec();
+        }
+        assert_eq!(next(&mut b_by_d, &placed), Step::Done(4));
     }
 
     #[test]

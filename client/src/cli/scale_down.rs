@@ -1,13 +1,18 @@
 //! `holdfast check-scale-down`: verifies that nodes which are about to be deleted do not vote.
+//! With placement, they must not be members at all, and the command can remove them.
+
+use std::time::Duration;
 
 use clap::Args;
 
 use super::{
     Outcome,
     failure::{Failure, print_stderr},
-    output::Output,
+    output::{Output, OutputFormat},
+    placement::removal::MemberRemoval,
+    times::timeout,
 };
-use crate::{Client, ClusterStatus};
+use crate::{Client, ClusterStatus, NodeStatus};
 
 #[derive(Debug, Args)]
 pub(super) struct ScaleDownArguments {
@@ -17,6 +22,12 @@ pub(super) struct ScaleDownArguments {
     /// Only warn if the membership cannot be read, for example before the first deployment
     #[arg(long)]
     pub(super) best_effort: bool,
+    /// With placement, move the nodes' replicas and remove the members, instead of refusing
+    #[arg(long)]
+    remove: bool,
+    /// How long --remove waits for the replicas to move
+    #[arg(long, value_parser = timeout, default_value = "24h", requires = "remove")]
+    within: Duration,
 }
 
 pub(super) async fn check(
@@ -25,7 +36,16 @@ pub(super) async fn check(
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     let status = client.cluster().status().await?;
-    refuse_voters(&status, &arguments.names)?;
+    let members = placed_members(&status, &arguments.names);
+    if arguments.remove && !members.is_empty() {
+        let removal = MemberRemoval::new(client, output.format == OutputFormat::Table);
+        let removed = Box::pin(removal.finish(members, arguments.within)).await;
+        // The members are known to hold replicas, so `--best-effort` must not tolerate any failure.
+        removed.map_err(|failure| Failure::Refused(failure.to_string()))?;
+    } else {
+        refuse_voters(&status, &arguments.names)?;
+        refuse_holders(&members)?;
+    }
     let json = serde_json::json!({ "safe": true });
     output.scalar("safe", true.to_string(), &json)?;
     Ok(Outcome::Ok)
@@ -63,12 +83,32 @@ fn refuse_voters(status: &ClusterStatus, names: &[String]) -> Result<(), Failure
     )))
 }
 
+/// Returns the named members if the cluster has placement.
+fn placed_members<'s>(status: &'s ClusterStatus, names: &[String]) -> Vec<&'s NodeStatus> {
+    let nodes = status.nodes.iter();
+    nodes
+        .filter(|node| status.placement.is_some() && names.contains(&node.name))
+        .collect()
+}
+
+/// Refuses learners too, because they may hold their region's only copy of a shard.
+fn refuse_holders(members: &[&NodeStatus]) -> Result<(), Failure> {
+    if members.is_empty() {
+        return Ok(());
+    }
+    let names: Vec<&str> = members.iter().map(|node| node.name.as_str()).collect();
+    Err(Failure::Refused(format!(
+        "these members must first give up their replicas: {}; run `holdfast member remove NAME` for each",
+        names.join(", ")
+    )))
+}
+
 #[cfg(test)]
 mod tests {
     use holdfast_proto::v1;
 
     use super::*;
-    use crate::test_support::operators::status;
+    use crate::test_support::operators::{placed_status, status};
 
     fn verdict(status: v1::StatusResponse, names: &[&str]) -> Result<(), Failure> {
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
@@ -88,6 +128,15 @@ mod tests {
         let refused = verdict(status, &["c", "d", "e"]).unwrap_err();
         assert!(refused.to_string().contains(": c, d;"), "{refused}");
         assert_eq!(tolerate(refused).unwrap_err().exit_code(), 6);
+    }
+
+    #[test]
+    fn any_member_is_refused_with_placement() {
+        let names = ["c".to_owned(), "removed".to_owned()];
+        assert!(placed_members(&status().into(), &names).is_empty());
+        let placed = ClusterStatus::from(placed_status());
+        let refused = refuse_holders(&placed_members(&placed, &names)).unwrap_err();
+        assert!(refused.to_string().contains(": c;"), "{refused}");
     }
 
     #[test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 use holdfast_proto::{Revision, limits::CLIENT_MESSAGE_BYTES_MAX, v1, verdict};
 
 use crate::{
-    Client, Diagnosis, Error, Role, SavedSnapshot,
+    Client, Diagnosis, Error, PlacementStatus, Role, SavedSnapshot, SetPlacement, ShardMove,
+    ops::placement,
     transport::{
         connection::Connection,
         retry::CallKind,
@@ -36,6 +37,8 @@ pub struct ClusterStatus {
     pub expect: u32,
     /// The names of recently removed members, oldest first.
     pub removed: Vec<String>,
+    /// `None` unless placement was enabled.
+    pub placement: Option<PlacementStatus>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +72,13 @@ pub struct NodeStatus {
     pub policies_differ: bool,
     /// Whether the node is configured never to vote.
     pub learner_only: bool,
+    /// With placement: the number of replicas on this node.
+    pub replicas: u32,
+    /// With placement: the logical size of those replicas.
+    pub stored_bytes: u64,
+    /// With placement: the logical bytes that the node can hold before eviction must start, or 0 if
+    /// unknown.
+    pub capacity_bytes: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,6 +93,12 @@ pub struct ShardStatus {
     /// How far log time is ahead of the voters' clocks. If the responding node is not the leader,
     /// it compares with its own clock.
     pub log_time_ahead_ms: i64,
+    /// With placement: the logical size of the shard's entries.
+    pub stored_bytes: u64,
+    /// The number of voters that placement gives the shard, or 0 if its voters are the cluster's.
+    pub wanted_voters: u32,
+    /// The move that is changing the shard's members.
+    pub moving: Option<ShardMove>,
 }
 
 impl<'a> Cluster<'a> {
@@ -123,6 +139,10 @@ impl<'a> Cluster<'a> {
     }
 
     /// Removes a member. Its ID is never reused.
+    ///
+    /// With placement, a member that responds first gives up its replicas, and the call fails with
+    /// [`Error::Deadline`] until it has: repeat it. [`Self::promote`] or [`Self::add_member`] cancels
+    /// such a removal.
     pub async fn remove(self, name: &str) -> Result<(), Error> {
         self.remove_one(name, None).await
     }
@@ -132,6 +152,21 @@ impl<'a> Cluster<'a> {
         self.remove_one(name, Some(id)).await
     }
 
+    /// Removes a member without moving its replicas first, even if a placed shard then has too few
+    /// voters or no quorum. Shard 0 must still keep its quorum.
+    pub async fn remove_forcibly(self, name: &str) -> Result<(), Error> {
+        let request = v1::RemoveRequest {
+            name: name.to_owned(),
+            id: None,
+        };
+        let send = |wire, request| async move {
+            let removed = placement::stub(wire).force_remove(request).await;
+            removed.map_err(placement::explain_missing_service)
+        };
+        self.client.admin(CallKind::Write, request, send).await?;
+        Ok(())
+    }
+
     async fn remove_one(self, name: &str, id: Option<u64>) -> Result<(), Error> {
         let request = v1::RemoveRequest {
             name: name.to_owned(),
@@ -139,6 +174,23 @@ impl<'a> Cluster<'a> {
         };
         let send = |wire, request| async move { stub(wire).remove(request).await };
         self.client.admin(CallKind::Write, request, send).await?;
+        Ok(())
+    }
+
+    /// Starts a request that enables or changes the placement of shards on subsets of the nodes.
+    pub fn set_placement(self) -> SetPlacement<'a> {
+        SetPlacement::new(self.client)
+    }
+
+    /// Stops new moves from starting. Those in progress finish.
+    pub async fn pause_placement(self) -> Result<(), Error> {
+        self.set_placement().paused(true).apply().await?;
+        Ok(())
+    }
+
+    /// Lets moves start again.
+    pub async fn resume_placement(self) -> Result<(), Error> {
+        self.set_placement().paused(false).apply().await?;
         Ok(())
     }
 
@@ -222,8 +274,12 @@ impl ClusterStatus {
                 |node: &NodeStatus| format!("node {}: {}", node.name, verdict::IN_FAILOVER);
             problems.extend(nodes.map(describe));
         }
-        let voters = self.per_shard.iter().map(|shard| shard.voters.len());
+        let shards = self.per_shard.iter();
+        let unplaced = shards.filter(|shard| shard.wanted_voters == 0);
+        let voters = unplaced.map(|shard| shard.voters.len());
         problems.extend(verdict::missing_voters(voters, self.expect));
+        // Only a node that responded has a version.
+        problems.extend(self.missing_shard_voters(|node| !node.version.is_empty()));
         let votes = |node: &NodeStatus| {
             matches!(node.role, Role::Leader | Role::Voter)
                 || self
@@ -241,6 +297,26 @@ impl ClusterStatus {
         }
         problems
     }
+
+    /// Describes the placed shards that have too few voters for which `works` holds.
+    pub(crate) fn missing_shard_voters(
+        &self,
+        works: impl Fn(&NodeStatus) -> bool,
+    ) -> Option<String> {
+        verdict::missing_shard_voters(self.per_shard.iter().map(|shard| {
+            let working = self.voters_of(shard).filter(|node| works(node)).count();
+            (shard.shard, working, shard.wanted_voters)
+        }))
+    }
+
+    /// Returns the shard's voters that are still members of the cluster.
+    pub(crate) fn voters_of<'s>(
+        &'s self,
+        shard: &'s ShardStatus,
+    ) -> impl Iterator<Item = &'s NodeStatus> {
+        let nodes = self.nodes.iter();
+        nodes.filter(move |node| shard.voters.contains(&node.name))
+    }
 }
 
 impl From<v1::StatusResponse> for ClusterStatus {
@@ -254,6 +330,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
             per_shard: status.per_shard.into_iter().map(Into::into).collect(),
             expect: status.expect,
             removed: status.removed,
+            placement: status.placement.map(Into::into),
         }
     }
 }
@@ -277,6 +354,9 @@ impl From<v1::NodeStatus> for NodeStatus {
             policy_hash: node.policy_hash,
             policies_differ: node.policies_differ,
             learner_only: node.learner_only,
+            replicas: node.replicas,
+            stored_bytes: node.stored_bytes,
+            capacity_bytes: node.capacity_bytes,
         }
     }
 }
@@ -291,6 +371,9 @@ impl From<v1::ShardStatus> for ShardStatus {
             voters: shard.voters,
             learners: shard.learners,
             log_time_ahead_ms: shard.log_time_ahead_ms,
+            stored_bytes: shard.stored_bytes,
+            wanted_voters: shard.wanted_voters,
+            moving: shard.r#move.map(Into::into),
         }
     }
 }
@@ -323,6 +406,26 @@ mod tests {
             ..Default::default()
         }
         .into()
+    }
+
+    #[test]
+    fn placed_shard_is_degraded_without_its_voters() {
+        let placed = crate::test_support::operators::placed_status();
+        let mut status = ClusterStatus::from(placed);
+        assert_eq!(status.problems(), [""; 0]);
+        status.per_shard[1].voters.pop();
+        assert_eq!(
+            status.problems(),
+            ["shard 1 has only 2 of 3 working voters"]
+        );
+        (status.nodes[3].healthy, status.nodes[3].version) = (false, String::new());
+        assert_eq!(
+            status.problems(),
+            [
+                "shards 1, 2 have fewer than 3 working voters",
+                "voter d is not healthy"
+            ]
+        );
     }
 
     #[test]

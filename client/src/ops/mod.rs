@@ -6,6 +6,7 @@ pub(crate) mod diagnosis;
 pub(crate) mod json;
 pub(crate) mod lease;
 pub(crate) mod load;
+pub(crate) mod placement;
 pub(crate) mod read;
 pub(crate) mod refresh;
 pub(crate) mod scan;

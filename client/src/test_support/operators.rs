@@ -80,9 +80,37 @@ pub(crate) fn status() -> v1::StatusResponse {
             ..Default::default()
         }],
         expect: 3,
-        removed: Vec::new(),
-        placement: None,
+        ..Default::default()
     }
+}
+
+/// Returns four healthy voters. Shard 1 is on `a`, `b` and `c`, and shard 2 on `b`, `c` and `d`.
+pub(crate) fn placed_status() -> v1::StatusResponse {
+    let mut status = status();
+    let d = v1::NodeStatus {
+        name: "d".to_owned(),
+        id: 4,
+        ..status.nodes[1].clone()
+    };
+    status.nodes.push(d);
+    status.per_shard[0].voters.push("d".to_owned());
+    for (shard, voters) in [(1, ["a", "b", "c"]), (2, ["b", "c", "d"])] {
+        status.per_shard.push(v1::ShardStatus {
+            shard,
+            leader: voters[0].to_owned(),
+            voters: voters.map(str::to_owned).to_vec(),
+            wanted_voters: 3,
+            ..Default::default()
+        });
+    }
+    (status.shards, status.expect) = (3, 4);
+    status.placement = Some(v1::PlacementStatus {
+        replicas: 3,
+        region_copies: 1,
+        is_balanced: true,
+        ..Default::default()
+    });
+    status
 }
 
 pub(crate) fn node<'s>(status: &'s mut v1::StatusResponse, name: &str) -> &'s mut v1::NodeStatus {

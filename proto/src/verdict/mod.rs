@@ -106,6 +106,27 @@ pub fn missing_voters(voters: impl Iterator<Item = usize>, expect: u32) -> Optio
         .then(|| format!("the cluster has only {fewest} of {expect} expected voters"))
 }
 
+/// Describes the shards that have fewer working voters than placement gives them. `shards` yields
+/// each shard's ID, its working voters and its `wanted_voters`.
+pub fn missing_shard_voters(shards: impl Iterator<Item = (u32, usize, u32)>) -> Option<String> {
+    let short: Vec<_> = shards
+        .filter(|&(_, working, wanted)| working < wanted as usize)
+        .collect();
+    match short.as_slice() {
+        [] => None,
+        [(shard, working, wanted)] => Some(format!(
+            "shard {shard} has only {working} of {wanted} working voters"
+        )),
+        [(_, _, wanted), ..] => {
+            let numbers: Vec<String> = short.iter().map(|it| it.0.to_string()).collect();
+            let numbers = numbers.join(", ");
+            Some(format!(
+                "shards {numbers} have fewer than {wanted} working voters"
+            ))
+        }
+    }
+}
+
 /// Counts the shard's voters that respond and keep up.
 pub fn healthy_voters(status: &StatusResponse, shard: &ShardStatus) -> usize {
     let is_healthy = |name: &&String| {
@@ -183,6 +204,10 @@ fn detect(status: &StatusResponse, upstreams: &[Upstream], lag_max: u64) -> Vec<
     let has_leaders = leaderless(status).next().is_none();
     if has_leaders {
         detected.extend(risk_finding(status));
+        // The membership finding names only the first of the two kinds of missing voters.
+        if voter_finding(status).is_some() {
+            detected.extend(shard_voter_finding(status));
+        }
     }
     // The membership finding already describes a node that lists only itself as superseded.
     let nodes = status.nodes.iter();
@@ -242,7 +267,9 @@ fn membership_finding(status: &StatusResponse) -> Option<Detected> {
     if status.per_shard.is_empty() {
         return Some(non_member_finding(status));
     }
-    leader_finding(status).or_else(|| voter_finding(status))
+    leader_finding(status)
+        .or_else(|| voter_finding(status))
+        .or_else(|| shard_voter_finding(status))
 }
 
 /// Explains the status of a node that has no shards to report, and so knows no leader.
@@ -269,7 +296,12 @@ fn non_member_finding(status: &StatusResponse) -> Detected {
 }
 
 fn leader_finding(status: &StatusResponse) -> Option<Detected> {
-    let first = leaderless(status).next()?;
+    // With placement, one shard may be in an election while another has lost its quorum.
+    let lacks_quorum = |shard: &&ShardStatus| {
+        status.placement.is_some() && reachable_voters(status, shard) <= shard.voters.len() / 2
+    };
+    let lost = leaderless(status).find(lacks_quorum);
+    let first = lost.or_else(|| leaderless(status).next())?;
     let numbers: Vec<String> = leaderless(status)
         .map(|shard| shard.shard.to_string())
         .collect();
@@ -279,7 +311,9 @@ fn leader_finding(status: &StatusResponse) -> Option<Detected> {
     };
     let (voters, reachable) = (first.voters.len(), reachable_voters(status, first));
     let needed = voters / 2 + 1;
-    let advice = if reachable < needed {
+    let advice = if lost.is_some_and(|shard| shard.shard != 0) {
+        lost_shard_advice(first, reachable)
+    } else if reachable < needed {
         format!(
             "{reachable} of {voters} voters are reachable and {needed} are needed: start the others, or restore the network between them. \
              If they are lost permanently, stop a surviving node and run `holdfastd recover` there; without --yes it only shows what would be lost."
@@ -291,6 +325,21 @@ fn leader_finding(status: &StatusResponse) -> Option<Detected> {
         )
     };
     Some(found(Condition::NoLeader, problem, advice))
+}
+
+/// Returns the advice for a placed shard without a quorum, while shard 0 still has one.
+fn lost_shard_advice(shard: &ShardStatus, reachable: usize) -> String {
+    let (number, names) = (shard.shard, shard.voters.join(", "));
+    let state = if shard.voters.is_empty() {
+        format!("No node that holds shard {number} responds")
+    } else {
+        let needed = shard.voters.len() / 2 + 1;
+        format!("Shard {number} needs {needed} of its voters ({names}) and reaches {reachable}")
+    };
+    format!(
+        "{state}: start the missing nodes, or restore the network between them. Shards that have a leader keep working. \
+         If the nodes are lost permanently, run `holdfast member remove --force NAME` for each, then `holdfast shard recover`."
+    )
 }
 
 /// Reports a shard that has long lacked a voter and cannot afford to lose another. Until then, the
@@ -305,15 +354,21 @@ fn risk_finding(status: &StatusResponse) -> Option<Detected> {
     let shard = shards.find(|shard| needed_voters(status, shard).iter().any(is_long_down))?;
     let ready = voters_up_to(status, shard, Effect::Serving);
     let voters = shard.voters.len();
+    let subject = match shard.wanted_voters {
+        0 => "the cluster".to_owned(),
+        _ => format!("shard {}", shard.shard),
+    };
     Some(found(
         Condition::QuorumAtRisk,
-        format!("the cluster is down to {ready} of {voters} voters"),
+        format!("{subject} is down to {ready} of {voters} voters"),
         "It still has a quorum, but writes may stop if one more voter fails. Restore the others before you restart or upgrade any node.",
     ))
 }
 
 fn voter_finding(status: &StatusResponse) -> Option<Detected> {
-    let voters = status.per_shard.iter().map(|shard| shard.voters.len());
+    let shards = status.per_shard.iter();
+    let unplaced = shards.filter(|shard| shard.wanted_voters == 0);
+    let voters = unplaced.map(|shard| shard.voters.len());
     let problem = missing_voters(voters, status.expect)?;
     let mut nodes = status.nodes.iter();
     let candidate =
@@ -327,6 +382,21 @@ fn voter_finding(status: &StatusResponse) -> Option<Detected> {
         None => "Start more nodes with empty data directories and `node.role: voter`.".to_owned(),
     };
     let advice = format!("{remedy} If the smaller size is intended, lower `cluster.expect`.");
+    Some(found(Condition::VotersMissing, problem, advice))
+}
+
+/// Reports placed shards that lack a voter, or have one that is down.
+fn shard_voter_finding(status: &StatusResponse) -> Option<Detected> {
+    let placement = status.placement.as_ref()?;
+    let problem = missing_shard_voters(status.per_shard.iter().map(|shard| {
+        let working = reachable_voters(status, shard);
+        (shard.shard, working, shard.wanted_voters)
+    }))?;
+    let advice = if placement.paused {
+        "Start the voters that are down. Moves are paused, so none is replaced until you run: holdfast placement resume"
+    } else {
+        "Start the voters that are down, or remove those that are lost, so that other nodes take over their shards. For the moves, run: holdfast placement status"
+    };
     Some(found(Condition::VotersMissing, problem, advice))
 }
 

@@ -424,3 +424,102 @@ fn short_runway_on_one_node_needs_a_cause_in_the_cluster() {
     status.per_shard[0].leader.clear();
     assert!(is_reported(&status, |_| {}));
 }
+
+/// Five healthy voters. Shard 1 is on `a`, `b` and `c`, and shard 2 on `c`, `d` and `e`.
+fn placed_status() -> StatusResponse {
+    let mut status = status();
+    for name in ["d", "e"] {
+        let mut added = status.nodes[1].clone();
+        added.name = name.to_owned();
+        status.nodes.push(added);
+        status.per_shard[0].voters.push(name.to_owned());
+    }
+    for (shard, voters) in [(1, ["a", "b", "c"]), (2, ["c", "d", "e"])] {
+        status.per_shard.push(ShardStatus {
+            shard,
+            leader: voters[0].to_owned(),
+            voters: voters.map(str::to_owned).to_vec(),
+            wanted_voters: 3,
+            ..Default::default()
+        });
+    }
+    status.expect = 5;
+    status.placement = Some(crate::v1::PlacementStatus {
+        replicas: 3,
+        ..Default::default()
+    });
+    status
+}
+
+fn silence(status: &mut StatusResponse, name: &str) {
+    let silent = node(status, name);
+    (silent.healthy, silent.version) = (false, String::new());
+    silent.problems = vec!["it does not respond".into()];
+}
+
+#[test]
+fn placed_shards_need_only_their_own_voters() {
+    assert_eq!(findings(&placed_status(), &[], LAG_MAX), []);
+}
+
+#[test]
+fn placed_shard_lacks_a_voter_that_is_down_or_gone() {
+    let problem = |status: &StatusResponse| quorum_finding(status).unwrap().problem;
+    let mut down = placed_status();
+    silence(&mut down, "e");
+    assert_eq!(problem(&down), "shard 2 has only 2 of 3 working voters");
+    silence(&mut down, "b");
+    assert_eq!(
+        problem(&down),
+        "shards 1, 2 have fewer than 3 working voters"
+    );
+
+    let mut gone = placed_status();
+    gone.nodes.pop();
+    gone.per_shard[0].voters.pop();
+    gone.per_shard[2].voters.pop();
+    gone.placement.as_mut().unwrap().paused = true;
+    let found = findings(&gone, &[], LAG_MAX);
+    assert_eq!(
+        problems(&found),
+        [
+            (
+                Severity::Warning,
+                "the cluster has only 4 of 5 expected voters"
+            ),
+            (Severity::Warning, "shard 2 has only 2 of 3 working voters"),
+        ]
+    );
+    assert!(found[1].advice.ends_with("holdfast placement resume"));
+}
+
+#[test]
+fn lost_placed_shard_is_not_taken_for_an_election() {
+    let mut status = placed_status();
+    silence(&mut status, "d");
+    silence(&mut status, "e");
+    status.per_shard[1].leader.clear();
+    status.per_shard[2].leader.clear();
+    let finding = quorum_finding(&status).unwrap();
+    assert_eq!(finding.problem, "shards 1, 2 have no leader");
+    let advice = finding.advice;
+    assert!(advice.starts_with("Shard 2 needs 2 of its voters (c, d, e) and reaches 1"));
+    assert!(!advice.contains("holdfastd recover"), "{advice}");
+
+    // Without a quorum in shard 0, no member can be removed.
+    silence(&mut status, "b");
+    status.per_shard[0].leader.clear();
+    let advice = quorum_finding(&status).unwrap().advice;
+    assert!(advice.contains("holdfastd recover"), "{advice}");
+}
+
+#[test]
+fn long_outage_names_the_placed_shard_at_risk() {
+    let mut status = placed_status();
+    silence(&mut status, "e");
+    node(&mut status, "a").problems.push(long_outage("e"));
+    assert_eq!(
+        problems(&findings(&status, &[], LAG_MAX))[0],
+        (Severity::Critical, "shard 2 is down to 2 of 3 voters")
+    );
+}
