@@ -46,6 +46,7 @@ const FILES: &[(&str, &str, &str)] = files![
     "keys/view.js" SCRIPT,
     "overview/feed.js" SCRIPT,
     "overview/nodes.js" SCRIPT,
+    "overview/placement.js" SCRIPT,
     "overview/proxies.js" SCRIPT,
     "overview/rates.js" SCRIPT,
     "overview/upstreams.js" SCRIPT,

@@ -69,6 +69,7 @@ impl Overview {
         // A node that is out of service cannot reach its peers, so they would all appear to be down.
         if let Some(why) = handler.replicas.why_retired() {
             status.per_shard.clear();
+            status.placement = None;
             status.nodes = vec![v1::NodeStatus {
                 name: node.clone(),
                 region: handler.replicas.options().region.clone(),
@@ -132,7 +133,11 @@ impl Overview {
             let is_intact = reachable >= needed || !shard.leader.is_empty();
             (is_intact, reachable, voters, needed)
         });
-        shards.min().map_or(Value::Null, |(intact, reachable, voters, needed)| {
+        // With placement, the shards differ in how many voters they have.
+        let closest = shards.min_by_key(|&(is_intact, reachable, voters, needed)| {
+            (is_intact, reachable as i64 - needed as i64, voters)
+        });
+        closest.map_or(Value::Null, |(intact, reachable, voters, needed)| {
             json!({"voters": voters, "reachable": reachable, "needed": needed, "intact": intact})
         })
     }

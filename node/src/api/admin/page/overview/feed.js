@@ -18,9 +18,39 @@ const SAMPLES_MAX = 150;
  * @property {{voters: number, reachable: number, needed: number, intact: boolean} | null} quorum
  * @property {{name: string, usage: Usage | null}[]} nodes
  * @property {{name: string, runway_ms: number | null}[]} upstreams
- * @property {{nodes: NodeStatus[], per_shard: {leader: string | null, voters: string[]}[]}} cluster
+ * @property {Cluster} cluster
  * @property {{upstreams: Upstream[]}} upstream_status
  * @property {HttpProxy[]} [proxies]
+ *
+ * @typedef {object} Cluster
+ * @property {NodeStatus[]} nodes
+ * @property {ShardStatus[]} per_shard
+ * @property {Placement} [placement]
+ *
+ * @typedef {object} ShardStatus
+ * @property {number} shard
+ * @property {string | null} leader
+ * @property {string[]} voters
+ * @property {string[]} learners
+ * @property {number} [stored_bytes]
+ * @property {ShardMove | null} [move]
+ *
+ * @typedef {object} ShardMove
+ * @property {string[]} to
+ * @property {string[]} from
+ * @property {string} step
+ * @property {number} received_bytes
+ * @property {number} entries_behind
+ * @property {string} obstacle
+ *
+ * @typedef {object} Placement
+ * @property {number} replicas
+ * @property {boolean} paused
+ * @property {string[]} leaving
+ * @property {string} limiting_node
+ * @property {number} capacity_bytes
+ * @property {{region: string, zone: string, shards: number[]}[]} zone_risks
+ * @property {boolean} is_balanced
  *
  * @typedef {object} HttpProxy
  * @property {string} name

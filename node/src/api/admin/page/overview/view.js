@@ -1,9 +1,10 @@
-// The Overview view: cluster-wide figures, nodes and upstreams. `verdict.js` renders the verdict above it.
+// The Overview view: cluster-wide figures, nodes, placement and upstreams. `verdict.js` renders the verdict above it.
 
 import { chart } from "../chart.js";
 import { element, round } from "../dom.js";
 import { percent } from "../format.js";
 import { nodeTable } from "./nodes.js";
+import { placementSection } from "./placement.js";
 import { proxyTable } from "./proxies.js";
 import { average, hitRatio } from "./rates.js";
 import { upstreamTable } from "./upstreams.js";
@@ -19,6 +20,8 @@ export function overview(feed) {
   const [figures, nodes, upstreams] = [element("div"), element("div"), element("div")];
   const proxies = element("div");
   const proxySection = element("div", { hidden: true }, element("h2", {}, "Proxies on this node"), proxies);
+  const shards = element("div");
+  const shardSection = element("section", { hidden: true, "aria-label": "Placement" }, element("h2", {}, "Placement"), shards);
   const times = () => feed.samples.map((sample) => sample.at / 1000);
   /** @param {keyof import("./rates.js").Rates} counter */
   const line = (counter) => [counter, () => feed.samples.map((sample) => sample.rates?.[counter] ?? null)];
@@ -28,6 +31,7 @@ export function overview(feed) {
   ];
   const place = element("div", { hidden: true }, figures,
     element("h2", {}, "Nodes"), nodes,
+    shardSection,
     element("h2", {}, "Upstreams"), upstreams,
     proxySection,
     element("div", { class: "charts" }, ...charts.map((one) => one.place)));
@@ -38,6 +42,9 @@ export function overview(feed) {
       if (!feed.latest) return;
       replace(figures, tiles(feed.latest, feed.samples));
       replace(nodes, nodeTable(feed.latest));
+      const { cluster } = feed.latest;
+      shardSection.hidden = !cluster.placement;
+      if (cluster.placement) replace(shards, placementSection(cluster, cluster.placement));
       replace(upstreams, upstreamTable(feed.latest));
       proxySection.hidden = !feed.latest.proxies?.length;
       replace(proxies, proxyTable(feed.latest.proxies ?? []));
