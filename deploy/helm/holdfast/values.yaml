@@ -6,7 +6,7 @@ enabled: true
 
 # Number of voters: 1, 3, 5 or 7. Three tolerate one failure, five tolerate two, and one tolerates none.
 # 0 installs only learners, which join the voters listed in `peers`. With `peers`, this is the release's share of
-# the voters, and may be even.
+# the voters, and may be even. With placement (see `config`), any number from `config.cluster.replicas` to 64.
 replicaCount: 3
 # Region of the voters. Responses report it.
 region: ""
@@ -27,14 +27,33 @@ learners: []
 # unless there are `peers`.
 # Changes to upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain, doors, failover and
 # storage.max_bytes are reloaded about a minute after an upgrade. Any other change causes a rolling restart.
+# Placement keeps each shard on some of the nodes, so that more nodes store more. It needs `persistence`.
+#   config:
+#     cluster:
+#       shards: 25         # fixed at the install; plan two or three per node at the largest size
+#       slot_rule: redis
+#       replicas: 3        # voters per shard: all (default), 3 or 5
+#       region_copies: 1   # least copies of each shard in each region
+#       move_rate: 64MiB   # per second and receiving node
+# `replicas` and `region_copies` apply when the cluster forms. Change them later with `holdfast placement set`, and here too.
 config: {}
+
+# With placement, a node takes its zone from its pod's label topology.kubernetes.io/zone, which Kubernetes sets from 1.35
+# on. For earlier versions, this adds an init container that copies the label from the pod's machine, and roles that let
+# `serviceAccount` read machines and patch the release's pods.
+zoneLookup:
+  enabled: false
+  # Any image with sh and kubectl that runs as an unprivileged user.
+  image: ""
 
 # Hooks that fail an install or upgrade before it changes anything. `helm upgrade --no-hooks` skips them once.
 checks:
   # Runs `holdfastd check-config` on the new configuration.
   config: true
-  # Refuses to remove the pod of a voter that is still a member.
+  # Refuses to remove the pod of a voter that is still a member. With placement, moves its replicas and removes the member.
   scaleDown: true
+  # How long that hook waits for replicas to move. Helm's own --timeout applies too.
+  scaleDownTimeout: 24h
 
 # Credentials that `config` refers to, for upstreams (`${secret:NAME}`) and clients (`tokens: [NAME]`). Each is a key of
 # an existing Kubernetes Secret. The whole Secret is mounted, so using another of its keys or changing a value needs no
@@ -104,7 +123,7 @@ podSecurityContext: {}
 # The same for the containers: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 securityContext: {}
 
-# Holdfast does not call the Kubernetes API, so the account needs no permissions.
+# Holdfast does not call the Kubernetes API, so the account needs no permissions, except those that `zoneLookup` adds.
 serviceAccount:
   create: false
   # Default: the release's full name if it is created, otherwise the namespace's default account.
@@ -196,6 +215,7 @@ networkPolicy:
 
 podDisruptionBudget:
   enabled: true
+  # At most 1 with placement, where any two pods may be voters of one shard.
   maxUnavailable: 1
 
 probes:

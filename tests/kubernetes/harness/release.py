@@ -1,6 +1,7 @@
 """A Helm release of Holdfast, operated as docs/kubernetes.md describes."""
 
 import json
+from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -60,6 +61,21 @@ class Release:
             return shapes == {(voters, learners)} and all(node["healthy"] for node in status["nodes"])
 
         until(f"{voters} voters and {learners} learners are healthy", has_members)
+
+    def wait_for_placement(self, voters: int, replicas: int) -> dict[str, int]:
+        """Waits until the shards are balanced over this many healthy voters. Returns the data shards per node."""
+
+        def is_placed() -> bool:
+            status = self.status()
+            first, *others = status["per_shard"]
+            shapes = {(len(shard["voters"]), len(shard["learners"]), shard["move"] is None) for shard in others}
+            health = [node["healthy"] for node in status["nodes"]]
+            is_whole = len(first["voters"]) == voters and health == [True] * voters
+            return is_whole and shapes == {(replicas, 0, True)} and status["placement"]["is_balanced"]
+
+        until("placement is enabled", lambda: "placement" in self.status())
+        until(f"the shards are balanced over {voters} voters", is_placed)
+        return dict(Counter(name for shard in self.status()["per_shard"][1:] for name in shard["voters"]))
 
     def wait_for_job(self, name: str, outcome: str = "Complete") -> str:
         """Waits until the job ends with `outcome`, and returns its log."""

@@ -24,6 +24,30 @@ def test_scaling_from_three_to_five_and_back_loses_no_write(release, caller):
     release.test()
 
 
+def test_scaling_with_placement_moves_replicas_and_loses_no_write(release, caller):
+    release.install(config={"cluster": {"shards": 7, "slot_rule": "redis", "replicas": 3}})
+    assert set(release.wait_for_placement(voters=3, replicas=3).values()) == {6}
+    # A removed node stays in the Service until its readiness probe fails.
+    with caller.traffic(expected_error="this node was removed from cluster"):
+        release.upgrade(replicaCount=6)
+        release.wait_for_rollout()
+        grown = release.wait_for_placement(voters=6, replicas=3)
+        assert len(grown) == 6
+        assert max(grown.values()) < 6
+
+        # The hook moves the replicas and removes the members before their pods are deleted.
+        release.upgrade(replicaCount=4)
+        remaining = {f"holdfast-{index}" for index in range(4)}
+        assert set(release.member_ids()) == remaining
+        release.namespace.kubectl("delete", "pvc", "data-holdfast-5", "data-holdfast-4")
+        release.wait_for_rollout()
+        assert set(release.wait_for_placement(voters=4, replicas=3)) == remaining
+    release.test()
+
+    with pytest.raises(CommandError, match="raise replicaCount"):
+        release.upgrade(replicaCount=2)
+
+
 def test_scale_down_that_would_lose_the_quorum_fails_before_any_change(release, caller):
     release.install()
     release.wait_for_members(voters=3)

@@ -235,6 +235,27 @@ fn wrong_values_are_refused_with_a_reason() {
         ("config.listen.client=a", "use `listenAddress`"),
         ("config.cluster.expect=5", "use `replicaCount`"),
         ("config.storage.engine=memory", "use `persistence.enabled`"),
+        ("replicaCount=9", "less than or equal to 7"),
+        ("config.cluster.replicas=4", "replicas must be one of"),
+        ("config.cluster.replicas=5", "raise replicaCount"),
+        ("config.cluster.replicas=3", "needs several shards"),
+        (
+            "config.cluster.replicas=3,persistence.enabled=false",
+            "replicas needs data on volumes",
+        ),
+        (
+            "config.cluster.replicas=3,config.cluster.shards=7,podDisruptionBudget.maxUnavailable=2",
+            "podDisruptionBudget.maxUnavailable must be 1",
+        ),
+        (
+            "config.cluster.replicas=3,config.cluster.shards=7,updateStrategy.rollingUpdate.maxUnavailable=50%",
+            "rollingUpdate.maxUnavailable must be 1",
+        ),
+        ("zoneLookup.enabled=true", "needs zoneLookup.image"),
+        (
+            "zoneLookup.enabled=true,zoneLookup.image=a:1",
+            "set serviceAccount.create=true",
+        ),
         ("recovery.pod=holdfast-3", "one of holdfast-0, holdfast-1"),
         ("recovery.pod=holdfast-0,restore.snapshot=a", "are both set"),
         ("suspend=true,persistence.enabled=false", "data on volumes"),

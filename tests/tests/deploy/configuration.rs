@@ -173,6 +173,8 @@ fn variables(container: &Value, pod: &str) -> Vec<(String, String)> {
     for variable in list(&container["env"]) {
         let value = match variable.pointer("/valueFrom/fieldRef/fieldPath") {
             Some(path) if path == "metadata.name" => pod.to_owned(),
+            // The kubelet gives a label that the pod lacks as an empty variable.
+            Some(path) if text(path).starts_with("metadata.labels[") => String::new(),
             Some(path) => panic!("{pod}: {path} is not known here"),
             None => variables.iter().fold(
                 text(&variable["value"]).to_owned(),

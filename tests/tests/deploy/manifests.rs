@@ -338,3 +338,22 @@ fn jobs_follow_a_promoted_region() {
         BTreeSet::from(["holdfast-us-east.cache.svc:7400"])
     );
 }
+
+#[test]
+fn placed_nodes_take_their_pods_zone_unless_one_is_set() {
+    let zones = |case: &str, arguments: &[&str]| -> Vec<String> {
+        let rendered = Rendered::new(case, arguments);
+        let sets = rendered.of("StatefulSet");
+        sets.flat_map(|set| list(&set["spec"]["template"]["spec"]["containers"][0]["env"]))
+            .filter(|variable| variable["name"] == "HOLDFAST__NODE__ZONE")
+            .map(|variable| text(&variable["value"]).to_owned())
+            .collect()
+    };
+    let of_pod = r#""$(NODE_POD_ZONE)""#;
+    assert!(zones("default", &[]).is_empty());
+    let without_lookup = "--set=zoneLookup.enabled=false";
+    assert_eq!(zones("placement", &[without_lookup]), [of_pod]);
+    assert!(zones("placement", &["--set=config.node.zone=a"]).is_empty());
+    let learners = "--set=learners[0].region=us,learners[0].replicaCount=1,learners[0].zone=b";
+    assert_eq!(zones("placement", &[learners]), [of_pod, "b"]);
+}

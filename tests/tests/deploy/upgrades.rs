@@ -57,6 +57,17 @@ fn scale_down_hook_checks_exactly_the_removed_pods() {
 }
 
 #[test]
+fn scale_down_hook_removes_members_with_placement() {
+    let placed = |voters: u32| {
+        format!("config.cluster.replicas=3,config.cluster.shards=7,replicaCount={voters}")
+    };
+    assert_eq!(
+        scale_down_check(&upgrade(&placed(10), &placed(8)).unwrap()),
+        "--remove --within=24h holdfast-8 holdfast-9"
+    );
+}
+
+#[test]
 fn removing_all_voters_is_checked() {
     let to = format!("{LEARNERS},replicaCount=0,peers[0]=elsewhere:7401");
     let checked = scale_down_check(&upgrade(LEARNERS, &to).unwrap());

@@ -61,6 +61,11 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- if or .Values.suspend .Values.recovery.pod (.Values.restore).snapshot }}true{{ end -}}
 {{- end }}
 
+{{- /* Non-empty if the values place each shard on a subset of the nodes. */ -}}
+{{- define "holdfast.isPlaced" -}}
+{{- if has (toString ((.Values.config).cluster).replicas) (list "3" "5") }}true{{ end -}}
+{{- end }}
+
 {{- /*
 Non-empty if the values restrict clients and ask for scraping, but do not say where Prometheus runs. An empty
 `networkPolicy.monitoring` does say so: Prometheus is one of the clients, or another policy admits it.

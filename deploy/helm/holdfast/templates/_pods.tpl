@@ -58,12 +58,18 @@ securityContext:
 {{- $pod := ternary "NODE_POD_NAME" "HOLDFAST__NODE__NAME" (has "HOLDFAST__NODE__NAME" $replaced) -}}
 {{- $advertised := printf "$(%s).%s" $pod ($values.externalAccess.domain | default (include "holdfast.domain" $root)) -}}
 {{- $env := list (dict "name" $pod "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name"))) -}}
+{{- /* A missing label gives an empty variable, and so no zone. The quotes keep a zone such as `1` a string. */ -}}
+{{- $zone := $group.zone -}}
+{{- if and (or (include "holdfast.isPlaced" $root) ($values.zoneLookup).enabled) (not $zone) (not (($values.config).node).zone) (not (has "HOLDFAST__NODE__ZONE" $replaced)) -}}
+{{-   $env = append $env (dict "name" "NODE_POD_ZONE" "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.labels['topology.kubernetes.io/zone']"))) -}}
+{{-   $zone = `"$(NODE_POD_ZONE)"` -}}
+{{- end -}}
 {{- /* A pinned image may predate `advertise.resp`. Later releases derive the same address from `advertise.client`. */ -}}
 {{- $setsRedisAddress := and $values.service.redis (not $values.image.tag) (not $values.image.digest) (not (has "HOLDFAST__ADVERTISE__CLIENT" $replaced)) (not (has "HOLDFAST__LISTEN__RESP" $replaced)) -}}
 {{- range list
   (list "NODE__ROLE" $group.role)
   (list "NODE__REGION" $group.region)
-  (list "NODE__ZONE" $group.zone)
+  (list "NODE__ZONE" $zone)
   (list "NODE__DATA_DIR" "/var/lib/holdfast/data")
   (list "LISTEN__CLIENT" (printf "%s:7400" $host))
   (list "LISTEN__PEER" (printf "%s:7401" $host))

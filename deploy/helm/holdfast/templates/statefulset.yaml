@@ -2,6 +2,10 @@
 {{- $scheme := ternary "HTTP" "HTTPS" (eq .Values.tls.source "none") }}
 {{- $isStopped := include "holdfast.stopped" . | empty | not }}
 {{- $secrets := include "holdfast.secretMounts" . | fromYamlArray }}
+{{- $initContainers := .Values.extraInitContainers | default list }}
+{{- if (.Values.zoneLookup).enabled }}
+{{-   $initContainers = append $initContainers (include "holdfast.zoneLookupContainer" . | fromYaml) }}
+{{- end }}
 {{- range $group := include "holdfast.groups" . | fromYamlArray }}
 ---
 apiVersion: apps/v1
@@ -67,7 +71,7 @@ spec:
       {{-   $_ := set . "labelSelector" (.labelSelector | default (dict "matchLabels" $selector)) }}
       {{- end }}
       {{- include "holdfast.fields" (list 6 (dict "topologySpreadConstraints" $constraints)) }}
-      {{- include "holdfast.fields" (list 6 (dict "initContainers" $.Values.extraInitContainers)) }}
+      {{- include "holdfast.fields" (list 6 (dict "initContainers" $initContainers)) }}
       containers:
         - name: holdfastd
           {{- include "holdfast.containerBasics" $ | nindent 10 }}
@@ -124,6 +128,9 @@ spec:
         {{- range $secrets }}
         - name: {{ .name }}
           secret: {secretName: {{ toYaml .secret }}, defaultMode: 0440}
+        {{- end }}
+        {{- if ($.Values.zoneLookup).enabled }}
+        {{- include "holdfast.zoneLookupVolume" $ | fromYaml | list | toYaml | nindent 8 }}
         {{- end }}
         {{- with $.Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}

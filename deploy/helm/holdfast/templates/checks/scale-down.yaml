@@ -1,4 +1,5 @@
-{{- /* Asks the running cluster whether a pod that this upgrade removes is still a voter. */ -}}
+{{- /* Asks the running cluster whether a pod that this upgrade removes is still a voter. With placement, moves
+its replicas and removes the member instead. */ -}}
 {{- $wanted := dict }}
 {{- $hasVoters := false }}
 {{- range include "holdfast.groups" . | fromYamlArray }}
@@ -15,7 +16,7 @@
 {{- $before := dict }}
 {{- if not $installed }}
 {{- /* Rendered without access to the cluster, as by Argo CD: any voter up to the maximum may exist. */}}
-{{-   if .Values.replicaCount }}{{ $_ := set $before $name 7 }}{{ end }}
+{{-   if .Values.replicaCount }}{{ $_ := set $before $name (ternary 7 64 (empty (include "holdfast.isPlaced" .))) }}{{ end }}
 {{- else if not (or (lookup "batch/v1" "Job" $namespace (printf "%s-recovery" $name)) (lookup "batch/v1" "Job" $namespace (printf "%s-restore" $name))) }}
 {{-   range include "holdfast.installedSets" . | fromYamlArray }}{{ $_ := set $before .name .replicas }}{{ end }}
 {{- /* Stopped voters are still members. */}}
@@ -34,7 +35,11 @@
 {{-     fail (printf "replicaCount cannot be lowered from %d to %d while the nodes are stopped: scale down in a separate upgrade while they run, or set checks.scaleDown=false" (get $before $name | int) (int .Values.replicaCount)) }}
 {{-   end }}
 {{- else if and $leaving (or $hasVoters (hasKey $before $name)) }}
-{{- $args := concat (list "check-scale-down") (ternary (list "--best-effort") list (empty $installed)) $leaving }}
+{{- $options := ternary (list "--best-effort") list (empty $installed) }}
+{{- if include "holdfast.isPlaced" . }}
+{{-   $options = concat $options (list "--remove" (printf "--within=%s" ((.Values.checks).scaleDownTimeout | default "24h"))) }}
+{{- end }}
+{{- $args := concat (list "check-scale-down") $options $leaving }}
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -20,6 +20,26 @@
 {{-   fail "voters with `peers` need config.cluster.expect: set it to the number of voters in all releases, or set replicaCount=0 for learners only" }}
 {{- end }}
 
+{{- if include "holdfast.isPlaced" . }}
+{{-   $replicas := int $config.cluster.replicas }}
+{{-   $voters := int ($expect | default .Values.replicaCount) }}
+{{-   $shards := $config.cluster.shards | default 1 }}
+{{-   if not .Values.persistence.enabled }}
+{{-     fail "config.cluster.replicas needs data on volumes: set persistence.enabled=true" }}
+{{-   else if and .Values.replicaCount (lt $voters $replicas) }}
+{{-     fail (printf "config.cluster.replicas is %d, so the cluster needs at least as many voters, but has %d: raise replicaCount" $replicas $voters) }}
+{{-   else if and .Values.replicaCount (eq (toString $shards) "1") }}
+{{-     fail "config.cluster.replicas needs several shards, because every node holds shard 0: set config.cluster.shards" }}
+{{-   end }}
+{{-   $limits := dict "updateStrategy.rollingUpdate" (((.Values.updateStrategy).rollingUpdate).maxUnavailable | default 1) }}
+{{-   if .Values.podDisruptionBudget.enabled }}{{ $_ := set $limits "podDisruptionBudget" .Values.podDisruptionBudget.maxUnavailable }}{{ end }}
+{{-   range $path, $limit := $limits }}
+{{-     if not (has (toString $limit) (list "0" "0%" "1")) }}
+{{-       fail (printf "%s.maxUnavailable must be 1 with config.cluster.replicas, because any two pods may be voters of one shard" $path) }}
+{{-     end }}
+{{-   end }}
+{{- end }}
+
 {{- range list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" }}
 {{-   if hasKey ($.Values.podLabels | default dict) . }}{{ fail (printf "podLabels: `%s` is a selector label; use another key" .) }}{{ end }}
 {{-   if hasKey ($.Values.persistence.labels | default dict) . }}{{ fail (printf "persistence.labels: `%s` is a selector label; use another key" .) }}{{ end }}
