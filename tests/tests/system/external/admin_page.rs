@@ -1,6 +1,6 @@
 //! The page under /ui, opened in Chromium. `admin_page.py` clicks through every view, and the scripts
-//! in `admin_page/` cover incidents, keys, access and proxies. They save screenshots in the directory
-//! that `HOLDFAST_SCREENSHOTS` names, if it is set.
+//! in `admin_page/` cover incidents, keys, access, proxies and placement. They save screenshots in
+//! the directory that `HOLDFAST_SCREENSHOTS` names, if it is set.
 
 use std::process::Stdio;
 
@@ -128,6 +128,16 @@ async fn browser_lists_sets_and_deletes_keys() -> anyhow::Result<()> {
         cluster.client(0).set(key, "unusual").await?;
     }
     run(script("keys.py", &cluster, cluster.follower().await?)).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn browser_shows_the_placement() -> anyhow::Result<()> {
+    let setup = in_process().in_memory().nodes(4, 4).shards(3);
+    let cluster = setup.cluster_keys("replicas: 3").start().await?;
+    let mut script = script("placement.py", &cluster, 0);
+    script.args(["4", "3"]);
+    run(script).await?;
     cluster.stop().await
 }
 

@@ -1,5 +1,6 @@
 //! Shards on subsets of the nodes: routing, moves, backups and the operator's commands.
 
+mod cli;
 mod eviction;
 mod moves;
 mod proxy;

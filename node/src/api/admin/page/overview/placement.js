@@ -21,8 +21,8 @@ export function placementSection(cluster, placement) {
   return element("div", {},
     element("p", {}, summary(placement, moving.length)),
     ...placement.zone_risks.map((risk) => element("p", { class: "warn" }, describeRisk(risk))),
-    moving.length ? element("div", { role: "group", "aria-label": "Moves" }, moveTable(moving)) : null,
-    element("div", { role: "group", "aria-label": "Shards by node" }, shardTable(cluster)));
+    moving.length ? element("div", { role: "group", "aria-label": "Moves" }, element("h3", {}, "Moves"), moveTable(moving)) : null,
+    element("div", { role: "group", "aria-label": "Shards by node" }, element("h3", {}, "Shards by node"), shardTable(cluster)));
 }
 
 /**
