@@ -11,7 +11,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "epoch", "shards", "leader", "nodes", "per_shard", "expect", "removed")
+    __slots__ = ("cluster_id", "epoch", "shards", "leader", "nodes", "per_shard", "expect", "removed", "placement")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -20,6 +20,7 @@ class StatusResponse(_message.Message):
     PER_SHARD_FIELD_NUMBER: _ClassVar[int]
     EXPECT_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
+    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     epoch: int
     shards: int
@@ -28,10 +29,41 @@ class StatusResponse(_message.Message):
     per_shard: _containers.RepeatedCompositeFieldContainer[ShardStatus]
     expect: int
     removed: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[int] = ..., leader: _Optional[str] = ..., nodes: _Optional[_Iterable[_Union[NodeStatus, _Mapping]]] = ..., per_shard: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., expect: _Optional[int] = ..., removed: _Optional[_Iterable[str]] = ...) -> None: ...
+    placement: PlacementStatus
+    def __init__(self, cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[int] = ..., leader: _Optional[str] = ..., nodes: _Optional[_Iterable[_Union[NodeStatus, _Mapping]]] = ..., per_shard: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., expect: _Optional[int] = ..., removed: _Optional[_Iterable[str]] = ..., placement: _Optional[_Union[PlacementStatus, _Mapping]] = ...) -> None: ...
+
+class PlacementStatus(_message.Message):
+    __slots__ = ("replicas", "region_copies", "paused", "leaving", "limiting_node", "capacity_bytes", "zone_risks", "is_balanced")
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    REGION_COPIES_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    LEAVING_FIELD_NUMBER: _ClassVar[int]
+    LIMITING_NODE_FIELD_NUMBER: _ClassVar[int]
+    CAPACITY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ZONE_RISKS_FIELD_NUMBER: _ClassVar[int]
+    IS_BALANCED_FIELD_NUMBER: _ClassVar[int]
+    replicas: int
+    region_copies: int
+    paused: bool
+    leaving: _containers.RepeatedScalarFieldContainer[str]
+    limiting_node: str
+    capacity_bytes: int
+    zone_risks: _containers.RepeatedCompositeFieldContainer[ZoneRisk]
+    is_balanced: bool
+    def __init__(self, replicas: _Optional[int] = ..., region_copies: _Optional[int] = ..., paused: bool = ..., leaving: _Optional[_Iterable[str]] = ..., limiting_node: _Optional[str] = ..., capacity_bytes: _Optional[int] = ..., zone_risks: _Optional[_Iterable[_Union[ZoneRisk, _Mapping]]] = ..., is_balanced: bool = ...) -> None: ...
+
+class ZoneRisk(_message.Message):
+    __slots__ = ("region", "zone", "shards")
+    REGION_FIELD_NUMBER: _ClassVar[int]
+    ZONE_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    region: str
+    zone: str
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, region: _Optional[str] = ..., zone: _Optional[str] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class NodeStatus(_message.Message):
-    __slots__ = ("name", "id", "role", "region", "revision", "lag", "version", "healthy", "client_address", "peer_address", "problems", "policy_hash", "policies_differ", "learner_only", "zone", "replica_lag_ms")
+    __slots__ = ("name", "id", "role", "region", "revision", "lag", "version", "healthy", "client_address", "peer_address", "problems", "policy_hash", "policies_differ", "learner_only", "zone", "replica_lag_ms", "replicas", "stored_bytes", "capacity_bytes")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
@@ -48,6 +80,9 @@ class NodeStatus(_message.Message):
     LEARNER_ONLY_FIELD_NUMBER: _ClassVar[int]
     ZONE_FIELD_NUMBER: _ClassVar[int]
     REPLICA_LAG_MS_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CAPACITY_BYTES_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: int
     role: _cache_pb2.Role
@@ -64,10 +99,13 @@ class NodeStatus(_message.Message):
     learner_only: bool
     zone: str
     replica_lag_ms: int
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[int] = ..., role: _Optional[_Union[_cache_pb2.Role, str]] = ..., region: _Optional[str] = ..., revision: _Optional[int] = ..., lag: _Optional[int] = ..., version: _Optional[str] = ..., healthy: bool = ..., client_address: _Optional[str] = ..., peer_address: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., policy_hash: _Optional[int] = ..., policies_differ: bool = ..., learner_only: bool = ..., zone: _Optional[str] = ..., replica_lag_ms: _Optional[int] = ...) -> None: ...
+    replicas: int
+    stored_bytes: int
+    capacity_bytes: int
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[int] = ..., role: _Optional[_Union[_cache_pb2.Role, str]] = ..., region: _Optional[str] = ..., revision: _Optional[int] = ..., lag: _Optional[int] = ..., version: _Optional[str] = ..., healthy: bool = ..., client_address: _Optional[str] = ..., peer_address: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., policy_hash: _Optional[int] = ..., policies_differ: bool = ..., learner_only: bool = ..., zone: _Optional[str] = ..., replica_lag_ms: _Optional[int] = ..., replicas: _Optional[int] = ..., stored_bytes: _Optional[int] = ..., capacity_bytes: _Optional[int] = ...) -> None: ...
 
 class ShardStatus(_message.Message):
-    __slots__ = ("shard", "leader", "term", "revision", "voters", "learners", "log_time_ahead_ms")
+    __slots__ = ("shard", "leader", "term", "revision", "voters", "learners", "log_time_ahead_ms", "stored_bytes", "wanted_voters", "move")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -75,6 +113,9 @@ class ShardStatus(_message.Message):
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _ClassVar[int]
+    STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    WANTED_VOTERS_FIELD_NUMBER: _ClassVar[int]
+    MOVE_FIELD_NUMBER: _ClassVar[int]
     shard: int
     leader: str
     term: int
@@ -82,7 +123,59 @@ class ShardStatus(_message.Message):
     voters: _containers.RepeatedScalarFieldContainer[str]
     learners: _containers.RepeatedScalarFieldContainer[str]
     log_time_ahead_ms: int
-    def __init__(self, shard: _Optional[int] = ..., leader: _Optional[str] = ..., term: _Optional[int] = ..., revision: _Optional[int] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., log_time_ahead_ms: _Optional[int] = ...) -> None: ...
+    stored_bytes: int
+    wanted_voters: int
+    move: ShardMove
+    def __init__(self, shard: _Optional[int] = ..., leader: _Optional[str] = ..., term: _Optional[int] = ..., revision: _Optional[int] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., log_time_ahead_ms: _Optional[int] = ..., stored_bytes: _Optional[int] = ..., wanted_voters: _Optional[int] = ..., move: _Optional[_Union[ShardMove, _Mapping]] = ...) -> None: ...
+
+class ShardMove(_message.Message):
+    __slots__ = ("to", "step", "received_bytes", "entries_behind", "obstacle")
+    TO_FIELD_NUMBER: _ClassVar[int]
+    FROM_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_BEHIND_FIELD_NUMBER: _ClassVar[int]
+    OBSTACLE_FIELD_NUMBER: _ClassVar[int]
+    to: _containers.RepeatedScalarFieldContainer[str]
+    step: str
+    received_bytes: int
+    entries_behind: int
+    obstacle: str
+    def __init__(self, to: _Optional[_Iterable[str]] = ..., step: _Optional[str] = ..., received_bytes: _Optional[int] = ..., entries_behind: _Optional[int] = ..., obstacle: _Optional[str] = ..., **kwargs) -> None: ...
+
+class SetPlacementRequest(_message.Message):
+    __slots__ = ("replicas", "region_copies", "paused", "dry_run")
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    REGION_COPIES_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    replicas: int
+    region_copies: int
+    paused: bool
+    dry_run: bool
+    def __init__(self, replicas: _Optional[int] = ..., region_copies: _Optional[int] = ..., paused: bool = ..., dry_run: bool = ...) -> None: ...
+
+class SetPlacementResponse(_message.Message):
+    __slots__ = ("created", "deleted", "copied_bytes", "shards")
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    DELETED_FIELD_NUMBER: _ClassVar[int]
+    COPIED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    created: int
+    deleted: int
+    copied_bytes: int
+    shards: _containers.RepeatedCompositeFieldContainer[ShardPlan]
+    def __init__(self, created: _Optional[int] = ..., deleted: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardPlan, _Mapping]]] = ...) -> None: ...
+
+class ShardPlan(_message.Message):
+    __slots__ = ("shard", "voters", "learners")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    VOTERS_FIELD_NUMBER: _ClassVar[int]
+    LEARNERS_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    voters: _containers.RepeatedScalarFieldContainer[str]
+    learners: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, shard: _Optional[int] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class WatchMembersRequest(_message.Message):
     __slots__ = ()
