@@ -65,7 +65,10 @@ pub(crate) async fn open_all(
         Ok((marks, held))
     });
     let (marks, held) = found.await?;
-    parts.stores.set_shards(held.len() as u32);
+    parts.stores.set_shards(states_expected(
+        &held,
+        joined_with.filter(|_| held.len() == 1),
+    ));
     let open = |shard: ShardId| {
         let is_arriving = marks.contains_key(&shard);
         let parts = ReplicaParts {
@@ -119,7 +122,9 @@ impl<'n> ReplicaHost<'n> {
         };
         // An earlier attempt may have left files.
         self.dropped.insert(shard);
-        log.mark_incomplete(shard, mark(true)).await?;
+        if !log.incomplete(shard)?.is_some_and(|mark| mark.is_dropped) {
+            log.mark_incomplete(shard, mark(true)).await?;
+        }
         self.delete_state(shard).await?;
         log.mark_incomplete(shard, mark(false)).await?;
         failpoint!("move.marked");
@@ -211,7 +216,10 @@ impl<'n> ReplicaHost<'n> {
             memory_bytes_max: self.share_budgets(Some(shard)).await,
             ..self.opened.parts.clone()
         };
-        self.opened.routes.insert(Replica::open(parts).await?);
+        let replica = Replica::open(parts).await?;
+        // One that is opened again serves once it is current.
+        replica.set_withdrawn(!is_arriving);
+        self.opened.routes.insert(replica);
         Ok(())
     }
 
@@ -220,7 +228,8 @@ impl<'n> ReplicaHost<'n> {
         let (opened, replicas) = (self.opened, self.opened.routes.held());
         let held = replicas.iter().map(|replica| replica.shard()).chain(added);
         let held: Vec<ShardId> = held.collect();
-        opened.parts.stores.set_shards(held.len() as u32);
+        let states = states_expected(&held, opened.routes.map().as_deref());
+        opened.parts.stores.set_shards(states);
         let share =
             |shard| memory_share(opened.parts.memory_bytes_max, &opened.table, &held, shard);
         let with_share = |replica: &Arc<Replica>| (replica.state().clone(), share(replica.shard()));
@@ -234,6 +243,16 @@ impl<'n> ReplicaHost<'n> {
         let _ = task::blocking(resize).await;
         added.map_or(0, share)
     }
+}
+
+/// Returns the number of states that divide the engine's budgets. A state keeps the buffers that it
+/// opens with, so a node that is still filling allows for as many as the others hold.
+fn states_expected(held: &[ShardId], map: Option<&ShardMap>) -> u32 {
+    let placements = map.into_iter().flat_map(ShardMap::placements);
+    let replicas: Vec<u64> = placements.flat_map(|(_, it)| it.target()).collect();
+    let members: BTreeSet<&u64> = replicas.iter().collect();
+    let average = replicas.len().checked_div(members.len()).unwrap_or(0);
+    held.len().max(average + 1) as u32
 }
 
 fn memory_share(total: u64, table: &SlotTable, held: &[ShardId], shard: ShardId) -> u64 {

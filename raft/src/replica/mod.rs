@@ -569,13 +569,17 @@ impl Replica {
 
     // ---- stopping ----
 
-    pub(crate) async fn close(&self) -> io::Result<()> {
+    async fn stop(&self) {
         // Unblock a paused apply, so that it can exit.
         self.state.hold(false);
         self.tasks.stop().await;
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "the replica did not stop cleanly");
         }
+    }
+
+    pub(crate) async fn close(&self) -> io::Result<()> {
+        self.stop().await;
         let state = self.state.clone();
         let flushed = task::blocking_io(move || {
             let flushed = state.flush();

@@ -115,13 +115,15 @@ impl Replica {
         self.service.closed.cancel();
         self.throttles.scheduler.remove(self);
         self.forget_loss();
-        self.close().await?;
-        let applied = self.state.applied_record();
-        let logged = self.log.latest_membership_id(self.applied().index).await?;
+        // Without a flush, which a full disk would block. The log has all that it would save.
+        self.stop().await;
         let state = self.state.clone();
         task::blocking(move || state.close_for_deletion())
             .await
             .map_err(io::Error::other)?;
+        let applied = self.state.applied_record();
+        let index = applied.last_applied.map_or(0, |id| id.index);
+        let logged = self.log.latest_membership_id(index).await?;
         Ok(logged.or(applied.membership_log_id))
     }
 

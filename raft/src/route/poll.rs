@@ -114,12 +114,15 @@ impl PeerReports {
         let handshake = self.peers.clock().deadline(HANDSHAKE_TIMEOUT);
         let mut every = every(POLL_EVERY);
         let (mut asked, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
-        let mut members = BTreeSet::new();
+        let others = || {
+            let listed = self.peers.members().into_iter().map(|member| member.id);
+            listed.filter(|&id| id != me).collect::<BTreeSet<u64>>()
+        };
+        let mut members = others();
         loop {
             tokio::select! {
                 _ = every.tick() => {
-                    let listed = self.peers.members().into_iter().map(|member| member.id);
-                    members = listed.filter(|&id| id != me).collect();
+                    members = others();
                     self.forget_others(table, &members);
                     self.urgent.lock().extend(members.difference(&busy));
                 }

@@ -42,7 +42,7 @@ async fn until_quiet(nodes: &[Node]) {
         let mut replicas = nodes
             .iter()
             .flat_map(|node| node.replicas().held().to_vec());
-        replicas.all(|replica| is_current(replica, age))
+        replicas.all(|replica| is_current(&replica, age))
     })
     .await;
 }

@@ -411,9 +411,10 @@ async fn a_lone_node_is_a_cluster_of_three_shards() {
         let key = format!("key-{n}");
         let replica = nodes[0]
             .replicas()
-            .of_key(key.as_bytes())
+            .route(key.as_bytes())
+            .and_then(crate::Route::local)
             .expect("open")
-            .clone();
+            .into_owned();
         revision(
             replica
                 .write(set(&key, "v"), None, &patience())

@@ -99,7 +99,9 @@ impl NodeMaintenance {
         let Some(mut cluster) = self.local.identity().record().cluster else {
             return false;
         };
-        if cluster.caught_up || opened.routes.serving().iter().any(|it| it.must_catch_up()) {
+        // An arriving replica has a mark of its own.
+        let is_behind = |it: &Arc<Replica>| !it.is_arriving() && it.must_catch_up();
+        if cluster.caught_up || opened.routes.held().iter().any(is_behind) {
             return cluster.caught_up;
         }
         cluster.caught_up = true;

@@ -106,7 +106,7 @@ fn forget(roster: &mut RosterRecord, id: u64) {
     let gone = roster.members.remove(at);
     roster.voters.retain(|&voter| voter != id);
     if let Some(map) = &mut roster.placement {
-        super::placement::forget(map, id);
+        super::placement::forget(map, id, &roster.members);
     }
     roster.removed.push(RemovedMember {
         id,

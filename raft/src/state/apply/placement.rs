@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use holdfast_proto::{
     peer::{
-        ChangePlacement, MarkPlaced, Outcome, RosterRecord, ShardMap, ShardPlacement, ShardTarget,
+        ChangePlacement, MarkPlaced, Member, Outcome, RosterRecord, ShardMap, ShardPlacement,
+        ShardTarget,
     },
     reason,
 };
@@ -84,16 +85,21 @@ pub(crate) fn settle(map: &mut ShardMap, placed: &MarkPlaced) -> bool {
     true
 }
 
-/// Takes a removed member out of every target. It stays a holder until each shard has dropped it.
-pub(crate) fn forget(map: &mut ShardMap, id: u64) {
+/// Takes a member that `members` no longer lists out of every target. It stays a holder until each shard
+/// has dropped it.
+pub(crate) fn forget(map: &mut ShardMap, id: u64, members: &[Member]) {
     map.version += 1;
     map.leaving.retain(|&member| member != id);
-    for shard in &mut map.shards {
-        if shard.targets(id) {
-            shard.voters.retain(|&member| member != id);
-            shard.learners.retain(|&member| member != id);
-            shard.generation += 1;
+    let is_member = |id: &u64| members.iter().any(|member| member.id == *id);
+    for shard in map.shards.iter_mut().filter(|shard| shard.targets(id)) {
+        // The replica that it was to replace is still needed.
+        if shard.destinations().any(|to| to == id) && shard.placed_voters.iter().any(is_member) {
+            shard.voters = shard.placed_voters.clone();
+            shard.learners = shard.placed_learners.clone();
         }
+        shard.voters.retain(is_member);
+        shard.learners.retain(is_member);
+        shard.generation += 1;
     }
 }
 
@@ -141,8 +147,6 @@ fn sorted(ids: impl Iterator<Item = u64>) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_proto::peer::Member;
-
     use super::*;
 
     fn roster() -> RosterRecord {
@@ -184,10 +188,28 @@ mod tests {
         assert!(settle(&mut map, &placed(2)));
         assert_eq!(map.shards[1].holders, [1, 2, 3]);
 
-        forget(&mut map, 2);
+        let mut members = roster().members;
+        members.retain(|member| member.id != 2);
+        forget(&mut map, 2, &members);
         assert!(map.shards[1].is_moving());
         assert_eq!(map.shards[1].voters, [3, 1]);
         assert_eq!(map.shards[1].holders, [1, 2, 3]);
+    }
+
+    #[test]
+    fn removing_a_destination_keeps_the_replica_that_it_was_to_replace() {
+        let mut roster = roster();
+        let mut map = changed(&roster, &retarget(&roster, &[1, 2, 3])).unwrap();
+        let placed = MarkPlaced {
+            shard: 1,
+            generation: 2,
+            placed_at: None,
+        };
+        assert!(settle(&mut map, &placed));
+        roster.placement = Some(map);
+        let mut map = changed(&roster, &retarget(&roster, &[1, 2, 4])).unwrap();
+        forget(&mut map, 4, &roster.members[..3]);
+        assert_eq!(map.shards[1].voters, [1, 2, 3]);
     }
 
     #[test]

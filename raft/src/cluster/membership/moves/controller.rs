@@ -11,6 +11,7 @@ use holdfast_proto::{
 use super::{
     conditions,
     plan::{self, Conditions},
+    status::report_of,
     unchanged,
 };
 use crate::{
@@ -18,6 +19,7 @@ use crate::{
         local::{LocalNode, OpenReplicas},
         membership::{ChangeCoordinator, MemberChange, propose},
     },
+    route::Route,
     runtime::task::every,
     state::record::PLACES_SINCE_LEVEL,
 };
@@ -125,7 +127,7 @@ impl MoveController {
         now >= self.members_since + STABLE_AFTER
     }
 
-    /// Returns the earlier targets of the moves that are stuck.
+    /// Returns targets that end the moves that are stuck.
     fn cancellations(
         &mut self,
         opened: &OpenReplicas,
@@ -142,12 +144,23 @@ impl MoveController {
                 continue;
             }
             let is_stalled = self.stalled_for(opened, shard, placement, now) >= STALLED_AFTER;
+            // The voters that the group has are a target that it can always reach.
+            let leader = opened.routes.get(shard).and_then(Route::leader);
+            let Some(group) = leader.and_then(|it| report_of(opened, shard, it.id)) else {
+                continue;
+            };
+            let is_awaited = |id: &u64| {
+                !group.voters.contains(id)
+                    && (placement.voters.contains(id) || !placement.placed_learners.contains(id))
+            };
             let is_silent = |id| opened.routes.reports().silent_for(id) >= SILENT_AFTER;
-            if !is_stalled && !placement.destinations().any(is_silent) {
+            if !is_stalled && !placement.target().filter(is_awaited).any(is_silent) {
                 continue;
             }
-            let voters = members(&placement.placed_voters);
-            let learners = members(&placement.placed_learners);
+            let mut voters = members(&group.voters);
+            voters.sort_by_key(|id| placement.voters.iter().take_while(|it| *it != id).count());
+            let mut learners = members(&placement.placed_learners);
+            learners.retain(|id| !voters.contains(id));
             if voters.is_empty() || (&voters, &learners) == (&placement.voters, &placement.learners)
             {
                 continue;
@@ -180,7 +193,7 @@ impl MoveController {
     ) -> Duration {
         let (mut bytes, mut index) = (0, 0);
         for id in placement.destinations() {
-            let report = super::status::report_of(opened, shard, id);
+            let report = report_of(opened, shard, id);
             // A destination that has caught up goes on applying entries while the move is stuck.
             if let Some(report) = report.filter(|report| report.is_arriving) {
                 bytes += report.received_bytes;

@@ -134,9 +134,8 @@ impl MoveDriver<'_> {
             && group.learners.iter().any(|&id| !target.targets(id));
         let now = self.group.monotonic();
         let mut progress = self.progress(state, target);
-        let is_copied = target
-            .destinations()
-            .all(|id| progress.complete.contains(&id));
+        let is_complete = |id| group.voters.contains(&id) || progress.complete.contains(&id);
+        let is_copied = target.destinations().all(is_complete);
         self.lingers_since = (lingers && is_copied).then(|| self.lingers_since.unwrap_or(now));
         if self.lingers_since.is_some_and(|at| now >= at + LINGER_MAX) {
             progress.serving.clear();

@@ -92,6 +92,12 @@ pub(in crate::cluster::membership) async fn prepare_removal(
         check_quorums(map, member, &reports)?;
         return Ok(Removal::Now);
     }
+    if map.paused {
+        return refused(format!(
+            "`{}` must give up its replicas, but moves are paused; run `holdfast placement resume`",
+            member.name
+        ));
+    }
     if map.leaving.contains(&member.id) {
         return Ok(Removal::OnceEmpty);
     }

@@ -16,6 +16,9 @@ use holdfast_proto::{
 
 use crate::state::shard_map;
 
+/// Far more than a plan takes: in each round, every member can receive a replica.
+const ROUNDS_MAX: usize = 4096;
+
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Conditions {
     /// The members that do not respond. They get no new replicas.
@@ -92,7 +95,7 @@ pub(super) fn plan(roster: &RosterRecord, conditions: &Conditions) -> Vec<ShardT
 
 /// Returns the map once all moves have ended, if they all succeed.
 pub(super) fn outcome(mut roster: RosterRecord, conditions: &Conditions) -> ShardMap {
-    loop {
+    for _ in 0..ROUNDS_MAX {
         let map = roster.placement.get_or_insert_default();
         map.paused = false;
         for shard in 1..map.shards.len() {
@@ -109,9 +112,10 @@ pub(super) fn outcome(mut roster: RosterRecord, conditions: &Conditions) -> Shar
         };
         match shard_map::changed(&roster, &change) {
             Ok(map) if !change.targets.is_empty() => roster.placement = Some(map),
-            _ => return roster.placement.unwrap_or_default(),
+            _ => break,
         }
     }
+    roster.placement.unwrap_or_default()
 }
 
 impl Planner {
