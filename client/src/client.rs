@@ -381,9 +381,10 @@ impl Client {
         self.call(kind, self.deadline(None), attempt).await
     }
 
-    /// Runs a read that any replica can serve from memory.
+    /// Runs a read that any replica can serve from memory, starting at a holder of the key's shard.
     pub(crate) async fn read<T, F, S>(
         &self,
+        key: Option<&[u8]>,
         deadline: Deadline,
         begun: Option<InFlightRead<T>>,
         send: F,
@@ -393,7 +394,10 @@ impl Client {
         F: Fn(Connection, Duration) -> S,
         S: Future<Output = Result<Response<T>, Status>>,
     {
-        self.begin(CallKind::Read, deadline).read(begun, send).await
+        self.begin(CallKind::Read, deadline)
+            .with_key(key)
+            .read(begun, send)
+            .await
     }
 
     fn begin(&self, kind: CallKind, deadline: Deadline) -> Call<'_> {

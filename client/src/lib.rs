@@ -103,10 +103,12 @@
 //!
 //! The client discovers the members through any endpoint and follows membership changes. Reads go
 //! to the nearest member: one in the client's [`zone`](Builder::zone), or else in its
-//! [`region`](Builder::region), preferring the lowest latency. An unusually slow read is also sent
-//! to a second node, and the first response is used ([`Builder::hedging`]). If the addresses that
-//! nodes advertise are unreachable, for example behind a load balancer, restrict the client to its
-//! endpoints with [`Builder::follow`].
+//! [`region`](Builder::region), preferring the lowest latency. If the cluster places shards on
+//! subsets of the nodes, a read goes to the nearest holder of its shard.
+//!
+//! An unusually slow read is also sent to a second node, and the first response is used
+//! ([`Builder::hedging`]). If the addresses that nodes advertise are unreachable, for example behind
+//! a load balancer, restrict the client to its endpoints with [`Builder::follow`].
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,9 @@
-"""Each write goes to the leader of its shard."""
+"""Each write goes to the leader of its shard, and with placement each read to a holder."""
 
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -11,11 +12,13 @@ from scripted import Node, Refusal
 
 import holdfast
 from holdfast import TxnCompare, TxnOp
+from holdfast.route import Routes
 from holdfast.shards import Layout, ShardLeaders, routing_key
 from holdfast.v1 import cache_pb2 as v1
 from holdfast.v1 import txn_pb2
 
 STORED = v1.SetResponse(version=7)
+MISS = v1.GetResponse(answer=v1.Answer(state=v1.STATE_MISS))
 
 
 def test_slots_match_the_servers() -> None:
@@ -67,6 +70,57 @@ def test_one_forwarded_write_names_all_leaders(connect: Any) -> None:
                 client.set(f"key/{number}", "1")
     for shard, node in enumerate((first, second)):
         assert {Layout(2, False).shard_of(request.key) for request in node.requests} == {shard}
+
+
+def test_holders_are_parsed_if_they_can_be() -> None:
+    placed = ShardLeaders.parse("whole_key;a:1,b:1,c:1;0,1,;,BCA,C")
+    assert placed is not None
+    assert placed.holders == ((), ("b:1", "c:1", "a:1"), ("c:1",))
+    for unreadable in ("A", "A,B", "A,?", "A,A,A"):
+        assert ShardLeaders.parse(f"whole_key;a:1;0,0;{unreadable}") == ShardLeaders(Layout(2, False), ("a:1", "a:1"))
+
+
+def test_one_routed_read_names_all_holders(connect: Any) -> None:
+    with Node([MISS]) as first, Node([MISS]) as second:
+        addresses = f"whole_key;{first.address},{second.address};0,0"
+        first.headers = [("holdfast-shard-leaders", f"{addresses};A,B")]
+        with connect(first.address, timeout=PATIENCE) as client:
+            until("the second node gets its shard's reads", lambda: (client.get("greeting"), second.requests)[1])
+            first.headers = []
+            first.requests.clear()
+            second.requests.clear()
+            for number in range(20):
+                client.get(f"key/{number}")
+            for shard, node in enumerate((first, second)):
+                assert {Layout(2, False).shard_of(request.key) for request in node.requests} == {shard}
+
+            # After a move, the former holder routes one read.
+            second.headers = [("holdfast-shard-leaders", f"{addresses};A,A")]
+            second.requests.clear()
+            for _ in range(20):
+                client.get("greeting")
+            assert len(second.requests) == 1
+
+
+def test_reads_fall_back_from_a_holder_that_fails(connect: Any) -> None:
+    refusal = Refusal(grpc.StatusCode.UNAVAILABLE, "NOT_READY")
+    with Node([MISS]) as healthy, Node([refusal]) as failing:
+        healthy.headers = [("holdfast-shard-leaders", f"whole_key;{failing.address};0,0;A,A")]
+        with connect(healthy.address, timeout=PATIENCE) as client:
+            until("the holder is tried", lambda: (client.get("k"), failing.requests)[1])
+            healthy.requests.clear()
+            for number in range(20):
+                client.get(f"key/{number}")
+            assert len(healthy.requests) == 20
+
+
+def test_batch_is_routed_only_if_its_keys_share_a_shard() -> None:
+    routes = Routes(["a:1"], True, Mock(), Mock())
+    keys = [b"{greeting}a", b"{greeting}b"]
+    assert routes.common_key(keys) is None
+    routes.learn_shard_leaders(ShardLeaders(Layout(2, True), (None, None), (("a:1",), ("b:1",))))
+    assert routes.common_key(keys) == keys[0]
+    assert routes.common_key([*keys, *(b"key/%d" % number for number in range(20))]) is None
 
 
 def test_a_leader_that_fails_is_forgotten_in_all_shards(connect: Any) -> None:

@@ -38,7 +38,7 @@ const RETRY_TIME_MIN: Duration = Duration::from_millis(200);
 pub(crate) struct Call<'a> {
     routes: &'a Routes,
     kind: CallKind,
-    /// The key whose shard's leader is tried first.
+    /// The key whose shard's leader or holder is tried first.
     key: Option<&'a [u8]>,
     deadline: Deadline,
     retry_policy: &'a RetryPolicy,
@@ -135,7 +135,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Routes a mutation to the leader of this key's shard.
+    /// Routes a mutation to the leader of this key's shard, and a read to one of its holders.
     pub(crate) fn with_key(mut self, key: Option<&'a [u8]>) -> Self {
         self.key = key;
         self
@@ -440,24 +440,33 @@ impl<'a> Call<'a> {
         if let Some(leader) = error::header(response.metadata()) {
             self.learn_shard_leaders(&response);
             self.routes.learn_leader(self.target(), &leader);
+        } else if self.routes.follows_members() {
+            self.learn_holders(&response);
         }
         node.started();
-        self.routes.answered(self.kind, node);
+        self.routes.answered(self.target(), node);
         self.retry_policy.budget.earn();
         response.into_inner()
     }
 
     /// Records the leaders of all shards, which come with the response to a forwarded write.
     fn learn_shard_leaders<T>(&self, response: &Response<T>) {
-        let header = response.metadata().get(ShardLeaders::HEADER);
-        let text = header.and_then(|header| header.to_str().ok());
-        if let Some(leaders) = text.and_then(ShardLeaders::decode) {
+        if let Some(leaders) = shard_leaders_of(response) {
             self.routes.learn_shard_leaders(&leaders);
         } else if let Some(leaders) = response.extensions().get::<Arc<ShardLeaders>>()
             // These are as old as their Exchange stream, so they must not replace newer hints.
             && !self.routes.knows_shards()
         {
             self.routes.learn_shard_leaders(leaders);
+        }
+    }
+
+    /// Records the holders of all shards, which come with the response to a routed read.
+    fn learn_holders<T>(&self, response: &Response<T>) {
+        if let Some(reported) = response.extensions().get::<Arc<ShardLeaders>>() {
+            self.routes.learn_shard_leaders(reported);
+        } else if let Some(reported) = shard_leaders_of(response) {
+            self.routes.learn_shard_leaders(&reported);
         }
     }
 
@@ -599,6 +608,11 @@ impl Routes {
             self.learn_leader(target, leader);
         }
     }
+}
+
+fn shard_leaders_of<T>(response: &Response<T>) -> Option<ShardLeaders> {
+    let header = response.metadata().get(ShardLeaders::HEADER)?;
+    ShardLeaders::decode(header.to_str().ok()?)
 }
 
 /// Records the replica's lag and returns true if it exceeds `lag_max`.

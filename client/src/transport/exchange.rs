@@ -146,7 +146,8 @@ pub(crate) enum CallReply {
         reply: Reply,
         /// The leader's address, or empty if the responding node is the leader.
         leader: String,
-        /// With a `leader`: the leaders of all shards at the start of the stream.
+        /// With a `leader`: the leaders of all shards at the start of the stream. Without one: the
+        /// current leaders and holders, if the node has routed a Get.
         shard_leaders: Option<Arc<ShardLeaders>>,
     },
 }
@@ -356,8 +357,10 @@ impl ExchangeStream {
             replies,
             replica,
             token,
+            shard_leaders: current,
             ..
         } = message;
+        let mut current = ShardLeaders::decode(&current).map(Arc::new);
         let decoded = Token::decode(&token).ok();
         let position = Arc::new(ReplyPosition {
             replica,
@@ -380,7 +383,11 @@ impl ExchangeStream {
                 Some(Reply::Answer(answer)) => Ok(CallReply::Answer(answer, position.clone())),
                 Some(reply) => Ok(CallReply::Other {
                     reply,
-                    shard_leaders: shard_leaders.filter(|_| !leader.is_empty()).cloned(),
+                    shard_leaders: if leader.is_empty() {
+                        current.take()
+                    } else {
+                        shard_leaders.cloned()
+                    },
                     leader,
                 }),
             };

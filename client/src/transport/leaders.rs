@@ -11,7 +11,7 @@ use crate::transport::{node::Node, retry::CallKind};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Target<'a> {
     pub(crate) kind: CallKind,
-    /// The key of a mutation. A mutation without one goes to the leader of shard 0.
+    /// The key whose shard the call concerns. A mutation without one goes to the leader of shard 0.
     pub(crate) key: Option<&'a [u8]>,
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod connection;
 pub(crate) mod deadline;
 pub(crate) mod exchange;
 pub(crate) mod hedge;
+mod holders;
 pub(crate) mod leaders;
 mod message_timer;
 pub(crate) mod node;

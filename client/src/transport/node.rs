@@ -102,6 +102,19 @@ pub(crate) enum Reachability {
     InBackoff,
 }
 
+/// A node's distance from the client, in order of preference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Distance {
+    SameZone,
+    SameRegion,
+    Elsewhere,
+    /// An endpoint that is not a member's address, such as a load balancer or a proxy.
+    Unknown,
+}
+
+/// Among equally distant nodes, prefer those within twice the lowest latency plus this slack.
+pub(crate) const TIME_SLACK: Duration = Duration::from_millis(1);
+
 /// A connection and its generation.
 pub(crate) struct Connected {
     pub(crate) wire: Connection,

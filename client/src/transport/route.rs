@@ -2,8 +2,9 @@
 //! key's shard for mutations, once a response has named it.
 //!
 //! ```text
-//! read     last good node among the nearest ─► the other nearest ─► farther nodes ─► end of round
-//! write    leader ─► as for a read
+//! read     a holder of the key's shard, with placement ─► as without a key
+//! no key   last good node among the nearest ─► the other nearest ─► farther nodes ─► end of round
+//! write    leader ─► as without a key
 //! nearest  same zone ─► same region ─► elsewhere ─► endpoints that are not a member's address
 //! ```
 //! Until members are discovered, or if discovery is off, only the endpoints are used, in order. An
@@ -13,12 +14,14 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use holdfast_proto::{ShardLeaders, v1};
 use parking_lot::Mutex;
 
 use crate::transport::{
+    holders::Holders,
     leaders::{Leaders, Target},
-    node::{Connected, HTTPS, InvalidEndpoint, Node, Reachability},
+    node::{Connected, Distance, HTTPS, InvalidEndpoint, Node, Reachability, TIME_SLACK},
     retry::CallKind,
     security::Security,
 };
@@ -27,14 +30,12 @@ use crate::transport::{
 const LEARNED_MAX: usize = 8;
 /// The number of nearest nodes that are kept connected for failover.
 const STANDBY_MAX: usize = 4;
-/// Among equally distant nodes, prefer those within twice the lowest latency plus this slack.
-const TIME_SLACK: Duration = Duration::from_millis(1);
 
 /// The nodes that a client uses in addition to its endpoints, at their advertised addresses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Follow {
-    /// Uses all members, once connected. Reads go to the nearest member, and writes to the leader of
-    /// their shard.
+    /// Uses all members, once connected. Reads go to the nearest member that holds their shard, and
+    /// writes to its leader.
     #[default]
     Members,
     /// Sends writes to the leader of their shard. Reads use the endpoints, in order.
@@ -50,6 +51,8 @@ pub(crate) struct Routes {
     follow: Follow,
     here: Locality,
     security: Security,
+    /// A random number that spreads clients over the holders of a shard.
+    spread: u16,
     state: Mutex<RoutingState>,
 }
 
@@ -60,16 +63,6 @@ pub(crate) struct Locality {
     pub(crate) zone: String,
 }
 
-/// A node's distance from the client, in order of preference.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Distance {
-    SameZone,
-    SameRegion,
-    Elsewhere,
-    /// An endpoint that is not a member's address, such as a load balancer or a proxy.
-    Unknown,
-}
-
 struct RoutingState {
     /// The candidates for reads, nearest first.
     known: Vec<(Distance, Arc<Node>)>,
@@ -78,6 +71,8 @@ struct RoutingState {
     /// Whether `preferred` was chosen with a latency sample from every nearest node.
     is_chosen: bool,
     leaders: Leaders,
+    /// `None` unless a node has reported holders since the members last changed.
+    holders: Option<Holders>,
     learned: VecDeque<Arc<Node>>,
     acknowledged_writes: u64,
 }
@@ -115,6 +110,7 @@ impl Routes {
             preferred: first.clone(),
             is_chosen: false,
             leaders: Leaders::default(),
+            holders: None,
             learned: VecDeque::new(),
             acknowledged_writes: 0,
         };
@@ -124,6 +120,7 @@ impl Routes {
             follow,
             here,
             security,
+            spread: rand::random(),
             state: Mutex::new(state),
         })
     }
@@ -243,11 +240,20 @@ impl Routes {
         }
     }
 
-    /// Returns the first choice for reads, if it is connected and has not failed.
-    pub(crate) fn nearest(&self) -> Option<(Arc<Node>, Connected)> {
+    /// Returns the first choice for reading a key, if it is connected and has not failed.
+    pub(crate) fn nearest(&self, key: &[u8]) -> Option<(Arc<Node>, Connected)> {
         let state = self.state.lock();
-        let node = state.nearest()?;
+        let node = self.holder(&state, key).or_else(|| state.nearest())?;
         Some((node.clone(), node.ready_connection()?))
+    }
+
+    /// Returns the key by which to route a read of several keys. They have one if they share a shard.
+    /// Any other batch is left whole to the nearest node, which asks each holder once.
+    pub(crate) fn common_key<'k>(&self, keys: &'k [Bytes]) -> Option<&'k [u8]> {
+        let (first, others) = keys.split_first()?;
+        let state = self.state.lock();
+        let holders = state.holders.as_ref()?;
+        holders.share_a_shard(first, others).then_some(&first[..])
     }
 
     /// Returns an untried node that is ready for a hedged read.
@@ -275,10 +281,17 @@ impl Routes {
         self.connect_timeout
     }
 
-    /// Records a response. Reads stick to the node unless another is nearer. A write to a leader
-    /// does not affect where reads go.
-    pub(crate) fn answered(&self, kind: CallKind, node: &Arc<Node>) {
+    /// Records a response. Reads stick to the node unless another is nearer. A call to a shard's leader
+    /// or holder does not affect where other reads go.
+    pub(crate) fn answered<'k>(&self, target: impl Into<Target<'k>>, node: &Arc<Node>) {
+        let Target { kind, key } = target.into();
         let mut state = self.state.lock();
+        if !kind.is_mutation()
+            && let (Some(holders), Some(key)) = (&state.holders, key)
+            && holders.includes(key, node)
+        {
+            return;
+        }
         state.acknowledged_writes += u64::from(kind.is_mutation());
         let is_leader = |leader: &Arc<Node>| Arc::ptr_eq(leader, node);
         if kind.is_mutation() && state.leaders.all().any(is_leader) {
@@ -320,8 +333,13 @@ impl Routes {
         self.state.lock().prefer_next();
     }
 
+    /// Forgets a failed node as a leader, and as a holder.
     pub(crate) fn not_leader(&self, node: &Arc<Node>) {
-        self.state.lock().leaders.forget(node);
+        let mut state = self.state.lock();
+        state.leaders.forget(node);
+        if let Some(holders) = &mut state.holders {
+            holders.forget(node);
+        }
     }
 
     /// Records the client address of the leader of a call's shard. It is only a hint, so an invalid
@@ -336,17 +354,21 @@ impl Routes {
         }
     }
 
-    /// Records how keys map to shards, and the leader of each shard.
+    /// Records how keys map to shards, and the leader and holders of each shard.
     pub(crate) fn learn_shard_leaders(&self, reported: &ShardLeaders) {
         if self.follow == Follow::Nobody {
             return;
         }
         let mut state = self.state.lock();
         let mut nodes = Vec::with_capacity(reported.addresses().len());
-        for address in reported.addresses() {
-            nodes.push(self.remember(&mut state, address));
+        for (index, address) in reported.addresses().iter().enumerate() {
+            let leads = reported.leaders().contains(&Some(index));
+            nodes.push(leads.then(|| self.remember(&mut state, address)).flatten());
         }
         state.leaders.set_all(reported, &nodes);
+        if self.follows_members() {
+            state.holders = Holders::new(reported, &state.known, self.spread.into());
+        }
     }
 
     pub(crate) fn knows_shards(&self) -> bool {
@@ -377,6 +399,7 @@ impl Routes {
             }
         }
         state.known = known;
+        state.holders = None;
         state.choose();
         let leads = |member: &&v1::Member| member.role() == v1::Role::Leader;
         // A member's role is its role in shard 0.
@@ -417,10 +440,19 @@ impl Routes {
         node.ok().map(Arc::new)
     }
 
+    #[inline]
+    fn holder<'s>(&self, state: &'s RoutingState, key: &[u8]) -> Option<&'s Arc<Node>> {
+        let holders = state.holders.as_ref()?;
+        holders.nearest(key, &state.preferred, self.connect_timeout)
+    }
+
     fn candidates(&self, target: Target<'_>) -> Vec<Arc<Node>> {
         let state = self.state.lock();
         let mut candidates: Vec<Arc<Node>> = Vec::with_capacity(state.known.len() + 1);
         candidates.extend(state.leaders.of(target).cloned());
+        if let Some(key) = target.key.filter(|_| !target.kind.is_mutation()) {
+            candidates.extend(self.holder(&state, key).cloned());
+        }
         for near in state.known.chunk_by(|one, next| one.0 == next.0) {
             let is_preferred = |known: &(_, Arc<Node>)| Arc::ptr_eq(&known.1, &state.preferred);
             let first = near.iter().position(is_preferred).unwrap_or(0);
@@ -681,6 +713,57 @@ mod tests {
             assert_eq!(order(&routes, keyless())[0], "b:1");
             routes.answered(CallKind::Write, &routes.endpoints[2]);
             assert_eq!(order(&routes, CallKind::Read)[0], "a:1");
+        }
+    }
+
+    fn read_of(key: &str) -> Target<'_> {
+        Target {
+            kind: CallKind::Read,
+            ..write_of(key)
+        }
+    }
+
+    #[test]
+    fn read_goes_to_a_holder_of_its_shard() {
+        let routes = sharded("whole_key;b:1,c:1,z:9;0,0,0,0;,BC,A,A");
+        let c = &routes.endpoints[2];
+        assert_eq!(order(&routes, read_of("greeting")), ["c:1", "a:1", "b:1"]);
+        routes.answered(read_of("greeting"), c);
+        assert_eq!(order(&routes, CallKind::Read)[0], "a:1");
+
+        let mut keys = vec![Bytes::from("greeting"); 2];
+        assert_eq!(routes.common_key(&keys), Some(&b"greeting"[..]));
+        keys.extend((0..20).map(|number| Bytes::from(format!("key/{number}"))));
+        assert_eq!(routes.common_key(&keys), None);
+
+        // `z:9` is neither a member nor an endpoint.
+        c.back_off();
+        assert_eq!(order(&routes, read_of("greeting"))[0], "a:1");
+    }
+
+    #[test]
+    fn failed_holder_is_forgotten() {
+        let routes = sharded("whole_key;b:1,c:1;0,0,0,0;,AB,A,A");
+        routes.not_leader(&routes.endpoints[1]);
+        assert_eq!(order(&routes, read_of("greeting"))[0], "a:1");
+    }
+
+    #[tokio::test]
+    async fn reads_prefer_holders_in_the_zone_and_stay_in_the_region() {
+        let mut routes = routes(&["a:1", "b:1", "c:1", "us:1"]);
+        (routes.here.region, routes.here.zone) = ("eu".into(), "1".into());
+        let places = [
+            ("eu/1", "a:1"),
+            ("eu/1", "b:1"),
+            ("eu/2", "c:1"),
+            ("us/", "us:1"),
+        ];
+        routes.learn_members(&places.map(|(place, address)| member(place, address)));
+        routes.answered(CallKind::Read, &routes.endpoints[0]);
+        for (holders, expected) in [("CBA", "b:1"), ("CB", "c:1"), ("C", "a:1")] {
+            let reported = format!("whole_key;b:1,c:1,us:1;0,0,0,0;,{holders},A,A");
+            routes.learn_shard_leaders(&ShardLeaders::decode(&reported).unwrap());
+            assert_eq!(order(&routes, read_of("greeting"))[0], expected);
         }
     }
 

@@ -284,6 +284,11 @@ impl PendingGet {
         &self.request.key
     }
 
+    /// Returns whether this node does not hold the key's shard.
+    pub(super) fn is_remote(&self) -> bool {
+        matches!(self.next, Continuation::Read(PendingRead::Remote(_)))
+    }
+
     /// Returns what the Get waits for, unless that is only buffer space.
     pub(super) fn read(&self) -> Option<&PendingRead> {
         match &self.next {
@@ -311,6 +316,7 @@ impl PendingGet {
         admission: Admission,
         timeout: Option<Duration>,
     ) -> Result<FinishedGet, Error> {
+        let is_remote = self.is_remote();
         let Self { request, next } = *self;
         let mut operation = Operation::start(admission, Method::GET, timeout)?;
         operation.add(
@@ -318,7 +324,6 @@ impl PendingGet {
             request.encoded_len(),
         )?;
         let operation = Arc::new(operation);
-        let is_remote = matches!(next, Continuation::Read(PendingRead::Remote(_)));
         let progress = match next {
             Continuation::Buffer(response) => GetProgress::Read(Ok((*response, Provenance::Cache))),
             // A large value must not hold buffer space while earlier responses wait for theirs.

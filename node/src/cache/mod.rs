@@ -83,6 +83,7 @@ pub struct Cache {
     acknowledged: AcknowledgedRevisions,
     turns: turns::Turns,
     holder_streams: relay::HolderStreams,
+    encoded_holders: leaders::EncodedHolders,
     lagging: write::propagation::LaggingMembers,
     pauses: Arc<write::pause::ActivePauses>,
     metrics: Arc<Metrics>,
@@ -107,6 +108,7 @@ impl Cache {
             lagging: Default::default(),
             turns: turns::Turns::default(),
             holder_streams: relay::HolderStreams::default(),
+            encoded_holders: leaders::EncodedHolders::default(),
             pauses: Arc::default(),
             metrics,
         })

@@ -137,7 +137,7 @@ class Call:
             self._tried.append(node)
             self._last = self._last or error
         if winner and self._leaderless is None:
-            self._routes.answered(self._kind, winner)
+            self._routes.answered(self._kind, winner, self._key)
         return winner
 
     def _share(self, left: float) -> float:
@@ -158,7 +158,7 @@ class Call:
         raise error
 
     def _succeeded(self, node: Node, generation: int, answer: object) -> None:
-        self._routes.answered(self._kind, node)
+        self._routes.answered(self._kind, node, self._key)
         self._budget.earn()
         if self._kind is Kind.WRITE and lacks_quorum(answer):
             self._routes.leave(self._kind, node, generation, is_silent=False)

@@ -148,7 +148,7 @@ class Handle:
 
     async def _call(self, kind: Kind, method: Method, request: Message, timer: Timer) -> Any:
         shared = self._shared
-        key = routing_key(request) if kind is Kind.WRITE else None
+        key = routing_key(request) or shared.routes.common_key(getattr(request, "keys", ()))
 
         async def send(node: Node, limit: float) -> Any:
             try:
@@ -157,9 +157,9 @@ class Handle:
                 if method.needs_upgrade and ended.code() is grpc.StatusCode.UNIMPLEMENTED:
                     raise status.outdated(node.address) from None
                 raise
+            if leaders := status.shard_leaders_of(headers):
+                shared.routes.learn_shard_leaders(leaders)
             if leader := status.leader_of(headers):
-                if leaders := status.shard_leaders_of(headers):
-                    shared.routes.learn_shard_leaders(leaders)
                 shared.routes.learn_leader(kind, key, leader)
             return answer
 

@@ -1,8 +1,9 @@
 """Which node to ask: for reads the last good one, for mutations the leader of the key's shard, once a node has named
 it. Knows connections and nothing of requests.
 
-    read     the last good one ─► the next of the endpoints ─► … (round over)
-    write    leader ─► as for a read
+    read     with placement, the holders of the key's shard ─► as without a key
+    write    leader ─► as without a key
+    no key   the last good one ─► the next of the endpoints ─► … (round over)
 
 With discovery, the members in the client's zone and then its region come before the endpoints, and the others after.
 
@@ -40,6 +41,8 @@ _RECONNECT_BURST = 8
 _RECONNECT_INTERVAL = 2.0
 #: A new connection may be silent for this many seconds. Calls with a shorter timeout must not keep replacing it.
 _HANDSHAKE = 1.0
+#: Holders are learned anew after this many seconds, because a read that one of them serves names no nearer one.
+_HOLDERS_LIFETIME = 60.0
 
 
 class Probe(Protocol):
@@ -166,6 +169,28 @@ class _Leaders:
         return self.layout.shard_of(key) if self.layout and key else 0
 
 
+#: A holder's distance, and whether it is not the preferred node.
+_Rank = tuple[int, bool]
+
+
+class _Holders:
+    """The nodes that hold each shard of a cluster with placement, nearest first."""
+
+    def __init__(self, reported: ShardLeaders, nodes: dict[str, Node], rank: Callable[[Node], _Rank]) -> None:
+        self.reported = reported
+        self.nodes = nodes
+        # Equal holders keep the order of the reporting node, which is near the client and lists its nearest first.
+        self._shards = [sorted((nodes[address] for address in shard), key=rank) for shard in reported.holders]
+        self._expires_at = time.monotonic() + _HOLDERS_LIFETIME
+
+    @property
+    def is_current(self) -> bool:
+        return time.monotonic() < self._expires_at
+
+    def of(self, key: bytes) -> list[Node]:
+        return self._shards[self.reported.layout.shard_of(key)] if self.is_current else []
+
+
 class Routes:
     def __init__(
         self,
@@ -189,6 +214,7 @@ class Routes:
         self.probe = probe
         #: Replaced as a whole when the layout changes, so that other threads never index the wrong list.
         self._leaders = _Leaders()
+        self._holders: _Holders | None = None
         #: Never changed, only replaced: other threads look at it.
         self._learned: list[Node] = []
 
@@ -224,9 +250,20 @@ class Routes:
         """Whether a further node would be asked after those tried."""
         return any(node not in tried and not node.rests for node in self._candidates(kind, key))
 
-    def answered(self, kind: Kind, node: Node) -> None:
-        """Reads stay with it; a write to the leader says nothing of where to read."""
+    def common_key(self, keys: Sequence[bytes]) -> bytes | None:
+        """Returns the key by which to route a read of several keys. They have one if they share a shard."""
+        holders = self._holders
+        if not (holders and keys):
+            return None
+        shard_of = holders.reported.layout.shard_of
+        shard = shard_of(keys[0])
+        return keys[0] if all(shard_of(key) == shard for key in keys) else None
+
+    def answered(self, kind: Kind, node: Node, key: bytes | None = None) -> None:
+        """Reads stay with it; a call to a shard's leader or holder says nothing of where other reads should go."""
         node.answered()
+        if node in self._holders_of(kind, key):
+            return
         # A first endpoint that is only slow to connect keeps its place in the order of preference.
         if self._awaits_first and self._preferred.is_starting_late:
             return
@@ -275,7 +312,7 @@ class Routes:
             leaders.nodes[leaders.shard_of(key)] = self._node_at(address)
 
     def learn_shard_leaders(self, reported: ShardLeaders) -> None:
-        """Records how keys map to shards, and the leader of each shard."""
+        """Records how keys map to shards, and the leader and holders of each shard."""
         if not self._follows_leader:
             return
         leaders = self._leaders
@@ -286,6 +323,7 @@ class Routes:
             if address:
                 leaders.nodes[shard] = nodes[address]
         self._leaders = leaders
+        self._learn_holders(reported)
 
     def learn_members(self, near: Sequence[Sequence[str]], others: Sequence[str]) -> None:
         """Replaces the members. `near` holds the addresses to prefer to the endpoints, grouped by distance."""
@@ -302,8 +340,27 @@ class Routes:
             groups.append(sorted(nodes, key=lambda node: order.get(node, len(order))))
         self._groups = [group for group in groups if group]
 
+    def _learn_holders(self, reported: ShardLeaders) -> None:
+        known = self._holders
+        if known and known.is_current and known.reported == reported:
+            return
+        groups, preferred = self._groups, self._preferred
+        distances = {node: distance for distance, group in enumerate(groups) for node in group}
+        nodes = {address: self._node_at(address) for address in set(itertools.chain(*reported.holders))}
+
+        def rank(node: Node) -> _Rank:
+            return distances.get(node, len(groups)), node is not preferred
+
+        self._holders = _Holders(reported, nodes, rank) if nodes else None
+
+    def _holders_of(self, kind: Kind, key: bytes | None) -> list[Node]:
+        holders = self._holders
+        return holders.of(key) if holders and key and kind is Kind.READ else []
+
     def _known(self, address: str) -> Node | None:
-        nodes = itertools.chain(self._endpoints, *self._groups, self._learned, self._leaders.nodes)
+        holders = self._holders
+        held = holders.nodes.values() if holders else ()
+        nodes = itertools.chain(self._endpoints, *self._groups, self._learned, self._leaders.nodes, held)
         return next((node for node in nodes if node and node.address == address), None)
 
     def _node_at(self, address: str) -> Node:
@@ -323,5 +380,7 @@ class Routes:
         leader = leaders.nodes[leaders.shard_of(key)] if kind is Kind.WRITE else None
         if leader is not None:
             nodes = [leader, *(node for node in nodes if node is not leader)]
+        elif holders := self._holders_of(kind, key):
+            nodes = [*holders, *(node for node in nodes if node not in holders)]
         nodes.sort(key=lambda node: node.avoided_since(kind))
         return nodes

@@ -1,4 +1,4 @@
-"""Maps keys to shards, and parses the response metadata in which a node names each shard's leader."""
+"""Maps keys to shards, and parses the response metadata in which a node names each shard's leader and holders."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ except ImportError:
 else:
     _CAN_HASH = True
 
+#: A holder is one digit of URL-safe base64: its index among the addresses.
+_DIGITS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 _SLOTS = 4096
 _REDIS_SLOTS = 16384
 _RULES = ("whole_key", "hash_tags", "redis")
@@ -50,6 +52,8 @@ class ShardLeaders:
     layout: Layout
     #: The client address of each shard's leader, or None if the node does not know it.
     addresses: tuple[str | None, ...]
+    #: With placement, the client addresses of each shard's holders, nearest to the reporting node first.
+    holders: tuple[tuple[str, ...], ...] = ()
 
     @classmethod
     def parse(cls, text: str) -> ShardLeaders | None:
@@ -62,11 +66,20 @@ class ShardLeaders:
         if len(indexes) > _SLOTS or any(index and index not in named for index in indexes):
             return None
         layout = Layout(len(indexes), parts[0] != "whole_key", parts[0] == "redis")
-        return cls(layout, tuple(map(named.get, indexes)))
+        return cls(layout, tuple(map(named.get, indexes)), _parse_holders(parts, len(indexes)))
+
+
+def _parse_holders(parts: list[str], shards: int) -> tuple[tuple[str, ...], ...]:
+    """Returns nothing if the holders are missing or cannot be read."""
+    lists = parts[3].split(",") if len(parts) > 3 else []
+    named = {digit: address for digit, address in zip(_DIGITS, parts[1].split(",")) if address}
+    if len(lists) != shards or not named.keys() >= set("".join(lists)):
+        return ()
+    return tuple(tuple(named[digit] for digit in digits) for digits in lists)
 
 
 def routing_key(request: Message) -> bytes | None:
-    """Returns the key whose shard takes a write, or None for a write to a tag, a prefix or all keys."""
+    """Returns the key whose shard takes a request, or None for one about a tag, a prefix or several keys."""
     if not isinstance(request, txn_pb2.TxnRequest):
         return getattr(request, "key", None) or None
     # With several shards, all keys of a transaction share a slot.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
@@ -117,7 +118,14 @@ def leader_of(headers: Iterable[Any] | None) -> str | None:
 
 
 def shard_leaders_of(headers: Iterable[Any] | None) -> ShardLeaders | None:
-    return ShardLeaders.parse(_headers(headers).get(_SHARD_LEADERS_HEADER, ""))
+    text = _headers(headers).get(_SHARD_LEADERS_HEADER)
+    return _parse_shard_leaders(text) if text else None
+
+
+@functools.lru_cache(maxsize=8)
+def _parse_shard_leaders(text: str) -> ShardLeaders | None:
+    """A client that cannot reach the holders gets the same text with every read."""
+    return ShardLeaders.parse(text)
 
 
 def deadline(total: float, applied: Applied = Applied.NO) -> errors.Deadline:

@@ -1,5 +1,6 @@
-//! The first attempt of a Get, over an open Exchange stream to the nearest node. It sets up no
-//! retry state. If it is slow or fails, the general read path takes over the same attempt.
+//! The first attempt of a Get, over an open Exchange stream to the nearest node that holds its
+//! shard. It sets up no retry state. If it is slow or fails, the general read path takes over the
+//! same attempt.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,6 +35,7 @@ impl FirstAttempt {
     /// Sends the Get. Returns `None`, without sending, if the general path is required.
     pub(crate) fn send(
         shared: &Arc<ClientInner>,
+        key: &[u8],
         request: impl FnOnce() -> v1::GetRequest,
         deadline: Deadline,
     ) -> Option<Self> {
@@ -42,7 +44,7 @@ impl FirstAttempt {
         if shared.retry_policy.lag_max.is_some() {
             return None;
         }
-        let (node, connected) = shared.routes.nearest()?;
+        let (node, connected) = shared.routes.nearest(key)?;
         // Only the general path creates a span for each attempt.
         if connected.wire.is_traced() {
             return None;

@@ -161,7 +161,8 @@ impl Get {
             options.encoded_token_for(client),
             client.deadline(options.timeout),
         );
-        let mut quick = FirstAttempt::send(&client.shared, || self.request(&token), deadline);
+        let mut quick =
+            FirstAttempt::send(&client.shared, &self.key, || self.request(&token), deadline);
         if let Some(quick) = &mut quick
             && let Some(reply) = quick.reply().await
             && let Some(found) = quick.finish(reply, client)
@@ -177,7 +178,7 @@ impl Get {
         let client = &self.client;
         let token = self.options.encoded_token_for(client);
         let deadline = client.deadline(self.options.timeout);
-        let response = client.read(deadline, None, |wire, left| {
+        let response = client.read(Some(&self.key[..]), deadline, None, |wire, left| {
             let request = timed(self.request(&token), left);
             async move { wire.cache().get(request).await }
         });
@@ -196,7 +197,7 @@ impl Get {
         Box::pin(async move {
             let (client, begun) = (&self.client, quick.map(FirstAttempt::into_in_flight));
             let response = client
-                .read(deadline, begun, |wire, left| {
+                .read(Some(&self.key[..]), deadline, begun, |wire, left| {
                     wire.get(self.request(&token), left)
                 })
                 .await;
@@ -294,10 +295,16 @@ impl BatchGet {
             max_staleness: options.max_staleness(),
             on_behind: options.on_behind(),
         };
-        let response = client.read(client.deadline(options.timeout), None, |channel, left| {
-            let request = timed(request.clone(), left);
-            async move { channel.cache().batch_get(request).await }
-        });
+        let key = client.shared.routes.common_key(&request.keys);
+        let response = client.read(
+            key,
+            client.deadline(options.timeout),
+            None,
+            |channel, left| {
+                let request = timed(request.clone(), left);
+                async move { channel.cache().batch_get(request).await }
+            },
+        );
         let batch = Batch::from_wire(
             client.reset_session_if_rejected(token, Box::pin(response).await)?,
             asked,
@@ -358,10 +365,16 @@ impl Inspect {
             max_staleness: options.max_staleness(),
             on_behind: options.on_behind(),
         };
-        let response = client.read(client.deadline(options.timeout), None, |channel, left| {
-            let request = timed(request.clone(), left);
-            async move { channel.cache().inspect(request).await }
-        });
+        let key = Some(&request.key[..]);
+        let response = client.read(
+            key,
+            client.deadline(options.timeout),
+            None,
+            |channel, left| {
+                let request = timed(request.clone(), left);
+                async move { channel.cache().inspect(request).await }
+            },
+        );
         let response = Box::pin(response).await;
         let inspection = Inspection::from_wire(client.reset_session_if_rejected(token, response)?)?;
         client.see(&inspection.token);

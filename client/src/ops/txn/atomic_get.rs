@@ -95,7 +95,8 @@ impl AtomicGet {
             max_staleness: options.max_staleness(),
             on_behind: options.on_behind(),
         };
-        let response = client.read(client.deadline(options.timeout), None, |wire, left| {
+        let key = client.shared.routes.common_key(&request.keys);
+        let response = client.read(key, client.deadline(options.timeout), None, |wire, left| {
             let request = timed(request.clone(), left);
             async move {
                 let response = stub::txn(wire.channel()).atomic_get(request).await;

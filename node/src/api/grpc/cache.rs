@@ -71,7 +71,9 @@ impl CacheServer {
         session.merge_into(&mut request.token);
         name_lease(&mut request);
         let read = || self.cache.get(request.clone(), operation.call());
-        Ok(session.response(operation.run_read(read).await?))
+        let response = session.response(operation.run_read(read).await?);
+        let keys = std::slice::from_ref(&request.key);
+        Ok(routing::with_holders(&self.cache, keys, response))
     }
 
     async fn batch_get(
@@ -82,7 +84,8 @@ impl CacheServer {
         let (operation, mut request) = authorized(request)?;
         session.merge_into(&mut request.token);
         let response = batch_get(&self.cache, &operation, &request).await?;
-        Ok(session.response(response))
+        let response = session.response(response);
+        Ok(routing::with_holders(&self.cache, &request.keys, response))
     }
 
     async fn set(
@@ -132,8 +135,10 @@ impl CacheServer {
         let mut session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, mut request) = authorized(request)?;
         session.merge_into(&mut request.token);
+        let keys = [request.key.clone()];
         let read = self.cache.inspect(request, operation.call());
-        Ok(session.response(operation.run(Box::pin(read)).await?))
+        let response = session.response(operation.run(Box::pin(read)).await?);
+        Ok(routing::with_holders(&self.cache, &keys, response))
     }
 
     async fn refresh(
@@ -210,7 +215,7 @@ impl CacheServer {
         );
         let mut response = Response::new(exchange);
         // Replies have no metadata, so the stream's own tells the client how keys map to shards.
-        routing::add_shard_leaders(&self.cache, response.metadata_mut());
+        routing::add_shard_leaders(&self.cache, response.metadata_mut().as_mut());
         Ok(response)
     }
 }

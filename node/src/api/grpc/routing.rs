@@ -1,7 +1,12 @@
-//! Response metadata that tells clients where to send their writes.
+//! Response metadata that tells clients where to send their writes and reads.
 
+use bytes::Bytes;
 use holdfast_proto::{ShardLeaders, reason};
-use tonic::metadata::{MetadataMap, MetadataValue};
+use http::{HeaderMap, HeaderValue};
+use tonic::{
+    Response,
+    metadata::{MetadataMap, MetadataValue},
+};
 
 use crate::cache::Cache;
 
@@ -10,14 +15,26 @@ pub(super) fn add_leader(cache: &Cache, leader: String, metadata: &mut MetadataM
     if let Ok(leader) = MetadataValue::try_from(leader) {
         metadata.insert(reason::LEADER_HEADER, leader);
     }
-    add_shard_leaders(cache, metadata);
+    add_shard_leaders(cache, metadata.as_mut());
 }
 
-/// Names the leader of every shard, if there are several.
-pub(super) fn add_shard_leaders(cache: &Cache, metadata: &mut MetadataMap) {
-    if let Some(leaders) = cache.shard_leaders()
-        && let Ok(leaders) = MetadataValue::try_from(leaders.encode())
+/// Names the holders of every shard, if another node could have served this read without a hop.
+pub(super) fn with_holders<T>(
+    cache: &Cache,
+    keys: &[Bytes],
+    mut response: Response<T>,
+) -> Response<T> {
+    if cache.routes_whole(keys) {
+        add_shard_leaders(cache, response.metadata_mut().as_mut());
+    }
+    response
+}
+
+/// Names the leader of every shard, if there are several, and with placement the holders.
+pub(super) fn add_shard_leaders(cache: &Cache, headers: &mut HeaderMap) {
+    if let Some(leaders) = cache.encoded_shard_leaders()
+        && let Ok(leaders) = HeaderValue::from_str(&leaders)
     {
-        metadata.insert(ShardLeaders::HEADER, leaders);
+        headers.insert(ShardLeaders::HEADER, leaders);
     }
 }

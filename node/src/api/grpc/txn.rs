@@ -11,7 +11,7 @@ use holdfast_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{authorized, session::SessionTokens};
+use super::{authorized, routing, session::SessionTokens};
 use crate::cache::Cache;
 
 /// Builds the TxnService for the client listener.
@@ -61,6 +61,7 @@ impl TxnServer {
         let (operation, mut request) = authorized(request)?;
         session.merge_into(&mut request.token);
         let read = || self.cache.atomic_get(request.clone(), operation.call());
-        Ok(session.response(operation.run_read(read).await?))
+        let response = session.response(operation.run_read(read).await?);
+        Ok(routing::with_holders(&self.cache, &request.keys, response))
     }
 }

@@ -19,7 +19,7 @@ use prost::Message as _;
 use tonic::{Status, metadata::GRPC_CONTENT_TYPE};
 use tower::{Layer, Service};
 
-use super::{GRPC_ENCODING, GRPC_STATUS, Grpc, PREFIX_BYTES, session::SessionTokens};
+use super::{GRPC_ENCODING, GRPC_STATUS, Grpc, PREFIX_BYTES, routing, session::SessionTokens};
 use crate::{
     api::{
         ProtocolAdapter as _, authorization_of,
@@ -104,10 +104,15 @@ impl GetLayer {
                 let (cache, admission) = (self.cache.clone(), admission.clone());
                 let timeout = Grpc.timeout(headers);
                 return Some(Box::pin(trace.within(async move {
-                    Ok(match get.run(&cache, admission, timeout).await {
+                    let is_remote = get.is_remote();
+                    let mut response = match get.run(&cache, admission, timeout).await {
                         Ok((response, operation)) => frame(Ok(response), Some(operation), session),
                         Err(error) => frame(Err(error), None, session),
-                    })
+                    };
+                    if is_remote {
+                        routing::add_shard_leaders(&cache, response.headers_mut());
+                    }
+                    Ok(response)
                 })));
             }
             Err(error) => Err(error),

@@ -108,6 +108,10 @@ impl Cache {
             value_bytes_max: (get.value_bytes + UNRESERVED_BYTES) as u64,
             proxy_request: proxy_request.unwrap_or_default(),
         });
+        // A large value is requested twice, and counts once.
+        if get.value_bytes == 0 {
+            self.metrics.reads_routed.inc();
+        }
         let reply = self.relay_for_reply(route, relayed, deadline).await?;
         if let Some(proxy) = proxy {
             if matches!(reply.response, Some(Response::Error(_))) {
@@ -207,6 +211,9 @@ impl Cache {
             part.response = Some(Err(Error::not_here(part.shard)));
             return;
         };
+        if !is_reserved {
+            self.metrics.reads_routed.inc_by(part.indexes.len() as u64);
+        }
         let keys = part.indexes.iter().map(|&index| batch.keys[index].clone());
         let request = Request::BatchGet(RelayedBatchGet {
             read: Some(batch.options.peer_request(keys.collect())),

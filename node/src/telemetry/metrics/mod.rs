@@ -118,6 +118,7 @@ pub struct Metrics {
     failover: FailoverFamilies,
     proxies: ProxyFamily,
     stale_served: Histogram,
+    pub(crate) reads_routed: Counter,
     pub(crate) log_written: Counter,
     pub(crate) log_sync_duration: Histogram,
     pub(crate) tasks_panicked: Family<TaskLabel, Counter>,
@@ -196,6 +197,10 @@ impl Metrics {
             reads_waited: add.plain(
                 "reads_waited",
                 "Reads that could not be served from memory alone, by what they waited for",
+            ),
+            reads_routed: add.plain(
+                "reads_routed",
+                "Keys that were read from another node, because this one does not hold their shard",
             ),
             commits: add.plain("commits", "Fetched values by commit outcome"),
             leases: add.plain(

@@ -1,6 +1,7 @@
 //! Shards on subsets of the nodes: routing, moves, backups and the operator's commands.
 
 mod cli;
+mod clients;
 mod eviction;
 mod moves;
 mod proxy;

@@ -414,16 +414,18 @@ class ExchangeCall(_message.Message):
     def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., traceparent: _Optional[str] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., set: _Optional[_Union[SetRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., invalidate: _Optional[_Union[InvalidateRequest, _Mapping]] = ..., touch: _Optional[_Union[TouchRequest, _Mapping]] = ...) -> None: ...
 
 class ExchangeResponse(_message.Message):
-    __slots__ = ("replies", "replica", "token", "closing")
+    __slots__ = ("replies", "replica", "token", "closing", "shard_leaders")
     REPLIES_FIELD_NUMBER: _ClassVar[int]
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     CLOSING_FIELD_NUMBER: _ClassVar[int]
+    SHARD_LEADERS_FIELD_NUMBER: _ClassVar[int]
     replies: _containers.RepeatedCompositeFieldContainer[ExchangeReply]
     replica: Replica
     token: bytes
     closing: bool
-    def __init__(self, replies: _Optional[_Iterable[_Union[ExchangeReply, _Mapping]]] = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., closing: bool = ...) -> None: ...
+    shard_leaders: str
+    def __init__(self, replies: _Optional[_Iterable[_Union[ExchangeReply, _Mapping]]] = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., closing: bool = ..., shard_leaders: _Optional[str] = ...) -> None: ...
 
 class ExchangeReply(_message.Message):
     __slots__ = ("id", "error", "answer", "get", "set", "delete", "invalidate", "touch", "leader")

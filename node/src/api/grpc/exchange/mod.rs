@@ -79,6 +79,10 @@ pub struct Exchange {
     is_pinged: bool,
     /// The client has closed its side.
     is_complete: bool,
+    /// A Get was routed since the client was last offered the holders.
+    has_routed: bool,
+    /// The holders that the client was last sent.
+    announced: Option<Arc<str>>,
     closing: Closing,
 }
 
@@ -142,6 +146,8 @@ impl Exchange {
             prefetched: 0,
             is_pinged: false,
             is_complete: false,
+            has_routed: false,
+            announced: None,
         }
     }
 
@@ -343,6 +349,7 @@ impl Exchange {
         context: &mut Context<'_>,
     ) -> Option<Done> {
         let (cache, CallHeader { id, timeout, trace }) = (self.cache.clone(), header);
+        self.has_routed |= get.is_remote();
         let run = async move {
             vec![match get.run(&cache, admission, timeout).await {
                 Ok((response, operation)) => Done {
@@ -360,6 +367,22 @@ impl Exchange {
                 self.running.push(run);
                 None
             }
+        }
+    }
+
+    /// Adds the holders to a message with a Get that may have been routed. The text is renewed a few
+    /// times a second, and each is sent once.
+    fn announce_holders(&mut self, message: &mut v1::ExchangeResponse) {
+        let mut replies = message.replies.iter();
+        if !replies.any(|it| matches!(it.reply, Some(Reply::Get(_)))) {
+            return;
+        }
+        self.has_routed = false;
+        if let Some(text) = self.cache.encoded_shard_leaders()
+            && !self.announced.iter().any(|it| Arc::ptr_eq(it, &text))
+        {
+            message.shard_leaders = text.to_string();
+            self.announced = Some(text);
         }
     }
 
@@ -441,6 +464,9 @@ impl Stream for Exchange {
             return Poll::Ready(Some(Ok(message)));
         }
         let mut message = self.poll_replies(context)?;
+        if self.has_routed {
+            self.announce_holders(&mut message);
+        }
         let is_idle = self.in_flight == 0;
         message.closing = self.closing.poll(context, is_idle);
         let is_pinged = std::mem::take(&mut self.is_pinged);
