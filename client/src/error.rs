@@ -533,6 +533,15 @@ impl Error {
         }
     }
 
+    /// The snapshot file for a shard's recovery cannot be used.
+    pub(crate) fn bad_snapshot(why: &dyn std::fmt::Display) -> Self {
+        let (code, applied) = (Code::InvalidArgument, Some(Applied::No));
+        Self::InvalidArgument {
+            field: Some("image".to_owned()),
+            context: Context::new(code, reason::INVALID_FIELD, why.to_string(), applied),
+        }
+    }
+
     /// A value could not be serialized or deserialized.
     #[cfg(feature = "json")]
     pub(crate) fn value(why: &dyn std::error::Error, mutation: bool) -> Self {

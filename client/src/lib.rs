@@ -148,6 +148,9 @@ pub use ops::{
     load::{GetOrLoad, LoadError},
     placement::{PlacementPlan, PlacementStatus, SetPlacement, ShardMove, ShardPlan, ZoneRisk},
     read::{BatchGet, FetchOnMiss, Get, Inspect},
+    recovery::{
+        BlockedShard, RecoverShards, RecoveryPlan, ShardRecovery, ShardSource, SnapshotFile,
+    },
     refresh::{Refresh, Refreshed},
     scan::{Scan, ScanStream},
     snapshot::{SavedSnapshot, SnapshotPart},

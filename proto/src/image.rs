@@ -10,7 +10,7 @@
 //! checksums detect flipped bits, truncation and reordered parts. The files' contents are opaque to
 //! this module.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -22,7 +22,8 @@ use crate::peer::{ImageFile, ImageHeader, ImageShard};
 const MAGIC: &[u8] = b"holdfast image 1\n";
 /// Format 2 has the same layout. It keeps older versions from restoring keys that hash tags placed.
 const HASH_TAGS_MAGIC: &[u8] = b"holdfast image 2\n";
-/// So has format 3, which keeps older versions from restoring keys that the rule `redis` placed.
+/// So has format 3, which keeps older versions from restoring keys that the rule `redis` placed, or
+/// a shard map.
 const FORMAT_3_MAGIC: &[u8] = b"holdfast image 3\n";
 /// The prefix that all format versions share.
 const MAGIC_PREFIX: &[u8] = b"holdfast image ";
@@ -63,7 +64,7 @@ impl ImageWriter {
             hasher: Xxh3::new(),
         };
         let length = u32::try_from(header.encoded_len()).unwrap_or(u32::MAX);
-        let magic = if header.redis_slots {
+        let magic = if header.redis_slots || header.is_placed {
             FORMAT_3_MAGIC
         } else if header.hash_tags {
             HASH_TAGS_MAGIC
@@ -96,11 +97,21 @@ pub fn size_bytes(header: &ImageHeader) -> u64 {
     let files = header.shards.iter().flat_map(|shard| &shard.files);
     // Saturates, because the header of a stream is read before the data that would bound it.
     files
-        .flat_map(|file| {
-            let parts = file.size_bytes.div_ceil(PART_BYTES as u64);
-            [file.size_bytes, parts * CHECKSUM_BYTES as u64]
-        })
+        .map(encoded_bytes)
         .fold((header_bytes + CHECKSUM_BYTES) as u64, u64::saturating_add)
+}
+
+/// Returns the total size of a shard's files.
+pub fn shard_bytes(shard: &ImageShard) -> u64 {
+    let sizes = shard.files.iter().map(|file| file.size_bytes);
+    sizes.fold(0, u64::saturating_add)
+}
+
+/// Returns the size of a file with its checksums.
+fn encoded_bytes(file: &ImageFile) -> u64 {
+    let parts = file.size_bytes.div_ceil(PART_BYTES as u64);
+    file.size_bytes
+        .saturating_add(parts * CHECKSUM_BYTES as u64)
 }
 
 /// A reader for an image whose header has been read and verified.
@@ -172,6 +183,59 @@ impl<R: Read> ImageReader<R> {
         self.input.check(checksum)?;
         self.input.expect_end()?;
         Ok(self.header)
+    }
+}
+
+/// Reads the parts of a verified image in any order.
+pub struct PartReader<R> {
+    input: HashingReader<R>,
+    header: ImageHeader,
+    /// The offset of each file, by shard.
+    starts: Vec<Vec<u64>>,
+}
+
+impl<R: Read + Seek> PartReader<R> {
+    /// Verifies the whole image.
+    pub fn open(mut input: R) -> Result<Self, ImageError> {
+        let reader = ImageReader::open(&mut input)?;
+        let mut at = reader.input.at;
+        let header = reader.unpack(|_, _| Ok(io::sink()))?;
+        let mut starts = Vec::new();
+        for shard in &header.shards {
+            let start = |file| {
+                let end = at + encoded_bytes(file);
+                std::mem::replace(&mut at, end)
+            };
+            starts.push(shard.files.iter().map(start).collect());
+        }
+        let hasher = Xxh3::new();
+        Ok(Self {
+            input: HashingReader { input, hasher, at },
+            header,
+            starts,
+        })
+    }
+
+    pub fn header(&self) -> &ImageHeader {
+        &self.header
+    }
+
+    /// Reads a part of a shard's file. An empty file has one empty part.
+    ///
+    /// # Panics
+    /// If the header lists no such file.
+    pub fn read(&mut self, shard: usize, file: usize, part: u64) -> Result<Vec<u8>, ImageError> {
+        let size_bytes = self.header.shards[shard].files[file].size_bytes;
+        let left = size_bytes.saturating_sub(part.saturating_mul(PART_BYTES as u64));
+        if left == 0 {
+            return Ok(Vec::new());
+        }
+        let at = self.starts[shard][file] + part * (PART_BYTES + CHECKSUM_BYTES) as u64;
+        let sought = self.input.input.seek(SeekFrom::Start(at));
+        self.input.at = sought.map_err(ImageError::Unreadable)?;
+        let data = self.input.take(left.min(PART_BYTES as u64) as usize)?;
+        self.input.check(xxh3_64(&data))?;
+        Ok(data)
     }
 }
 
@@ -262,6 +326,24 @@ mod tests {
         }
         image.extend(writer.end());
         image
+    }
+
+    #[test]
+    fn parts_are_read_in_any_order() {
+        let header = header(&[&[3, 0], &[PART_BYTES as u64 + 5, 2]]);
+        let (mut writer, begun) = ImageWriter::begin(&header);
+        let parts = [vec![1; 3], vec![2; PART_BYTES], vec![3; 5], vec![4; 2]];
+        let mut image = begun.to_vec();
+        for part in &parts {
+            image.extend(writer.part(part.clone()));
+        }
+        image.extend(writer.end());
+        let mut reader = PartReader::open(io::Cursor::new(&image)).unwrap();
+        assert_eq!(reader.read(1, 1, 0).unwrap(), parts[3]);
+        assert_eq!(reader.read(1, 0, 1).unwrap(), parts[2]);
+        assert_eq!(reader.read(0, 0, 0).unwrap(), parts[0]);
+        assert!(reader.read(0, 1, 0).unwrap().is_empty());
+        assert!(PartReader::open(io::Cursor::new(&image[..image.len() - 1])).is_err());
     }
 
     #[test]

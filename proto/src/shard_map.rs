@@ -2,7 +2,7 @@
 
 use crate::{
     ShardId,
-    peer::{ShardMap, ShardPlacement},
+    peer::{ShardFounder, ShardMap, ShardPlacement},
 };
 
 impl ShardMap {
@@ -36,6 +36,12 @@ impl ShardPlacement {
 
     pub fn is_moving(&self) -> bool {
         self.generation != self.placed_generation
+    }
+
+    /// Returns the founder of the recovery in progress, if there is one.
+    pub fn pending_founder(&self) -> Option<ShardFounder> {
+        let is_pending = |it: &ShardFounder| it.generation == self.generation && self.is_moving();
+        self.founder.filter(is_pending)
     }
 
     /// Returns the members to which the move in progress copies the shard.

@@ -44,9 +44,9 @@ mod tests;
 mod transport;
 
 pub use backup::{
-    FoundError, Founded, FoundedShard, ImagePart, Lineage, Recovered, Recovery, RecoveryReport,
-    ReshardError, ReshardStep, Resharded, SaveError, recover, recover_as, request_rejoin, reshard,
-    restore, restore_file, restore_stream,
+    BackupServer, FoundError, Founded, FoundedShard, ImagePart, Lineage, Recovered, Recovery,
+    RecoveryReport, ReshardError, ReshardStep, Resharded, Restore, SaveError, recover, recover_as,
+    request_rejoin, reshard, restore, restore_file, restore_stream,
 };
 pub use cluster::{
     identity::{IdentityError, stored_node_name},

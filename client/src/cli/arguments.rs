@@ -20,7 +20,7 @@ use super::{
     },
     lease::LeaseCommand,
     output::OutputFormat,
-    placement::PlacementCommand,
+    placement::{PlacementCommand, recovery::ShardCommand},
     scale_down::ScaleDownArguments,
     security::SecurityArguments,
     snapshot::SnapshotCommand,
@@ -128,6 +128,11 @@ pub(super) enum Command {
     Placement {
         #[command(subcommand)]
         command: PlacementCommand,
+    },
+    /// With placement, recover shards that have lost their quorum
+    Shard {
+        #[command(subcommand)]
+        command: ShardCommand,
     },
     /// Shut a node down gracefully, as SIGTERM does: fail readiness, transfer leadership, finish
     /// requests and flush state

@@ -220,6 +220,9 @@ async fn dispatch(
         Command::Cluster { command } => cluster::cluster(client, command, output).await,
         Command::Member { command } => cluster::member(client, command, output).await,
         Command::Placement { command } => placement::placement(client, command, output).await,
+        Command::Shard { command } => {
+            Box::pin(placement::recovery::shard(client, command, output)).await
+        }
         Command::Drain { node } => cluster::drain(client, node, output).await,
         Command::Upstream { command } => upstream::upstream(client, command, output).await,
         Command::Snapshot { command } => snapshot::snapshot(client, command, output).await,

@@ -182,6 +182,11 @@ impl<'a> Cluster<'a> {
         SetPlacement::new(self.client)
     }
 
+    /// Starts the recovery of shards that have lost their quorum, in a cluster with placement.
+    pub fn recover_shards(self) -> crate::RecoverShards<'a> {
+        crate::RecoverShards::new(self.client)
+    }
+
     /// Stops new moves from starting. Those in progress finish.
     pub async fn pause_placement(self) -> Result<(), Error> {
         self.set_placement().paused(true).apply().await?;

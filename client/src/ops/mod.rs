@@ -8,6 +8,7 @@ pub(crate) mod lease;
 pub(crate) mod load;
 pub(crate) mod placement;
 pub(crate) mod read;
+pub(crate) mod recovery;
 pub(crate) mod refresh;
 pub(crate) mod scan;
 #[cfg(feature = "tower")]

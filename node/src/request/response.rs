@@ -113,4 +113,7 @@ impl Answered for v1::RemoveResponse {}
 impl Answered for v1::TransferLeaderResponse {}
 impl Answered for v1::DrainResponse {}
 impl Answered for v1::SetPlacementResponse {}
+impl Answered for v1::PlanRecoveryResponse {}
+impl Answered for v1::UploadShardResponse {}
+impl Answered for v1::RecoverShardResponse {}
 impl Answered for v1::SaveSnapshotResponse {}

@@ -548,6 +548,7 @@ impl NodeComponents {
         let mut routes = Routes::new(self.replicas.replica_service())
             .add_service(OnRuntime::current(keys))
             .add_service(self.replicas.membership_service())
+            .add_service(self.replicas.backup_service())
             .add_service(OnRuntime::current(for_clients));
         if let Some(resp) = resp {
             routes = routes.add_service(OnRuntime::current(resp.discovery().peer_service()));

@@ -155,9 +155,23 @@ pub static METHODS: [Method; 33] = [
     method("other", "/", Kind::Read, false),
 ];
 
-static FURTHER_METHODS: [Method; 2] = [
+static FURTHER_METHODS: [Method; 5] = [
     operator("SetPlacement", "/holdfast.v1.PlacementService/SetPlacement"),
     operator("ForceRemove", "/holdfast.v1.PlacementService/ForceRemove"),
+    method(
+        "PlanRecovery",
+        "/holdfast.v1.PlacementService/PlanRecovery",
+        Kind::Probe,
+        false,
+    ),
+    // An upload changes no data. The audit log has the RecoverShard that uses it.
+    method(
+        "UploadShard",
+        "/holdfast.v1.PlacementService/UploadShard",
+        Kind::Probe,
+        false,
+    ),
+    operator("RecoverShard", "/holdfast.v1.PlacementService/RecoverShard"),
 ];
 
 impl Kind {

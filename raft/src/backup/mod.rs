@@ -6,6 +6,7 @@
 //! restore   that file ──────────────────────────────┐
 //! recover   a surviving node's states and whole log ┴─► new_cluster ─► staging: moved into place
 //! rejoin    a superseded node's data ─► staging: set aside
+//! shards    with placement: a lost shard's best copy ─► its new only voter, in the running cluster
 //! ```
 //! The new cluster has a new ID and a later epoch, so it refuses the old cluster's nodes and tokens.
 //! Only a recovered cluster supersedes the old one.
@@ -16,8 +17,12 @@ mod recover;
 pub(crate) mod rejoin;
 mod reshard;
 mod restore;
+mod salvage;
 mod save;
+mod server;
+mod shards;
 mod staging;
+mod transfers;
 
 use std::{
     io,
@@ -30,10 +35,11 @@ pub use self::{
     recover::{Lineage, Recovered, Recovery, RecoveryReport, recover, recover_as},
     rejoin::request_rejoin,
     reshard::{ReshardError, ReshardStep, Resharded, reshard},
-    restore::{restore, restore_file, restore_stream},
+    restore::{Restore, restore, restore_file, restore_stream},
     save::{ImagePart, SaveError},
+    server::BackupServer,
 };
-pub(crate) use self::{save::SnapshotExport, staging::finish};
+pub(crate) use self::{save::SnapshotExport, shards::RecoveryCoordinator, staging::finish};
 use crate::cluster::identity::IdentityError;
 
 /// The size of the memory tier while a log is applied.
@@ -45,11 +51,11 @@ pub struct Founded {
     pub name: String,
     pub cluster_id: String,
     pub epoch: u64,
-    /// Indexed by shard.
+    /// Indexed by shard. A shard that the node does not hold has only zeros.
     pub shards: Vec<FoundedShard>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct FoundedShard {
     /// The revision that the data had reached. The new cluster continues far beyond it.
     pub revision: Revision,

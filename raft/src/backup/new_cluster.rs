@@ -7,6 +7,8 @@
 //! The result is what a leader would leave after removing all other members and purging its log.
 //! Values, versions, timestamps and log time are kept. Revisions skip those that the old cluster may
 //! have issued since. The node gets a new incarnation and an unused ID.
+//!
+//! A shard map keeps its settings. Each shard is placed on this node or, if it lacks the state, on none.
 
 use std::{io, sync::Arc};
 
@@ -14,8 +16,9 @@ use holdfast_proto::{
     Revision, ShardId, SlotRule,
     peer::{
         AppliedRecord, ClusterRecord, GroupMember, IdentityRecord, LogId, Member, Membership,
-        Predecessor, RosterRecord, Vote, VoterSet,
+        Predecessor, RosterRecord, ShardMap, ShardPlacement, Vote, VoterSet,
     },
+    timeline::Millis,
 };
 
 use super::{Founded, FoundedShard};
@@ -27,19 +30,49 @@ use crate::{
     storage::{Family, LogBatch, LogMark, StateBatch, Stores},
 };
 
-/// Creates a cluster with `node` as its only member in `stores`, which have no log yet. `states`
-/// are the shards of one cluster in `epoch`, in order. Everything is durable on return except the
-/// returned identity, which the caller must write.
+/// The data of the cluster from which a new one is created.
+pub(super) struct OldCluster {
+    /// By shard. With a map, all but shard 0 may be missing.
+    pub(super) states: Vec<Option<Arc<State>>>,
+    /// It may be for another shard count, after `reshard`.
+    pub(super) map: Option<ShardMap>,
+    pub(super) epoch: u64,
+    pub(super) slot_rule: SlotRule,
+}
+
+/// The change that makes a member the only one of a shard.
+pub(super) struct SoleVoter<'a> {
+    pub(super) cluster_id: &'a str,
+    pub(super) member: &'a Member,
+    pub(super) roster: &'a RosterRecord,
+    pub(super) entry: LogId,
+    pub(super) revision: Revision,
+}
+
+/// Creates a cluster with `node` as its only member in `stores`, which have no log yet. Everything is
+/// durable on return except the returned identity, which the caller must write.
 pub(super) fn create_cluster(
     stores: &Stores,
-    states: Vec<Arc<State>>,
-    epoch: u64,
-    slot_rule: SlotRule,
+    old: OldCluster,
     predecessors: Vec<Predecessor>,
     node: Member,
     clock: &Clock,
 ) -> io::Result<(IdentityRecord, Founded)> {
-    let old = states.first().ok_or_else(no_data)?.roster();
+    let OldCluster {
+        states,
+        map,
+        epoch,
+        slot_rule,
+    } = old;
+    let old = states
+        .first()
+        .and_then(Option::as_ref)
+        .ok_or_else(no_data)?
+        .roster();
+    let found = states
+        .iter()
+        .map(|state| state.as_deref().map(shard_of).transpose());
+    let found: Vec<Option<FoundedShard>> = found.collect::<io::Result<_>>()?;
     let member = Member {
         id: old.next_id.max(1),
         incarnation: identity::random_id(),
@@ -51,7 +84,7 @@ pub(super) fn create_cluster(
         voters: vec![member.id],
         version: old.version + 1,
         removed: Vec::new(),
-        placement: None,
+        placement: map.and_then(|map| place_on(member.id, &found, &map)),
     };
     let cluster = ClusterRecord {
         cluster_id: identity::random_cluster_id(),
@@ -60,7 +93,7 @@ pub(super) fn create_cluster(
         node_id: member.id,
         founder: false,
         caught_up: true,
-        roster: Some(roster),
+        roster: Some(roster.clone()),
         predecessors,
         hash_tags: slot_rule.uses_hash_tags(),
         redis_slots: slot_rule == SlotRule::Redis,
@@ -69,13 +102,12 @@ pub(super) fn create_cluster(
         name: member.name.clone(),
         cluster_id: cluster.cluster_id.clone(),
         epoch: cluster.epoch,
-        shards: states
-            .iter()
-            .map(|state| shard_of(state))
-            .collect::<io::Result<_>>()?,
+        shards: found.iter().map(|it| it.unwrap_or_default()).collect(),
     };
 
-    let revision = first_revision(&founded.shards, epoch, clock)?;
+    let highest = |of: fn(&FoundedShard) -> u64| founded.shards.iter().map(of).max().unwrap_or(0);
+    let (revision, log_time) = (highest(|it| it.revision), highest(|it| it.log_time));
+    let revision = first_revision(revision, log_time, epoch, clock)?;
 
     let mut log = LogBatch::default();
     let owner = ClusterRecord {
@@ -84,9 +116,16 @@ pub(super) fn create_cluster(
         ..Default::default()
     };
     log.set_mark(0, LogMark::Cluster, record::encode(&owner));
-    for state in states {
-        let last = rewrite_state(&state, &cluster, &member, revision)?;
-        begin_log(&mut log, state.shard(), last, member.id);
+    for state in states.into_iter().flatten() {
+        let change = SoleVoter {
+            cluster_id: &cluster.cluster_id,
+            member: &member,
+            roster: &roster,
+            entry: founding_entry(&shard_of(&state)?),
+            revision,
+        };
+        rewrite_state(&state, &change)?;
+        begin_log(&mut log, state.shard(), change.entry, member.id);
     }
     crate::runtime::failpoint!("new_cluster.states_written");
     stores.open_log()?.write(log, true)?;
@@ -100,10 +139,50 @@ pub(super) fn create_cluster(
     Ok((identity, founded))
 }
 
-/// Returns the revision at which all shards of the cluster in `epoch` continue.
-fn first_revision(shards: &[FoundedShard], epoch: u64, clock: &Clock) -> io::Result<Revision> {
-    let highest = shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
-    let log_time = shards.iter().map(|shard| shard.log_time).max().unwrap_or(0);
+/// Returns the map in which `member` alone holds the shards that were `found`. One shard needs no map.
+fn place_on(member: u64, found: &[Option<FoundedShard>], old: &ShardMap) -> Option<ShardMap> {
+    let generations = old.shards.iter().map(|shard| shard.generation);
+    let generation = generations.max().unwrap_or(0) + 1;
+    let place = |found: &Option<FoundedShard>| {
+        let holders = Vec::from_iter(found.map(|_| member));
+        ShardPlacement {
+            generation,
+            placed_generation: generation,
+            placed_at: found.as_ref().map(founding_entry),
+            voters: holders.clone(),
+            placed_voters: holders.clone(),
+            holders,
+            ..ShardPlacement::default()
+        }
+    };
+    let others = found.iter().skip(1).map(place);
+    (found.len() > 1).then(|| ShardMap {
+        version: old.version + 1,
+        replicas: old.replicas,
+        region_copies: old.region_copies,
+        paused: false,
+        leaving: Vec::new(),
+        shards: [ShardPlacement::default()]
+            .into_iter()
+            .chain(others)
+            .collect(),
+    })
+}
+
+fn founding_entry(shard: &FoundedShard) -> LogId {
+    LogId {
+        term: shard.last_applied.term + 1,
+        index: shard.last_applied.index + 1,
+    }
+}
+
+/// Returns the revision at which to continue data that had reached `highest` at `log_time` in `epoch`.
+pub(super) fn first_revision(
+    highest: Revision,
+    log_time: Millis,
+    epoch: u64,
+    clock: &Clock,
+) -> io::Result<Revision> {
     epoch::first_revision(highest, log_time, epoch, clock.wall_ms()).ok_or_else(|| {
         invalid_data(format!(
             "revision {highest} is too high to continue from; export the keys and import them into a new cluster"
@@ -124,20 +203,15 @@ fn no_data() -> io::Error {
     invalid_data("no cluster data found")
 }
 
-/// Durably makes `member` the state's only member, and advances the state to `revision`. Returns the
-/// log ID given to that change.
-fn rewrite_state(
-    state: &State,
-    cluster: &ClusterRecord,
-    member: &Member,
-    revision: Revision,
-) -> io::Result<LogId> {
+/// Durably applies `change` to the state's store. The `State` itself does not see it.
+pub(super) fn rewrite_state(state: &State, change: &SoleVoter<'_>) -> io::Result<()> {
+    let &SoleVoter {
+        member,
+        entry,
+        revision,
+        ..
+    } = change;
     let applied = state.applied_record();
-    let last = applied.last_applied.ok_or_else(no_data)?;
-    let entry = LogId {
-        term: last.term + 1,
-        index: last.index + 1,
-    };
     let membership = Membership {
         configs: vec![VoterSet {
             ids: vec![member.id],
@@ -158,10 +232,13 @@ fn rewrite_state(
         ..AppliedRecord::clone(&applied)
     };
     let owner = ClusterRecord {
-        cluster_id: cluster.cluster_id.clone(),
+        cluster_id: change.cluster_id.to_owned(),
         ..Default::default()
     };
-    let roster = cluster.roster.clone().unwrap_or_default();
+    let mut roster = change.roster.clone();
+    if state.shard() != 0 {
+        roster.placement = None;
+    }
     let mut batch = StateBatch::default();
     batch.put(Family::System, record::APPLIED, record::encode(&applied));
     batch.put(Family::System, record::ROSTER, record::encode(&roster));
@@ -171,8 +248,7 @@ fn rewrite_state(
     let generation = state.generation();
     let store = &generation.store;
     store.write(batch)?;
-    store.flush()?;
-    Ok(entry)
+    store.flush()
 }
 
 fn begin_log(log: &mut LogBatch, shard: ShardId, last: LogId, node_id: u64) {
@@ -184,4 +260,39 @@ fn begin_log(log: &mut LogBatch, shard: ShardId, last: LogId, node_id: u64) {
     log.set_mark(shard, LogMark::Vote, record::encode(&vote));
     log.set_mark(shard, LogMark::Purged, record::encode(&last));
     log.set_mark(shard, LogMark::Committed, record::encode(&last));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn map_is_rebuilt_for_any_shard_count() {
+        let shard = ShardPlacement {
+            generation: 8,
+            voters: vec![1, 2, 3],
+            ..ShardPlacement::default()
+        };
+        let old = ShardMap {
+            version: 20,
+            replicas: 3,
+            region_copies: 2,
+            paused: true,
+            leaving: vec![2],
+            shards: vec![ShardPlacement::default(), shard],
+        };
+        let held = Some(FoundedShard::default());
+        assert_eq!(place_on(7, &[held], &old), None);
+
+        let map = place_on(7, &[held, None, held], &old).unwrap();
+        assert_eq!((map.version, map.replicas, map.region_copies), (21, 3, 2));
+        assert!(!map.paused && map.leaving.is_empty());
+        assert!(
+            map.placements()
+                .all(|(_, it)| it.generation == 9 && !it.is_moving())
+        );
+        assert!(map.shards[1].holders.is_empty());
+        assert_eq!(map.shards[2].voters, [7]);
+        assert_eq!(map.shards[2].placed_at, Some(LogId { term: 1, index: 1 }));
+    }
 }

@@ -3,6 +3,9 @@
 //! An acknowledged write may survive only in this log, and this node may not know that it was
 //! committed, so the whole log is applied. Unacknowledged writes may take effect too, as they can
 //! after any election.
+//!
+//! With placement, the new cluster starts with the shards that this node has. The others have no holder
+//! until `shards` recovers them.
 
 use std::{
     io,
@@ -13,10 +16,15 @@ use std::{
 
 use holdfast_proto::{
     ShardId,
-    peer::{self, ClusterRecord, IdentityRecord, LogId, Member, Predecessor, RecoverySource},
+    peer::{ClusterRecord, IdentityRecord, Member, Predecessor, RecoverySource, RosterRecord},
 };
 
-use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, new_cluster::create_cluster, staging};
+use super::{
+    FoundError, Founded, ProgressFn,
+    new_cluster::{OldCluster, create_cluster},
+    salvage::{apply_log, copy_state, open_complete},
+    staging,
+};
 use crate::{
     cluster::{
         identity::{LOCK, STAGING_DIR, lock, read_identity},
@@ -24,14 +32,11 @@ use crate::{
     },
     error::invalid_data,
     runtime::clock::Clock,
-    state::{Committed, State, owner, record},
+    state::{State, owner, record},
     storage::{Budget, Engine, LogMark, LogStore, Stores},
     transport::Acknowledged,
 };
 
-const COPY: &str = "copy";
-/// The most log data held in memory at a time.
-const BATCH_BYTES: usize = 4 << 20;
 /// The number of consecutive recoveries that a cluster remembers.
 const PREDECESSORS_MAX: usize = 8;
 
@@ -77,6 +82,8 @@ pub struct RecoveryReport {
     pub fenced: Vec<String>,
     /// The data directory is not the one in which the node ran, so the node itself may still exist.
     pub is_copy: bool,
+    /// With placement, the shards that the node lacks. They are unavailable until they are recovered.
+    pub missing_shards: Vec<ShardId>,
 }
 
 /// Makes the node in `data_dir` a single-node cluster that includes every entry in its log and
@@ -177,8 +184,16 @@ fn build(
             ));
         }
     }
-    let mut states = Vec::new();
+    let (mut states, mut missing_shards) = (Vec::new(), Vec::new());
+    let mut in_state = Arc::<RosterRecord>::default();
+    let mut map = cluster.roster.as_ref().and_then(|it| it.placement.clone());
     for shard in 0..cluster.shards.max(1) {
+        let is_optional = shard != 0 && map.is_some();
+        if is_optional && open_complete(&old, log.as_ref(), shard)?.is_none() {
+            missing_shards.push(shard);
+            states.push(None);
+            continue;
+        }
         let state = copy(&old, &new, shard, &anew, cluster)?;
         crate::runtime::failpoint!("recover.copied");
         if state.is_held() {
@@ -196,12 +211,15 @@ fn build(
                 "shard {shard}: this node is missing at least {missing} acknowledged log entries"
             ));
         }
-        states.push(state);
+        if shard == 0 {
+            in_state = state.roster();
+            map = in_state.placement.clone().or(map);
+        }
+        states.push(Some(state));
     }
     drop((log, old));
 
     let known = cluster.roster.iter().flat_map(|roster| &roster.members);
-    let in_state = states[0].roster();
     let me = in_state.members.iter().chain(known);
     let me = me.into_iter().find(|member| member.id == cluster.node_id);
     let is_copy = directory::is_copy(&data_dir.join(LOCK)) || is_younger(data_dir, &states);
@@ -231,10 +249,13 @@ fn build(
         let members = members.filter(|member| in_state.voters.contains(&member.id) == is_voter);
         members.map(|member| member.name.clone()).collect()
     };
-    let epoch = latest_epoch(identity, cluster);
-    let slot_rule = cluster.slot_rule();
-    let (founder, founded) =
-        create_cluster(&new, states, epoch, slot_rule, predecessors, node, clock)?;
+    let old = OldCluster {
+        states,
+        map,
+        epoch: latest_epoch(identity, cluster),
+        slot_rule: cluster.slot_rule(),
+    };
+    let (founder, founded) = create_cluster(&new, old, predecessors, node, clock)?;
     drop(new);
     let replaced = match recovery {
         Recovery::CarriedOut => staging::commit(data_dir, &founder)?,
@@ -250,14 +271,16 @@ fn build(
         rejoining: names(false),
         fenced: names(true),
         is_copy,
+        missing_shards,
     })
 }
 
 /// Returns true if the log's directory is younger than its last entry. This reveals most copies that
 /// have no marked lock file, because no tool preserves a creation time.
-fn is_younger(data_dir: &Path, states: &[Arc<State>]) -> bool {
+fn is_younger(data_dir: &Path, states: &[Option<Arc<State>>]) -> bool {
     let times = states
         .iter()
+        .flatten()
         .map(|state| state.applied_record().log_time_ms);
     let written = Duration::from_millis(times.max().unwrap_or(0));
     let created = data_dir
@@ -318,10 +341,7 @@ fn copy(
         let message = format!("the state of shard {shard} is missing");
         return Err(invalid_data(message));
     }
-    let copy = anew.join(COPY);
-    old.open_state(shard)?.checkpoint(&copy)?;
-    drop(new.install_state(shard, &copy)?);
-    let state = State::unloaded(new, shard, MEMORY_BYTES)?;
+    let state = copy_state(old.open_state(shard)?.as_ref(), shard, new, anew)?;
     if state.is_discarded() {
         return Err(invalid_data(format!(
             "this node gave up its state of shard {shard} to make room for a snapshot, which it has not installed. Recover another node, or restore a backup"
@@ -329,46 +349,4 @@ fn copy(
     }
     owner::claim(state.generation().store.as_ref(), &cluster.cluster_id)?;
     Ok(state)
-}
-
-/// Applies the log entries that follow the state, whether or not they are known to be committed.
-fn apply_log(state: &Arc<State>, log: &dyn LogStore, progress: &impl ProgressFn) -> io::Result<()> {
-    let shard = state.shard();
-    let read = |from: u64, bytes: usize| -> io::Result<Vec<peer::Entry>> {
-        let rows = log.read(shard, from..u64::MAX, bytes)?;
-        let entries = rows
-            .iter()
-            .map(|(_, entry)| record::decode("log entry", entry));
-        Ok(entries.collect::<Result<_, _>>()?)
-    };
-    let begins_at = |entries: &[peer::Entry], index: u64| {
-        let first = entries.first().and_then(|first| first.log_id);
-        first.is_some_and(|first| first.index == index)
-    };
-    let applied = state.applied_record().last_applied;
-    if let Some(applied) = applied {
-        // An entry that conflicts with an applied one was never committed, nor was any after it.
-        let there = read(applied.index, 1)?;
-        if begins_at(&there, applied.index) && there[0].log_id != Some(applied) {
-            return Ok(());
-        }
-    }
-    let end = log.bounds(shard)?.map_or(0, |(_, last)| last + 1);
-    let mut next = applied.map_or(0, |applied: LogId| applied.index + 1);
-    loop {
-        progress(next.min(end), end);
-        let entries = read(next, BATCH_BYTES)?;
-        if !begins_at(&entries, next) {
-            return if entries.is_empty() {
-                Ok(())
-            } else {
-                Err(invalid_data(format!(
-                    "entries are missing between the state and the log of shard {shard}"
-                )))
-            };
-        }
-        let run: Vec<Committed> = entries.into_iter().map(Committed::from).collect();
-        state.apply(&run).map_err(io::Error::other)?;
-        next = state.applied().index + 1;
-    }
 }

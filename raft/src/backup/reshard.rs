@@ -120,7 +120,7 @@ pub fn reshard(
 
     let work = WorkDir::beside(output)?;
     refuse_too_large(&work.0, output, reader.header(), shards)?;
-    let source = unpack(reader, &work.0).map_err(|error| match error {
+    let source = unpack(reader, &work.0, usize::MAX).map_err(|error| match error {
         ImageError::Unwritable(error) => unwritable(error),
         error => unreadable(error),
     })?;
@@ -217,9 +217,9 @@ fn convert(
     let targets = targets.collect::<io::Result<Vec<_>>>()?;
     let mut resharder = Resharder::new(table, &targets)?;
 
-    let (mut done, total) = (0, source.shards.iter().map(file_bytes).sum::<u64>());
+    let (mut done, total) = (0, source.shards.iter().map(image::shard_bytes).sum::<u64>());
     let old = open_stores(&old_dir)?;
-    for (shard, bytes) in source.shards.iter().map(file_bytes).enumerate() {
+    for (shard, bytes) in source.shards.iter().map(image::shard_bytes).enumerate() {
         // Each source replaces the previous one, which frees its disk space.
         let store = old.install_state(0, &unpacked(work, shard))?;
         resharder.add(store.as_ref(), |read, entries| {
@@ -301,8 +301,4 @@ fn open_stores(dir: &Path) -> io::Result<Stores> {
 
 fn checkpoint_dir(work: &Path, shard: usize) -> PathBuf {
     work.join(format!("checkpoint-{shard}"))
-}
-
-fn file_bytes(shard: &ImageShard) -> u64 {
-    shard.files.iter().map(|file| file.size_bytes).sum()
 }

@@ -12,12 +12,17 @@ use holdfast_proto::{
     peer::{ImageHeader, Member},
 };
 
-use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, new_cluster::create_cluster, staging};
+use super::{
+    FoundError, Founded, ProgressFn,
+    new_cluster::{OldCluster, create_cluster},
+    salvage::adopt_state,
+    staging,
+};
 use crate::{
     cluster::identity::{STAGING_DIR, lock},
     consensus::snapshot::{engine_family, is_plain_name},
+    error::invalid_data,
     runtime::clock::Clock,
-    state::State,
     storage::{Budget, Engine, Stores, durable, permissions, space},
 };
 
@@ -44,31 +49,14 @@ pub fn restore(
 
 /// Like [`restore`], for a caller that has already opened `image` as `file`.
 pub fn restore_file(
-    mut file: File,
+    file: File,
     image: &Path,
     data_dir: &Path,
     name: &str,
     clock: &Clock,
     progress: impl ProgressFn,
 ) -> Result<Founded, FoundError> {
-    let unreadable = |error: io::Error| unreadable(image, &error);
-    let metadata = file.metadata().map_err(unreadable)?;
-    if metadata.is_dir() {
-        let message = format!(
-            "{} is not a file; give the path of a snapshot file",
-            image.display()
-        );
-        return Err(FoundError::Refused(message));
-    }
-    if !metadata.is_file() {
-        return restore_stream(file, data_dir, name, clock, progress);
-    }
-    let size_bytes = metadata.len();
-    let first_pass = |read| progress(read, 2 * size_bytes);
-    image::check(ProgressReader::buffered(&file, first_pass))?;
-    file.rewind().map_err(unreadable)?;
-    let second_pass = |read: u64, _: u64| progress(size_bytes + read, 2 * size_bytes);
-    restore_stream(file, data_dir, name, clock, second_pass)
+    Restore::new(name, clock).file(file, image, data_dir, progress)
 }
 
 /// Like [`restore`], but reads the image once. It is verified while it is unpacked into a staging
@@ -80,30 +68,188 @@ pub fn restore_stream(
     clock: &Clock,
     progress: impl ProgressFn,
 ) -> Result<Founded, FoundError> {
-    let size_bytes = Cell::new(0);
-    let report = |read: u64| progress(read, read.max(size_bytes.get()));
-    let reader = ImageReader::open(ProgressReader::buffered(image, report))?;
-    check_header(reader.header())?;
-    size_bytes.set(image::size_bytes(reader.header()));
+    Restore::new(name, clock).stream(image, data_dir, progress)
+}
 
-    let failed = |error| FoundError::io(data_dir, error);
-    let is_new = !data_dir.exists();
-    durable::create_directory(data_dir).map_err(failed)?;
-    let _lock = lock(data_dir)?;
-    staging::undo(data_dir).map_err(failed)?;
-    refuse_data(data_dir)?;
-    refuse_too_large(data_dir, reader.header())?;
-    staging::begin(data_dir).map_err(failed)?;
-    let built = build(reader, data_dir, name, clock);
-    if built.is_err() {
-        staging::undo(data_dir).map_err(failed)?;
-        if is_new {
-            // Best effort: an empty directory does not prevent another attempt.
-            let _ = std::fs::remove_file(data_dir.join(LOCK));
-            let _ = std::fs::remove_dir(data_dir);
+/// A restore with options for the image of a cluster with placement.
+#[derive(Clone, Copy)]
+#[must_use]
+pub struct Restore<'a> {
+    name: &'a str,
+    clock: &'a Clock,
+    is_partial: bool,
+    disk_quota: Option<u64>,
+}
+
+impl<'a> Restore<'a> {
+    /// Prepares to make node `name` the first member of a new cluster.
+    pub fn new(name: &'a str, clock: &'a Clock) -> Self {
+        Self {
+            name,
+            clock,
+            is_partial: false,
+            disk_quota: None,
         }
     }
-    built
+
+    /// Unpacks only shard 0. The other shards have no holder until they are recovered.
+    pub fn partial(self, is_partial: bool) -> Self {
+        Self { is_partial, ..self }
+    }
+
+    /// Refuses to put more than this of a cluster with placement on the one node, which would evict it.
+    pub fn disk_quota(self, disk_quota: Option<u64>) -> Self {
+        Self { disk_quota, ..self }
+    }
+
+    /// Runs the restore as [`restore_file`] does.
+    pub fn file(
+        self,
+        mut file: File,
+        image: &Path,
+        data_dir: &Path,
+        progress: impl ProgressFn,
+    ) -> Result<Founded, FoundError> {
+        let unreadable = |error: io::Error| unreadable(image, &error);
+        let metadata = file.metadata().map_err(unreadable)?;
+        if metadata.is_dir() {
+            let message = format!(
+                "{} is not a file; give the path of a snapshot file",
+                image.display()
+            );
+            return Err(FoundError::Refused(message));
+        }
+        if !metadata.is_file() {
+            return self.stream(file, data_dir, progress);
+        }
+        let size_bytes = metadata.len();
+        let first_pass = |read| progress(read, 2 * size_bytes);
+        let reader = ImageReader::open(ProgressReader::buffered(&file, first_pass))?;
+        self.check_scope(reader.header())?;
+        reader.unpack(|_, _| Ok(io::sink()))?;
+        file.rewind().map_err(unreadable)?;
+        let second_pass = |read: u64, _: u64| progress(size_bytes + read, 2 * size_bytes);
+        self.stream(file, data_dir, second_pass)
+    }
+
+    /// Runs the restore as [`restore_stream`] does.
+    pub fn stream(
+        self,
+        image: impl Read,
+        data_dir: &Path,
+        progress: impl ProgressFn,
+    ) -> Result<Founded, FoundError> {
+        let size_bytes = Cell::new(0);
+        let report = |read: u64| progress(read, read.max(size_bytes.get()));
+        let reader = ImageReader::open(ProgressReader::buffered(image, report))?;
+        check_header(reader.header())?;
+        self.check_scope(reader.header())?;
+        size_bytes.set(image::size_bytes(reader.header()));
+
+        let failed = |error| FoundError::io(data_dir, error);
+        let is_new = !data_dir.exists();
+        durable::create_directory(data_dir).map_err(failed)?;
+        let _lock = lock(data_dir)?;
+        staging::undo(data_dir).map_err(failed)?;
+        refuse_data(data_dir)?;
+        self.refuse_too_large(data_dir, reader.header())?;
+        staging::begin(data_dir).map_err(failed)?;
+        let built = self.build(reader, data_dir);
+        if built.is_err() {
+            staging::undo(data_dir).map_err(failed)?;
+            if is_new {
+                // Best effort: an empty directory does not prevent another attempt.
+                let _ = std::fs::remove_file(data_dir.join(LOCK));
+                let _ = std::fs::remove_dir(data_dir);
+            }
+        }
+        built
+    }
+
+    fn check_scope(self, header: &ImageHeader) -> Result<(), FoundError> {
+        if self.is_partial && !is_placed(header) {
+            return Err(FoundError::Refused(
+                "the snapshot is not of a cluster with placement, so every node needs all of it; restore it without `--partial`".into(),
+            ));
+        }
+        let bytes = self.needed_bytes(header);
+        match self.disk_quota {
+            Some(quota) if quota < bytes && is_placed(header) => {
+                Err(self.too_large(header, &format!("`storage.max_bytes` is only {quota}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn refuse_too_large(self, data_dir: &Path, header: &ImageHeader) -> Result<(), FoundError> {
+        match space::free_bytes(data_dir) {
+            Ok(free) if free < self.needed_bytes(header) => {
+                let limit = format!("the disk of {} has only {free} free", data_dir.display());
+                Err(self.too_large(header, &limit))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn needed_bytes(self, header: &ImageHeader) -> u64 {
+        match header.shards.first() {
+            Some(first) if self.is_partial => image::shard_bytes(first),
+            _ => image::size_bytes(header),
+        }
+    }
+
+    fn too_large(self, header: &ImageHeader, limit: &str) -> FoundError {
+        let advice = if is_placed(header) && !self.is_partial {
+            "; restore it with `--partial`, start the other nodes, and run `holdfast shard recover --from` with the same file"
+        } else {
+            ""
+        };
+        let bytes = self.needed_bytes(header);
+        FoundError::Refused(format!(
+            "the snapshot needs {bytes} bytes, but {limit}{advice}"
+        ))
+    }
+
+    fn build(self, reader: ImageReader<impl Read>, data_dir: &Path) -> Result<Founded, FoundError> {
+        let anew = data_dir.join(STAGING_DIR);
+        let wanted = if self.is_partial { 1 } else { usize::MAX };
+        let header = unpack(reader, &anew, wanted)?;
+        crate::runtime::failpoint!("restore.unpacked");
+        let founded = || -> io::Result<Founded> {
+            let stores = Stores::open(Engine::Rocksdb, &anew, Budget::default())?;
+            let mut states = vec![None; header.shards.len()];
+            for (shard, state) in states.iter_mut().enumerate().take(wanted) {
+                let number = u32::try_from(shard).map_err(io::Error::other)?;
+                *state = Some(adopt_state(&unpacked(&anew, shard), number, &stores)?);
+            }
+            let first = states.iter().flatten().next();
+            let map = first.and_then(|first| first.roster().placement.clone());
+            if self.is_partial && map.is_none() {
+                return Err(invalid_data("shard 0 of the snapshot has no shard map"));
+            }
+            let old = OldCluster {
+                states,
+                map,
+                epoch: header.epoch,
+                slot_rule: header.slot_rule(),
+            };
+            let node = Member {
+                name: self.name.to_owned(),
+                ..Default::default()
+            };
+            // The original may still be running, so it is not a predecessor.
+            let (identity, founded) = create_cluster(&stores, old, Vec::new(), node, self.clock)?;
+            drop(stores);
+            staging::commit(data_dir, &identity)?;
+            Ok(founded)
+        };
+        founded().map_err(|error| FoundError::io(data_dir, error))
+    }
+}
+
+/// Returns true if the restored cluster will use placement. After `reshard`, it may have one shard.
+fn is_placed(header: &ImageHeader) -> bool {
+    header.is_placed && header.shards.len() > 1
 }
 
 fn unreadable(image: &Path, error: &io::Error) -> FoundError {
@@ -143,66 +289,23 @@ fn refuse_data(data_dir: &Path) -> Result<(), FoundError> {
     Ok(())
 }
 
-fn refuse_too_large(data_dir: &Path, header: &ImageHeader) -> Result<(), FoundError> {
-    let (bytes, free) = (image::size_bytes(header), space::free_bytes(data_dir));
-    match free {
-        Ok(free) if free < bytes => Err(FoundError::Refused(format!(
-            "the snapshot needs {bytes} bytes, but the disk of {} has only {free} free",
-            data_dir.display()
-        ))),
-        _ => Ok(()),
-    }
-}
-
-fn build(
-    reader: ImageReader<impl Read>,
-    data_dir: &Path,
-    name: &str,
-    clock: &Clock,
-) -> Result<Founded, FoundError> {
-    let anew = data_dir.join(STAGING_DIR);
-    let header = unpack(reader, &anew)?;
-    crate::runtime::failpoint!("restore.unpacked");
-    let founded = || -> io::Result<Founded> {
-        let stores = Stores::open(Engine::Rocksdb, &anew, Budget::default())?;
-        let mut states = Vec::new();
-        for shard in 0..header.shards.len() {
-            let number = u32::try_from(shard).map_err(io::Error::other)?;
-            drop(stores.install_state(number, &unpacked(&anew, shard))?);
-            states.push(State::unloaded(&stores, number, MEMORY_BYTES)?);
-        }
-        let node = Member {
-            name: name.to_owned(),
-            ..Default::default()
-        };
-        // The original may still be running, so it is not a predecessor.
-        let (identity, founded) = create_cluster(
-            &stores,
-            states,
-            header.epoch,
-            header.slot_rule(),
-            Vec::new(),
-            node,
-            clock,
-        )?;
-        drop(stores);
-        staging::commit(data_dir, &identity)?;
-        Ok(founded)
-    };
-    founded().map_err(|error| FoundError::io(data_dir, error))
-}
-
-/// Verifies the rest of an image, and writes each shard's files to its [`unpacked`] directory.
+/// Verifies the rest of an image, and writes the files of its first `shards` to their [`unpacked`]
+/// directories.
 pub(super) fn unpack(
     reader: ImageReader<impl Read>,
     dir: &Path,
+    shards: usize,
 ) -> Result<ImageHeader, image::ImageError> {
-    for shard in 0..reader.header().shards.len() {
+    for shard in 0..reader.header().shards.len().min(shards) {
         permissions::create_directory(&unpacked(dir, shard))
             .map_err(image::ImageError::Unwritable)?;
     }
-    reader.unpack(|shard, file| {
-        permissions::create_file(&unpacked(dir, shard).join(&file.name)).map(SyncOnFlush)
+    reader.unpack(|shard, file| -> io::Result<Box<dyn io::Write>> {
+        if shard >= shards {
+            return Ok(Box::new(io::sink()));
+        }
+        let file = permissions::create_file(&unpacked(dir, shard).join(&file.name))?;
+        Ok(Box::new(SyncOnFlush(file)))
     })
 }
 

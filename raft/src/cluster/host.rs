@@ -16,6 +16,7 @@ use holdfast_proto::{
 
 use super::{
     concurrent::try_concurrently,
+    founding::{Founding, FoundingQueue},
     local::{LocalNode, OpenReplicas},
 };
 use crate::{
@@ -95,6 +96,7 @@ pub(crate) async fn open_all(
         routes,
         table,
         parts,
+        foundings: FoundingQueue::default(),
     })
 }
 
@@ -164,13 +166,51 @@ impl<'n> ReplicaHost<'n> {
         };
         opened.parts.log.mark_incomplete(shard, mark).await?;
         failpoint!("move.dropped");
-        replica.release_log();
-        opened.peers.forget_shard(shard);
-        opened.parts.snapshots.forget(shard);
-        self.local.catch_up().forget(shard);
+        self.release(&replica);
         self.dropped.insert(shard);
         self.share_budgets(None).await;
         Ok(Dropped::Yes)
+    }
+
+    /// Replaces whatever this node has of a shard with a state in which it is the only voter.
+    ///
+    /// A crash leaves the old replica or the new one, or a mark under which the new one is deleted before
+    /// it has served. The vote comes first, because no log may end in a later term than its vote.
+    pub(crate) async fn found(&mut self, founding: Founding) -> io::Result<()> {
+        let (shard, entry, opened) = (founding.shard, founding.entry, self.opened);
+        let (route, log) = (&opened.routes.all()[shard as usize], &opened.parts.log);
+        if let Some(replica) = route.replica().map(std::borrow::Cow::into_owned) {
+            opened.routes.remove(&replica);
+            replica.stop_for_deletion().await?;
+            route.note_log_index(replica.highest_log_index());
+            self.release(&replica);
+        }
+        if !founding.continues_replica {
+            let mark = IncompleteRecord {
+                highest_index: route.highest_log_index(),
+                is_dropped: true,
+            };
+            log.mark_incomplete(shard, mark).await?;
+        }
+        let me = opened.peers.identity().node_id;
+        log.vote_as_founder(shard, entry.term, me).await?;
+        failpoint!("found.voted");
+        let stores = opened.parts.stores.clone();
+        let install = move || stores.install_state(shard, founding.files.path()).map(drop);
+        task::blocking_io(install).await?;
+        failpoint!("found.installed");
+        log.restart_after(shard, entry).await?;
+        self.dropped.remove(&shard);
+        self.reopen(shard, false).await
+    }
+
+    /// Frees what the node keeps in memory for a stopped replica.
+    fn release(&self, replica: &Replica) {
+        let shard = replica.shard();
+        replica.release_log();
+        self.opened.peers.forget_shard(shard);
+        self.opened.parts.snapshots.forget(shard);
+        self.local.catch_up().forget(shard);
     }
 
     /// Deletes the files of dropped replicas. Returns true if a reader still holds some.

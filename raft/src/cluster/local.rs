@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     catch_up::CatchUpTracker,
+    founding::FoundingQueue,
     identity::{self, IdentityFile},
     lineage::sightings::Sightings,
     progress::StallTracker,
@@ -143,6 +144,7 @@ pub(crate) struct OpenReplicas {
     pub(crate) table: SlotTable,
     /// What a further replica opens with. Its memory budget is that of the whole node.
     pub(crate) parts: ReplicaParts,
+    pub(crate) foundings: FoundingQueue,
 }
 
 impl OpenReplicas {

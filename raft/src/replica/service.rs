@@ -11,6 +11,7 @@ use std::{
 };
 
 use holdfast_proto::peer;
+use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -107,6 +108,22 @@ impl Replica {
             membership.log_id().as_ref().map(log_id_to)
         });
         latest.await.map_err(io::Error::other)
+    }
+
+    /// Returns the voters of the latest configuration, committed or not. A joint one has two sets.
+    pub(crate) fn voter_sets(&self) -> Vec<peer::VoterSet> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let configs = metrics.membership_config.membership().get_joint_config();
+        let sets = configs.iter().map(|voters| peer::VoterSet {
+            ids: voters.iter().copied().collect(),
+        });
+        sets.collect()
+    }
+
+    /// Returns the ID of the newest log entry, even if it was purged.
+    pub(crate) fn last_log_id(&self) -> Option<peer::LogId> {
+        self.log.last_id().as_ref().map(log_id_to)
     }
 
     /// Stops the replica while its node keeps running. Peers must no longer be able to reach it.

@@ -2,6 +2,7 @@
 //! is the crate's composition root: the server opens one [`Replicas`], serves its services on the
 //! peer listener and starts it.
 
+mod recovery;
 mod shards;
 
 use std::{
@@ -23,7 +24,7 @@ use holdfast_proto::{
 use tokio::sync::watch;
 
 use crate::{
-    backup::{self, ImagePart, SaveError, SnapshotExport, rejoin},
+    backup::{self, BackupServer, ImagePart, SaveError, SnapshotExport, rejoin},
     cluster::{
         bootstrap::Bootstrap,
         concurrent::concurrently,
@@ -75,6 +76,7 @@ pub struct Replicas {
     budgets: Arc<SharedBudgets>,
     log: SharedLog,
     snapshots: Arc<snapshot::Sender>,
+    backups: Arc<BackupServer>,
     tasks: Tasks,
 }
 
@@ -125,6 +127,7 @@ impl Replicas {
             placement,
             maintenance: Arc::new(NodeMaintenance::new(local.clone(), log.clone(), space)),
             budgets: Arc::new(SharedBudgets::new(&stores.memory_budget())),
+            backups: Arc::new(BackupServer::new(local.clone(), tasks.clone())),
             local,
             events,
             stores,
@@ -195,6 +198,7 @@ impl Replicas {
         self.duty("plan moves", self, |this| {
             MoveController::run(this.local.clone(), this.changes.clone())
         });
+        self.duty("expire transfers", &self.backups, BackupServer::expire);
         self.duty("drive moves", &self.local, moves::drive_all);
         let keeper = ReplicaKeeper::run(self.local.clone(), self.tasks.stopping().clone());
         self.tasks.spawn_apart("keep replicas", keeper);
@@ -382,37 +386,11 @@ impl Replicas {
 
     // ---- operator commands, on any node ----
 
-    /// Streams a backup image of this node's copy of every shard.
+    /// Streams a backup image of every shard. With placement, other nodes supply those that this one lacks.
     pub fn save_snapshot(
         &self,
     ) -> Result<impl Stream<Item = Result<ImagePart, SaveError>> + Send + use<>, SaveError> {
-        let not_ready = |why: &str| SaveError::NotReady(why.into());
-        if let Some(why) = self.local.why_retired() {
-            return Err(SaveError::NotReady(why));
-        }
-        let peers = self.local.peers();
-        let peers = peers.ok_or_else(|| not_ready("this node does not belong to a cluster yet"))?;
-        let replicas = self.serving().to_vec();
-        if replicas.len() != self.shards() as usize {
-            return Err(not_ready("this node does not hold every shard"));
-        }
-        if replicas.iter().any(|replica| replica.must_catch_up()) {
-            return Err(not_ready("this node has not caught up yet"));
-        }
-        if replicas.iter().any(|replica| replica.is_diverged()) {
-            return Err(not_ready(
-                "this node's state has diverged from the majority",
-            ));
-        }
-        let saving = SnapshotExport {
-            replicas,
-            snapshots: self.snapshots.clone(),
-            identity: peers.identity().clone(),
-            slot_rule: self.local.slot_rule().unwrap_or_default(),
-            engine: self.stores.engine_version(),
-            clock: self.local.clock().clone(),
-        };
-        Ok(saving.start(&self.tasks))
+        Ok(SnapshotExport::new(self.local.clone())?.start(&self.tasks))
     }
 
     /// Admits the node `name` at `peer_address` as a learner, and returns its ID.

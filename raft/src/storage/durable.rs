@@ -11,7 +11,7 @@ use std::{
 use super::permissions;
 
 /// Syncs a directory, which makes creations, renames and removals in it durable.
-pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
+pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)
         .and_then(|opened| opened.sync_all())
         .map_err(|error| named(error, "sync", directory))

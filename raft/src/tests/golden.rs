@@ -1157,6 +1157,7 @@ fn shard_map() {
         placed_voters: vec![2, 3],
         placed_learners: vec![4],
         placed_at: Some(log_id(7)),
+        founder: None,
     };
     let map = peer::ShardMap {
         version: 11,
@@ -1192,6 +1193,7 @@ fn ops_of_level_17() -> Vec<Op> {
             paused: true,
             leaving: vec![3],
             targets: vec![target],
+            founder: None,
         }),
         Op::MarkPlaced(peer::MarkPlaced {
             shard: 1,

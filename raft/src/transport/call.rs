@@ -26,6 +26,12 @@ use std::{
 use bytes::Bytes;
 use futures::Stream;
 use holdfast_proto::peer::{
+    FoundShardRequest, FoundShardResponse, HoldCheckpointsRequest, HoldCheckpointsResponse,
+    ReadCheckpointRequest, ReadCheckpointResponse, StoreUploadRequest, StoreUploadResponse,
+    SurveyShardsRequest, SurveyShardsResponse, TakeCheckpointRequest, TakeCheckpointResponse,
+    backup_service_client::BackupServiceClient,
+};
+use holdfast_proto::peer::{
     IntroduceRequest, IntroduceResponse, KeyCalls, KeyReplies,
     key_service_client::KeyServiceClient,
     redis_discovery_service_client::RedisDiscoveryServiceClient,
@@ -136,6 +142,12 @@ peer_rpcs! {
     ChangeMemberRequest => ChangeMemberResponse by MembershipServiceClient::change_member over Control;
     ReportRequest => ReportResponse by MembershipServiceClient::report over Control;
     DrainRequest => DrainResponse by MembershipServiceClient::drain over Control;
+    TakeCheckpointRequest => TakeCheckpointResponse by BackupServiceClient::take_checkpoint over Control;
+    ReadCheckpointRequest => ReadCheckpointResponse by BackupServiceClient::read_checkpoint over Bulk;
+    HoldCheckpointsRequest => HoldCheckpointsResponse by BackupServiceClient::hold_checkpoints over Control;
+    SurveyShardsRequest => SurveyShardsResponse by BackupServiceClient::survey_shards over Control;
+    StoreUploadRequest => StoreUploadResponse by BackupServiceClient::store_upload over Bulk;
+    FoundShardRequest => FoundShardResponse by BackupServiceClient::found_shard over Control;
     IntroduceRequest => IntroduceResponse by RedisDiscoveryServiceClient::introduce over Control;
     AppendRequest => AppendResponse by ReplicaServiceClient::append over Control;
     VoteRequest => VoteResponse by ReplicaServiceClient::vote over Control;
@@ -158,6 +170,8 @@ peer_rpcs! {
 
 between_members! {
     ChangeMemberRequest ReportRequest DrainRequest IntroduceRequest
+    TakeCheckpointRequest ReadCheckpointRequest HoldCheckpointsRequest
+    SurveyShardsRequest StoreUploadRequest FoundShardRequest
     AppendRequest VoteRequest PreVoteRequest TransferLeaderRequest ProposeRequest ProposeManyRequest
     ReadIndexRequest
     ReportReadsRequest ReadRequest ForwardSetRequest ReportUpstreamsRequest ReportUsageRequest

@@ -39,7 +39,10 @@ pub use self::{
     call::CallError,
     dial::{Encrypted, PeerLinks},
 };
-pub(crate) use self::{call::call_address, channel::ChannelPurpose};
+pub(crate) use self::{
+    call::{MemberRpc, call_address},
+    channel::ChannelPurpose,
+};
 use self::{channel::Channels, pacing::PeerChannel};
 
 pub(crate) use self::{

@@ -1,5 +1,6 @@
 //! `holdfast placement`: places shards on subsets of the nodes, and shows their moves.
 
+pub(super) mod recovery;
 pub(super) mod removal;
 mod status;
 

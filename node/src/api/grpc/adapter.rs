@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use holdfast_proto::{limits::CLIENT_MESSAGE_BYTES_MAX, reason};
+use holdfast_proto::{limits::CLIENT_MESSAGE_BYTES_MAX, reason, v1::placement_service_server};
 use http::{HeaderMap, HeaderValue};
 use tonic::{Status, body::Body, metadata::MetadataValue};
 
-use super::{CONTROL_MESSAGE_BYTES_MAX, GRPC_STATUS};
+use super::{CONTROL_MESSAGE_BYTES_MAX, GRPC_STATUS, PLACEMENT_MESSAGE_BYTES_MAX};
 use crate::{
     api::{EarlyResponse, FrontEnd, ProtocolAdapter},
     error::{Code, Error, REASON_TRAILER},
@@ -125,6 +125,8 @@ pub(super) fn message_bytes_max(method: &Method) -> usize {
     let rpc = method.rpc().unwrap_or_default();
     if DATA_SERVICES.iter().any(|&name| rpc.starts_with(name)) {
         CLIENT_MESSAGE_BYTES_MAX
+    } else if rpc.starts_with(placement_service_server::SERVICE_NAME) {
+        PLACEMENT_MESSAGE_BYTES_MAX
     } else {
         CONTROL_MESSAGE_BYTES_MAX
     }

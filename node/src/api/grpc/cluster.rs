@@ -18,7 +18,7 @@ use holdfast_raft::{ChangeError, ImagePart, Replicas, SaveError};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::{CONTROL_MESSAGE_BYTES_MAX, authorized};
+use super::{CONTROL_MESSAGE_BYTES_MAX, PLACEMENT_MESSAGE_BYTES_MAX, authorized};
 use crate::{
     api::{diagnosis::Diagnosis, members},
     config::MEMORY_ENGINE_REFUSAL,
@@ -49,7 +49,7 @@ pub(crate) fn placement_service(
         replicas,
         allows_memory_engine,
     })
-    .max_decoding_message_size(CONTROL_MESSAGE_BYTES_MAX)
+    .max_decoding_message_size(PLACEMENT_MESSAGE_BYTES_MAX)
 }
 
 pub struct ClusterServer {
@@ -216,11 +216,58 @@ impl ClusterServer {
 holdfast_proto::serve! {
     impl PlacementService for PlacementServer {
         fn set_placement(v1::SetPlacementRequest) -> v1::SetPlacementResponse;
+        fn plan_recovery(v1::PlanRecoveryRequest) -> v1::PlanRecoveryResponse;
+        fn upload_shard(v1::UploadShardRequest) -> v1::UploadShardResponse;
+        fn recover_shard(v1::RecoverShardRequest) -> v1::RecoverShardResponse;
         fn force_remove(v1::RemoveRequest) -> v1::RemoveResponse;
     }
 }
 
 impl PlacementServer {
+    async fn plan_recovery(
+        &self,
+        request: Request<v1::PlanRecoveryRequest>,
+    ) -> Result<Response<v1::PlanRecoveryResponse>, Status> {
+        let (operation, request) = authorized(request)?;
+        let plan = Box::pin(async {
+            let planned = self
+                .replicas
+                .plan_recovery(request, &operation.call().deadline);
+            planned.await.map_err(|error| failed(error).not_applied())
+        });
+        Ok(Response::new(operation.run(plan).await?))
+    }
+
+    async fn upload_shard(
+        &self,
+        request: Request<v1::UploadShardRequest>,
+    ) -> Result<Response<v1::UploadShardResponse>, Status> {
+        let (operation, request) = authorized(request)?;
+        let upload = Box::pin(async {
+            let stored = self
+                .replicas
+                .upload_shard(request, &operation.call().deadline);
+            stored.await.map_err(|error| failed(error).not_applied())?;
+            Ok(v1::UploadShardResponse {})
+        });
+        Ok(Response::new(operation.run(upload).await?))
+    }
+
+    async fn recover_shard(
+        &self,
+        request: Request<v1::RecoverShardRequest>,
+    ) -> Result<Response<v1::RecoverShardResponse>, Status> {
+        let (operation, request) = authorized(request)?;
+        let change = Box::pin(async {
+            let recovered = self
+                .replicas
+                .recover_shard(request, &operation.call().deadline);
+            recovered.await.map_err(failed)?;
+            Ok(v1::RecoverShardResponse {})
+        });
+        run_change(&self.replicas, &operation, change).await
+    }
+
     async fn set_placement(
         &self,
         request: Request<v1::SetPlacementRequest>,

@@ -38,6 +38,9 @@ use crate::{
 /// Largest request to the cluster, upstream, health and reflection services. These carry only names,
 /// which error responses quote at several times their size.
 pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// Leaves room for a part of an uploaded shard.
+const PLACEMENT_MESSAGE_BYTES_MAX: usize =
+    holdfast_proto::image::PART_BYTES + CONTROL_MESSAGE_BYTES_MAX;
 /// The gRPC message prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 

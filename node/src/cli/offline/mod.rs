@@ -35,6 +35,9 @@ pub(crate) struct Restore {
     /// Name of the restored node (node.name)
     #[arg(long)]
     name: Option<String>,
+    /// With placement, restore only shard 0; `holdfast shard recover --from` then spreads the others
+    #[arg(long)]
+    partial: bool,
 }
 
 #[derive(Debug, Args)]
@@ -60,20 +63,19 @@ pub(crate) fn restore(arguments: &Restore) -> Result<(), CliError> {
     let clock = Clock::system();
     let progress = progress_callback(&bar);
     let from = &arguments.from;
+    let restore = holdfast_raft::Restore::new(name, &clock)
+        .partial(arguments.partial)
+        .disk_quota(config.storage.max_bytes);
     let founded = if from.as_os_str() != "-" {
         // The owner of the data directory may not be allowed to open the snapshot.
         let file = File::open(from)
             .map_err(|error| CliError::Ended(format!("snapshot {}: {error}", from.display())))?;
-        as_owner(data_dir, |dir| {
-            holdfast_raft::restore_file(file, from, dir, name, &clock, progress)
-        })
+        as_owner(data_dir, |dir| restore.file(file, from, dir, progress))
     } else if io::stdin().is_terminal() {
         let message = "stdin is a terminal: pipe a snapshot into `--from -`, or name a file";
         Err(CliError::Ended(message.to_owned()))
     } else {
-        as_owner(data_dir, |dir| {
-            holdfast_raft::restore_stream(io::stdin(), dir, name, &clock, progress)
-        })
+        as_owner(data_dir, |dir| restore.stream(io::stdin(), dir, progress))
     };
     bar.finish_and_clear();
     let founded = founded?;
@@ -82,6 +84,11 @@ pub(crate) fn restore(arguments: &Restore) -> Result<(), CliError> {
         "`{name}` is the first node, with its data in {}. Start it, then start the other nodes with empty data directories so that they join. Session tokens from before the restore are rejected.",
         data_dir.display()
     );
+    if arguments.partial {
+        println!(
+            "Only shard 0 was restored. Once all nodes have joined, run `holdfast shard recover --from FILE --yes` with the same snapshot. The other shards are unavailable until then."
+        );
+    }
     Ok(())
 }
 
@@ -112,7 +119,11 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), CliError> {
         replaced,
     } = report.recovered;
     println!("this node's data from cluster {old_cluster_id}:");
-    for (number, shard) in founded.shards.iter().enumerate() {
+    for (number, shard) in (0..).zip(&founded.shards) {
+        if report.missing_shards.contains(&number) {
+            println!("  shard {number}: not on this node");
+            continue;
+        }
         println!(
             "  shard {number}: revision {}, log index {}, last written at {}",
             shard.revision,
@@ -155,6 +166,11 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), CliError> {
             .join(replaced.file_name().unwrap_or_default())
             .display()
     );
+    if !report.missing_shards.is_empty() {
+        println!(
+            "The shards that are not on this node are unavailable. Once the other survivors have rejoined, run `holdfast shard recover`, which takes them from their `epoch-N` directories. Delete none of those before."
+        );
+    }
     Ok(())
 }
 
@@ -244,7 +260,10 @@ fn describe_cluster(founded: &Founded) -> String {
     let revisions = founded
         .shards
         .iter()
-        .map(|shard| shard.revision.to_string());
+        .map(|shard| match shard.last_applied.index {
+            0 => "none".to_owned(),
+            _ => shard.revision.to_string(),
+        });
     format!(
         "a new cluster: {}, epoch {}, with the data up to revision {}",
         founded.cluster_id,

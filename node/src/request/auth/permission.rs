@@ -333,6 +333,20 @@ impl ClientRequest for v1::SetPlacementRequest {
     }
 }
 
+impl ClientRequest for v1::RecoverShardRequest {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Admin
+    }
+
+    fn subject(&self) -> Subject {
+        let named = self.recovery.as_ref().map(|it| {
+            let source = it.source().as_str_name();
+            format!("shard={},source={source},founder={}", it.shard, it.founder)
+        });
+        Subject::Named(named.unwrap_or_default())
+    }
+}
+
 /// Admin requests, each with the field that names its subject.
 macro_rules! administrative {
     ($($request:ty: $($name:ident)?);+) => {$(
@@ -357,6 +371,8 @@ administrative!(
     v1::DrainRequest: name;
     v1::SaveSnapshotRequest: ;
     v1::DiagnoseRequest: ;
+    v1::PlanRecoveryRequest: ;
+    v1::UploadShardRequest: founder;
     v1::ListRequest: ;
     v1::PauseRequest: name;
     v1::ResumeRequest: name;

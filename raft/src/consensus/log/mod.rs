@@ -11,6 +11,7 @@
 //! that restarts alone shows what was committed. Group commit uses no timer: a batch is whatever
 //! arrived during the previous sync.
 
+mod founding;
 mod incomplete;
 pub(crate) mod pins;
 mod shard;

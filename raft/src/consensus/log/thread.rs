@@ -67,6 +67,12 @@ pub(super) enum Write {
         mark: Option<peer::IncompleteRecord>,
         done: oneshot::Sender<io::Result<()>>,
     },
+    /// Changes the log of a shard whose replica is closed.
+    Rewrite {
+        shard: ShardId,
+        changes: LogBatch,
+        done: oneshot::Sender<io::Result<()>>,
+    },
     /// Completes once everything before it is durable.
     Barrier {
         done: oneshot::Sender<()>,
@@ -331,6 +337,15 @@ impl Syncer {
                     batch.clear_mark(shard, LogMark::Committed);
                 }
                 crate::runtime::failpoint!("log.incomplete.staged");
+                waiting.marks.push(done);
+            }
+            Write::Rewrite {
+                shard,
+                changes,
+                done,
+            } => {
+                self.committed.of.remove(&shard);
+                batch.append(changes);
                 waiting.marks.push(done);
             }
             Write::Barrier { done } => waiting.barriers.push(done),

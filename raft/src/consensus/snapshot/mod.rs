@@ -193,7 +193,8 @@ impl Sender {
         })
     }
 
-    fn scratch(&self, what: &str) -> ScratchDir {
+    /// Names a temporary directory, which the caller creates.
+    pub(crate) fn scratch(&self, what: &str) -> ScratchDir {
         let serial = self.serial.fetch_add(1, Ordering::Relaxed);
         ScratchDir {
             path: self.scratch.join(format!("{what}-{serial}")),

@@ -1,14 +1,15 @@
 //! Applies changes to the shard map, which is part of the roster in shard 0.
 //!
 //! Every change of a target raises the shard's generation and adds to its holders. Only `MarkPlaced`
-//! for the current generation removes holders.
+//! for the current generation removes holders. A shard keeps its founder until that member has placed
+//! it, or is removed.
 
 use std::collections::BTreeSet;
 
 use holdfast_proto::{
     peer::{
-        ChangePlacement, MarkPlaced, Member, Outcome, RosterRecord, ShardMap, ShardPlacement,
-        ShardTarget,
+        ChangePlacement, MarkPlaced, Member, Outcome, RosterRecord, ShardFounder, ShardMap,
+        ShardPlacement, ShardTarget,
     },
     reason,
 };
@@ -60,13 +61,39 @@ pub(crate) fn changed(
     };
     for target in &change.targets {
         let shard = map.shards.get_mut(target.shard as usize);
-        let shard = shard.filter(|_| is_valid(roster, target));
+        let shard = shard.filter(|it| is_valid(roster, target) && it.pending_founder().is_none());
         let shard = shard.ok_or("a shard's target is invalid")?;
         (shard.voters, shard.learners) = (target.voters.clone(), target.learners.clone());
         shard.generation += 1;
         shard.holders = sorted(shard.target().chain(shard.holders.iter().copied()));
     }
+    if let Some(founder) = change.founder {
+        name_founder(roster, &mut map, founder).ok_or("the shard cannot get this founder")?;
+    }
     Ok(map)
+}
+
+/// Makes the founder its shard's only target. Nothing is copied to it, so it is no destination.
+fn name_founder(roster: &RosterRecord, map: &mut ShardMap, founder: ShardFounder) -> Option<()> {
+    let target = ShardTarget {
+        shard: founder.shard,
+        voters: vec![founder.member],
+        learners: Vec::new(),
+    };
+    let shard = map.shards.get_mut(founder.shard as usize)?;
+    let is_next = shard.pending_founder().is_none() && founder.generation == shard.generation + 1;
+    (is_next && is_valid(roster, &target)).then_some(())?;
+    *shard = ShardPlacement {
+        generation: founder.generation,
+        holders: sorted(shard.holders.iter().copied().chain([founder.member])),
+        placed_voters: target.voters.clone(),
+        placed_learners: Vec::new(),
+        voters: target.voters,
+        learners: Vec::new(),
+        founder: Some(founder),
+        ..*shard
+    };
+    Some(())
 }
 
 /// Records that a shard has reached its target. Returns false if that is no longer its target.
@@ -115,6 +142,7 @@ fn everywhere(roster: &RosterRecord, shards: u32) -> ShardMap {
         placed_voters: voters.clone(),
         placed_learners: learners.clone(),
         placed_at: None,
+        founder: None,
         voters,
         learners,
         holders,
@@ -210,6 +238,35 @@ mod tests {
         let mut map = changed(&roster, &retarget(&roster, &[1, 2, 4])).unwrap();
         forget(&mut map, 4, &roster.members[..3]);
         assert_eq!(map.shards[1].voters, [1, 2, 3]);
+    }
+
+    #[test]
+    fn founder_is_replaced_only_after_its_removal() {
+        let name = |roster: &RosterRecord, member, generation| {
+            let change = ChangePlacement {
+                targets: Vec::new(),
+                founder: Some(ShardFounder {
+                    shard: 1,
+                    member,
+                    generation,
+                    ..ShardFounder::default()
+                }),
+                ..retarget(roster, &[])
+            };
+            changed(roster, &change)
+        };
+        let mut roster = roster();
+        roster.placement = Some(changed(&roster, &retarget(&roster, &[1, 2, 3])).unwrap());
+        assert!(name(&roster, 3, 2).is_err() && name(&roster, 9, 3).is_err());
+        roster.placement = Some(name(&roster, 3, 3).unwrap());
+        assert!(name(&roster, 4, 4).is_err());
+        assert!(changed(&roster, &retarget(&roster, &[1, 2, 3])).is_err());
+
+        roster.members.retain(|member| member.id != 3);
+        forget(roster.placement.as_mut().unwrap(), 3, &roster.members);
+        let map = name(&roster, 4, 5).unwrap();
+        assert_eq!(map.shards[1].voters, [4]);
+        assert_eq!(map.shards[1].holders, [1, 2, 3, 4]);
     }
 
     #[test]

@@ -1,10 +1,12 @@
 //! Shards on subsets of the nodes: routing, moves, backups and the operator's commands.
 
+mod backup;
 mod cli;
 mod clients;
 mod eviction;
 mod moves;
 mod proxy;
+mod recovery;
 mod redis;
 mod refresh;
 mod routing;

@@ -1,10 +1,24 @@
 from holdfast.v1 import cache_pb2 as _cache_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class ShardSource(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SHARD_SOURCE_UNSPECIFIED: _ClassVar[ShardSource]
+    SHARD_SOURCE_REPLICA: _ClassVar[ShardSource]
+    SHARD_SOURCE_EPOCH: _ClassVar[ShardSource]
+    SHARD_SOURCE_IMAGE: _ClassVar[ShardSource]
+    SHARD_SOURCE_EMPTY: _ClassVar[ShardSource]
+SHARD_SOURCE_UNSPECIFIED: ShardSource
+SHARD_SOURCE_REPLICA: ShardSource
+SHARD_SOURCE_EPOCH: ShardSource
+SHARD_SOURCE_IMAGE: ShardSource
+SHARD_SOURCE_EMPTY: ShardSource
 
 class StatusRequest(_message.Message):
     __slots__ = ()
@@ -176,6 +190,96 @@ class ShardPlan(_message.Message):
     voters: _containers.RepeatedScalarFieldContainer[str]
     learners: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, shard: _Optional[int] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class PlanRecoveryRequest(_message.Message):
+    __slots__ = ("shards", "image", "allows_empty")
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    IMAGE_FIELD_NUMBER: _ClassVar[int]
+    ALLOWS_EMPTY_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    image: RecoveryImage
+    allows_empty: bool
+    def __init__(self, shards: _Optional[_Iterable[int]] = ..., image: _Optional[_Union[RecoveryImage, _Mapping]] = ..., allows_empty: bool = ...) -> None: ...
+
+class RecoveryImage(_message.Message):
+    __slots__ = ("engine", "slot_rule", "shards")
+    ENGINE_FIELD_NUMBER: _ClassVar[int]
+    SLOT_RULE_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    engine: str
+    slot_rule: str
+    shards: _containers.RepeatedCompositeFieldContainer[RecoveryImageShard]
+    def __init__(self, engine: _Optional[str] = ..., slot_rule: _Optional[str] = ..., shards: _Optional[_Iterable[_Union[RecoveryImageShard, _Mapping]]] = ...) -> None: ...
+
+class RecoveryImageShard(_message.Message):
+    __slots__ = ("log_time_ms", "size_bytes")
+    LOG_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    log_time_ms: int
+    size_bytes: int
+    def __init__(self, log_time_ms: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
+
+class PlanRecoveryResponse(_message.Message):
+    __slots__ = ("shards", "silent")
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    SILENT_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedCompositeFieldContainer[ShardRecovery]
+    silent: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, shards: _Optional[_Iterable[_Union[ShardRecovery, _Mapping]]] = ..., silent: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ShardRecovery(_message.Message):
+    __slots__ = ("shard", "obstacle", "source", "founder", "generation", "log_time_ms", "missing_entries")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    OBSTACLE_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    FOUNDER_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    LOG_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    MISSING_ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    obstacle: str
+    source: ShardSource
+    founder: str
+    generation: int
+    log_time_ms: int
+    missing_entries: int
+    def __init__(self, shard: _Optional[int] = ..., obstacle: _Optional[str] = ..., source: _Optional[_Union[ShardSource, str]] = ..., founder: _Optional[str] = ..., generation: _Optional[int] = ..., log_time_ms: _Optional[int] = ..., missing_entries: _Optional[int] = ...) -> None: ...
+
+class UploadShardRequest(_message.Message):
+    __slots__ = ("shard", "founder", "upload_id", "size_bytes", "file", "offset", "data")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    FOUNDER_FIELD_NUMBER: _ClassVar[int]
+    UPLOAD_ID_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    FILE_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    founder: str
+    upload_id: int
+    size_bytes: int
+    file: str
+    offset: int
+    data: bytes
+    def __init__(self, shard: _Optional[int] = ..., founder: _Optional[str] = ..., upload_id: _Optional[int] = ..., size_bytes: _Optional[int] = ..., file: _Optional[str] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
+
+class UploadShardResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class RecoverShardRequest(_message.Message):
+    __slots__ = ("recovery", "image", "upload_id")
+    RECOVERY_FIELD_NUMBER: _ClassVar[int]
+    IMAGE_FIELD_NUMBER: _ClassVar[int]
+    UPLOAD_ID_FIELD_NUMBER: _ClassVar[int]
+    recovery: ShardRecovery
+    image: RecoveryImage
+    upload_id: int
+    def __init__(self, recovery: _Optional[_Union[ShardRecovery, _Mapping]] = ..., image: _Optional[_Union[RecoveryImage, _Mapping]] = ..., upload_id: _Optional[int] = ...) -> None: ...
+
+class RecoverShardResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class WatchMembersRequest(_message.Message):
     __slots__ = ()

@@ -139,7 +139,8 @@ impl MoveController {
         let members = |ids: &[u64]| ids.iter().copied().filter(is_member).collect::<Vec<_>>();
         let mut targets = Vec::new();
         for (shard, placement) in map.placements() {
-            if !placement.is_moving() {
+            // A recovery cannot be cancelled.
+            if !placement.is_moving() || placement.pending_founder().is_some() {
                 self.moves.remove(&shard);
                 continue;
             }

@@ -130,6 +130,11 @@ impl MoveDriver<'_> {
     fn decide(&mut self, state: &GroupState, roster: &RosterRecord) -> Option<(MoveStep, u64)> {
         let target = roster.placement.as_ref()?.shard(self.group.shard())?;
         let group = &state.membership;
+        // The group from before a recovery may regain a quorum, if removed voters return.
+        let founder = target.pending_founder();
+        if founder.is_some_and(|founder| !group.voters.iter().eq([&founder.member])) {
+            return None;
+        }
         let lingers = target.voters.iter().copied().collect::<BTreeSet<_>>() == group.voters
             && group.learners.iter().any(|&id| !target.targets(id));
         let now = self.group.monotonic();

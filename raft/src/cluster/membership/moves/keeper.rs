@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     cluster::{
+        founding::FoundingOrder,
         host::{Dropped, ReplicaHost},
         local::{LocalNode, OpenReplicas},
     },
@@ -53,6 +54,9 @@ impl ReplicaKeeper<'_> {
         while !stopping.is_cancelled() && !local.is_retired() {
             let map = maps.borrow_and_update().clone().unwrap_or_default();
             let mut is_busy = keeper.host.delete_dropped_states().await;
+            for order in opened.foundings.take() {
+                keeper.found(order).await;
+            }
             for route in opened.routes.all() {
                 // An earlier replica may have taken long, so use the latest map.
                 let map = opened.routes.map().unwrap_or_else(|| map.clone());
@@ -65,7 +69,20 @@ impl ReplicaKeeper<'_> {
             tokio::select! {
                 () = until_next(if is_busy { BUSY_EVERY } else { IDLE_EVERY }) => {}
                 _ = maps.changed() => {}
+                () = opened.foundings.queued() => {}
                 () = stopping.cancelled() => {}
+            }
+        }
+    }
+
+    async fn found(&mut self, order: FoundingOrder) {
+        let shard = order.founding.shard;
+        match self.host.found(order.founding).await {
+            Ok(()) => _ = order.done.send(()),
+            Err(error) if self.local.is_closing() => tracing::debug!(%error, shard, "stopping"),
+            Err(error) => {
+                let why = format!("cannot install the recovered shard {shard}: {error}");
+                self.local.fail(why);
             }
         }
     }
@@ -76,6 +93,10 @@ impl ReplicaKeeper<'_> {
         let now = self.local.clock().monotonic();
         let is_due = self.not_before.get(&shard).is_none_or(|at| now >= *at);
         let Some(replica) = route.replica() else {
+            // No leader would fill an empty replica: the founder brings its own.
+            if placement.pending_founder().is_some() {
+                return false;
+            }
             if placement.targets(me) && is_due {
                 let opened = self.host.open_arriving(route).await;
                 self.note(shard, opened, "cannot open a replica");

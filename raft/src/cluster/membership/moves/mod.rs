@@ -74,7 +74,7 @@ fn conditions(local: &LocalNode, opened: &OpenReplicas, roster: &RosterRecord) -
 }
 
 /// Returns a command that changes nothing, unless it creates the map.
-fn unchanged(roster: &RosterRecord, shards: u32) -> ChangePlacement {
+pub(crate) fn unchanged(roster: &RosterRecord, shards: u32) -> ChangePlacement {
     let map = roster.placement.as_ref();
     ChangePlacement {
         if_version: map.map_or(0, |map| map.version),
@@ -85,5 +85,6 @@ fn unchanged(roster: &RosterRecord, shards: u32) -> ChangePlacement {
         paused: map.is_some_and(|map| map.paused),
         leaving: map.map(|map| map.leaving.clone()).unwrap_or_default(),
         targets: Vec::new(),
+        founder: None,
     }
 }
