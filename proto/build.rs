@@ -11,6 +11,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "holdfast/v1/loader.proto",
         "holdfast/v1/txn.proto",
         "holdfast/v1/upstream.proto",
+        "holdfast/peer/v1/fanout.proto",
         "holdfast/peer/v1/record.proto",
         "holdfast/peer/v1/peer.proto",
         "holdfast/peer/v1/keys.proto",

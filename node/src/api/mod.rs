@@ -12,6 +12,7 @@
 
 pub(crate) mod admin;
 pub mod diagnosis;
+pub(crate) mod fanout;
 pub mod grpc;
 pub(crate) mod http;
 pub(crate) mod members;

@@ -3,12 +3,14 @@
 //! ```text
 //! api ─► cache ─► raft (state, proposals)          every request
 //!              ├► refresh ─► upstream              a miss, or a stale value past its window
-//!              └► relay ─► a holder                a read of a shard that this node does not hold
+//!              ├► relay ─► a holder                a read of a shard that this node does not hold
+//!              └► fanout ─► holders                a request that spans all shards
 //! ```
 //! A request is validated once, here, before it has any effect. A read of a value inside its stale
 //! window waits for at most one disk read. Every response reports its freshness and the replica that
 //! served it. Every failed mutation reports whether it was applied.
 
+mod fanout;
 mod leaders;
 mod lease;
 mod preview;
@@ -28,11 +30,14 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::{Key, Token, reason, timeline::Millis, v1};
+use holdfast_proto::{Token, reason, timeline::Millis, v1};
 use holdfast_raft::{Deadline, Leader, Peers, ReadPosition, Replica, Replicas, Route};
 use tokio_util::sync::CancellationToken;
 
-use self::watch::{dispatch::WatchDispatcher, start::AcknowledgedRevisions};
+use self::{
+    fanout::position::ShardPosition,
+    watch::{dispatch::WatchDispatcher, start::AcknowledgedRevisions},
+};
 use crate::{
     error::{Code, Error},
     policy::rules::{CurrentRules, Rules},
@@ -154,36 +159,6 @@ impl Cache {
         }
     }
 
-    fn replica_of(&self, key: &Key) -> Result<&Arc<Replica>, Error> {
-        self.replicas
-            .of_key(key)
-            .ok_or_else(|| Error::not_ready(self.replicas.why_retired()))
-    }
-
-    /// Returns the replica of every shard. Fails if one is missing.
-    fn all_replicas(&self) -> Result<Vec<Arc<Replica>>, Error> {
-        let shards = 0..self.replicas.shards();
-        let replica = |shard| self.replicas.replica(shard);
-        shards
-            .map(|shard| replica(shard).ok_or_else(|| Error::not_here(shard)))
-            .collect()
-    }
-
-    /// Waits until every member of these shards supports barriers, which multi-key mutations and
-    /// upstream pauses require. This takes a moment after a start or an upgrade.
-    async fn require_barriers(
-        &self,
-        replicas: &[Arc<Replica>],
-        deadline: &Deadline,
-    ) -> Result<(), Error> {
-        let is_supported = || replicas.iter().all(|replica| replica.has_barriers());
-        if self.wait_for_feature(is_supported, deadline).await {
-            Ok(())
-        } else {
-            Err(Error::old_members().not_applied())
-        }
-    }
-
     /// Polls `is_supported` for up to `FEATURE_LEVEL_TIMEOUT`, and returns whether it became true.
     async fn wait_for_feature(&self, is_supported: impl Fn() -> bool, deadline: &Deadline) -> bool {
         let wait_deadline = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
@@ -240,38 +215,11 @@ impl Cache {
         peers: &Peers,
         replicas: &[(&Replica, ReadPosition)],
     ) -> (v1::Replica, Token) {
-        let identity = peers.identity();
-        let mut token = Token::new(identity.epoch);
-        for (replica, _) in replicas {
-            token.see(replica.shard(), replica.visible());
-        }
-        for (replica, read_position) in replicas {
-            token.set_watch_start(replica.shard(), read_position.revision);
-        }
-        let lag = replicas
+        let local = replicas.first().map(|&(replica, _)| replica);
+        let positions = replicas
             .iter()
-            .map(|(replica, read_position)| {
-                read_position.current_at.map(|at| replica.lag_since(at))
-            })
-            .try_fold(Duration::ZERO, |most, lag| Some(most.max(lag?)));
-        let replica = v1::Replica {
-            node_id: identity.node_id,
-            region: self.replicas.options().region.clone(),
-            role: replicas
-                .first()
-                .map_or(v1::Role::Unspecified, |(replica, _)| replica.noted_role())
-                .into(),
-            revision: replicas
-                .iter()
-                .map(|(_, read_position)| read_position.revision)
-                .min()
-                .unwrap_or(0),
-            // Round up, so that the lag is never understated.
-            replica_lag_ms: lag
-                .map(|lag| u64::try_from(lag.as_micros().div_ceil(1000)).unwrap_or(u64::MAX)),
-            stale: false,
-        };
-        (replica, token)
+            .map(|&(replica, read)| ShardPosition::of(replica, read));
+        self.merge_positions(peers, local, positions)
     }
 }
 

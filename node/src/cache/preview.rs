@@ -5,10 +5,11 @@ use std::io;
 
 use bytes::Bytes;
 use holdfast_proto::{Key, timeline::Phase, v1};
-use holdfast_raft::{Replica, ScanContent, Scanned, View};
+use holdfast_raft::{Deadline, Replica, ScanContent, Scanned, View};
 
 use super::{
     Cache,
+    fanout::query::Query,
     read::options::{ConsistencyParams, ReadOptions},
     target::{PreviewTarget, Target},
 };
@@ -68,7 +69,7 @@ impl Cache {
         request: v1::PreviewRequest,
         call: &Call,
     ) -> Result<v1::PreviewResponse, Error> {
-        let previewed = PreviewTarget::try_from(request.target)?;
+        PreviewTarget::try_from(request.target.clone())?;
         let options = ReadOptions::parse(ConsistencyParams {
             consistency: request.consistency,
             token: request.token,
@@ -76,37 +77,53 @@ impl Cache {
             on_behind: request.on_behind,
         })?;
         let peers = self.peers()?;
-        let replicas = self.all_replicas()?;
-        let mut totals = v1::PreviewResponse::default();
-        let mut positions = Vec::with_capacity(replicas.len());
-        let mut stale = false;
-        for replica in &replicas {
-            stale |= !self
-                .wait_for_local_read(replica, &options, &call.deadline)
-                .await?;
-            positions.push((&**replica, replica.standing()));
-            let now = replica.now();
-            let mut from = Some(previewed.prefix());
-            while let Some(next) = from {
-                if call.deadline.has_passed() {
-                    return Err(Error::deadline());
-                }
-                let chunk = previewed.chunk(replica, next).await;
-                let chunk = chunk.map_err(|error| Error::disk(&error))?;
-                for (key, view) in &chunk.entries {
-                    let phase = view.phase(now);
-                    if phase != Phase::Expired && previewed.has(key, view) {
-                        count(&mut totals, key, view, phase);
-                    }
-                }
-                from = chunk.next;
-            }
-        }
-        let (replica, token) = self.position(&peers, &positions);
-        Ok(v1::PreviewResponse {
+        let query = Query::Preview(v1::PreviewRequest {
+            target: request.target,
+            ..Default::default()
+        });
+        let answers = self.query_all(&query, &options, &call.deadline).await?;
+        let positions = answers.iter().map(|answer| answer.position);
+        let (replica, token) = self.merge_positions(&peers, self.first_replica(), positions);
+        let stale = answers.iter().any(|answer| answer.response.is_stale);
+        let mut totals = v1::PreviewResponse {
             replica: Some(v1::Replica { stale, ..replica }),
             token: token.encode(),
-            ..totals
-        })
+            ..Default::default()
+        };
+        for shard in answers.into_iter().filter_map(|it| it.response.preview) {
+            totals.entries += shard.entries;
+            totals.fresh += shard.fresh;
+            totals.size_bytes += shard.size_bytes;
+            totals.examples.extend(shard.examples);
+        }
+        totals.examples.truncate(EXAMPLES_MAX);
+        Ok(totals)
     }
+}
+
+/// Counts the matching entries of one shard.
+pub(super) async fn count_matches(
+    replica: &Replica,
+    request: &v1::PreviewRequest,
+    deadline: &Deadline,
+) -> Result<v1::PreviewResponse, Error> {
+    let previewed = PreviewTarget::try_from(request.target.clone())?;
+    let mut totals = v1::PreviewResponse::default();
+    let now = replica.now();
+    let mut from = Some(previewed.prefix());
+    while let Some(next) = from {
+        if deadline.has_passed() {
+            return Err(Error::deadline());
+        }
+        let chunk = previewed.chunk(replica, next).await;
+        let chunk = chunk.map_err(|error| Error::disk(&error))?;
+        for (key, view) in &chunk.entries {
+            let phase = view.phase(now);
+            if phase != Phase::Expired && previewed.has(key, view) {
+                count(&mut totals, key, view, phase);
+            }
+        }
+        from = chunk.next;
+    }
+    Ok(totals)
 }

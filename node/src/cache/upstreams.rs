@@ -1,18 +1,25 @@
 //! Lists, pauses and resumes upstreams for operators.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use holdfast_proto::{
     limits::UPSTREAM_NAME_BYTES_MAX,
-    peer::{PauseUpstream, ReportUpstreamsRequest, ShareTokenRequest, command::Op, outcome},
+    peer::{
+        PauseUpstream, ReportUpstreamsRequest, ShareTokenRequest, UpstreamNames, command::Op,
+        outcome,
+    },
     timeline::{Millis, timestamp},
     v1::{self, BreakerState, UpstreamState},
 };
-use holdfast_raft::Replica;
+use holdfast_raft::{Deadline, Replica, Route};
 
-use super::Cache;
+use super::{Cache, fanout::query::Query, read::options::ReadOptions};
 use crate::{error::Error, refresh::GateState, request::Call};
 
 /// A node that does not respond in time is left out.
@@ -37,7 +44,8 @@ fn severity(gate: &GateState) -> u8 {
 
 impl Cache {
     pub async fn list_upstreams(&self, call: &Call) -> Result<v1::ListResponse, Error> {
-        let replicas = self.all_replicas()?;
+        let first = self.replicas.first();
+        let first = first.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))?;
         let rules = self.rules.load_full();
         let mut upstreams: BTreeMap<String, v1::Upstream> = rules
             .upstreams()
@@ -50,35 +58,40 @@ impl Cache {
                 (upstream.name().to_owned(), listed)
             })
             .collect();
+        let names = upstreams.keys().cloned().collect();
+        let deadline = call.deadline.at_most(REPORT_TIMEOUT);
+        let ((paused, knows_all_shards), others) = tokio::join!(
+            self.paused_upstreams(names, &deadline),
+            self.reports_of_others(first, call)
+        );
+        // With placement, shard 0 has the breakers of all shards.
+        let replicas = self.replicas.serving();
         for (name, listed) in &mut upstreams {
+            listed.paused = paused.contains(name);
             let gates = replicas
                 .iter()
                 .map(|replica| self.refresher.breaker(name, replica));
             let Some(worst) = gates.max_by_key(severity) else {
                 continue;
             };
-            listed.paused = replicas
-                .iter()
-                .any(|replica| replica.upstream(name).is_some_and(|record| record.paused));
             let (breaker, probe_at) = breaker_status(worst);
             listed.breaker = breaker.into();
             listed.probe_at = probe_at.and_then(timestamp);
         }
         let mut reports = self.refresher.upstreams_here();
         let mut unreachable = Vec::new();
-        if let Some(first) = replicas.first() {
-            for (node, response) in self.reports_of_others(first, call).await? {
-                match response {
-                    Some(upstreams) => reports.extend(upstreams),
-                    None => unreachable.push(node),
-                }
+        for (node, response) in others? {
+            match response {
+                Some(upstreams) => reports.extend(upstreams),
+                None => unreachable.push(node),
             }
         }
-        let lacks_leader = replicas.iter().any(|replica| {
-            replica
-                .leader()
-                .is_none_or(|leader| unreachable.contains(&leader.id))
-        });
+        let lacks_leader = !knows_all_shards
+            || self.replicas.routes().iter().any(|route| {
+                route
+                    .leader()
+                    .is_none_or(|leader| unreachable.contains(&leader.id))
+            });
         for report in reports {
             if let Some(listed) = upstreams.get_mut(&report.upstream) {
                 listed.nodes.push(report);
@@ -98,6 +111,24 @@ impl Cache {
         Ok(v1::ListResponse {
             upstreams: upstreams.into_values().collect(),
         })
+    }
+
+    /// Returns those of the upstreams that are paused in any shard, and whether every shard answered.
+    async fn paused_upstreams(
+        &self,
+        names: Vec<String>,
+        deadline: &Deadline,
+    ) -> (BTreeSet<String>, bool) {
+        let query = Query::PausedUpstreams(UpstreamNames { names });
+        let (options, mut queries) = (ReadOptions::default(), Vec::new());
+        for route in self.replicas.routes() {
+            queries.push(self.query(route, &query, &options, deadline));
+        }
+        let answers = join_all(queries).await;
+        let is_complete = answers.iter().all(Result::is_ok);
+        let answers = answers.into_iter().flatten();
+        let paused = answers.flat_map(|answer| answer.response.paused_upstreams);
+        (paused.collect(), is_complete)
     }
 
     /// Returns the id of every other member with its reports, or `None` if it did not respond.
@@ -141,30 +172,28 @@ impl Cache {
         call: &Call,
     ) -> Result<(), Error> {
         self.peers().map_err(Error::not_applied)?;
-        let replicas = self.all_replicas().map_err(Error::not_applied)?;
-        // An upstream that was removed from the configuration can still be resumed.
-        let is_known = self.rules.load().upstream(&name).is_some()
-            || replicas
-                .iter()
-                .any(|replica| replica.upstream(&name).is_some());
-        if !is_known || name.len() > UPSTREAM_NAME_BYTES_MAX {
+        let routes = self.replicas.routes();
+        let Some(first) = self.replicas.first() else {
+            return Err(Error::not_ready(self.replicas.why_retired()).not_applied());
+        };
+        if name.len() > UPSTREAM_NAME_BYTES_MAX || !self.knows_upstream(&name, call).await {
             let message = format_args!("no upstream `{name}` is configured on this node");
             return Err(Error::field("name", message).not_applied());
         }
-        if let Some(first) = replicas.first()
-            && replicas
-                .iter()
-                .all(|replica| replica.leader_lost_for().is_some())
-        {
+        let has_lost_leader = |route: &Route| match route.local() {
+            Some(replica) => replica.leader_lost_for().is_some(),
+            None => route.cut_off_for().is_some(),
+        };
+        if routes.iter().all(has_lost_leader) {
             return Err(self.with_outage(first, Error::no_leader().not_applied()));
         }
-        self.require_barriers(&replicas, &call.deadline).await?;
-        let writes = replicas.iter().map(|replica| {
+        self.require_barriers(routes, &call.deadline).await?;
+        let writes = routes.iter().map(|route| {
             let op = Op::PauseUpstream(PauseUpstream {
                 upstream: name.clone(),
                 paused,
             });
-            replica.write(op, None, &call.deadline)
+            route.write(op, None, &call.deadline)
         });
         let written = try_join_all(writes).await;
         let outcomes = written.map_err(|error| Error::from(error).maybe_applied())?;
@@ -174,5 +203,17 @@ impl Cache {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether an upstream is configured, or was removed from the configuration and can still
+    /// be resumed.
+    async fn knows_upstream(&self, name: &str, call: &Call) -> bool {
+        let has_record = |replica: &Arc<Replica>| replica.upstream(name).is_some();
+        if self.rules.load().upstream(name).is_some() || self.replicas.held().iter().any(has_record)
+        {
+            return true;
+        }
+        let paused = self.paused_upstreams(vec![name.to_owned()], &call.deadline);
+        !paused.await.0.is_empty()
     }
 }

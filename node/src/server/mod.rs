@@ -44,6 +44,7 @@ use crate::{
         FrontEnd, OperationLayer, OperationService, ProtocolRouter, Reconnect,
         admin::{AdminService, AdminState, ConditionMonitor, DataPolicy, GuardedFrontEnd},
         diagnosis::Diagnosis,
+        fanout::fanout_service,
         grpc,
         http::{Http, HttpHandler, cachish::CachishPaths},
         peer,
@@ -550,6 +551,8 @@ impl NodeComponents {
             .add_service(self.replicas.membership_service())
             .add_service(self.replicas.backup_service())
             .add_service(OnRuntime::current(for_clients));
+        let fanout = fanout_service(self.replicas.clone(), self.cache.clone());
+        routes = routes.add_service(OnRuntime::current(fanout));
         if let Some(resp) = resp {
             routes = routes.add_service(OnRuntime::current(resp.discovery().peer_service()));
             routes = routes.add_service(OnRuntime::current(resp.peer_service()));

@@ -32,8 +32,9 @@ use holdfast_proto::peer::{
     backup_service_client::BackupServiceClient,
 };
 use holdfast_proto::peer::{
-    IntroduceRequest, IntroduceResponse, KeyCalls, KeyReplies,
-    key_service_client::KeyServiceClient,
+    IntroduceRequest, IntroduceResponse, KeyCalls, KeyReplies, QueryShardRequest,
+    QueryShardResponse, WatchShardsRequest, WatchShardsResponse,
+    fanout_service_client::FanoutServiceClient, key_service_client::KeyServiceClient,
     redis_discovery_service_client::RedisDiscoveryServiceClient,
 };
 use holdfast_proto::{
@@ -156,6 +157,7 @@ peer_rpcs! {
     ProposeRequest => ProposeResponse by ReplicaServiceClient::propose over Forward;
     ProposeManyRequest => ProposeManyResponse by ReplicaServiceClient::propose_many over Forward;
     ReadIndexRequest => ReadIndexResponse by ReplicaServiceClient::read_index over Control;
+    QueryShardRequest => QueryShardResponse by FanoutServiceClient::query_shard over Fetch;
     ReportReadsRequest => ReportReadsResponse by RefreshServiceClient::report_reads over Fetch;
     ReadRequest => ReadResponse by RefreshServiceClient::read over Fetch;
     ForwardSetRequest => ForwardSetResponse by RefreshServiceClient::forward_set over Fetch;
@@ -173,7 +175,7 @@ between_members! {
     TakeCheckpointRequest ReadCheckpointRequest HoldCheckpointsRequest
     SurveyShardsRequest StoreUploadRequest FoundShardRequest
     AppendRequest VoteRequest PreVoteRequest TransferLeaderRequest ProposeRequest ProposeManyRequest
-    ReadIndexRequest
+    ReadIndexRequest QueryShardRequest
     ReportReadsRequest ReadRequest ForwardSetRequest ReportUpstreamsRequest ReportUsageRequest
     ShareTokenRequest TakeTurnRequest EndTurnRequest
     FindCursorRequest SyncScriptsRequest
@@ -252,6 +254,31 @@ impl Peers {
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
         Ok(client.relay(calls).await?.into_inner())
+    }
+
+    /// Opens the stream of a relayed watch to a member, over the connection with this number. The first
+    /// request must carry the header.
+    pub async fn open_watch(
+        &self,
+        to: u64,
+        connection: usize,
+        deadline: &Deadline,
+        requests: impl Stream<Item = WatchShardsRequest> + Send + 'static,
+    ) -> Result<Streaming<WatchShardsResponse>, CallError> {
+        let Some(member) = self.member(to) else {
+            let unknown = format!("node {to} is not a known member");
+            return Err(CallError::NeverSent(unknown));
+        };
+        let purpose = ChannelPurpose::Watch(connection);
+        let mut client = FanoutServiceClient::new(self.channels.to(&member.peer_address, purpose))
+            .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
+        let opened = deadline
+            .limit(Box::pin(client.watch_shards(requests)))
+            .await;
+        let opened = opened.map_err(|_| CallError::Timeout)?;
+        let opened =
+            opened.inspect_err(|status| self.note_refusal(to, &member.peer_address, status));
+        Ok(opened?.into_inner())
     }
 
     /// Calls a member at the address that its Raft group has, since the roster drops members first.

@@ -28,6 +28,8 @@ pub enum ChannelPurpose {
     /// Reads and fetches that clients wait for. They may be numerous, slow and large.
     Fetch,
     Bulk,
+    /// Relayed watches, which may be more than one connection can carry. Each number has its own.
+    Watch(usize),
 }
 
 pub(super) struct Channels {
@@ -55,7 +57,7 @@ impl Channels {
             return channel.clone();
         }
         let channel = match purpose {
-            ChannelPurpose::Fetch => dial(address, &self.links),
+            ChannelPurpose::Fetch | ChannelPurpose::Watch(_) => dial(address, &self.links),
             ChannelPurpose::Append
             | ChannelPurpose::Forward
             | ChannelPurpose::Control
@@ -68,7 +70,9 @@ impl Channels {
             ChannelPurpose::Append | ChannelPurpose::Forward | ChannelPurpose::Bulk => {
                 PeerChannel::paced(channel, self.clock.clone())
             }
-            ChannelPurpose::Control | ChannelPurpose::Fetch => PeerChannel::unpaced(channel),
+            ChannelPurpose::Control | ChannelPurpose::Fetch | ChannelPurpose::Watch(_) => {
+                PeerChannel::unpaced(channel)
+            }
         };
         open.insert((address.to_owned(), purpose), channel.clone());
         channel

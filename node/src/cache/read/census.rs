@@ -6,14 +6,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_proto::{
     database::{DATABASES, Database},
+    peer::{CountKeys, DatabaseCount},
     reason,
     timeline::Millis,
     v1,
 };
-use holdfast_raft::{Deadline, KeyCount, Replica, ScanContent};
+use holdfast_raft::{Deadline, Replica, Route, ScanContent};
 
 use super::options::{ConsistencyParams, ReadOptions};
-use crate::{cache::Cache, error::Error, request::Answered};
+use crate::{
+    cache::{
+        Cache,
+        fanout::query::{Query, ShardAnswer},
+    },
+    error::Error,
+    request::Answered,
+};
 
 /// Up to this size a database is scanned, because its counters include expired entries.
 const SCANNED_KEYS_MAX: u64 = 10_000;
@@ -21,8 +29,8 @@ const SCANNED_KEYS_MAX: u64 = 10_000;
 const SCAN_ROWS: usize = 4_096;
 /// The storage reads per shard after which a scan gives up, as it may among deleted entries.
 const SCAN_READS_MAX: usize = 8;
-/// How long statistics wait for a follower to apply the writes that it has acknowledged.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long statistics wait for the holders of other shards.
+const STATISTICS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of keys in a database.
 pub(crate) struct DatabaseSize(pub(crate) u64);
@@ -59,21 +67,18 @@ impl Cache {
             ..Default::default()
         })?;
         self.peers()?;
-        let replicas = self.all_replicas()?;
-        for replica in &replicas {
-            self.wait_for_local_read(replica, &options, deadline)
-                .await?;
+        let counting = Query::CountKeys(CountKeys::default());
+        let counters = self.query_all(&counting, &options, deadline).await?;
+        let total = total_count(&counters, database);
+        let mut scans = Vec::new();
+        if total.is_none_or(|total| total.keys <= SCANNED_KEYS_MAX) {
+            let scanning = Query::CountLiveKeys(database.number().into());
+            scans = self.query_all(&scanning, &options, deadline).await?;
         }
-        let total = self.key_count(database);
-        let is_small = total.is_none_or(|total| total.keys() <= SCANNED_KEYS_MAX);
         let mut size = 0;
-        for replica in &replicas {
-            let counted = replica.key_count(database).map(|count| count.keys());
-            let scanned = if is_small && counted != Some(0) {
-                count_live_keys(replica, database).await?
-            } else {
-                None
-            };
+        for (index, shard) in counters.iter().enumerate() {
+            let counted = count_of(shard, database).map(|count| count.keys);
+            let scanned = scans.get(index).and_then(|scan| scan.response.live_keys);
             size += scanned.or(counted).ok_or_else(|| {
                 let message = "this node is still counting its keys; retry later";
                 Error::new(reason::NOT_READY, message)
@@ -82,32 +87,30 @@ impl Cache {
         Ok(DatabaseSize(size))
     }
 
-    /// Returns the counters of the databases that have keys, or nothing while the node is still
-    /// counting. Waits briefly for the writes that `token` covers.
-    pub(crate) async fn key_counts(&self, token: Bytes) -> Vec<(Database, KeyCount)> {
+    /// Returns the counters of the databases that have keys, or nothing while a shard is still being
+    /// counted or is out of reach. Waits briefly for the writes that `token` covers.
+    pub(crate) async fn key_counts(&self, token: Bytes) -> Vec<(Database, DatabaseCount)> {
         let params = ConsistencyParams {
             token,
             on_behind: v1::OnBehind::Serve.into(),
             ..Default::default()
         };
-        if let (Ok(options), Ok(replicas)) = (ReadOptions::parse(params), self.all_replicas()) {
-            let deadline = self.replicas.clock().deadline(CATCH_UP_TIMEOUT);
-            for replica in &replicas {
-                // A replica that is behind reports the keys that it has.
-                let _ = self.wait_for_local_read(replica, &options, &deadline).await;
-            }
-        }
-        (0..DATABASES)
-            .filter_map(Database::new)
-            .filter_map(|database| Some((database, self.key_count(database)?)))
-            .filter(|(_, count)| count.keys() > 0)
+        let options = ReadOptions::parse(params).unwrap_or_default();
+        let deadline = self.replicas.clock().deadline(STATISTICS_TIMEOUT);
+        let query = Query::CountKeys(CountKeys {
+            is_best_effort: true,
+        });
+        let counters = self.query_all(&query, &options, &deadline).await;
+        let counters = counters.unwrap_or_default();
+        databases()
+            .filter_map(|database| Some((database, total_count(&counters, database)?)))
+            .filter(|(_, count)| count.keys > 0)
             .collect()
     }
 
     pub(crate) fn node_figures(&self, database: Database) -> NodeFigures {
-        let replicas = || self.replicas.replicas();
-        let first = replicas().next();
-        let voters = replicas().map(|replica| replica.settled_voters().len());
+        let (first, held) = (self.replicas.first(), self.replicas.held());
+        let voters = self.data_routes().unwrap_or_default().iter().map(voters);
         NodeFigures {
             now: first.map_or_else(|| self.replicas.clock().wall_ms(), |first| first.now()),
             is_loading: first.is_none(),
@@ -115,23 +118,35 @@ impl Cache {
             acknowledging_followers: voters.min().unwrap_or(0) / 2,
             memory_limit: self.replicas.memory_budget().limit,
             evicts_all_keys: self.rules.load().policy_set().evicts_all_keys(database),
-            expired_entries: replicas().map(|replica| replica.expired_entries()).sum(),
-            evicted_entries: replicas().map(|replica| replica.evicted_entries()).sum(),
+            expired_entries: held.iter().map(|replica| replica.expired_entries()).sum(),
+            evicted_entries: held.iter().map(|replica| replica.evicted_entries()).sum(),
         }
-    }
-
-    /// Sums a database's counters over all shards. Returns `None` while one is still counting.
-    fn key_count(&self, database: Database) -> Option<KeyCount> {
-        let mut total = KeyCount::default();
-        for replica in self.replicas.replicas() {
-            total += replica.key_count(database)?;
-        }
-        Some(total)
     }
 }
 
+/// Returns one shard's counters by database number, or nothing while it is still counting.
+pub(in crate::cache) fn read_counters(replica: &Replica) -> Vec<DatabaseCount> {
+    let counters = databases().map(|database| {
+        let count = replica.key_count(database)?;
+        Some(DatabaseCount {
+            keys: count.keys(),
+            expiring: count.expiring(),
+            mean_expiry_ms: count.mean_ttl(0),
+        })
+    });
+    counters.collect::<Option<_>>().unwrap_or_default()
+}
+
 /// Counts the servable values of a database in one shard. Returns `None` if there are too many rows.
-async fn count_live_keys(replica: &Replica, database: Database) -> Result<Option<u64>, Error> {
+pub(in crate::cache) async fn count_live_keys(
+    replica: &Replica,
+    database: u32,
+) -> Result<Option<u64>, Error> {
+    let database = u8::try_from(database).ok().and_then(Database::new);
+    let database = database.ok_or_else(|| Error::field("database", "out of range"))?;
+    if replica.key_count(database).is_some_and(|it| it.keys() == 0) {
+        return Ok(Some(0));
+    }
     let prefix = database.stored(&Bytes::new());
     let (now, mut from, mut count) = (replica.now(), prefix.clone(), 0);
     for _ in 0..SCAN_READS_MAX {
@@ -146,4 +161,35 @@ async fn count_live_keys(replica: &Replica, database: Database) -> Result<Option
         }
     }
     Ok(None)
+}
+
+/// Sums a database's counters over the shards. Returns `None` while one is still counting.
+fn total_count(shards: &[ShardAnswer], database: Database) -> Option<DatabaseCount> {
+    let (mut total, mut expiry_sum) = (DatabaseCount::default(), 0);
+    for shard in shards {
+        let count = count_of(shard, database)?;
+        total.keys += count.keys;
+        total.expiring += count.expiring;
+        expiry_sum += u128::from(count.expiring) * u128::from(count.mean_expiry_ms);
+    }
+    let mean = expiry_sum.checked_div(total.expiring.into());
+    total.mean_expiry_ms = mean.and_then(|mean| mean.try_into().ok()).unwrap_or(0);
+    Some(total)
+}
+
+fn count_of(shard: &ShardAnswer, database: Database) -> Option<&DatabaseCount> {
+    let counters = &shard.response.key_counts;
+    counters.get(usize::from(database.number()))
+}
+
+fn databases() -> impl Iterator<Item = Database> {
+    (0..DATABASES).filter_map(Database::new)
+}
+
+/// Returns the number of a shard's committed voters, or 0 if no holder has reported it.
+fn voters(route: &Route) -> usize {
+    match route.local() {
+        Some(replica) => replica.settled_voters().len(),
+        None => route.report().map_or(0, |report| report.voters.len()),
+    }
 }

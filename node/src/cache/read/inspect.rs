@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use holdfast_proto::{
     Key,
     peer::{TombstoneRecord, UpstreamRecord},
     timeline::{FOREVER, Millis, Phase, timestamp},
     v1::{self, FailureClass, Origin},
 };
-use holdfast_raft::{Inspected, KeyLease, View};
+use holdfast_raft::{Inspected, KeyLease, Replica, View};
 
 use super::{
     answer::{self, UpstreamStatus},
@@ -17,7 +18,7 @@ use super::{
     session::{furthest_read, last_change, request_token},
 };
 use crate::{
-    cache::Cache,
+    cache::{Cache, fanout::query::Query},
     error::Error,
     policy::{Eviction, Policies, Policy, Refresh, Retention},
     refresh::Failure,
@@ -52,11 +53,22 @@ impl Cache {
             max_staleness: request.max_staleness,
             on_behind: request.on_behind,
         })?;
-        let replica = self.replica_of(&key)?;
-        let stale = !self
-            .wait_for_local_read(replica, &options, &call.deadline)
-            .await?;
+        let route = self.route_of(&key)?;
+        let query = Query::Inspect(key.into());
+        let answer = self.query(route, &query, &options, &call.deadline).await?;
+        let incomplete = || Error::internal("a holder returned no inspection", "it is missing");
+        answer.response.inspected.ok_or_else(incomplete)
+    }
 
+    /// Inspects a key on a replica that the caller has waited for.
+    pub(in crate::cache) async fn inspect_replica(
+        &self,
+        replica: &Replica,
+        key: Bytes,
+        options: &ReadOptions,
+        stale: bool,
+    ) -> Result<v1::InspectResponse, Error> {
+        let key = Key::new(key).map_err(|invalid| Error::key("key", invalid))?;
         let revisions = self.shard_revisions();
         let read_position = replica.standing();
         let inspected = replica.inspect(&key).await;
@@ -121,7 +133,7 @@ impl Cache {
             .chain(eviction)
             .chain(lease);
         let (position, mut token) = self.position(&*self.peers()?, &[(replica, read_position)]);
-        let session = request_token(&options).revision(replica.shard());
+        let session = request_token(options).revision(replica.shard());
         let changed = last_change(replica, &key, view.as_ref());
         token.narrow(replica.shard(), changed.max(session));
         let furthest = furthest_read(&options.requirement, replica.shard());

@@ -22,6 +22,7 @@ pub(super) mod options;
 pub(crate) mod provenance;
 pub(crate) mod remote;
 mod resume;
+pub(super) mod rows;
 pub(super) mod scan;
 pub(super) mod session;
 pub(crate) mod storage;

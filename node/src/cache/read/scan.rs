@@ -1,7 +1,7 @@
 //! Scan: streams one page of keys, in order across all shards, in messages of bounded size. It does
 //! not count as a read and starts no fetch.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures::{
@@ -10,21 +10,22 @@ use futures::{
     stream::{self, BoxStream},
 };
 use holdfast_proto::{
-    Key, Revision, database,
+    Key,
     limits::{KEY_BYTES_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, SCAN_MESSAGE_BYTES},
     timeline::Millis,
     v1,
 };
-use holdfast_raft::{Deadline, InMemory, ReadError, ReadPosition, Replica, ScanContent, View};
+use holdfast_raft::{Deadline, ReadError, Replica, ScanContent, View};
 
 use super::{
     answer,
     inspect::stored_entry,
     options::{ConsistencyParams, ReadOptions},
+    rows::{RowQuery, ShardRows},
     session::furthest_read,
 };
 use crate::{
-    cache::{Cache, watch::start::ConcurrentWrites},
+    cache::Cache,
     error::Error,
     policy::rules::Rules,
     request::{Call, auth::Principal},
@@ -33,10 +34,6 @@ use crate::{
 /// The messages of one page; the last one carries the cursor of the next page.
 pub type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Error>>;
 
-/// Read-ahead per shard with values. Small, because each value may have the maximum size.
-const READ_AHEAD: usize = 16;
-/// Read-ahead per shard without values.
-const KEYS_AHEAD: usize = 256;
 /// The first byte of a cursor, so that the format can change.
 const CURSOR_FORMAT: u8 = 1;
 /// A position is a key, or a key plus one byte to point just after it.
@@ -61,12 +58,8 @@ struct ScanParams {
 struct ScanPage {
     cache: Arc<Cache>,
     rules: Arc<Rules>,
-    prefix: Bytes,
-    content: ScanContent,
+    query: RowQuery,
     with_entries: bool,
-    options: ReadOptions,
-    /// A replica does not meet the consistency requirement.
-    stale: bool,
     /// Earlier than the request's deadline. A page that skips many rows may be short or empty.
     ends_at: Deadline,
     /// The next page will start after this one's start.
@@ -80,26 +73,6 @@ struct ScanPage {
     ended: bool,
 }
 
-/// The scan's progress in one shard.
-struct ShardRows {
-    /// The furthest position of the session's earlier reads.
-    furthest_read: Revision,
-    replica: Arc<Replica>,
-    /// Taken before the first row was read.
-    read_position: ReadPosition,
-    concurrent: ConcurrentWrites,
-    rows: RowBuffer,
-}
-
-/// The rows of one shard that were read but not yet sent.
-pub(crate) struct RowBuffer {
-    pub(crate) ahead: VecDeque<(Key, View)>,
-    /// Where the next read starts; `None` after the last row.
-    pub(crate) from: Option<Bytes>,
-    /// The row limit of the next read with values.
-    rows: usize,
-}
-
 impl Cache {
     pub async fn scan(
         self: &Arc<Self>,
@@ -108,29 +81,23 @@ impl Cache {
     ) -> Result<ScanStream, Error> {
         let params = check(request)?;
         self.peers()?;
-        let replicas = self.all_replicas()?;
-        let mut stale = false;
-        for replica in &replicas {
-            stale |= !self
-                .wait_for_local_read(replica, &params.options, &call.deadline)
-                .await?;
-        }
-        let rows = |replica: Arc<Replica>| ShardRows {
-            furthest_read: furthest_read(&params.options.requirement, replica.shard()),
-            read_position: replica.standing(),
-            concurrent: ConcurrentWrites::after(replica.applied().revision),
-            rows: RowBuffer::new(params.from.clone()),
-            replica,
+        let query = RowQuery {
+            prefix: params.prefix,
+            content: params.content,
+            limit: params.limit,
+            options: params.options,
+            deadline: call.deadline.clone(),
         };
-        let shards = replicas.into_iter().map(rows).collect();
+        let mut opening = Vec::new();
+        for route in self.data_routes()? {
+            opening.push(ShardRows::open(self, route, &query, params.from.clone()));
+        }
+        let shards = try_join_all(opening).await?;
         let page = ScanPage {
             cache: self.clone(),
             rules: self.rules.load_full(),
-            prefix: params.prefix,
-            content: params.content,
+            query,
             with_entries: params.with_entries,
-            options: params.options,
-            stale,
             ends_at: call.deadline.at_most(call.deadline.left() * 3 / 4),
             has_moved: false,
             principal: call.principal().clone(),
@@ -225,13 +192,7 @@ impl ScanPage {
             bytes += size;
             message.entries.push(self.row(shard, key, view, now));
             self.left -= 1;
-            let sent = self.shards[shard].rows.ahead.pop_front();
-            if let Some((key, view)) = &sent {
-                self.shards[shard]
-                    .concurrent
-                    .record(key.as_bytes(), view.version());
-            }
-            self.last_sent = sent.map(|(key, _)| key);
+            self.last_sent = self.shards[shard].take_sent();
             self.has_moved = true;
         }
     }
@@ -243,19 +204,23 @@ impl ScanPage {
             if self.has_moved && self.ends_at.has_passed() {
                 return Ok(None);
             }
-            let (prefix, content) = (&self.prefix, self.content);
-            let shards = self.shards.iter_mut();
-            let reads = shards.map(|shard| shard.rows.read_ahead(&shard.replica, prefix, content));
+            let mut reads = Vec::new();
+            for shard in &mut self.shards {
+                if shard.rows.needs_read() {
+                    reads.push(shard.read_ahead(&self.cache, &self.query));
+                }
+            }
             try_join_all(reads).await?;
             if self.shards.iter().any(|shard| shard.rows.needs_read()) {
                 self.has_moved = true;
                 continue;
             }
-            let Some(first) = least(self.shards.iter().map(|shard| shard.rows.next())) else {
+            let heads = self.shards.iter().map(|shard| shard.rows.next());
+            let Some(first) = least(heads.map(|head| head.map(|key| &key[..]))) else {
                 return Ok(None);
             };
-            let ShardRows { replica, rows, .. } = &mut self.shards[first];
-            let now = self.options.now(replica);
+            let now = self.shards[first].now(&self.cache, &self.query.options);
+            let rows = &mut self.shards[first].rows;
             let Some((key, view)) = rows.ahead.front() else {
                 continue;
             };
@@ -275,10 +240,7 @@ impl ScanPage {
         let (policy, source) = self.rules.policy_set().sourced(key);
         let view = &self.rules.judge_against(source, view.clone(), now);
         let status = self.cache.upstream_status(key, view.is_due(now), policy);
-        let entry = || {
-            let found = self.shards[shard].replica.in_memory(key);
-            stored_entry(view, matches!(found, InMemory::Found(_)))
-        };
+        let entry = || stored_entry(view, self.shards[shard].is_in_memory(key));
         v1::ScanEntry {
             key: key.as_bytes().clone(),
             answer: Some(answer::stored(view, now, status)),
@@ -299,23 +261,19 @@ impl ScanPage {
     /// Finishes the page. The next one starts at the first row that was neither sent nor skipped.
     fn end(&mut self, mut message: v1::ScanResponse) -> Result<v1::ScanResponse, Error> {
         self.ended = true;
+        let (cache, query) = (&self.cache, &self.query);
         let shards = self.shards.iter();
-        let replicas: Vec<_> = shards
-            .map(|shard| {
-                let is_requested = |key: &[u8]| database::is_under(key, &self.prefix);
-                let start = shard.concurrent.watch_start(&shard.replica, is_requested);
-                (&*shard.replica, shard.read_position.showing(start))
-            })
-            .collect();
-        let (replica, mut token) = self.cache.position(&*self.cache.peers()?, &replicas);
-        for shard in &self.shards {
-            token.note_lag(shard.replica.shard(), shard.furthest_read);
+        let positions = shards.map(|shard| shard.position(&query.prefix));
+        let (replica, mut token) =
+            cache.merge_positions(&*cache.peers()?, cache.first_replica(), positions);
+        for shard in self.shards.iter().map(ShardRows::shard) {
+            token.note_lag(shard, furthest_read(&query.options.requirement, shard));
         }
         let next = self.shards.iter().filter_map(|shard| shard.rows.next());
         let cursor = next.min().map(|next| self.cursor(next)).transpose()?;
         message.next_cursor = cursor.unwrap_or_default();
         message.replica = Some(v1::Replica {
-            stale: self.stale,
+            stale: self.shards.iter().any(|shard| shard.is_stale),
             ..replica
         });
         message.token = token.encode();
@@ -335,74 +293,6 @@ impl ScanPage {
         })?;
         let after = [&last[..], &[0]].concat();
         Ok(encode_cursor(&after))
-    }
-}
-
-impl RowBuffer {
-    pub(crate) fn new(from: Bytes) -> Self {
-        Self {
-            ahead: VecDeque::new(),
-            from: Some(from),
-            rows: 1,
-        }
-    }
-
-    /// Reads one chunk if the buffer is empty. The chunk may be empty, because its rows were removed;
-    /// the shard is exhausted only when `from` is `None`.
-    pub(crate) async fn read_ahead(
-        &mut self,
-        replica: &Replica,
-        prefix: &Bytes,
-        content: ScanContent,
-    ) -> Result<(), Error> {
-        if !self.ahead.is_empty() {
-            return Ok(());
-        }
-        let Some(from) = self.from.take() else {
-            return Ok(());
-        };
-        let limit = match content {
-            ScanContent::Records => KEYS_AHEAD,
-            ScanContent::Values => self.rows,
-        };
-        let read = replica.scan(prefix.clone(), from, limit, content).await;
-        let read = read.map_err(|error| Error::disk(&error))?;
-        let bytes = read.entries.iter().map(|(_, view)| view.value_len());
-        self.rows = if bytes.sum::<usize>() > SCAN_MESSAGE_BYTES {
-            1
-        } else {
-            (2 * self.rows).min(READ_AHEAD)
-        };
-        self.from = read.next;
-        self.ahead = read.entries.into();
-        Ok(())
-    }
-
-    /// Skips all rows before `place`, or all remaining rows if it is `None`.
-    fn skip_to(&mut self, place: Option<Bytes>) {
-        let Some(place) = place else {
-            self.ahead.clear();
-            self.from = None;
-            return;
-        };
-        let is_before = |row: &(Key, View)| row.0[..] < place[..];
-        while self.ahead.front().is_some_and(is_before) {
-            self.ahead.pop_front();
-        }
-        if self.ahead.is_empty() {
-            self.from = self.from.take().map(|from| from.max(place));
-        }
-    }
-
-    /// Returns whether the buffer is empty although the shard may have more rows.
-    fn needs_read(&self) -> bool {
-        self.ahead.is_empty() && self.from.is_some()
-    }
-
-    /// Returns the position of the first row that was neither sent nor skipped.
-    fn next(&self) -> Option<&[u8]> {
-        let ahead = self.ahead.front().map(|(key, _)| &**key);
-        ahead.or(self.from.as_deref())
     }
 }
 

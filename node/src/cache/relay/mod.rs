@@ -127,7 +127,7 @@ pub(super) fn unexpected_response() -> Error {
     Error::internal(what, "it does not match the request")
 }
 
-fn no_holder(route: &Route, why: CallError) -> Error {
+pub(super) fn no_holder(route: &Route, why: CallError) -> Error {
     if matches!(why, CallError::Timeout) {
         return Error::deadline();
     }

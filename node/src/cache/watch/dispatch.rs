@@ -16,7 +16,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::interests::{PendingChanges, WatcherId, WatcherIndex};
+use super::{
+    holders::RelayHolders,
+    interests::{PendingChanges, WatcherId, WatcherIndex},
+};
 use crate::cache::target::Target;
 
 /// The longest that watches stay on a replica after its leader's lease has ended: enough for an election.
@@ -34,7 +37,9 @@ pub(crate) fn has_lost_leader(replica: &Replica) -> bool {
 
 /// All watchers of a node.
 pub(crate) struct WatchDispatcher {
-    shards: Mutex<HashMap<ShardId, Arc<ShardWatchers>>>,
+    /// The watchers of each open replica that has had any.
+    shards: Arc<Mutex<HashMap<ShardId, Arc<ShardWatchers>>>>,
+    pub(super) holders: RelayHolders,
     tasks: Tasks,
 }
 
@@ -74,7 +79,8 @@ pub(crate) enum SubscriptionError {
 impl WatchDispatcher {
     pub(crate) fn new(events: Arc<dyn Events>) -> Self {
         Self {
-            shards: Mutex::default(),
+            shards: Arc::default(),
+            holders: RelayHolders::default(),
             tasks: Tasks::new(events),
         }
     }
@@ -117,44 +123,84 @@ impl WatchDispatcher {
         })
     }
 
+    /// Runs a relay's task until it ends or the node stops.
+    pub(super) fn spawn_relay(&self, relay: impl Future<Output = ()> + Send + 'static) {
+        let stopping = self.stopping().clone();
+        self.tasks.spawn_apart("watch.relay", async move {
+            stopping.run_until_cancelled(relay).await;
+        });
+    }
+
+    /// Returns a replica's watchers. A shard that returns to this node has a new replica and a new feed.
     fn shard(&self, replica: &Arc<Replica>) -> Arc<ShardWatchers> {
         let mut shards = self.shards.lock();
-        let watched = shards.entry(replica.shard()).or_insert_with(|| {
-            let mut interests = WatcherIndex::default();
-            interests.advance(replica.watch_changes().borrow().newest);
-            let shard = Arc::new(ShardWatchers {
-                replica: replica.clone(),
-                interests: Mutex::new(interests),
-            });
-            let dispatcher = shard.clone();
-            let span = tracing::info_span!(parent: None, "watch.tell", shard = replica.shard());
-            self.tasks
-                .duty("watch.tell", span, move || dispatcher.clone().dispatch());
-            let checked = shard.clone();
-            let span = tracing::info_span!(parent: None, "watch.leader", shard = replica.shard());
-            self.tasks.duty("watch.leader", span, move || {
-                checked.clone().wake_without_leader()
-            });
-            shard
+        let known = shards.get(&replica.shard());
+        if let Some(known) = known.filter(|known| Arc::ptr_eq(&known.replica, replica)) {
+            return known.clone();
+        }
+        let mut interests = WatcherIndex::default();
+        interests.advance(replica.watch_changes().borrow().newest);
+        let shard = Arc::new(ShardWatchers {
+            replica: replica.clone(),
+            interests: Mutex::new(interests),
         });
-        watched.clone()
+        shards.insert(replica.shard(), shard.clone());
+        let (served, shards) = (shard.clone(), self.shards.clone());
+        let span = tracing::info_span!(parent: None, "watch.tell", shard = replica.shard());
+        self.tasks.duty("watch.tell", span, move || {
+            let (served, shards) = (served.clone(), shards.clone());
+            async move {
+                served.serve_until_closed().await;
+                let is_other = |known: &Arc<ShardWatchers>| !Arc::ptr_eq(known, &served);
+                shards.lock().retain(|_, known| is_other(known));
+            }
+        });
+        shard
     }
 }
 
 impl ShardWatchers {
+    async fn serve_until_closed(&self) {
+        let serve = async {
+            tokio::join!(
+                self.dispatch(),
+                self.wake_without_leader(),
+                self.wake_while_withdrawn()
+            )
+        };
+        tokio::select! {
+            _ = serve => {}
+            () = self.replica.closed() => {}
+        }
+        self.wake_all();
+    }
+
+    fn wake_all(&self) {
+        let wakers = self.interests.lock().wakers();
+        wake(wakers);
+    }
+
+    /// Wakes idle watchers when the replica is withdrawn, so that they move to another holder.
+    async fn wake_while_withdrawn(&self) {
+        loop {
+            self.replica.withdrawn().await;
+            self.wake_all();
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+        }
+    }
+
     /// Wakes idle watchers when the leader is lost, so that they end before their next progress message.
-    async fn wake_without_leader(self: Arc<Self>) {
+    async fn wake_without_leader(&self) {
         let mut leader = self.replica.watch_leader();
         while leader.wait_for(Option::is_none).await.is_ok() {
             if has_lost_leader(&self.replica) {
-                let wakers = self.interests.lock().wakers();
-                wake(wakers);
+                self.wake_all();
             }
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
     }
 
-    async fn dispatch(self: Arc<Self>) {
+    async fn dispatch(&self) {
         let mut changes = self.replica.watch_changes();
         let mut known = *changes.borrow();
         loop {

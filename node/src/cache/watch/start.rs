@@ -31,9 +31,14 @@ impl Cache {
         if self.replicas.shards() == 1 {
             return Vec::new();
         }
-        let revisions = self.replicas.replicas().map(|replica| {
-            let shard = replica.shard();
-            (shard, replica.visible().max(self.acknowledged.get(shard)))
+        let revisions = self.replicas.routes().iter().map(|route| {
+            // A holder's report is about a second old, so a watch may repeat that many changes.
+            let known = match route.local() {
+                Some(replica) => replica.visible(),
+                None => route.revision().unwrap_or(0),
+            };
+            let shard = route.shard();
+            (shard, known.max(self.acknowledged.get(shard)))
         });
         revisions.collect()
     }
@@ -41,7 +46,7 @@ impl Cache {
     /// Returns a token that requires `version` of `key`.
     pub(crate) fn version_token(&self, key: &[u8], version: Revision) -> Option<Token> {
         let mut token = Token::new(self.replicas.peers()?.identity().epoch);
-        token.see(self.replicas.of_key(key)?.shard(), version);
+        token.see(self.replicas.route(key)?.shard(), version);
         Some(token)
     }
 

@@ -266,11 +266,11 @@ impl Cache {
                 plan.push(route, index, op, request_id);
             }
             Target::Many(scope) => {
-                let replicas = self.all_replicas()?;
-                self.require_barriers(&replicas, upgraded_by).await?;
+                let routes = self.data_routes()?;
+                self.require_barriers(routes, upgraded_by).await?;
                 let scope = Some(scope.into());
                 let op = Op::AddBarrier(AddBarrier { scope, deletes });
-                for route in self.replicas.routes() {
+                for route in routes {
                     plan.push(route, index, op.clone(), request_id.clone());
                 }
             }

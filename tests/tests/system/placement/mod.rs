@@ -10,6 +10,8 @@ mod recovery;
 mod redis;
 mod refresh;
 mod routing;
+mod scans;
+mod watches;
 
 use std::time::Duration;
 

@@ -91,7 +91,8 @@ pub(super) async fn info(session: &mut Session, sections: &[Bytes]) -> Reply {
     info.section("Keyspace");
     if sees_all && info.is_wanted {
         for (database, count) in resp.cache.key_counts(session.read_token(None)).await {
-            let (keys, expires, ttl) = (count.keys(), count.expiring(), count.mean_ttl(node.now));
+            let (keys, expires) = (count.keys, count.expiring);
+            let ttl = count.mean_expiry_ms.saturating_sub(node.now);
             info.field(
                 &format!("db{}", database.number()),
                 format!("keys={keys},expires={expires},avg_ttl={ttl}"),
