@@ -2,21 +2,66 @@
 
 HOLDFAST_BIN names the directory that holds `holdfastd`, and the tests use a follower of a new three-node cluster.
 With HOLDFAST_CONTROL=redis-server they use a new Redis instead, which shows that the tests themselves are right.
-The tests share that server, so each uses keys of its own.
+The tests share that server, so each uses keys of its own. Those of cluster mode start a Holdfast cluster each.
 """
 
+import json
 import os
 import re
 import subprocess
+import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 from harness import valkey
-from harness.holdfast import cluster
+from harness.holdfast import Node, cluster
 
 CONTROL = os.environ.get("HOLDFAST_CONTROL")
 SUITE_TIMEOUT_SECONDS = 240
+MOVES_TIMEOUT_SECONDS = 120
+
+
+@dataclass(frozen=True)
+class PlacedCluster:
+    """Four nodes in Redis cluster mode, with three replicas of each shard."""
+
+    nodes: Sequence[Node]
+
+    @property
+    def port(self) -> int:
+        """Returns the Redis port of a node that stays."""
+        return self.nodes[0].resp_port
+
+    def wait_until_placed(self) -> None:
+        deadline = time.monotonic() + MOVES_TIMEOUT_SECONDS
+        while True:
+            shards = json.loads(self._holdfast("cluster", "status", "-o", "json"))["per_shard"][1:]
+            if shards and all(it["leader"] and len(it["voters"]) == 3 and not it.get("move") for it in shards):
+                return
+            assert time.monotonic() < deadline, f"the shards were not placed: {shards}"
+            time.sleep(0.2)
+
+    def remove_master(self) -> None:
+        """Removes the node that leads the most shards, and returns once its replicas have moved."""
+        busiest = max(self.nodes[1:], key=lambda node: node.metric("is_leader"))
+        self._holdfast("member", "remove", busiest.name, "--within", f"{MOVES_TIMEOUT_SECONDS}s")
+
+    def _holdfast(self, *arguments: str) -> str:
+        command = [_program("holdfast"), "--endpoints", f"127.0.0.1:{self.nodes[0].client_port}", *arguments]
+        return subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True)
+
+
+@pytest.fixture
+def placed(tmp_path: Path) -> Iterator[PlacedCluster]:
+    # When a master changes, a client may write through one node and read through another.
+    config = {"redis": {"mode": "cluster", "consistency": "linearizable"}}
+    keys = {"slot_rule": "redis", "replicas": 3}
+    with cluster(_program("holdfastd"), tmp_path, config, nodes=4, shards=5, cluster_keys=keys) as nodes:
+        started = PlacedCluster(nodes)
+        started.wait_until_placed()
+        yield started
 
 
 @pytest.fixture(scope="session")
@@ -53,10 +98,14 @@ def run_suite(port: int) -> Callable[..., None]:
     return run
 
 
-def _follower(directory: Path) -> Iterator[int]:
+def _program(name: str) -> str:
     binaries = os.environ.get("HOLDFAST_BIN")
     assert binaries, "set HOLDFAST_BIN to the directory that holds holdfastd"
-    with cluster(str(Path(binaries, "holdfastd")), directory, {}, nodes=3) as nodes:
+    return str(Path(binaries, name))
+
+
+def _follower(directory: Path) -> Iterator[int]:
+    with cluster(_program("holdfastd"), directory, {}, nodes=3) as nodes:
         yield next(node for node in nodes if not node.metric("is_leader")).resp_port
 
 

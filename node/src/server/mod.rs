@@ -572,6 +572,7 @@ impl NodeComponents {
             self.readiness.clone(),
             config.advertised_resp(bound),
             settings.redis_identity.master_names.clone(),
+            settings.redis.mode,
             settings.redis.max_staleness,
         )
     }

@@ -128,11 +128,12 @@ def cluster(
     shards: int = 1,
     launcher: Sequence[str] = (),
     has_regions: bool = False,
+    cluster_keys: Mapping[str, object] | None = None,
 ) -> Iterator[list[Node]]:
     """Yields the nodes of a new cluster once they accept writes. `launcher` precedes each node's command.
 
     `config` may have one proxy, which gets its `listen` here. With `has_regions`, each node's region is its name,
-    which lets a client choose the node that it reads from.
+    which lets a client choose the node that it reads from. `cluster_keys` are added to the `cluster` section.
     """
     with ExitStack() as stack:
         root = stack.enter_context(scratch(directory))
@@ -145,7 +146,7 @@ def cluster(
             sections = {
                 "node": {"name": name, "data_dir": str(root / name)} | ({"region": name} if has_regions else {}),
                 "listen": {"peer": peer} | {listener: f"127.0.0.1:{port}" for listener, port in own.items()},
-                "cluster": {"expect": nodes, "discover": peers, "shards": shards},
+                "cluster": {"expect": nodes, "discover": peers, "shards": shards, **(cluster_keys or {})},
                 "logging": {"requests": "off"},
                 **config,
             }

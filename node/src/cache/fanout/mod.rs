@@ -10,6 +10,7 @@
 pub(super) mod position;
 pub(super) mod query;
 
+use holdfast_proto::ShardId;
 use holdfast_raft::{CallError, Deadline, Replica, Route};
 
 use super::{Cache, supports};
@@ -22,6 +23,12 @@ impl Cache {
         let routes = self.replicas.routes();
         let routes = shards.and_then(|it| routes.get(it.start as usize..it.end as usize));
         routes.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))
+    }
+
+    /// Returns the routes to `shards`, or with `None` to all that store keys, in shard order.
+    pub(super) fn routes_to(&self, shards: Option<&[ShardId]>) -> Result<Vec<&Route>, Error> {
+        let is_selected = |route: &&Route| shards.is_none_or(|it| it.contains(&route.shard()));
+        Ok(self.data_routes()?.iter().filter(is_selected).collect())
     }
 
     /// Waits until every member of these shards supports barriers, which multi-key mutations and

@@ -47,8 +47,19 @@ impl Cache {
         options: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<Vec<ShardAnswer>, Error> {
+        self.query_shards(None, query, options, deadline).await
+    }
+
+    /// Like [`Self::query_all`], but only on `shards` if they are given.
+    pub(in crate::cache) async fn query_shards(
+        &self,
+        shards: Option<&[ShardId]>,
+        query: &Query,
+        options: &ReadOptions,
+        deadline: &Deadline,
+    ) -> Result<Vec<ShardAnswer>, Error> {
         let mut queries = Vec::new();
-        for route in self.data_routes()? {
+        for route in self.routes_to(shards)? {
             queries.push(self.query(route, query, options, deadline));
         }
         let answers = stream::iter(queries).buffer_unordered(CONCURRENT_QUERIES);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_proto::{
+    ShardId,
     database::{DATABASES, Database},
     peer::{CountKeys, DatabaseCount},
     reason,
@@ -55,10 +56,12 @@ pub(crate) struct NodeFigures {
 }
 
 impl Cache {
-    /// Counts a database's keys, including the writes that `token` covers. Ignores grants.
+    /// Counts a database's keys, including the writes that `token` covers. Ignores grants. With
+    /// `shards`, counts only their keys.
     pub(crate) async fn database_size(
         &self,
         database: Database,
+        shards: Option<&[ShardId]>,
         token: Bytes,
         deadline: &Deadline,
     ) -> Result<DatabaseSize, Error> {
@@ -68,12 +71,16 @@ impl Cache {
         })?;
         self.peers()?;
         let counting = Query::CountKeys(CountKeys::default());
-        let counters = self.query_all(&counting, &options, deadline).await?;
+        let counters = self
+            .query_shards(shards, &counting, &options, deadline)
+            .await?;
         let total = total_count(&counters, database);
         let mut scans = Vec::new();
         if total.is_none_or(|total| total.keys <= SCANNED_KEYS_MAX) {
             let scanning = Query::CountLiveKeys(database.number().into());
-            scans = self.query_all(&scanning, &options, deadline).await?;
+            scans = self
+                .query_shards(shards, &scanning, &options, deadline)
+                .await?;
         }
         let mut size = 0;
         for (index, shard) in counters.iter().enumerate() {

@@ -10,7 +10,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use holdfast_proto::{
-    Key,
+    Key, ShardId,
     limits::{KEY_BYTES_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, SCAN_MESSAGE_BYTES},
     timeline::Millis,
     v1,
@@ -79,6 +79,16 @@ impl Cache {
         request: v1::ScanRequest,
         call: &Call,
     ) -> Result<ScanStream, Error> {
+        self.scan_shards(None, request, call).await
+    }
+
+    /// Like [`Self::scan`], but only in `shards` if they are given.
+    pub(crate) async fn scan_shards(
+        self: &Arc<Self>,
+        shards: Option<&[ShardId]>,
+        request: v1::ScanRequest,
+        call: &Call,
+    ) -> Result<ScanStream, Error> {
         let params = check(request)?;
         self.peers()?;
         let query = RowQuery {
@@ -89,7 +99,7 @@ impl Cache {
             deadline: call.deadline.clone(),
         };
         let mut opening = Vec::new();
-        for route in self.data_routes()? {
+        for route in self.routes_to(shards)? {
             opening.push(ShardRows::open(self, route, &query, params.from.clone()));
         }
         let shards = try_join_all(opening).await?;

@@ -8,6 +8,7 @@ mod moves;
 mod proxy;
 mod recovery;
 mod redis;
+mod redis_cluster;
 mod refresh;
 mod routing;
 mod scans;

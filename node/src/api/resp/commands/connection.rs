@@ -41,7 +41,10 @@ pub(super) fn answer(
             session.is_closing = true;
             Ok(Reply::OK)
         }
-        ("READONLY" | "READWRITE", []) => Ok(Reply::OK),
+        ("READONLY" | "READWRITE", []) => {
+            session.is_readonly = name == "READONLY";
+            Ok(Reply::OK)
+        }
         ("COMMAND", _) => introspection::answer(arguments),
         _ => Err(CommandError::Arguments),
     }

@@ -82,6 +82,11 @@ impl Transaction {
         self.queue.is_some()
     }
 
+    /// Returns whether the connection is between WATCH or MULTI and the end of that transaction.
+    pub(in crate::api::resp) fn has_begun(&self) -> bool {
+        self.is_open() || !self.watches.is_empty()
+    }
+
     /// Returns whether the transaction exceeds its budget. Its next commands must then not wait for the
     /// budget of uploads, whose holders may be waiting for this transaction to end.
     pub(in crate::api::resp) fn is_overdrawn(&self) -> bool {

@@ -18,7 +18,7 @@ use holdfast_proto::Slot;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::{Discovery, Endpoint};
+use super::{Discovery, Endpoint, askers::Askers, redirect::moved};
 use crate::{
     api::resp::{
         reply::Reply,
@@ -59,6 +59,8 @@ struct Link {
     opened: Duration,
     /// The connection only asks or listens for the topology, and so stays open.
     is_sentinel: AtomicBool,
+    /// The client may have been sent here by the real slot ranges.
+    is_cluster_client: AtomicBool,
     leave: CancellationToken,
 }
 
@@ -69,13 +71,18 @@ pub(super) struct Probation(HashMap<Option<IpAddr>, Duration>);
 impl Client {
     pub(in crate::api::resp) fn register(session: &Session) -> Self {
         let (discovery, id) = (session.resp.discovery.clone(), session.id);
+        // Held until the link is listed, so that it cannot miss news of its address.
+        let state = discovery.state.lock();
+        let (address, opened) = (address(session), discovery.now());
         let link = Arc::new(Link {
-            address: address(session),
-            opened: discovery.now(),
+            address,
+            opened,
+            is_cluster_client: AtomicBool::new(state.map_askers.may_have_sent(address, opened)),
             is_sentinel: AtomicBool::new(false),
             leave: CancellationToken::new(),
         });
         discovery.clients.0.lock().insert(id, link.clone());
+        drop(state);
         Self {
             discovery,
             id,
@@ -91,6 +98,11 @@ impl Client {
     #[inline]
     pub(in crate::api::resp) fn set_sentinel(&self, is_sentinel: bool) {
         self.link.is_sentinel.store(is_sentinel, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(in crate::api::resp) fn is_cluster_client(&self) -> bool {
+        self.link.is_cluster_client.load(Ordering::Relaxed)
     }
 
     /// Returns what applies to commands that start now. Staleness is measured here, and not in the
@@ -131,6 +143,18 @@ impl Client {
         if !needs_quorum || !session.is_authenticated() {
             return None;
         }
+        let key = match spec.kind {
+            _ if in_multi => None,
+            Kind::Write => words.get(1),
+            Kind::Script if words.get(2).is_some_and(|keys| keys[..] != *b"0") => words.get(3),
+            _ => None,
+        };
+        // A shard can have its quorum on the side of a partition where shard 0 has none.
+        let route = key.and_then(|key| self.discovery.replicas.route(key));
+        let leader = route.and_then(|route| route.leader());
+        if self.discovery.slot_table().is_some() && leader.is_some_and(|leader| leader.is_self) {
+            return None;
+        }
         let mut state = self.discovery.state.lock();
         if !state
             .askers
@@ -153,15 +177,8 @@ impl Client {
         let target = silent
             .filter_map(|peer| peer.report.as_ref())
             .find(|report| report.is_serving);
-        let key = match spec.kind {
-            _ if in_multi => None,
-            Kind::Write => words.get(1),
-            Kind::Script if words.get(2).is_some_and(|keys| keys[..] != *b"0") => words.get(3),
-            _ => None,
-        };
-        if let (Some(key), Some(Endpoint { host, port })) = (key, target.map(Endpoint::of)) {
-            let Slot(slot) = Slot::of_redis_name(key);
-            return Some(Reply::error(format!("MOVED {slot} {host}:{port}")));
+        if let (Some(key), Some(target)) = (key, target.map(Endpoint::of)) {
+            return Some(moved(Slot::of_redis_name(key), &target));
         }
         session.is_closing = true;
         Some(Reply::error(format!("CLUSTERDOWN {why}")))
@@ -175,6 +192,26 @@ impl Drop for Client {
 }
 
 impl Clients {
+    pub(super) fn is_cluster_client(&self, session: u64) -> bool {
+        let links = self.0.lock();
+        let link = links.get(&session);
+        link.is_some_and(|link| link.is_cluster_client.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn mark_cluster_client(&self, session: u64) {
+        if let Some(link) = self.0.lock().get(&session) {
+            link.is_cluster_client.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn mark_cluster_clients(&self, map_askers: &Askers) {
+        for link in self.0.lock().values() {
+            if map_askers.may_have_sent(link.address, link.opened) {
+                link.is_cluster_client.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+
     /// Closes the data connections that `must_leave` selects by address and time of opening.
     pub(super) fn disconnect(&self, must_leave: impl Fn(Option<IpAddr>, Duration) -> bool) {
         for link in self.0.lock().values() {

@@ -1,10 +1,12 @@
-//! CLUSTER, with `redis.mode: cluster`: one shard with all slots on the named node, and the other nodes
-//! as its replicas. These slots are Redis's, whatever the cluster's slot rule.
+//! CLUSTER, with `redis.mode: cluster`: the replies that describe a [`Layout`]. These slots are Redis's,
+//! whatever the cluster's slot rule.
+
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use holdfast_proto::{REDIS_SLOTS, Slot};
 
-use super::{Node, Topology};
+use super::layout::{Layout, MasterGroup};
 use crate::{
     api::resp::{
         reply::{CommandError, Reply},
@@ -14,7 +16,6 @@ use crate::{
     policy::redis::RedisMode,
 };
 
-const LAST_SLOT: i64 = REDIS_SLOTS as i64 - 1;
 const SUBCOMMANDS: &[&str] = &[
     "HELP", "INFO", "KEYSLOT", "MYID", "NODES", "SHARDS", "SLOTS",
 ];
@@ -38,46 +39,59 @@ pub(in crate::api::resp) async fn answer(
     require_mode(session)?;
     session.require_authentication()?;
     let upper = subcommand.to_ascii_uppercase();
-    let format: fn(&Topology) -> Option<Reply> = match (upper.as_slice(), arguments) {
+    let format: fn(&Layout<'_>) -> Option<Reply> = match (upper.as_slice(), arguments) {
         (b"KEYSLOT", [key]) => return Ok(Reply::Integer(Slot::of_redis_name(key).0.into())),
         (b"HELP", []) => return Ok(Reply::help("CLUSTER", SUBCOMMANDS)),
         (b"SLOTS", []) => slots,
         (b"SHARDS", []) => shards,
         (b"NODES", []) => nodes,
-        (b"INFO", []) => |topology| Some(info(topology)),
+        (b"INFO", []) => |layout| Some(info(layout)),
         (b"MYID", []) => own_id,
         _ => return Err(table::bad_subcommand("CLUSTER", subcommand, SUBCOMMANDS)),
     };
     let discovery = session.resp.discovery.clone();
+    if matches!(upper.as_slice(), b"SLOTS" | b"SHARDS" | b"NODES") {
+        discovery.note_map_request(session).await;
+    }
+    let topology = discovery.topology(session).await;
     // After an error, clients ask another node. An empty map would replace the one that they have.
-    format(&discovery.topology(session).await).ok_or(CommandError::Message(
+    format(&discovery.layout(&topology)).ok_or(CommandError::Message(
         "CLUSTERDOWN this node knows no node that serves clients; ask another node",
     ))
 }
 
-fn slots(topology: &Topology) -> Option<Reply> {
-    topology.master.as_ref()?;
-    let mut range = vec![Reply::Integer(0), Reply::Integer(LAST_SLOT)];
-    range.extend(topology.nodes().filter(|node| node.is_up).map(|node| {
-        Reply::Array(vec![
-            Reply::text(node.endpoint.host.as_str()),
-            Reply::Integer(node.endpoint.port.into()),
-            Reply::text(node.id.as_str()),
-            Reply::Map(Vec::new()),
-        ])
-    }));
-    Some(Reply::Array(vec![Reply::Array(range)]))
+fn slots(layout: &Layout<'_>) -> Option<Reply> {
+    let mut ranges = Vec::new();
+    for group in layout.groups()? {
+        ranges.extend(group.ranges.iter().map(|range| (range, group)));
+    }
+    ranges.sort_unstable_by_key(|(range, _)| *range.start());
+    let ranges = ranges.into_iter().map(|(range, group)| {
+        let nodes = group.nodes().filter(|&(_, is_up)| is_up).map(|(node, _)| {
+            Reply::Array(vec![
+                Reply::text(node.endpoint.host.as_str()),
+                Reply::Integer(node.endpoint.port.into()),
+                Reply::text(node.id.as_str()),
+                Reply::Map(Vec::new()),
+            ])
+        });
+        Reply::Array(bounds(range).into_iter().chain(nodes).collect())
+    });
+    Some(Reply::Array(ranges.collect()))
 }
 
-fn shards(topology: &Topology) -> Option<Reply> {
-    let master = topology.master.as_ref()?;
-    let nodes = topology.nodes().map(|node| {
-        let role = if node.id == master.id {
+fn shards(layout: &Layout<'_>) -> Option<Reply> {
+    Some(Reply::Array(layout.groups()?.iter().map(shard).collect()))
+}
+
+fn shard(group: &MasterGroup<'_>) -> Reply {
+    let nodes = group.nodes().map(|(node, is_up)| {
+        let role = if node.id == group.master.id {
             "master"
         } else {
             "replica"
         };
-        let health = if node.is_up { "online" } else { "fail" };
+        let health = if is_up { "online" } else { "fail" };
         Reply::Map(vec![
             ("id", Reply::text(node.id.as_str())),
             ("port", Reply::Integer(node.endpoint.port.into())),
@@ -88,47 +102,57 @@ fn shards(topology: &Topology) -> Option<Reply> {
             ("health", Reply::text(health)),
         ])
     });
-    let range = vec![Reply::Integer(0), Reply::Integer(LAST_SLOT)];
-    Some(Reply::Array(vec![Reply::Map(vec![
-        ("slots", Reply::Array(range)),
+    let slots = group.ranges.iter().flat_map(bounds);
+    Reply::Map(vec![
+        ("slots", Reply::Array(slots.collect())),
         ("nodes", Reply::Array(nodes.collect())),
-    ])]))
+    ])
 }
 
-fn nodes(topology: &Topology) -> Option<Reply> {
-    let (master, epoch) = (topology.master.as_ref()?, topology.epoch);
-    let line = |node: &Node| {
-        let (id, host, port) = (&node.id, &node.endpoint.host, node.endpoint.port);
-        let myself = if node.is_self { "myself," } else { "" };
-        let role = if node.id == master.id {
-            format!("master - 0 0 {epoch} connected 0-{LAST_SLOT}")
-        } else if node.is_up {
-            format!("slave {} 0 0 {epoch} connected", master.id)
-        } else {
-            format!("slave,fail {} 0 0 {epoch} disconnected", master.id)
-        };
-        // There is no cluster bus, but parsers expect its port.
-        format!("{id} {host}:{port}@{port} {myself}{role}\n")
-    };
-    let text: String = topology.nodes().map(line).collect();
-    Some(Reply::Verbatim(text.into()))
+fn bounds(range: &RangeInclusive<u16>) -> [Reply; 2] {
+    [*range.start(), *range.end()].map(|slot| Reply::Integer(slot.into()))
 }
 
-fn info(topology: &Topology) -> Reply {
-    let (state, ok, failed) = match topology.master {
-        Some(_) => ("ok", REDIS_SLOTS, 0),
-        None => ("fail", 0, REDIS_SLOTS),
+fn nodes(layout: &Layout<'_>) -> Option<Reply> {
+    let (mut lines, epoch) = (Vec::new(), layout.topology.epoch);
+    for group in layout.groups()? {
+        let master = &group.master.id;
+        let ranges = group.ranges.iter();
+        let ranges: Vec<String> = ranges
+            .map(|range| format!("{}-{}", range.start(), range.end()))
+            .collect();
+        for (node, is_up) in group.nodes() {
+            let (id, host, port) = (&node.id, &node.endpoint.host, node.endpoint.port);
+            let myself = if node.is_self { "myself," } else { "" };
+            let role = if id == master {
+                format!("master - 0 0 {epoch} connected {}", ranges.join(" "))
+            } else if is_up {
+                format!("slave {master} 0 0 {epoch} connected")
+            } else {
+                format!("slave,fail {master} 0 0 {epoch} disconnected")
+            };
+            // There is no cluster bus, but parsers expect its port.
+            lines.push(format!("{id} {host}:{port}@{port} {myself}{role}\n"));
+        }
+    }
+    Some(Reply::Verbatim(lines.concat().into()))
+}
+
+fn info(layout: &Layout<'_>) -> Reply {
+    let (state, ok, failed, size) = match layout.groups() {
+        Some(groups) => ("ok", REDIS_SLOTS, 0, groups.len()),
+        None => ("fail", 0, REDIS_SLOTS, 1),
     };
-    let (nodes, epoch) = (topology.nodes().count(), topology.epoch);
+    let (nodes, epoch) = (layout.topology.nodes().count(), layout.topology.epoch);
     let text = format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{REDIS_SLOTS}\r\ncluster_slots_ok:{ok}\r\n\
          cluster_slots_pfail:0\r\ncluster_slots_fail:{failed}\r\ncluster_known_nodes:{nodes}\r\n\
-         cluster_size:1\r\ncluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n"
+         cluster_size:{size}\r\ncluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n"
     );
     Reply::Verbatim(text.into())
 }
 
-fn own_id(topology: &Topology) -> Option<Reply> {
-    let own = topology.nodes().find(|node| node.is_self)?;
+fn own_id(layout: &Layout<'_>) -> Option<Reply> {
+    let own = layout.topology.nodes().find(|node| node.is_self)?;
     Some(Reply::text(own.id.as_str()))
 }

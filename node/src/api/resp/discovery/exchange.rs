@@ -17,7 +17,7 @@ use holdfast_raft::{CallError, task};
 use tokio::net::TcpStream;
 use tonic::{Code, Request, Response, Status};
 
-use super::{Discovery, Endpoint, naming::Peer};
+use super::{Discovery, Endpoint, askers::Askers, naming::Peer};
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -122,18 +122,20 @@ impl Discovery {
         let request = {
             let state = self.state.lock();
             let report = state.peers.get(&id).and_then(|peer| peer.report.as_ref());
-            let is_news =
-                report.is_some_and(|report| report.askers_digest != state.askers.digest());
             // A peer that has not reported yet may already be named elsewhere.
             let is_unknown = !state.peers.get(&id).is_some_and(Peer::is_known);
+            let news = |askers: &Askers, reported: Option<u64>| {
+                if is_unknown || reported.is_some_and(|digest| digest != askers.digest()) {
+                    askers.list(self.now())
+                } else {
+                    Vec::new()
+                }
+            };
             IntroduceRequest {
                 header: None,
                 node: Some(state.own.clone()),
-                askers: if is_news || is_unknown {
-                    state.askers.list(self.now())
-                } else {
-                    Vec::new()
-                },
+                askers: news(&state.askers, report.map(|it| it.askers_digest)),
+                map_askers: news(&state.map_askers, report.map(|it| it.map_askers_digest)),
             }
         };
         let deadline = self.replicas.clock().deadline(timeout);
@@ -159,7 +161,11 @@ impl Discovery {
             .ok_or_else(|| Status::unavailable("this node does not belong to a cluster yet"))?;
         let from = peers.check(request.header.as_ref())?.from;
         self.record(from, request.node);
-        self.state.lock().askers.merge(&request.askers, self.now());
+        {
+            let (mut state, now) = (self.state.lock(), self.now());
+            state.askers.merge(&request.askers, now);
+            state.map_askers.merge(&request.map_askers, now);
+        }
         Ok(Response::new(IntroduceResponse {
             header: None,
             node: Some(self.update()),

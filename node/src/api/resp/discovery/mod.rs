@@ -1,10 +1,11 @@
-//! Tells Redis clients which node to use, as Sentinel or as a cluster of one shard, and sends them away
-//! from a node that they should leave.
+//! Tells Redis clients which node to use, as Sentinel or as a cluster, and sends them away from a node
+//! that they should leave.
 //!
 //! ```text
 //! exchange (peers' reports) ─► naming (one node for all) ─┬─► sentinel, cluster (replies)
 //!                                                         ├─► events (+switch-master)
-//!                                                         └─► clients (disconnects, refusals)
+//!    │                                                    └─► clients (disconnects, refusals)
+//!    └─► ranges, masters (one node for each shard) ─► layout (for cluster), redirect (MOVED)
 //! ```
 //! Every node accepts every command, so the named node is only advice: naming the wrong one, or two at
 //! once, loses no write. Nothing here is stored or replicated.
@@ -14,7 +15,11 @@ mod clients;
 pub(super) mod cluster;
 mod events;
 mod exchange;
+mod layout;
+mod masters;
 mod naming;
+mod ranges;
+mod redirect;
 pub(super) mod sentinel;
 
 use std::{
@@ -26,6 +31,7 @@ use std::{
     time::Duration,
 };
 
+use arc_swap::ArcSwap;
 use holdfast_proto::peer::RedisNode;
 use holdfast_raft::Replicas;
 use parking_lot::Mutex;
@@ -34,11 +40,14 @@ use self::{
     askers::Askers,
     clients::{Clients, Probation},
     events::Announcer,
+    masters::Masters,
     naming::{Naming, Peer},
+    redirect::Redirections,
 };
 pub(super) use self::{
     clients::{Client, Restriction},
     events::Subscriptions,
+    redirect::Redirector,
 };
 use super::session::Session;
 use crate::{
@@ -55,10 +64,12 @@ pub(crate) struct Discovery {
     readiness: Arc<Readiness>,
     /// `redis.master_names`.
     master_names: Vec<String>,
+    mode: RedisMode,
     max_staleness: Option<Duration>,
     state: Mutex<State>,
     /// Mirrors [`Naming::is_cut_off`], so that commands take no lock.
     is_cut_off: AtomicBool,
+    redirections: ArcSwap<Redirections>,
     clients: Clients,
 }
 
@@ -75,6 +86,9 @@ struct State {
     askers: Askers,
     /// When this node last became the named one.
     named_at: Duration,
+    masters: Masters,
+    /// The addresses that have asked for the real slot ranges.
+    map_askers: Askers,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,6 +107,7 @@ struct Topology {
 }
 
 struct Node {
+    member: u64,
     /// 40 hexadecimal digits, as in Redis.
     id: String,
     endpoint: Endpoint,
@@ -107,6 +122,7 @@ impl Discovery {
         readiness: Arc<Readiness>,
         (host, port): (String, u16),
         master_names: Vec<String>,
+        mode: RedisMode,
         max_staleness: Option<Duration>,
     ) -> Arc<Self> {
         let own = RedisNode {
@@ -118,12 +134,14 @@ impl Discovery {
             replicas,
             readiness,
             master_names,
+            mode,
             max_staleness,
             state: Mutex::new(State {
                 own,
                 ..State::default()
             }),
             is_cut_off: AtomicBool::new(false),
+            redirections: ArcSwap::default(),
             clients: Clients::default(),
         })
     }
@@ -152,6 +170,7 @@ impl Discovery {
         let (me, now, is_stale) = (first.node_id(), self.now(), self.is_stale());
         state.own.leader = first.leader().map_or(0, |leader| leader.id);
         state.own.is_serving = !is_stale && self.readiness.to_read().all_hold();
+        self.update_ranges(state, me, now);
 
         let (was_named, was_cut_off) = (state.own.is_named, state.naming.is_cut_off);
         let (own, voters) = ((me, &state.own), first.voters());
@@ -178,7 +197,10 @@ impl Discovery {
         } else if was_named && !state.own.is_named {
             let since = state.named_at.saturating_sub(NAMING_SKEW);
             self.clients.disconnect(|address, opened| {
-                opened >= since && askers.may_have_sent(address, opened)
+                // The slot ranges do not depend on the named node.
+                opened >= since
+                    && askers.may_have_sent(address, opened)
+                    && !state.map_askers.may_have_sent(address, opened)
             });
         }
         state.was_stale = is_stale;
@@ -229,6 +251,7 @@ impl Discovery {
             let Some(report) = report else { continue };
             let is_master = state.naming.named == Some(member.id) && !must_try_others;
             let node = Node {
+                member: member.id,
                 id: format!("{:024x}{:016x}", member.incarnation, member.id),
                 endpoint: Endpoint::of(report),
                 is_self: member.id == me,

@@ -40,6 +40,11 @@ impl Peer {
     pub(super) fn is_known(&self) -> bool {
         self.report.is_some() || self.is_unlisted
     }
+
+    /// Returns whether the member has reported recently, and is not known to have stopped since.
+    pub(super) fn responds(&self, now: Duration) -> bool {
+        now < self.heard_at + REPORT_TTL && !self.is_stopped
+    }
 }
 
 impl Naming {

@@ -1,7 +1,8 @@
 //! Lists the keys of the selected database in pages. A scan omits the keys that the client may not read.
 
-use bytes::Bytes;
+use bytes::{Buf as _, BufMut as _, Bytes};
 use holdfast_proto::{
+    ShardId,
     database::{self, Database},
     limits::{KEY_BYTES_MAX, SCAN_LIMIT_MAX},
     v1,
@@ -26,6 +27,8 @@ const KEYS_MAX: usize = 100_000;
 const KEYS_BYTES_MAX: usize = 8 << 20;
 /// The approximate memory of a listed key, besides its name.
 const LISTED_KEY_BYTES: usize = 96;
+/// The first byte of a stored cursor that names its shards. No key cursor begins with it.
+const SHARDS_MARK: u8 = 0xff;
 
 /// An iteration over the keys that match a pattern.
 struct KeyPages {
@@ -36,6 +39,8 @@ struct KeyPages {
     cursor: Option<Bytes>,
     /// The type of the keys to list, or `None` for all.
     only_type: Option<&'static str>,
+    /// The shards to list, or `None` for all.
+    shards: Option<Vec<ShardId>>,
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
@@ -72,7 +77,7 @@ pub(super) async fn scan(
             _ => return Err(CommandError::SYNTAX),
         }
     }
-    let mut pages = KeyPages::new(session.database, pattern, cursor);
+    let mut pages = KeyPages::new(session, pattern, cursor);
     pages.only_type = TYPES
         .into_iter()
         .find(|name| wanted.as_deref() == Some(name.as_bytes()));
@@ -82,7 +87,7 @@ pub(super) async fn scan(
         pages.cursor = None;
         Vec::new()
     };
-    let (resp, next) = (&session.resp, pages.cursor.unwrap_or_default());
+    let (resp, next) = (&session.resp, pages.into_cursor());
     let next = resp.cursors.keep(next, pass, resp.peers.own_id());
     Ok(Reply::Array(vec![
         Reply::text(next.to_string()),
@@ -92,7 +97,7 @@ pub(super) async fn scan(
 
 /// `KEYS pattern`. Fails beyond its limits, because clients would take a partial list for the whole.
 pub(super) async fn keys(session: &mut Session, pattern: &[u8]) -> Result<Reply, CommandError> {
-    let mut pages = KeyPages::new(session.database, pattern, Bytes::new());
+    let mut pages = KeyPages::new(session, pattern, Bytes::new());
     let (mut names, mut bytes) = (Vec::new(), 0);
     while let Some(page) = pages.next_in_time(session).await? {
         bytes += page.iter().map(Bytes::len).sum::<usize>();
@@ -111,7 +116,7 @@ pub(super) async fn keys(session: &mut Session, pattern: &[u8]) -> Result<Reply,
 
 /// Counts the keys by listing them.
 pub(super) async fn count(session: &mut Session) -> Result<Reply, CommandError> {
-    let mut pages = KeyPages::new(session.database, b"*", Bytes::new());
+    let mut pages = KeyPages::new(session, b"*", Bytes::new());
     let mut count = 0;
     while let Some(page) = pages.next_in_time(session).await? {
         count += page.len();
@@ -121,7 +126,7 @@ pub(super) async fn count(session: &mut Session) -> Result<Reply, CommandError> 
 
 /// Picks a key from the first page, because an ordered store cannot sample uniformly at a bounded cost.
 pub(super) async fn random_key(session: &mut Session) -> Result<Reply, CommandError> {
-    let mut pages = KeyPages::new(session.database, b"*", Bytes::new());
+    let mut pages = KeyPages::new(session, b"*", Bytes::new());
     while let Some(mut page) = pages.next_in_time(session).await? {
         if !page.is_empty() {
             let index = rand::random_range(0..page.len());
@@ -131,18 +136,50 @@ pub(super) async fn random_key(session: &mut Session) -> Result<Reply, CommandEr
     Ok(Reply::Null)
 }
 
+/// Removes the shards from the start of a stored cursor, if it names any.
+fn take_shards(cursor: &mut Bytes) -> Option<Vec<ShardId>> {
+    if cursor.first() != Some(&SHARDS_MARK) {
+        return None;
+    }
+    cursor.advance(1);
+    let count = cursor.try_get_u32().ok()?;
+    (0..count).map(|_| cursor.try_get_u32().ok()).collect()
+}
+
 impl KeyPages {
-    fn new(database: Database, pattern: &[u8], cursor: Bytes) -> Self {
-        let pattern = Pattern::parse(pattern);
+    /// An iteration keeps the shards that it began with, so a change of masters skips no key.
+    fn new(session: &Session, pattern: &[u8], mut cursor: Bytes) -> Self {
+        let shards = if cursor.is_empty() {
+            session.resp.discovery.listed_shards(session)
+        } else {
+            take_shards(&mut cursor)
+        };
+        let (database, pattern) = (session.database, Pattern::parse(pattern));
         let prefix = database.stored(&Bytes::from(pattern.literal_prefix()));
         let leaves_database = database == Database::DEFAULT && database::is_reserved(&prefix);
-        let can_match = !leaves_database && prefix.len() <= KEY_BYTES_MAX;
+        let has_shards = shards.as_ref().is_none_or(|shards| !shards.is_empty());
+        let can_match = has_shards && !leaves_database && prefix.len() <= KEY_BYTES_MAX;
         Self {
             cursor: Cache::cursor_under(cursor, &prefix).filter(|_| can_match),
             pattern,
             prefix,
             only_type: None,
+            shards,
         }
+    }
+
+    /// Returns the cursor that continues the iteration, which is empty at its end.
+    fn into_cursor(self) -> Bytes {
+        let (Some(cursor), Some(shards)) = (&self.cursor, &self.shards) else {
+            return self.cursor.unwrap_or_default();
+        };
+        let mut stored = vec![SHARDS_MARK];
+        stored.put_u32(shards.len() as u32);
+        for &shard in shards {
+            stored.put_u32(shard);
+        }
+        stored.put_slice(cursor);
+        stored.into()
     }
 
     /// Reads up to `limit` keys, and returns the names that match.
@@ -157,7 +194,7 @@ impl KeyPages {
             keys_only: true,
             ..Default::default()
         };
-        let (keys, next) = session.scan(request).await?;
+        let (keys, next) = session.scan(request, self.shards.as_deref()).await?;
         self.cursor = Some(next).filter(|next| !next.is_empty());
         let mut names = Vec::new();
         for (key, type_name) in keys {

@@ -1,4 +1,5 @@
-//! The commands that act on a whole database: selecting, flushing, listing and counting.
+//! The commands that act on a whole database: selecting, flushing, listing and counting. For a cluster
+//! client with the real slot ranges, they act on this node's part of it.
 
 mod list;
 mod pattern;
@@ -67,11 +68,19 @@ fn check_flush_options(options: &[Bytes]) -> Result<(), CommandError> {
 
 /// Deletes the selected database with one barrier, or all databases with two.
 async fn flush(session: &mut Session, flushes_all: bool) -> Result<(), Error> {
+    let shards = session.resp.discovery.flushed_shards(session);
+    if shards.as_ref().is_some_and(Vec::is_empty) {
+        return Ok(());
+    }
     let delete = |target| {
-        Mutation::Delete(v1::DeleteRequest {
+        let request = v1::DeleteRequest {
             target: Some(target),
             ..Default::default()
-        })
+        };
+        match &shards {
+            Some(shards) => Mutation::DeleteInShards(request, shards.clone()),
+            None => Mutation::Delete(request),
+        }
     };
     let target = if flushes_all || session.database == Database::DEFAULT {
         Target::All(true)
@@ -100,7 +109,10 @@ async fn size(session: &mut Session) -> Result<Reply, CommandError> {
     let token = session.read_token(None);
     let operation = session.begin(Method::of("/holdfast.v1.CacheService/Scan"), &request)?;
     let deadline = &operation.call().deadline;
-    let size = resp.cache.database_size(database, token, deadline);
+    let shards = resp.discovery.listed_shards(session);
+    let size = resp
+        .cache
+        .database_size(database, shards.as_deref(), token, deadline);
     let size = operation.run(size).await?;
     Ok(Reply::Integer(size.0.cast_signed()))
 }

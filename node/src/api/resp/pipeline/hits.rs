@@ -63,6 +63,11 @@ impl Pipeline {
         if !is_eligible {
             return false;
         }
+        if let Some(redirector) = &mut self.redirector
+            && first_key(input).is_some_and(|key| redirector.may_redirect(&self.session, key))
+        {
+            return false;
+        }
         self.session.renew(&mut self.admission);
         let protocol = self.session.protocol;
         let Some(token) = self.session.token_for_any_key() else {
@@ -86,6 +91,9 @@ impl Pipeline {
             self.resp.stats.commands(writer.commands);
             self.resp.stats.lookups(writer.hits, writer.misses);
             self.input.consume(bytes);
+            if let Some(redirector) = &mut self.redirector {
+                redirector.advance(!self.input.unparsed().is_empty());
+            }
             self.client.set_sentinel(false);
             self.session.caller.note_request();
         }
@@ -226,6 +234,11 @@ fn read_header(input: &mut &[u8]) -> Option<(bool, usize)> {
         (b"MGET" | b"mget", 1..=BATCH_KEYS_MAX) => Some((true, keys)),
         _ => None,
     }
+}
+
+fn first_key(mut input: &[u8]) -> Option<&[u8]> {
+    read_header(&mut input)?;
+    in_place::word(&mut input)
 }
 
 /// Returns the length of an answer's value, or `None` if that is a hash.

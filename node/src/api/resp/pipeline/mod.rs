@@ -20,7 +20,7 @@ use self::output::Output;
 use super::{
     Resp,
     commands::{self, Command, Transaction},
-    discovery::{Client, Restriction, Subscriptions},
+    discovery::{Client, Redirector, Restriction, Subscriptions},
     input::{CommandKind, Input, ProtocolError},
     reply::{Protocol, Reply},
     session::Session,
@@ -48,6 +48,8 @@ pub(super) struct Pipeline {
     client: Client,
     /// What applies to the commands that were received last.
     restriction: Option<Restriction>,
+    /// Set once the connection counts as that of a client with the real slot ranges.
+    redirector: Option<Redirector>,
     input: Input,
     /// The commands that were parsed ahead of their turn.
     queued: VecDeque<Command>,
@@ -71,6 +73,7 @@ impl Pipeline {
             session,
             subscriptions: Subscriptions::default(),
             restriction: None,
+            redirector: None,
             transaction: Transaction::default(),
             queued: VecDeque::new(),
             is_between_writes: false,
@@ -90,6 +93,9 @@ impl Pipeline {
     pub(super) async fn serve(&mut self, mut should_leave: impl Stream + Unpin) -> io::Result<()> {
         loop {
             self.restriction = self.client.restriction();
+            if self.client.is_cluster_client() {
+                self.redirector.get_or_insert_default();
+            }
             self.session.begin_pipeline();
             while !self.session.is_closing {
                 let mut space = ReplySpace::default();
@@ -266,6 +272,14 @@ impl Pipeline {
         client.set_sentinel(is_subscriber || words[0].eq_ignore_ascii_case(b"SENTINEL"));
         if is_subscriber && let Some(reply) = Subscriptions::intercept(session.protocol, &words) {
             return Command::Invalid(reply);
+        }
+        if let Some(redirector) = &mut self.redirector {
+            let is_alone = redirector.advance(!self.input.unparsed().is_empty());
+            if !self.transaction.has_begun()
+                && let Some(reply) = redirector.redirect(session, &words, is_alone)
+            {
+                return Command::Invalid(reply);
+            }
         }
         if let Some(restriction) = self.restriction
             && let Some(reply) = client.refusal(restriction, session, in_multi, &words)

@@ -51,6 +51,8 @@ pub(super) struct Session {
     /// The client library's name and version, from CLIENT SETINFO.
     pub(super) library: (Bytes, Bytes),
     pub(super) id: u64,
+    /// The client has sent READONLY, and so reads from replicas on purpose.
+    pub(super) is_readonly: bool,
     /// Monotonic time.
     opened: Duration,
     /// Covers the connection's reads and writes.
@@ -91,6 +93,7 @@ impl Session {
             name: Bytes::new(),
             library: (Bytes::new(), Bytes::new()),
             id: IDS.fetch_add(1, Ordering::Relaxed),
+            is_readonly: false,
             token: Token::default(),
             covered_writes: 0,
             needs_read_index: false,
@@ -109,6 +112,7 @@ impl Session {
         self.protocol = Protocol::Two;
         self.client = ClientSession::new(Some(self.caller.clone()), None);
         self.name = Bytes::new();
+        self.is_readonly = false;
         self.token = Token::default();
         self.covered_writes = 0;
         self.begin_pipeline();

@@ -4,7 +4,7 @@ use std::{slice, time::Duration};
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use holdfast_proto::{Token, limits::TXN_BYTES_MAX, peer::TxnOutcome, reason, v1};
+use holdfast_proto::{ShardId, Token, limits::TXN_BYTES_MAX, peer::TxnOutcome, reason, v1};
 use holdfast_raft::Deadline;
 
 use super::{DISK_TIMEOUT, Session, writes::results_too_large};
@@ -260,12 +260,17 @@ impl Session {
     pub(in crate::api::resp) async fn scan(
         &mut self,
         request: v1::ScanRequest,
+        shards: Option<&[ShardId]>,
     ) -> Result<(Vec<(Bytes, &'static str)>, Bytes), Error> {
         self.until_readable().await?;
         let token = self.read_token(None);
         let request = v1::ScanRequest { token, ..request };
         let operation = self.begin(Method::of("/holdfast.v1.CacheService/Scan"), &request)?;
-        let page = Box::pin(self.resp.cache.scan(request, operation.call()));
+        let page = Box::pin(
+            self.resp
+                .cache
+                .scan_shards(shards, request, operation.call()),
+        );
         let mut messages = operation.run_stream(page).await?;
         let (mut keys, mut next) = (Vec::new(), Bytes::new());
         while let Some(message) = messages.try_next().await? {
