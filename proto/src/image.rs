@@ -429,6 +429,7 @@ mod tests {
             may_be_behind: true,
             hash_tags: false,
             redis_slots: false,
+            is_placed: false,
         };
         let stored = crate::test_support::golden("client/image.1", &image(&header));
         assert_eq!(check(stored.as_slice()).unwrap(), header);

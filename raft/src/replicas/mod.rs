@@ -48,7 +48,7 @@ use crate::{
         events::Events,
         task::{DUTY, Tasks, every},
     },
-    state::{SharedBudgets, record::PLACES_SINCE_LEVEL},
+    state::SharedBudgets,
     storage::{MemoryBudget, Stores, copies::SNAPSHOTS_DIR, space::DiskSpace},
     transport::{Identity, Peers},
 };
@@ -433,14 +433,7 @@ impl Replicas {
         &self,
         request: v1::SetPlacementRequest,
     ) -> Result<v1::SetPlacementResponse, ChangeError> {
-        // An older leader would not understand the request.
-        if self
-            .first()
-            .is_some_and(|first| first.feature_level() < PLACES_SINCE_LEVEL)
-        {
-            let why = "some member does not support placement; upgrade all members first";
-            return Err(ChangeError::Refused(why.into()));
-        }
+        moves::request::check_supported(&self.local, &request).await?;
         let changed = self
             .changes
             .run(0, MemberChange::SetPlacement(request))

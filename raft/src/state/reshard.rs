@@ -293,8 +293,9 @@ mod tests {
         }
         let rows = |shard: usize, family| targets[shard].scan(family, b"", None).count();
         assert_eq!((rows(0, Family::Entry), rows(1, Family::Barrier)), (0, 0));
-        // An expiry row and a tag row for each entry, whose value is now inline.
-        assert_eq!((rows(1, Family::Due), rows(1, Family::Value)), (8, 0));
+        // An expiry row and a tag row for each entry, whose value is now inline, and a refresh row for
+        // each invalidated one.
+        assert_eq!((rows(1, Family::Due), rows(1, Family::Value)), (10, 0));
         let entry = |key: &str| {
             let record = read_record(targets[1].as_ref(), key.as_bytes()).unwrap();
             record.map(|record| (record.version, record.fresh_until_ms))

@@ -467,7 +467,6 @@ impl ChangeCoordinator {
             // The member is already gone, and another one has its name.
             (Ok(member), Some(id)) if member.id != id => id,
             (Ok(member), _) => {
-                self.may_remove(first, &member).await?;
                 if !is_forced
                     && let Removal::OnceEmpty =
                         request::prepare_removal(&self.local, opened, &member).await?
@@ -476,6 +475,7 @@ impl ChangeCoordinator {
                     drop(one);
                     return await_emptied(first, member.id).await;
                 }
+                self.may_remove(first, &member).await?;
                 propose(first, Op::ForgetMember(ForgetMember { id: member.id })).await?;
                 member.id
             }

@@ -284,7 +284,8 @@ async fn check_replicas_agree(cluster: &Cluster, shard: ShardId) -> Checked {
 fn check_release_keys(replicas: &Replicas) -> Checked {
     for number in 0..600 {
         let key = format!("k/{{t{}}}/{number}", number % 7);
-        let replica = replicas.of_key(key.as_bytes()).ok_or("not a member")?;
+        let route = replicas.route(key.as_bytes()).ok_or("not a member")?;
+        let replica = route.local().ok_or("no replica")?;
         if read(replica.state(), &key)? != Some(key.repeat(9).into()) {
             return Err(format!("the release's key {key} is lost").into());
         }

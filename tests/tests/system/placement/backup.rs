@@ -164,7 +164,7 @@ async fn snapshot_larger_than_a_node_is_restored_in_two_stages() -> anyhow::Resu
         cluster.kill(node)?;
     }
 
-    let quota = format!("storage: {{max_bytes: {QUOTA}}}");
+    let quota = format!("storage: {{max_bytes: {QUOTA}B}}");
     let mut restored = placed(processes(), 3, 7).extra(quota).configure()?;
     let restore = ["restore", "--from", &snapshot, "--partial"];
     assert_refused(&holdfastd(&restored, 0, &restore[..3])?, "--partial");

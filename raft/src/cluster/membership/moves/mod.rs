@@ -14,7 +14,7 @@ mod controller;
 mod driver;
 mod keeper;
 mod plan;
-pub(super) mod request;
+pub(crate) mod request;
 pub(super) mod status;
 mod step;
 

@@ -19,14 +19,17 @@ use crate::{
         local::{LocalNode, OpenReplicas},
         membership::{propose, status::request_report, unevictable},
     },
-    error::ChangeError,
+    error::{ChangeError, WriteError},
     runtime::task,
-    state::shard_map,
+    state::{record::PLACES_SINCE_LEVEL, shard_map},
 };
 
 const REGION_COPIES_MAX: u32 = 64;
 /// How often a change is repeated that conflicts with the moves in progress.
 const ATTEMPTS: usize = 10;
+/// How long a new cluster may take to learn its members' feature level.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
+const LEVEL_POLL_EVERY: Duration = Duration::from_millis(50);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How a member may be removed.
@@ -87,19 +90,14 @@ pub(in crate::cluster::membership) async fn prepare_removal(
     else {
         return Ok(Removal::Now);
     };
+    // Its replicas are replaced whether or not it still responds.
+    if map.leaving.contains(&member.id) {
+        return Ok(Removal::OnceEmpty);
+    }
     let reports = fresh_reports(local, opened, &roster).await;
     if !reports.contains_key(&member.id) {
         check_quorums(map, member, &reports)?;
         return Ok(Removal::Now);
-    }
-    if map.paused {
-        return refused(format!(
-            "`{}` must give up its replicas, but moves are paused; run `holdfast placement resume`",
-            member.name
-        ));
-    }
-    if map.leaving.contains(&member.id) {
-        return Ok(Removal::OnceEmpty);
     }
     let edit = |change: &mut ChangePlacement| {
         change.leaving.retain(|&id| id != member.id);
@@ -116,6 +114,29 @@ pub(in crate::cluster::membership) async fn prepare_removal(
         "moving a member's replicas before its removal"
     );
     Ok(Removal::OnceEmpty)
+}
+
+/// Checks, on any node, that the cluster can take a request. An older leader would not understand it.
+pub(crate) async fn check_supported(
+    local: &LocalNode,
+    request: &v1::SetPlacementRequest,
+) -> Result<(), ChangeError> {
+    let Some(first) = local.first() else {
+        return Err(WriteError::NoLeader.into());
+    };
+    if local.shards() < 2 && request.replicas != Some(0) {
+        return refused(
+            "the cluster has one shard, which every node holds; save a snapshot, convert it with `holdfastd reshard`, and restore it into a new cluster",
+        );
+    }
+    let deadline = first.deadline(LEVEL_TIMEOUT);
+    while first.feature_level() < PLACES_SINCE_LEVEL {
+        if deadline.has_passed() {
+            return refused("some member does not support placement; upgrade all members first");
+        }
+        tokio::time::sleep(LEVEL_POLL_EVERY).await;
+    }
+    Ok(())
 }
 
 /// Lets a member that is being emptied stay.
@@ -151,11 +172,6 @@ fn may_enable(
 ) -> Result<(), ChangeError> {
     if request.replicas.is_none() {
         return refused("placement is not enabled; run `holdfast placement set --replicas 3`");
-    }
-    if opened.table.shards() < 2 {
-        return refused(
-            "the cluster has one shard, which every node holds; save a snapshot, convert it with `holdfastd reshard`, and restore it into a new cluster",
-        );
     }
     if !has_settled_groups(opened, roster) {
         return refused("a member is still being removed; repeat the command once it is gone");
