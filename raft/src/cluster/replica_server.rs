@@ -62,7 +62,12 @@ impl ReplicaServer {
     /// Like `replica`, with the stricter checks for RPCs that reach openraft.
     fn raft_replica(&self, header: Option<&Header>) -> Result<Arc<Replica>, Status> {
         let peers = self.local.peers().ok_or_else(not_formed)?;
-        self.of_shard(peers.check_raft(header)?.shard)
+        let shard = peers.check_raft(header)?.shard;
+        #[cfg(holdfast_sim)]
+        if shard == 0 && crate::runtime::sim::host().refuses_first_shard() {
+            return Err(Status::unavailable("the simulation holds back shard 0"));
+        }
+        self.of_shard(shard)
     }
 
     fn of_shard(&self, shard: ShardId) -> Result<Arc<Replica>, Status> {

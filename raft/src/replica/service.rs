@@ -126,6 +126,28 @@ impl Replica {
         self.log.last_id().as_ref().map(log_id_to)
     }
 
+    /// Returns the committed and the latest configuration, each only if its entry ranks after `position`.
+    #[cfg(holdfast_sim)]
+    pub fn configurations_after(
+        &self,
+        position: Option<(u64, u64)>,
+    ) -> [Option<crate::runtime::sim::Configuration>; 2] {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        [
+            &metrics.committed_membership_config,
+            &metrics.membership_config,
+        ]
+        .map(|stored| {
+            let id = log_id_to(stored.log_id().as_ref()?);
+            (Some((id.term, id.index)) > position).then(|| crate::runtime::sim::Configuration {
+                position: Some((id.term, id.index)),
+                voters: stored.voter_ids().collect(),
+                members: stored.nodes().map(|(&id, _)| id).collect(),
+            })
+        })
+    }
+
     /// Stops the replica while its node keeps running. Peers must no longer be able to reach it.
     /// Returns the ID of its latest membership entry.
     pub(crate) async fn stop_for_deletion(&self) -> io::Result<Option<peer::LogId>> {

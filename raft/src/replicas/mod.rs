@@ -2,6 +2,8 @@
 //! is the crate's composition root: the server opens one [`Replicas`], serves its services on the
 //! peer listener and starts it.
 
+#[cfg(holdfast_sim)]
+mod inspection;
 mod recovery;
 mod shards;
 

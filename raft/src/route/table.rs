@@ -186,6 +186,11 @@ impl RouteTable {
         });
     }
 
+    #[cfg(holdfast_sim)]
+    pub(crate) fn rewind_map(&self, map: Arc<ShardMap>) {
+        self.map.send_replace(Some(map));
+    }
+
     /// Keeps the routes current once placement is enabled. `tasks` owns the forwarders. Never returns.
     pub(crate) async fn maintain(&self, tasks: &Tasks) {
         self.until_placed().await;

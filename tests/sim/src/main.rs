@@ -46,14 +46,14 @@ enum Command {
     },
     /// Runs one scenario with scripted faults.
     Scenario {
-        #[arg(value_parser = PossibleValuesParser::new(scenarios::ALL.iter().map(|one| one.name)))]
+        #[arg(value_parser = PossibleValuesParser::new(scenarios::all().map(|one| one.name)))]
         name: String,
         #[arg(long, default_value_t = 0)]
         seed: u64,
         #[command(flatten)]
         output: Output,
     },
-    /// Runs the fixed set of seeds and all scenarios, and replays a few seeds.
+    /// Runs the fixed set of seeds and the routine scenarios, and replays a few seeds.
     Check,
     /// Runs each seed twice, and compares the trace hashes.
     Replay {

@@ -29,6 +29,14 @@ impl SharedLog {
         Ok(self.inner.store()?.mark(shard, LogMark::Vote)?.is_some())
     }
 
+    #[cfg(holdfast_sim)]
+    pub(crate) fn stored_vote(
+        &self,
+        shard: ShardId,
+    ) -> io::Result<Option<holdfast_proto::peer::Vote>> {
+        mark(self.inner.store()?.as_ref(), shard, LogMark::Vote)
+    }
+
     /// Durably marks a shard that has no replica. With `is_dropped`, also empties its log.
     pub(crate) async fn mark_incomplete(
         &self,

@@ -43,6 +43,19 @@ pub trait Host {
 
     /// Runs after each key that a replica publishes, where a reader on another thread could run.
     fn key_published(&self);
+
+    /// Decides whether the node refuses the Raft messages of shard 0, so that its map falls behind.
+    fn refuses_first_shard(&self) -> bool;
+}
+
+/// A membership entry of a Raft group.
+#[derive(Debug, Default)]
+pub struct Configuration {
+    /// The entry's term and index.
+    pub position: Option<(u64, u64)>,
+    /// Of both halves, if it is a joint configuration.
+    pub voters: Vec<u64>,
+    pub members: Vec<u64>,
 }
 
 thread_local! {

@@ -24,7 +24,8 @@ impl World {
         Ok(())
     }
 
-    /// Removes a member. It keeps running until it is stopped.
+    /// Removes a member. It keeps running until it is stopped. With placement, the removal may go on
+    /// after an error.
     pub(crate) async fn remove_member(self, via: NodeId, node: NodeId) -> Result<(), String> {
         self.record_removal_request(node);
         let remove =

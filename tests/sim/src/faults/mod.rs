@@ -4,6 +4,7 @@
 mod hardware;
 mod links;
 mod members;
+mod moves;
 pub(crate) mod nemesis;
 
 use futures::future::join_all;
@@ -28,6 +29,7 @@ impl World {
         self.heal();
         self.repair_machines();
         self.set_upstream_health(UpstreamHealth::Up);
+        (0..self.plan().node_count()).for_each(|node| self.delay_map(node, false));
         // Lets a crash that is already queued happen first.
         self.pause(2..3).await;
         join_all(self.nodes().into_iter().map(|node| self.start(node))).await;

@@ -53,6 +53,7 @@ struct Hardware {
     clock: RefCell<Option<Clock>>,
     lost_power: Cell<bool>,
     has_small_buffers: Cell<bool>,
+    refuses_first_shard: Cell<bool>,
     publish_hooks: RefCell<Vec<Rc<dyn Fn()>>>,
 }
 
@@ -67,6 +68,7 @@ impl Machine {
             clock: RefCell::default(),
             lost_power: Cell::new(false),
             has_small_buffers: Cell::new(false),
+            refuses_first_shard: Cell::new(false),
             publish_hooks: RefCell::default(),
         }))
     }
@@ -128,6 +130,14 @@ impl Machine {
         self.0.has_small_buffers.set(true);
     }
 
+    pub(crate) fn set_refuses_first_shard(&self, refuses: bool) {
+        self.0.refuses_first_shard.set(refuses);
+    }
+
+    pub(crate) fn refuses_first_shard(&self) -> bool {
+        self.0.refuses_first_shard.get()
+    }
+
     /// Runs `hook` after each key that a replica on this machine publishes, in the middle of a batch.
     pub(crate) fn on_publish(&self, hook: impl Fn() + 'static) {
         self.0.publish_hooks.borrow_mut().push(Rc::new(hook));
@@ -179,6 +189,10 @@ impl Host for Hardware {
 
     fn total_bytes(&self) -> u64 {
         disk::TOTAL_BYTES
+    }
+
+    fn refuses_first_shard(&self) -> bool {
+        self.refuses_first_shard.get()
     }
 
     fn key_published(&self) {

@@ -109,7 +109,7 @@ async fn run_workloads(world: World, phases: Vec<Phases>) {
 }
 
 fn scripted_run(world: World, name: &str) -> (Setup, Script, Vec<String>) {
-    let scenario = scenarios::ALL.iter().find(|one| one.name == name);
+    let scenario = scenarios::all().find(|one| one.name == name);
     let scenario = scenario.expect("the command line accepts only known scenarios");
     let mut setup = Setup::new(Plan::calm());
     let script = (scenario.build)(&mut setup, world);

@@ -71,6 +71,7 @@ fn simulate(case: &Case, prints_trace: bool) -> Report {
         scheduler.step();
         world.run_commands(&mut scheduler);
         world.sample_replicas();
+        world.sample_placement();
         STEPS.fetch_add(1, Ordering::Relaxed);
     }
     // The process is about to exit, and hosts may have been interrupted by a panic.

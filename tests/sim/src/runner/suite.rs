@@ -29,7 +29,7 @@ pub(crate) struct Suite {
 
 impl Suite {
     pub(crate) fn check(&self) -> bool {
-        let scenarios = scenarios::ALL.iter().map(|scenario| Case::Scenario {
+        let scenarios = scenarios::ROUTINE.iter().map(|scenario| Case::Scenario {
             name: scenario.name.into(),
             seed: 0,
         });

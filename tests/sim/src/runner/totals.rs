@@ -18,6 +18,11 @@ const MINIMUMS: &[(&str, u64)] = &[
     ("cluster.snapshots", 2),
     ("liveness.checks", 50),
     ("liveness.pauses", 10),
+    ("placement.cancellations", 1),
+    ("placement.deletions", 25),
+    ("placement.interrupted_deletions", 1),
+    ("placement.moves", 25),
+    ("placement.returns", 10),
 ];
 
 #[derive(Default)]

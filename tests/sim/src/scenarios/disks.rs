@@ -42,18 +42,19 @@ pub(super) fn nearly_full_follower(setup: &mut Setup, world: World) -> Script {
         writers.during(4, steps).await?;
         // Lets the leader purge its log.
         tokio::time::sleep(ms(3_000)).await;
-        let snapshots = world.counted("cluster.snapshots");
         world.set_space(follower, Space::NearlyFull);
         world.start(follower).await;
         let applied = |node| Some(world.node(node)?.replicas.replica(0)?.applied().revision);
-        let has_caught_up = || applied(follower) == applied(leader);
+        let mut has_discarded = false;
+        let has_caught_up = || {
+            let replica = world.node(follower).and_then(|up| up.replicas.replica(0));
+            has_discarded |= replica.is_some_and(|replica| replica.must_catch_up());
+            applied(follower) == applied(leader)
+        };
         world
             .until("the follower to catch up", TIMEOUT, has_caught_up)
             .await;
-        ensure!(
-            world.counted("cluster.snapshots") > snapshots,
-            "the follower needed no snapshot"
-        );
+        ensure!(has_discarded, "the follower made no room for a snapshot");
         writers.check(follower).await
     })
 }

@@ -125,7 +125,11 @@ async fn serves_after_idling(world: World) -> anyhow::Result<()> {
             let answer = read(world, node, &key).await?;
             ensure!(answer.value.is_some(), "n{node} lacks {key}");
             let knows_leader = world.on(node, |node| async move {
-                Ok(node.replicas.held().iter().all(|one| one.leader().is_some()))
+                Ok(node
+                    .replicas
+                    .held()
+                    .iter()
+                    .all(|one| one.leader().is_some()))
             });
             ensure!(succeeded(knows_leader.await)?, "n{node} knows no leader");
         }

@@ -79,8 +79,8 @@ pub(super) fn stopping_node_hands_over(setup: &mut Setup, world: World) -> Scrip
 fn led(world: World) -> [usize; 3] {
     NODES.map(|node| {
         world.node(node).map_or(0, |node| {
-            let replicas = node.replicas.held();
-            replicas.iter().filter(|one| one.leads().is_some()).count()
+            let held = node.replicas.held();
+            held.iter().filter(|one| one.leads().is_some()).count()
         })
     })
 }

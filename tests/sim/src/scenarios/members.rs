@@ -5,7 +5,10 @@ use std::{cell::Cell, rc::Rc};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use futures::{FutureExt as _, future::join};
-use holdfast_proto::v1::{self, txn_op::Op};
+use holdfast_proto::{
+    SlotRule,
+    v1::{self, txn_op::Op},
+};
 
 use super::{TIMEOUT, leader, ms, script};
 use crate::world::{Node, Script, Setup, World};
@@ -15,7 +18,7 @@ pub(super) fn atomic_read_while_joining(setup: &mut Setup, world: World) -> Scri
     const JOINER: usize = 3;
     setup.plan.spares = 1;
     setup.plan.shards = 8;
-    setup.plan.hash_tags = true;
+    setup.plan.slot_rule = SlotRule::HashTags;
     script(world, async move {
         let pair = |tag: u32| ["a", "b"].map(|name| Bytes::from(format!("{{{tag}}}{name}")));
         let mut pairs = (0..1000).map(pair);
@@ -33,7 +36,11 @@ pub(super) fn atomic_read_while_joining(setup: &mut Setup, world: World) -> Scri
             let Some(node) = world.node(JOINER) else {
                 return;
             };
-            let is_partly_joined = node.replicas.held().iter().any(|replica| !replica.can_txn());
+            let is_partly_joined = node
+                .replicas
+                .held()
+                .iter()
+                .any(|replica| !replica.can_txn());
             let first = node.replicas.replica(0);
             if is_partly_joined && first.is_some_and(|first| !first.must_catch_up()) {
                 count.set(count.get() + 1);

@@ -9,7 +9,10 @@ mod leases;
 mod links;
 mod members;
 mod partitions;
+mod placement;
+mod recovery;
 mod requests;
+mod returns;
 mod upstreams;
 mod write_pause;
 mod writers;
@@ -22,7 +25,7 @@ use crate::{
     world::{NodeId, Scenario, Script, UpstreamHealth, World},
 };
 
-pub(crate) const ALL: &[Scenario] = &[
+pub(crate) const ROUTINE: &[Scenario] = &[
     Scenario {
         name: "voters_80_ms_apart_fail_over",
         build: |setup, world| failover::distant_voters(setup, world, ms(80)),
@@ -220,7 +223,49 @@ pub(crate) const ALL: &[Scenario] = &[
         name: "removed_leader_adds_no_member",
         build: members::join_during_leader_removal,
     },
+    Scenario {
+        name: "cluster_grows_to_9_nodes_and_shrinks_to_5",
+        build: |setup, world| placement::grow_and_shrink(setup, world, 9, 6),
+    },
+    Scenario {
+        name: "losing_one_of_three_zones_loses_nothing",
+        build: placement::zone_loss,
+    },
+    Scenario {
+        name: "isolated_region_reads_every_shard",
+        build: placement::isolated_region,
+    },
+    Scenario {
+        name: "reads_leave_a_frozen_holder",
+        build: placement::frozen_holder,
+    },
+    Scenario {
+        name: "emptied_replica_elects_no_stale_voter",
+        build: returns::stale_candidate,
+    },
+    Scenario {
+        name: "emptied_replica_does_not_elect_itself",
+        build: returns::former_sole_voter,
+    },
+    Scenario {
+        name: "earlier_map_deletes_no_voter",
+        build: returns::earlier_map,
+    },
+    Scenario {
+        name: "recovered_shard_repeats_no_index_or_version",
+        build: recovery::from_the_last_replica,
+    },
 ];
+
+/// The scenarios that take too long for every test run.
+const ON_REQUEST: &[Scenario] = &[Scenario {
+    name: "cluster_grows_to_30_nodes_and_shrinks_to_5",
+    build: |setup, world| placement::grow_and_shrink(setup, world, 30, 20),
+}];
+
+pub(crate) fn all() -> impl Iterator<Item = &'static Scenario> {
+    ROUTINE.iter().chain(ON_REQUEST)
+}
 
 /// The nodes of a scenario's default plan.
 const NODES: [NodeId; 3] = [0, 1, 2];

@@ -6,7 +6,7 @@ use std::{cell::RefCell, rc::Rc, time::Duration};
 use bytes::Bytes;
 use futures::{FutureExt as _, future::join_all};
 use holdfast_proto::{Key, SlotRule};
-use holdfast_raft::InMemory;
+use holdfast_raft::{InMemory, Route};
 use tokio::sync::oneshot;
 
 use super::history::{
@@ -49,8 +49,8 @@ impl Workload for Transactions {
         let plan = &setup.plan;
         Self {
             recorder: Recorder::default(),
-            accounts: keys_of_one_slot("accounts", plan.hash_tags),
-            documents: keys_of_one_slot("documents", plan.hash_tags),
+            accounts: keys_of_one_slot("accounts", plan.slot_rule),
+            documents: keys_of_one_slot("documents", plan.slot_rule),
             interleaved: (0..plan.node_count()).map(|_| Rc::default()).collect(),
         }
     }
@@ -152,8 +152,7 @@ impl InterleavedRead {
     fn is_due(&self, node: &Node) -> bool {
         self.query.keys.iter().any(|key| {
             let key = Key::new(key.clone()).expect("the workload's keys are valid");
-            let replica = node.replicas.route(&key).and_then(|route| route.local());
-            replica.is_some_and(|replica| {
+            node.replicas.route(&key).and_then(Route::local).is_some_and(|replica| {
                 let applied = replica.applied().revision;
                 matches!(replica.read_in_memory(&key), InMemory::Found(view) if view.version() > applied)
             })
@@ -223,8 +222,7 @@ async fn read_and_write(
 }
 
 /// Returns keys that a transaction can combine. Without hash tags, that takes a search.
-fn keys_of_one_slot(group: &str, hash_tags: bool) -> Vec<Bytes> {
-    let rule = SlotRule::from_flag(hash_tags);
+fn keys_of_one_slot(group: &str, rule: SlotRule) -> Vec<Bytes> {
     let key = |index: u32| Bytes::from(format!("transactions/{{{group}}}/{index}"));
     let slot = rule.slot_of(&key(0));
     let keys = (0..u32::MAX)

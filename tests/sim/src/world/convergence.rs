@@ -1,13 +1,13 @@
-//! Checks progress: a cluster without faults elects leaders, completes its membership changes,
-//! takes writes and brings every member to the same state.
+//! Checks progress: a cluster without faults elects leaders, completes its membership changes and
+//! moves, takes writes and brings every member to the same state.
 
 use std::{collections::BTreeSet, future::pending, time::Duration};
 
 use bytes::Bytes;
 use futures::future::join_all;
-use holdfast_proto::v1;
+use holdfast_proto::{peer::ShardMap, v1};
 
-use super::{NodeId, World, hosts::MemberState, node_name};
+use super::{Node, NodeId, World, hosts::MemberState, node_name};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The time for each stage of [`World::settle`].
@@ -40,6 +40,26 @@ impl World {
     }
 
     async fn settle_shard(self, shard: u32) {
+        let index = if self.data_shards().contains(&shard) {
+            self.probe(shard).await
+        } else {
+            self.applied_by_leader(shard)
+        };
+        let what = format!("the state hashes of shard {shard} were not compared at index {index}");
+        let are_compared = || {
+            let mut nodes = self.running_nodes();
+            nodes.retain(|&node| {
+                self.node(node)
+                    .is_some_and(|up| up.replicas.replica(shard).is_some())
+            });
+            let is_compared = |&node: &NodeId| self.compared_index(node, shard) >= index;
+            nodes.len() == 1 || nodes.iter().all(is_compared)
+        };
+        self.until(&what, SETTLE_TIMEOUT, are_compared).await;
+    }
+
+    /// Writes a key and reads it on every node. Returns a log index from before the write.
+    async fn probe(self, shard: u32) -> u64 {
         let key = self.key_in("settle", shard);
         let value = Bytes::from(self.now().seq.to_string());
         let write = async || self.write_probe(shard, &key, &value).await;
@@ -50,25 +70,20 @@ impl World {
             self.retry(SETTLE_TIMEOUT, RETRY_PAUSE, read).await;
         };
         join_all(self.running_nodes().into_iter().map(check)).await;
+        index
+    }
 
-        let what = format!("the state hashes of shard {shard} were not compared at index {index}");
-        let are_compared = || {
-            let nodes = self.running_nodes();
-            let is_compared = |&node: &NodeId| self.compared_index(node, shard) >= index;
-            nodes.len() == 1 || nodes.iter().all(is_compared)
-        };
-        self.until(&what, SETTLE_TIMEOUT, are_compared).await;
+    fn applied_by_leader(self, shard: u32) -> u64 {
+        let leader = self.leader(shard).and_then(|leader| self.node(leader));
+        let replica = leader.and_then(|leader| leader.replicas.replica(shard));
+        replica.map_or(0, |replica| replica.applied().index)
     }
 
     /// Writes through any node, and returns a log index from before the write.
     async fn write_probe(self, shard: u32, key: &Bytes, value: &Bytes) -> Result<u64, String> {
         // A removal with an unknown outcome may have completed meanwhile.
         self.check_groups()?;
-        let node = self.any_node();
-        let replica = self
-            .node(node)
-            .and_then(|node| node.replicas.replica(shard));
-        let index = replica.map_or(0, |replica| replica.applied().index);
+        let (node, index) = (self.any_node(), self.applied_by_leader(shard));
         let request = v1::SetRequest {
             key: key.clone(),
             value: value.clone(),
@@ -109,8 +124,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that every Raft group has a leader and matches the roster, and that the running nodes
-    /// have joined. Also resolves removals whose outcome was unknown.
+    /// Checks that every Raft group has a leader and matches the roster or the map, and that the
+    /// running nodes have joined. Also resolves removals whose outcome was unknown.
     fn check_groups(self) -> Result<(), String> {
         let leader_of = |shard| {
             let leader = self.leader(shard).and_then(|leader| self.node(leader));
@@ -120,13 +135,15 @@ impl World {
         let roster = peers.map(|peers| peers.members()).unwrap_or_default();
         let ids: BTreeSet<u64> = roster.iter().map(|member| member.id).collect();
         for shard in 0..u32::from(self.plan().shards) {
+            let placement = self.placement(shard);
+            let ids = placement.map_or_else(|| ids.clone(), |it| it.target().collect());
             let replica = leader_of(shard)?.replicas.replica(shard);
             let replica = replica.ok_or("a leader has no replica")?;
             let (voters, learners) = (BTreeSet::from_iter(replica.voters()), replica.learners());
             let members: BTreeSet<u64> = voters.iter().copied().chain(learners).collect();
             if members != ids || voters != replica.settled_voters() {
                 return Err(format!(
-                    "shard {shard} has the members {members:?} and the voters {voters:?}, and the roster is {ids:?}"
+                    "shard {shard} has the members {members:?} and the voters {voters:?}, instead of the members {ids:?}"
                 ));
             }
         }
@@ -135,11 +152,51 @@ impl World {
             if !is_listed && self.member_state(id) == MemberState::Leaving {
                 self.record_removal(id);
             } else if let Some(node) = self.node(id) {
-                let replicas = node.replicas.held();
+                let held = node.replicas.held();
                 if !is_listed || node.replicas.shards() == 0 {
                     return Err(format!("n{id} has not joined"));
-                } else if replicas.iter().any(|replica| replica.must_catch_up()) {
+                } else if held.iter().any(|replica| replica.must_catch_up()) {
                     return Err(format!("n{id} has not caught up"));
+                }
+            }
+        }
+        match self.shard_map() {
+            Some(map) => self.check_moves(&map, &leader_of(0)?),
+            None if self.plan().placement.is_some_and(|it| it.replicas > 0) => {
+                Err("placement is not enabled".into())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the moves have ended: every shard has its voters, and every node only its shards.
+    fn check_moves(self, map: &ShardMap, leader: &Node) -> Result<(), String> {
+        let roster = leader.replicas.applied_roster().unwrap_or_default();
+        let staying = roster.voters.iter().filter(|id| !map.leaving.contains(id));
+        let staying = staying.count();
+        let wanted = match map.replicas as usize {
+            0 => staying,
+            replicas => replicas,
+        };
+        // Otherwise the planner waits for an operator.
+        let is_planned = !map.paused && staying >= wanted.max(1);
+        if is_planned && !map.leaving.is_empty() {
+            return Err(format!("the members {:?} have not left", map.leaving));
+        }
+        for (shard, placement) in map.placements() {
+            if placement.is_moving() || is_planned && placement.voters.len() != wanted {
+                return Err(format!("shard {shard} still has {placement:?}"));
+            }
+            for id in self.running_nodes() {
+                let Some((member, node)) = self.member_id(id).zip(self.node(id)) else {
+                    continue;
+                };
+                let route = node.replicas.route_to(shard);
+                let serves = route.is_some_and(|route| route.local().is_some());
+                if [serves, node.replicas.has_state(shard)] != [placement.targets(member); 2] {
+                    return Err(format!(
+                        "n{id} does not follow {placement:?} in shard {shard}"
+                    ));
                 }
             }
         }

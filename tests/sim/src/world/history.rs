@@ -41,6 +41,12 @@ pub(crate) enum FaultKind {
     ClockDrift,
     Membership,
     Transfer,
+    /// An operator changes the settings of the placement.
+    Placement,
+    /// A shard gets a target that the planner did not choose.
+    Retarget,
+    /// A node receives nothing of shard 0.
+    MapDelay,
     UpstreamOutage,
 }
 
@@ -93,6 +99,9 @@ impl FaultKind {
         Self::ClockDrift,
         Self::Membership,
         Self::Transfer,
+        Self::Placement,
+        Self::Retarget,
+        Self::MapDelay,
         Self::UpstreamOutage,
     ];
     pub(crate) const CLOCKS: &'static [Self] = &[Self::ClockStep, Self::ClockDrift];
@@ -135,6 +144,9 @@ impl FaultKind {
             Self::ClockDrift => "faults.clock_drift",
             Self::Membership => "faults.membership",
             Self::Transfer => "faults.transfer",
+            Self::Placement => "faults.placement",
+            Self::Retarget => "faults.retarget",
+            Self::MapDelay => "faults.map_delay",
             Self::UpstreamOutage => "faults.upstream_outage",
         }
     }

@@ -155,7 +155,12 @@ impl World {
 
     /// Returns the ID of a node that is running and has joined the cluster.
     pub(crate) fn member_id(self, node: NodeId) -> Option<u64> {
-        Some(self.node(node)?.replicas.replica(0)?.node_id())
+        Some(self.node(node)?.replicas.first()?.node_id())
+    }
+
+    /// Returns the running node that is the member `id`.
+    pub(crate) fn node_of(self, id: u64) -> Option<NodeId> {
+        (0..self.plan().node_count()).find(|&node| self.member_id(node) == Some(id))
     }
 
     /// Returns the running node that leads a shard in the highest term.
@@ -343,6 +348,9 @@ impl World {
         };
         set_process(id, process);
         self.trace(format_args!("n{id} listens"));
+        if let Some(member) = self.member_id(id) {
+            self.forget_unsynced(member);
+        }
         self.end_faults(&[FaultKind::Crash, FaultKind::Restart], Some(id));
 
         let run_jobs = async {

@@ -6,15 +6,19 @@
 //! A *hub* is a working voter that reaches a majority of the voters, counting itself and only working
 //! ones. If one hub reaches every voter that any hub reaches, writes must succeed through all of those.
 //! Otherwise no leader suits everyone, and they must succeed through a majority.
+//!
+//! With placement, this holds for each shard and its own voters. Writes must then also succeed through
+//! a node without the shard, if it reaches all of those voters.
 
-use std::{cell::Cell, collections::BTreeSet, future::pending, time::Duration};
+use std::{cell::Cell, collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, future::try_join_all, stream::FuturesUnordered};
 use holdfast_node::error::Error;
 use holdfast_proto::v1;
+use holdfast_raft::Replica;
 use tokio::time::sleep;
 
-use super::{Failure, FaultKind, Moment, NodeId, World, hosts::MemberState};
+use super::{Failure, FaultKind, Moment, Node, NodeId, World, hosts::MemberState};
 
 /// The bound with sound disks and links: the default deadline of a client's call.
 const WRITE_BOUND: Duration = Duration::from_secs(5);
@@ -32,10 +36,10 @@ thread_local! {
     static LATENCY_MAX: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// Writes must succeed through `needed` of the `voters`.
+/// Writes must succeed through `needed` of the `nodes`.
 #[derive(Debug, PartialEq, Eq)]
 struct Writable {
-    voters: Vec<NodeId>,
+    nodes: Vec<NodeId>,
     needed: usize,
 }
 
@@ -44,15 +48,18 @@ impl World {
     /// a violation after the bound. Starts again whenever a fault begins or ends.
     pub(crate) async fn check_liveness(self) {
         loop {
-            let observe = || (self.last_disruption(), self.writable_voters());
+            let writable = || Vec::from_iter(self.data_shards().map(|it| self.writable_nodes(it)));
+            let observe = || (self.last_disruption(), writable());
             let (before, began) = (observe(), self.time());
             let changes = async {
                 while observe() == before {
                     sleep(POLL_INTERVAL).await;
                 }
             };
-            let (voters, shards) = (&before.1.voters, 0..u32::from(self.plan().shards));
-            let writes = try_join_all(shards.map(|shard| self.write_through(&before.1, shard)));
+            let nodes = Vec::from_iter(before.1.iter().map(|writable| &writable.nodes));
+            let shards = before.1.iter().zip(self.data_shards());
+            let writes =
+                try_join_all(shards.map(|(writable, shard)| self.write_through(writable, shard)));
             let result = tokio::select! {
                 biased;
                 () = changes => continue,
@@ -61,13 +68,13 @@ impl World {
             match result {
                 Err(_) if observe() != before => continue,
                 Err(error) => {
-                    self.violation(format_args!("{error}, although the voters {voters:?} work"));
+                    self.violation(format_args!("{error}, although the nodes {nodes:?} work"));
                     pending::<()>().await;
                 }
-                Ok(_) if voters.is_empty() => {}
+                Ok(_) if nodes.iter().all(|of_shard| of_shard.is_empty()) => {}
                 Ok(_) => {
                     let took = self.time() - began;
-                    self.trace(format_args!("writes through {voters:?} took {took:?}"));
+                    self.trace(format_args!("writes through {nodes:?} took {took:?}"));
                     self.count("liveness.checks");
                     self.add("liveness.pauses", (took >= PAUSE_MIN).into());
                 }
@@ -76,11 +83,11 @@ impl World {
         }
     }
 
-    /// Returns the IDs of the voters, unless a running replica disagrees or is changing them.
-    pub(crate) fn agreed_voters(self) -> Option<BTreeSet<u64>> {
+    /// Returns the IDs of a shard's voters, unless a running replica disagrees or is changing them.
+    pub(crate) fn agreed_voters(self, shard: u32) -> Option<BTreeSet<u64>> {
         let mut views: BTreeSet<BTreeSet<u64>> = BTreeSet::new();
         for node in self.nodes().into_iter().filter_map(|node| self.node(node)) {
-            for replica in node.replicas.held().iter() {
+            for replica in self.alike(&node, shard) {
                 views.extend([
                     BTreeSet::from_iter(replica.voters()),
                     replica.settled_voters(),
@@ -107,30 +114,59 @@ impl World {
         faults.map(|fault| fault.end.unwrap_or(fault.start)).max()
     }
 
-    fn writable_voters(self) -> Writable {
-        let voters = self.agreed_voters().unwrap_or_default();
+    /// Returns a node's replicas that have the same members as `shard`.
+    fn alike(self, node: &Node, shard: u32) -> Vec<Arc<Replica>> {
+        let mut replicas = node.replicas.serving().to_vec();
+        if self.shard_map().is_some() {
+            replicas.retain(|replica| replica.shard() == shard);
+        }
+        replicas
+    }
+
+    fn writable_nodes(self, shard: u32) -> Writable {
+        let voters = self.agreed_voters(shard).unwrap_or_default();
         let mut working = self.running_nodes();
         working.retain(|&node| {
             let machine = self.machine(node);
-            let has_data = self
-                .node(node)
-                .is_some_and(|up| up.replicas.held().iter().all(|one| !one.must_catch_up()));
+            let has_data = self.node(node).is_some_and(|up| {
+                self.alike(&up, shard)
+                    .iter()
+                    .all(|one| !one.must_catch_up())
+            });
             // A node stops serving when it learns of its removal, before every shard has dropped its vote.
             let has_left = self.member_state(node) == MemberState::Leaving
                 && (self.node(node)).is_some_and(|up| up.replicas.why_retired().is_some());
-            self.member_id(node).is_some_and(|id| voters.contains(&id))
+            self.member_id(node).is_some()
                 && !has_left
+                && !(shard == 0 && machine.refuses_first_shard())
                 && has_data
                 && !machine.is_frozen()
                 && machine.disk().is_working()
         });
+        let votes = |node: &NodeId| self.member_id(*node).is_some_and(|id| voters.contains(&id));
+        let (working, others): (Vec<_>, Vec<_>) = working.into_iter().partition(votes);
         let network = self.network();
-        writable(voters.len(), &working, |a, b| network.connects(a, b))
+        let mut writable = writable(voters.len(), &working, |a, b| network.connects(a, b));
+        let forwards = |&node: &NodeId| {
+            let is_routed = |up: Node| {
+                let has_joined = up.replicas.first().is_some_and(|it| !it.must_catch_up());
+                has_joined && up.replicas.replica(shard).is_none()
+            };
+            self.node(node).is_some_and(is_routed)
+                && !self.machine(node).refuses_first_shard()
+                && writable.nodes.iter().all(|&to| network.connects(node, to))
+        };
+        if writable.needed > 0 && writable.needed == writable.nodes.len() {
+            let others: Vec<_> = others.into_iter().filter(forwards).collect();
+            writable.needed += others.len();
+            writable.nodes.extend(others);
+        }
+        writable
     }
 
     async fn write_through(self, writable: &Writable, shard: u32) -> Result<(), String> {
         let writes = writable
-            .voters
+            .nodes
             .iter()
             .map(|&node| self.write_within_bound(node, shard));
         let mut writes: FuturesUnordered<_> = writes.collect();
@@ -220,7 +256,7 @@ fn writable(
         voter_count / 2 + 1
     };
     Writable {
-        voters: voters.into_iter().collect(),
+        nodes: voters.into_iter().collect(),
         needed,
     }
 }
@@ -237,7 +273,7 @@ mod tests {
         let writable = writable(voters, working, |a, b| {
             !broken.contains(&[a.min(b), a.max(b)])
         });
-        (writable.voters, writable.needed)
+        (writable.nodes, writable.needed)
     }
 
     #[test]

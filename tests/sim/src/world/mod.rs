@@ -9,6 +9,7 @@ mod hosts;
 mod journal;
 mod liveness;
 mod monitor;
+mod placement;
 mod plan;
 mod setup;
 
@@ -20,7 +21,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use holdfast_proto::{SlotRule, SlotTable};
+use holdfast_proto::SlotTable;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 pub(crate) use self::{
@@ -28,7 +29,7 @@ pub(crate) use self::{
     history::{Fault, FaultKind, UpstreamHealth},
     hosts::node_name,
     journal::{Journal, Moment},
-    plan::Plan,
+    plan::{Placement, Plan},
     setup::{Scenario, Script, Setup, Workload},
 };
 pub(crate) use crate::machine::Handles as Node;
@@ -64,11 +65,16 @@ impl World {
         PLAN.with_borrow(|(_, slots)| slots.shard_of(key))
     }
 
-    /// Returns a key under `prefix` that belongs to a shard.
+    /// Returns the shards that have keys.
+    pub(crate) fn data_shards(self) -> Range<u32> {
+        PLAN.with_borrow(|(_, slots)| slots.data_shards())
+    }
+
+    /// Returns a key under `prefix` that belongs to one of those shards.
     pub(crate) fn key_in(self, prefix: &str, shard: u32) -> Bytes {
         let mut keys = (0..u32::MAX).map(|number| Bytes::from(format!("{prefix}/{number}")));
         let key = keys.find(|key| self.shard_of(key) == shard);
-        key.expect("every shard has slots")
+        key.expect("the shard has slots")
     }
 
     /// Returns true while clients should send new requests.
@@ -108,6 +114,6 @@ impl World {
 }
 
 fn with_slots(plan: Plan) -> (Rc<Plan>, SlotTable) {
-    let slots = SlotTable::even(plan.shards.into()).with_rule(SlotRule::from_flag(plan.hash_tags));
+    let slots = SlotTable::new(plan.shards.into(), plan.slot_rule);
     (Rc::new(plan), slots)
 }

@@ -5,7 +5,11 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
+use holdfast_proto::SlotRule;
+
 use super::{FaultKind, NodeId, World};
+
+const NODES_MAX: usize = 9;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
@@ -16,9 +20,13 @@ pub(crate) struct Plan {
     pub(crate) spares: usize,
     /// The region of each node. Missing entries are region 0.
     pub(crate) regions: Vec<usize>,
+    /// The zone of each node. A node without an entry has none.
+    pub(crate) zones: Vec<usize>,
     pub(crate) leader_region: Option<usize>,
     pub(crate) shards: u16,
-    pub(crate) hash_tags: bool,
+    pub(crate) slot_rule: SlotRule,
+    /// `None` if every node holds every shard throughout the run.
+    pub(crate) placement: Option<Placement>,
     pub(crate) failover_after: Option<Duration>,
     pub(crate) auto_promote: bool,
     pub(crate) log_keep_entries: u64,
@@ -44,6 +52,23 @@ pub(crate) struct Plan {
     pub(crate) checks_liveness: bool,
 }
 
+/// The placement with which the cluster forms.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Placement {
+    /// The voters of each shard. With 0, the nemesis enables placement later.
+    pub(crate) replicas: u32,
+    pub(crate) region_copies: u32,
+}
+
+impl Default for Placement {
+    fn default() -> Self {
+        Self {
+            replicas: 3,
+            region_copies: 1,
+        }
+    }
+}
+
 impl Plan {
     /// Returns three nearby voters with one shard, default settings and no faults.
     pub(crate) fn calm() -> Self {
@@ -52,9 +77,11 @@ impl Plan {
             learners: 0,
             spares: 0,
             regions: Vec::new(),
+            zones: Vec::new(),
             leader_region: None,
             shards: 1,
-            hash_tags: false,
+            slot_rule: SlotRule::WholeKey,
+            placement: None,
             failover_after: None,
             auto_promote: true,
             log_keep_entries: 100_000,
@@ -72,16 +99,39 @@ impl Plan {
     }
 
     pub(crate) fn random(world: World) -> Self {
-        let voters = world.pick(&[1, 2, 2, 3, 3, 3, 3, 3, 4, 5]);
+        let is_placed = world.chance(0.5);
+        let (voters, shards) = if is_placed {
+            (
+                world.pick(&[3, 4, 4, 4, 4, 5, 5, 6, 7]),
+                world.pick(&[2, 2, 3, 3, 3, 4, 5]),
+            )
+        } else {
+            (
+                world.pick(&[1, 2, 2, 3, 3, 3, 3, 3, 4, 5]),
+                world.pick(&[1, 1, 1, 1, 2, 2, 3, 4, 5, 6, 7, 8]),
+            )
+        };
         let learners = world.pick(&[0, 0, 0, 1, 1, 2]);
         let faults = random_faults(world, voters, learners);
         let changes_members = faults.contains(&FaultKind::Membership);
         let needs_snapshots = faults.contains(&FaultKind::NearlyFullDisk);
         let spares = if changes_members { world.index(3) } else { 0 };
+        let spares = spares.min(NODES_MAX - voters - learners);
         let region_count = world.pick(&[1, 1, 1, 1, 2, 3]);
         let regions = (0..voters + learners + spares).map(|_| world.index(region_count));
         let regions: Vec<usize> = regions.collect();
-        let shards = world.pick(&[1, 1, 1, 1, 2, 2, 3, 4, 5, 6, 7, 8]);
+        let zoned = if is_placed && world.chance(0.5) {
+            regions.len()
+        } else {
+            0
+        };
+        let rules = [
+            SlotRule::WholeKey,
+            SlotRule::HashTags,
+            SlotRule::HashTags,
+            SlotRule::Redis,
+            SlotRule::Redis,
+        ];
         Self {
             voters,
             learners,
@@ -89,7 +139,16 @@ impl Plan {
             leader_region: (region_count > 1 && world.chance(0.5)).then(|| regions[0]),
             regions,
             shards,
-            hash_tags: shards > 1 && world.chance(0.8),
+            zones: (0..zoned).map(|_| world.index(3)).collect(),
+            slot_rule: if shards > 1 {
+                world.pick(&rules)
+            } else {
+                SlotRule::WholeKey
+            },
+            placement: is_placed.then(|| Placement {
+                replicas: world.pick(&[0, 3, 3, 3, 3, if voters > 5 { 5 } else { 3 }]),
+                region_copies: world.pick(&[1, 1, 2]),
+            }),
             failover_after: world.chance(0.35).then(|| world.millis(1000..3000)),
             auto_promote: world.chance(0.7),
             log_keep_entries: if needs_snapshots {
@@ -147,6 +206,8 @@ fn random_faults(world: World, voters: usize, learners: usize) -> Vec<FaultKind>
         FaultKind::OneWayPartition | FaultKind::Delay | FaultKind::Reset if has_links => 0.4,
         // Two voters have no redundancy, which makes their changes the most delicate.
         FaultKind::Membership if voters == 2 => 0.7,
+        // With placement, only a cluster with a voter to spare can remove one.
+        FaultKind::Membership if voters > 3 => 0.6,
         FaultKind::Transfer if voters > 1 => 0.3,
         FaultKind::Restart | FaultKind::SlowDisk | FaultKind::Membership => 0.3,
         FaultKind::FullDisk | FaultKind::ClockStep => 0.25,

@@ -121,6 +121,7 @@ impl Setup {
             ("cluster.expect", expect.to_string()),
             ("cluster.discover", format!("{discover:?}")),
             ("cluster.shards", plan.shards.to_string()),
+            ("cluster.slot_rule", plan.slot_rule.name().into()),
             ("cluster.autopilot.promote", plan.auto_promote.to_string()),
             (
                 "storage.log_keep_entries",
@@ -131,8 +132,12 @@ impl Setup {
         if plan.is_learner(node) {
             settings.push(("node.role", "learner".into()));
         }
-        if plan.hash_tags {
-            settings.push(("cluster.slot_rule", "hash_tags".into()));
+        if let Some(zone) = plan.zones.get(node) {
+            settings.push(("node.zone", format!("z{zone}")));
+        }
+        if let Some(placement) = plan.placement.filter(|it| it.replicas > 0) {
+            settings.push(("cluster.replicas", placement.replicas.to_string()));
+            settings.push(("cluster.region_copies", placement.region_copies.to_string()));
         }
         if let Some(region) = plan.leader_region {
             settings.push(("cluster.leader_regions", format!("[r{region}]")));

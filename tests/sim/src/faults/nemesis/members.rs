@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join;
+use holdfast_proto::peer::ShardPlacement;
 use tokio::time::{sleep, timeout};
 
 use super::{Nemesis, aim::AIM_TIMEOUT};
@@ -37,7 +38,21 @@ impl Nemesis {
             return;
         }
         let removal = world.remove_member(world.any_node(), node);
-        let (removed, ()) = join(removal, self.interrupt_removal(node)).await;
+        let (mut removed, ()) = join(removal, self.interrupt_removal(node)).await;
+        // With placement, an operator repeats the command while the member gives up its replicas.
+        let is_leaving = || {
+            let leaving = world.shard_map().zip(world.member_id(node));
+            leaving.is_some_and(|(map, id)| map.leaving.contains(&id))
+        };
+        while removed.is_err() && is_leaving() {
+            if world.chance(0.2) {
+                // This cancels the removal.
+                _ = world.promote(world.any_node(), node).await;
+                return;
+            }
+            removed = world.remove_member(world.any_node(), node).await;
+            world.pause(1..100).await;
+        }
         if removed.is_ok() && world.chance(0.5) {
             world.kill(&[node]).await;
         }
@@ -80,10 +95,15 @@ impl Nemesis {
             .nodes()
             .into_iter()
             .all(|one| world.member_id(one).is_some());
-        let (Some(voters), Some(old_id)) = (world.agreed_voters(), world.member_id(node)) else {
+        let (Some(voters), Some(old_id)) = (world.agreed_voters(0), world.member_id(node)) else {
             return;
         };
-        if voters.len() < 3
+        let keeps_quorum = |shard| {
+            let is_spread = |it: ShardPlacement| it.voters.len().min(it.placed_voters.len()) >= 3;
+            world.agreed_voters(shard).is_some_and(|it| it.len() >= 3)
+                && world.placement(shard).is_none_or(is_spread)
+        };
+        if !(0..world.plan().shards.into()).all(keeps_quorum)
             || !has_all_joined
             || world.has_leaving_node()
             || world.disturbed(world.time(), world.time(), &is_changing)

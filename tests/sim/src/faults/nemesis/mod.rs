@@ -3,8 +3,9 @@
 mod aim;
 mod machines;
 mod members;
+mod moves;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 
 use crate::{
     machine::Space,
@@ -35,7 +36,25 @@ pub(crate) async fn run(world: World) {
             world.pause(0..pause_max).await;
         }
     };
-    join_all((0..lanes).map(lane)).await;
+    // Moves have a lane of their own, so that the other faults hit them.
+    let moves = async {
+        while world.plan().placement.is_some() {
+            world.pause(50..600).await;
+            let others = [
+                FaultKind::Placement,
+                FaultKind::Placement,
+                FaultKind::MapDelay,
+            ];
+            let kind = if world.chance(0.7) {
+                FaultKind::Retarget
+            } else {
+                world.pick(&others)
+            };
+            nemesis.inject(kind).await;
+            nemesis.await_writes().await;
+        }
+    };
+    join(join_all((0..lanes).map(lane)), moves).await;
 }
 
 impl Nemesis {
@@ -105,6 +124,9 @@ impl Nemesis {
                 let to = world.any_node();
                 _ = world.transfer_leader(self.target().await, to).await;
             }
+            FaultKind::Placement => self.change_placement().await,
+            FaultKind::Retarget => self.move_replica().await,
+            FaultKind::MapDelay => self.delay_map().await,
             FaultKind::UpstreamOutage => {
                 let slow = UpstreamHealth::Slow(world.millis(100..1500));
                 let health = world.pick(&[slow, UpstreamHealth::Down, UpstreamHealth::Hung]);

@@ -85,17 +85,19 @@ impl Group {
         let reply = world.request(node, REQUEST_TIMEOUT, move |cache, call| async move {
             let replicas = world.node(node).map(|node| node.replicas);
             let serving = replicas.filter(|replicas| replicas.why_retired().is_none());
-            let replica = serving.and_then(|replicas| Some(replicas.route(&request.key)?.local()?.into_owned()));
+            let replica = serving
+                .and_then(|replicas| Some(replicas.route(&request.key)?.local()?.into_owned()));
             let Some(replica) = replica.filter(|replica| !replica.must_catch_up()) else {
                 return cache.get(request, &call).await;
             };
             observed.0.set(Some(replica.applied().revision));
             let start = world.time();
             let result = cache.get(request, &call).await;
-            // A node that was removed during the read is out of service.
-            if world
-                .node(node)
-                .is_none_or(|node| node.replicas.why_retired().is_some())
+            // A node that was removed during the read is out of service, and so is a replica that moved.
+            if !replica.is_in_service()
+                || world
+                    .node(node)
+                    .is_none_or(|node| node.replicas.why_retired().is_some())
             {
                 observed.0.set(None);
                 return result;
@@ -109,11 +111,13 @@ impl Group {
             result
         });
         let reply = reply.await;
+        let mut holder = node;
         let result = match reply.result {
             Ok(response) => {
                 let answer = response.answer.expect("a response has an answer");
                 let replica = response.replica.expect("a response names its replica");
                 count_answer(world, &answer);
+                holder = world.node_of(replica.node_id).unwrap_or(node);
                 Ok((answer, replica.revision))
             }
             Err(Failure::Error(error)) => {
@@ -125,7 +129,7 @@ impl Group {
             Err(Failure::Down | Failure::Crashed) => return None,
         };
         let read = Read {
-            node,
+            node: holder,
             consistency,
             mode,
             start: reply.start.time,

@@ -68,6 +68,7 @@ pub(super) enum Change {
 /// A Get that its node answered or refused.
 #[derive(Debug, Clone)]
 pub(super) struct Read {
+    /// The node whose replica answered, or else the one that was asked.
     pub(super) node: NodeId,
     pub(super) consistency: v1::Consistency,
     pub(super) mode: ReadMode,

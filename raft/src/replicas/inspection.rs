@@ -1,0 +1,43 @@
+//! What the simulation sees of a node, to check the invariants of placement.
+
+use std::sync::Arc;
+
+use holdfast_proto::{
+    ShardId,
+    peer::{RosterRecord, ShardMap, Vote},
+};
+
+use super::Replicas;
+
+impl Replicas {
+    /// Returns the roster that this node has applied.
+    pub fn applied_roster(&self) -> Option<Arc<RosterRecord>> {
+        Some(self.first()?.state().roster())
+    }
+
+    /// Returns the map that this node's replicas follow.
+    pub fn shard_map(&self) -> Option<Arc<ShardMap>> {
+        self.local.opened()?.routes.map()
+    }
+
+    /// Makes this node follow an earlier map, as it may after a crash, until it reads a higher version.
+    pub fn rewind_map(&self, map: Arc<ShardMap>) {
+        if let Some(opened) = self.local.opened() {
+            opened.routes.rewind_map(map);
+        }
+    }
+
+    /// Returns the vote in a shard's log, which may not be synced yet. `None` once the log is closed.
+    pub fn stored_vote(&self, shard: ShardId) -> Option<Vote> {
+        Some(self.log.stored_vote(shard).ok()?.unwrap_or_default())
+    }
+
+    /// Returns the log index that this node states to its peers.
+    pub fn highest_log_index(&self, shard: ShardId) -> Option<u64> {
+        Some(self.route_to(shard)?.highest_log_index())
+    }
+
+    pub fn has_state(&self, shard: ShardId) -> bool {
+        self.stores.has_state(shard).unwrap_or(false)
+    }
+}
