@@ -213,7 +213,6 @@ impl Cache {
         upgraded_by: &Deadline,
     ) -> Result<(), Error> {
         let keeps_ttl = matches!(mutation, Mutation::SetKeepingTtl(_));
-        let mut shards = None;
         let (target, request_id, deletes) = match mutation {
             Mutation::Set(request) | Mutation::SetKeepingTtl(request) => {
                 let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
@@ -243,10 +242,6 @@ impl Cache {
                 return self.plan_txn(plan, index, *txn, rules, upgraded_by).await;
             }
             Mutation::Delete(delete) => (Target::try_from(delete.target)?, delete.request_id, true),
-            Mutation::DeleteInShards(delete, selected) => {
-                shards = Some(selected);
-                (Target::try_from(delete.target)?, delete.request_id, true)
-            }
             Mutation::Invalidate(request) => {
                 (Target::try_from(request.target)?, request.request_id, false)
             }
@@ -275,7 +270,7 @@ impl Cache {
                 self.require_barriers(routes, upgraded_by).await?;
                 let scope = Some(scope.into());
                 let op = Op::AddBarrier(AddBarrier { scope, deletes });
-                for route in self.routes_to(shards.as_deref())? {
+                for route in routes {
                     plan.push(route, index, op.clone(), request_id.clone());
                 }
             }

@@ -1,7 +1,7 @@
 //! The requests that the write path takes, and the result that it returns for each.
 
 use bytes::Bytes;
-use holdfast_proto::{Revision, ShardId, Token, peer::TxnOutcome, v1};
+use holdfast_proto::{Revision, Token, peer::TxnOutcome, v1};
 use prost::Message as _;
 
 use crate::{
@@ -18,8 +18,6 @@ pub(crate) enum Mutation {
     SetKeepingTtl(v1::SetRequest),
     Touch(v1::TouchRequest),
     Delete(v1::DeleteRequest),
-    /// Deletes a tag, a prefix or all keys in these shards only. There must be at least one.
-    DeleteInShards(v1::DeleteRequest, Vec<ShardId>),
     Invalidate(v1::InvalidateRequest),
     Txn(Box<Txn>),
 }
@@ -42,7 +40,7 @@ macro_rules! with_request {
         match $mutation {
             Mutation::Set($request) | Mutation::SetKeepingTtl($request) => $body,
             Mutation::Touch($request) => $body,
-            Mutation::Delete($request) | Mutation::DeleteInShards($request, _) => $body,
+            Mutation::Delete($request) => $body,
             Mutation::Invalidate($request) => $body,
             Mutation::Txn($request) => $body,
         }
@@ -54,7 +52,7 @@ impl Mutation {
         match self {
             Self::Set(_) | Self::SetKeepingTtl(_) => Method::SET,
             Self::Touch(_) => Method::TOUCH,
-            Self::Delete(_) | Self::DeleteInShards(..) => Method::DELETE,
+            Self::Delete(_) => Method::DELETE,
             Self::Invalidate(_) => Method::INVALIDATE,
             Self::Txn(_) => Method::TXN,
         }
@@ -77,7 +75,7 @@ impl Mutation {
                 ..
             }) => Some(key),
             Self::Txn(txn) => txn.keys().next(),
-            Self::Delete(_) | Self::DeleteInShards(..) | Self::Invalidate(_) => None,
+            Self::Delete(_) | Self::Invalidate(_) => None,
         }
     }
 

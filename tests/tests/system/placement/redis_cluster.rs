@@ -257,19 +257,9 @@ async fn cluster_clients_get_ranges_and_plain_clients_get_everything() -> anyhow
     assert_eq!(scan(&mut plain).await?, keys);
     assert_eq!(plain.call("DBSIZE").await?, all);
 
-    // A node is never the master of a shard that it lacks while a holder responds.
-    let status = until_settled(&cluster, 0).await?;
-    let lacks =
-        |node, key: &str| !holders(&cluster, &status, shard_of(&status, key)).contains(&node);
-    let kept = keys.iter().find(|key| lacks(0, key.as_str()));
-    let kept = kept.context("the node holds every shard")?;
+    // A plain client at the same address would not notice a partial flush.
     let flushed = open(&cluster, 0).await?.call("FLUSHALL").await?;
     assert_eq!(flushed, RespReply::Ok);
-    assert_eq!(text(&plain.call(&format!("GET {kept}")).await?)?, "value");
-    for node in 0..cluster.len() {
-        let flushed = open(&cluster, node).await?.call("FLUSHALL").await?;
-        assert_eq!(flushed, RespReply::Ok);
-    }
     until("every key is flushed", async || {
         let size = plain.call("DBSIZE").await;
         size.is_ok_and(|size| size == RespReply::Integer(0))

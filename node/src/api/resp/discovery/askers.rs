@@ -59,11 +59,6 @@ impl Askers {
         asker.is_some_and(|asker| opened >= asker.since)
     }
 
-    /// Returns when the first connection that asked was opened.
-    pub(super) fn earliest(&self) -> Option<Duration> {
-        self.known.values().map(|asker| asker.since).min()
-    }
-
     /// Returns a value that is equal on nodes that know the same addresses.
     pub(super) fn digest(&self) -> u64 {
         self.digest

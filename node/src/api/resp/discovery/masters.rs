@@ -105,7 +105,7 @@ impl Masters {
     }
 
     /// Returns the shards that this node has been the master of since `since`.
-    pub(super) fn own_since(&self, since: Duration) -> BTreeSet<ShardId> {
+    fn own_since(&self, since: Duration) -> BTreeSet<ShardId> {
         let recent = self.own_at.iter().filter(|(_, at)| **at >= since);
         recent.map(|(&shard, _)| shard).collect()
     }

@@ -21,16 +21,6 @@ impl Discovery {
         is_limited.then(|| state.own.mastered_shards.clone())
     }
 
-    /// Returns the shards that a connection flushes, or `None` for all. They include this node's former
-    /// shards, because the client may not know their new masters, and must not leave their keys behind.
-    pub(in crate::api::resp) fn flushed_shards(&self, session: &Session) -> Option<Vec<ShardId>> {
-        let listed = self.listed_shards(session)?;
-        let state = self.state.lock();
-        let mut shards = state.masters.own_since(state.map_askers.earliest()?);
-        shards.extend(listed);
-        Some(shards.into_iter().collect())
-    }
-
     /// Returns the slot table if clients are told the real ranges.
     pub(super) fn slot_table(&self) -> Option<&SlotTable> {
         let table = self.replicas.slot_table();

@@ -1,5 +1,5 @@
-//! The commands that act on a whole database: selecting, flushing, listing and counting. For a cluster
-//! client with the real slot ranges, they act on this node's part of it.
+//! The commands that act on a whole database: selecting, flushing, listing and counting. A cluster
+//! client with the real slot ranges lists and counts only this node's part of it.
 
 mod list;
 mod pattern;
@@ -68,19 +68,11 @@ fn check_flush_options(options: &[Bytes]) -> Result<(), CommandError> {
 
 /// Deletes the selected database with one barrier, or all databases with two.
 async fn flush(session: &mut Session, flushes_all: bool) -> Result<(), Error> {
-    let shards = session.resp.discovery.flushed_shards(session);
-    if shards.as_ref().is_some_and(Vec::is_empty) {
-        return Ok(());
-    }
     let delete = |target| {
-        let request = v1::DeleteRequest {
+        Mutation::Delete(v1::DeleteRequest {
             target: Some(target),
             ..Default::default()
-        };
-        match &shards {
-            Some(shards) => Mutation::DeleteInShards(request, shards.clone()),
-            None => Mutation::Delete(request),
-        }
+        })
     };
     let target = if flushes_all || session.database == Database::DEFAULT {
         Target::All(true)
