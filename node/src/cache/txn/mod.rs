@@ -190,6 +190,10 @@ impl Cache {
             return Ok(MeasuredValues::default());
         };
         let route = self.route_of(first)?;
+        // No replica is withdrawn without placement, so nothing needs to start again.
+        if let Some(replica) = route.local().filter(|_| !self.replicas.is_placed()) {
+            return load::measure_values(&replica, MeasureValues { keys }).await;
+        }
         match self
             .relay(route, Request::Measure(MeasureValues { keys }), deadline)
             .await?

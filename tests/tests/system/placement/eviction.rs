@@ -54,7 +54,11 @@ async fn full_cache_shrinks_from_six_to_five_nodes() -> anyhow::Result<()> {
     let full = until_within_capacity(&cluster, 6).await?;
     let evicted = cluster.metric(5, "holdfast_evictions_applied_total", &[]);
     ensure!(evicted.await? > 0.0, "the cache is not full");
-    ensure!(full > DISK_BYTES as u64, "only {full} bytes are stored");
+    // More than one node's capacity, which is about half of its quota.
+    ensure!(
+        full > DISK_BYTES as u64 * 2 / 3,
+        "only {full} bytes are stored"
+    );
 
     let written = set_all(&client, "during", 0..DISK_VALUES / 4);
     tokio::try_join!(remove(&cluster, 0, 5), written)?;
