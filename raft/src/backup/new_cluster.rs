@@ -16,7 +16,7 @@ use holdfast_proto::{
     Revision, ShardId, SlotRule,
     peer::{
         AppliedRecord, ClusterRecord, GroupMember, IdentityRecord, LogId, Member, Membership,
-        Predecessor, RosterRecord, ShardMap, ShardPlacement, Vote, VoterSet,
+        Predecessor, RosterRecord, ShardMap, ShardPlacement, UpstreamRecord, Vote, VoterSet,
     },
     timeline::Millis,
 };
@@ -47,6 +47,8 @@ pub(super) struct SoleVoter<'a> {
     pub(super) roster: &'a RosterRecord,
     pub(super) entry: LogId,
     pub(super) revision: Revision,
+    /// Replaces the state's own record of the upstreams.
+    pub(super) upstreams: Option<&'a [UpstreamRecord]>,
 }
 
 /// Creates a cluster with `node` as its only member in `stores`, which have no log yet. Everything is
@@ -123,6 +125,7 @@ pub(super) fn create_cluster(
             roster: &roster,
             entry: founding_entry(&shard_of(&state)?),
             revision,
+            upstreams: None,
         };
         rewrite_state(&state, &change)?;
         begin_log(&mut log, state.shard(), change.entry, member.id);
@@ -229,6 +232,7 @@ pub(super) fn rewrite_state(state: &State, change: &SoleVoter<'_>) -> io::Result
         // Any key may have changed in the skipped revisions, so older leases and `unchanged_since`
         // comparisons must fail.
         unfenced_revision: revision,
+        upstreams: change.upstreams.unwrap_or(&applied.upstreams).to_vec(),
         ..AppliedRecord::clone(&applied)
     };
     let owner = ClusterRecord {

@@ -13,10 +13,12 @@ use super::{
 use crate::{
     cluster::local::{LocalNode, OpenReplicas},
     runtime::task::{Tasks, every},
+    storage::space::DiskSpace,
 };
 
 pub struct BackupServer {
     local: Arc<LocalNode>,
+    space: Arc<DiskSpace>,
     tasks: Tasks,
     checkpoints: TransferDirs,
     founder: Arc<Founder>,
@@ -34,11 +36,12 @@ holdfast_proto::serve! {
 }
 
 impl BackupServer {
-    pub(crate) fn new(local: Arc<LocalNode>, tasks: Tasks) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>, space: Arc<DiskSpace>, tasks: Tasks) -> Self {
         Self {
             checkpoints: TransferDirs::new(local.clock().clone()),
             founder: Arc::new(Founder::new(local.clone())),
             local,
+            space,
             tasks,
         }
     }
@@ -106,7 +109,8 @@ impl BackupServer {
     ) -> Result<Response<wire::SurveyShardsResponse>, Status> {
         let request = request.into_inner();
         let opened = self.check(request.header.as_ref())?;
-        let surveyed = survey::describe(opened, &self.founder.epochs, request.shards).await;
+        let (epochs, disk_quota) = (&self.founder.epochs, self.space.max_bytes());
+        let surveyed = survey::describe(opened, epochs, request.shards, disk_quota).await;
         surveyed.map(Response::new).map_err(refused)
     }
 

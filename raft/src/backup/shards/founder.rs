@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use futures::{FutureExt as _, future::Shared};
 use holdfast_proto::{
     ShardId,
-    peer::{FoundShardRequest, LogId, Member, RosterRecord, ShardFounder, Vote},
+    peer::{FoundShardRequest, LogId, Member, RosterRecord, ShardFounder, UpstreamRecord, Vote},
     v1::ShardSource,
 };
 use parking_lot::Mutex;
@@ -58,6 +58,8 @@ struct FoundingJob {
     founder: ShardFounder,
     member: Member,
     roster: Arc<RosterRecord>,
+    /// The upstreams that are paused now, whatever they were in the source.
+    paused: Vec<UpstreamRecord>,
     source: Source,
 }
 
@@ -123,7 +125,18 @@ impl Founder {
         }
         let source = self.source(&request, replica)?;
         tracing::warn!(shard, source = ?request.source(), "recovering a shard as its only voter");
+        let applied = first.state().applied_record();
+        let paused = applied
+            .upstreams
+            .iter()
+            .filter(|it| it.paused)
+            .map(|it| UpstreamRecord {
+                name: it.name.clone(),
+                paused: true,
+                ..UpstreamRecord::default()
+            });
         let job = FoundingJob {
+            paused: paused.collect(),
             parts: opened.parts.clone(),
             founder: ShardFounder {
                 // Shows if the cluster's revisions began ahead of the clock.
@@ -223,6 +236,7 @@ impl FoundingJob {
             roster: &self.roster,
             entry,
             revision,
+            upstreams: Some(&self.paused),
         };
         rewrite_state(&state, &change)?;
         state.checkpoint(files.path())?;

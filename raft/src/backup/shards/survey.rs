@@ -14,6 +14,7 @@ pub(in crate::backup) async fn describe(
     opened: &OpenReplicas,
     epochs: &Arc<EpochArchive>,
     shards: Vec<ShardId>,
+    disk_quota: u64,
 ) -> io::Result<SurveyShardsResponse> {
     let (epochs, wanted) = (epochs.clone(), shards.clone());
     let mut archived = task::blocking_io(move || epochs.find(&wanted)).await?;
@@ -25,7 +26,7 @@ pub(in crate::backup) async fn describe(
     Ok(SurveyShardsResponse {
         header: None,
         shards: shards.collect(),
-        disk_quota: opened.parts.stores.disk_quota(),
+        disk_quota,
     })
 }
 

@@ -96,6 +96,7 @@ impl Cluster {
         let server = Server::builder()
             .add_service(replicas.replica_service())
             .add_service(replicas.membership_service())
+            .add_service(replicas.backup_service())
             .serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned());
         let server = tokio::spawn(server);
         replicas.start();

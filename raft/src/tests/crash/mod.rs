@@ -9,6 +9,7 @@
 
 mod cluster;
 mod disk;
+mod founding;
 mod oracle;
 mod recording;
 mod trace;
@@ -70,6 +71,11 @@ fn cluster_keeps_acknowledged_writes_and_votes() {
 #[test]
 fn deleted_replica_keeps_its_vote_and_returns() {
     check(&Recording::new(Workload::Moved, Crash::default()), &[]);
+}
+
+#[test]
+fn interrupted_shard_recovery_can_be_repeated() {
+    check(&Recording::new(Workload::Founded, Crash::default()), &[]);
 }
 
 #[test]

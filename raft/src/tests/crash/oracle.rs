@@ -175,7 +175,8 @@ fn check_stores(
 ) -> Checked {
     let stores = cluster.stores(node)?;
     for shard in 0..cluster.shards {
-        let is_dropped = workload == Workload::Moved && is_dropped(&stores, shard)?;
+        let may_drop = matches!(workload, Workload::Moved | Workload::Founded);
+        let is_dropped = may_drop && is_dropped(&stores, shard)?;
         if is_dropped || !stores.has_state(shard)? {
             continue;
         }
@@ -229,9 +230,12 @@ fn check_hash(state: &State) -> Checked<u64> {
 async fn restart(cluster: &mut Cluster, workload: Workload, writes: u64) -> Checked {
     // Any majority must have the acknowledged writes. Forming a cluster takes all nodes.
     let nodes = cluster.nodes();
-    let late = (nodes.len() > 1 && writes > 0).then(|| rand::random_range(nodes.clone()));
+    let late = (nodes.len() > 2 && writes > 0).then(|| rand::random_range(nodes.clone()));
     for node in nodes.filter(|node| Some(*node) != late) {
         cluster.start(node).await?;
+    }
+    if workload == Workload::Founded {
+        super::founding::finish_founding(cluster).await?;
     }
     // This also decides the write that was in flight.
     for shard in 0..cluster.shards {

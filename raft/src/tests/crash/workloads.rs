@@ -9,6 +9,7 @@ use openraft::{raft::VoteRequest, type_config::async_runtime::watch::WatchReceiv
 use super::{
     Checked,
     cluster::{Cluster, block_on, name},
+    founding::found_shard,
     oracle::write,
 };
 use crate::{
@@ -39,6 +40,8 @@ pub(super) enum Workload {
     Replicated,
     /// One of four nodes deletes its replica of a shard, and gets it back.
     Moved,
+    /// One of two nodes makes itself the only voter of a shard.
+    Founded,
     /// Three nodes start on the data directories of the first release.
     Migrate,
     /// One node writes and saves a backup, which prepares the disk for the two offline commands.
@@ -48,12 +51,13 @@ pub(super) enum Workload {
 }
 
 impl Workload {
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Single,
         Self::Resume,
         Self::Sharded,
         Self::Replicated,
         Self::Moved,
+        Self::Founded,
         Self::Migrate,
         Self::Backup,
         Self::Restore,
@@ -99,6 +103,7 @@ impl Workload {
                 "move.marked",
                 "move.complete",
             ],
+            Self::Founded => &["found.voted", "found.installed"],
             Self::Migrate => &["migrate.replayed", "migrate.recorded"],
             Self::Backup => &["state.checkpointed"],
             Self::Restore => &[
@@ -126,6 +131,7 @@ impl Workload {
             Self::Sharded => Cluster::new(root, 1, 8),
             Self::Replicated => Cluster::new(root, 3, 1),
             Self::Moved => Cluster::new(root, 4, 2),
+            Self::Founded => Cluster::new(root, 2, 2),
             Self::Migrate => Cluster::new(root, 3, 2),
             Self::Restore => Cluster::new(&root.join("restored"), 1, 2),
         }
@@ -151,6 +157,7 @@ impl Workload {
                         grant_vote(&mut cluster).await?;
                     }
                     Self::Moved => move_replica(&cluster, &mut writes).await?,
+                    Self::Founded => found_shard(&cluster).await?,
                     Self::Backup => save(&cluster, &backup).await?,
                     _ => {}
                 }

@@ -189,6 +189,12 @@ async fn snapshot_larger_than_a_node_is_restored_in_two_stages() -> anyhow::Resu
         restored.start_node(node).await?;
         restored.ready(node).await?;
     }
+    let client = restored.client(1);
+    let reaches_all = async || {
+        let plan = client.cluster().recover_shards().plan().await;
+        plan.is_ok_and(|plan| plan.silent.is_empty())
+    };
+    restored.until("every node responds", reaches_all).await?;
     let recovered = json(&restored, 1, &recover, 0)?;
     assert_eq!(column(&recovered, "source"), ["image"; 6]);
     assert_eq!(BTreeSet::from_iter(column(&recovered, "founder")).len(), 3);
