@@ -12,8 +12,10 @@ use serde_json::{Value, json};
 
 use crate::chart::{NAMESPACE, helm};
 
+const RBAC: &str = "rbac.authorization.k8s.io/v1";
+
 /// Group and version, kind, and its name in paths.
-pub(super) const KINDS: [(&str, &str, &str); 16] = [
+pub(super) const KINDS: [(&str, &str, &str); 20] = [
     ("v1", "ConfigMap", "configmaps"),
     ("v1", "PersistentVolumeClaim", "persistentvolumeclaims"),
     ("v1", "Pod", "pods"),
@@ -38,6 +40,10 @@ pub(super) const KINDS: [(&str, &str, &str); 16] = [
     ("networking.k8s.io/v1", "Ingress", "ingresses"),
     ("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies"),
     ("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets"),
+    (RBAC, "ClusterRole", "clusterroles"),
+    (RBAC, "ClusterRoleBinding", "clusterrolebindings"),
+    (RBAC, "Role", "roles"),
+    (RBAC, "RoleBinding", "rolebindings"),
 ];
 
 /// Serves until the process exits.
@@ -129,7 +135,7 @@ fn discovery(path: &str) -> Option<Value> {
         path => {
             let asked = path.strip_prefix("/apis/").or(path.strip_prefix("/api/"))?;
             let of = KINDS.iter().filter(|(version, ..)| *version == asked).map(|(_, kind, plural)| {
-                json!({"name": plural, "singularName": "", "kind": kind, "namespaced": true, "verbs": ["get", "list"]})
+                json!({"name": plural, "singularName": "", "kind": kind, "namespaced": !kind.starts_with("Cluster"), "verbs": ["get", "list"]})
             });
             let of: Vec<Value> = of.collect();
             (!of.is_empty()).then(

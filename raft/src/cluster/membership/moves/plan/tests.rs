@@ -1,3 +1,5 @@
+//! Runs the planner to its end on chosen and on random clusters.
+
 use holdfast_proto::peer::Member;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
