@@ -48,7 +48,7 @@ const WARN_AFTER: Duration = Duration::from_secs(60);
 /// The bootstrap state of a node that does not belong to a cluster yet.
 pub(crate) struct Bootstrap {
     local: Arc<LocalNode>,
-    /// Incarnations of the empty nodes with this node's slot rule that responded in the last round,
+    /// Incarnations of the empty nodes with this node's settings that responded in the last round,
     /// including this one.
     sees: Mutex<BTreeSet<u64>>,
     /// The address of a formed cluster to which an operator's `AddMember` invited this node.

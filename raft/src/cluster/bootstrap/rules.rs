@@ -14,6 +14,8 @@ use holdfast_proto::{
 };
 
 const SLOT_RULES_DIFFER: &str = "`cluster.slot_rule` differs between the nodes";
+const PLACEMENTS_DIFFER: &str =
+    "`cluster.replicas` or `cluster.region_copies` differs between the nodes";
 
 /// This node's inputs to the decision.
 #[derive(Debug, Clone)]
@@ -89,10 +91,12 @@ fn sees(mine: &LocalState, met: &[DiscoveredNode]) -> BTreeSet<u64> {
 }
 
 /// Returns the nodes with which this one would form a cluster, to report to the others. An older
-/// version does not notice a rule that it does not know, but proposes nothing until all report it.
+/// version does not notice a setting that it lacks, but proposes nothing until all report it.
 pub(super) fn candidates(mine: &LocalState, met: &[DiscoveredNode]) -> BTreeSet<u64> {
     let mut candidates = sees(mine, met);
-    for other in met.iter().filter(|met| has_other_slot_rule(mine, met)) {
+    let differs =
+        |met: &&DiscoveredNode| has_other_slot_rule(mine, met) || has_other_placement(mine, met);
+    for other in met.iter().filter(differs) {
         candidates.remove(&other.incarnation());
     }
     candidates
@@ -196,7 +200,7 @@ fn must_wait(
         return Some(format!("{SLOT_RULES_DIFFER}; set the same rule on all"));
     }
     if others.iter().any(|met| has_other_placement(mine, met)) {
-        return Some("the nodes differ in `cluster.replicas` or `cluster.region_copies`, or one does not support them; set the same values on all".into());
+        return Some(format!("{PLACEMENTS_DIFFER}; set the same values on all"));
     }
     let agrees = |met: &&&DiscoveredNode| {
         met.hello.expect == mine.expect
@@ -308,6 +312,9 @@ pub(super) fn may_accept(
     if formation.slot_rule() != mine.slot_rule {
         return Err(SLOT_RULES_DIFFER);
     }
+    if formation.placement != mine.placement {
+        return Err(PLACEMENTS_DIFFER);
+    }
     Ok(())
 }
 
@@ -400,6 +407,24 @@ mod tests {
         }
         let why = waits(next(&mine(2), &[empty(1), empty(3)]));
         assert!(why.contains("waiting for the cluster to form"), "{why}");
+    }
+
+    #[test]
+    fn placement_forms_only_with_nodes_that_have_the_same() {
+        let placement = Some(PlacementSettings {
+            replicas: 3,
+            region_copies: 1,
+        });
+        let placed = LocalState {
+            placement,
+            ..mine(1)
+        };
+        let mut others = [2, 3].map(|incarnation| met(incarnation, NodeState::Empty, &ALL));
+        others[0].hello.placement = placement;
+        assert!(waits(next(&placed, &others)).contains(PLACEMENTS_DIFFER));
+        assert_eq!(candidates(&placed, &others), BTreeSet::from([1, 2]));
+        others[1].hello.placement = placement;
+        assert!(matches!(next(&placed, &others), BootstrapStep::Propose(_)));
     }
 
     #[test]

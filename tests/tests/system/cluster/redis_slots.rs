@@ -156,7 +156,9 @@ async fn nodes_form_a_cluster_only_with_the_same_rule() -> anyhow::Result<()> {
     let setup = processes().nodes(2, 2).shards(2);
     let mut cluster = setup.slot_rule(SlotRule::Redis).configure()?;
     set_rule(&cluster, 1, "rule: redis", "rule: hash_tags")?;
-    cluster.start_together(&[0, 1]).await?;
+    for node in [0, 1] {
+        cluster.start_node(node).await?;
+    }
     let complains = |node| cluster.log_of(node).contains("`cluster.slot_rule` differs");
     cluster
         .until("both nodes wait", async || complains(0) && complains(1))

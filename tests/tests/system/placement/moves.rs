@@ -62,13 +62,20 @@ pub(super) async fn remove(cluster: &Cluster, asked: usize, node: usize) -> anyh
                 .await
                 .map_err(|it| (it.code(), it))
             {
-                Ok(_) | Err((tonic::Code::NotFound, _)) => return Ok(()),
+                Ok(_) => return Ok(()),
+                // The removal ended between two calls.
+                Err((_, status)) if is_no_member(&status) => return Ok(()),
                 Err((tonic::Code::DeadlineExceeded | tonic::Code::Unavailable, _)) => {}
                 Err((_, status)) => return Err(status.into()),
             }
         }
     })
     .await?
+}
+
+fn is_no_member(status: &tonic::Status) -> bool {
+    let reason = status.metadata().get("holdfast-reason");
+    reason.is_some_and(|reason| reason == holdfast_proto::reason::NO_MEMBER)
 }
 
 async fn set_replicas(cluster: &Cluster, replicas: u32) -> anyhow::Result<v1::StatusResponse> {
