@@ -1,7 +1,7 @@
 # A fresh machine needs git, make and a Rust toolchain. Plain rules: any make, any shell.
 .POSIX:
 .SUFFIXES:
-.PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
+.PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity bench-scaling deps tools linters
 .PHONY: lint-quick test-django shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
 .PHONY: examples test-examples test-failover test-failover-redis test-frameworks test-proxy bench-internals sim sim-replay sim-search sim-mutants fuzz
 
@@ -61,6 +61,7 @@ help:
 	@echo "make fuzz            Fuzz each parser for SECONDS (300); TARGETS selects some"
 	@echo "make bench           Compare with Valkey, etcd, nginx and Varnish; ARGS=--help lists the options"
 	@echo "make bench-capacity  Measure memory, disk and I/O at capacity; ARGS=--help lists the options"
+	@echo "make bench-scaling   Measure growth, routing and resharding with placement; ARGS=--help lists the options"
 	@echo "make bench-internals Measure refreshes, regions, tracing and instruction counts"
 	@echo "make deps            Install what the build needs; without root, name it"
 
@@ -256,6 +257,9 @@ bench-capacity: shipping
 	@sh .ci/prepare valkey
 	@PATH="$(TARGET)/valkey/bin:$$PATH" PYTHONPATH=tests/benches exec python3 -B -m capacity \
 	--holdfastd "$(TARGET)/shipping/holdfastd" --directory "$(TARGET)" $(ARGS)
+
+bench-scaling: shipping
+	@PYTHONPATH=tests/benches exec python3 -B -m scaling --build "$(TARGET)/shipping" --directory "$(TARGET)" $(ARGS)
 
 deps:
 	@sh .ci/prepare

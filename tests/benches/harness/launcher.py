@@ -1,4 +1,4 @@
-"""The options that both benchmarks take, and the loop that runs their parts."""
+"""The options that all benchmarks take, and the loop that runs their parts."""
 
 import argparse
 import signal

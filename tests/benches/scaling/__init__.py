@@ -1,0 +1,1 @@
+"""Measures a cluster with placement while it grows and shrinks, and what routing costs."""
