@@ -155,7 +155,7 @@ impl<'a> Cluster<'a> {
     /// Removes a member without moving its replicas first, even if a placed shard then has too few
     /// voters or no quorum. Shard 0 must still keep its quorum.
     pub async fn remove_forcibly(self, name: &str) -> Result<(), Error> {
-        let request = v1::RemoveRequest {
+        let request = v1::ForceRemoveRequest {
             name: name.to_owned(),
             id: None,
         };

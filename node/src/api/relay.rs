@@ -17,7 +17,7 @@ use futures::{
 use holdfast_proto::{
     limits::PEER_MESSAGE_BYTES_MAX,
     peer::{
-        KeyCall, KeyCalls, KeyReplies, KeyReply,
+        KeyCall, KeyReply, RelayRequest, RelayResponse,
         key_service_server::{KeyService, KeyServiceServer},
     },
 };
@@ -52,7 +52,7 @@ pub(crate) struct RelayStream {
     operations: Arc<Operations>,
     peers: Arc<Peers>,
     /// `None` once the sender has closed its side.
-    messages: Option<Streaming<KeyCalls>>,
+    messages: Option<Streaming<RelayRequest>>,
     /// The calls of the latest message that have not begun.
     calls: std::vec::IntoIter<KeyCall>,
     running: FuturesUnordered<AbortOnDropHandle<KeyReply>>,
@@ -79,14 +79,14 @@ holdfast_proto::serve! {
     impl KeyService for KeyServer {
         type RelayStream = RelayStream;
 
-        fn relay(Streaming<KeyCalls>) -> RelayStream;
+        fn relay(Streaming<RelayRequest>) -> RelayStream;
     }
 }
 
 impl KeyServer {
     async fn relay(
         &self,
-        request: Request<Streaming<KeyCalls>>,
+        request: Request<Streaming<RelayRequest>>,
     ) -> Result<Response<RelayStream>, Status> {
         let no_cluster = || Status::unavailable("this node does not belong to a cluster yet");
         Ok(Response::new(RelayStream {
@@ -176,7 +176,7 @@ impl RelayStream {
 }
 
 impl Stream for RelayStream {
-    type Item = Result<KeyReplies, Status>;
+    type Item = Result<RelayResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         // The sender repeats its unanswered calls on another holder.
@@ -185,7 +185,7 @@ impl Stream for RelayStream {
         }
         let replies = self.poll_replies(context)?;
         if !replies.is_empty() {
-            Poll::Ready(Some(Ok(KeyReplies { replies })))
+            Poll::Ready(Some(Ok(RelayResponse { replies })))
         } else if self.messages.is_none() && self.running.is_empty() {
             Poll::Ready(None)
         } else {

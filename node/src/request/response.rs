@@ -110,6 +110,7 @@ impl Answered for v1::StatusResponse {}
 impl Answered for v1::AddMemberResponse {}
 impl Answered for v1::PromoteResponse {}
 impl Answered for v1::RemoveResponse {}
+impl Answered for v1::ForceRemoveResponse {}
 impl Answered for v1::TransferLeaderResponse {}
 impl Answered for v1::DrainResponse {}
 impl Answered for v1::SetPlacementResponse {}

@@ -32,8 +32,8 @@ use holdfast_proto::peer::{
     backup_service_client::BackupServiceClient,
 };
 use holdfast_proto::peer::{
-    IntroduceRequest, IntroduceResponse, KeyCalls, KeyReplies, QueryShardRequest,
-    QueryShardResponse, WatchShardsRequest, WatchShardsResponse,
+    IntroduceRequest, IntroduceResponse, QueryShardRequest, QueryShardResponse, RelayRequest,
+    RelayResponse, WatchShardsRequest, WatchShardsResponse,
     fanout_service_client::FanoutServiceClient, key_service_client::KeyServiceClient,
     redis_discovery_service_client::RedisDiscoveryServiceClient,
 };
@@ -241,8 +241,8 @@ impl Peers {
     pub async fn open_relay(
         &self,
         to: u64,
-        calls: impl Stream<Item = KeyCalls> + Send + 'static,
-    ) -> Result<Streaming<KeyReplies>, CallError> {
+        calls: impl Stream<Item = RelayRequest> + Send + 'static,
+    ) -> Result<Streaming<RelayResponse>, CallError> {
         let Some(member) = self.member(to) else {
             let unknown = format!("node {to} is not a known member");
             return Err(CallError::NeverSent(unknown));

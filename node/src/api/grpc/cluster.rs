@@ -219,7 +219,7 @@ holdfast_proto::serve! {
         fn plan_recovery(v1::PlanRecoveryRequest) -> v1::PlanRecoveryResponse;
         fn upload_shard(v1::UploadShardRequest) -> v1::UploadShardResponse;
         fn recover_shard(v1::RecoverShardRequest) -> v1::RecoverShardResponse;
-        fn force_remove(v1::RemoveRequest) -> v1::RemoveResponse;
+        fn force_remove(v1::ForceRemoveRequest) -> v1::ForceRemoveResponse;
     }
 }
 
@@ -286,16 +286,16 @@ impl PlacementServer {
 
     async fn force_remove(
         &self,
-        request: Request<v1::RemoveRequest>,
-    ) -> Result<Response<v1::RemoveResponse>, Status> {
-        let (operation, v1::RemoveRequest { name, id }) = authorized(request)?;
+        request: Request<v1::ForceRemoveRequest>,
+    ) -> Result<Response<v1::ForceRemoveResponse>, Status> {
+        let (operation, v1::ForceRemoveRequest { name, id }) = authorized(request)?;
         let change = Box::pin(async {
             let removed = self
                 .replicas
                 .remove_forcibly(named("name", &name)?, id)
                 .await;
             removed.map_err(failed)?;
-            Ok(v1::RemoveResponse {})
+            Ok(v1::ForceRemoveResponse {})
         });
         run_change(&self.replicas, &operation, change).await
     }

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::peer::{KeyCall, KeyCalls, KeyReply};
+use holdfast_proto::peer::{KeyCall, KeyReply, RelayRequest};
 use holdfast_raft::{CallError, Deadline, Peers, Replicas, task};
 use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
@@ -139,7 +139,7 @@ impl HolderStream {
     ) -> Result<(), CallError> {
         let (stream, sender) = (self.clone(), peers.clone());
         let messages = futures::stream::poll_fn(move |context| {
-            let message = |calls| KeyCalls {
+            let message = |calls| RelayRequest {
                 header: Some(sender.header(holder, 0)),
                 calls,
             };

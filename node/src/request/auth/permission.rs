@@ -367,6 +367,7 @@ administrative!(
     v1::AddMemberRequest: name;
     v1::PromoteRequest: name;
     v1::RemoveRequest: name;
+    v1::ForceRemoveRequest: name;
     v1::TransferLeaderRequest: to;
     v1::DrainRequest: name;
     v1::SaveSnapshotRequest: ;

@@ -343,6 +343,18 @@ class RemoveResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class ForceRemoveRequest(_message.Message):
+    __slots__ = ("name", "id")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    id: int
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[int] = ...) -> None: ...
+
+class ForceRemoveResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class TransferLeaderRequest(_message.Message):
     __slots__ = ("to",)
     TO_FIELD_NUMBER: _ClassVar[int]
