@@ -174,8 +174,10 @@ fn check_stores(
     acknowledged: Acknowledged,
 ) -> Checked {
     let stores = cluster.stores(node)?;
+    // Opening the log creates it, and a node refuses a log that is older than its identity.
+    let has_identity = read_identity(&cluster.data_dir(node))?.is_some();
+    let may_drop = has_identity && matches!(workload, Workload::Moved | Workload::Founded);
     for shard in 0..cluster.shards {
-        let may_drop = matches!(workload, Workload::Moved | Workload::Founded);
         let is_dropped = may_drop && is_dropped(&stores, shard)?;
         if is_dropped || !stores.has_state(shard)? {
             continue;
