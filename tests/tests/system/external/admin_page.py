@@ -22,7 +22,7 @@ with sync_playwright() as playwright:
     page.goto(f"{url}/ui")
 
     view = page.get_by_role("tabpanel")
-    expect(view.get_by_role("heading", name="Nodes")).to_be_visible(timeout=20_000)
+    expect(view.get_by_role("heading", name="Nodes", exact=True)).to_be_visible(timeout=20_000)
     expect(view.get_by_role("heading", name="Placement")).to_have_count(0)
     wanted = {
         "Cluster": view.get_by_text("♛ leader"),
