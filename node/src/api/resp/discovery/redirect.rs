@@ -96,6 +96,17 @@ impl Redirector {
         Some(moved(slot, target))
     }
 
+    /// Replaces the LOADING error of a node that has left the cluster. Cluster clients reload the
+    /// topology and retry after CLUSTERDOWN, which also reaches commands that were not redirected.
+    pub(in crate::api::resp) fn after_removal(session: &Session, reply: &Reply) -> Option<Reply> {
+        let Reply::Error(text) = reply else {
+            return None;
+        };
+        let why = text.strip_prefix("LOADING ")?;
+        let is_removed = session.resp.discovery.replicas.why_retired().is_some();
+        is_removed.then(|| Reply::error(format!("CLUSTERDOWN {why}")))
+    }
+
     fn forget_old_slots(&mut self, discovery: &Discovery) {
         if !self.recent_slots.is_empty() && discovery.now() >= self.recent_until {
             self.recent_slots.clear();

@@ -301,6 +301,9 @@ impl Pipeline {
     }
 
     fn reply(&mut self, reply: &Reply) {
+        let redirector = self.redirector.as_ref();
+        let replaced = redirector.and_then(|_| Redirector::after_removal(&self.session, reply));
+        let reply = replaced.as_ref().unwrap_or(reply);
         reply.write(self.session.protocol, self.output.tail());
     }
 
