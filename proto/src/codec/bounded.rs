@@ -9,10 +9,11 @@ use std::any::{Any, TypeId};
 use bytes::{Buf as _, Bytes};
 use prost::{
     DecodeError, Message,
-    encoding::{DecodeContext, WireType, decode_key, merge_loop, skip_field},
+    encoding::{DecodeContext, WireType, decode_key, decode_varint, merge_loop, skip_field},
 };
 
 use crate::{
+    Token,
     limits::{BATCH_KEYS_MAX, EXCHANGE_CALLS_MAX, TAGS_MAX, TXN_ITEMS_MAX},
     peer,
     v1::{self, exchange_call::Call, txn_op::Op},
@@ -24,6 +25,10 @@ const FORWARDED_SET_FIELD: u32 = 2;
 const TXN_THEN_FIELD: u32 = 2;
 const TXN_OTHERWISE_FIELD: u32 = 3;
 const OP_SET_FIELD: u32 = 2;
+const PLAN_SHARDS_FIELD: u32 = 1;
+const RECOVERY_IMAGE_FIELD: u32 = 2;
+
+const SHARDS_MAX: usize = Token::SHARDS_MAX as usize;
 
 /// Above what any node sends: 1,024 entries or commands, 10,024 fetches or 8,000 reported keys.
 pub(super) const PEER_FIELDS_MAX: usize = 1 << 14;
@@ -66,6 +71,10 @@ pub(super) fn decode<M: Message + Default + 'static>(mut input: Bytes) -> Result
     } else if let Some(request) = any.downcast_mut::<v1::TxnRequest>() {
         merge(request, &mut input)?;
     } else if let Some(request) = any.downcast_mut::<v1::AtomicGetRequest>() {
+        merge(request, &mut input)?;
+    } else if let Some(request) = any.downcast_mut::<v1::PlanRecoveryRequest>() {
+        merge(request, &mut input)?;
+    } else if let Some(request) = any.downcast_mut::<v1::RecoverShardRequest>() {
         merge(request, &mut input)?;
     } else if let Some(request) = any.downcast_mut::<peer::ReadRequest>() {
         merge(request, &mut input)?;
@@ -210,6 +219,41 @@ impl Bounded for v1::AtomicGetRequest {
     }
 }
 
+impl Bounded for v1::PlanRecoveryRequest {
+    fn is_over_limit(&self) -> bool {
+        self.shards.len() > SHARDS_MAX
+    }
+
+    fn merge_child(&mut self, tag: u32, input: &mut Bytes) -> Option<Result<(), DecodeError>> {
+        // Numbers are packed, so one field can hold any number of them.
+        let push = |request: &mut Self, input: &mut Bytes, _| {
+            let shard = decode_varint(input)? as u32;
+            if !request.is_over_limit() {
+                request.shards.push(shard);
+            }
+            Ok(())
+        };
+        match tag {
+            PLAN_SHARDS_FIELD => Some(merge_loop(self, input, DecodeContext::default(), push)),
+            RECOVERY_IMAGE_FIELD => Some(merge_nested(self.image.get_or_insert_default(), input)),
+            _ => None,
+        }
+    }
+}
+
+impl Bounded for v1::RecoverShardRequest {
+    fn merge_child(&mut self, tag: u32, input: &mut Bytes) -> Option<Result<(), DecodeError>> {
+        (tag == RECOVERY_IMAGE_FIELD)
+            .then(|| merge_nested(self.image.get_or_insert_default(), input))
+    }
+}
+
+impl Bounded for v1::RecoveryImage {
+    fn is_over_limit(&self) -> bool {
+        self.shards.len() > SHARDS_MAX
+    }
+}
+
 impl Bounded for peer::ReadRequest {
     fn is_over_limit(&self) -> bool {
         self.keys.len() > BATCH_KEYS_MAX
@@ -280,6 +324,28 @@ mod tests {
         });
         assert_limit(BATCH_KEYS_MAX, |keys| peer::ReadRequest {
             keys: vec!["key".into(); keys],
+            ..Default::default()
+        });
+    }
+
+    #[test]
+    fn recovery_lists_stop_one_item_over_the_most_shards() {
+        let image = |shards| v1::RecoveryImage {
+            shards: vec![v1::RecoveryImageShard::default(); shards],
+            ..Default::default()
+        };
+        assert_limit(SHARDS_MAX, |shards| v1::PlanRecoveryRequest {
+            shards: vec![1; shards],
+            ..Default::default()
+        });
+        assert_limit(SHARDS_MAX, |shards| v1::PlanRecoveryRequest {
+            image: Some(image(shards)),
+            allows_empty: true,
+            ..Default::default()
+        });
+        assert_limit(SHARDS_MAX, |shards| v1::RecoverShardRequest {
+            image: Some(image(shards)),
+            upload_id: 7,
             ..Default::default()
         });
     }
@@ -367,6 +433,9 @@ mod tests {
             "CompleteLease.tags",
             "Exchange.calls",
             "Exchange.calls.set.tags",
+            "PlanRecovery.image.shards",
+            "PlanRecovery.shards",
+            "RecoverShard.image.shards",
             "Set.tags",
             "Txn.compare",
             "Txn.otherwise",

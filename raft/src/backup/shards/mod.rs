@@ -75,7 +75,14 @@ impl<'n> RecoveryCoordinator<'n> {
         let roster = self.current_roster().await?;
         let map = map_of(&roster)?;
         self.check_image(request.image.as_ref())?;
+        // Decoding has cut a longer list short.
+        let most = holdfast_proto::Token::SHARDS_MAX as usize;
+        if request.shards.len() > most {
+            return Err(ChangeError::Refused(format!("name at most {most} shards")));
+        }
         let mut shards = request.shards.clone();
+        shards.sort_unstable();
+        shards.dedup();
         for &shard in &shards {
             placement_of(map, shard)?;
         }
