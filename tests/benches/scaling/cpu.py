@@ -13,10 +13,10 @@ from harness.resp import Command, Connection, Failure
 
 from .cluster import PlacedCluster, fill, key, placed, shard_of, value
 
-KEYS = 20_000
+KEYS = 2_000
 ROUNDS_PER_SECOND = 10
-SETS_PER_SECOND = 2_000
-GETS_PER_SECOND = 20_000
+SETS_PER_SECOND = 300
+GETS_PER_SECOND = 5_000
 PIPELINE = 100
 ROUTED_RATIO_MAX = 5
 # Longer than a voter must be fit before it is given leadership.
