@@ -18,7 +18,7 @@ use crate::{
 };
 
 pub(super) struct RemoteShard {
-    known: Mutex<Known>,
+    known: Mutex<HolderTable>,
     holders: ArcSwap<Arc<[u64]>>,
     furthest: ArcSwapOption<ShardReport>,
     leader: watch::Sender<Option<Leader>>,
@@ -26,8 +26,8 @@ pub(super) struct RemoteShard {
     writer: OnceLock<RemoteWriter>,
 }
 
-/// Instants are monotonic.
-struct Known {
+/// The holders of a remote shard, as they last reported. Instants are monotonic.
+struct HolderTable {
     by_node: BTreeMap<u64, Holder>,
     leaderless_since: Option<Duration>,
     unreachable_since: Option<Duration>,
@@ -56,7 +56,7 @@ pub(super) struct HolderRank {
 impl RemoteShard {
     pub(super) fn new(now: Duration) -> Self {
         Self {
-            known: Mutex::new(Known {
+            known: Mutex::new(HolderTable {
                 by_node: BTreeMap::new(),
                 leaderless_since: Some(now),
                 unreachable_since: None,
@@ -142,7 +142,7 @@ impl RemoteShard {
         }
     }
 
-    fn publish(&self, known: &mut Known, now: Duration) {
+    fn publish(&self, known: &mut HolderTable, now: Duration) {
         self.holders.store(Arc::new(known.holders()));
         let reports = known.by_node.values().map(|holder| &holder.report);
         let furthest = reports
@@ -167,7 +167,7 @@ impl RemoteShard {
     }
 }
 
-impl Known {
+impl HolderTable {
     fn responding(&self) -> impl Iterator<Item = &ShardReport> {
         let responding = self.by_node.values().filter(|it| !it.rank.is_silent);
         responding.map(|holder| &*holder.report)

@@ -41,7 +41,7 @@ _RECONNECT_BURST = 8
 _RECONNECT_INTERVAL = 2.0
 #: A new connection may be silent for this many seconds. Calls with a shorter timeout must not keep replacing it.
 _HANDSHAKE = 1.0
-#: Holders are learned anew after this many seconds, because a read that one of them serves names no nearer one.
+#: The holder list expires after this many seconds, because a direct read returns no list that could update it.
 _HOLDERS_LIFETIME = 60.0
 
 

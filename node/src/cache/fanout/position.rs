@@ -7,7 +7,7 @@ use holdfast_raft::{Peers, ReadPosition, Replica};
 
 use crate::cache::Cache;
 
-/// What a response reflects of one shard.
+/// The revisions of one shard that bound the data in a response.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::cache) struct ShardPosition {
     pub(in crate::cache) shard: ShardId,

@@ -62,7 +62,7 @@ pub(super) struct RemoteRead {
     pub(super) failure: Option<Error>,
 }
 
-/// What the parts of one batch share.
+/// The keys and options of a batch read, shared by its requests to remote shards.
 pub(super) struct RemoteBatch<'a> {
     keys: &'a [Bytes],
     options: ReadOptions,

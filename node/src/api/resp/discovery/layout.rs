@@ -16,7 +16,7 @@ pub(super) struct Layout<'a> {
     groups: Vec<MasterGroup<'a>>,
 }
 
-/// What Redis calls a shard.
+/// A master with its replicas and slot ranges: one entry of CLUSTER SHARDS.
 pub(super) struct MasterGroup<'a> {
     pub(super) master: &'a Node,
     pub(super) replicas: Vec<&'a Node>,
