@@ -7,7 +7,6 @@
 //! A replica has no periodic timer. Its tasks sleep until the node's heartbeat loop wakes them.
 
 use std::{
-    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -24,7 +23,7 @@ use openraft::{ServerState, raft::VoteRequest, type_config::async_runtime::watch
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{Candidate, ElectionRole, ElectionTimer, timeouts::RaftTimeouts};
+use super::{Candidate, ElectionRole, ElectionTimer, tally::PreVoteTally, timeouts::RaftTimeouts};
 use crate::{
     consensus::{
         RaftHandle,
@@ -57,15 +56,6 @@ pub(crate) struct Campaign {
     election: Mutex<ElectionTimer>,
     election_due: Notify,
     heartbeat_due: Notify,
-}
-
-/// The result of a pre-vote.
-struct PreVoteTally {
-    is_granted: bool,
-    /// The longest sync time of the voters that granted it. The election waits for their disks.
-    slowest_sync: Duration,
-    /// The newest vote that a refusing voter has cast in the requested term or later.
-    newer: Option<Vote>,
 }
 
 impl Campaign {
@@ -247,13 +237,15 @@ impl Campaign {
         self.election
             .lock()
             .start_pre_vote(self.leader_clock.monotonic(), me, pace);
-        let tally = self.pre_vote(me, &voters, pace).await;
+        let (tally, newer) = self.pre_vote(me, &voters, pace).await;
         let (now, jitter) = (self.leader_clock.monotonic(), rand::random());
         let stands = {
             let mut election = self.election.lock();
-            let stands = tally.is_granted && election.may_campaign();
+            let stands = tally.is_granted()
+                && election.may_campaign()
+                && !(tally.has_faster_rival() && election.defer_once());
             if stands {
-                election.start_election(now, me, pace.allowing_for(tally.slowest_sync), jitter);
+                election.start_election(now, me, pace.allowing_for(tally.slowest_sync()), jitter);
             } else {
                 election.on_refused(now, pace, jitter);
             }
@@ -262,14 +254,20 @@ impl Campaign {
         if stands {
             return self.raft.trigger().elect(false).await.map_err(|_| ());
         }
-        match tally.newer {
+        match newer {
             Some(vote) => self.adopt(vote).await,
             None => Ok(()),
         }
     }
 
-    /// Asks the other voters until a quorum grants the pre-vote. A sole voter asks nobody.
-    async fn pre_vote(&self, me: Candidate, voters: &Voters, pace: RaftTimeouts) -> PreVoteTally {
+    /// Asks the other voters until a quorum grants the pre-vote. A sole voter asks nobody. Also returns
+    /// the newest vote that a refusing voter has cast in the requested term or later.
+    async fn pre_vote<'v>(
+        &self,
+        me: Candidate,
+        voters: &'v Voters,
+        pace: RaftTimeouts,
+    ) -> (PreVoteTally<'v>, Option<Vote>) {
         let sender = LeaderId {
             term: self.raft.metrics().borrow_watched().current_term,
             voted_for: me.id,
@@ -293,22 +291,15 @@ impl Campaign {
                 Some(self.request_pre_vote(id, voters.addresses.get(&id)?, request.clone(), pace))
             })
             .collect();
-        let (mut agree, mut newer) = (BTreeSet::from([me.id]), None);
-        let (mut timeout, mut slowest_sync_ms) = (pace.pre_vote_timeout(), 0);
-        while !voters.quorum.is_reached(&agree)
+        let (mut tally, mut newer) = (PreVoteTally::new(&voters.quorum, me.id, pace), None);
+        while let Some(timeout) = tally.next_timeout()
             && let Ok(Some(answer)) = tokio::time::timeout(timeout, answers.next()).await
         {
             let Some((id, answer)) = answer else { continue };
-            if answer.granted {
-                agree.insert(id);
-                let sync_ms = answer.header.map_or(0, |header| header.sync_ms);
-                slowest_sync_ms = sync_ms.max(slowest_sync_ms);
-                continue;
-            }
-            // After a refusal, wait only briefly for voters that may be down: this pre-vote holds
-            // up other candidates.
-            timeout = pace.heartbeat();
-            if let Ok(theirs) = vote_from(answer.vote)
+            let sync_ms = answer.header.map_or(0, |header| header.sync_ms);
+            tally.record(id, answer.granted, Duration::from_millis(sync_ms.into()));
+            if !answer.granted
+                && let Ok(theirs) = vote_from(answer.vote)
                 && theirs.leader_id.term >= term
             {
                 let theirs = vote_to_adopt(theirs, id, sender).leader_id;
@@ -319,11 +310,7 @@ impl Campaign {
             leader_id: LeaderId { term, voted_for },
             committed: false,
         });
-        PreVoteTally {
-            is_granted: voters.quorum.is_reached(&agree),
-            slowest_sync: Duration::from_millis(slowest_sync_ms.into()),
-            newer,
-        }
+        (tally, newer)
     }
 
     async fn request_pre_vote(

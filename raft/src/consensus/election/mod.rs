@@ -14,6 +14,7 @@
 //! the vote itself, a promise yields to a greater candidate, and no pre-vote extends it.
 
 pub(crate) mod campaign;
+mod tally;
 pub(crate) mod timeouts;
 
 use std::time::Duration;
@@ -88,6 +89,8 @@ pub(crate) struct ElectionTimer {
     /// Elections started since there was last a leader.
     lost: u32,
     promised: Option<VotePromise>,
+    /// This voter has given up a granted pre-vote since there was last a leader.
+    has_deferred: bool,
     /// The role in which a pause last extended the timer. It differs once the leader was heard again.
     extended_in: Option<ElectionRole>,
 }
@@ -202,6 +205,12 @@ impl ElectionTimer {
             .is_some_and(|promise| matches!(promise.stage, CampaignStage::OwnPreVote { .. }))
     }
 
+    /// Returns true if this replica may leave the election to a rival. It does so only once, because the
+    /// rival may be unable to win.
+    pub(crate) fn defer_once(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_deferred, true)
+    }
+
     /// Records a failed pre-vote.
     pub(crate) fn on_refused(&mut self, now: Duration, pace: RaftTimeouts, jitter: f64) {
         if self.may_campaign() {
@@ -292,6 +301,16 @@ mod tests {
         assert!(!due(560, follows(860)), "it was heard again");
         assert!(!due(1000, follows(860)));
         assert!(due(1110, follows(860)));
+    }
+
+    #[test]
+    fn candidate_defers_once_per_lost_leader() {
+        let mut election = ElectionTimer::default();
+        assert!(election.defer_once());
+        assert!(!election.defer_once());
+        let follows = ElectionRole::Follows { until: at(300) };
+        election.is_due(at(0), follows, RaftTimeouts::default(), 0.0);
+        assert!(election.defer_once());
     }
 
     #[test]
