@@ -369,6 +369,18 @@ impl Replica {
         committed.first().cloned().unwrap_or_default()
     }
 
+    /// Returns the voters that a change in progress leads to. The group already needs their quorum.
+    pub(crate) fn next_voters(&self) -> Option<BTreeSet<u64>> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let settled = metrics
+            .committed_membership_config
+            .get_joint_config()
+            .first();
+        let latest = metrics.membership_config.get_joint_config().last();
+        latest.filter(|_| latest != settled).cloned()
+    }
+
     pub fn learners(&self) -> Vec<u64> {
         self.raft.learner_ids().collect()
     }

@@ -354,6 +354,7 @@ pub(super) fn report_replica(replica: &Replica, map: Option<&ShardMap>) -> Shard
         generation: map.shard(report.shard).map_or(0, |it| it.generation),
         leader_term: leader.map_or(0, |leader| leader.term),
         voters: replica.settled_voters().into_iter().collect(),
+        next_voters: replica.next_voters().into_iter().flatten().collect(),
         learners: replica.learners(),
         feature_level: replica.feature_level(),
         stored_bytes: usage.as_ref().map(|usage| usage.total_bytes),

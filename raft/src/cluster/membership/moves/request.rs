@@ -209,16 +209,22 @@ fn check_settings(
 }
 
 /// Checks that each shard in which the silent `member` votes has a quorum, and keeps one without it.
+/// While a shard's voters change, it needs a quorum of both the old and the new ones.
 fn check_quorums(map: &ShardMap, member: &Member, reports: &Reports) -> Result<(), ChangeError> {
     let lacks_quorum = |&(shard, placement): &(ShardId, &holdfast_proto::peer::ShardPlacement)| {
-        let can_vote = |id: &&u64| {
-            let replicas = reports.get(id).into_iter().flat_map(|it| &it.shards);
-            replicas
-                .filter(|it| it.shard == shard)
-                .any(|it| !it.is_arriving)
+        let replica = |id: &u64| {
+            let mut replicas = reports.get(id)?.shards.iter();
+            replicas.find(|it| it.shard == shard && !it.is_arriving)
         };
         let voters = furthest(reports, shard).map_or(&placement.placed_voters, |it| &it.voters);
-        voters.contains(&member.id) && voters.iter().filter(can_vote).count() <= voters.len() / 2
+        // The replica that has applied the most need not be one that has received the change.
+        let replicas = reports.keys().filter_map(replica);
+        let current = replicas.filter(|it| it.voters == *voters);
+        let mut configs = current.map(|it| &it.next_voters).chain([voters]);
+        configs.any(|voters| {
+            let live = voters.iter().filter_map(replica).count();
+            voters.contains(&member.id) && live <= voters.len() / 2
+        })
     };
     let lost = map.placements().filter(lacks_quorum);
     let lost: Vec<String> = lost.map(|(shard, _)| shard.to_string()).collect();
@@ -381,4 +387,59 @@ fn describe(
         });
     }
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::peer::ShardPlacement;
+
+    use super::*;
+
+    /// Returns whether `silent` may be removed while shard 1 moves from node 3 to node 4. `live`
+    /// lists the nodes that respond, the furthest last, and whether each has the joint configuration.
+    fn may_remove(silent: u64, live: &[(u64, bool)]) -> bool {
+        let moving = ShardPlacement {
+            voters: vec![1, 2, 4],
+            placed_voters: vec![1, 2, 3],
+            ..ShardPlacement::default()
+        };
+        let map = ShardMap {
+            shards: vec![ShardPlacement::default(), moving],
+            ..ShardMap::default()
+        };
+        let mut reports = Reports::new();
+        for (applied_index, &(id, is_joint)) in (1_u64..).zip(live) {
+            let replica = ShardReport {
+                shard: 1,
+                applied_index,
+                voters: vec![1, 2, 3],
+                next_voters: if is_joint { vec![1, 2, 4] } else { Vec::new() },
+                ..ShardReport::default()
+            };
+            reports.entry(id).or_default().shards.push(replica);
+        }
+        let member = Member {
+            id: silent,
+            ..Member::default()
+        };
+        check_quorums(&map, &member, &reports).is_ok()
+    }
+
+    #[test]
+    fn removal_needs_both_quorums_of_a_joint_configuration() {
+        for silent in [2, 4] {
+            assert!(!may_remove(silent, &[(1, true), (3, true)]));
+            assert!(!may_remove(silent, &[(1, true), (3, false)]));
+        }
+        assert!(!may_remove(2, &[(1, true), (4, true)]));
+        assert!(may_remove(2, &[(1, true), (3, true), (4, true)]));
+        assert!(may_remove(4, &[(1, true), (2, true)]));
+    }
+
+    #[test]
+    fn target_voters_do_not_count_before_the_change() {
+        for silent in [2, 4] {
+            assert!(may_remove(silent, &[(1, false), (3, false)]));
+        }
+    }
 }
