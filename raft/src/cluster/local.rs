@@ -234,6 +234,24 @@ impl LocalNode {
         Some(self.opened()?.table.rule())
     }
 
+    /// Returns the reason why a node on the memory engine cannot join this cluster, if any. A
+    /// development cluster that runs wholly in memory takes it.
+    pub(crate) fn why_needs_disk(&self, joining: &Member) -> Option<String> {
+        if !joining.volatile || self.identity.dir().is_none() {
+            return None;
+        }
+        // A cluster that forms with placement creates its map only after it has begun to admit nodes.
+        let formation = self.identity.record().accepted;
+        let is_placed = self.opened().is_some_and(|it| it.routes.is_placed())
+            || formation.is_some_and(|it| it.placement.is_some());
+        is_placed.then(|| {
+            format!(
+                "the cluster uses placement, but `{}` uses the memory engine, which loses its replicas when it restarts; set `storage.engine: rocksdb` on it",
+                joining.name
+            )
+        })
+    }
+
     /// Returns the reason why a node that supports `feature_level` cannot join this cluster, if any.
     pub(crate) fn why_too_old(&self, feature_level: u32) -> Option<String> {
         let is_placed = self

@@ -36,11 +36,14 @@ impl MembershipServer {
         self.local.peers().ok_or_else(not_formed)
     }
 
-    /// Returns the reason why `caller` conflicts with an existing member, or an empty string.
+    /// Returns the reason why `caller` cannot become a member, or an empty string.
     fn refusal(&self, caller: &Member) -> String {
         let Some(peers) = self.local.peers() else {
             return String::new();
         };
+        if let Some(why) = self.local.why_needs_disk(caller) {
+            return why;
+        }
         let members = peers.members();
         let taken = members.iter().find(|member| {
             member.incarnation != caller.incarnation

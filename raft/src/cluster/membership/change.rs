@@ -166,6 +166,9 @@ impl ChangeCoordinator {
         if let Some(why) = self.local.why_too_old(answer.feature_level) {
             return Err(ChangeError::Refused(why));
         }
+        if let Some(why) = self.local.why_needs_disk(&found) {
+            return Err(ChangeError::Refused(why));
+        }
         // A known member has moved. Using its new address at once may allow a leader to be elected.
         if let Some(peers) = self.local.peers()
             && let Some(known) = peers.member(found.id)

@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use holdfast_client::Consistency;
-use holdfast_tests::cluster::{Cluster, until};
+use holdfast_tests::cluster::{Cluster, Setup, until};
 use serde_json::json;
 
 use super::{holders, placed, start, status, until_settled, until_status};
@@ -71,6 +71,48 @@ async fn single_shard_cannot_be_placed() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().nodes(1, 1).start().await?;
     let why = refused(&User::of(&cluster, 0), "placement set --replicas 3").await?;
     assert!(why.contains("holdfastd reshard"), "{why}");
+    cluster.stop().await
+}
+
+/// Forms a cluster of three nodes, and then starts a fourth on the memory engine.
+async fn start_with_memory_node(setup: Setup) -> anyhow::Result<Cluster> {
+    let mut cluster = setup.in_memory().nodes(4, 3).shards(3).configure()?;
+    let file = cluster.config_file(3).to_owned();
+    let config = std::fs::read_to_string(&file)?.replace(", replicas: 3", "");
+    std::fs::write(&file, format!("{config}storage: {{engine: memory}}\n"))?;
+    cluster.start_together(&[0, 1, 2]).await?;
+    for node in 0..3 {
+        cluster.ready(node).await?;
+    }
+    cluster.start_node(3).await?;
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn memory_node_cannot_join_a_placed_cluster() -> anyhow::Result<()> {
+    let cluster = start_with_memory_node(in_process().cluster_keys("replicas: 3")).await?;
+    let cause = "uses the memory engine";
+    until("the node says why it is refused", async || {
+        let ready = cluster.admin(3, "/readyz").await;
+        ready.is_ok_and(|(_, body)| body.contains(cause))
+    })
+    .await?;
+    let (name, peer) = (cluster.name(3), cluster.addresses(3).peer);
+    let add = format!("member add {name} {peer}");
+    let why = refused(&User::of(&cluster, 0), &add).await?;
+    assert!(why.contains(cause), "{why}");
+    assert_eq!(until_settled(&cluster, 0).await?.nodes.len(), 3);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn memory_member_prevents_placement() -> anyhow::Result<()> {
+    let cluster = start_with_memory_node(in_process()).await?;
+    cluster.ready(3).await?;
+    cluster.until_level(17).await?;
+    let why = refused(&User::of(&cluster, 0), "placement set --replicas 3").await?;
+    let cause = format!("`{}` uses the memory engine", cluster.name(3));
+    assert!(why.contains(&cause), "{why}");
     cluster.stop().await
 }
 

@@ -173,6 +173,14 @@ fn may_enable(
     if request.replicas.is_none() {
         return refused("placement is not enabled; run `holdfast placement set --replicas 3`");
     }
+    // The node that received the request has checked only its own engine.
+    let volatile = roster.members.iter().find(|it| it.volatile);
+    if let Some(member) = volatile.filter(|_| roster.members.iter().any(|it| !it.volatile)) {
+        return refused(format!(
+            "placement needs `storage.engine: rocksdb`, but `{}` uses the memory engine; remove or replace it first",
+            member.name
+        ));
+    }
     if !has_settled_groups(opened, roster) {
         return refused("a member is still being removed; repeat the command once it is gone");
     }
