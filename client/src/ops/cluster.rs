@@ -53,7 +53,8 @@ pub struct NodeStatus {
     pub zone: String,
     /// The last revision applied by the node's replica of shard 0.
     pub revision: Revision,
-    /// The number of committed log entries of shard 0 that the node has not applied.
+    /// The number of committed log entries of shard 0 that the node has not applied. With placement,
+    /// that of its replica that is furthest behind.
     pub lag: u64,
     /// An upper bound on how far the node's reads lag behind the leaders, or `None` if unknown.
     pub replica_lag: Option<Duration>,

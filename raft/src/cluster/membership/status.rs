@@ -76,6 +76,14 @@ pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
         let (members, reports) = (&members[..], &reports[..]);
         moves::status::add_placement(&mut status, local, opened, Survey { members, reports });
     }
+    // With placement, shard 0 may have no keys, so its lag says little.
+    if status.placement.is_some() {
+        for (node, report) in status.nodes.iter_mut().zip(&reports) {
+            if let Some(own) = report {
+                node.lag = Reports(&reports).worst_lag(own);
+            }
+        }
+    }
     status
 }
 
@@ -146,6 +154,12 @@ impl Reports<'_> {
         let shards = self.answered().flat_map(|report| &report.shards);
         let applied = shards.filter(|of| of.shard == shard);
         applied.map(|of| of.applied_index).max().unwrap_or(0)
+    }
+
+    /// Returns the most entries that one of a member's settled replicas lacks.
+    fn worst_lag(&self, own: &ReportResponse) -> u64 {
+        let lag = |of: &ShardReport| self.furthest(of.shard).saturating_sub(of.applied_index);
+        settled(own).map(lag).max().unwrap_or(0)
     }
 
     /// Returns the reasons why a member is unhealthy.
@@ -384,6 +398,27 @@ mod tests {
             accusations: accusations.iter().map(accusation).collect(),
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn worst_lag_covers_held_shards_but_not_arriving_ones() {
+        let holding = |replicas: &[(u32, u64, bool)]| {
+            let mut report = report(10, &[]);
+            for &(shard, applied_index, is_arriving) in replicas {
+                report.shards.push(ShardReport {
+                    shard,
+                    applied_index,
+                    is_arriving,
+                    ..Default::default()
+                });
+            }
+            report
+        };
+        let ahead = holding(&[(1, 500, false), (2, 900, false), (3, 900, false)]);
+        let behind = holding(&[(1, 300, false), (2, 0, true)]);
+        let reports = [Some(ahead.clone()), Some(behind.clone())];
+        assert_eq!(Reports(&reports).worst_lag(&ahead), 0);
+        assert_eq!(Reports(&reports).worst_lag(&behind), 200);
     }
 
     #[test]
