@@ -990,6 +990,69 @@ tests:
 
   # ---- no alert ----
 
+  - name: ShardUnreachable ignores a starting node, and lasts while a node that was cut off is down
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x30 0x9 1x10"}
+      - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "0x9 1x20 stale _x8 1x10"}
+      - {series: 'holdfast_shards_unreachable{instance="node1:7402", job="holdfast"}', values: "3x9 0x9 1x10 stale _x8 0x10"}
+      - {series: 'holdfast_has_leader{instance="node2:7402", job="holdfast", shard="2"}', values: "1x50"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastShardUnreachable", alertstate="firing"}
+        eval_time: 9m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastShardUnreachable", alertstate="firing"}
+        eval_time: 25m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastShardUnreachable", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastShardUnreachable", alertstate="firing"}
+        eval_time: 38m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastShardUnreachable", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastShardUnreachable", alertstate="firing"}
+        eval_time: 45m
+        exp_samples: []
+
+  - name: QuorumAtRisk fires for a placed shard, also while a node that reports it restarts
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_shard_quorum_at_risk{instance="node1:7402", job="holdfast", shard="2"}', values: "0x5 1x3 0x10 1x30"}
+      - {series: 'holdfast_shard_quorum_at_risk{instance="node2:7402", job="holdfast", shard="2"}', values: "0x5 1x3 0x10 1x10 stale 0 1x17"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 22m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 40m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing", job="holdfast", shard="2", severity="critical"}', value: 1}
+
+  - name: VotersMissing ignores a repair and fires for a placed shard that stays short
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_shard_lacks_voters{instance="node1:7402", job="holdfast", shard="2"}', values: "0x5 1x15 0x5 1x55"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastVotersMissing", alertstate="firing"}
+        eval_time: 20m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastVotersMissing", alertstate="firing"}
+        eval_time: 70m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastVotersMissing", alertstate="firing", job="holdfast", shard="2", severity="warning"}', value: 1}
+
+  - name: MoveBlocked ignores a restart of the destination and fires before the move is cancelled
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_moves_blocked{instance="node1:7402", job="holdfast"}', values: "0x5 1x1 0x11 1x9"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastMoveBlocked", alertstate="firing"}
+        eval_time: 7m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastMoveBlocked", alertstate="firing"}
+        eval_time: 27m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastMoveBlocked", alertstate="firing", job="holdfast", severity="warning"}', value: 1}
+
   - name: a rolling restart of five nodes, each the leader in turn, fires no alert
     interval: 1m
     input_series:

@@ -64,6 +64,8 @@ conditions! {
     CertificateExpires: Warning,
     ConfigReloadFailed: Warning,
     PoliciesDiffer: Warning,
+    ShardUnreachable: Critical,
+    MoveBlocked: Warning,
 }
 
 impl Condition {
@@ -73,7 +75,7 @@ impl Condition {
     }
 
     /// Formats a problem for `NodeStatus.problems`: the text, then the condition's name in brackets.
-    /// The text of a problem with an upstream or a policy names that before its first `: `.
+    /// The text of a problem with an upstream, a policy or shards names them before its first `: `.
     pub fn report(self, text: impl Display) -> String {
         format!("{text} [{}]", self.name())
     }
@@ -83,7 +85,7 @@ impl Condition {
         all.find(|condition| condition.name() == name)
     }
 
-    /// Returns whether the condition concerns an upstream or a policy rather than the reporting node.
+    /// Returns whether the condition concerns an upstream, a policy or shards rather than the reporting node.
     pub(super) fn is_cluster_wide(self) -> bool {
         matches!(
             self,
@@ -92,6 +94,7 @@ impl Condition {
                 | Self::UpstreamForbidsStoring
                 | Self::NotificationsLost
                 | Self::RefreshBacklog
+                | Self::ShardUnreachable
         )
     }
 }

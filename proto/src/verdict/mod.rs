@@ -153,6 +153,17 @@ pub fn needed_voters(status: &StatusResponse, shard: &ShardStatus) -> Vec<String
         .collect()
 }
 
+/// Returns whether a placed shard has fewer voters that respond than placement gives it.
+pub fn lacks_voters(status: &StatusResponse, shard: &ShardStatus) -> bool {
+    reachable_voters(status, shard) < shard.wanted_voters as usize
+}
+
+/// Returns a finding for each move that has an obstacle, and for removals that a pause holds up.
+pub fn blocked_moves(status: &StatusResponse) -> Vec<Finding> {
+    let findings = move_findings(status);
+    findings.map(|(_, finding)| finding).collect()
+}
+
 /// Returns the problem that a node reports once `voter` has been among the [`needed_voters`] for
 /// [`VOTER_OUTAGE_MAX`].
 pub fn long_outage(voter: &str) -> String {
@@ -213,6 +224,7 @@ fn detect(status: &StatusResponse, upstreams: &[Upstream], lag_max: u64) -> Vec<
     let nodes = status.nodes.iter();
     let nodes = nodes.filter(|node| !status.per_shard.is_empty() || superseded(node).is_none());
     detected.extend(nodes.flat_map(|node| node_findings(node, lag_max, has_leaders)));
+    detected.extend(move_findings(status));
     detected.extend(clock_finding(status));
     detected.extend(upstreams.iter().filter_map(upstream_finding));
     // A node that is cut off, or whose own last call failed, does not see that the others refresh.
@@ -225,7 +237,7 @@ fn detect(status: &StatusResponse, upstreams: &[Upstream], lag_max: u64) -> Vec<
             && *condition == Condition::UpstreamRunwayEnds
             && upstreams.iter().any(is_refuted))
     });
-    // Several nodes may report the same upstream or policy.
+    // Several nodes may report the same upstream, policy or shards.
     let mut subjects = HashSet::new();
     detected.retain(|(condition, finding)| {
         let subject = finding.problem.split(": ").next().map(str::to_owned);
@@ -398,6 +410,31 @@ fn shard_voter_finding(status: &StatusResponse) -> Option<Detected> {
         "Start the voters that are down, or remove those that are lost, so that other nodes take over their shards. For the moves, run: holdfast placement status"
     };
     Some(found(Condition::VotersMissing, problem, advice))
+}
+
+fn move_findings(status: &StatusResponse) -> impl Iterator<Item = Detected> {
+    // The leader finding covers the other shards.
+    let led = status.per_shard.iter().filter(|it| !it.leader.is_empty());
+    let blocked = led.filter_map(|shard| {
+        let obstacle = &shard.r#move.as_ref()?.obstacle;
+        (!obstacle.is_empty()).then(|| {
+            found(
+                Condition::MoveBlocked,
+                format!("the move of shard {} is blocked: {obstacle}", shard.shard),
+                "The shard keeps its present replicas meanwhile. Remove the obstacle; for the move's nodes and progress, run: holdfast placement status",
+            )
+        })
+    });
+    let placement = status.placement.as_ref();
+    let paused = placement.filter(|it| it.paused && !it.leaving.is_empty());
+    blocked.chain(paused.map(|placement| {
+        let names = placement.leaving.join(", ");
+        found(
+            Condition::MoveBlocked,
+            format!("the removal of {names} is blocked: moves are paused"),
+            "Cancel it with `holdfast member promote NAME`, or run: holdfast placement resume",
+        )
+    }))
 }
 
 fn node_findings(node: &NodeStatus, lag_max: u64, has_leaders: bool) -> Vec<Detected> {

@@ -194,6 +194,10 @@ pub(super) const BY_CONDITION: &[(Condition, &str)] = &[
         "Check the node's CPU usage, and whether an upstream's queue is full.",
     ),
     (
+        Condition::ShardUnreachable,
+        "Reads and writes of these keys fail on {}, and on any other node that reaches no holder. Start the holders, or restore connectivity to their peer ports. To list them, run: holdfast placement status",
+    ),
+    (
         Condition::ConfigReloadFailed,
         "Its log gives the reason, and `holdfastd check-config` lists all errors. Correct the files, or restart it if the change needs that.",
     ),

@@ -322,6 +322,7 @@ fn every_condition_has_a_finding_with_its_own_advice() {
     let mut at_risk = with_problems(&["it does not respond"]);
     node(&mut at_risk, "a").problems = vec![long_outage("b")];
     statuses.extend([learner, at_risk, StatusResponse::default()]);
+    statuses.push(moving_status("`d` does not respond"));
     let mut upstreams = [upstream("paused"), upstream("failing")];
     upstreams[0].paused = true;
     upstreams[1].breaker = BreakerState::Open.into();
@@ -521,5 +522,53 @@ fn long_outage_names_the_placed_shard_at_risk() {
     assert_eq!(
         problems(&findings(&status, &[], LAG_MAX))[0],
         (Severity::Critical, "shard 2 is down to 2 of 3 voters")
+    );
+}
+
+/// A placed cluster in which shard 1 is moving.
+fn moving_status(obstacle: &str) -> StatusResponse {
+    let mut status = placed_status();
+    status.per_shard[1].r#move = Some(crate::v1::ShardMove {
+        obstacle: obstacle.to_owned(),
+        ..Default::default()
+    });
+    status
+}
+
+#[test]
+fn move_is_reported_only_with_an_obstacle() {
+    assert_eq!(findings(&moving_status(""), &[], LAG_MAX), []);
+    let mut status = moving_status("on `d`, the snapshot has no room");
+    let problem = "the move of shard 1 is blocked: on `d`, the snapshot has no room";
+    assert_eq!(
+        problems(&findings(&status, &[], LAG_MAX)),
+        [(Severity::Warning, problem)]
+    );
+    status.per_shard[1].leader.clear();
+    assert_eq!(conditions(&status, &[]), [Condition::NoLeader]);
+}
+
+#[test]
+fn pause_is_reported_only_if_it_blocks_a_removal() {
+    let mut status = placed_status();
+    status.placement.as_mut().unwrap().paused = true;
+    assert_eq!(findings(&status, &[], LAG_MAX), []);
+    status.placement.as_mut().unwrap().leaving = vec!["e".to_owned()];
+    assert_eq!(conditions(&status, &[]), [Condition::MoveBlocked]);
+    status.placement.as_mut().unwrap().paused = false;
+    assert_eq!(findings(&status, &[], LAG_MAX), []);
+}
+
+#[test]
+fn shard_that_other_nodes_cannot_reach_is_critical_once() {
+    let mut status = placed_status();
+    for name in ["d", "e"] {
+        let text = format!("shard 1 is unreachable: {name} reaches no holder");
+        node(&mut status, name).problems = vec![Condition::ShardUnreachable.report(text)];
+    }
+    let problem = "shard 1 is unreachable: d reaches no holder";
+    assert_eq!(
+        problems(&findings(&status, &[], LAG_MAX)),
+        [(Severity::Critical, problem)]
     );
 }

@@ -44,7 +44,26 @@ groups:
           description: >-
             Writes fail and values are not refreshed. Running nodes still serve reads, with aging values. A majority of
             the voters must be up and connected on the peer port. Run `holdfast check` to see which are unreachable.
-            If they are lost permanently, run `holdfastd recover` on a surviving node.
+            If they are lost permanently, run `holdfastd recover` on a surviving node, or with placement, while shard 0
+            has a leader, `holdfast shard recover`.
+
+      # With placement. A node that is starting has yet to find the holders.
+      - record: holdfast:shards_unreachable:last
+        expr: |
+          (holdfast_shards_unreachable > 0 and holdfast_ready == 1)
+          or
+          (holdfast:shards_unreachable:last and on (cluster, namespace, job, instance) up == 0)
+
+      # HoldfastNoLeader is silent if the holders work, and only some nodes are cut off from them.
+      - alert: HoldfastShardUnreachable
+        expr: count by (cluster, namespace, job) (holdfast:shards_unreachable:last)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} nodes of {{ $labels.job }} reach no holder of some shard"
+          description: >-
+            Reads and writes of that shard's keys fail on these nodes, although they are ready. Run `holdfast check` for
+            the shards, then start their holders or restore connectivity to their peer ports.
 
       - alert: HoldfastNodeDown
         expr: up{job=~".*holdfast.*"} == 0 or holdfast_ready == 0
@@ -90,15 +109,20 @@ groups:
           or
           0 * count by (cluster, namespace, job) (holdfast:is_voter:last == 1)
 
+      # With placement, a shard's voters are only some of the cluster's.
       - alert: HoldfastQuorumAtRisk
         expr: |
           holdfast:voters:ready <= floor(holdfast:voters:known / 2) + 1
           and
           holdfast:voters:ready < holdfast:voters:known
+          or
+          max by (cluster, namespace, job, shard) (holdfast_shard_quorum_at_risk) == 1
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} is down to {{ $value }} voters; if one more fails, writes stop"
+          summary: >-
+            {{ $labels.job }} is down to {{ with $labels.shard }}a bare majority of shard {{ . }}'s{{ else }}{{ $value }}{{ end }}
+            voters; if one more fails, writes stop
           description: >-
             Run `holdfast cluster status` to find the missing voters. Restore them before you restart or upgrade any
             other node.
@@ -107,13 +131,29 @@ groups:
       - alert: HoldfastVotersMissing
         expr: |
           min by (cluster, namespace, job) (holdfast_voters < holdfast_voters_expected and holdfast_ready == 1)
+          or
+          max by (cluster, namespace, job, shard) (holdfast_shard_lacks_voters) == 1
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} has only {{ $value }} voters, fewer than `cluster.expect`"
+          summary: >-
+            {{ $labels.job }} has {{ with $labels.shard }}too few working voters for shard {{ . }}{{ else }}only
+            {{ $value }} voters, fewer than `cluster.expect`{{ end }}
           description: >-
             The cluster tolerates fewer failures than planned. This follows `member remove`, a restore or a recovery.
-            Run `holdfast check`, then add or promote voters, or lower `cluster.expect`.
+            Run `holdfast check`, then add or promote voters, or lower `cluster.expect`. For a shard, start or remove the
+            voter that is down, and see whether `holdfast placement status` shows its replacement.
+
+      # A move without progress is cancelled after ten minutes, so the alert must fire sooner.
+      - alert: HoldfastMoveBlocked
+        expr: max by (cluster, namespace, job) (holdfast_moves_blocked) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} cannot move some replicas"
+          description: >-
+            The shards keep their present replicas, so a repair, a removal or a new node has no effect yet. Run
+            `holdfast check` for the obstacle, such as a destination without disk space.
 
       # HoldfastNoLeader is silent if the voters still have a leader that this node cannot reach.
       - alert: HoldfastFailoverActive

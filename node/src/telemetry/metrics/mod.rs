@@ -7,6 +7,7 @@
 mod durations;
 mod eviction;
 mod failover;
+mod placement;
 pub(crate) mod proxy;
 mod tallies;
 pub(crate) mod upstream;
@@ -27,7 +28,7 @@ use prometheus_client::{
 
 use self::{
     durations::DurationHistogram, eviction::EvictionFamilies, failover::FailoverFamilies,
-    proxy::ProxyFamily, upstream::UpstreamFamilies,
+    placement::PlacementFamilies, proxy::ProxyFamily, upstream::UpstreamFamilies,
 };
 pub(crate) use self::{tallies::Tally, upstream::UpstreamMetrics};
 use super::methods::Method;
@@ -116,6 +117,7 @@ pub struct Metrics {
     leases: Family<OutcomeLabel, Counter>,
     evictions: EvictionFamilies,
     failover: FailoverFamilies,
+    placement: PlacementFamilies,
     proxies: ProxyFamily,
     stale_served: Histogram,
     pub(crate) reads_routed: Counter,
@@ -209,6 +211,7 @@ impl Metrics {
             ),
             evictions: EvictionFamilies::register(&mut add),
             failover: FailoverFamilies::register(&mut add),
+            placement: PlacementFamilies::register(&mut add),
             proxies: ProxyFamily::register(&mut add),
             stale_served: add.seconds(
                 "stale_served",
@@ -270,6 +273,7 @@ impl Metrics {
         }
         self.init_evictions();
         self.init_failover(shards);
+        self.init_placement(shards);
         self.init_upstreams(upstreams);
         for shard in 0..shards {
             let snapshots = [

@@ -15,6 +15,15 @@ async fn refused(user: &User, line: &str) -> anyhow::Result<String> {
     Ok(ran.stderr)
 }
 
+/// Waits until `check` fails with this problem.
+async fn until_check_reports(user: &User, problem: &str) -> anyhow::Result<()> {
+    until(problem, async || {
+        let ran = user.types("check").await;
+        ran.is_ok_and(|ran| ran.code == Some(8) && ran.text().contains(problem))
+    })
+    .await
+}
+
 /// Runs a command that waits for moves, and returns its stderr.
 fn await_moves(cluster: &Cluster, node: usize, words: &[&str]) -> anyhow::Result<String> {
     let output = cluster.holdfast(node, &[words, &["--within", "150s"]].concat())?;
@@ -138,6 +147,7 @@ async fn removal_reports_its_obstacle_and_waits_for_the_replicas() -> anyhow::Re
     }
     let shown = user.json("placement status").await?;
     assert_eq!(shown["placement"]["leaving"], json!([name]));
+    until_check_reports(&user, &format!("the removal of {name} is blocked")).await?;
     refused(&user, &format!("check-scale-down {name}")).await?;
     user.json(&cancel).await?;
     until_status(&cluster, 0, "the removal is cancelled", |status| {
@@ -215,5 +225,30 @@ async fn health_is_degraded_while_a_shard_lacks_a_voter() -> anyhow::Result<()> 
         reports(8, "only 3 of 4 expected voters").await
     })
     .await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_reports_a_shard_that_loses_its_holders() -> anyhow::Result<()> {
+    let mut cluster = start(placed(in_process().in_memory(), 4, 2)).await?;
+    let holders = holders(&cluster, &status(&cluster, 0).await?, 1);
+    let other = (0..4).find(|node| !holders.contains(node));
+    let other = other.expect("one node lacks the shard");
+    let user = User::of(&cluster, other);
+    until("check finds nothing", async || {
+        user.types("check")
+            .await
+            .is_ok_and(|ran| ran.code == Some(0))
+    })
+    .await?;
+
+    cluster.stop_node(holders[0]).await?;
+    until_check_reports(&user, "shard 1 has only 2 of 3 working voters").await?;
+    cluster.stop_node(holders[1]).await?;
+    cluster.stop_node(holders[2]).await?;
+    until_check_reports(&user, "shards 0, 1 have no leader").await?;
+    let name = cluster.name(other);
+    let unreachable = format!("shard 1 is unreachable: {name} reaches no holder");
+    until_check_reports(&user, &unreachable).await?;
     cluster.stop().await
 }

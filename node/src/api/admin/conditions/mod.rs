@@ -63,12 +63,13 @@ impl ConditionMonitor {
         }
     }
 
-    /// Samples which voters are missing. Never returns.
+    /// Samples which voters are missing, and the placement's metrics. Never returns.
     pub(crate) async fn watch_voters(self: Arc<Self>) {
         let replicas = &self.node.replicas;
         loop {
             task::until_next(SAMPLE_VOTERS_EVERY).await;
             let status = Box::pin(replicas.status()).await;
+            self.node.metrics.sample_placement(&status);
             let mut missing = Vec::new();
             for shard in &status.per_shard {
                 missing.extend(verdict::needed_voters(&status, shard));
@@ -83,6 +84,7 @@ impl ConditionMonitor {
         let mut problems: Problems = self.history.lock().trends.problems().collect();
         self.check_upstreams(&mut problems);
         self.check_shards(&mut problems);
+        self.check_routes(&mut problems);
         self.check_certificates(&mut problems);
         let rules = self.node.refresher.current_rules();
         let first = self.node.replicas.replica(0);
@@ -153,6 +155,23 @@ impl ConditionMonitor {
             let text = format!("it saw {count} leader changes in a shard within 15 minutes");
             problems.push((Condition::LeaderChanges, text));
         }
+    }
+
+    fn check_routes(&self, problems: &mut Problems) {
+        let replicas = &self.node.replicas;
+        let unreachable = replicas.routes().iter().filter(|it| !it.is_reachable());
+        let numbers: Vec<String> = unreachable.map(|it| it.shard().to_string()).collect();
+        // A node that is starting has yet to find the holders.
+        if numbers.is_empty() || !self.node.readiness.to_read().all_hold() {
+            return;
+        }
+        let subject = match numbers.as_slice() {
+            [number] => format!("shard {number} is"),
+            _ => format!("shards {} are", numbers.join(", ")),
+        };
+        let node = &replicas.options().name;
+        let text = format!("{subject} unreachable: {node} reaches no holder");
+        problems.push((Condition::ShardUnreachable, text));
     }
 
     fn check_certificates(&self, problems: &mut Problems) {
