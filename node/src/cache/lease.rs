@@ -489,7 +489,11 @@ impl Cache {
         key: &Key,
         deadline: &Deadline,
     ) -> Result<(&Route, LeaseProgress), Error> {
-        let (route, request) = (self.route_of(key)?, Request::Lease(key.as_bytes().clone()));
+        let route = self.route_of(key)?;
+        if let Some(replica) = self.permanent_replica(route) {
+            return Ok((route, lease_progress(&replica, key)));
+        }
+        let request = Request::Lease(key.as_bytes().clone());
         match self.relay(route, request, deadline).await? {
             Response::Lease(progress) => Ok((route, progress)),
             _ => Err(unexpected_response()),

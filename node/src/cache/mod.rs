@@ -26,6 +26,7 @@ mod watch;
 mod write;
 
 use std::{
+    borrow::Cow,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -142,6 +143,12 @@ impl Cache {
     fn route_of(&self, key: &[u8]) -> Result<&Route, Error> {
         let route = self.replicas.route(key);
         route.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))
+    }
+
+    /// Returns the route's replica in a cluster without placement. It is never withdrawn, so a request
+    /// can use it directly instead of through [`Self::relay`].
+    fn permanent_replica<'r>(&self, route: &'r Route) -> Option<Cow<'r, Arc<Replica>>> {
+        route.local().filter(|_| !self.replicas.is_placed())
     }
 
     /// Returns a shard's log time. Shard 0 supplies it for a shard that this node does not hold.

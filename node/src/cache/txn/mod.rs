@@ -16,7 +16,8 @@ use holdfast_proto::{
     Revision, Token,
     limits::DEADLINE_DEFAULT,
     peer::{
-        MeasureValues, MeasuredValues, key_call::Request, key_reply::Response, txn_modify::Change,
+        LoadEntries, LoadedEntries, MeasureValues, MeasuredValues, key_call::Request,
+        key_reply::Response, txn_modify::Change,
     },
     reason, redis_hash, v1,
 };
@@ -180,6 +181,23 @@ impl Cache {
         Ok(self.measure(vec![key], &deadline).await?.has_value)
     }
 
+    /// Reads the stored entries of keys that share a shard, in the order of the keys.
+    async fn load_entries(
+        &self,
+        route: &Route,
+        load: LoadEntries,
+        deadline: &Deadline,
+    ) -> Result<LoadedEntries, Error> {
+        if let Some(replica) = self.permanent_replica(route) {
+            return load::load_entries(&replica, load, deadline).await;
+        }
+        let keys = load.keys.len();
+        match self.relay(route, Request::Load(load), deadline).await? {
+            Response::Load(loaded) if loaded.entries.len() == keys => Ok(loaded),
+            _ => Err(unexpected_response()),
+        }
+    }
+
     /// Measures the values of keys that share a shard.
     async fn measure(
         &self,
@@ -190,8 +208,7 @@ impl Cache {
             return Ok(MeasuredValues::default());
         };
         let route = self.route_of(first)?;
-        // No replica is withdrawn without placement, so nothing needs to start again.
-        if let Some(replica) = route.local().filter(|_| !self.replicas.is_placed()) {
+        if let Some(replica) = self.permanent_replica(route) {
             return load::measure_values(&replica, MeasureValues { keys }).await;
         }
         match self

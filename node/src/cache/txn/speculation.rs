@@ -20,10 +20,7 @@ use bytes::Bytes;
 use holdfast_proto::{
     Key, Revision,
     limits::{REDIS_TXN_ITEMS_MAX, TXN_BYTES_MAX},
-    peer::{
-        self, LoadEntries, LoadedEntry, TxnError, TxnOpResult, key_call::Request,
-        key_reply::Response,
-    },
+    peer::{self, LoadEntries, LoadedEntry, TxnError, TxnOpResult},
     reason,
     timeline::{Millis, timestamp},
     v1::{self, txn_compare::Condition},
@@ -34,7 +31,6 @@ use super::{ExpiryCondition, Txn, TxnOp, cross_slot, load::too_much_data, resolv
 use crate::{
     cache::{
         Cache,
-        relay::unexpected_response,
         times::{INSTANT_MAX, duration},
     },
     error::Error,
@@ -136,19 +132,14 @@ impl Speculation {
             return Ok(());
         };
         let is_first = self.keys.is_empty();
-        let request = Request::Load(LoadEntries {
+        let load = LoadEntries {
             keys: keys.clone(),
             token: self.token.clone(),
             at_ms: (!is_first).then_some(self.now),
             value_bytes_max: LOADED_BYTES_MAX.saturating_sub(self.loaded_bytes) as u64,
-        });
-        let loaded = match cache
-            .relay(cache.route_of(first)?, request, deadline)
-            .await?
-        {
-            Response::Load(loaded) if loaded.entries.len() == keys.len() => loaded,
-            _ => return Err(unexpected_response()),
         };
+        let route = cache.route_of(first)?;
+        let loaded = cache.load_entries(route, load, deadline).await?;
         if is_first {
             self.now = loaded.at_ms;
             self.overlay = Overlay::new(self.now);
