@@ -10,7 +10,12 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::join_all;
-use holdfast_proto::{ShardId, Token, peer::ReadRequest, v1};
+use holdfast_proto::{
+    ShardId, Token,
+    peer::{ReadRequest, ReadResponse},
+    reason,
+    v1::{self, batch_get_result::Result as KeyResult},
+};
 use holdfast_raft::CallError;
 use parking_lot::Mutex;
 
@@ -63,11 +68,11 @@ impl Cache {
                     .call(peers.header(id, 0), deadline, read.clone())
                     .await
                 {
-                    Ok(_) => return,
-                    Err(CallError::Refused(_)) if !deadline.has_passed() => {
+                    Ok(response) if !is_behind(&response) => return,
+                    Ok(_) | Err(CallError::Refused(_)) if !deadline.has_passed() => {
                         tokio::time::sleep(RETRY_PAUSE).await
                     }
-                    Err(_) => break,
+                    Ok(_) | Err(_) => break,
                 }
             }
             self.lagging
@@ -112,5 +117,42 @@ impl Cache {
             }
         }
         keys
+    }
+}
+
+/// Returns whether a shard has not reached the token. The call as a whole succeeds if any shard has.
+fn is_behind(read: &ReadResponse) -> bool {
+    let mut results = read.response.iter().flat_map(|response| &response.results);
+    results.any(
+        |key| matches!(&key.result, Some(KeyResult::Error(error)) if error.reason == reason::BEHIND),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn response(results: Vec<KeyResult>) -> ReadResponse {
+        let results = results.into_iter().map(|result| v1::BatchGetResult {
+            result: Some(result),
+        });
+        ReadResponse {
+            header: None,
+            response: Some(v1::BatchGetResponse {
+                results: results.collect(),
+                ..Default::default()
+            }),
+        }
+    }
+
+    #[test]
+    fn member_with_one_lagging_shard_has_not_confirmed() {
+        let answer = || KeyResult::Answer(v1::Answer::default());
+        let behind = KeyResult::Error(v1::KeyError {
+            reason: reason::BEHIND.to_owned(),
+            ..Default::default()
+        });
+        assert!(!is_behind(&response(vec![answer(), answer()])));
+        assert!(is_behind(&response(vec![answer(), behind])));
     }
 }
