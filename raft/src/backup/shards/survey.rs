@@ -56,9 +56,10 @@ fn describe_replica(opened: &OpenReplicas, route: &Route) -> SurveyedShard {
             .max(reported.applied_index)
             .saturating_sub(position(last).1),
     };
+    let may_vote = !replica.log_is_short() && !replica.is_arriving();
     SurveyedShard {
         replica: has_data(&replica).then_some(copy),
-        votes_from: (!replica.log_is_short()).then(|| last.unwrap_or_default()),
+        votes_from: may_vote.then(|| last.unwrap_or_default()),
         configs: replica.voter_sets(),
         has_leader: replica.leader().is_some(),
         highest_term: known.highest_term.max(replica.term()),
