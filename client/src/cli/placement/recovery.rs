@@ -27,7 +27,7 @@ pub(in crate::cli) struct RecoverArguments {
     /// The shards to recover [default: all without a quorum]
     #[arg(value_name = "SHARD")]
     shards: Vec<u32>,
-    /// A file from `snapshot save`, for the shards of which no node has newer data
+    /// A file from `snapshot save`, for the shards without a surviving replica or a newer `epoch-N`
     #[arg(long, value_name = "FILE", value_parser = paths::parser())]
     from: Option<PathBuf>,
     /// Let a shard without any source start empty
