@@ -252,8 +252,10 @@ pub(crate) fn is_retryable(outcomes: &Outcomes) -> bool {
     };
     let needs_leader = |outcome: &Result<Outcome, WriteError>| match outcome {
         Err(WriteError::NotLeader { .. } | WriteError::NoQuorum | WriteError::Unreachable) => true,
-        // The node that the commands were forwarded to no longer leads.
-        Err(error @ WriteError::Remote { .. }) => error.reason() == reason::NO_LEADER,
+        // The node that the commands were forwarded to no longer leads, or its lease has lapsed.
+        Err(error @ WriteError::Remote { .. }) => {
+            [reason::NO_LEADER, reason::NO_QUORUM].contains(&error.reason())
+        }
         _ => false,
     };
     outcomes.iter().all(is_absent) && outcomes.iter().any(needs_leader)
@@ -287,4 +289,23 @@ fn command((op, request_id): (Op, Option<RequestId>)) -> Command {
 pub(crate) fn only(outcomes: Outcomes) -> Result<Outcome, WriteError> {
     let nothing = || Err(WriteError::Unknown("no outcome was reported".into()));
     outcomes.into_iter().next().unwrap_or_else(nothing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_that_a_leader_without_a_lease_refused_is_sent_again() {
+        let refusal = |not_applied| {
+            vec![Err(WriteError::Remote {
+                reason: reason::NO_QUORUM.into(),
+                message: String::new(),
+                not_applied,
+                leader: None,
+            })]
+        };
+        assert!(is_retryable(&refusal(true)));
+        assert!(!is_retryable(&refusal(false)));
+    }
 }
