@@ -8,7 +8,7 @@ use std::{borrow::Cow, cell::Cell, sync::Arc};
 
 use arc_swap::Guard;
 use holdfast_proto::{
-    Revision, Token,
+    Revision, Token, redis_hash,
     timeline::{Millis, Phase},
 };
 use holdfast_raft::{InMemory, MemoryProbe, MemoryReader, ReadRequirement, Replica, Route, View};
@@ -113,6 +113,17 @@ impl Cache {
             }
         };
         is_plain.then_some(policy)
+    }
+}
+
+impl PlainAnswer {
+    /// Returns the length of the value, or `None` if that is a Redis hash.
+    #[inline]
+    pub(crate) fn string_bytes(&self) -> Option<usize> {
+        match &self.view {
+            Some(view) if view.content_type() == redis_hash::CONTENT_TYPE => None,
+            view => Some(view.as_ref().map_or(0, View::value_len)),
+        }
     }
 }
 

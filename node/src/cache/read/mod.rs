@@ -21,6 +21,7 @@ mod inspect;
 pub(super) mod options;
 pub(crate) mod provenance;
 pub(crate) mod remote;
+pub(crate) mod remote_hits;
 mod resume;
 pub(super) mod rows;
 pub(super) mod scan;

@@ -64,6 +64,7 @@ impl Cache {
                     Err(error) => Err(error),
                 }
             }
+            Some(Request::Hits(hits)) => self.serve_hits(hits),
             Some(Request::Load(load))
                 if (load.keys.first()).is_some_and(|key| self.is_far_behind(key, &load.token)) =>
             {
@@ -107,6 +108,7 @@ impl Cache {
                 return Box::pin(self.serve_get(get, pending.read, call)).await;
             }
             Some(Request::BatchGet(read)) => Box::pin(self.serve_batch_get(read, call)).await,
+            Some(Request::Hits(hits)) => self.serve_hits(&hits),
             Some(Request::Load(load)) => {
                 let loaded = load_entries(replica, load, deadline).await;
                 loaded.map(Response::Load)

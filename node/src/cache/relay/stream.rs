@@ -44,7 +44,7 @@ struct StreamState {
 }
 
 impl HolderStreams {
-    pub(super) async fn call(
+    pub(in crate::cache) async fn call(
         &self,
         replicas: &Replicas,
         holder: u64,

@@ -1,9 +1,11 @@
 //! Redis commands through a node that does not hold their keys.
 
-use super::{placed, remote_key, start, status};
+use holdfast_tests::cluster::Cluster;
+
+use super::{holders, placed, remote_key, shard_of, start, status};
 use crate::{
     api::resp::connection::{RespConnection, RespReply},
-    in_process,
+    in_process, processes,
 };
 
 fn bulk(text: impl ToString) -> RespReply {
@@ -19,9 +21,45 @@ async fn node_without_the_shard_runs_redis_commands() -> anyhow::Result<()> {
     let mut other = RespConnection::open(address).await?;
     single_keys(&mut one, &mut other, &tag).await?;
     pipelines(&mut one).await?;
+    plain_pipelines(&mut one, &mut other, &tag).await?;
     transactions(&mut one, &mut other, &tag).await?;
     long_mgets(&mut one, &mut other, &tag).await?;
     cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_gets_outlast_a_frozen_holder_and_never_miss() -> anyhow::Result<()> {
+    let mut cluster = start(placed(processes(), 5, 7).resp()).await?;
+    let status = status(&cluster, 0).await?;
+    let tag = remote_key(&cluster, &status, 0, "tag-");
+    let holders = holders(&cluster, &status, shard_of(&status, &tag));
+    let mut connection = RespConnection::open(cluster.addresses(0).resp).await?;
+    let sets: Vec<_> = (0..8).map(|it| format!("SET {{{tag}}}{it} {it}")).collect();
+    assert_eq!(connection.pipeline(&sets).await?, vec![RespReply::Ok; 8]);
+    let gets: Vec<_> = (0..8).map(|it| format!("GET {{{tag}}}{it}")).collect();
+    let values: Vec<_> = (0..8).map(bulk).collect();
+    let routed =
+        async |cluster: &Cluster| cluster.metric(0, "holdfast_reads_routed_total", &[]).await;
+    let before = routed(&cluster).await?;
+    assert_eq!(connection.pipeline(&gets).await?, values);
+    assert_eq!((routed(&cluster).await? - before).round() as u64, 8);
+
+    for &holder in &holders {
+        cluster.pause(holder)?;
+        assert_eq!(
+            connection.pipeline(&gets).await?,
+            values,
+            "{holder} is frozen"
+        );
+        cluster.resume(holder)?;
+    }
+    for &holder in &holders {
+        cluster.kill(holder)?;
+    }
+    for reply in connection.pipeline(&gets).await? {
+        assert!(matches!(reply, RespReply::Error(_)), "{reply:?}");
+    }
+    Ok(())
 }
 
 /// Each command sees the one before it, although they alternate between two connections.
@@ -81,6 +119,39 @@ async fn pipelines(connection: &mut RespConnection) -> anyhow::Result<()> {
     let keys: Vec<_> = numbers().map(|number| format!("key-{number}")).collect();
     let all = connection.call(&format!("MGET {}", keys.join(" "))).await?;
     assert!(all == RespReply::Array(values));
+    Ok(())
+}
+
+/// Small values and misses see another connection's writes, also behind a key that is no string.
+async fn plain_pipelines(
+    reader: &mut RespConnection,
+    writer: &mut RespConnection,
+    tag: &str,
+) -> anyhow::Result<()> {
+    let key = |number: usize| match number {
+        0 => format!("{{{tag}}}plain"),
+        150 => format!("{{{tag}}}h"),
+        _ => format!("plain-{number}"),
+    };
+    let gets: Vec<_> = (0..300).map(|it| format!("GET {}", key(it))).collect();
+    let is_written = |number: &usize| !number.is_multiple_of(5) || *number == 0;
+    for round in 0..5 {
+        let sets = (0..300).filter(is_written);
+        let sets: Vec<_> = sets
+            .map(|it| format!("SET {} {round}-{it}", key(it)))
+            .collect();
+        let written = writer.pipeline(&sets).await?;
+        assert_eq!(written, vec![RespReply::Ok; sets.len()]);
+        for (number, reply) in reader.pipeline(&gets).await?.into_iter().enumerate() {
+            if is_written(&number) {
+                assert_eq!(reply, bulk(format!("{round}-{number}")));
+            } else if number == 150 {
+                assert!(matches!(&reply, RespReply::Error(why) if why.starts_with("WRONGTYPE")));
+            } else {
+                assert_eq!(reply, RespReply::Nil, "{number}");
+            }
+        }
+    }
     Ok(())
 }
 

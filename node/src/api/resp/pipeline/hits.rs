@@ -5,11 +5,10 @@
 
 use bytes::Bytes;
 use holdfast_proto::{
+    Token,
     database::{self, Database},
     limits::{BATCH_KEYS_MAX, KEY_BYTES_MAX},
-    redis_hash,
 };
-use holdfast_raft::View;
 
 use super::{
     FLUSH_BYTES, Pipeline,
@@ -19,6 +18,7 @@ use crate::{
     api::{
         dispatch::{SMALL_BATCH_BYTES, SMALL_VALUE_BYTES},
         resp::{
+            Resp,
             input::in_place,
             reply::{Protocol, Reply, blob, length},
         },
@@ -38,7 +38,7 @@ struct StagedCommand {
 }
 
 /// Answers the commands of one batch.
-struct HitWriter<'a> {
+pub(super) struct HitWriter<'a> {
     batch: HitBatch<'a>,
     admission: &'a Admission,
     recorder: Recorder<'a>,
@@ -53,16 +53,10 @@ struct HitWriter<'a> {
 impl Pipeline {
     /// Returns whether any command was answered. The replies must be sent before `space` is dropped.
     pub(super) fn answer_hits(&mut self, space: &mut ReplySpace) -> bool {
-        let input = self.input.unparsed();
-        let is_eligible = read_header(&mut &*input).is_some()
-            && self.queued.is_empty()
-            && self.restriction.is_none()
-            && self.session.database == Database::DEFAULT
-            && !self.transaction.is_open()
-            && !self.subscriptions.is_active();
-        if !is_eligible {
+        if !self.may_answer_hits() {
             return false;
         }
+        let input = self.input.unparsed();
         if let Some(redirector) = &mut self.redirector
             && first_key(input).is_some_and(|key| redirector.may_redirect(&self.session, key))
         {
@@ -74,34 +68,95 @@ impl Pipeline {
             return false;
         };
         self.output.reserve();
-        let mut writer = HitWriter {
-            batch: self.resp.cache.hit_batch(token),
-            admission: &self.admission,
-            recorder: self.admission.recorder(),
+        let batch = self.resp.cache.hit_batch(token);
+        let mut writer = HitWriter::new(batch, &self.admission, space, &mut self.output, protocol);
+        let bytes = writer.answer_all(input);
+        if bytes == 0 {
+            return false;
+        }
+        writer.finish(&self.resp, token);
+        drop(writer);
+        self.consume_hits(bytes);
+        true
+    }
+
+    #[inline]
+    pub(super) fn may_answer_hits(&self) -> bool {
+        read_header(&mut self.input.unparsed()).is_some()
+            && self.queued.is_empty()
+            && self.restriction.is_none()
+            && self.session.database == Database::DEFAULT
+            && !self.transaction.is_open()
+            && !self.subscriptions.is_active()
+    }
+
+    /// Removes the commands that were answered from the input.
+    #[inline]
+    pub(super) fn consume_hits(&mut self, bytes: usize) {
+        self.input.consume(bytes);
+        if let Some(redirector) = &mut self.redirector {
+            redirector.advance(!self.input.unparsed().is_empty());
+        }
+        self.client.set_sentinel(false);
+        self.session.caller.note_request();
+    }
+}
+
+impl<'a> HitWriter<'a> {
+    #[inline]
+    pub(super) fn new(
+        batch: HitBatch<'a>,
+        admission: &'a Admission,
+        space: &'a mut ReplySpace,
+        output: &'a mut Output,
+        protocol: Protocol,
+    ) -> Self {
+        Self {
+            batch,
+            admission,
+            recorder: admission.recorder(),
             space,
-            output: &mut self.output,
+            output,
             protocol,
             commands: 0,
             hits: 0,
             misses: 0,
-        };
-        let bytes = writer.answer_all(input);
-        if bytes > 0 {
-            writer.batch.extend_session(token);
-            self.resp.stats.commands(writer.commands);
-            self.resp.stats.lookups(writer.hits, writer.misses);
-            self.input.consume(bytes);
-            if let Some(redirector) = &mut self.redirector {
-                redirector.advance(!self.input.unparsed().is_empty());
-            }
-            self.client.set_sentinel(false);
-            self.session.caller.note_request();
         }
-        bytes > 0
     }
-}
 
-impl HitWriter<'_> {
+    /// Answers a GET of a key that is not staged.
+    pub(super) fn local_get(&mut self, key: &[u8]) -> Option<()> {
+        let key = self
+            .batch
+            .stage(key)
+            .filter(|_| self.output.len() < FLUSH_BYTES)?;
+        self.get(&key)?;
+        self.commands += 1;
+        Some(())
+    }
+
+    /// Answers a GET with the value that a holder has returned.
+    pub(super) fn remote_get(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<()> {
+        self.admit(value.map_or(0, <[u8]>::len), SMALL_VALUE_BYTES)?;
+        if let Some(value) = value {
+            self.hits += 1;
+            blob(self.output.tail(), b'$', value);
+        } else {
+            self.write_miss();
+        }
+        self.record_get(key, value.is_some());
+        self.commands += 1;
+        Some(())
+    }
+
+    /// Counts the answers, and makes `session` require what the local ones reflect.
+    #[inline]
+    pub(super) fn finish(&self, resp: &Resp, session: &mut Token) {
+        self.batch.extend_session(session);
+        resp.stats.commands(self.commands);
+        resp.stats.lookups(self.hits, self.misses);
+    }
+
     /// Returns the length of the commands that were answered.
     fn answer_all(&mut self, input: &[u8]) -> usize {
         let (mut keys, mut answers) = (Vec::with_capacity(STAGED_KEYS), Vec::new());
@@ -148,13 +203,7 @@ impl HitWriter<'_> {
         let mut rest = input;
         let (is_mget, count) = read_header(&mut rest)?;
         for _ in 0..count {
-            let key = in_place::word(&mut rest)?;
-            if key.len() > KEY_BYTES_MAX
-                || database::is_reserved(key)
-                || !self.admission.may_read(key)
-            {
-                return None;
-            }
+            let key = readable_key(&mut rest, self.admission)?;
             keys.push(self.batch.stage(key)?);
         }
         Some(StagedCommand {
@@ -168,23 +217,24 @@ impl HitWriter<'_> {
     fn get(&mut self, key: &StagedKey<'_>) -> Option<()> {
         let answer = self.batch.look_up(key);
         let answer = answer.as_ref()?;
-        self.admit(string_bytes(answer)?, SMALL_VALUE_BYTES)?;
+        self.admit(answer.string_bytes()?, SMALL_VALUE_BYTES)?;
         self.write(key, answer);
-        let state = if answer.view.is_some() {
-            "FRESH"
-        } else {
-            "MISS"
-        };
-        let subject = || Subject::Key(Bytes::copy_from_slice(key.key));
-        self.recorder.record_read(Method::GET, state, subject);
+        self.record_get(key.key, answer.view.is_some());
         Some(())
+    }
+
+    #[inline]
+    fn record_get(&mut self, key: &[u8], is_hit: bool) {
+        let state = if is_hit { "FRESH" } else { "MISS" };
+        let subject = || Subject::Key(Bytes::copy_from_slice(key));
+        self.recorder.record_read(Method::GET, state, subject);
     }
 
     fn mget(&mut self, keys: &[StagedKey<'_>], answers: &mut Vec<PlainAnswer>) -> Option<()> {
         let mut bytes = 0;
         answers.clear();
         for key in keys {
-            bytes += string_bytes(answers.push_mut(self.batch.look_up(key)?))?;
+            bytes += answers.push_mut(self.batch.look_up(key)?).string_bytes()?;
         }
         if bytes > FLUSH_BYTES || !self.batch.is_atomic() {
             return None;
@@ -213,8 +263,7 @@ impl HitWriter<'_> {
     fn write(&mut self, key: &StagedKey<'_>, answer: &PlainAnswer) {
         self.batch.accept(key, answer);
         let Some(view) = &answer.view else {
-            self.misses += 1;
-            return Reply::Null.write(self.protocol, self.output.tail());
+            return self.write_miss();
         };
         self.hits += 1;
         match view.value_slice() {
@@ -222,12 +271,18 @@ impl HitWriter<'_> {
             _ => self.output.push_value(view.value().unwrap_or_default()),
         }
     }
+
+    #[inline]
+    fn write_miss(&mut self) {
+        self.misses += 1;
+        Reply::Null.write(self.protocol, self.output.tail());
+    }
 }
 
 /// Takes a GET or MGET from `input` up to its first key. Returns whether it is an MGET, and its number
 /// of keys.
 #[inline]
-fn read_header(input: &mut &[u8]) -> Option<(bool, usize)> {
+pub(super) fn read_header(input: &mut &[u8]) -> Option<(bool, usize)> {
     let keys = in_place::word_count(input)? - 1;
     match (in_place::word(input)?, keys) {
         (b"GET" | b"get", 1) => Some((false, keys)),
@@ -236,16 +291,14 @@ fn read_header(input: &mut &[u8]) -> Option<(bool, usize)> {
     }
 }
 
+/// Takes a key from `input`, if it is valid and the client may read it.
+#[inline]
+pub(super) fn readable_key<'k>(input: &mut &'k [u8], admission: &Admission) -> Option<&'k [u8]> {
+    let is_valid = |key: &[u8]| key.len() <= KEY_BYTES_MAX && !database::is_reserved(key);
+    in_place::word(input).filter(|key| is_valid(key) && admission.may_read(key))
+}
+
 fn first_key(mut input: &[u8]) -> Option<&[u8]> {
     read_header(&mut input)?;
     in_place::word(&mut input)
-}
-
-/// Returns the length of an answer's value, or `None` if that is a hash.
-#[inline]
-fn string_bytes(answer: &PlainAnswer) -> Option<usize> {
-    match &answer.view {
-        Some(view) if view.content_type() == redis_hash::CONTENT_TYPE => None,
-        view => Some(view.as_ref().map_or(0, View::value_len)),
-    }
 }

@@ -1,12 +1,13 @@
 //! Runs the commands of one connection, and sends their replies in order.
 //!
-//! Consecutive reads form a read batch (`hits`, then `reads`). Writes form a write batch, which also
-//! spans the reads between them (`writes`). A read sees the writes before it, and commands on the same
-//! key take effect in order.
+//! Consecutive reads form a read batch (`hits` and `remote_hits`, then `reads`). Writes form a write
+//! batch, which also spans the reads between them (`writes`). A read sees the writes before it, and
+//! commands on the same key take effect in order.
 
 mod hits;
 mod output;
 mod reads;
+mod remote_hits;
 mod writes;
 
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
@@ -106,6 +107,9 @@ impl Pipeline {
                     continue;
                 }
                 drop(operation);
+                if self.begins_with_remote_get() && Box::pin(self.answer_remote_hits()).await? {
+                    continue;
+                }
                 match self.next_command() {
                     Some(Command::Write(write)) => self.run_writes(write).await?,
                     Some(command) => self.run_unless_write(command).await?,

@@ -1,0 +1,218 @@
+//! Runs the first stage of a read (`hits`) on other nodes, with one call to each holder for many keys.
+//!
+//! Like that stage, it only succeeds. A holder answers its keys in order until one is not plain, and
+//! the keys from the first unanswered one on enter the read path as requests. All keys of a shard go to
+//! one replica, so a later answer is never older than an earlier one.
+
+use bytes::Bytes;
+use futures::future::join_all;
+use holdfast_proto::{
+    ShardId, Token,
+    peer::{KeyCall, PlainAnswers, RelayedHits, key_call::Request, key_reply::Response},
+};
+use holdfast_raft::{CallError, Deadline, Route};
+
+use super::hits::STAGED_KEYS;
+use crate::{cache::Cache, error::Error};
+
+/// The length that stands for a miss.
+const MISS: i32 = -1;
+
+/// The keys of a batch, by the node that answers them.
+pub(crate) struct RemoteHits {
+    /// For each key, an index into `calls`, or `None` if this node holds its shard.
+    sources: Vec<Option<usize>>,
+    calls: Vec<HolderCall>,
+}
+
+/// The answer to one key of a batch.
+pub(crate) enum RemoteHit<'a> {
+    /// This node holds the key's shard.
+    Local,
+    Value(&'a [u8]),
+    Miss,
+}
+
+struct HolderCall {
+    holder: u64,
+    shards: Vec<ShardId>,
+    keys: Vec<Bytes>,
+    answers: PlainAnswers,
+}
+
+impl RemoteHits {
+    /// Returns how many keys go to other nodes.
+    pub(crate) fn remote_keys(&self) -> usize {
+        self.sources.iter().flatten().count()
+    }
+
+    /// Returns the answers in the order of the keys, until one is missing.
+    pub(crate) fn answers(&self) -> impl Iterator<Item = RemoteHit<'_>> {
+        let mut unread: Vec<_> = (self.calls.iter())
+            .map(|call| (call.answers.lengths.iter(), &call.answers.values[..]))
+            .collect();
+        self.sources.iter().map_while(move |source| {
+            let Some(call) = *source else {
+                return Some(RemoteHit::Local);
+            };
+            let (lengths, values) = &mut unread[call];
+            match usize::try_from(*lengths.next()?) {
+                Ok(length) => values.split_off(..length).map(RemoteHit::Value),
+                Err(_) => Some(RemoteHit::Miss),
+            }
+        })
+    }
+
+    /// Returns the tokens that cover the holders' answers.
+    pub(crate) fn tokens(&self) -> impl Iterator<Item = &Bytes> {
+        self.calls.iter().map(|call| &call.answers.token)
+    }
+
+    /// Returns the call that takes the keys of a shard that this node does not hold.
+    fn call_for(&mut self, route: &Route) -> Option<usize> {
+        let holder = *route.holders().first()?;
+        let known = self.calls.iter().position(|call| call.holder == holder);
+        let call = known.unwrap_or(self.calls.len());
+        if known.is_none() {
+            self.calls.push(HolderCall {
+                holder,
+                shards: Vec::new(),
+                keys: Vec::new(),
+                answers: PlainAnswers::default(),
+            });
+        }
+        self.calls[call].shards.push(route.shard());
+        Some(call)
+    }
+}
+
+impl Cache {
+    pub(crate) fn is_remote(&self, key: &[u8]) -> bool {
+        let route = self.replicas.route(key);
+        route.is_some_and(|route| route.local().is_none())
+    }
+
+    /// Assigns keys to this node or to their shard's best holder, until one has neither.
+    pub(crate) fn plan_hits(&self, keys: &[Bytes]) -> RemoteHits {
+        let mut hits = RemoteHits {
+            sources: Vec::with_capacity(keys.len()),
+            calls: Vec::new(),
+        };
+        let mut by_shard = vec![None; self.replicas.routes().len()];
+        for key in keys {
+            let Some(route) = self.replicas.route(key) else {
+                break;
+            };
+            let known = &mut by_shard[route.shard() as usize];
+            if known.is_none() {
+                *known = match route.local() {
+                    Some(_) => Some(None),
+                    None => hits.call_for(route).map(Some),
+                };
+            }
+            let Some(source) = *known else { break };
+            if let Some(call) = source {
+                hits.calls[call].keys.push(key.clone());
+            }
+            hits.sources.push(source);
+        }
+        hits
+    }
+
+    /// Asks all holders at once. They share `request.total_bytes_max`.
+    pub(crate) async fn ask_for_hits(
+        &self,
+        hits: &mut RemoteHits,
+        mut request: RelayedHits,
+        deadline: &Deadline,
+    ) {
+        request.total_bytes_max /= hits.calls.len().max(1) as u64;
+        let mut asked = Vec::with_capacity(hits.calls.len());
+        for call in &mut hits.calls {
+            asked.push(self.ask_holder_for_hits(call, request.clone(), deadline));
+        }
+        join_all(asked).await;
+    }
+
+    /// Counts answers that holders gave as served.
+    pub(crate) fn count_routed(&self, keys: usize) {
+        self.metrics.reads_routed.inc_by(keys as u64);
+    }
+
+    async fn ask_holder_for_hits(
+        &self,
+        call: &mut HolderCall,
+        request: RelayedHits,
+        deadline: &Deadline,
+    ) {
+        let (holder, keys) = (call.holder, std::mem::take(&mut call.keys));
+        let route = |shard: &ShardId| self.replicas.route_to(*shard);
+        let Some(first) = call.shards.first().and_then(route) else {
+            return;
+        };
+        let request = KeyCall {
+            request: Some(Request::Hits(RelayedHits { keys, ..request })),
+            ..KeyCall::default()
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = self.holder_streams.call(&self.replicas, holder, request, deadline) => reply,
+            () = first.holder_is_lost(holder) => Err(CallError::GivenUp),
+        };
+        match reply.map(|reply| reply.response) {
+            Ok(Some(Response::Hits(answers))) => call.answers = answers,
+            Ok(_) => {}
+            Err(_) => {
+                for route in call.shards.iter().filter_map(route) {
+                    route.holder_failed(holder);
+                }
+            }
+        }
+    }
+
+    /// Answers the leading keys that are plain strings or misses on this node.
+    pub(in crate::cache) fn serve_hits(&self, request: &RelayedHits) -> Result<Response, Error> {
+        let mut token = Token::decode(&request.token)?.unwrap_or_default();
+        let mut batch = self.hit_batch(&token);
+        let staged: Vec<_> = request
+            .keys
+            .iter()
+            .map_while(|key| batch.stage(key))
+            .collect();
+        let (mut views, mut bytes) = (Vec::with_capacity(staged.len()), 0);
+        let mut lengths = Vec::with_capacity(staged.len());
+        for (index, key) in staged.iter().enumerate() {
+            if index.is_multiple_of(STAGED_KEYS) {
+                batch.prefetch(&staged[index..staged.len().min(index + STAGED_KEYS)]);
+            }
+            let Some(answer) = batch.look_up(key) else {
+                break;
+            };
+            let fits = |length: &usize| {
+                *length as u64 <= request.value_bytes_max
+                    && (bytes + length) as u64 <= request.total_bytes_max
+            };
+            let Some(length) = answer.string_bytes().filter(fits) else {
+                break;
+            };
+            batch.accept(key, &answer);
+            bytes += length;
+            lengths.push(if answer.view.is_some() {
+                length as i32
+            } else {
+                MISS
+            });
+            views.extend(answer.view);
+        }
+        let mut values = Vec::with_capacity(bytes);
+        for view in &views {
+            values.extend_from_slice(view.value_slice());
+        }
+        batch.extend_session(&mut token);
+        Ok(Response::Hits(PlainAnswers {
+            lengths,
+            values: values.into(),
+            token: token.encode(),
+        }))
+    }
+}
