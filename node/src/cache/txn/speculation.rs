@@ -156,6 +156,11 @@ impl Speculation {
         self.is_load_atomic
     }
 
+    /// Returns the revision up to which a loaded key reflects every change.
+    pub(crate) fn read_at(&self, key: &[u8]) -> Option<Revision> {
+        Some(self.keys.get(key)?.read_at)
+    }
+
     pub(crate) fn is_loaded(&self, key: &[u8]) -> bool {
         self.keys.contains_key(key)
     }

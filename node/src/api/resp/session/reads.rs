@@ -210,7 +210,7 @@ impl Session {
         let read = Box::pin(async {
             let deadline = &operation.call().deadline;
             let outcome = read_locally(&resp.cache, &request.keys, &ops, token, deadline).await?;
-            let bytes = outcome.as_ref().map_or(0, value_bytes);
+            let bytes = outcome.as_ref().map_or(0, |(it, _)| value_bytes(it));
             if bytes > TXN_BYTES_MAX {
                 return Err(results_too_large());
             }
@@ -219,7 +219,7 @@ impl Session {
         });
         let outcome = operation.wait(read).await;
         operation.ended(outcome.as_ref().map_or_else(Error::code, |_| Code::Ok), "");
-        let Some(outcome) = outcome? else {
+        let Some((outcome, seen)) = outcome? else {
             drop(operation);
             let txn = Txn {
                 then: ops,
@@ -227,6 +227,7 @@ impl Session {
             };
             return self.transact(txn).await;
         };
+        self.token.merge(&seen);
         self.hold_until_sent(operation);
         for result in &outcome.results {
             self.resp.stats.lookup(result.existed);
@@ -284,14 +285,15 @@ impl Session {
     }
 }
 
-/// Returns `None` if the replica is far behind, or transactions were applied during every attempt.
+/// Returns `None` if the replica is far behind, or transactions were applied during every attempt. The
+/// token covers what a holder has shown, because the next read may go to one that is further behind.
 async fn read_locally(
     cache: &Cache,
     keys: &[Bytes],
     ops: &[TxnOp],
     token: Bytes,
     deadline: &Deadline,
-) -> Result<Option<TxnOutcome>, Error> {
+) -> Result<Option<(TxnOutcome, Token)>, Error> {
     let is_far_behind = |key: &Bytes| cache.is_far_behind(key, &token);
     if keys.first().is_some_and(is_far_behind) && cache.supports_txn() {
         return Ok(None);
@@ -304,12 +306,15 @@ async fn read_locally(
             loaded => loaded?,
         }
         if speculation.is_load_atomic() {
-            return Ok(Some(TxnOutcome {
+            let outcome = TxnOutcome {
                 succeeded: true,
                 results: speculation.run(ops.to_vec())?,
                 at_ms: speculation.now(),
                 ..TxnOutcome::default()
-            }));
+            };
+            let remote = keys.first().filter(|key| cache.is_remote(key));
+            let seen = remote.and_then(|key| cache.version_token(key, speculation.read_at(key)?));
+            return Ok(Some((outcome, seen.unwrap_or_default())));
         }
         tokio::task::yield_now().await;
     }
