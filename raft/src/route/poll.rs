@@ -20,6 +20,7 @@ use super::{
 };
 use crate::{
     runtime::task::every,
+    storage::space::DiskCapacity,
     transport::{CallError, Peers, needs_handshake},
 };
 
@@ -46,7 +47,7 @@ struct NodeReport {
     /// The monotonic time since which the member has not responded.
     silent_since: Option<Duration>,
     policy_hash: Option<u64>,
-    capacity_bytes: u64,
+    capacity: DiskCapacity,
 }
 
 impl PeerReports {
@@ -79,13 +80,13 @@ impl PeerReports {
         })
     }
 
-    /// Returns the logical bytes that a member can hold, unless that is unknown.
-    pub(crate) fn capacity(&self, id: u64) -> Option<u64> {
+    /// Returns the logical bytes that a member can hold, as it last reported.
+    pub(crate) fn capacity(&self, id: u64) -> DiskCapacity {
         if id == self.peers.identity().node_id {
-            return self.peers.disk_capacity().least();
+            return self.peers.disk_capacity();
         }
-        let capacity = self.nodes.lock().get(&id)?.capacity_bytes;
-        (capacity > 0).then_some(capacity)
+        let nodes = self.nodes.lock();
+        nodes.get(&id).map(|it| it.capacity).unwrap_or_default()
     }
 
     pub(super) fn policy_hash(&self, id: u64) -> Option<u64> {
@@ -171,7 +172,10 @@ impl PeerReports {
         let node = NodeReport {
             silent_since: None,
             policy_hash: Some(response.policy_hash),
-            capacity_bytes: response.capacity_bytes,
+            capacity: DiskCapacity {
+                quota_bytes: response.quota_capacity_bytes,
+                file_system_bytes: response.file_system_capacity_bytes,
+            },
         };
         let me = self.peers.identity().node_id;
         let own = self.peers.member(me).unwrap_or_default();

@@ -58,6 +58,15 @@ impl DiskCapacity {
     }
 }
 
+/// Returns the largest capacity that a quorum of the voters has. 0 stands for an unknown one.
+pub(crate) fn quorum_capacity(mut capacities: Vec<u64>) -> Option<u64> {
+    capacities.retain(|&bytes| bytes > 0);
+    capacities.sort_unstable();
+    capacities
+        .get(capacities.len().checked_sub(1)? / 2)
+        .copied()
+}
+
 /// A measurement of disk usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct DiskUsage {

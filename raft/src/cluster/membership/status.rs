@@ -336,11 +336,14 @@ pub(crate) fn report_routes(local: &LocalNode) -> ReportResponse {
         }
         report
     };
-    let capacity = local.peers().and_then(|it| it.disk_capacity().least());
+    let capacity = local.peers().map(|it| it.disk_capacity());
+    let capacity = capacity.unwrap_or_default();
     ReportResponse {
         policy_hash: local.policy_hash().load(Ordering::Relaxed),
         shards: local.held().iter().map(of).collect(),
-        capacity_bytes: capacity.unwrap_or(0),
+        capacity_bytes: capacity.least().unwrap_or(0),
+        quota_capacity_bytes: capacity.quota_bytes,
+        file_system_capacity_bytes: capacity.file_system_bytes,
         ..Default::default()
     }
 }

@@ -10,6 +10,7 @@ use holdfast_proto::peer::Header;
 
 use crate::{
     replica::{Replica, quota::REPLACE_PERCENT},
+    storage::space::quorum_capacity,
     transport::PeerView,
 };
 
@@ -54,15 +55,6 @@ fn accept_values(disks: &[DiskStatus]) -> bool {
     let quorum = disks.len() / 2 + 1;
     count(DiskStatus::OverLimit) == 0
         && (count(DiskStatus::Full) == 0 || count(DiskStatus::HasRoom) >= quorum)
-}
-
-/// Returns the largest capacity that a quorum of the voters has. 0 stands for an unknown one.
-fn quorum_capacity(mut capacities: Vec<u64>) -> Option<u64> {
-    capacities.retain(|&bytes| bytes > 0);
-    capacities.sort_unstable();
-    capacities
-        .get(capacities.len().checked_sub(1)? / 2)
-        .copied()
 }
 
 impl Replica {

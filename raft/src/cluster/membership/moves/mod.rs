@@ -10,6 +10,7 @@
 //! - A shard's own log decides its membership.
 //! - A shard's `holders` include every member of any configuration that can still take effect.
 
+mod capacity;
 mod controller;
 mod driver;
 mod keeper;
@@ -20,35 +21,13 @@ mod step;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use holdfast_proto::{
-    ShardId,
-    peer::{ChangePlacement, RosterRecord, ShardMap},
-};
+use holdfast_proto::peer::{ChangePlacement, RosterRecord};
 
 use self::plan::Conditions;
-pub(crate) use self::{controller::MoveController, driver::drive_all, keeper::ReplicaKeeper};
+pub(crate) use self::{
+    capacity::shard_capacity, controller::MoveController, driver::drive_all, keeper::ReplicaKeeper,
+};
 use crate::cluster::local::{LocalNode, OpenReplicas};
-
-/// Returns the logical size of a shard above which it must evict: the least, over its current and
-/// future holders, of a node's capacity per shard. A destination therefore has room before it receives.
-pub(crate) fn shard_capacity(opened: &OpenReplicas, shard: ShardId) -> Option<u64> {
-    let map = opened.routes.map()?;
-    let holders = match map.shard(shard) {
-        Some(placement) => placement.holders.clone(),
-        None => opened.peers.members().iter().map(|it| it.id).collect(),
-    };
-    let shares = holders.into_iter();
-    shares
-        .filter_map(|id| capacity_per_shard(opened, &map, id))
-        .min()
-}
-
-/// Returns `None` for a member whose capacity is unknown, or that holds no keys.
-fn capacity_per_shard(opened: &OpenReplicas, map: &ShardMap, id: u64) -> Option<u64> {
-    let held = map.held_by(id) + usize::from(opened.has_keys(0));
-    let capacity = opened.routes.reports().capacity(id)?;
-    capacity.checked_div(held as u64)
-}
 
 /// Returns the planner's inputs as this node sees them, as if no member had joined or left lately.
 fn conditions(local: &LocalNode, opened: &OpenReplicas, roster: &RosterRecord) -> Conditions {

@@ -8,7 +8,7 @@ use holdfast_proto::{
     v1,
 };
 
-use super::{capacity_per_shard, conditions, plan};
+use super::{capacity::share_of, conditions, plan};
 use crate::cluster::{
     local::{LocalNode, OpenReplicas},
     membership::status::report_replica,
@@ -60,7 +60,7 @@ pub(in crate::cluster::membership) fn add_placement(
         }
     }
 
-    let share = |member: &Member| Some((capacity_per_shard(opened, map, member.id)?, member.id));
+    let share = |member: &Member| Some((share_of(opened, map, member.id).least()?, member.id));
     let limiting = survey.members.iter().filter_map(share).min();
     let data_shards = (0..opened.table.shards()).filter(|&shard| opened.has_keys(shard));
     let roster = RosterRecord {
