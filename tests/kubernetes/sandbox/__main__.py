@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ IMAGES = {
     "HOLDFAST_IMAGE": "sandbox.test/holdfast:current",
     "HOLDFAST_EARLIER_IMAGE": "sandbox.test/holdfast:earlier",
     "HOLDFAST_CURL_IMAGE": "sandbox.test/curl:1",
+    "HOLDFAST_KUBECTL_IMAGE": "sandbox.test/kubectl:1",
 }
 
 
@@ -59,11 +61,13 @@ def main() -> int:
 
 
 def _build_images(directory: Path, programs: Path, current: Path, earlier: Path) -> list[Path]:
+    kubectl, busybox = Path(shutil.which("kubectl") or "kubectl"), programs / "debian/bin/busybox"
     contents = {
         settings.PAUSE_IMAGE: ([programs / "debian/usr/bin/catatonit"], ["catatonit", "-P"]),
         IMAGES["HOLDFAST_IMAGE"]: ([current / "holdfastd", current / "holdfast"], ["holdfastd"]),
         IMAGES["HOLDFAST_EARLIER_IMAGE"]: ([earlier / "holdfastd", earlier / "holdfast"], ["holdfastd"]),
-        IMAGES["HOLDFAST_CURL_IMAGE"]: ([programs / "bin/curl", programs / "debian/bin/busybox"], ["sh"]),
+        IMAGES["HOLDFAST_CURL_IMAGE"]: ([programs / "bin/curl", busybox], ["sh"]),
+        IMAGES["HOLDFAST_KUBECTL_IMAGE"]: ([kubectl, busybox], ["sh"]),
     }
     archives = []
     for index, (name, (files, command)) in enumerate(contents.items()):

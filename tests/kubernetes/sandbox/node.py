@@ -45,6 +45,7 @@ class Node:
             f"--config={self._state}/kubelet.json",
             f"--root-dir={self._state}/kubelet",
             f"--node-ip={self._network.node}",
+            "--node-labels=topology.kubernetes.io/zone=1",
         )
         self._run(self._kubectl("create", f"--filename={self._state}/storage.json"))
         self._wait("the node", self._kubectl("wait", "--for=condition=Ready", f"node/{NODE}", "--timeout=5s"))

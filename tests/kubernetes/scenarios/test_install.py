@@ -1,6 +1,7 @@
-"""Installation with the default values, with TLS, and with learners."""
+"""Installation with the default values, with TLS, with zones and with learners."""
 
 import json
+import os
 
 import pytest
 import trustme
@@ -21,6 +22,17 @@ def test_install_under_restricted_pod_security_survives_loss_of_all_pods(release
     release.wait_for_members(voters=3)
     assert release.member_ids() == members
     assert caller.get("greeting") == "hello"
+
+
+def test_zone_lookup_gives_each_node_the_zone_of_its_machine(release):
+    image = os.environ.get("HOLDFAST_KUBECTL_IMAGE")
+    assert image, "set HOLDFAST_KUBECTL_IMAGE to an image with sh and kubectl"
+    release.install(zoneLookup={"enabled": True, "image": image}, serviceAccount={"create": True})
+    release.wait_for_members(voters=3)
+    for node in release.status()["nodes"]:
+        machine = release.namespace.get("pod", node["name"])["spec"]["nodeName"]
+        labels = release.namespace.get("node", machine)["metadata"]["labels"]
+        assert node["zone"] == labels["topology.kubernetes.io/zone"]
 
 
 def test_tls_serves_only_authenticated_clients(release, caller):
