@@ -227,6 +227,20 @@ async fn region_is_promoted_although_no_node_holds_every_shard() -> anyhow::Resu
     for node in learners {
         check_keys(&cluster.client(node), &written).await?;
     }
+    // A region that is cut off reads everything from its own copies.
+    for node in voters {
+        cluster.pause(node)?;
+    }
+    for node in learners {
+        let client = cluster.client(node);
+        for (key, (value, _)) in &written {
+            let found = client
+                .get(key)
+                .consistency(holdfast_client::Consistency::Local)
+                .await?;
+            assert_eq!(found.answer.value.as_deref(), Some(&value[..]), "{key}");
+        }
+    }
     for node in voters {
         cluster.kill(node)?;
     }
