@@ -84,6 +84,10 @@ pub(crate) const ROUTINE: &[Scenario] = &[
         build: |_, world| script(world, write_pause::after_a_past_stall(world, ms(1_000))),
     },
     Scenario {
+        name: "failover_does_not_wait_for_a_slow_voter",
+        build: write_pause::slow_voter_and_longer_log,
+    },
+    Scenario {
         name: "sole_voter_leads_at_once_after_a_stall",
         build: write_pause::sole_voter_restarts,
     },

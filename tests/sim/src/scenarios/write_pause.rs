@@ -43,6 +43,33 @@ pub(super) async fn after_a_past_stall(world: World, pause_max: Duration) -> any
     )
 }
 
+/// The leader's last append reaches one of four followers. The two other fast ones campaign first, and
+/// could win only with the vote of the slow one.
+pub(super) fn slow_voter_and_longer_log(setup: &mut Setup, world: World) -> Script {
+    setup.plan.voters = 5;
+    script(world, async move {
+        let leader = leader(world).await;
+        let mut behind = world.nodes();
+        behind.retain(|&node| node != leader);
+        let ahead = behind.remove(0);
+        world.slow_disk(behind[0], Some(ms(1_000)));
+        let writers = Writers::through(world, vec![ahead]);
+        let steps = async {
+            // Until the slow voter has measured its disk.
+            sleep(ms(5_000)).await;
+            let began = world.time();
+            for &node in &behind {
+                world.cut(leader, node);
+            }
+            sleep(ms(150)).await;
+            world.kill(&[leader]).await;
+            writers.more(4).await;
+            report(world, writers.longest_gap_since(began), ms(1_200))
+        };
+        writers.during(1, steps).await
+    })
+}
+
 /// No other leader can hold a lease, so there is nothing to wait for after a restart.
 pub(super) fn sole_voter_restarts(setup: &mut Setup, world: World) -> Script {
     setup.plan.voters = 1;
