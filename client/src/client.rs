@@ -400,6 +400,24 @@ impl Client {
             .await
     }
 
+    /// Like [`Self::read`], for a unary call that sends the same message in every attempt.
+    pub(crate) async fn read_unary<M, T, F, S>(
+        &self,
+        key: Option<&[u8]>,
+        timeout: Option<Duration>,
+        message: &M,
+        send: F,
+    ) -> Result<T, Error>
+    where
+        M: Clone,
+        T: FromReplica,
+        F: Fn(Connection, Request<M>) -> S,
+        S: Future<Output = Result<Response<T>, Status>>,
+    {
+        let attempt = |wire: Connection, left: Duration| send(wire, timed(message.clone(), left));
+        self.read(key, self.deadline(timeout), None, attempt).await
+    }
+
     fn begin(&self, kind: CallKind, deadline: Deadline) -> Call<'_> {
         let shared = &self.shared;
         shared.members.follow(shared);

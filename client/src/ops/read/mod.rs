@@ -296,15 +296,10 @@ impl BatchGet {
             on_behind: options.on_behind(),
         };
         let key = client.shared.routes.common_key(&request.keys);
-        let response = client.read(
-            key,
-            client.deadline(options.timeout),
-            None,
-            |channel, left| {
-                let request = timed(request.clone(), left);
-                async move { channel.cache().batch_get(request).await }
-            },
-        );
+        let response =
+            client.read_unary(key, options.timeout, &request, |wire, request| async move {
+                wire.cache().batch_get(request).await
+            });
         let batch = Batch::from_wire(
             client.reset_session_if_rejected(token, Box::pin(response).await)?,
             asked,
@@ -366,15 +361,10 @@ impl Inspect {
             on_behind: options.on_behind(),
         };
         let key = Some(&request.key[..]);
-        let response = client.read(
-            key,
-            client.deadline(options.timeout),
-            None,
-            |channel, left| {
-                let request = timed(request.clone(), left);
-                async move { channel.cache().inspect(request).await }
-            },
-        );
+        let response =
+            client.read_unary(key, options.timeout, &request, |wire, request| async move {
+                wire.cache().inspect(request).await
+            });
         let response = Box::pin(response).await;
         let inspection = Inspection::from_wire(client.reset_session_if_rejected(token, response)?)?;
         client.see(&inspection.token);

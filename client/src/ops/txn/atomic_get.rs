@@ -10,7 +10,7 @@ use super::explain_unimplemented;
 use crate::{
     Answer, Client, Consistency, Error, Replica,
     ops::read::{ReadOptions, encoded},
-    transport::stub::{self, timed},
+    transport::stub,
     types::answer,
 };
 
@@ -96,13 +96,11 @@ impl AtomicGet {
             on_behind: options.on_behind(),
         };
         let key = client.shared.routes.common_key(&request.keys);
-        let response = client.read(key, client.deadline(options.timeout), None, |wire, left| {
-            let request = timed(request.clone(), left);
-            async move {
+        let response =
+            client.read_unary(key, options.timeout, &request, |wire, request| async move {
                 let response = stub::txn(wire.channel()).atomic_get(request).await;
                 response.map_err(explain_unimplemented)
-            }
-        });
+            });
         let response = Box::pin(response).await;
         let response = client.reset_session_if_rejected(sent, response)?;
         if response.answers.len() != count {
