@@ -13,6 +13,7 @@ mod placement;
 mod recovery;
 mod requests;
 mod returns;
+mod targets;
 mod upstreams;
 mod write_pause;
 mod writers;

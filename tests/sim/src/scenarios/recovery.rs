@@ -7,8 +7,8 @@ use super::{
     TIMEOUT,
     placement::{place, repeat},
     requests::{read, set, set_request, succeeded},
-    returns::{move_to, pause_planner},
     script,
+    targets::{move_to, pause_planner},
 };
 use crate::world::{NodeId, Script, Setup, World, node_name};
 
