@@ -9,6 +9,7 @@ use holdfast_proto::{
     SlotRule,
     v1::{Consistency, ScanRequest},
 };
+use holdfast_raft::ChangeError;
 use tokio::time::sleep;
 
 use super::{
@@ -19,7 +20,7 @@ use super::{
 };
 use crate::{
     machine::Freeze,
-    world::{Failure, NodeId, Placement, Script, Setup, World},
+    world::{Failure, NodeId, Placement, Script, Setup, World, node_name},
 };
 
 const PREFIX: &str = "placed";
@@ -47,7 +48,7 @@ pub(super) fn grow_and_shrink(setup: &mut Setup, world: World, most: usize, shar
             }
             until_balanced(world).await?;
             for node in [0].into_iter().chain(6..most) {
-                repeat(world, async || world.remove_member(1, node).await).await?;
+                remove(world, node).await?;
                 world.kill(&[node]).await;
             }
             until_balanced(world).await
@@ -236,6 +237,18 @@ async fn until_balanced(world: World) -> anyhow::Result<()> {
             );
         }
     }
+    Ok(())
+}
+
+/// Removes a member as the CLI does. The removal may finish between two requests.
+async fn remove(world: World, node: NodeId) -> anyhow::Result<()> {
+    let gone = ChangeError::NoMember(node_name(node)).to_string();
+    repeat(world, async || match world.remove_member(1, node).await {
+        Err(error) if error == gone => Ok(()),
+        result => result,
+    })
+    .await?;
+    world.record_removal(node);
     Ok(())
 }
 
