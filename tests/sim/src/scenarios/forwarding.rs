@@ -1,14 +1,17 @@
-//! Writes that a follower forwards while leadership moves.
+//! Writes that a node forwards while leadership moves, or whose response is lost.
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use holdfast_proto::reason;
 
 use super::{
     all_but, leader, ms,
-    requests::{set, set_request},
+    placement::{holds, place},
+    requests::{read, set, set_request, succeeded},
+    script,
+    targets::{SHARD, pause_planner},
     transfer,
 };
-use crate::world::World;
+use crate::world::{Script, Setup, World};
 
 /// A write that reaches the old leader too late is sent to the new one.
 pub(super) async fn writes_during_transfers(world: World) -> anyhow::Result<()> {
@@ -34,4 +37,40 @@ pub(super) async fn writes_during_transfers(world: World) -> anyhow::Result<()> 
     }
     ensure!(written > 200, "only {written} of 240 writes succeeded");
     Ok(())
+}
+
+/// A node without the shard loses the response to a write that has no request ID. A second attempt
+/// would overwrite the write of a client that has seen the first.
+pub(super) fn lost_response(setup: &mut Setup, world: World) -> Script {
+    place(setup, 4, 1);
+    script(world, async move {
+        pause_planner(world, true).await?;
+        let node = (0..4).find(|&node| !holds(world, node, SHARD));
+        let node = node.context("every node holds the shard")?;
+        let leading = world.leader(SHARD).context("the shard has no leader")?;
+        // The write needs an open connection, because a new one needs both directions.
+        succeeded(set(world, node, set_request("other", None)).await)?;
+        world.cut(leading, node);
+        let overwrite = async {
+            tokio::time::sleep(ms(50)).await;
+            let first = read(world, leading, "key").await?;
+            ensure!(first.value.is_some(), "the write did not reach the leader");
+            let later = succeeded(set(world, leading, set_request("key", None)).await)?;
+            world.reset_connections(node);
+            world.heal();
+            Ok(later.version)
+        };
+        let (routed, later) = tokio::join!(set(world, node, set_request("key", None)), overwrite);
+        let (later, last) = (later?, read(world, leading, "key").await?.version);
+        ensure!(
+            last == later,
+            "the write was applied again as version {last}, over the later version {later}"
+        );
+        let result = routed.result;
+        ensure!(
+            result.as_ref().is_err_and(|it| !it.is_not_applied()),
+            "expected an unknown outcome, not {result:?}"
+        );
+        Ok(())
+    })
 }

@@ -8,6 +8,7 @@ mod leaders;
 mod leases;
 mod links;
 mod members;
+mod moves;
 mod partitions;
 mod placement;
 mod recovery;
@@ -181,6 +182,10 @@ pub(crate) const ROUTINE: &[Scenario] = &[
         build: |_, world| script(world, forwarding::writes_during_transfers(world)),
     },
     Scenario {
+        name: "routed_write_with_a_lost_response_is_applied_once",
+        build: forwarding::lost_response,
+    },
+    Scenario {
         name: "forwarded_read_shows_whole_transactions",
         build: upstreams::transaction_during_a_forwarded_read,
     },
@@ -243,6 +248,18 @@ pub(crate) const ROUTINE: &[Scenario] = &[
     Scenario {
         name: "reads_leave_a_frozen_holder",
         build: placement::frozen_holder,
+    },
+    Scenario {
+        name: "stalled_destination_neither_serves_nor_votes",
+        build: moves::stalled_destination,
+    },
+    Scenario {
+        name: "late_report_does_not_end_a_newer_move",
+        build: moves::late_mark_placed,
+    },
+    Scenario {
+        name: "former_holder_restarts_as_a_member",
+        build: moves::former_holder_restarts,
     },
     Scenario {
         name: "emptied_replica_elects_no_stale_voter",

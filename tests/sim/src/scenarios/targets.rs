@@ -43,9 +43,13 @@ pub(super) async fn request(world: World, voters: &[NodeId]) -> anyhow::Result<(
 
 pub(super) async fn move_to(world: World, voters: &[NodeId]) -> anyhow::Result<()> {
     request(world, voters).await?;
+    until_placed(world).await;
+    Ok(())
+}
+
+pub(super) async fn until_placed(world: World) {
     let is_placed = || world.placement(SHARD).is_some_and(|it| !it.is_moving());
     world.until("the move", TIMEOUT, is_placed).await;
-    Ok(())
 }
 
 pub(super) async fn until_deleted(world: World, node: NodeId) {
