@@ -61,13 +61,14 @@ def main() -> int:
 
 
 def _build_images(directory: Path, programs: Path, current: Path, earlier: Path) -> list[Path]:
-    kubectl, busybox = Path(shutil.which("kubectl") or "kubectl"), programs / "debian/bin/busybox"
+    shell_tools = [programs / "bin/curl", programs / "debian/bin/busybox"]
     contents = {
         settings.PAUSE_IMAGE: ([programs / "debian/usr/bin/catatonit"], ["catatonit", "-P"]),
         IMAGES["HOLDFAST_IMAGE"]: ([current / "holdfastd", current / "holdfast"], ["holdfastd"]),
         IMAGES["HOLDFAST_EARLIER_IMAGE"]: ([earlier / "holdfastd", earlier / "holdfast"], ["holdfastd"]),
-        IMAGES["HOLDFAST_CURL_IMAGE"]: ([programs / "bin/curl", busybox], ["sh"]),
-        IMAGES["HOLDFAST_KUBECTL_IMAGE"]: ([kubectl, busybox], ["sh"]),
+        IMAGES["HOLDFAST_CURL_IMAGE"]: (shell_tools, ["sh"]),
+        # kubectl needs the dynamic loader, which ldd lists only for curl.
+        IMAGES["HOLDFAST_KUBECTL_IMAGE"]: ([Path(shutil.which("kubectl") or "kubectl"), *shell_tools], ["sh"]),
     }
     archives = []
     for index, (name, (files, command)) in enumerate(contents.items()):

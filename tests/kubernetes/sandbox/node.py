@@ -73,7 +73,7 @@ class Node:
             (state / name).write_text(text)
         authority = trustme.CA()
         authority.cert_pem.write_to_path(state / "ca.crt")
-        server = authority.issue_cert("127.0.0.1")
+        server = authority.issue_cert("127.0.0.1", self._network.api_service)
         server.cert_chain_pems[0].write_to_path(state / "server.crt")
         server.private_key_pem.write_to_path(state / "server.key")
         for path in (state, *state.rglob("*")):

@@ -24,6 +24,10 @@ class Network:
         return str(ip_network(self.pods)[1])
 
     @property
+    def api_service(self) -> str:
+        return str(ip_network(self.services)[1])
+
+    @property
     def node_with_prefix(self) -> str:
         return f"{self.node}/{ip_network(self.pods).prefixlen}"
 
