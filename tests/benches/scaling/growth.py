@@ -19,7 +19,8 @@ STEP_SECONDS_MAX = 120
 GAP_SECONDS_MAX = 1
 SHARE_MAX = 0.4
 READ_PAUSE_SECONDS = 0.02
-WRITE_PAUSE_SECONDS = 0.05
+# Nine nodes on two cores sustain about 270 SET/s. Near that rate, the gaps measure the machine.
+WRITE_PAUSE_SECONDS = 0.2
 
 
 class Load:
