@@ -96,6 +96,10 @@ impl Replica {
         if !self.state.is_usable() {
             return;
         }
+        // A repair has put the state ahead of the log, and openraft reports no flush until that catches up.
+        if self.applied().index > self.log_last_index() {
+            return;
+        }
         // Followers that need older entries get a snapshot: their append streams end here.
         if let Err(error) =
             keeping_from(&self.keep_from, keep_from, self.flush_and_purge(keep_from)).await
