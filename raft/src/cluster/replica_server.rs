@@ -83,6 +83,10 @@ impl ReplicaServer {
     /// nothing was applied.
     fn proposer(&self, header: Option<&Header>) -> Result<Option<Arc<Replica>>, Status> {
         let peers = self.local.peers().ok_or_else(not_formed)?;
+        // A node without the shard may not know yet that a stopping leader has handed it over.
+        if peers.is_closed() && self.local.opened().is_some_and(|it| it.routes.is_placed()) {
+            return Ok(None);
+        }
         let replica = self.local.replica(peers.check(header)?.shard);
         Ok(replica.map(Cow::into_owned))
     }
