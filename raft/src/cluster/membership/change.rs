@@ -7,8 +7,8 @@ use holdfast_proto::{
     ShardId,
     peer::{
         AdmitMember, ChangeMemberRequest, DrainRequest, ForgetMember, Joined, Member, NodeState,
-        Outcome, PromoteMember, RemoveMember, RosterRecord, change_member_request, command::Op,
-        outcome,
+        Outcome, PromoteMember, RemoveMember, RosterRecord, ShardMap, change_member_request,
+        command::Op, outcome,
     },
     v1,
 };
@@ -478,8 +478,7 @@ impl ChangeCoordinator {
                     drop(one);
                     return await_emptied(first, member.id).await;
                 }
-                self.may_remove(first, &member).await?;
-                propose(first, Op::ForgetMember(ForgetMember { id: member.id })).await?;
+                self.forget(first, &member).await?;
                 member.id
             }
             // Already out of the roster, but not of every group. A repeated command waits for that.
@@ -489,14 +488,43 @@ impl ChangeCoordinator {
                 id.ok_or(error)?
             }
         };
+        self.wait_until_removed(id).await?;
+        Ok(id)
+    }
+
+    /// Removes a member that has given up its replicas, unless a promotion has cancelled that meanwhile.
+    pub(super) async fn remove_emptied(
+        &self,
+        opened: &OpenReplicas,
+        member: &Member,
+    ) -> Result<(), ChangeError> {
+        let first = opened.routes.first();
+        let _one = self.changing.lock().await;
+        wait_for_read_index(first).await?;
+        let roster = first.state().roster();
+        let is_emptied =
+            |map: &ShardMap| map.leaving.contains(&member.id) && map.held_by(member.id) == 0;
+        if !roster.placement.as_ref().is_some_and(is_emptied) {
+            return Ok(());
+        }
+        self.forget(first, member).await?;
+        self.wait_until_removed(member.id).await
+    }
+
+    async fn forget(&self, first: &Replica, member: &Member) -> Result<(), ChangeError> {
+        self.may_remove(first, member).await?;
+        let forget = Op::ForgetMember(ForgetMember { id: member.id });
+        propose(first, forget).await.map(drop)
+    }
+
+    async fn wait_until_removed(&self, id: u64) -> Result<(), ChangeError> {
         self.wait_until(|group| {
             let voters = group.voters().into_iter().chain(group.settled_voters());
             // A node that removes itself may hear of the result only from a peer's verdict.
             let has_retired = id == group.node_id() && self.local.is_retired();
             has_retired || !voters.chain(group.learners()).any(|member| member == id)
         })
-        .await?;
-        Ok(id)
+        .await
     }
 
     /// Checks that the removal leaves a quorum. It probes the voters, because a recent heartbeat

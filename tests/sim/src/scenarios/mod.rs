@@ -12,6 +12,7 @@ mod moves;
 mod partitions;
 mod placement;
 mod recovery;
+mod removals;
 mod requests;
 mod returns;
 mod targets;
@@ -272,6 +273,14 @@ pub(crate) const ROUTINE: &[Scenario] = &[
     Scenario {
         name: "earlier_map_deletes_no_voter",
         build: returns::earlier_map,
+    },
+    Scenario {
+        name: "promotion_keeps_a_member_that_was_just_emptied",
+        build: removals::late_promotion,
+    },
+    Scenario {
+        name: "learner_leaves_a_cluster_that_lacks_voters",
+        build: removals::learner_of_two_voters,
     },
     Scenario {
         name: "recovered_shard_repeats_no_index_or_version",

@@ -241,7 +241,7 @@ async fn until_balanced(world: World) -> anyhow::Result<()> {
 }
 
 /// Removes a member as the CLI does. The removal may finish between two requests.
-async fn remove(world: World, node: NodeId) -> anyhow::Result<()> {
+pub(super) async fn remove(world: World, node: NodeId) -> anyhow::Result<()> {
     let gone = ChangeError::NoMember(node_name(node)).to_string();
     repeat(world, async || match world.remove_member(1, node).await {
         Err(error) if error == gone => Ok(()),

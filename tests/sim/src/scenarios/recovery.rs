@@ -60,7 +60,7 @@ async fn write(world: World, node: NodeId) -> anyhow::Result<u64> {
     versions.pop().context("no write succeeded")
 }
 
-async fn remove_forcibly(world: World, node: NodeId) -> Result<(), String> {
+pub(super) async fn remove_forcibly(world: World, node: NodeId) -> Result<(), String> {
     let removed = world.on(0, move |via| async move {
         Ok(via.replicas.remove_forcibly(&node_name(node), None).await)
     });

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     cluster::{
         local::{LocalNode, OpenReplicas},
-        membership::{ChangeCoordinator, MemberChange, propose},
+        membership::{ChangeCoordinator, propose},
     },
     route::Route,
     runtime::task::every,
@@ -104,17 +104,11 @@ impl MoveController {
             .members
             .iter()
             .find(|member| map.leaving.contains(&member.id) && map.held_by(member.id) == 0);
-        if let Some(member) = emptied {
-            let remove = MemberChange::Remove {
-                name: member.name.clone(),
-                id: Some(member.id),
-                is_forced: false,
-            };
-            if let Err(error) = changes.run_here(0, remove).await
-                && opened.peers.is_news(&error.to_string())
-            {
-                tracing::warn!(%error, name = member.name, "cannot remove an emptied member yet");
-            }
+        if let Some(member) = emptied
+            && let Err(error) = Box::pin(changes.remove_emptied(opened, member)).await
+            && opened.peers.is_news(&error.to_string())
+        {
+            tracing::warn!(%error, name = member.name, "cannot remove an emptied member yet");
         }
     }
 

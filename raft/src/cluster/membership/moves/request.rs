@@ -105,7 +105,9 @@ pub(in crate::cluster::membership) async fn prepare_removal(
     };
     let mut change = unchanged(&roster, opened.table.shards());
     edit(&mut change);
-    check_settings(&roster, &change, &format!("without `{}`, ", member.name))?;
+    if roster.voters.contains(&member.id) {
+        check_settings(&roster, &change, &format!("without `{}`, ", member.name))?;
+    }
     let (before, after) = preview(local, opened, &roster, &change, &reports).await?;
     check_capacity(local, opened, &roster, (&before, &after), &reports).await?;
     commit(opened, edit).await?;
