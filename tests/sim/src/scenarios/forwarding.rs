@@ -74,3 +74,30 @@ pub(super) fn lost_response(setup: &mut Setup, world: World) -> Script {
         Ok(())
     })
 }
+
+/// A node without the shard still writes to a leader that has handed it over and is stopping.
+pub(super) fn rolling_restart(setup: &mut Setup, world: World) -> Script {
+    const RESTARTS: usize = 3;
+    place(setup, 4, 1);
+    script(world, async move {
+        pause_planner(world, true).await?;
+        let node = (0..4).find(|&node| !holds(world, node, SHARD));
+        let node = node.context("every node holds the shard")?;
+        for _ in 0..RESTARTS {
+            succeeded(set(world, node, set_request("key", None)).await)?;
+            let leading = world.leader(SHARD).context("the shard has no leader")?;
+            // A process has a moment between these steps and the end of its peer listener.
+            let stopped = world.on(leading, |node| async move {
+                node.replicas.hand_over().await;
+                node.replicas.close().await;
+                Ok(())
+            });
+            succeeded(stopped.await)?;
+            succeeded(set(world, node, set_request("key", None)).await)?;
+            world.kill(&[leading]).await;
+            world.start(leading).await;
+            world.settle().await;
+        }
+        Ok(())
+    })
+}

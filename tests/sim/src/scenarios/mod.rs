@@ -187,6 +187,10 @@ pub(crate) const ROUTINE: &[Scenario] = &[
         build: forwarding::lost_response,
     },
     Scenario {
+        name: "routed_writes_outlast_a_rolling_restart",
+        build: forwarding::rolling_restart,
+    },
+    Scenario {
         name: "forwarded_read_shows_whole_transactions",
         build: upstreams::transaction_during_a_forwarded_read,
     },
