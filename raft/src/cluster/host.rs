@@ -89,6 +89,7 @@ pub(crate) async fn open_all(
     for (shard, mark) in marks {
         routes.all()[shard as usize].note_log_index(mark.highest_index);
     }
+    parts.snapshots.follow_map(routes.watch_map());
     routes.learn_map(joined_with);
     routes.learn_map(first.state().roster().placement.as_ref());
     Ok(OpenReplicas {

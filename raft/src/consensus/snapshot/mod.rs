@@ -19,7 +19,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -29,13 +29,13 @@ use futures::StreamExt;
 use holdfast_proto::{
     ShardId,
     peer::{
-        AppliedRecord, InstallSnapshotRequest, InstallSnapshotResponse, SnapshotFile,
-        SnapshotHeader, install_snapshot_request::Part,
+        AppliedRecord, InstallSnapshotRequest, InstallSnapshotResponse, ShardMap, ShardPlacement,
+        SnapshotFile, SnapshotHeader, install_snapshot_request::Part,
         replica_service_client::ReplicaServiceClient,
     },
 };
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
@@ -107,6 +107,10 @@ pub(crate) struct Sender {
     events: Arc<dyn Events>,
     room: Arc<SnapshotRoom>,
     sending: Semaphore,
+    /// With placement, one more send that no move may take. A move is slow by design, and must not hold
+    /// up a replica that a quorum needs.
+    reserved: Semaphore,
+    map: OnceLock<watch::Receiver<Option<Arc<ShardMap>>>>,
     receiving: Semaphore,
     /// Each shard's latest incoming transfer. Its token is cancelled when it ends, or to end it.
     incoming: Mutex<BTreeMap<ShardId, (Precedence, CancellationToken)>>,
@@ -186,11 +190,31 @@ impl Sender {
             scratch,
             events,
             sending: Semaphore::new(AT_A_TIME),
+            reserved: Semaphore::new(1),
+            map: OnceLock::new(),
             receiving: Semaphore::new(AT_A_TIME),
             incoming: Mutex::default(),
             intakes: Mutex::default(),
             serial: AtomicU64::new(0),
         })
+    }
+
+    /// Sets the map that tells moves from other transfers.
+    pub(crate) fn follow_map(&self, map: watch::Receiver<Option<Arc<ShardMap>>>) {
+        self.map.get_or_init(|| map);
+    }
+
+    /// Waits for a turn to send a shard to the member `to`.
+    async fn begin_sending(&self, shard: ShardId, to: u64) -> io::Result<SemaphorePermit<'_>> {
+        let map = self.map.get().and_then(|map| map.borrow().clone());
+        let is_move = |it: &ShardPlacement| it.destinations().any(|id| id == to);
+        let has_priority = map.is_some_and(|map| !map.shard(shard).is_some_and(is_move));
+        let turn = tokio::select! {
+            biased;
+            turn = self.sending.acquire() => turn,
+            turn = self.reserved.acquire(), if has_priority => turn,
+        };
+        turn.map_err(io::Error::other)
     }
 
     /// Names a temporary directory, which the caller creates.
@@ -211,7 +235,8 @@ impl Sender {
         header: SnapshotHeader,
         install_timeout: Duration,
     ) -> Result<InstallSnapshotResponse, SnapshotError> {
-        let _turn = self.sending.acquire().await.map_err(io::Error::other)?;
+        let to = header.header.as_ref().map_or(0, |header| header.to);
+        let _turn = self.begin_sending(state.shard(), to).await?;
         let Checkpoint {
             dir: scratch,
             applied,

@@ -64,8 +64,34 @@ async fn concurrent_snapshot_receives_are_limited() {
 }
 
 #[test]
+fn moves_leave_a_turn_for_other_snapshots() {
+    let home = tempfile::tempdir().expect("a directory");
+    let (sender, _state) = sender(home.path());
+    let (map, maps) = watch::channel(None);
+    sender.follow_map(maps);
+    let turn = |to| sender.begin_sending(1, to).now_or_never();
+    let [voter, destination] = [2, 3];
+    let turns: Vec<_> = (0..AT_A_TIME).filter_map(|_| turn(destination)).collect();
+    assert_eq!(turns.len(), AT_A_TIME);
+    assert!(turn(voter).is_none(), "none is reserved without placement");
+
+    let moving = ShardPlacement {
+        voters: vec![voter, destination],
+        placed_voters: vec![voter],
+        ..ShardPlacement::default()
+    };
+    map.send_replace(Some(Arc::new(ShardMap {
+        shards: vec![ShardPlacement::default(), moving],
+        ..ShardMap::default()
+    })));
+    assert!(turn(destination).is_none());
+    let reserved = turn(voter);
+    assert!(reserved.is_some() && turn(voter).is_none());
+}
+
+#[test]
 fn concurrent_snapshots_have_time_to_share_one_mbit_with_the_log() {
-    let bytes_per_second = 125_000 / 2 / AT_A_TIME as u64;
+    let bytes_per_second = 125_000 / 2 / (AT_A_TIME as u64 + 1);
     let bytes = 1 << 30;
     assert!(transfer_timeout(bytes).as_secs() > bytes / bytes_per_second);
 }
