@@ -66,7 +66,7 @@ pub struct PlacementStatus {
     pub paused: bool,
     /// The members that are giving up their replicas before they are removed.
     pub leaving: Vec<String>,
-    /// The node with the least capacity per shard that it holds.
+    /// The node whose capacity per shard makes some shard evict first.
     pub limiting_node: Option<String>,
     /// The logical bytes that all shards could hold with that node's capacity per shard.
     pub capacity_bytes: u64,

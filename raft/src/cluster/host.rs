@@ -98,6 +98,7 @@ pub(crate) async fn open_all(
         table,
         parts,
         foundings: FoundingQueue::default(),
+        open_failures: Default::default(),
     })
 }
 

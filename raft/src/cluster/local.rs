@@ -15,7 +15,7 @@ use std::{
 
 use holdfast_proto::{
     ShardId, SlotRule, SlotTable,
-    peer::{Member, PlacementSettings, Retired, Standing},
+    peer::{Member, OpenFailure, PlacementSettings, Retired, Standing},
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -145,6 +145,7 @@ pub(crate) struct OpenReplicas {
     /// What a further replica opens with. Its memory budget is that of the whole node.
     pub(crate) parts: ReplicaParts,
     pub(crate) foundings: FoundingQueue,
+    pub(crate) open_failures: Mutex<Vec<OpenFailure>>,
 }
 
 impl OpenReplicas {

@@ -48,6 +48,7 @@ struct NodeReport {
     silent_since: Option<Duration>,
     policy_hash: Option<u64>,
     capacity: DiskCapacity,
+    is_full: bool,
 }
 
 impl PeerReports {
@@ -87,6 +88,14 @@ impl PeerReports {
         }
         let nodes = self.nodes.lock();
         nodes.get(&id).map(|it| it.capacity).unwrap_or_default()
+    }
+
+    /// Returns true if a member's file system has no space for values, as it last reported.
+    pub(crate) fn is_full(&self, id: u64) -> bool {
+        if id == self.peers.identity().node_id {
+            return self.peers.file_system_is_full();
+        }
+        self.nodes.lock().get(&id).is_some_and(|it| it.is_full)
     }
 
     pub(super) fn policy_hash(&self, id: u64) -> Option<u64> {
@@ -176,6 +185,7 @@ impl PeerReports {
                 quota_bytes: response.quota_capacity_bytes,
                 file_system_bytes: response.file_system_capacity_bytes,
             },
+            is_full: response.file_system_full,
         };
         let me = self.peers.identity().node_id;
         let own = self.peers.member(me).unwrap_or_default();

@@ -344,6 +344,10 @@ pub(crate) fn report_routes(local: &LocalNode) -> ReportResponse {
         capacity_bytes: capacity.least().unwrap_or(0),
         quota_capacity_bytes: capacity.quota_bytes,
         file_system_capacity_bytes: capacity.file_system_bytes,
+        file_system_full: local.peers().is_some_and(|it| it.file_system_is_full()),
+        open_failures: local
+            .opened()
+            .map_or_else(Vec::new, |it| it.open_failures.lock().clone()),
         ..Default::default()
     }
 }

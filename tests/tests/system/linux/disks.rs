@@ -24,27 +24,31 @@ const DISK_MIB: u32 = 64;
 async fn on_small_disks(setup: Setup) -> anyhow::Result<Cluster> {
     let mut cluster = setup.configure()?;
     for node in 0..cluster.len() {
-        let data_dir = cluster.data_dir(node).to_owned();
-        fs::create_dir_all(&data_dir)?;
-        let mount = format!(
-            "mount -t tmpfs -o size={DISK_MIB}m holdfast '{}' && exec \"$0\" \"$@\"",
-            data_dir.display()
-        );
-        let wrapper = [
-            "unshare",
-            "--user",
-            "--map-root-user",
-            "--mount",
-            "sh",
-            "-c",
-            &mount,
-        ];
-        cluster.start_with(node, &wrapper).await?;
+        start_on_small_disk(&mut cluster, node).await?;
     }
     for node in 0..cluster.len() {
         cluster.ready(node).await?;
     }
     Ok(cluster)
+}
+
+pub(crate) async fn start_on_small_disk(cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
+    let data_dir = cluster.data_dir(node).to_owned();
+    fs::create_dir_all(&data_dir)?;
+    let mount = format!(
+        "mount -t tmpfs -o size={DISK_MIB}m holdfast '{}' && exec \"$0\" \"$@\"",
+        data_dir.display()
+    );
+    let wrapper = [
+        "unshare",
+        "--user",
+        "--map-root-user",
+        "--mount",
+        "sh",
+        "-c",
+        &mount,
+    ];
+    cluster.start_with(node, &wrapper).await
 }
 
 /// A file beside the node's own, on its file system.
@@ -60,7 +64,7 @@ fn neighbour(cluster: &Cluster, node: usize) -> anyhow::Result<PathBuf> {
 }
 
 /// Somebody else takes all that is left, again and again until there is nothing.
-fn fill(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
+pub(crate) fn fill(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     let mut file = fs::File::options()
         .create(true)
         .append(true)

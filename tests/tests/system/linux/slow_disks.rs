@@ -140,7 +140,11 @@ async fn kill_leader(cluster: &mut Cluster, writes: &Writes) -> anyhow::Result<T
     })
 }
 
-async fn start_on(disk: &SlowDisk, cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
+pub(crate) async fn start_on(
+    disk: &SlowDisk,
+    cluster: &mut Cluster,
+    node: usize,
+) -> anyhow::Result<()> {
     let wrapper = disk.wrapper();
     let wrapper: Vec<&str> = wrapper.iter().map(String::as_str).collect();
     cluster.start_with(node, &wrapper).await

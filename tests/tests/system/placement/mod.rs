@@ -3,6 +3,7 @@
 mod backup;
 mod cli;
 mod clients;
+mod disks;
 mod eviction;
 mod moves;
 mod proxy;

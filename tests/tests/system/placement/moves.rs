@@ -14,13 +14,13 @@ use crate::processes;
 const ZONES: &[&str] = &["a", "b", "c", "a", "b", "c"];
 
 /// Writers that try one key at a time, and readers that tolerate no failure.
-struct Load {
+pub(super) struct Load {
     writes: Arc<Writes>,
     readers: Readers,
 }
 
 impl Load {
-    async fn start(cluster: &Cluster, nodes: &[usize]) -> anyhow::Result<Self> {
+    pub(super) async fn start(cluster: &Cluster, nodes: &[usize]) -> anyhow::Result<Self> {
         Readers::prepare(&cluster.client(nodes[0])).await?;
         for &node in nodes {
             let client = cluster.client(node);
@@ -40,7 +40,7 @@ impl Load {
     }
 
     /// Checks that no read failed, and that `node` returns every acknowledged write.
-    async fn check(self, cluster: &Cluster, node: usize) -> anyhow::Result<()> {
+    pub(super) async fn check(self, cluster: &Cluster, node: usize) -> anyhow::Result<()> {
         self.writes.more(100).await?;
         self.readers.stop().await?;
         let writes = Arc::into_inner(self.writes).expect("the readers have ended");

@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use holdfast_proto::{ShardId, peer::ShardPlacement};
+use holdfast_proto::{
+    ShardId,
+    peer::{OpenFailure, ShardPlacement},
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -98,8 +101,9 @@ impl ReplicaKeeper<'_> {
                 return false;
             }
             if placement.targets(me) && is_due {
-                let opened = self.host.open_arriving(route).await;
-                self.note(shard, opened, "cannot open a replica");
+                self.open(route).await;
+            } else if !placement.targets(me) {
+                self.report_failure(shard, None);
             }
             return placement.targets(me);
         };
@@ -155,15 +159,24 @@ impl ReplicaKeeper<'_> {
         is_replaced
     }
 
-    fn note(&mut self, shard: ShardId, result: io::Result<()>, what: &str) {
-        match result {
-            Ok(()) => {}
+    async fn open(&mut self, route: &Route) {
+        let shard = route.shard();
+        match self.host.open_arriving(route).await {
+            Ok(()) => self.report_failure(shard, None),
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
             Err(error) => {
-                tracing::warn!(%error, shard, "{what}");
+                tracing::warn!(%error, shard, "cannot open a replica");
+                self.report_failure(shard, Some(error.to_string()));
                 let later = self.local.clock().monotonic() + RETRY_AFTER;
                 self.not_before.insert(shard, later);
             }
         }
+    }
+
+    /// Replaces the cause that the status shows for a replica that does not open.
+    fn report_failure(&self, shard: ShardId, error: Option<String>) {
+        let mut failures = self.opened.open_failures.lock();
+        failures.retain(|it| it.shard != shard);
+        failures.extend(error.map(|error| OpenFailure { shard, error }));
     }
 }

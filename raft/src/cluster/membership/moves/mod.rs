@@ -33,7 +33,10 @@ use crate::cluster::local::{LocalNode, OpenReplicas};
 fn conditions(local: &LocalNode, opened: &OpenReplicas, roster: &RosterRecord) -> Conditions {
     let reports = opened.routes.reports();
     let ids = roster.members.iter().map(|member| member.id);
-    let silent: BTreeSet<u64> = ids.filter(|&id| !reports.is_reachable(id)).collect();
+    let silent: BTreeSet<u64> = ids
+        .clone()
+        .filter(|&id| !reports.is_reachable(id))
+        .collect();
     // Several silent members may be a partition, which an operator must judge.
     let patience = local.options().autopilot.replaces_dead_after;
     let is_dead = |id: &u64| reports.silent_for(*id) >= patience.unwrap_or(Duration::MAX);
@@ -43,6 +46,7 @@ fn conditions(local: &LocalNode, opened: &OpenReplicas, roster: &RosterRecord) -
         dead: only.filter(is_dead),
         silent,
         avoided: BTreeSet::new(),
+        full: ids.filter(|&id| reports.is_full(id)).collect(),
         leaderless: routes
             .filter(|route| route.leader().is_none())
             .map(|route| route.shard())

@@ -8,7 +8,7 @@ use holdfast_proto::{
     v1,
 };
 
-use super::{capacity::share_of, conditions, plan};
+use super::{capacity::shard_limit, conditions, plan};
 use crate::cluster::{
     local::{LocalNode, OpenReplicas},
     membership::status::report_replica,
@@ -60,9 +60,9 @@ pub(in crate::cluster::membership) fn add_placement(
         }
     }
 
-    let share = |member: &Member| Some((share_of(opened, map, member.id).least()?, member.id));
-    let limiting = survey.members.iter().filter_map(share).min();
     let data_shards = (0..opened.table.shards()).filter(|&shard| opened.has_keys(shard));
+    let limit = |shard| shard_limit(opened, map, shard);
+    let limiting = data_shards.clone().filter_map(limit).min();
     let roster = RosterRecord {
         placement: Some(ShardMap {
             paused: false,
@@ -80,10 +80,9 @@ pub(in crate::cluster::membership) fn add_placement(
         region_copies: map.region_copies,
         paused: map.paused,
         leaving: names(survey.members, map.leaving.iter().copied()),
-        limiting_node: names(survey.members, limiting.map(|(_, id)| id)).concat(),
-        capacity_bytes: limiting.map_or(0, |(bytes, _)| {
-            bytes.saturating_mul(data_shards.count() as u64)
-        }),
+        limiting_node: names(survey.members, limiting.map(|it| it.member)).concat(),
+        capacity_bytes: limiting
+            .map_or(0, |it| it.bytes.saturating_mul(data_shards.count() as u64)),
         zone_risks: zone_risks(survey.members, &applied.voters, map),
         is_balanced: map.placements().all(|(_, it)| !it.is_moving())
             && plan::plan(&roster, &conditions).is_empty(),
@@ -152,9 +151,13 @@ impl<'s> Survey<'s> {
         members.filter_map(|(member, report)| report.is_none().then_some(member.id))
     }
 
-    fn replica(self, id: u64, shard: ShardId) -> Option<&'s ShardReport> {
+    fn report(self, id: u64) -> Option<&'s ReportResponse> {
         let at = self.members.iter().position(|member| member.id == id)?;
-        replicas_of(self.reports[at].iter(), shard).next()
+        self.reports[at].as_ref()
+    }
+
+    fn replica(self, id: u64, shard: ShardId) -> Option<&'s ShardReport> {
+        replicas_of(self.report(id).into_iter(), shard).next()
     }
 
     fn shard(self, shard: ShardId, placement: &ShardPlacement) -> v1::ShardStatus {
@@ -198,6 +201,11 @@ impl<'s> Survey<'s> {
                 is_opening = true;
                 if self.silent().any(|silent| silent == id) {
                     movement.obstacle = format!("`{name}` does not respond");
+                }
+                let mut failures = self.report(id).into_iter().flat_map(|it| &it.open_failures);
+                if let Some(failure) = failures.find(|it| it.shard == shard) {
+                    movement.obstacle =
+                        format!("`{name}` cannot open a replica: {}", failure.error);
                 }
                 continue;
             };

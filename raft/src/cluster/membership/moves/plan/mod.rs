@@ -27,6 +27,8 @@ pub(super) struct Conditions {
     pub(super) dead: Option<u64>,
     /// The members to which a move has lately failed.
     pub(super) avoided: BTreeSet<u64>,
+    /// The members whose file systems are full. They get only the replicas that no other can take.
+    pub(super) full: BTreeSet<u64>,
     /// The shards that cannot change their members.
     pub(super) leaderless: BTreeSet<ShardId>,
     /// The members have not changed for a while, so balancing will not be undone.
@@ -47,6 +49,7 @@ struct Node {
     may_vote: bool,
     is_silent: bool,
     is_avoided: bool,
+    is_full: bool,
     is_receiving: bool,
     replicas: usize,
     leaderships: usize,
@@ -138,6 +141,7 @@ impl Planner {
                 may_vote: roster.voters.contains(&id) && !is_leaving,
                 is_silent: conditions.silent.contains(&id),
                 is_avoided: conditions.avoided.contains(&id),
+                is_full: conditions.full.contains(&id),
                 is_receiving: false,
                 replicas: 0,
                 leaderships: 0,
@@ -222,9 +226,13 @@ impl Planner {
             .filter(|node| node.may_vote && !shard.voters.contains(&node.id))
             .collect();
         let must_wait = |node: &Node| node.is_receiving && !shard.targets(node.id);
+        let lacks_room = |node: &Node| node.is_full && !shard.targets(node.id);
         if voters.len() < self.replicas {
             // The shard is at risk, so it does not wait for the emptiest member.
-            let cost = |node: &Node| (crowding(&voters, node), must_wait(node), node.replicas);
+            let cost = |node: &Node| {
+                let place = (lacks_room(node), crowding(&voters, node));
+                (place, must_wait(node), node.replicas)
+            };
             let best = candidates.into_iter().min_by_key(cost);
             voters.extend(best.filter(|node| !must_wait(node)));
             return voters;
@@ -244,9 +252,11 @@ impl Planner {
                     && is_copied
                     && new.region == old.region
                     && new.replicas < old.replicas;
-                if unfit.map_or(after < before || balances, |unfit| unfit == at) {
+                let improves = (after < before || balances) && !lacks_room(new);
+                if unfit.map_or(improves, |unfit| unfit == at) {
                     let gain = old.replicas.cast_signed() - new.replicas.cast_signed();
-                    swaps.push(((after, is_copied, -gain, must_wait(new)), at, *new));
+                    let cost = (lacks_room(new), after, is_copied, -gain, must_wait(new));
+                    swaps.push((cost, at, *new));
                 }
             }
         }
@@ -283,10 +293,12 @@ impl Planner {
             let new = self
                 .candidates(shard)
                 .filter(|node| is_spare(node) && !shard.targets(node.id))
-                .min_by_key(|node| (cost(node), node.is_receiving))
+                .min_by_key(|node| (node.is_full, cost(node), node.is_receiving))
                 .filter(|new| !new.is_receiving && kept.len() < wanted)
                 .filter(|new| {
-                    old.is_none_or(|old| old.is_leaving || may_balance && cost(new) < cost(&old))
+                    let balances =
+                        |old: &Node| may_balance && !new.is_full && cost(new) < cost(old);
+                    old.is_none_or(|old| old.is_leaving || balances(&old))
                 });
             learners.extend(kept.into_iter().chain(new.or(old)));
         }

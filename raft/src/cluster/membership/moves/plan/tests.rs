@@ -121,6 +121,29 @@ fn leaving_and_dead_members_are_emptied_but_silent_ones_are_not() {
 }
 
 #[test]
+fn full_members_get_only_the_replicas_that_no_other_can_take() {
+    let mut roster = voters(3);
+    join(&mut roster, "us", 0, false);
+    enable(&mut roster, 7, 3, 1);
+    converge(&mut roster, &stable());
+    (0..2).for_each(|_| join(&mut roster, "eu", 0, true));
+    join(&mut roster, "us", 0, false);
+    let full = Conditions {
+        full: [5, 7].into(),
+        ..stable()
+    };
+    converge(&mut roster, &full);
+    assert_eq!(counts(&roster), [3, 6, 6, 6, 0, 3, 0]);
+
+    roster.placement.as_mut().unwrap().leaving = vec![1];
+    converge(&mut roster, &full);
+    assert_eq!(counts(&roster), [0, 6, 6, 6, 0, 6, 0]);
+    roster.placement.as_mut().unwrap().leaving = vec![1, 4, 6];
+    converge(&mut roster, &full);
+    assert_eq!(counts(&roster), [0, 6, 6, 0, 6, 0, 6]);
+}
+
+#[test]
 fn paused_and_leaderless_shards_stay() {
     let mut roster = voters(4);
     enable(&mut roster, 3, 0, 1);
