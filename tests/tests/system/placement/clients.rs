@@ -1,5 +1,7 @@
 //! The Rust client reads from the holders of a key's shard.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use holdfast_client::{Client, Error, Follow};
 use holdfast_tests::cluster::{Cluster, until};
@@ -10,6 +12,7 @@ use crate::in_process;
 const KEYS: usize = 50;
 /// Enough rounds for the client to open Exchange streams, and for 1% to be more than one read.
 const ROUNDS: usize = 4;
+const DIRECT_WITHIN: Duration = Duration::from_secs(5);
 
 fn key(number: usize) -> String {
     format!("key/{number}")
@@ -36,12 +39,17 @@ async fn routed_share(cluster: &Cluster, nodes: usize, client: &Client) -> anyho
     Ok((routed(cluster, nodes).await? - before) / reads as f64)
 }
 
+/// Reads until under 1% of the reads are routed, which must hold for those after `DIRECT_WITHIN`.
 async fn until_direct(cluster: &Cluster, nodes: usize, client: &Client) -> anyhow::Result<()> {
-    let direct = async {
-        while routed_share(cluster, nodes, client).await? >= 0.01 {}
-        Ok(())
-    };
-    tokio::time::timeout(MOVES_TIMEOUT, direct).await?
+    let deadline = cluster.clock.deadline(DIRECT_WITHIN);
+    loop {
+        let is_due = deadline.has_passed();
+        let share = routed_share(cluster, nodes, client).await?;
+        if share < 0.01 {
+            return Ok(());
+        }
+        ensure!(!is_due, "a share of {share} is still routed");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
