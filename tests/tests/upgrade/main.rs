@@ -6,6 +6,7 @@
 mod applications;
 mod counters;
 mod hashes;
+mod placement;
 
 use std::path::Path;
 

@@ -1,0 +1,99 @@
+//! An earlier release refuses a cluster with placement or the `redis` slot rule, and harms none of its data.
+
+use std::{fs, process::Command};
+
+use anyhow::ensure;
+use holdfast_proto::SlotRule;
+use holdfast_tests::cluster::{Cluster, Programs, until};
+
+use super::{TODAY, earlier, setup};
+
+const SHARDS: u32 = 4;
+const KEYS: usize = 20;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn earlier_release_refuses_a_cluster_with_placement() -> anyhow::Result<()> {
+    let cluster = three_of_four(SlotRule::WholeKey).await?;
+    succeed(&cluster, &["placement", "set", "--replicas", "3"])?;
+    check_refusals(cluster, "uses placement", "upgrade this node").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn earlier_release_refuses_a_cluster_with_the_redis_rule() -> anyhow::Result<()> {
+    let cluster = three_of_four(SlotRule::Redis).await?;
+    check_refusals(cluster, "uses the slot rule `redis`", "record has format 3").await
+}
+
+async fn three_of_four(rule: SlotRule) -> anyhow::Result<Cluster> {
+    let setup = setup(TODAY).nodes(4, 3).shards(SHARDS).slot_rule(rule);
+    let mut cluster = setup.configure()?;
+    for node in 0..3 {
+        cluster.start_node(node).await?;
+    }
+    for node in 0..3 {
+        cluster.ready(node).await?;
+    }
+    for number in 0..KEYS {
+        cluster.client(0).set(format!("k{number}"), "v").await?;
+    }
+    Ok(cluster)
+}
+
+/// Checks what the release logs when it tries to join, and to open a member's data directory.
+async fn check_refusals(mut cluster: Cluster, on_join: &str, on_open: &str) -> anyhow::Result<()> {
+    let (member, joining, earlier) = (2, 3, earlier()?);
+    let image = cluster.dir().join("image").display().to_string();
+    succeed(&cluster, &["snapshot", "save", &image])?;
+    ensure!(fs::read(&image)?.starts_with(b"holdfast image 3\n"));
+    refuses_image(earlier, &image)?;
+
+    // The release would otherwise stop at the unknown setting.
+    for node in [member, joining] {
+        let config = fs::read_to_string(cluster.config_file(node))?;
+        let config = config.replace(", slot_rule: redis", "");
+        fs::write(cluster.config_file(node), config)?;
+    }
+    cluster.use_programs(earlier);
+    cluster.start_node(joining).await?;
+    let is_refused = async || cluster.log_of(joining).contains(on_join);
+    until("the node is told why it cannot join", is_refused).await?;
+    assert_eq!(cluster.client(0).cluster().status().await?.nodes.len(), 3);
+
+    ensure!(cluster.stop_node(member).await? == Some(0));
+    cluster.start_node(member).await?;
+    let (ended, log) = (cluster.ended(member).await?, cluster.log_of(member));
+    ensure!(
+        ended.is_some_and(|code| code != 0),
+        "it ended with {ended:?}"
+    );
+    ensure!(log.contains(on_open), "{log}");
+
+    cluster.use_programs(TODAY);
+    cluster.start_node(member).await?;
+    cluster.ready(member).await?;
+    for number in 0..KEYS {
+        let found = cluster.client(member).get(format!("k{number}")).await?;
+        assert_eq!(found.value_str(), Some("v"));
+    }
+    Ok(())
+}
+
+fn refuses_image(programs: Programs, image: &str) -> anyhow::Result<()> {
+    let empty = setup(programs).shards(SHARDS).configure()?;
+    let mut restore = Command::new(programs.holdfastd);
+    restore.args(["restore", "--from", image, "--config"]);
+    let output = restore.arg(empty.config_file(0)).output()?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        !output.status.success() && said.contains("format"),
+        "{said}"
+    );
+    ensure!(!empty.data_dir(0).join("state").exists(), "it left a state");
+    Ok(())
+}
+
+fn succeed(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<()> {
+    let output = cluster.holdfast(0, arguments)?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(())
+}
