@@ -61,7 +61,7 @@ help:
 	@echo "make fuzz            Fuzz each parser for SECONDS (300); TARGETS selects some"
 	@echo "make bench           Compare with Valkey, etcd, nginx and Varnish; ARGS=--help lists the options"
 	@echo "make bench-capacity  Measure memory, disk and I/O at capacity; ARGS=--help lists the options"
-	@echo "make bench-scaling   Measure growth, routing and resharding with placement; ARGS=--help lists the options"
+	@echo "make bench-scaling   Measure growth, routing, resharding and moves with placement; ARGS=--help lists the options"
 	@echo "make bench-internals Measure refreshes, regions, tracing and instruction counts"
 	@echo "make deps            Install what the build needs; without root, name it"
 

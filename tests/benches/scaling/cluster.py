@@ -45,25 +45,26 @@ def fill(node: Node, keys: int) -> None:
 
 
 class PlacedCluster:
-    def __init__(self, build: Build, root: Path, stack: ExitStack, founders: int) -> None:
+    def __init__(self, build: Build, root: Path, stack: ExitStack, founders: int, shards: int) -> None:
         self.nodes: list[Node] = []
         self._build, self._root, self._stack, self._founders = build, root, stack, founders
+        self._shards = shards
         self._ports = iter(free_ports(4 * NODES_MAX))
         self._peers = [f"127.0.0.1:{next(self._ports)}" for _ in range(NODES_MAX)]
 
-    def start(self, count: int) -> list[Node]:
+    def start(self, count: int, region: str = "near") -> list[Node]:
         """Starts further nodes, and returns them once they accept writes."""
         started = []
         for number in range(len(self.nodes), len(self.nodes) + count):
             name = f"node{number + 1}"
             own = {listener: next(self._ports) for listener in ("client", "admin", "resp")}
             config = {
-                "node": {"name": name, "zone": "abc"[number % 3], "data_dir": str(self._root / name)},
+                "node": {"name": name, "region": region, "zone": "abc"[number % 3], "data_dir": str(self._root / name)},
                 "listen": {"peer": self._peers[number]} | {it: f"127.0.0.1:{port}" for it, port in own.items()},
                 "cluster": {
                     "expect": self._founders,
                     "discover": self._peers[: self._founders],
-                    "shards": SHARDS,
+                    "shards": self._shards,
                     "slot_rule": "redis",
                     "replicas": 3,
                 },
@@ -102,15 +103,15 @@ class PlacedCluster:
 
         def is_balanced(status: Status) -> bool:
             replicas: int = sum(node.get("replicas", 0) - 1 for node in status["nodes"])
-            return bool(status.get("placement", {}).get("is_balanced")) and replicas == 3 * (SHARDS - 1)
+            return bool(status.get("placement", {}).get("is_balanced")) and replicas == 3 * (self._shards - 1)
 
         return self.wait_for(is_balanced)
 
 
 @contextmanager
-def placed(build: Build, directory: Path, founders: int) -> Iterator[PlacedCluster]:
+def placed(build: Build, directory: Path, founders: int, shards: int = SHARDS) -> Iterator[PlacedCluster]:
     with ExitStack() as stack:
-        cluster = PlacedCluster(build, stack.enter_context(scratch(directory)), stack, founders)
+        cluster = PlacedCluster(build, stack.enter_context(scratch(directory)), stack, founders, shards)
         cluster.start(founders)
         cluster.wait_until_balanced()
         yield cluster
