@@ -12,6 +12,9 @@ use crate::{
     world::{FaultKind, UpstreamHealth, World},
 };
 
+/// A lane spends most of its time waiting for a step or for writes, so one alone completes few moves.
+const MOVE_LANES: usize = 3;
+
 #[derive(Clone, Copy)]
 struct Nemesis {
     world: World,
@@ -36,8 +39,8 @@ pub(crate) async fn run(world: World) {
             world.pause(0..pause_max).await;
         }
     };
-    // Moves have a lane of their own, so that the other faults hit them.
-    let moves = async {
+    // Moves have lanes of their own, so that the other faults hit them.
+    let moves = async |_| {
         while world.plan().placement.is_some() {
             world.pause(50..600).await;
             let others = [
@@ -54,7 +57,8 @@ pub(crate) async fn run(world: World) {
             nemesis.await_writes().await;
         }
     };
-    join(join_all((0..lanes).map(lane)), moves).await;
+    let move_lanes = join_all((0..MOVE_LANES).map(moves));
+    join(join_all((0..lanes).map(lane)), move_lanes).await;
 }
 
 impl Nemesis {
