@@ -8,8 +8,11 @@ use tokio::time::sleep;
 
 use super::{
     NODES, all_but, leader, ms,
+    placement::place,
     requests::{set, set_request, succeeded},
     script,
+    targets::{SHARD, move_to, pause_planner, request, until_placed},
+    transfer,
 };
 use crate::world::{NodeId, Script, Setup, World};
 
@@ -32,6 +35,26 @@ pub(super) fn voter_returns_without_a_link(setup: &mut Setup, world: World) -> S
         world.start(0).await;
         world.check_liveness().await;
         keeps_leading(world, 1).await
+    })
+}
+
+/// The only voter that reaches both ends is to be replaced, by a node that is cut off.
+pub(super) fn hub_is_leaving(setup: &mut Setup, world: World) -> Script {
+    let (hub, destination) = (0, 3);
+    place(setup, 4, 1);
+    script(world, async move {
+        pause_planner(world, true).await?;
+        move_to(world, &[1, 2, hub]).await?;
+        transfer(world, 1, 1).await?;
+        world.partition(&[destination]);
+        request(world, &[1, 2, destination]).await?;
+        world.break_link(1, 2);
+        world.check_liveness().await;
+        let leading = world.leader(SHARD);
+        ensure!(leading == Some(hub), "{leading:?} leads");
+        world.heal();
+        until_placed(world).await;
+        Ok(())
     })
 }
 

@@ -103,6 +103,10 @@ pub(crate) const ROUTINE: &[Scenario] = &[
         build: links::voter_returns_without_a_link,
     },
     Scenario {
+        name: "leaving_voter_leads_across_a_broken_link",
+        build: links::hub_is_leaving,
+    },
+    Scenario {
         name: "failed_sync_during_a_start_loses_nothing",
         build: |_, world| script(world, disks::failed_sync_during_a_start(world)),
     },

@@ -139,6 +139,9 @@ impl MoveDriver<'_> {
             && group.learners.iter().any(|&id| !target.targets(id));
         let now = self.group.monotonic();
         let mut progress = self.progress(state, target);
+        if !target.voters.contains(&progress.leader) {
+            progress.cut_off = self.worse_connected(&roster.voters);
+        }
         let is_complete = |id| group.voters.contains(&id) || progress.complete.contains(&id);
         let is_copied = target.destinations().all(is_complete);
         self.lingers_since = (lingers && is_copied).then(|| self.lingers_since.unwrap_or(now));
@@ -164,6 +167,7 @@ impl MoveDriver<'_> {
             current: [me].into(),
             complete: [me].into(),
             serving: BTreeSet::new(),
+            cut_off: BTreeSet::new(),
         };
         let route = self.opened.routes.get(group.shard());
         let (matched, entry) = (group.matched(), state.entry.map_or(0, |id| id.index()));
@@ -187,6 +191,15 @@ impl MoveDriver<'_> {
             }
         }
         progress
+    }
+
+    /// Returns the voters that reach fewer members than this node.
+    fn worse_connected(&self, voters: &[u64]) -> BTreeSet<u64> {
+        let cut_off = self.opened.peers.cut_off(voters);
+        let own = cut_off.get(&self.group.node_id());
+        let worse =
+            (cut_off.iter()).filter(|(_, it)| own.is_some_and(|own| it.at_least > own.at_least));
+        worse.map(|(&id, _)| id).collect()
     }
 
     async fn group_state(&self) -> io::Result<GroupState> {

@@ -18,12 +18,14 @@ pub(super) struct Progress {
     pub(super) complete: BTreeSet<u64>,
     /// The members that still send their own clients' requests to their replica.
     pub(super) serving: BTreeSet<u64>,
+    /// The voters that reach fewer members than a leader that the target leaves out.
+    pub(super) cut_off: BTreeSet<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum MoveStep {
     Change(ReconcileStep),
-    /// The leader is not among the target's voters.
+    /// The leader is not among the voters of the target, or of the group.
     HandOver(u64),
     Wait,
     /// The group has the target's members.
@@ -38,6 +40,12 @@ pub(super) fn next_step(
 ) -> MoveStep {
     if group.is_joint {
         return MoveStep::Change(ReconcileStep::FinishVoters);
+    }
+    // The end of an inherited change has demoted the leader. It must not go on to remove itself.
+    if !group.voters.contains(&progress.leader) {
+        let can_lead = |id: &&u64| group.voters.contains(id) && progress.current.contains(id);
+        let successor = target.voters.iter().chain(&group.voters).find(can_lead);
+        return successor.map_or(MoveStep::Wait, |&id| MoveStep::HandOver(id));
     }
     let present = group.present();
     let destinations: BTreeSet<u64> = target.destinations().collect();
@@ -61,11 +69,16 @@ pub(super) fn next_step(
         // A leader stays a voter until another has taken over, which costs no election timeout.
         if voters.insert(progress.leader) {
             let can_lead = |id: &&u64| group.voters.contains(id) && is_ready(id);
-            if let Some(&successor) = target.voters.iter().find(can_lead) {
+            let mut successors = target.voters.iter().filter(can_lead);
+            let is_connected = |id: &&u64| !progress.cut_off.contains(id);
+            if let Some(&successor) = successors.clone().find(is_connected) {
                 return MoveStep::HandOver(successor);
             }
+            // Otherwise a new voter may be a better successor.
             if voters.is_subset(&group.voters) {
-                return MoveStep::Wait;
+                return successors
+                    .next()
+                    .map_or(MoveStep::Wait, |&id| MoveStep::HandOver(id));
             }
         }
         return MoveStep::Change(ReconcileStep::SetVoters(voters));
@@ -160,6 +173,34 @@ mod tests {
             ..Progress::default()
         };
         assert_eq!(step(&[1, 2, 3], &[4], &progress), MoveStep::HandOver(2));
+    }
+
+    #[test]
+    fn leaving_leader_prefers_a_successor_that_reaches_all() {
+        let mut progress = Progress {
+            leader: 3,
+            current: [1, 2, 3, 4].into(),
+            complete: [1, 2, 3, 4].into(),
+            cut_off: [1, 2].into(),
+            ..Progress::default()
+        };
+        let add = MoveStep::Change(ReconcileStep::SetVoters([1, 2, 3, 4].into()));
+        assert_eq!(step(&[1, 2, 3], &[4], &progress), add);
+        assert_eq!(step(&[1, 2, 3, 4], &[], &progress), MoveStep::HandOver(4));
+        progress.cut_off.insert(4);
+        assert_eq!(step(&[1, 2, 3, 4], &[], &progress), MoveStep::HandOver(2));
+    }
+
+    #[test]
+    fn demoted_leader_hands_over_instead_of_removing_itself() {
+        let mut progress = Progress {
+            leader: 3,
+            current: [3].into(),
+            ..Progress::default()
+        };
+        assert_eq!(step(&[1, 2, 4], &[3], &progress), MoveStep::Wait);
+        progress.current.insert(4);
+        assert_eq!(step(&[1, 2, 4], &[3], &progress), MoveStep::HandOver(4));
     }
 
     #[test]

@@ -200,8 +200,12 @@ fn ranked(
         };
         (voter != group.node_id()).then_some((voter, merit))
     };
-    let voters = order.of_shard(group.shard()).into_iter();
-    let mut ranked: Vec<(u64, Merit)> = voters.filter_map(with_merit).collect();
+    let mut voters = order.of_shard(group.shard());
+    // A voter that a move is about to replace comes last, but may be the only one that reaches all.
+    let mut leaving = group.voters();
+    leaving.retain(|voter| !voters.contains(voter));
+    voters.extend(leaving);
+    let mut ranked: Vec<(u64, Merit)> = voters.into_iter().filter_map(with_merit).collect();
     let quorum_sync = group.pace().sync;
     ranked.sort_by_key(|(_, merit)| {
         (
