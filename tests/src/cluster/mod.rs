@@ -479,6 +479,16 @@ impl Cluster {
         .await
     }
 
+    /// Waits until each of the node's replicas has a leader. Readiness does not wait for a slow election.
+    async fn until_led(&self, node: usize) -> anyhow::Result<()> {
+        let is_led = async || {
+            let probe = self.admin(node, "/readyz/write").await;
+            probe.is_ok_and(|(_, checks)| checks.contains("[+]leader ok"))
+        };
+        let what = format!("{} knows the leader of each shard", self.name(node));
+        self.until(&what, is_led).await
+    }
+
     /// The node that leads shard 0, as running nodes agree.
     pub async fn leader(&self) -> anyhow::Result<usize> {
         let mut found = None;

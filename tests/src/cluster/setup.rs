@@ -214,7 +214,7 @@ impl Setup {
         Self { autopilot, ..self }
     }
 
-    /// Configures, starts all nodes and waits until they answer and one leads.
+    /// Configures and starts all nodes, and waits until each is ready and knows its shards' leaders.
     pub async fn start(self) -> anyhow::Result<Cluster> {
         let mut cluster = self.configure()?;
         for node in 0..cluster.nodes.len() {
@@ -222,6 +222,7 @@ impl Setup {
         }
         for node in 0..cluster.nodes.len() {
             cluster.ready(node).await?;
+            cluster.until_led(node).await?;
         }
         cluster.leader().await?;
         Ok(cluster)
