@@ -172,6 +172,13 @@ impl World {
     /// Checks that the moves have ended: every shard has its voters, and every node only its shards.
     fn check_moves(self, map: &ShardMap, leader: &Node) -> Result<(), String> {
         let roster = leader.replicas.applied_roster().unwrap_or_default();
+        // A removal leaves the map before it reaches the leader's peers and the groups.
+        let peers = leader.replicas.peers().map(|peers| peers.members());
+        if roster.placement.as_ref().map(|own| own.version) != Some(map.version)
+            || peers.unwrap_or_default().len() != roster.members.len()
+        {
+            return Err("the leader of shard 0 does not follow the newest roster".into());
+        }
         let staying = roster.voters.iter().filter(|id| !map.leaving.contains(id));
         let staying = staying.count();
         let wanted = match map.replicas as usize {
