@@ -5,7 +5,7 @@
 //! - A shard's holders include every member of a configuration that can still take effect.
 //! - No voter of a committed configuration lacks a complete replica.
 
-use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
+use std::{cell::RefCell, collections::BTreeMap, sync::Arc, time::Duration};
 
 use holdfast_proto::peer::{ShardMap, ShardPlacement, Vote};
 use holdfast_raft::{Replica, Replicas, sim::Configuration};
@@ -31,6 +31,8 @@ struct Holding {
     applied: u64,
     /// The vote and the applied index at the last deletion, before which they were synced.
     durable: (Vote, u64),
+    /// The last time at which the member's requests for the shard went to other holders.
+    routed_at: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -64,6 +66,15 @@ impl World {
             let holding = monitor.holdings.get(&(member, shard));
             holding.is_some_and(|holding| holding.was_complete)
         })
+    }
+
+    /// Returns true if a replica has been out of service at any time since `since`.
+    pub(crate) fn has_left_service(self, replica: &Replica, since: Duration) -> bool {
+        let routed_at = MONITOR.with_borrow(|monitor| {
+            let holding = monitor.holdings.get(&(replica.node_id(), replica.shard()));
+            holding.and_then(|holding| holding.routed_at)
+        });
+        !replica.is_in_service() || routed_at > Some(since)
     }
 
     /// Checks every running member. Call it between steps.
@@ -146,6 +157,9 @@ impl Monitor {
         holding.check_log(replicas, shard, stage)?;
         holding.advance(world, node, shard, stage);
         let serves = replicas.route_to(shard).and_then(|route| route.local());
+        if serves.is_none() {
+            holding.routed_at = Some(world.time());
+        }
         if serves.is_some_and(|replica| replica.is_arriving()) {
             return Err("serves from an arriving replica".into());
         }

@@ -94,7 +94,8 @@ impl Group {
             let start = world.time();
             let result = cache.get(request, &call).await;
             // A node that was removed during the read is out of service, and so is a replica that moved.
-            if !replica.is_in_service()
+            // The read then started again on a holder, even if the replica has returned.
+            if world.has_left_service(&replica, start)
                 || world
                     .node(node)
                     .is_none_or(|node| node.replicas.why_retired().is_some())
