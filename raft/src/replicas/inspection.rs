@@ -1,6 +1,6 @@
-//! What the simulation sees of a node, to check the invariants of placement.
+//! What the simulation sees of a node, to check liveness and the invariants of placement.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use holdfast_proto::{
     ShardId,
@@ -35,6 +35,17 @@ impl Replicas {
     /// Returns the log index that this node states to its peers.
     pub fn highest_log_index(&self, shard: ShardId) -> Option<u64> {
         Some(self.route_to(shard)?.highest_log_index())
+    }
+
+    /// Returns the term and the index by which an election ranks this node's log.
+    pub fn log_rank(&self, shard: ShardId) -> Option<(u64, u64)> {
+        let id = self.replica(shard)?.last_log_id()?;
+        Some((id.term, id.index))
+    }
+
+    /// Returns the voters that a change in progress leads to.
+    pub fn next_voters(&self, shard: ShardId) -> Option<BTreeSet<u64>> {
+        self.replica(shard)?.next_voters()
     }
 
     pub fn has_state(&self, shard: ShardId) -> bool {

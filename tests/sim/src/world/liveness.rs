@@ -5,10 +5,11 @@
 //!
 //! A *hub* is a working voter that reaches a majority of the voters, counting itself and only working
 //! ones. If one hub reaches every voter that any hub reaches, writes must succeed through all of those.
-//! Otherwise no leader suits everyone, and they must succeed through a majority.
+//! Otherwise no leader suits everyone, and they must succeed through a majority. Raft needs a hub whose
+//! log is as recent as that majority's, and one among the new voters while the voters change.
 //!
 //! With placement, this holds for each shard and its own voters. Writes must then also succeed through
-//! a node without the shard, if it reaches all of those voters.
+//! a node without the shard, if it reaches all of those voters and they know it as a member.
 
 use std::{cell::Cell, collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 
@@ -37,7 +38,7 @@ thread_local! {
 }
 
 /// Writes must succeed through `needed` of the `nodes`.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 struct Writable {
     nodes: Vec<NodeId>,
     needed: usize,
@@ -147,6 +148,11 @@ impl World {
         let (working, others): (Vec<_>, Vec<_>) = working.into_iter().partition(votes);
         let network = self.network();
         let mut writable = writable(voters.len(), &working, |a, b| network.connects(a, b));
+        let next = |&node: &NodeId| self.node(node)?.replicas.next_voters(shard);
+        let mut quorums = working.iter().filter_map(next).chain([voters.clone()]);
+        if !quorums.all(|voters| self.can_elect(shard, &voters, &working)) {
+            return Writable::default();
+        }
         let forwards = |&node: &NodeId| {
             let is_routed = |up: Node| {
                 let has_joined = up.replicas.first().is_some_and(|it| !it.must_catch_up());
@@ -154,7 +160,8 @@ impl World {
             };
             self.node(node).is_some_and(is_routed)
                 && !self.machine(node).refuses_first_shard()
-                && writable.nodes.iter().all(|&to| network.connects(node, to))
+                && (writable.nodes.iter())
+                    .all(|&to| network.connects(node, to) && self.knows(to, node))
         };
         if writable.needed > 0 && writable.needed == writable.nodes.len() {
             let others: Vec<_> = others.into_iter().filter(forwards).collect();
@@ -162,6 +169,25 @@ impl World {
             writable.nodes.extend(others);
         }
         writable
+    }
+
+    /// Returns true if one of the `working` nodes can win the votes of a majority of `voters`.
+    fn can_elect(self, shard: u32, voters: &BTreeSet<u64>, working: &[NodeId]) -> bool {
+        let log_of = |&node: &NodeId| {
+            self.member_id(node).filter(|id| voters.contains(id))?;
+            Some((node, self.node(node)?.replicas.log_rank(shard)))
+        };
+        let (logs, network) = (
+            Vec::from_iter(working.iter().filter_map(log_of)),
+            self.network(),
+        );
+        has_candidate(voters.len(), &logs, |a, b| network.connects(a, b))
+    }
+
+    /// Returns true if `node` accepts `peer` as a member. It learns of a new one through shard 0.
+    fn knows(self, node: NodeId, peer: NodeId) -> bool {
+        let peers = self.node(node).and_then(|up| up.replicas.peers());
+        (peers.zip(self.member_id(peer))).is_some_and(|(peers, id)| peers.member(id).is_some())
     }
 
     async fn write_through(self, writable: &Writable, shard: u32) -> Result<(), String> {
@@ -261,6 +287,19 @@ fn writable(
     }
 }
 
+fn has_candidate<Rank: Ord>(
+    voter_count: usize,
+    logs: &[(NodeId, Rank)],
+    connects: impl Fn(NodeId, NodeId) -> bool,
+) -> bool {
+    logs.iter().any(|(candidate, own)| {
+        let grants = |(voter, theirs): &&(NodeId, Rank)| {
+            voter == candidate || connects(*candidate, *voter) && theirs <= own
+        };
+        logs.iter().filter(grants).count() > voter_count / 2
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -295,5 +334,13 @@ mod tests {
     fn majority_suffices_if_no_leader_suits_all() {
         let all = vec![0, 1, 2, 3];
         assert_eq!(without_links(4, &all, &[[0, 1], [2, 3]]), (all.clone(), 3));
+    }
+
+    #[test]
+    fn only_hub_needs_a_recent_log() {
+        let through_1 = |a: NodeId, b: NodeId| a == 1 || b == 1;
+        assert!(has_candidate(4, &[(0, 7), (1, 7), (2, 6)], through_1));
+        assert!(!has_candidate(4, &[(0, 7), (1, 6), (2, 6)], through_1));
+        assert!(has_candidate(3, &[(0, 7), (1, 6), (2, 6)], through_1));
     }
 }
