@@ -58,6 +58,23 @@ pub(super) fn hub_is_leaving(setup: &mut Setup, world: World) -> Script {
     })
 }
 
+/// The only voter that reaches both ends is itself cut off from a node without the shard.
+pub(super) fn hub_misses_another_node(setup: &mut Setup, world: World) -> Script {
+    let (hub, outsider) = (0, 3);
+    place(setup, 4, 1);
+    script(world, async move {
+        pause_planner(world, true).await?;
+        move_to(world, &[1, 2, hub]).await?;
+        transfer(world, 1, 1).await?;
+        world.break_link(hub, outsider);
+        world.break_link(1, 2);
+        world.check_liveness().await;
+        let leading = world.leader(SHARD);
+        ensure!(leading == Some(hub), "{leading:?} leads");
+        Ok(())
+    })
+}
+
 /// Checks that writes through all nodes succeed, and that `hub` leads all shards in the end.
 async fn keeps_leading(world: World, hub: NodeId) -> anyhow::Result<()> {
     let (shards, until) = (

@@ -107,6 +107,10 @@ pub(crate) const ROUTINE: &[Scenario] = &[
         build: links::hub_is_leaving,
     },
     Scenario {
+        name: "links_to_a_shards_own_voters_count_first",
+        build: links::hub_misses_another_node,
+    },
+    Scenario {
         name: "failed_sync_during_a_start_loses_nothing",
         build: |_, world| script(world, disks::failed_sync_during_a_start(world)),
     },

@@ -140,7 +140,7 @@ impl MoveDriver<'_> {
         let now = self.group.monotonic();
         let mut progress = self.progress(state, target);
         if !target.voters.contains(&progress.leader) {
-            progress.cut_off = self.worse_connected(&roster.voters);
+            progress.cut_off = self.worse_connected();
         }
         let is_complete = |id| group.voters.contains(&id) || progress.complete.contains(&id);
         let is_copied = target.destinations().all(is_complete);
@@ -193,9 +193,9 @@ impl MoveDriver<'_> {
         progress
     }
 
-    /// Returns the voters that reach fewer members than this node.
-    fn worse_connected(&self, voters: &[u64]) -> BTreeSet<u64> {
-        let cut_off = self.opened.peers.cut_off(voters);
+    /// Returns the shard's voters that reach fewer members than this node.
+    fn worse_connected(&self) -> BTreeSet<u64> {
+        let cut_off = self.opened.peers.cut_off(&self.group.voters());
         let own = cut_off.get(&self.group.node_id());
         let worse =
             (cut_off.iter()).filter(|(_, it)| own.is_some_and(|own| it.at_least > own.at_least));

@@ -6,7 +6,7 @@ mod merit;
 mod order;
 mod timers;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
 use holdfast_proto::peer::{Member, RosterRecord};
 use parking_lot::Mutex;
@@ -112,6 +112,7 @@ impl LeaderPlacement {
             if !leads || group.voters().len() < 2 {
                 continue;
             }
+            let cut_off = cut_off_in(group, peers, &roster, &cut_off);
             let mut voters = ranked(group, peers, &order, &cut_off)
                 .into_iter()
                 .map(|(voter, _)| voter);
@@ -131,13 +132,7 @@ impl LeaderPlacement {
         let order = LeaderOrder::of_roster(&roster, self.regions());
         let balances = self.local.shards() > 1 && !self.is_suspended(&roster);
         let cut_off = peers.cut_off(&roster.voters);
-        let Some(&own_cut_off) = cut_off.get(&peers.identity().node_id) else {
-            return Vec::new();
-        };
-        let own = Merit {
-            cut_off: own_cut_off,
-            sync_time: peers.completed_sync_time(),
-        };
+        let sync_time = peers.completed_sync_time();
         let mut transfers = Vec::new();
         for group in opened
             .routes
@@ -145,6 +140,14 @@ impl LeaderPlacement {
             .iter()
             .filter(|group| group.leads().is_some())
         {
+            let cut_off = cut_off_in(group, peers, &roster, &cut_off);
+            let Some(&own_cut_off) = cut_off.get(&group.node_id()) else {
+                continue;
+            };
+            let own = Merit {
+                cut_off: own_cut_off,
+                sync_time,
+            };
             let earlier = order.before(group.shard(), group.node_id(), balances);
             for (voter, merit) in ranked(group, peers, &order, &cut_off) {
                 let has_quorum = merit.cut_off.at_least.voters * 2 < cut_off.len();
@@ -183,6 +186,21 @@ impl LeaderPlacement {
         first
             .map(|first| first.state().roster())
             .unwrap_or_default()
+    }
+}
+
+/// Returns how many members each of a shard's voters is cut off from. The other members count as learners
+/// of a placed shard. Any other shard has the cluster's voters, and so their counts `of_cluster`.
+fn cut_off_in<'a>(
+    group: &Replica,
+    peers: &Peers,
+    roster: &RosterRecord,
+    of_cluster: &'a BTreeMap<u64, CutOffBounds>,
+) -> Cow<'a, BTreeMap<u64, CutOffBounds>> {
+    let map = roster.placement.as_ref();
+    match map.and_then(|map| map.shard(group.shard())) {
+        Some(_) => Cow::Owned(peers.cut_off(&group.voters())),
+        None => Cow::Borrowed(of_cluster),
     }
 }
 
