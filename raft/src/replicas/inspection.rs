@@ -1,4 +1,4 @@
-//! What the simulation sees of a node, to check liveness and the invariants of placement.
+//! Accessors for the simulation's liveness and placement checks.
 
 use std::{collections::BTreeSet, sync::Arc};
 

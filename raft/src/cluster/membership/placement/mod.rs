@@ -189,8 +189,8 @@ impl LeaderPlacement {
     }
 }
 
-/// Returns how many members each of a shard's voters is cut off from. The other members count as learners
-/// of a placed shard. Any other shard has the cluster's voters, and so their counts `of_cluster`.
+/// Returns how many members each of a shard's voters cannot reach. For a placed shard, every member that
+/// is not one of its voters counts as a learner. Other shards use the cluster-wide counts, `of_cluster`.
 fn cut_off_in<'a>(
     group: &Replica,
     peers: &Peers,
