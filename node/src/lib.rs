@@ -16,6 +16,9 @@
 //! | [`net`] | Listeners, connection limits and TLS |
 //! | [`error`] | The error that clients receive |
 
+// The default is too low to prove that the futures of the Redis listener are `Send`.
+#![recursion_limit = "256"]
+
 pub mod api;
 pub mod cache;
 pub mod config;
