@@ -386,6 +386,12 @@ impl ChangeCoordinator {
         let first = opened.routes.first();
         match change {
             MemberChange::Add(member) => {
+                // An emptied member must not be removed after its admission has succeeded.
+                let _one = if request::is_leaving(opened, member.id) {
+                    Some(self.changing.lock().await)
+                } else {
+                    None
+                };
                 let id = admit(first, member).await?;
                 request::cancel_removal(opened, id).await?;
                 Ok(changed(id))
@@ -492,7 +498,7 @@ impl ChangeCoordinator {
         Ok(id)
     }
 
-    /// Removes a member that has given up its replicas, unless a promotion has cancelled that meanwhile.
+    /// Removes a member that has given up its replicas, unless its removal was cancelled meanwhile.
     pub(super) async fn remove_emptied(
         &self,
         opened: &OpenReplicas,

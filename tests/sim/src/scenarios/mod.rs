@@ -291,6 +291,10 @@ pub(crate) const ROUTINE: &[Scenario] = &[
         build: removals::late_promotion,
     },
     Scenario {
+        name: "add_reports_a_removal_that_it_cannot_cancel",
+        build: removals::late_add,
+    },
+    Scenario {
         name: "learner_leaves_a_cluster_that_lacks_voters",
         build: removals::learner_of_two_voters,
     },

@@ -11,7 +11,10 @@ use super::{
     targets::{SHARD, id_of, move_to, pause_planner, replica_of, request},
     transfer,
 };
-use crate::world::{Script, Setup, World, node_name};
+use crate::{
+    machine::{Freeze, Machine},
+    world::{NodeId, Script, Setup, World, node_name},
+};
 
 /// The member loses its last replica while its promotion is being committed.
 pub(super) fn late_promotion(setup: &mut Setup, world: World) -> Script {
@@ -22,13 +25,7 @@ pub(super) fn late_promotion(setup: &mut Setup, world: World) -> Script {
         move_to(world, &[0, 1, leaving]).await?;
         transfer(world, 0, 0).await?;
         let id = id_of(world, leaving)?;
-        let removal = world.on(0, move |via| async move {
-            Ok(via.replicas.remove(&node_name(leaving), None).await)
-        });
-        ensure!(
-            removal.await.result.is_ok_and(|it| it.is_err()),
-            "the member was removed during a pause"
-        );
+        begin_removal(world, leaving).await?;
 
         // Each commit then takes longer than a round of the planner.
         (0..4).for_each(|node| world.slow_disk(node, Some(ms(300))));
@@ -58,6 +55,58 @@ pub(super) fn late_promotion(setup: &mut Setup, world: World) -> Script {
     })
 }
 
+/// `member add` cancels a removal, but must not report success once the removal is under way.
+pub(super) fn late_add(setup: &mut Setup, world: World) -> Script {
+    let (leaving, frozen) = (3, 4);
+    place(setup, 5, 1);
+    script(world, async move {
+        pause_planner(world, true).await?;
+        move_to(world, &[0, 1, leaving]).await?;
+        transfer(world, 0, 0).await?;
+        let id = id_of(world, leaving)?;
+        let add = async || {
+            let address = Machine::peer_address(leaving);
+            let added = world.on(0, move |via| async move {
+                Ok(via.replicas.add_member(&node_name(leaving), &address).await)
+            });
+            added.await.result.is_ok_and(|it| it.is_ok())
+        };
+        let is_leaving = || world.shard_map().is_some_and(|it| it.leaving.contains(&id));
+
+        begin_removal(world, leaving).await?;
+        ensure!(is_leaving(), "the removal has not begun");
+        ensure!(add().await, "the member was not added");
+        world
+            .until("the cancellation", TIMEOUT, || !is_leaving())
+            .await;
+
+        // The leader probes the voters before it removes one, and waits 400 ms for the frozen one.
+        world.record_removal_request(leaving);
+        begin_removal(world, leaving).await?;
+        world.freeze(frozen, Freeze::Process);
+        request(world, &[0, 1, 2]).await?;
+        let is_emptied = || {
+            world
+                .placement(SHARD)
+                .is_some_and(|it| !it.holders.contains(&id))
+        };
+        world.until("the move", TIMEOUT, is_emptied).await;
+        sleep(ms(270)).await;
+        ensure!(is_leaving(), "the removal ended before the request");
+        let is_added = add().await;
+        world.resume(frozen);
+        sleep(ms(3_000)).await;
+        let members = world.node(0).context("n0 is down")?.replicas.members();
+        ensure!(
+            members.iter().all(|member| member.id != id),
+            "the request came before the probe"
+        );
+        world.record_removal(leaving);
+        ensure!(!is_added, "the member was removed after it was added");
+        Ok(())
+    })
+}
+
 /// The cluster has fewer voters than each shard should have, which a learner's removal does not change.
 pub(super) fn learner_of_two_voters(setup: &mut Setup, world: World) -> Script {
     let (dead, learner) = (2, 3);
@@ -76,4 +125,16 @@ pub(super) fn learner_of_two_voters(setup: &mut Setup, world: World) -> Script {
         );
         remove(world, learner).await
     })
+}
+
+/// Marks a holder as leaving, while the planner is paused.
+async fn begin_removal(world: World, node: NodeId) -> anyhow::Result<()> {
+    let removal = world.on(0, move |via| async move {
+        Ok(via.replicas.remove(&node_name(node), None).await)
+    });
+    ensure!(
+        removal.await.result.is_ok_and(|it| it.is_err()),
+        "the member was removed during a pause"
+    );
+    Ok(())
 }

@@ -146,11 +146,16 @@ pub(in crate::cluster::membership) async fn cancel_removal(
     opened: &OpenReplicas,
     id: u64,
 ) -> Result<(), ChangeError> {
-    let roster = opened.routes.first().state().roster();
-    if roster.placement.iter().any(|map| map.leaving.contains(&id)) {
+    if is_leaving(opened, id) {
         commit(opened, |change| change.leaving.retain(|&it| it != id)).await?;
     }
     Ok(())
+}
+
+/// Returns true if a member is giving up its replicas in order to be removed.
+pub(in crate::cluster::membership) fn is_leaving(opened: &OpenReplicas, id: u64) -> bool {
+    let roster = opened.routes.first().state().roster();
+    roster.placement.iter().any(|map| map.leaving.contains(&id))
 }
 
 /// Returns true if no group has a member that the roster has dropped. A new map would not list it.
