@@ -114,7 +114,7 @@ impl Cache {
                 loaded.map(Response::Load)
             }
             Some(Request::Measure(measure)) => {
-                let measured = measure_values(replica, measure).await;
+                let measured = measure_values(replica, measure, deadline).await;
                 measured.map(Response::Measure)
             }
             Some(Request::Lease(key)) => {

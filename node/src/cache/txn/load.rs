@@ -60,7 +60,11 @@ pub(in crate::cache) async fn load_entries(
 pub(in crate::cache) async fn measure_values(
     replica: &Replica,
     measure: MeasureValues,
+    deadline: &Deadline,
 ) -> Result<MeasuredValues, Error> {
+    if !measure.token.is_empty() {
+        wait_for_session(replica, &measure.token, deadline).await?;
+    }
     let mut measured = MeasuredValues::default();
     for key in measure.keys {
         let view = replica.peek(&checked(key)?).await;

@@ -175,10 +175,11 @@ impl Cache {
         }
     }
 
-    /// Returns whether a key has a value. Neither reads the value nor counts an access.
-    pub(crate) async fn has_value(&self, key: Bytes) -> Result<bool, Error> {
+    /// Returns whether a key has a value, on a replica that has applied what `token` requires. Neither
+    /// reads the value nor counts an access.
+    pub(crate) async fn has_value(&self, key: Bytes, token: Bytes) -> Result<bool, Error> {
         let deadline = self.replicas.clock().deadline(DEADLINE_DEFAULT);
-        Ok(self.measure(vec![key], &deadline).await?.has_value)
+        Ok(self.measure(vec![key], token, &deadline).await?.has_value)
     }
 
     /// Reads the stored entries of keys that share a shard, in the order of the keys.
@@ -202,17 +203,19 @@ impl Cache {
     async fn measure(
         &self,
         keys: Vec<Bytes>,
+        token: Bytes,
         deadline: &Deadline,
     ) -> Result<MeasuredValues, Error> {
         let Some(first) = keys.first() else {
             return Ok(MeasuredValues::default());
         };
         let route = self.route_of(first)?;
+        let measure = MeasureValues { keys, token };
         if let Some(replica) = self.permanent_replica(route) {
-            return load::measure_values(&replica, MeasureValues { keys }).await;
+            return load::measure_values(&replica, measure, deadline).await;
         }
         match self
-            .relay(route, Request::Measure(MeasureValues { keys }), deadline)
+            .relay(route, Request::Measure(measure), deadline)
             .await?
         {
             Response::Measure(measured) => Ok(measured),

@@ -149,8 +149,8 @@ impl Cache {
     /// if the shard cannot be read, which the write itself reports.
     pub(crate) async fn stored_bytes(&self, keys: Vec<Bytes>) -> usize {
         let deadline = self.replicas.clock().deadline(MEASURE_TIMEOUT);
-        let measured = self.measure(keys, &deadline).await.unwrap_or_default();
-        usize::try_from(measured.bytes).unwrap_or(TXN_BYTES_MAX)
+        let measured = self.measure(keys, Bytes::new(), &deadline).await;
+        usize::try_from(measured.unwrap_or_default().bytes).unwrap_or(TXN_BYTES_MAX)
     }
 
     async fn commit_txn(&self, txn: Txn, call: &Call) -> Result<(TxnOutcome, Written), Error> {

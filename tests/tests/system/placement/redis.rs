@@ -1,6 +1,6 @@
 //! Redis commands through a node that does not hold their keys.
 
-use holdfast_tests::cluster::Cluster;
+use holdfast_tests::cluster::{Cluster, until};
 
 use super::{holders, placed, remote_key, shard_of, start, status};
 use crate::{
@@ -60,6 +60,70 @@ async fn pipelined_gets_outlast_a_frozen_holder_and_never_miss() -> anyhow::Resu
         assert!(matches!(reply, RespReply::Error(_)), "{reply:?}");
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connection_never_goes_back_to_an_older_holder() -> anyhow::Result<()> {
+    let mut cluster = start(placed(processes(), 5, 7).resp()).await?;
+    let status = status(&cluster, 0).await?;
+    let key = remote_key(&cluster, &status, 0, "hash-");
+    let holders = holders(&cluster, &status, shard_of(&status, &key));
+    let (older, read) = (holders[0], format!("HGET {key} field"));
+    let open =
+        async |cluster: &Cluster, node| RespConnection::open(cluster.addresses(node).resp).await;
+    let until_reply = async |connection: &mut RespConnection, command: &str, reply: RespReply| {
+        until(command, async || {
+            connection.call(command).await.is_ok_and(|it| it == reply)
+        })
+        .await
+    };
+    let write = async |connection: &mut RespConnection, value: &str| {
+        let command = format!("HSET {key} field {value}");
+        until(&command, async || {
+            matches!(connection.call(&command).await, Ok(RespReply::Integer(_)))
+        })
+        .await
+    };
+
+    // The writes go through another node, so that only the reader's session knows them on node 0.
+    let mut writer = open(&cluster, holders[1]).await?;
+    write(&mut writer, "old").await?;
+    until_reply(&mut open(&cluster, older).await?, &read, bulk("old")).await?;
+    cluster.stop_node(older).await?;
+    write(&mut writer, "new").await?;
+    let mut reader = open(&cluster, 0).await?;
+    until_reply(&mut reader, &read, bulk("new")).await?;
+    let mut transaction = open(&cluster, 0).await?;
+    let replies = transaction.pipeline(&["MULTI", &*read, "EXEC"]).await?;
+    assert_eq!(replies[2], RespReply::Array(vec![bulk("new")]));
+    // A script that has listed keys waits for every shard before it uses one.
+    let mut script = open(&cluster, 0).await?;
+    let mut keys = (0..100).map(|number| format!("other-{number}"));
+    let other = keys.find(|it| shard_of(&status, it) != shard_of(&status, &key));
+    let other = other.expect("there are several shards");
+    let source = "redis.call('KEYS', '*'); return redis.call('DEL', ARGV[1])";
+    until("the script runs", async || {
+        let reply = script.call_words(&["EVAL", source, "0", &other]).await;
+        matches!(reply, Ok(RespReply::Integer(0)))
+    })
+    .await?;
+
+    cluster.kill(holders[1])?;
+    cluster.kill(holders[2])?;
+    cluster.start_node(older).await?;
+    until_reply(&mut open(&cluster, 0).await?, &read, bulk("old")).await?;
+    let replies = tokio::try_join!(
+        reader.call(&read),
+        transaction.call(&read),
+        script.call(&read)
+    )?;
+    let is_behind =
+        |it: &RespReply| matches!(it, RespReply::Error(why) if why.starts_with("TRYAGAIN"));
+    let replies = <[_; 3]>::from(replies);
+    assert!(replies.iter().all(is_behind), "{replies:?}");
+
+    cluster.start_node(holders[1]).await?;
+    until_reply(&mut reader, &read, bulk("new")).await
 }
 
 /// Each command sees the one before it, although they alternate between two connections.

@@ -68,6 +68,8 @@ struct DeleteCollector<'a> {
     bytes_max: usize,
     /// The hashes of recently listed keys. They exist, which saves a disk read for each.
     listed: HashSet<u64>,
+    /// What a replica must have applied before it is asked about any other key.
+    token: Bytes,
     now: Millis,
     /// The error for any other operation.
     refusal: Error,
@@ -88,9 +90,10 @@ pub(super) async fn run(
 
     session.deadline = resp.clock.deadline(RUN_TIME_MAX);
     let (job, mut events) = Job::new(session, Vec::new(), steps);
+    let token = session.read_token(None);
     let (shared, runtime) = (resp.clone(), Handle::current());
     let mut collecting = pin!(resp.scripts.interpret(move || {
-        let collected = collect(&shared, &runtime, &job, refusal);
+        let collected = collect(&shared, &runtime, &job, token, refusal);
         (job, collected)
     }));
     let (mut job, collected) = loop {
@@ -129,6 +132,7 @@ fn collect(
     resp: &Resp,
     runtime: &Handle,
     job: &Job,
+    token: Bytes,
     refusal: Error,
 ) -> Result<(Reply, DeletedKeys), Error> {
     let Some(invocation) = job.only_script() else {
@@ -142,6 +146,7 @@ fn collect(
         bytes: 0,
         bytes_max: memory_bytes,
         listed: HashSet::new(),
+        token,
         now: resp.cache.speculate(Bytes::new()).now(),
         refusal,
     };
@@ -264,7 +269,8 @@ impl DeleteCollector<'_> {
         if self.listed.contains(&xxh3_64(&key)) {
             return Ok(true);
         }
-        self.runtime.block_on(self.cache.has_value(key))
+        let has_value = self.cache.has_value(key, self.token.clone());
+        self.runtime.block_on(has_value)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::HashSet, time::Duration};
 
 use bytes::Bytes;
-use holdfast_proto::{database::Database, peer::TxnOpResult, reason, timeline::Millis};
+use holdfast_proto::{Token, database::Database, peer::TxnOpResult, reason, timeline::Millis};
 use holdfast_raft::Deadline;
 use tokio::runtime::Handle;
 
@@ -49,6 +49,8 @@ struct SpeculativeAccess<'a> {
     speculation: &'a mut Speculation,
     cache: &'a Cache,
     catch_up: CatchUp,
+    /// The job's token, which covers a catch-up that preceded this run.
+    token: &'a Token,
     runtime: &'a Handle,
     deadline: Deadline,
     keys: HashSet<Bytes>,
@@ -69,6 +71,7 @@ pub(super) fn run(
         speculation,
         cache,
         catch_up: job.catch_up,
+        token: &job.token,
         runtime,
         deadline: deadline.clone(),
         keys: HashSet::new(),
@@ -163,18 +166,21 @@ impl KeyAccess for SpeculativeAccess<'_> {
     }
 
     /// Waits only briefly, because a script that only lists keys must work without a quorum.
-    fn prepare_listing(&mut self) {
-        if self.catch_up != CatchUp::Untried {
-            return;
+    fn prepare_listing(&mut self) -> Token {
+        match self.catch_up {
+            CatchUp::Done => return self.token.clone(),
+            CatchUp::Pending => return Token::default(),
+            CatchUp::Untried => {}
         }
         let (cache, deadline) = (self.cache, self.deadline.at_most(CATCH_UP_TIME_MAX));
-        let is_done = cache.knows_all_leaders()
-            && self.runtime.block_on(cache.catch_up_all(&deadline)).is_ok();
-        self.catch_up = if is_done {
-            CatchUp::Done
-        } else {
-            CatchUp::Pending
-        };
+        if cache.knows_all_leaders()
+            && let Ok(token) = self.runtime.block_on(cache.catch_up_all(&deadline))
+        {
+            self.catch_up = CatchUp::Done;
+            return token;
+        }
+        self.catch_up = CatchUp::Pending;
+        Token::default()
     }
 
     /// The commit confirms each result, so a listing is of no use.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_proto::{database::Database, reason};
+use holdfast_proto::{Token, database::Database, reason};
 use tokio::sync::oneshot;
 
 use super::runner::limit_error;
@@ -21,6 +21,8 @@ pub(super) struct ListRequest {
     pub(super) database: Database,
     pub(super) name: &'static str,
     pub(super) arguments: Vec<Bytes>,
+    /// What the script has caught up with. The listing may go to another holder than the catch-up did.
+    pub(super) caught_up: Token,
     /// An `Err` ends the script.
     pub(super) reply: oneshot::Sender<Result<Reply, Error>>,
 }
@@ -52,6 +54,7 @@ fn rate_limit_wait(error: &Error) -> Option<Duration> {
 
 async fn list(session: &mut Session, request: &ListRequest) -> Result<Reply, Error> {
     let name = request.name.as_bytes();
+    session.caught_up_with(&request.caught_up);
     let selected = std::mem::replace(&mut session.database, request.database);
     let listed = Box::pin(keyspace::answer(session, name, &request.arguments)).await;
     session.database = selected;

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use holdfast_proto::{
-    database::Database, limits::SCAN_LIMIT_MAX, peer::TxnOpResult, reason, timeline::Millis,
+    Token, database::Database, limits::SCAN_LIMIT_MAX, peer::TxnOpResult, reason, timeline::Millis,
 };
 use holdfast_raft::Deadline;
 use tokio::{runtime::Handle, sync::oneshot};
@@ -38,8 +38,10 @@ pub(super) trait KeyAccess {
     /// Returns the time at which the operations run.
     fn now(&self) -> Millis;
 
-    /// Prepares for a listing by a script that may write.
-    fn prepare_listing(&mut self) {}
+    /// Prepares for a listing by a script that may write. Returns what this and later listings require.
+    fn prepare_listing(&mut self) -> Token {
+        Token::default()
+    }
 
     /// Takes note of the reply to a command that lists keys.
     fn note_listing(&mut self, database: Database, reply: &Reply);
@@ -153,10 +155,12 @@ impl<'a, A: KeyAccess> Runner<'a, A> {
                 Err(error) => error.into_reply(b"SELECT"),
             },
             ("KEYS" | "SCAN" | "DBSIZE" | "RANDOMKEY", arguments) => {
-                if !is_read_only {
-                    self.access.prepare_listing();
-                }
-                self.list(*database, spec.name, arguments.to_vec())?
+                let caught_up = if is_read_only {
+                    Token::default()
+                } else {
+                    self.access.prepare_listing()
+                };
+                self.list(*database, spec.name, arguments.to_vec(), caught_up)?
             }
             _ => Reply::error("ERR This Redis command is not allowed from script"),
         })
@@ -168,6 +172,7 @@ impl<'a, A: KeyAccess> Runner<'a, A> {
         database: Database,
         name: &'static str,
         mut arguments: Vec<Bytes>,
+        caught_up: Token,
     ) -> Result<Reply, Error> {
         self.listings += 1;
         // With an even number, an option lacks its value, and that must stay a syntax error.
@@ -180,6 +185,7 @@ impl<'a, A: KeyAccess> Runner<'a, A> {
             database,
             name,
             arguments,
+            caught_up,
             reply,
         });
         let sent = self.job.connection.try_send(event);

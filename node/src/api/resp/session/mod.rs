@@ -197,6 +197,11 @@ impl Session {
         self.token.merge(&session_part(&token));
     }
 
+    /// Makes later reads at least as new as a token from `Cache::catch_up_all`.
+    pub(super) fn caught_up_with(&mut self, token: &Token) {
+        self.token.merge(token);
+    }
+
     pub(super) fn note_failure(&mut self, error: &Error) {
         self.has_stalled |= matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded);
     }
