@@ -16,7 +16,7 @@ async fn refused(user: &User, line: &str) -> anyhow::Result<String> {
 }
 
 /// Waits until `check` fails with this problem.
-async fn until_check_reports(user: &User, problem: &str) -> anyhow::Result<()> {
+pub(super) async fn until_check_reports(user: &User, problem: &str) -> anyhow::Result<()> {
     until(problem, async || {
         let ran = user.types("check").await;
         ran.is_ok_and(|ran| ran.code == Some(8) && ran.text().contains(problem))

@@ -7,11 +7,13 @@ use holdfast_proto::v1::{self, placement_service_client::PlacementServiceClient}
 use holdfast_tests::{cluster::Cluster, slow_disk::SlowDisk};
 
 use super::{
+    cli::until_check_reports,
     holders, is_settled,
     moves::{Load, remove},
     placed, until_settled, until_status,
 };
 use crate::{
+    cli::commands::User,
     linux::{
         disks::{fill, start_on_small_disk},
         slow_disks::start_on,
@@ -100,6 +102,8 @@ async fn status_says_why_a_destination_cannot_open_its_replica() -> anyhow::Resu
     };
     let repair = async {
         until_status(&cluster, 1, "the move has an obstacle", is_blocked).await?;
+        let problem = "the move of shard 1 is blocked";
+        until_check_reports(&User::of(&cluster, 1), problem).await?;
         Ok(fs::remove_file(&obstacle)?)
     };
     tokio::try_join!(remove(&cluster, 1, 0), repair)?;
