@@ -55,7 +55,7 @@ pub(super) fn late_promotion(setup: &mut Setup, world: World) -> Script {
     })
 }
 
-/// `member add` cancels a removal, but must not report success once the removal is under way.
+/// `member add` cancels a pending removal, and fails once the leader has begun to remove the member.
 pub(super) fn late_add(setup: &mut Setup, world: World) -> Script {
     let (leaving, frozen) = (3, 4);
     place(setup, 5, 1);

@@ -68,7 +68,7 @@ struct DeleteCollector<'a> {
     bytes_max: usize,
     /// The hashes of recently listed keys. They exist, which saves a disk read for each.
     listed: HashSet<u64>,
-    /// What a replica must have applied before it is asked about any other key.
+    /// The session token for lookups of keys that are not in `listed`.
     token: Bytes,
     now: Millis,
     /// The error for any other operation.

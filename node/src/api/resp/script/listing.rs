@@ -21,7 +21,7 @@ pub(super) struct ListRequest {
     pub(super) database: Database,
     pub(super) name: &'static str,
     pub(super) arguments: Vec<Bytes>,
-    /// What the script has caught up with. The listing may go to another holder than the catch-up did.
+    /// The token from the script's ReadIndex round. A different holder may serve the listing.
     pub(super) caught_up: Token,
     /// An `Err` ends the script.
     pub(super) reply: oneshot::Sender<Result<Reply, Error>>,

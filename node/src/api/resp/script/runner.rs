@@ -38,7 +38,7 @@ pub(super) trait KeyAccess {
     /// Returns the time at which the operations run.
     fn now(&self) -> Millis;
 
-    /// Prepares for a listing by a script that may write. Returns what this and later listings require.
+    /// Prepares for a listing by a script that may write. Returns the token that listings must satisfy.
     fn prepare_listing(&mut self) -> Token {
         Token::default()
     }
