@@ -452,19 +452,19 @@ impl Cluster {
         http_get(self.nodes[node].addresses.admin, path).await
     }
 
-    /// Waits until every node knows that all members support this feature level.
+    /// Waits until every replica on every running node has reached this feature level.
     pub async fn until_level(&self, level: u32) -> anyhow::Result<()> {
-        self.until("all know what all understand", async || {
-            for node in 0..self.len() {
-                let known = self.metric(node, "holdfast_feature_level", &[]).await;
-                // The metric is summed over the shards, and a shard is raised from level 1 in one step.
-                if known.is_ok_and(|known| known < f64::from(level * self.setup.shards)) {
-                    return false;
-                }
-            }
-            true
-        })
-        .await
+        for node in (0..self.len()).filter(|&node| self.is_running(node)) {
+            let is_raised = async || {
+                self.admin(node, "/metrics").await.is_ok_and(|(_, page)| {
+                    let lowest = samples(&page, "holdfast_feature_level", &[]).reduce(f64::min);
+                    lowest.is_some_and(|lowest| lowest >= f64::from(level))
+                })
+            };
+            let what = format!("{} reaches feature level {level}", self.name(node));
+            self.until(&what, is_raised).await?;
+        }
+        Ok(())
     }
 
     /// As [`metric`], of one node.
@@ -634,14 +634,17 @@ pub async fn metric(admin: SocketAddr, name: &str, labels: &[&str]) -> anyhow::R
 
 /// The sum of all series of that name and with these labels, on a page of metrics.
 pub fn sum_of(page: &str, name: &str, labels: &[&str]) -> f64 {
-    let series = page.lines().filter(|line| {
+    samples(page, name, labels).sum()
+}
+
+/// Returns the value of each series with that name and these labels.
+fn samples(page: &str, name: &str, labels: &[&str]) -> impl Iterator<Item = f64> {
+    let series = page.lines().filter(move |line| {
         let rest = line.strip_prefix(name);
         rest.is_some_and(|rest| rest.starts_with(['{', ' ']))
             && labels.iter().all(|label| line.contains(label))
     });
-    series
-        .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
-        .sum()
+    series.filter_map(|line| line.rsplit(' ').next()?.parse().ok())
 }
 
 /// A small GET; the admin listener speaks HTTP/1.1.
