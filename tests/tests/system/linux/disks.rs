@@ -334,6 +334,17 @@ fn cut(path: &Path, bytes: u64) -> anyhow::Result<()> {
     Ok(file.set_len(file.metadata()?.len() - bytes)?)
 }
 
+/// Returns the end of the write-ahead fragment that contains byte `inside`.
+fn fragment_end(log: &[u8], inside: usize) -> usize {
+    const BLOCK_BYTES: usize = 32 << 10;
+    const HEADER_BYTES: usize = 7;
+    let mut end = inside / BLOCK_BYTES * BLOCK_BYTES;
+    while end <= inside {
+        end += HEADER_BYTES + usize::from(u16::from_le_bytes([log[end + 4], log[end + 5]]));
+    }
+    end
+}
+
 /// P1: where there is no copy, what is damaged is never taken for what was never acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lone_node_does_not_start_on_a_damaged_log() -> anyhow::Result<()> {
@@ -341,12 +352,14 @@ async fn a_lone_node_does_not_start_on_a_damaged_log() -> anyhow::Result<()> {
     set_keys(&cluster.client(0)).await?;
     cluster.kill(0)?;
     let log = log_file(&cluster, 0)?;
-    let good = fs::read(&log)?;
-    let last = good.len() - 1;
+    let mut good = fs::read(&log)?;
     let value = good
         .windows(900)
         .rposition(|part| part.iter().all(|byte| *byte == 7))
         .context("the last value")?;
+    // An unsynced commit index may follow the last write. A node starts despite damage there.
+    good.truncate(fragment_end(&good, value));
+    let last = good.len() - 1;
     // The length of the last record is in the header before its payload.
     let key = format!("k{}", KEYS - 1);
     let key = good
@@ -357,6 +370,8 @@ async fn a_lone_node_does_not_start_on_a_damaged_log() -> anyhow::Result<()> {
         let mut damaged = good.clone();
         damaged[at] ^= 4;
         fs::write(&log, damaged)?;
+        // Each start must report the damage itself.
+        fs::remove_file(cluster.log_file(0))?;
         cluster.start_node(0).await?;
         let ended = cluster.ended(0).await?;
         let said = cluster.log_of(0);
