@@ -114,9 +114,11 @@ test-shipping: shipping tools
 	@shipping=$$(cd "$(TARGET)/shipping" && pwd) && HOLDFASTD_UNDER_TEST="$$shipping/holdfastd" HOLDFAST_UNDER_TEST="$$shipping/holdfast" \
 	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-4} PATH="$$PATH:/usr/sbin" $(CARGO) test $(ALL) --test system -- $(ARGS)
 
-test-package: dist earlier
+# Upgrades from the last release whose systemd unit differs.
+test-package: dist
 	@sh .ci/prepare package
-	@HOLDFAST_EARLIER="$(TARGET)/earlier" .ci/test-package "$(TARGET)/dist"
+	@EARLIER=33c54c02 sh .ci/earlier
+	@HOLDFAST_EARLIER="$(TARGET)/earlier-33c54c02" .ci/test-package "$(TARGET)/dist"
 
 # With what is compiled already, so that Docker compiles nothing.
 test-image: shipping
@@ -128,7 +130,7 @@ earlier: deps
 	@sh .ci/earlier
 
 test-upgrade: earlier tools
-	@HOLDFAST_EARLIER="$$(cd "$(TARGET)/earlier" && pwd)" $(CARGO) test $(ALL) --test upgrade
+	@HOLDFAST_EARLIER="$$(cd "$(TARGET)/earlier$${EARLIER:+-$$EARLIER}" && pwd)" $(CARGO) test $(ALL) --test upgrade
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@.ci/test-clients
 

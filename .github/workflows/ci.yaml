@@ -43,7 +43,7 @@ jobs:
             target/source
             target/source.git
             target/build
-            target/earlier
+            target/earlier*
             target/semver-checks/bin
             /usr/local/cargo/registry
           key: build-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/rocksdb', '.ci/earlier') }}
