@@ -65,11 +65,17 @@ struct Service(Arc<Script>);
 
 impl Node {
     pub(crate) async fn start(steps: impl IntoIterator<Item = Step>) -> Self {
+        Self::serve(
+            tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
+            steps,
+        )
+    }
+
+    fn serve(listener: tokio::net::TcpListener, steps: impl IntoIterator<Item = Step>) -> Self {
         let script = Arc::new(Script {
             steps: Mutex::new(steps.into_iter().collect()),
             ..Script::default()
         });
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let service = Service(script.clone());
         let server = tokio::spawn(async move {
@@ -550,19 +556,19 @@ async fn blackholed_leader_does_not_stall_writes() {
 
 #[tokio::test]
 async fn next_call_skips_a_failed_node() {
-    let (address, _queued) = black_hole().await;
+    // It refuses connections until it listens.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let a = Node::start([]).await;
-    let endpoints = [address, a.address.clone()];
-    let client = Client::builder()
-        .endpoints(endpoints)
-        .connect_timeout(Duration::from_millis(100))
-        .build()
-        .unwrap();
+    let endpoints = [socket.local_addr().unwrap().to_string(), a.address.clone()];
+    let builder = Client::builder().endpoints(endpoints).hedging(false);
+    let client = builder.build().unwrap();
     client.get("k").await.unwrap();
-    // Its first rest is over, and it is as dead as before.
+    // Its first backoff is over, and it would answer a call that tried it first.
     tokio::time::sleep(Duration::from_millis(400)).await;
-    let read = tokio::time::timeout(Duration::from_millis(90), client.get("k").into_future());
-    read.await.expect("the read waited").unwrap();
+    let failed = Node::serve(socket.listen(8).unwrap(), []);
+    client.get("k").await.unwrap();
+    assert_eq!((failed.calls(), a.calls()), (0, 2));
 }
 
 #[tokio::test]
