@@ -37,6 +37,8 @@ pub mod upstream;
 mod cli;
 mod compat;
 
+#[doc(hidden)]
+pub use cli::main_with;
 pub use cli::{allocators::Allocator, main};
 #[doc(hidden)]
 pub use compat::*;

@@ -62,6 +62,8 @@ pub use replica::{
     Inspected, ReadPosition, ReadRequirement, Replica,
     evict::{EntryInfo, EntryPage},
 };
+#[doc(hidden)]
+pub use replicas::harness;
 pub use replicas::{OpenError, Replicas};
 pub use route::{HeldReplicas, Route, Routed};
 #[cfg(holdfast_sim)]

@@ -65,6 +65,7 @@ pub async fn keeps_its_leader(
     cluster: &Cluster,
     mut goes_on: impl AsyncFnMut() -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
+    cluster.use_production_lease();
     for _ in 0..ROUNDS {
         let (stalls, terms) = (Stalls::watch(), cluster.terms().await?);
         goes_on().await?;

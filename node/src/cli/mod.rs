@@ -14,9 +14,10 @@ mod offline;
 mod process;
 mod reload;
 
-use std::{io::Write as _, time::Duration};
+use std::{convert::Infallible, io::Write as _, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
+use futures::future::LocalBoxFuture;
 use holdfast_raft::Clock;
 
 use self::{
@@ -77,6 +78,8 @@ enum StopCause {
     Rejoin,
 }
 
+type Companion = fn(&Node) -> LocalBoxFuture<'_, Infallible>;
+
 /// Options for running a node.
 #[derive(Debug, Args)]
 struct RunArguments {
@@ -98,12 +101,18 @@ struct RunArguments {
 
 /// Runs `holdfastd` and exits the process.
 pub fn main() -> ! {
+    main_with(|_| Box::pin(std::future::pending()))
+}
+
+/// Like [`main`], and runs `companion` for as long as the node serves. The tests control a node this way.
+#[doc(hidden)]
+pub fn main_with(companion: Companion) -> ! {
     allocators::configure();
     let arguments = Arguments::parse();
     let ended = match arguments.command {
         None => ignore_hangup()
             .and_then(|()| Ok(arguments.run.config()?))
-            .and_then(|_| with_runtime(run(arguments.run))),
+            .and_then(|_| with_runtime(run(arguments.run, companion))),
         Some(Command::CheckConfig(arguments)) => check::run(&arguments),
         Some(Command::DefaultConfig) => {
             print!("{DEFAULT_YAML}");
@@ -132,7 +141,7 @@ fn exit(code: u8) -> ! {
     signal_hook::low_level::exit(code.into())
 }
 
-async fn run(run: RunArguments) -> Result<(), CliError> {
+async fn run(run: RunArguments, companion: Companion) -> Result<(), CliError> {
     resources::raise_descriptors();
     let mut signals = Signals::new()?;
     let load_config = || ConfigWatcher::load(run.data_dir.config.clone(), run.overrides());
@@ -144,7 +153,10 @@ async fn run(run: RunArguments) -> Result<(), CliError> {
             node = start(&config, retries) => node?,
             () = signals.received() => return Ok(()),
         };
-        let cause = serve(&node, &mut source, &mut signals).await;
+        let cause = tokio::select! {
+            cause = serve(&node, &mut source, &mut signals) => cause,
+            never = companion(&node) => match never {},
+        };
         config = node.current_config();
         // A second signal skips the graceful shutdown.
         let is_interrupted = tokio::select! {

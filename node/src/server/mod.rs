@@ -23,7 +23,8 @@ use arc_swap::ArcSwap;
 use futures::future::{BoxFuture, join_all};
 use holdfast_raft::{
     Clock, IdentityError, LogKept, Membership, MemoryBudget, OpenError, Options, PeerLinks,
-    Replicas, Stores, task::Tasks,
+    Replicas, Stores, harness,
+    task::{self, Tasks},
 };
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -65,7 +66,7 @@ use crate::{
     },
     refresh::Refresher,
     request::Operations,
-    telemetry::metrics::Metrics,
+    telemetry::{metrics::Metrics, stderr},
     upstream::{Shared, Upstream, Upstreams},
 };
 
@@ -317,9 +318,19 @@ impl Node {
     }
 
     /// Shuts down without transferring leadership, for when no other node will remain.
-    pub(crate) async fn stop_without_transfer(self) {
-        self.mark_not_ready().await;
-        self.end().await;
+    #[doc(hidden)]
+    pub fn stop_without_transfer(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.mark_not_ready().await;
+            self.end().await;
+        })
+    }
+
+    /// Runs the replicas' background tasks once, and then writes out the queued log lines. For tests.
+    #[doc(hidden)]
+    pub async fn run_background_tasks(&self) -> io::Result<()> {
+        self.parts.replicas.run_background_tasks().await?;
+        Ok(task::blocking(|| stderr::flush_within(harness::PATIENCE)).await?)
     }
 
     async fn mark_not_ready(&self) {

@@ -39,7 +39,11 @@ pub(crate) fn dropped_lines() -> Counter {
 
 /// Waits briefly until all queued lines are written. Call it before the process exits.
 pub(crate) fn flush() {
-    QUEUE.flush(FLUSH_TIMEOUT);
+    flush_within(FLUSH_TIMEOUT);
+}
+
+pub(crate) fn flush_within(timeout: Duration) {
+    QUEUE.flush(timeout);
 }
 
 /// Writes a message after the queued lines, and waits briefly for that.

@@ -2,6 +2,7 @@
 //! is the crate's composition root: the server opens one [`Replicas`], serves its services on the
 //! peer listener and starts it.
 
+pub mod harness;
 #[cfg(holdfast_sim)]
 mod inspection;
 mod recovery;

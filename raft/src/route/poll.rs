@@ -157,6 +157,14 @@ impl PeerReports {
         }
     }
 
+    /// Asks every other member now, and waits for the responses.
+    pub(crate) async fn poll_once(&self, table: &RouteTable) {
+        let ids = self.peers.members().into_iter().map(|member| member.id);
+        let others = ids.filter(|&id| id != self.peers.identity().node_id);
+        let asked: Vec<_> = others.map(|id| self.ask(table, id, false)).collect();
+        futures::future::join_all(asked).await;
+    }
+
     /// Returns `id`, and whether to ask again because the member has yet to verify this process.
     async fn ask(&self, table: &RouteTable, id: u64, is_starting: bool) -> (u64, bool) {
         let peers = &self.peers;

@@ -1,5 +1,5 @@
 //! The server as a child process of the tests: the same `main` as `holdfastd`, built with the tests
-//! so that it is never stale.
+//! so that it is never stale. It also takes the harness's commands.
 
 #![forbid(unsafe_code)]
 
@@ -8,5 +8,5 @@ static ALLOCATOR: holdfast_node::Allocator = holdfast_node::Allocator;
 
 fn main() {
     holdfast_proto::version::set_build(option_env!("HOLDFAST_BUILD"));
-    holdfast_node::main()
+    holdfast_node::main_with(holdfast_tests::cluster::serve_control)
 }

@@ -1,37 +1,48 @@
 //! Clusters of real nodes on loopback. Nodes run in-process for speed, or as child processes if a
 //! test must kill, pause or trace them. A node keeps its ports, configuration file and data
 //! directory across restarts.
+//!
+//! A settled cluster has a long lease, so a busy machine causes no election. Every method that stops,
+//! kills or pauses a node first returns the whole cluster to the production lease.
 
+mod control;
 mod process;
 mod setup;
 
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    process::{Command, Output, Stdio},
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
 use anyhow::{Context, bail, ensure};
+use futures::future::try_join_all;
 use holdfast_client::{Builder, Client, Consistency, Follow, Tls};
 use holdfast_node::{
     Node,
     config::{Config, ConfigError},
     upstream::{Embedded, Spec},
 };
-use holdfast_raft::Clock;
+pub use holdfast_raft::harness::{PATIENCE, free_port_and};
+use holdfast_raft::{Clock, harness};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use self::process::{Process, signal, wait};
-pub use self::setup::{Place, Programs, Setup, free_port_and, free_ports};
+pub use self::{
+    control::serve_control,
+    setup::{Place, Programs, Setup, free_ports},
+};
+use self::{
+    control::{Control, SOCKET_VARIABLE},
+    process::{Process, signal, wait},
+};
 use crate::wire::Wire;
 
-/// How long a test waits for anything before it fails.
-pub const PATIENCE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);
-/// Where leaders come and go all the time nothing can be measured.
-const ROUNDS_OF_ONE_TERM: usize = 4;
+/// Outlasts the timers of a node that has no control socket.
+const TIMERS_RUN_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Addresses {
@@ -57,10 +68,27 @@ enum Running {
     Child(Process),
 }
 
+impl Running {
+    async fn execute(&self, command: Control) -> anyhow::Result<()> {
+        match self {
+            Self::Here(node) => command.execute(node).await?,
+            Self::Child(process) => match (&process.control, command) {
+                (Some(socket), _) => command.send(socket).await?,
+                (None, Control::RunBackgroundTasks) => tokio::time::sleep(TIMERS_RUN_WITHIN).await,
+                (None, _) => {}
+            },
+        }
+        Ok(())
+    }
+}
+
 pub struct Cluster {
     setup: Setup,
     dir: TempDir,
+    /// Holds the control sockets, because some tests read every file in `dir`.
+    sockets: TempDir,
     nodes: Vec<Slot>,
+    has_long_lease: AtomicBool,
     /// The reference clock that drives the clocks of all in-process nodes.
     pub clock: Clock,
 }
@@ -156,7 +184,7 @@ impl Cluster {
                 let started = start_when_the_port_is_free(config, &self.nodes[node].clock).await?;
                 Running::Here(Box::new(started))
             }
-            Place::Processes => Running::Child(Process(self.spawn(node, wrapper)?)),
+            Place::Processes => Running::Child(self.spawn(node, wrapper)?),
         };
         self.nodes[node].running = Some(running);
         Ok(())
@@ -171,7 +199,7 @@ impl Cluster {
             .into_iter()
             .zip(clocks)
             .map(|(config, clock)| start_when_the_port_is_free(config, clock));
-        let started = futures::future::try_join_all(starts).await?;
+        let started = try_join_all(starts).await?;
         for (&node, started) in nodes.iter().zip(started) {
             self.nodes[node].running = Some(Running::Here(Box::new(started)));
         }
@@ -188,7 +216,7 @@ impl Cluster {
         Ok(config)
     }
 
-    fn spawn(&self, node: usize, wrapper: &[&str]) -> anyhow::Result<Child> {
+    fn spawn(&self, node: usize, wrapper: &[&str]) -> anyhow::Result<Process> {
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)
@@ -209,24 +237,77 @@ impl Cluster {
         {
             command.env_remove(name);
         }
-        command
+        let has_control = self.setup.programs.holdfastd.ends_with("-under-test");
+        let control = has_control.then(|| self.sockets.path().join(self.name(node)));
+        let child = command
+            .envs(control.iter().map(|socket| (SOCKET_VARIABLE, socket)))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
-            .stderr(log);
-        command
+            .stderr(log)
             .spawn()
-            .with_context(|| format!("start {}", words.join(" ")))
+            .with_context(|| format!("start {}", words.join(" ")))?;
+        Ok(Process { child, control })
+    }
+
+    /// Waits until the running nodes are ready and have caught up, and each knows every shard's leader,
+    /// in its preferred place. Then gives them the long lease. All voters must be running.
+    pub async fn settle(&self) -> anyhow::Result<()> {
+        for node in self.running() {
+            self.ready(node).await?;
+            self.until_led(node).await?;
+        }
+        self.control(Control::Settle).await?;
+        self.has_long_lease.store(true, Ordering::Relaxed);
+        self.control(Control::UseLongLease).await
+    }
+
+    /// Gives up the long lease. Call it before a fault that the harness does not inject, such as a
+    /// partition or a slow disk, and in a test that asserts that no election happens.
+    pub fn use_production_lease(&self) {
+        if !self.has_long_lease.swap(false, Ordering::Relaxed) {
+            return;
+        }
+        for running in self.nodes.iter().filter_map(|slot| slot.running.as_ref()) {
+            match running {
+                Running::Here(node) => node.replicas().use_long_lease(false),
+                Running::Child(process) => {
+                    if let Some(socket) = &process.control {
+                        // A node that has stopped by itself needs no lease.
+                        let _ = Control::UseProductionLease.send_blocking(socket);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Runs the timers of all running nodes once, and waits for them: the sweep, the purge, the reports
+    /// between nodes, the write of the commit index, and the queue of log lines. No node may be paused.
+    pub async fn run_background_tasks(&self) -> anyhow::Result<()> {
+        self.control(Control::RunBackgroundTasks).await
+    }
+
+    /// Has all running nodes execute a command at once.
+    async fn control(&self, command: Control) -> anyhow::Result<()> {
+        let mut commands = Vec::new();
+        for running in self.nodes.iter().filter_map(|slot| slot.running.as_ref()) {
+            commands.push(running.execute(command));
+        }
+        try_join_all(commands).await.map(drop)
     }
 
     /// Stops a node cleanly, with `SIGTERM` if it is a child process. Returns a child's exit code.
+    /// Afterwards nothing of the node is left: no task, port or lock.
     pub async fn stop_node(&mut self, node: usize) -> anyhow::Result<Option<i32>> {
+        self.use_production_lease();
         match self.nodes[node].running.take() {
             Some(Running::Child(mut process)) => {
-                signal(&process.0, rustix::process::Signal::TERM)?;
-                Ok(wait(&mut process.0).await?.code())
+                signal(&process.child, rustix::process::Signal::TERM)?;
+                Ok(wait(&mut process.child).await?.code())
             }
             Some(Running::Here(node)) => {
+                let dropped = node.replicas().until_dropped();
                 node.stop().await;
+                dropped.await?;
                 Ok(None)
             }
             None => Ok(None),
@@ -235,10 +316,11 @@ impl Cluster {
 
     /// `kill -9`.
     pub fn kill(&mut self, node: usize) -> anyhow::Result<()> {
+        self.use_production_lease();
         match &mut self.nodes[node].running {
             Some(Running::Child(process)) => {
-                process.0.kill()?;
-                process.0.wait()?;
+                process.child.kill()?;
+                process.child.wait()?;
                 self.nodes[node].running = None;
                 Ok(())
             }
@@ -249,6 +331,7 @@ impl Cluster {
 
     /// Sends `SIGSTOP` and waits until none of the process's threads can run.
     pub fn pause(&self, node: usize) -> anyhow::Result<()> {
+        self.use_production_lease();
         self.send(node, rustix::process::Signal::STOP)?;
         let tasks = format!("/proc/{}/task", self.pid(node).context("a child process")?);
         let state = |task: std::io::Result<std::fs::DirEntry>| {
@@ -280,7 +363,7 @@ impl Cluster {
 
     fn send(&self, node: usize, what: rustix::process::Signal) -> anyhow::Result<()> {
         match &self.nodes[node].running {
-            Some(Running::Child(process)) => signal(&process.0, what),
+            Some(Running::Child(process)) => signal(&process.child, what),
             _ => bail!("only a child process takes signals"),
         }
     }
@@ -289,17 +372,22 @@ impl Cluster {
         self.nodes[node].running.is_some()
     }
 
+    fn running(&self) -> impl Iterator<Item = usize> {
+        (0..self.nodes.len()).filter(|&node| self.is_running(node))
+    }
+
     pub fn pid(&self, node: usize) -> Option<u32> {
         match &self.nodes[node].running {
-            Some(Running::Child(process)) => Some(process.0.id()),
+            Some(Running::Child(process)) => Some(process.child.id()),
             _ => None,
         }
     }
 
     /// Waits for a child process to exit and returns its exit code.
     pub async fn ended(&mut self, node: usize) -> anyhow::Result<Option<i32>> {
+        self.use_production_lease();
         match &mut self.nodes[node].running {
-            Some(Running::Child(process)) => Ok(wait(&mut process.0).await?.code()),
+            Some(Running::Child(process)) => Ok(wait(&mut process.child).await?.code()),
             _ => bail!("not a child process"),
         }
     }
@@ -406,10 +494,7 @@ impl Cluster {
                 .now
         };
         let mut wanted = Vec::new();
-        for client in (0..self.nodes.len())
-            .filter(|&node| self.is_running(node))
-            .map(|node| self.client(node))
-        {
+        for client in self.running().map(|node| self.client(node)) {
             let instant = now(&client, Consistency::Local)
                 .await
                 .context("what time a node has")?;
@@ -492,9 +577,7 @@ impl Cluster {
     /// The node that leads shard 0, as running nodes agree.
     pub async fn leader(&self) -> anyhow::Result<usize> {
         let mut found = None;
-        let running: Vec<usize> = (0..self.nodes.len())
-            .filter(|&node| self.is_running(node))
-            .collect();
+        let running: Vec<usize> = self.running().collect();
         self.until("a leader", async || {
             for &node in &running {
                 let Ok(status) = self.client(node).cluster().status().await else {
@@ -542,27 +625,13 @@ impl Cluster {
 
     /// The sum of all shards' terms. It changes whenever a leader does.
     pub async fn terms(&self) -> anyhow::Result<u64> {
-        let running = (0..self.nodes.len()).filter(|&node| self.is_running(node));
-        let known = running.map(|node| self.metric(node, "holdfast_term", &[]));
+        let known = self
+            .running()
+            .map(|node| self.metric(node, "holdfast_term", &[]));
         let known = futures::future::join_all(known).await;
         // Who missed the last election tells of the one before.
         let newest = known.into_iter().flatten().reduce(f64::max);
         Ok(newest.context("a node that tells its terms")? as u64)
-    }
-
-    /// Runs a measurement, retrying a few times if an election happens during it.
-    pub async fn in_one_term<T>(
-        &self,
-        mut measured: impl AsyncFnMut() -> anyhow::Result<T>,
-    ) -> anyhow::Result<T> {
-        for _ in 0..ROUNDS_OF_ONE_TERM {
-            let terms = self.terms().await?;
-            let came = measured().await;
-            if self.terms().await? == terms {
-                return came;
-            }
-        }
-        bail!("a leader was elected in each of {ROUNDS_OF_ONE_TERM} rounds")
     }
 
     /// Checks the number of upstream calls since `terms` was sampled. Allows for new leaders
@@ -579,8 +648,8 @@ impl Cluster {
     /// Some running node that does not lead.
     pub async fn follower(&self) -> anyhow::Result<usize> {
         let leader = self.leader().await?;
-        (0..self.nodes.len())
-            .find(|&node| node != leader && self.is_running(node))
+        self.running()
+            .find(|&node| node != leader)
             .context("a follower")
     }
 
@@ -589,8 +658,19 @@ impl Cluster {
         until(what, holds).await
     }
 
-    /// Stops every node cleanly.
+    /// Stops every node cleanly, and waits until nothing of them is left.
     pub async fn stop(mut self) -> anyhow::Result<()> {
+        let (mut stops, mut drops) = (Vec::new(), Vec::new());
+        for slot in &mut self.nodes {
+            let is_here = |running: &mut Running| matches!(running, Running::Here(_));
+            if let Some(Running::Here(node)) = slot.running.take_if(is_here) {
+                drops.push(node.replicas().until_dropped());
+                // The last leader would wait in vain for a successor.
+                stops.push(node.stop_without_transfer());
+            }
+        }
+        futures::future::join_all(stops).await;
+        try_join_all(drops).await?;
         for node in 0..self.nodes.len() {
             self.stop_node(node).await?;
         }
@@ -599,18 +679,12 @@ impl Cluster {
 }
 
 /// Waits for a condition. On timeout, the error names `what`.
-pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
-    let waiting = async {
-        while !holds().await {
-            tokio::time::sleep(POLL).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, waiting)
-        .await
-        .with_context(|| format!("waited {} s for: {what}", PATIENCE.as_secs()))
+pub async fn until(what: &str, holds: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
+    Ok(harness::until(what, holds).await?)
 }
 
-/// A restart in this process may find its ports still held for a moment.
+/// A program that another test is starting holds this process's sockets until it runs, so a stopped
+/// node's ports can stay taken for a moment.
 async fn start_when_the_port_is_free(config: Config, clock: &Clock) -> anyhow::Result<Node> {
     let mut last = None;
     for _ in 0..300 {

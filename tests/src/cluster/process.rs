@@ -1,6 +1,9 @@
 //! A node as a child process.
 
-use std::process::{Child, ExitStatus};
+use std::{
+    path::PathBuf,
+    process::{Child, ExitStatus},
+};
 
 use anyhow::Context;
 use rustix::process::Signal;
@@ -8,12 +11,16 @@ use rustix::process::Signal;
 use super::until;
 
 /// A child process that is killed on drop.
-pub(super) struct Process(pub(super) Child);
+pub(super) struct Process {
+    pub(super) child: Child,
+    /// The control socket. A shipping binary and an earlier release have none.
+    pub(super) control: Option<PathBuf>,
+}
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 

@@ -1,20 +1,15 @@
 //! Test cluster settings, and the node configuration files generated from them.
 
 use std::{
-    collections::BTreeSet,
-    iter,
-    net::{Ipv4Addr, SocketAddr},
-    ops::Range,
-    sync::Arc,
+    net::SocketAddr,
+    sync::{Arc, atomic::AtomicBool},
 };
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use holdfast_client::Tls;
 use holdfast_node::upstream::Source;
 use holdfast_proto::SlotRule;
-use holdfast_raft::Clock;
-use parking_lot::Mutex;
-use tokio::net::TcpSocket;
+use holdfast_raft::{Clock, harness::free_port_and};
 use tracing_subscriber::EnvFilter;
 
 use super::{Addresses, Cluster, Slot};
@@ -214,17 +209,13 @@ impl Setup {
         Self { autopilot, ..self }
     }
 
-    /// Configures and starts all nodes, and waits until each is ready and knows its shards' leaders.
+    /// Configures and starts all nodes, and [settles](Cluster::settle) the cluster.
     pub async fn start(self) -> anyhow::Result<Cluster> {
         let mut cluster = self.configure()?;
         for node in 0..cluster.nodes.len() {
             cluster.start_node(node).await?;
         }
-        for node in 0..cluster.nodes.len() {
-            cluster.ready(node).await?;
-            cluster.until_led(node).await?;
-        }
-        cluster.leader().await?;
+        cluster.settle().await?;
         Ok(cluster)
     }
 
@@ -319,7 +310,9 @@ impl Setup {
         Ok(Cluster {
             setup: self,
             dir,
+            sockets: tempfile::tempdir()?,
             nodes,
+            has_long_lease: AtomicBool::new(false),
             clock,
         })
     }
@@ -334,40 +327,9 @@ fn peers_of(setup: &Setup, number: usize, addresses: &[Addresses]) -> Vec<String
     peers.iter().map(|peer| format!("\"{peer}\"")).collect()
 }
 
-/// Free ports that have not been handed out before. They are below the ephemeral range, so no
-/// outgoing connection takes one while its node is stopped.
+/// Returns ports that are free, and stay so while their node is stopped.
 pub fn free_ports(count: usize) -> anyhow::Result<Vec<SocketAddr>> {
-    (0..count).map(|_| free_port_and(&[])).collect()
-}
-
-/// Like `free_ports`, for one port whose offsets in `above` are free too.
-pub fn free_port_and(above: &[u16]) -> anyhow::Result<SocketAddr> {
-    const RANGE: Range<u16> = 10_000..32_000;
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut given = GIVEN.lock();
-    loop {
-        ensure!(given.len() < RANGE.len() / 2, "so many ports no test needs");
-        let first = rand::random_range(RANGE);
-        let ports: Vec<u16> = iter::once(0)
-            .chain(above.iter().copied())
-            .map(|above| first + above)
-            .collect();
-        let is_free = |port: &u16| !given.contains(port) && can_be_bound(*port);
-        if ports.iter().all(is_free) {
-            given.extend(ports);
-            return Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, first)));
-        }
-    }
-}
-
-/// Never listens: a program that another test starts at this moment has this process' sockets until
-/// it runs, and one that listens would keep the port taken until then.
-fn can_be_bound(port: u16) -> bool {
-    let bound = TcpSocket::new_v4().and_then(|socket| {
-        socket.set_reuseaddr(true)?;
-        socket.bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
-    });
-    bound.is_ok()
+    (0..count).map(|_| Ok(free_port_and(&[])?)).collect()
 }
 
 /// A test that fails is shown with its steps, and with what nodes in this process complain of.

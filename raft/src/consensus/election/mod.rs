@@ -150,7 +150,7 @@ impl ElectionTimer {
         jitter: f64,
     ) {
         if self.extended_in.replace(role) != Some(role) {
-            self.next = Some(now + pace.heartbeat() + pace.election(jitter));
+            self.next = Some(now + pace.heartbeat().max(pace.min_lease) + pace.election(jitter));
         }
     }
 

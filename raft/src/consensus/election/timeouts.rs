@@ -46,6 +46,8 @@ const ROUND_TRIP_SHRINK_AFTER: Duration = Duration::from_secs(30);
 pub struct RaftTimeouts {
     pub sync: Duration,
     pub round_trip: Duration,
+    /// Zero, except in tests that rule out elections. It is neither measured nor replicated.
+    pub(super) min_lease: Duration,
 }
 
 impl std::fmt::Display for RaftTimeouts {
@@ -60,6 +62,7 @@ impl RaftTimeouts {
         Self {
             sync: sync.min(SYNC_MAX),
             round_trip: round_trip.min(ROUND_TRIP_MAX),
+            min_lease: Duration::ZERO,
         }
     }
 
@@ -68,6 +71,7 @@ impl RaftTimeouts {
         Self {
             sync: self.sync.max(other.sync),
             round_trip: self.round_trip.max(other.round_trip),
+            min_lease: self.min_lease.max(other.min_lease),
         }
     }
 
@@ -76,6 +80,7 @@ impl RaftTimeouts {
         Self {
             sync: self.sync.min(other.sync),
             round_trip: self.round_trip.min(other.round_trip),
+            min_lease: self.min_lease.min(other.min_lease),
         }
     }
 
@@ -99,7 +104,7 @@ impl RaftTimeouts {
     /// acknowledged, and how long a voter refuses other candidates after hearing from it. Allows
     /// for a response that waits for the voter's current sync and its next one.
     pub fn lease(self) -> Duration {
-        (self.heartbeat() * 3).max(LEASE_MIN) + self.sync * 5 / 2
+        ((self.heartbeat() * 3).max(LEASE_MIN) + self.sync * 5 / 2).max(self.min_lease)
     }
 
     /// Returns how long a follower reports a leader after last hearing from it.
@@ -162,15 +167,20 @@ impl From<RaftTimeouts> for SetPace {
 pub(crate) struct SharedTimeouts {
     sync_ms: AtomicU32,
     round_trip_ms: AtomicU32,
+    min_lease_ms: AtomicU32,
 }
 
 impl SharedTimeouts {
     pub(crate) fn get(&self) -> RaftTimeouts {
-        SetPace {
-            sync_ms: self.sync_ms.load(Ordering::Relaxed),
-            round_trip_ms: self.round_trip_ms.load(Ordering::Relaxed),
+        let load = |ms: &AtomicU32| Duration::from_millis(ms.load(Ordering::Relaxed).into());
+        RaftTimeouts {
+            min_lease: load(&self.min_lease_ms),
+            ..RaftTimeouts::new(load(&self.sync_ms), load(&self.round_trip_ms))
         }
-        .into()
+    }
+
+    pub(crate) fn set_min_lease(&self, lease: Duration) {
+        self.min_lease_ms.store(millis(lease), Ordering::Relaxed);
     }
 
     pub(crate) fn set(&self, pace: RaftTimeouts) {
@@ -225,7 +235,7 @@ impl TimeoutTuner {
                 ROUND_TRIP_SHRINK_AFTER,
             ),
         );
-        (next != pace).then_some(next)
+        ((next.sync, next.round_trip) != (pace.sync, pace.round_trip)).then_some(next)
     }
 }
 
@@ -285,6 +295,17 @@ mod tests {
         assert_eq!(best.lease().as_millis(), 300);
         assert_eq!(best.election(0.0).as_millis(), 200);
         assert_eq!(best.election(1.0).as_millis(), 300);
+    }
+
+    #[test]
+    fn minimum_lease_changes_no_heartbeat_and_is_not_proposed() {
+        let (shared, min_lease) = (SharedTimeouts::default(), Duration::from_secs(3));
+        shared.set_min_lease(min_lease);
+        shared.set(pace(0, 0));
+        let long = shared.get().allowing_for(Duration::ZERO);
+        assert_eq!((long.lease(), long.heartbeat()), (min_lease, HEARTBEAT_MIN));
+        let proposed = TimeoutTuner::default().adjust(Duration::ZERO, long, pace(0, 0));
+        assert_eq!(proposed, None);
     }
 
     /// The failover budget: the lease, the wait, the question, and the syncs of an

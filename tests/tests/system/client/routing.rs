@@ -73,20 +73,11 @@ async fn every_kind_of_write_goes_to_its_shards_leader() -> anyhow::Result<()> {
     let cluster = setup.start().await?;
     cluster.until_level(10).await?;
     let client = cluster.client(0);
-    let mut round = 0;
-    // A leader change makes the routes stale, so a round that includes one does not count.
-    let replicas = cluster
-        .in_one_term(async || {
-            round += 1;
-            until_sets_are_direct(&client, 3).await?;
-            let mut replicas = Vec::new();
-            for n in 0..KEYS {
-                let key = format!("kinds/{round}/{{{n}}}");
-                replicas.extend(write_all_kinds(&client, &key).await?);
-            }
-            Ok(replicas)
-        })
-        .await?;
+    until_sets_are_direct(&client, 3).await?;
+    let mut replicas = Vec::new();
+    for n in 0..KEYS {
+        replicas.extend(write_all_kinds(&client, &format!("kinds/{{{n}}}")).await?);
+    }
     let forwarded = replicas
         .iter()
         .filter(|replica| replica.role != Role::Leader);

@@ -125,6 +125,7 @@ async fn existing_keys_keep_their_slots_when_the_setting_changes() -> anyhow::Re
     cluster.start_node(0).await?;
     cluster.ready(0).await?;
     check_keys(&cluster, 0, false).await?;
+    cluster.run_background_tasks().await?;
     assert!(cluster.log_of(0).contains("has no effect"));
     let refused = exec_tagged_keys(&cluster, 0).await?;
     assert!(matches!(refused, RespReply::Error(_)), "{refused:?}");

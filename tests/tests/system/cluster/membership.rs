@@ -74,10 +74,7 @@ const VOTES: [&str; 2] = ["leader", "voter"];
 async fn three_of(nodes: usize, setup: Setup) -> anyhow::Result<Cluster> {
     let mut cluster = setup.nodes(nodes, 3).configure()?;
     cluster.start_together(&[0, 1, 2]).await?;
-    for node in 0..3 {
-        cluster.ready(node).await?;
-    }
-    cluster.leader().await?;
+    cluster.settle().await?;
     Ok(cluster)
 }
 

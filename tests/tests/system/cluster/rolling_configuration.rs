@@ -79,9 +79,7 @@ async fn leader_policies_apply_while_configurations_differ() -> anyhow::Result<(
     for node in 0..cluster.len() {
         cluster.start_node(node).await?;
     }
-    for node in 0..cluster.len() {
-        cluster.ready(node).await?;
-    }
+    cluster.settle().await?;
 
     info!("--- the leader has the policy");
     lead(&cluster, 0).await?;

@@ -320,6 +320,7 @@ async fn p8_password_rotates_and_never_leaks() -> anyhow::Result<()> {
     redis.execute::<redis::Value>(&leave).await?;
     assert_eq!(failure(&client, "session:10").await?.0, "CONNECT");
     let told = "the server rejected the user or password";
+    cluster.run_background_tasks().await?;
     ensure!(cluster.log_of(0).contains(told), "{}", cluster.log_of(0));
     fs::write(&secret, PASSWORDS[1])?;
     until_reloaded(&cluster, 0, "taken", 1.0).await?;
@@ -376,6 +377,7 @@ async fn redis_cluster_redirect_is_explained() -> anyhow::Result<()> {
     ensure!(read(&client, "bar").await?.value.as_deref() == Some(&b"v"[..]));
     assert_eq!(failure(&client, "foo").await?.0, "REDIRECT");
     let told = "this is one node of a Redis Cluster";
+    cluster.run_background_tasks().await?;
     ensure!(cluster.log_of(0).contains(told), "{}", cluster.log_of(0));
     cluster.stop().await
 }

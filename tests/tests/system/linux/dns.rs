@@ -127,7 +127,7 @@ policies:
             ],
         )
         .await?;
-    cluster.until_level(3).await?;
+    cluster.settle().await?;
     let client = cluster.client(0);
     for kind in KINDS {
         ensure!(

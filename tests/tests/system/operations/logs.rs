@@ -39,10 +39,7 @@ async fn logs_are_one_json_object_a_line_and_show_no_value_and_no_key() -> anyho
             .start_with(node, &["env", "RUST_LOG=trace,openraft=info,h2=info"])
             .await?;
     }
-    for node in 0..3 {
-        cluster.ready(node).await?;
-    }
-    cluster.leader_of(&[0, 1, 2]).await?;
+    cluster.settle().await?;
 
     info!("--- all that goes well, and much that does not");
     for (node, wire) in cluster.wires()?.into_iter().enumerate() {

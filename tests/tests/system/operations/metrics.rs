@@ -206,9 +206,7 @@ async fn metrics_exist_at_startup_and_track_events() -> anyhow::Result<()> {
     info!("--- a cluster");
     cluster.start_node(1).await?;
     cluster.start_node(2).await?;
-    for node in 0..3 {
-        cluster.ready(node).await?;
-    }
+    cluster.settle().await?;
     let leader = cluster.leader_of(&[0, 1, 2]).await?;
     let follower = (leader + 1) % 3;
     let wires = cluster.wires()?;

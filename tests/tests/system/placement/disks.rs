@@ -3,7 +3,7 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use holdfast_proto::v1::{self, placement_service_client::PlacementServiceClient};
+use holdfast_proto::v1;
 use holdfast_tests::{cluster::Cluster, slow_disk::SlowDisk};
 
 use super::{
@@ -39,17 +39,6 @@ async fn promote(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     Ok(client.cluster().promote(cluster.name(node)).await?)
 }
 
-/// Returns the voters of all shards once balancing has ended.
-async fn planned_voters(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
-    let request = v1::SetPlacementRequest {
-        dry_run: true,
-        ..Default::default()
-    };
-    let mut client = PlacementServiceClient::new(cluster.channel(1));
-    let shards = client.set_placement(request).await?.into_inner().shards;
-    Ok(shards.into_iter().flat_map(|shard| shard.voters).collect())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_move_to_a_slow_disk_rather_than_a_full_one() -> anyhow::Result<()> {
     let [full, slow] = [3, 4];
@@ -68,12 +57,7 @@ async fn replicas_move_to_a_slow_disk_rather_than_a_full_one() -> anyhow::Result
     };
     until_status(&cluster, 1, "the disk is full", is_full).await?;
     // The planner follows reports that are up to a second older than the status.
-    let is_spared = async || {
-        let voters = planned_voters(&cluster).await;
-        tracing::info!(?voters, "previewed the plan");
-        voters.is_ok_and(|voters| !voters.iter().any(|name| name == cluster.name(full)))
-    };
-    cluster.until("the plan spares the disk", is_spared).await?;
+    cluster.run_background_tasks().await?;
 
     let load = Load::start(&cluster, &[1, 2]).await?;
     remove(&cluster, 1, 0).await?;

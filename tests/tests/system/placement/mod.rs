@@ -38,6 +38,8 @@ fn placed(setup: Setup, nodes: usize, shards: u32) -> Setup {
 async fn start(setup: Setup) -> anyhow::Result<Cluster> {
     let cluster = setup.start().await?;
     until_settled(&cluster, 0).await?;
+    // The moves have changed the preferred leaders.
+    cluster.settle().await?;
     Ok(cluster)
 }
 

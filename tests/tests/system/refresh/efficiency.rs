@@ -256,23 +256,20 @@ async fn revalidation_writes_a_small_log_record() -> anyhow::Result<()> {
             false => value.clone(),
         }
     }));
-    let (revalidated, written) = cluster
-        .in_one_term(async || {
-            let leader = cluster.leader().await?;
-            until_log_is_idle(&cluster, leader).await?;
-            let revalidated = async || commits(&cluster, &["revalidated"]).await;
-            let (before, (_, bytes)) = (revalidated().await?, log_of(&cluster, leader).await?);
-            cluster.advance(50 * MINUTE).await?;
-            cluster
-                .until("all are found to be the same", async || {
-                    let now = revalidated().await;
-                    now.is_ok_and(|now| now - before >= KEYS as f64)
-                })
-                .await?;
-            let written = log_of(&cluster, leader).await?.1 - bytes;
-            Ok((revalidated().await? - before, written))
+
+    let leader = cluster.leader().await?;
+    until_log_is_idle(&cluster, leader).await?;
+    let revalidated = async || commits(&cluster, &["revalidated"]).await;
+    let (before, (_, bytes)) = (revalidated().await?, log_of(&cluster, leader).await?);
+    cluster.advance(50 * MINUTE).await?;
+    cluster
+        .until("all are found to be the same", async || {
+            let now = revalidated().await;
+            now.is_ok_and(|now| now - before >= KEYS as f64)
         })
         .await?;
+    let written = log_of(&cluster, leader).await?.1 - bytes;
+    let revalidated = revalidated().await? - before;
     println!("{revalidated} revalidations, {written} bytes");
     let allowed = revalidated * (RECORD_BYTES + KEY_BYTES) as f64 + TICKS_BYTES;
     ensure!(written <= allowed, "{written} bytes, {allowed} may be");
@@ -373,16 +370,13 @@ async fn dead_upstream_bounds_calls_and_log_growth() -> anyhow::Result<()> {
         }
         anyhow::Ok(())
     };
-    let (seconds, (entries, bytes)) = cluster
-        .in_one_term(async || {
-            let leader = cluster.leader().await?;
-            let (from, before) = (cluster.clock.monotonic(), log_of(&cluster, leader).await?);
-            probed(3).await?;
-            let now = log_of(&cluster, leader).await?;
-            let elapsed = cluster.clock.monotonic() - from;
-            Ok((elapsed.as_secs_f64(), (now.0 - before.0, now.1 - before.1)))
-        })
-        .await?;
+
+    let leader = cluster.leader().await?;
+    let (from, before) = (cluster.clock.monotonic(), log_of(&cluster, leader).await?);
+    probed(3).await?;
+    let now = log_of(&cluster, leader).await?;
+    let seconds = (cluster.clock.monotonic() - from).as_secs_f64();
+    let (entries, bytes) = (now.0 - before.0, now.1 - before.1);
     println!("{entries} entries and {bytes} bytes in {seconds} s");
     // An entry may have many records.
     ensure!(

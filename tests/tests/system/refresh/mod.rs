@@ -125,34 +125,21 @@ async fn watch(wire: Wire, stop: Arc<AtomicBool>) -> anyhow::Result<ReadStats> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_key_refreshes_ahead_once_per_cluster() -> anyhow::Result<()> {
+    // Of 2 s; the first one after a miss comes sooner, at a moment of its own.
+    const INTERVAL: Duration = Duration::from_millis(1_600);
     let origin = Origin::start().await?;
     let cluster = in_process()
         .in_memory()
         .extra(users(&origin, "ttl: 2s, ttl_jitter: 0"))
         .start()
         .await?;
-    // Between its refresh and its end a value has 0.4 s, and an election takes longer.
-    cluster
-        .in_one_term(async || refreshed_ahead(&cluster, &origin).await)
-        .await?;
-    cluster.stop().await
-}
-
-async fn refreshed_ahead(cluster: &Cluster, origin: &Origin) -> anyhow::Result<()> {
-    // Of 2 s; the first one after a miss comes sooner, at a moment of its own.
-    const INTERVAL: Duration = Duration::from_millis(1_600);
     let wires = cluster.wires()?;
-    // Of an earlier measurement.
-    let gone = wires[0].delete("user/7", None).await?.token;
-    let calls = origin.calls();
-    let reads = wires
-        .iter()
-        .map(|wire| wire.get("user/7", Consistency::Session, &gone));
+    let reads = wires.iter().map(|wire| wire.read("user/7"));
     for read in try_join_all(reads).await? {
-        ensure!(state(&read) == State::Fresh, "{read:?}");
+        ensure!(read.0 == State::Fresh, "{read:?}");
     }
-    ensure!(origin.calls() == calls + 1, "more than one call for a miss");
-    let before = waited(cluster).await?;
+    ensure!(origin.calls() == 1, "more than one call for a miss");
+    let before = waited(&cluster).await?;
 
     info!("--- readers on every node, and time");
     let stop = Arc::new(AtomicBool::new(false));
@@ -160,10 +147,10 @@ async fn refreshed_ahead(cluster: &Cluster, origin: &Origin) -> anyhow::Result<(
     for wire in wires {
         readers.spawn(watch(wire.once(), stop.clone()));
     }
-    origin.reached(calls + 2).await?;
+    origin.reached(2).await?;
     let from = cluster.clock.monotonic();
     // Ten intervals, and until the next call.
-    origin.reached(calls + 2 + 9).await?;
+    origin.reached(2 + 9).await?;
     let elapsed = cluster.clock.monotonic() - from;
     stop.store(true, Ordering::Relaxed);
 
@@ -183,9 +170,9 @@ async fn refreshed_ahead(cluster: &Cluster, origin: &Origin) -> anyhow::Result<(
         reads += watched.reads;
     }
     ensure!(reads > 100, "only {reads} reads");
-    let waited = waited(cluster).await? - before;
+    let waited = waited(&cluster).await? - before;
     ensure!(waited == 0.0, "of {reads} reads {waited} waited");
-    Ok(())
+    cluster.stop().await
 }
 
 /// The number of the call that brought a value.

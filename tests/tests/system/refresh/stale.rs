@@ -573,10 +573,7 @@ async fn p8_an_upstreams_credential_is_in_no_answer_log_metric_or_file() -> anyh
             )
             .await?;
     }
-    for node in 0..3 {
-        cluster.ready(node).await?;
-    }
-    cluster.leader().await?;
+    cluster.settle().await?;
 
     info!("--- an upstream that tells everybody what it was sent, and fails in every way");
     let mut shown = shown_of_failures(&cluster, &origin, ("first", secret)).await?;

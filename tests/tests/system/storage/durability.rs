@@ -61,9 +61,7 @@ async fn p1_an_acknowledged_write_was_synced_by_a_quorum_first() -> anyhow::Resu
         let wrapper: Vec<&str> = strace.into_iter().chain(trace.to_str()).collect();
         cluster.start_with(node, &wrapper).await?;
     }
-    for node in 0..cluster.len() {
-        cluster.ready(node).await?;
-    }
+    cluster.settle().await?;
     let client = cluster.client_of_all();
 
     info!("--- the tool measures: a sync that this test causes is seen on each node");
@@ -355,6 +353,7 @@ async fn data_files_are_private_despite_umask() -> anyhow::Result<()> {
         seen += 1;
     }
     ensure!(seen >= 3, "a log, a state and an identity");
+    cluster.run_background_tasks().await?;
     let said = cluster.log_of(0);
     ensure!(
         said.contains("data directory is accessible to all users"),

@@ -18,8 +18,6 @@ const LAG: Duration = Duration::from_secs(1);
 /// … and of each: other tests keep the machine busy as well.
 const LAG_MAX: Duration = Duration::from_secs(5);
 const LEVEL_WITHIN: Duration = Duration::from_secs(2);
-/// The committed index reaches the file within a tenth of a second: three times that.
-const COMMITTED_WITHIN: Duration = Duration::from_millis(300);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// 5,000 entries behind a log that keeps 1,000.
@@ -37,8 +35,8 @@ async fn a_follower_behind_the_log_catches_up_by_one_snapshot() -> anyhow::Resul
         })
         .await?;
 
-    // What is committed is on its disk a moment later, so that it shows it when it is back.
-    tokio::time::sleep(COMMITTED_WITHIN).await;
+    // The commit index must be on its disk, so that it serves the key when it is back.
+    cluster.run_background_tasks().await?;
 
     info!("--- fall behind");
     let at_kill = cluster

@@ -26,20 +26,7 @@ async fn start(origin: &Origin, upstream: &str) -> anyhow::Result<Cluster> {
 /// Starts three nodes that lead one shard each.
 pub(super) async fn three_leaders(rules: String) -> anyhow::Result<Cluster> {
     let setup = in_process().in_memory().shards(SHARDS).extra(rules);
-    let cluster = setup.start().await?;
-    cluster.until_level(11).await?;
-    cluster
-        .until("each node leads one shard", async || {
-            for node in 0..cluster.len() {
-                let led = cluster.metric(node, "holdfast_is_leader", &[]).await;
-                if !led.is_ok_and(|led| led == 1.0) {
-                    return false;
-                }
-            }
-            true
-        })
-        .await?;
-    Ok(cluster)
+    setup.start().await
 }
 
 pub(super) async fn keys_of(

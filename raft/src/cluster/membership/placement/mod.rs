@@ -123,6 +123,14 @@ impl LeaderPlacement {
         concurrently(transfers).await;
     }
 
+    /// Returns the first voter that the order prefers to a shard's `leader`, whether or not it is fit.
+    pub(crate) fn preferred_over(&self, shard: u32, leader: u64) -> Option<u64> {
+        let roster = self.roster();
+        let order = LeaderOrder::of_roster(&roster, self.regions());
+        let balances = self.local.shards() > 1 && !self.is_suspended(&roster);
+        order.before(shard, leader, balances).first().copied()
+    }
+
     /// Returns the transfers to better voters that are fit to lead now, by shard and best first.
     fn fit_transfers(&self, opened: &OpenReplicas) -> Vec<Transfer> {
         if self.local.is_stopping() {

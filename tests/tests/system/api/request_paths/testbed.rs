@@ -72,9 +72,7 @@ impl Testbed {
             // The request log needs the default log filter.
             cluster.start_with(node, &["env", "-u", "RUST_LOG"]).await?;
         }
-        for node in 0..cluster.len() {
-            cluster.ready(node).await?;
-        }
+        cluster.settle().await?;
         cluster.until_level(FEATURE_LEVEL).await?;
         until("one node leads every shard", async || {
             let led = cluster.metric(LEADER, "holdfast_is_leader", &[]).await;

@@ -108,10 +108,8 @@ async fn check_storage_settings(source: &str, number: u8) -> anyhow::Result<()> 
     wire.set("tagged/public", "v", None).await?;
     let entry = wire.inspect("tagged/public").await?.entry;
     ensure!(entry.is_some_and(|entry| entry.tags == ["group"]));
-    until("the later Set is logged", async || {
-        cluster.log_of(0).contains("tagged/public")
-    })
-    .await?;
+    cluster.run_background_tasks().await?;
+    ensure!(cluster.log_of(0).contains("tagged/public"));
     ensure!(!cluster.log_of(0).contains("hidden/secret"));
     cluster.stop().await
 }

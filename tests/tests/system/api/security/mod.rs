@@ -382,6 +382,7 @@ async fn certificates_and_their_ca_are_replaced_without_a_failed_request() -> an
             == 1.0
     );
     ensure!(cluster.metric(0, expiry, &client).await? == before);
+    cluster.run_background_tasks().await?;
     ensure!(
         cluster
             .log_of(0)
@@ -625,6 +626,7 @@ async fn grants_are_read_again_while_the_node_runs() -> anyhow::Result<()> {
     .await?;
 
     info!("--- what was refused is in the audit, and no token is");
+    cluster.run_background_tasks().await?;
     let log = cluster.log_of(0);
     let audited = |words: &[&str]| {
         log.lines()
@@ -673,9 +675,7 @@ auth:
     for node in 0..cluster.len() {
         cluster.start_node(node).await?;
     }
-    for node in 0..cluster.len() {
-        cluster.ready(node).await?;
-    }
+    cluster.settle().await?;
     lead(&cluster, 0).await?;
     let jobs = Client::builder()
         .endpoints([cluster.addresses(ASKED).client.to_string()])

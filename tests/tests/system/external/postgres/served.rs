@@ -178,6 +178,7 @@ async fn a_password_can_be_changed_and_is_found_nowhere() -> anyhow::Result<()> 
     cluster.hang_up(0)?;
     until_reloaded(&cluster, 0, "taken", 2.0).await?;
     assert_eq!(client.refresh("user/1").wait().await?.failed, 1);
+    cluster.run_background_tasks().await?;
     let log = cluster.log_of(0);
     for why in ["password authentication failed", "needs exactly one column"] {
         ensure!(log.contains(why), "{why} is not in {log}");

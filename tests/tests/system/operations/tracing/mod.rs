@@ -200,10 +200,7 @@ async fn start(
             .start_with(node, &[&sends[..], variables].concat())
             .await?;
     }
-    for node in 0..cluster.len() {
-        cluster.ready(node).await?;
-    }
-    Ok(())
+    cluster.settle().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -33,20 +33,17 @@ async fn few_broken_keys_back_off_without_denying_healthy_ones() -> anyhow::Resu
     origin.respond(fails_broken_keys());
     let cluster = cluster(users(&origin, LONG_WINDOW, "")).await?;
     let client = cluster.client(cluster.follower().await?);
-    let repeated = cluster.in_one_term(async || {
-        for _ in 0..6 {
-            cluster.advance(2 * SECOND).await?;
-            read_broken(&client, 5).await?;
-        }
-        cluster.advance(10 * MINUTE).await?;
-        read_broken(&client, 5).await?;
-        let calls = origin.calls();
+    for _ in 0..6 {
         cluster.advance(2 * SECOND).await?;
         read_broken(&client, 5).await?;
-        Ok(origin.calls() - calls)
-    });
+    }
+    cluster.advance(10 * MINUTE).await?;
+    read_broken(&client, 5).await?;
+    let calls = origin.calls();
+    cluster.advance(2 * SECOND).await?;
+    read_broken(&client, 5).await?;
     // So far this is indistinguishable from a dead upstream, which must not be called every second.
-    assert_eq!(repeated.await?, 0);
+    assert_eq!(origin.calls(), calls);
     ensure!(origin.calls() > 20, "only {} calls failed", origin.calls());
     stored(&client, "user/healthy").await?;
     assert_eq!(listed(&client).await?.breaker, BreakerState::Closed);
@@ -59,34 +56,29 @@ async fn broken_key_does_not_prolong_an_outage() -> anyhow::Result<()> {
     origin.respond(fails_broken_keys());
     let cluster = cluster(users(&origin, LONG_WINDOW, "")).await?;
     let client = cluster.client(cluster.follower().await?);
-    cluster
-        .in_one_term(async || {
-            // An election repeats this block, and the breaker remembers keys that failed as probes.
-            let probe = format!("user/broken-probe{}", origin.calls());
-            cluster.advance(10 * MINUTE).await?;
-            read_broken(&client, KEYS).await?;
-            super::until_listed(&cluster, |upstream| {
-                upstream.breaker != BreakerState::Closed
-            })
-            .await?;
-            cluster.advance(10 * MINUTE).await?;
-            ensure!(client.get(&probe).await.is_err());
-            until_breaker(&cluster, BreakerState::Open).await?;
+    let probe = "user/broken-probe";
+    cluster.advance(10 * MINUTE).await?;
+    read_broken(&client, KEYS).await?;
+    super::until_listed(&cluster, |upstream| {
+        upstream.breaker != BreakerState::Closed
+    })
+    .await?;
+    cluster.advance(10 * MINUTE).await?;
+    ensure!(client.get(probe).await.is_err());
+    until_breaker(&cluster, BreakerState::Open).await?;
 
-            // An open breaker also protects the upstream from explicit refreshes.
-            let calls = origin.calls();
-            ensure!(client.refresh("user/healthy").wait().await?.failed == 1);
-            ensure!(origin.calls() == calls);
+    // An open breaker also protects the upstream from explicit refreshes.
+    let calls = origin.calls();
+    ensure!(client.refresh("user/healthy").wait().await?.failed == 1);
+    ensure!(origin.calls() == calls);
 
-            cluster.advance(10 * MINUTE).await?;
-            ensure!(client.get(&probe).await.is_err());
-            ensure!(origin.calls() > calls, "the broken key probes first");
-            for n in 0..3 {
-                stored(&client, &format!("user/healthy{calls}-{n}")).await?;
-            }
-            until_breaker(&cluster, BreakerState::Closed).await
-        })
-        .await?;
+    cluster.advance(10 * MINUTE).await?;
+    ensure!(client.get(probe).await.is_err());
+    ensure!(origin.calls() > calls, "the broken key probes first");
+    for n in 0..3 {
+        stored(&client, &format!("user/healthy{n}")).await?;
+    }
+    until_breaker(&cluster, BreakerState::Closed).await?;
     cluster.stop().await
 }
 

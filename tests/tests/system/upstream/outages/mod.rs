@@ -294,6 +294,7 @@ async fn a_first_value_too_large_to_store_gets_a_line_in_the_log_and_not_for_eac
             })
             .await?;
     }
+    cluster.run_background_tasks().await?;
     let log = cluster.log_of(0);
     let told = |line: &&str| line.contains("too large to store") && line.contains("user/7");
     let (told, calls) = (log.lines().filter(told).count(), origin.calls());

@@ -150,6 +150,7 @@ async fn cause_is_logged_and_shown_for_every_kind_without_secrets() -> anyhow::R
                 )
                 .await?;
         }
+        cluster.run_background_tasks().await?;
         let log: String = (0..cluster.len())
             .map(|node| cluster.log_of(node))
             .collect();
