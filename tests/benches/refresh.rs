@@ -309,7 +309,6 @@ async fn filled_cluster(lifetime: impl FnOnce(u64) -> String) -> anyhow::Result<
     );
     let setup = Setup::new(PROGRAMS, Place::InProcess).source(Arc::new(Unchanging));
     let cluster = setup.nodes(nodes, nodes).extra(config).start().await?;
-    cluster.until_level(3).await?;
     let loading = cluster.clock.monotonic();
     load(&cluster, keys).await?;
     println!(

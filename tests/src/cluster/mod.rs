@@ -537,21 +537,6 @@ impl Cluster {
         http_get(self.nodes[node].addresses.admin, path).await
     }
 
-    /// Waits until every replica on every running node has reached this feature level.
-    pub async fn until_level(&self, level: u32) -> anyhow::Result<()> {
-        for node in (0..self.len()).filter(|&node| self.is_running(node)) {
-            let is_raised = async || {
-                self.admin(node, "/metrics").await.is_ok_and(|(_, page)| {
-                    let lowest = samples(&page, "holdfast_feature_level", &[]).reduce(f64::min);
-                    lowest.is_some_and(|lowest| lowest >= f64::from(level))
-                })
-            };
-            let what = format!("{} reaches feature level {level}", self.name(node));
-            self.until(&what, is_raised).await?;
-        }
-        Ok(())
-    }
-
     /// As [`metric`], of one node.
     pub async fn metric(&self, node: usize, name: &str, labels: &[&str]) -> anyhow::Result<f64> {
         metric(self.nodes[node].addresses.admin, name, labels).await
@@ -708,17 +693,13 @@ pub async fn metric(admin: SocketAddr, name: &str, labels: &[&str]) -> anyhow::R
 
 /// The sum of all series of that name and with these labels, on a page of metrics.
 pub fn sum_of(page: &str, name: &str, labels: &[&str]) -> f64 {
-    samples(page, name, labels).sum()
-}
-
-/// Returns the value of each series with that name and these labels.
-fn samples(page: &str, name: &str, labels: &[&str]) -> impl Iterator<Item = f64> {
-    let series = page.lines().filter(move |line| {
+    let series = page.lines().filter(|line| {
         let rest = line.strip_prefix(name);
         rest.is_some_and(|rest| rest.starts_with(['{', ' ']))
             && labels.iter().all(|label| line.contains(label))
     });
-    series.filter_map(|line| line.rsplit(' ').next()?.parse().ok())
+    let values = series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    values.sum()
 }
 
 /// A small GET; the admin listener speaks HTTP/1.1.

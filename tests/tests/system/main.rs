@@ -47,11 +47,9 @@ fn in_process() -> Setup {
     Setup::new(PROGRAMS, Place::InProcess)
 }
 
-/// Three in-process nodes that support every feature, with extra configuration.
+/// Three settled in-process nodes with extra configuration.
 async fn cluster(extra: String) -> anyhow::Result<Cluster> {
-    let cluster = in_process().extra(extra).start().await?;
-    cluster.until_level(3).await?;
-    Ok(cluster)
+    in_process().extra(extra).start().await
 }
 
 /// Configures upstream `users` for the keys `user/*`, with extra upstream and policy settings.

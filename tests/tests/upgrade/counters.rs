@@ -17,7 +17,7 @@ use holdfast_tests::{
 use redis::{AsyncConnectionConfig, aio::MultiplexedConnection};
 use tokio::task::JoinSet;
 
-use super::{TODAY, earlier, lead, level_of, replace, setup};
+use super::{TODAY, earlier, lead, level_of, replace, setup, until_raised};
 
 /// The increments that each stage of the upgrade must complete.
 const INCREMENTS: usize = 200;
@@ -91,7 +91,7 @@ async fn redis_counter_is_exact_across_an_upgrade() -> anyhow::Result<()> {
     let earlier = earlier()?;
     let (then, now) = (level_of(earlier).await?, level_of(TODAY).await?);
     let mut cluster = setup(earlier).resp().start().await?;
-    cluster.until_level(then as u32).await?;
+    until_raised(&cluster, then).await?;
     for node in [0, 1] {
         replace(&mut cluster, node, TODAY).await?;
     }
@@ -106,7 +106,7 @@ async fn redis_counter_is_exact_across_an_upgrade() -> anyhow::Result<()> {
     }
     progress.advance().await?;
     replace(&mut cluster, 2, TODAY).await?;
-    cluster.until_level(now as u32).await?;
+    until_raised(&cluster, now).await?;
     progress.advance().await?;
     progress.is_stopped.store(true, Ordering::Relaxed);
 
@@ -129,7 +129,7 @@ async fn increment_replaces_a_cached_not_found_during_an_upgrade() -> anyhow::Re
 policies: [{{match: user/*, upstream: users, ttl: 1h, negative_ttl: 1h}}]"
     );
     let mut cluster = setup(earlier).extra(config).resp().start().await?;
-    cluster.until_level(level_of(earlier).await? as u32).await?;
+    until_raised(&cluster, level_of(earlier).await?).await?;
     replace(&mut cluster, 0, TODAY).await?;
     let client = cluster.client(0);
     until("the upstream's answer is cached", async || {

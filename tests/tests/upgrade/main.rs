@@ -70,6 +70,28 @@ async fn raised(cluster: &Cluster) -> anyhow::Result<f64> {
     Ok(level)
 }
 
+/// Waits until every replica on every node has reached `level`. An earlier release, and an upgraded
+/// cluster, raise it only after they are ready.
+async fn until_raised(cluster: &Cluster, level: f64) -> anyhow::Result<()> {
+    let has_level = |line: &str| {
+        let value = line
+            .rsplit(' ')
+            .next()
+            .and_then(|it| it.parse::<f64>().ok());
+        value.is_some_and(|value| value >= level)
+    };
+    for node in 0..cluster.len() {
+        let what = format!("{} reaches feature level {level}", cluster.name(node));
+        until(&what, async || {
+            let (_, page) = cluster.admin(node, "/metrics").await.unwrap_or_default();
+            let series: Vec<_> = page.lines().filter(|it| it.starts_with(LEVEL)).collect();
+            !series.is_empty() && series.into_iter().all(has_level)
+        })
+        .await?;
+    }
+    Ok(())
+}
+
 /// As a rollout does it: SIGTERM, another program on the same directory and configuration, and on to
 /// the next when everybody is well.
 async fn replace(cluster: &mut Cluster, node: usize, by: Programs) -> anyhow::Result<()> {
@@ -135,7 +157,7 @@ async fn rolling_upgrade_and_rollback_fail_no_request() -> anyhow::Result<()> {
 
     let (origin, configuration) = upstream().await?;
     let mut cluster = setup(earlier).extra(configuration).start().await?;
-    cluster.until_level(then as u32).await?;
+    until_raised(&cluster, then).await?;
     let mut applications = Applications::start(&cluster, origin).await?;
     for (programs, nodes, level) in [
         (today, replaced.clone(), then),
@@ -147,7 +169,7 @@ async fn rolling_upgrade_and_rollback_fail_no_request() -> anyhow::Result<()> {
             replace(&mut cluster, node, programs).await?;
             take_turns(&mut cluster, &mut applications, versions).await?;
         }
-        cluster.until_level(level as u32).await?;
+        until_raised(&cluster, level).await?;
         let known = cluster.metric(0, LEVEL, &[]).await?;
         ensure!(known == level, "level {known} instead of {level}");
     }
@@ -166,7 +188,7 @@ async fn rolling_upgrade_of_sixteen_shards_fails_no_request() -> anyhow::Result<
         applications.go_on().await?;
         replace(&mut cluster, node, TODAY).await?;
     }
-    cluster.until_level(level as u32).await?;
+    until_raised(&cluster, level).await?;
     applications.stop(&cluster).await?;
     cluster.stop().await
 }
@@ -187,7 +209,7 @@ async fn lone_node_rolls_back_unless_level_was_raised() -> anyhow::Result<()> {
     written.check(&cluster.client(0)).await?;
     cluster.client(0).set("by", "today").await?;
     let now = level_of(TODAY).await?;
-    cluster.until_level(now as u32).await?;
+    until_raised(&cluster, now).await?;
 
     info!("--- back");
     ensure!(cluster.stop_node(0).await? == Some(0));

@@ -22,7 +22,6 @@ async fn post(web: &Web, path: &str, body: &Value, status: u16) -> anyhow::Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transaction_is_visible_on_every_node_with_its_token() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().start().await?;
-    cluster.until_level(10).await?;
     let follower = web(&cluster, cluster.follower().await?);
     let large = "x".repeat(200_000);
     let txn = object!({
@@ -61,7 +60,6 @@ async fn transaction_is_visible_on_every_node_with_its_token() -> anyhow::Result
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_request_id_is_applied_once() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().start().await?;
-    cluster.until_level(10).await?;
     let id = |seq: u64| object!({"client": "0123456789abcdef", "seq": seq});
     let incr = object!({"key": "count", "delta": 5, "request_id": id(1)});
     let txn = object!({"request_id": id(2), "then": [
@@ -89,7 +87,6 @@ async fn repeated_request_id_is_applied_once() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_request_names_its_field_and_changes_nothing() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().nodes(1, 1).start().await?;
-    cluster.until_level(10).await?;
     let web = web(&cluster, 0);
     let after_set = |op: Value| object!({"then": [{"set": {"key": "k", "value": "text"}}, op]});
     for (path, body, status, field) in [

@@ -66,7 +66,6 @@ async fn barriers(cluster: &Cluster, node: usize) -> anyhow::Result<f64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bulk_change_is_visible_on_every_node() -> anyhow::Result<()> {
     let cluster = in_process().shards(3).start().await?;
-    cluster.until_level(3).await?;
     let clients: Vec<Client> = (0..3).map(|node| cluster.client(node)).collect();
     for (round, (scope, deletes)) in [
         (tag("group:1"), false),
@@ -120,7 +119,6 @@ async fn bulk_change_is_visible_on_every_node() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bulk_change_outlives_its_barrier() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(1);
     fill(&client).await?;
     client.delete_many(prefix("0/")).await?;
@@ -161,7 +159,6 @@ async fn bulk_change_outlives_its_barrier() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p1_bulk_change_survives_killing_every_node() -> anyhow::Result<()> {
     let mut cluster = crate::processes().start().await?;
-    cluster.until_level(3).await?;
     fill(&cluster.client(0)).await?;
     cluster.client(0).delete_many(prefix("0/")).await?;
     cluster.client(1).invalidate_many(tag("group:1")).await?;
@@ -220,7 +217,6 @@ async fn tag_invalidate_refreshes_read_keys() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cli_targets_tags_and_prefixes() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
-    cluster.until_level(3).await?;
     fill(&cluster.client(0)).await?;
     let run = |arguments: &[&str]| -> anyhow::Result<(i32, String, String)> {
         let output = cluster.holdfast(1, arguments)?;

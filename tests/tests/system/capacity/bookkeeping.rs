@@ -25,7 +25,6 @@ async fn start(config: &str) -> anyhow::Result<(Cluster, Client)> {
         format!("storage: {{max_bytes: 16MiB}}\npolicy_defaults: {{eviction: all}}\n{config}");
     let setup = in_process().nodes(1, 1).resp();
     let cluster = setup.extra(config).start().await?;
-    cluster.until_level(10).await?;
     let client = cluster.client(0);
     for n in 0..VALUES {
         let set = client.set(format!("keep/{n}"), noise(n, VALUE_BYTES));

@@ -268,12 +268,10 @@ async fn watcher_sees_an_eviction_as_a_removal() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts three nodes with a small disk quota, at the feature level that allows eviction.
+/// Starts three nodes with a small disk quota.
 async fn start(shards: u32, config: &str) -> anyhow::Result<Cluster> {
     let extra = format!("storage: {{max_bytes: {}MiB}}\n{config}", DISK_BYTES >> 20);
-    let cluster = in_process().shards(shards).extra(extra).start().await?;
-    cluster.until_level(9).await?;
-    Ok(cluster)
+    in_process().shards(shards).extra(extra).start().await
 }
 
 async fn origin() -> anyhow::Result<Origin> {

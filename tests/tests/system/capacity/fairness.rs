@@ -110,7 +110,6 @@ async fn stalled_watchers_block_neither_reads_nor_other_watchers() -> anyhow::Re
     /// Enough to fill the kernel's buffers for a connection.
     const CHANGES: usize = 8;
     let cluster = small_nodes().nodes(1, 1).start().await?;
-    cluster.until_level(3).await?;
     let (client, watcher) = (cluster.client(0), cluster.client(0));
     client.set("other", vec![7_u8; 200_000]).await?;
     let _stalled = try_join_all((0..STALLED).map(|_| stalled_watcher(&cluster))).await?;

@@ -18,7 +18,6 @@ fn prefix(prefix: impl Into<Bytes>) -> Scope {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_prefixes_of_one_client_do_not_block_another() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
-    cluster.until_level(9).await?;
     let (busy, other) = (cluster.client(0), cluster.client(0));
     other.set("b/1", "v").await?;
     for round in 0..=PREFIX_BARRIERS_MAX / 64 {
@@ -34,7 +33,6 @@ async fn many_prefixes_of_one_client_do_not_block_another() -> anyhow::Result<()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bulk_deletes_outlast_their_barriers_and_spare_their_neighbors() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
-    cluster.until_level(9).await?;
     let client = cluster.client(0);
     let groups = [("a/", "x"), ("a0", "x"), ("b/", "t"), ("c/", "tt")];
     for (group, tag) in groups {

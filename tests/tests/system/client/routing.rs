@@ -71,7 +71,6 @@ async fn until_sets_are_direct(client: &Client, nodes: usize) -> anyhow::Result<
 async fn every_kind_of_write_goes_to_its_shards_leader() -> anyhow::Result<()> {
     let setup = in_process().in_memory().shards(SHARDS).hash_tags();
     let cluster = setup.start().await?;
-    cluster.until_level(10).await?;
     let client = cluster.client(0);
     until_sets_are_direct(&client, 3).await?;
     let mut replicas = Vec::new();

@@ -12,9 +12,7 @@ use crate::in_process;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 async fn cluster() -> anyhow::Result<Cluster> {
-    let cluster = in_process().in_memory().start().await?;
-    cluster.until_level(10).await?;
-    Ok(cluster)
+    in_process().in_memory().start().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

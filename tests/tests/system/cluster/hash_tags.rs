@@ -88,7 +88,6 @@ async fn joining_node_adopts_the_rule_and_an_older_version_is_refused() -> anyho
     write_keys(&cluster).await?;
     cluster.start_node(1).await?;
     cluster.ready(1).await?;
-    cluster.until_level(10).await?;
     check_keys(&cluster, 1, true).await?;
     let both = RespReply::Array(vec![RespReply::Ok, RespReply::Ok]);
     assert_eq!(exec_tagged_keys(&cluster, 1).await?, both);

@@ -107,7 +107,6 @@ async fn joining_node_adopts_the_rule_and_an_older_version_is_refused() -> anyho
     write_keys(&cluster).await?;
     cluster.start_node(1).await?;
     cluster.ready(1).await?;
-    cluster.until_level(16).await?;
     check_keys(&cluster, 1).await?;
     let (status, body) = http_get(cluster.addresses(1).client, "/v1/kv/foo").await?;
     assert_eq!((status, body.as_str()), (200, "foo"));

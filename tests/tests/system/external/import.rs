@@ -253,7 +253,6 @@ async fn redis_import_is_binary_safe_and_resumable() -> anyhow::Result<()> {
     }
     filled.exec_async(&mut connection).await?;
     let (cluster, user) = alone().await?;
-    cluster.until_level(14).await?;
     let line = format!("import redis redis://{}", redis.address());
 
     info!("--- some of it, and other types than strings and hashes are counted");

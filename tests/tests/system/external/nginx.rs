@@ -106,9 +106,7 @@ async fn cluster(nginx: &Nginx, policy: &str) -> anyhow::Result<Cluster> {
         "upstreams: {{files: {{http: {{url: \"http://{}/{{1:path}}\", headers: {{accept-encoding: gzip}}}}}}}}\npolicies: [{{match: \"file/*\", upstream: files, ttl_jitter: 0{policy}}}]",
         nginx.address
     );
-    let cluster = in_process().extra(extra).start().await?;
-    cluster.until_level(3).await?;
-    Ok(cluster)
+    in_process().extra(extra).start().await
 }
 
 async fn read(client: &Client, key: &str) -> anyhow::Result<Answer> {

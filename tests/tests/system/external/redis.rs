@@ -31,9 +31,7 @@ async fn cluster(
     let extra = format!(
         "upstreams: {{old: {{redis: {{url: \"redis://{redis}\", key: \"session:{{1}}\"{kind}}}{upstream}}}}}\npolicies: [{{match: \"s/*\", upstream: old, ttl_jitter: 0{policy}}}]"
     );
-    let cluster = setup.in_memory().nodes(1, 1).extra(extra).start().await?;
-    cluster.until_level(3).await?;
-    Ok(cluster)
+    setup.in_memory().nodes(1, 1).extra(extra).start().await
 }
 
 fn set(key: &str, value: &[u8]) -> Cmd {
@@ -297,7 +295,6 @@ async fn p8_password_rotates_and_never_leaks() -> anyhow::Result<()> {
     );
     let setup = processes().in_memory().nodes(1, 1).extra(extra);
     let cluster = setup.start().await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     // What it may not read spoils nothing of what comes behind it.
     let reads = join_all((0..10).map(async |n| {
@@ -372,7 +369,6 @@ async fn redis_cluster_redirect_is_explained() -> anyhow::Result<()> {
     );
     let setup = processes().in_memory().nodes(1, 1).extra(extra);
     let cluster = setup.start().await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     ensure!(read(&client, "bar").await?.value.as_deref() == Some(&b"v"[..]));
     assert_eq!(failure(&client, "foo").await?.0, "REDIRECT");
@@ -416,7 +412,6 @@ async fn mutual_tls_is_verified() -> anyhow::Result<()> {
         );
         let setup = in_process().in_memory().nodes(1, 1).extra(extra);
         let cluster = setup.start().await?;
-        cluster.until_level(3).await?;
         let found = read(&cluster.client(0), "session:7").await;
         assert_eq!(found.is_ok(), is_let_in, "{tls}: {found:?}");
         cluster.stop().await?;

@@ -256,7 +256,6 @@ async fn overtaken(
 async fn p4_client_write_wins_over_slow_fetch() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let cluster = in_process().extra(users(&origin)).start().await?;
-    cluster.until_level(3).await?;
     for how in OVERTAKES {
         for node in 0..3 {
             overtaken(&cluster, &origin, how, InitialState::Nothing, node).await?;
@@ -269,7 +268,6 @@ async fn p4_client_write_wins_over_slow_fetch() -> anyhow::Result<()> {
 async fn client_write_wins_over_slow_refresh() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let cluster = in_process().extra(users(&origin)).start().await?;
-    cluster.until_level(3).await?;
     for how in OVERTAKES {
         for node in 0..3 {
             overtaken(&cluster, &origin, how, InitialState::Stale, node).await?;
@@ -287,7 +285,6 @@ async fn client_write_wins_over_oversized_fetch() -> anyhow::Result<()> {
         .extra(users(&origin).replace("ttl: 1h", "ttl: 1h, max_value_bytes: 8B"))
         .start()
         .await?;
-    cluster.until_level(3).await?;
     let wires: Vec<Wire> = cluster
         .wires()?
         .into_iter()

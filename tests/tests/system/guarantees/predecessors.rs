@@ -50,14 +50,12 @@ async fn node(origin: &Origin, policy: &str) -> anyhow::Result<Cluster> {
 }
 
 async fn node_with(rules: String) -> anyhow::Result<Cluster> {
-    let cluster = in_process()
+    in_process()
         .in_memory()
         .nodes(1, 1)
         .extra(rules)
         .start()
-        .await?;
-    cluster.until_level(3).await?;
-    Ok(cluster)
+        .await
 }
 
 async fn read(client: &Client, key: &str) -> anyhow::Result<Found> {
@@ -656,7 +654,6 @@ async fn ab19_new_leader_resumes_an_interrupted_refresh() -> anyhow::Result<()> 
     origin.respond(Behaviour::text("first"));
     let rules = rules(&origin, "", TEN_FIFTEEN);
     let mut cluster = in_process().extra(rules).start().await?;
-    cluster.until_level(3).await?;
     let first = stored(&cluster.client(0), "user/foo").await?.answer;
     let calls = origin.calls();
     origin.respond(Behaviour::Hang);

@@ -32,7 +32,6 @@ async fn read(client: &Client, key: &str) -> anyhow::Result<Found> {
 
 /// Stops node 2 once it has every write so far.
 async fn leave_behind(cluster: &mut Cluster) -> anyhow::Result<()> {
-    cluster.until_level(7).await?;
     let scan = cluster.client(2).scan();
     scan.consistency(Consistency::Linearizable).await?;
     cluster.stop_node(2).await?;

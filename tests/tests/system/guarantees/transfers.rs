@@ -45,7 +45,6 @@ struct Workload {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfers_keep_their_sum_while_leaders_are_killed() -> anyhow::Result<()> {
     let cluster = processes().in_memory().start().await?;
-    cluster.until_level(10).await?;
     transfer_through_kills(cluster).await
 }
 
@@ -57,7 +56,6 @@ async fn tagged_transfers_keep_their_sum_with_three_shards() -> anyhow::Result<(
         .hash_tags()
         .start()
         .await?;
-    cluster.until_level(10).await?;
     let untagged = (0..ACCOUNTS).map(|index| format!("account/{index}"));
     let refused = patient_client(&cluster)?.atomic_get(untagged).await;
     ensure!(

@@ -17,7 +17,6 @@ async fn start(eviction: &str) -> anyhow::Result<(Cluster, RespConnection)> {
     );
     let setup = processes().nodes(1, 1).resp();
     let cluster = setup.extra(config).start().await?;
-    cluster.until_level(10).await?;
     let connection = RespConnection::open(cluster.addresses(0).resp).await?;
     Ok((cluster, connection))
 }

@@ -118,7 +118,6 @@ async fn paused_upstream_with_a_short_runway_is_critical() -> anyhow::Result<()>
 async fn follower_is_not_ready_while_its_snapshots_fail() -> anyhow::Result<()> {
     let extra = "storage: {log_keep_entries: 10}";
     let mut cluster = processes().extra(extra).start().await?;
-    cluster.until_level(2).await?;
     let (leader, stuck) = (cluster.leader().await?, cluster.follower().await?);
     cluster.stop_node(stuck).await?;
     // These writes span several of the purges that run twice a second.

@@ -424,7 +424,6 @@ async fn metrics_exist_at_startup_and_track_events() -> anyhow::Result<()> {
     );
 
     info!("--- a refresh, which nobody waits for");
-    cluster.until_level(2).await?;
     let before = Baseline::now(&cluster).await?;
     cluster.advance(Duration::from_secs(70)).await?;
     // Past its lifetime, unless the refresh ahead was sooner than this reader.

@@ -22,14 +22,12 @@ async fn cluster(origin: &Origin, directory: &tempfile::TempDir) -> anyhow::Resu
         secret.display(),
         origin.url("/{1}"),
     );
-    let cluster = processes()
+    processes()
         .in_memory()
         .nodes(1, 1)
         .extra(extra)
         .start()
-        .await?;
-    cluster.until_level(3).await?;
-    Ok(cluster)
+        .await
 }
 
 pub(crate) fn change(cluster: &Cluster, from: &str, to: &str) -> anyhow::Result<()> {

@@ -35,7 +35,6 @@ fn await_moves(cluster: &Cluster, node: usize, words: &[&str]) -> anyhow::Result
 async fn placement_is_enabled_on_a_running_cluster() -> anyhow::Result<()> {
     let setup = in_process().in_memory().nodes(4, 4).shards(3);
     let cluster = setup.start().await?;
-    cluster.until_level(17).await?;
     let user = User::of(&cluster, 0);
     for key in 0..20 {
         cluster.client(0).set(format!("key/{key}"), "kept").await?;
@@ -118,7 +117,6 @@ async fn memory_node_cannot_join_a_placed_cluster() -> anyhow::Result<()> {
 async fn memory_member_prevents_placement() -> anyhow::Result<()> {
     let cluster = start_with_memory_node(in_process()).await?;
     cluster.ready(3).await?;
-    cluster.until_level(17).await?;
     let why = refused(&User::of(&cluster, 0), "placement set --replicas 3").await?;
     let cause = format!("`{}` uses the memory engine", cluster.name(3));
     assert!(why.contains(&cause), "{why}");

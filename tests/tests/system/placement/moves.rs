@@ -104,7 +104,6 @@ async fn former_holders_delete_replicas_and_get_them_back() -> anyhow::Result<()
         .shards(5)
         .slot_rule(holdfast_proto::SlotRule::Redis);
     let mut cluster = setup.start().await?;
-    cluster.until_level(17).await?;
     let load = Load::start(&cluster, &[0, 1, 2]).await?;
 
     set_replicas(&cluster, 3).await?;

@@ -184,7 +184,6 @@ async fn refreshed_over_a_hand_over() -> anyhow::Result<(anyhow::Result<()>, boo
         .extra(users(&origin, "", policy))
         .start()
         .await?;
-    cluster.until_level(3).await?;
     let (stalls, terms) = (Stalls::watch(), cluster.terms().await?);
     let (stop, mut readers) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
     for wire in cluster.wires()? {
@@ -283,7 +282,6 @@ async fn a_tag_of_many_entries_is_invalidated_by_one_small_record() -> anyhow::R
     const BYTES: f64 = 256.0;
     let entries = from_environment("HOLDFAST_ENTRIES").unwrap_or(ENTRIES);
     let cluster = in_process().in_memory().start().await?;
-    cluster.until_level(3).await?;
     for round in 0..ROUNDS {
         // What was covered is written down behind it, once a second: that may begin just now.
         let written = invalidated_by(&cluster, &format!("round:{round}"), entries).await?;
@@ -350,7 +348,6 @@ async fn dead_upstream_bounds_calls_and_log_growth() -> anyhow::Result<()> {
         .extra(users(&origin, "", policy))
         .start()
         .await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(cluster.leader().await?);
     let keys: usize = from_environment("HOLDFAST_KEYS").unwrap_or(KEYS);
     set_all((0..keys).map(|n| client.set(format!("user/{n}"), "v"))).await?;
@@ -540,7 +537,6 @@ async fn queued_reader_uses_the_reloaded_upstream() -> anyhow::Result<()> {
         .extra(extra)
         .start()
         .await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     let read = |key: &str| tokio::spawn(client.get(key).timeout(MINUTE).into_future());
     let asked = read("user/asked");

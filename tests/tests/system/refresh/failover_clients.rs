@@ -33,7 +33,6 @@ async fn redis_reads_the_overlay_but_never_modifies_from_it() -> anyhow::Result<
     let users = users(&origin, "", ", ttl: 1h, negative_ttl: 1h");
     let setup = in_process().in_memory().resp();
     let mut cluster = setup.extra(format!("{users}\n{FAILOVER}")).start().await?;
-    cluster.until_level(8).await?;
     store_and_fail_over(&mut cluster).await?;
 
     let mut redis = RespConnection::open(cluster.addresses(0).resp).await?;

@@ -21,7 +21,6 @@ const POLICY: &str =
 async fn start(upstream: &str, keys: &[&str]) -> anyhow::Result<Cluster> {
     let setup = in_process().extra(format!("{upstream}\n{FAILOVER}"));
     let cluster = setup.start().await?;
-    cluster.until_level(10).await?;
     for key in keys {
         stored(&cluster.client(0), key).await?;
     }
@@ -144,7 +143,6 @@ async fn handback_spares_a_later_write_and_delete() -> anyhow::Result<()> {
         .extra(format!("{}\n{FAILOVER}", users(&origin, "", POLICY)));
     let round_trip = std::time::Duration::from_millis(2);
     let (network, cluster) = crate::linux::regions::apart(setup, round_trip).await?;
-    cluster.until_level(10).await?;
     let keys = ["user/written", "user/deleted", "user/large"];
     for key in keys {
         stored(&cluster.client(0), key).await?;

@@ -35,7 +35,7 @@ use holdfast_proto::v1::{Consistency, State};
 use holdfast_tests::{
     cluster::Cluster,
     origin::{Answer, Behaviour, Gate, Origin},
-    wire::{Wire, state, text},
+    wire::{Wire, text},
 };
 use tokio::task::JoinSet;
 use tracing::info;

@@ -20,9 +20,7 @@ async fn cluster(origin: &Origin, policy: &str) -> anyhow::Result<Cluster> {
     let extra = format!(
         "upstreams: {{users: {{http: {{url: \"{url}\"}}}}}}\npolicies: [{{match: \"user/*\", upstream: users, ttl_jitter: 0, {policy}}}]"
     );
-    let cluster = in_process().extra(extra).start().await?;
-    cluster.until_level(2).await?;
-    Ok(cluster)
+    in_process().extra(extra).start().await
 }
 
 async fn read(client: &Client, key: &str) -> anyhow::Result<Found> {

@@ -44,7 +44,6 @@ async fn read_during_a_slow_commit_is_judged_by_the_real_age() -> anyhow::Result
     for node in 0..2 {
         cluster.ready(node).await?;
     }
-    cluster.until_level(8).await?;
     for node in 0..2 {
         let response = Web::new(cluster.addresses(node).client)
             .get("/v1/kv/user/aged")

@@ -23,13 +23,7 @@ async fn start(origin: &Origin, nodes: usize) -> anyhow::Result<Cluster> {
     let extra = format!(
         "upstreams: {{users: {{http: {{url: \"{url}\", headers: {{x-tenant: a}}}}, fetch_timeout: 60s}}}}\npolicies: [{{match: \"user/*\", upstream: users, ttl: 1h, hard_timeout: 1min}}]"
     );
-    let cluster = in_process()
-        .nodes(nodes, nodes)
-        .extra(extra)
-        .start()
-        .await?;
-    cluster.until_level(10).await?;
-    Ok(cluster)
+    in_process().nodes(nodes, nodes).extra(extra).start().await
 }
 
 fn edit(cluster: &Cluster, node: usize, from: &str, to: &str) -> anyhow::Result<()> {

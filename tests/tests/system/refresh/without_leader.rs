@@ -30,7 +30,6 @@ pub(super) async fn start(upstream: &str, policy: &str) -> anyhow::Result<(Origi
     let policy = format!(", hard_timeout: 60s{policy}");
     let extra = format!("{}\n{FAILOVER}", users(&origin, upstream, &policy));
     let cluster = in_process().in_memory().extra(extra).start().await?;
-    cluster.until_level(8).await?;
     Ok((origin, cluster))
 }
 
@@ -352,7 +351,6 @@ async fn failover_serves_every_shard_and_marks_only_the_one_that_is_behind() -> 
     let users = users(&origin, "", ", ttl: 1h, hard_timeout: 60s");
     let setup = in_process().in_memory().shards(SHARDS);
     let mut cluster = setup.extra(format!("{users}\n{FAILOVER}")).start().await?;
-    cluster.until_level(8).await?;
     let (applied, no_token) = (cluster.wire(0)?, Bytes::new());
     applied.set("k", "old", None).await?;
     let read = applied.get("k", Consistency::Linearizable, &no_token);

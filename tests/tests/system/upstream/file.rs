@@ -258,7 +258,6 @@ async fn mounted_volume_serves_updates_and_survives_unmount() -> anyhow::Result<
         .extra(extra)
         .start()
         .await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     ensure!(client.get("flag/a").await.is_err(), "it is not mounted yet");
 

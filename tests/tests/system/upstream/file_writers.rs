@@ -18,9 +18,7 @@ async fn serve(directory: &Path, settings: &str) -> anyhow::Result<Cluster> {
         "upstreams: {{files: {{file: {{path: \"{}/{{1}}\"{settings}}}, fetch_timeout: 2s}}}}\npolicies: [{{match: \"f/*\", upstream: files, ttl: 1d}}]",
         directory.display()
     );
-    let cluster = in_process().nodes(1, 1).extra(extra).start().await?;
-    cluster.until_level(3).await?;
-    Ok(cluster)
+    in_process().nodes(1, 1).extra(extra).start().await
 }
 
 async fn is_served(cluster: &Cluster, key: &str, text: &str) -> bool {

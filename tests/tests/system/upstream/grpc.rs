@@ -41,9 +41,7 @@ fn shop(loader: &Loader, grpc: &str, upstream: &str, policy: &str) -> String {
 }
 
 pub(crate) async fn cluster(extra: String) -> anyhow::Result<Cluster> {
-    let cluster = in_process().nodes(1, 1).extra(extra).start().await?;
-    cluster.until_level(3).await?;
-    Ok(cluster)
+    in_process().nodes(1, 1).extra(extra).start().await
 }
 
 pub(crate) async fn entry(
@@ -178,7 +176,6 @@ async fn reload_drops_policy_tag_from_unchanged_value() -> anyhow::Result<()> {
     let setup = processes().in_memory().nodes(1, 1);
     let extra = shop(&loader, "", "", ", tags: [kept, gone]");
     let cluster = setup.extra(extra).start().await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     stored(&client, "order/7").await?;
     let before = entry(&client, "order/7").await?;

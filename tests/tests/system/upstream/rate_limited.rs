@@ -171,7 +171,6 @@ async fn burst_is_configurable_and_refills_at_the_rate() -> anyhow::Result<()> {
         .extra(rules)
         .start()
         .await?;
-    cluster.until_level(13).await?;
     let keys: Vec<String> = (0..3).map(|n| format!("user/{n}")).collect();
     assert_eq!(read_all(&cluster, &keys[..2], PATIENCE).await, 2);
     assert_eq!(
@@ -202,7 +201,6 @@ async fn min_recheck_interval_bounds_no_cache_and_network_first() -> anyhow::Res
                   soft_timeout: 60s, hard_timeout: 60s";
     let setup = in_process().in_memory().extra(users(&origin, "", policy));
     let cluster = setup.start().await?;
-    cluster.until_level(8).await?;
     stored(&cluster.client(0), "user/1").await?;
     for node in 0..3 {
         let client = cluster.client(node);

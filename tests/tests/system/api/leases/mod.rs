@@ -26,9 +26,7 @@ const READERS: usize = 1_000;
 const MINUTE: Duration = Duration::from_secs(60);
 
 async fn cluster(extra: &str) -> anyhow::Result<Cluster> {
-    let cluster = in_process().extra(extra).start().await?;
-    cluster.until_level(5).await?;
-    Ok(cluster)
+    in_process().extra(extra).start().await
 }
 
 /// The lease, of whoever shall have it.
@@ -210,7 +208,6 @@ async fn old_value_is_served_during_a_lease() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_outlives_its_leader() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
-    cluster.until_level(5).await?;
     let leader = cluster.leader().await?;
     let others: Vec<usize> = (0..cluster.len()).filter(|&node| node != leader).collect();
     let (maker, other) = (cluster.client(others[0]), cluster.client(others[1]));

@@ -19,8 +19,6 @@ use crate::{api::security::hash, processes, users};
 
 const LEADER: usize = 0;
 const SHARDS: u32 = 3;
-/// The level at which followers forward batches of writes, and Touch is available.
-const FEATURE_LEVEL: u32 = 10;
 /// Each client's rate-limit tokens. They refill at one per hour.
 const BURST: i64 = 12;
 const OPERATOR: &str = "operator";
@@ -73,7 +71,6 @@ impl Testbed {
             cluster.start_with(node, &["env", "-u", "RUST_LOG"]).await?;
         }
         cluster.settle().await?;
-        cluster.until_level(FEATURE_LEVEL).await?;
         until("one node leads every shard", async || {
             let led = cluster.metric(LEADER, "holdfast_is_leader", &[]).await;
             if led.is_ok_and(|led| led == f64::from(SHARDS)) {

@@ -24,7 +24,6 @@ fn bulk(text: &str) -> RespReply {
 }
 
 async fn connect_all(cluster: &Cluster) -> anyhow::Result<Vec<RespConnection>> {
-    cluster.until_level(10).await?;
     let mut pool = Vec::new();
     for node in 0..cluster.len() {
         pool.push(connect(cluster, node).await?);
@@ -186,7 +185,6 @@ async fn linearizable_reads_see_the_writes_of_another_node() -> anyhow::Result<(
         assert_eq!(replies.last(), Some(&expected), "{commands:?}");
     }
 
-    cluster.until_level(14).await?;
     assert_eq!(pool[0].call("HSET j field v").await?, int(1));
     assert_eq!(pool[1].call("HGET j field").await?, bulk("v"));
 
@@ -201,7 +199,6 @@ async fn pipeline_of_linearizable_reads_takes_one_round() -> anyhow::Result<()> 
     let setup = in_process().in_memory().nodes(1, 1).shards(2).resp();
     let setup = setup.extra("redis: {consistency: linearizable}");
     let cluster = setup.start().await?;
-    cluster.until_level(14).await?;
     let mut redis = connect(&cluster, 0).await?;
     let labels = ["why=\"read_index\""];
     let rounds = || cluster.metric(0, "holdfast_reads_waited_total", &labels);

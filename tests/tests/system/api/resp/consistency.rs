@@ -148,7 +148,6 @@ async fn every_key_of_a_transaction_is_visible_on_every_connection() -> anyhow::
     let (cluster, _distance) = lagging_replica().await?;
     let mut writer = connected(cluster.addresses(REPLICA).resp).await?;
     let mut reader = connected(cluster.addresses(REPLICA).resp).await?;
-    cluster.until_level(10).await?;
     for command in ["MULTI", "SET {t}a 1", "SET {t}b 2", "EXEC"] {
         run(&mut writer, command).await?;
     }
@@ -163,7 +162,6 @@ async fn watch_sees_writes_the_replica_has_not_applied() -> anyhow::Result<()> {
     let (cluster, _distance) = lagging_replica().await?;
     let mut leader = connected(cluster.addresses(LEADER).resp).await?;
     let mut replica = connected(cluster.addresses(REPLICA).resp).await?;
-    cluster.until_level(10).await?;
     run(&mut leader, "SET k 1").await?;
     run(&mut replica, "WATCH k").await?;
     assert_eq!(run(&mut replica, "GET k").await?, bulk("1"));

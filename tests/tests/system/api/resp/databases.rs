@@ -80,7 +80,6 @@ async fn fill(redis: &mut RespConnection, count: usize) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn databases_are_isolated_on_a_follower_with_shards() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().shards(3).resp().start().await?;
-    cluster.until_level(10).await?;
     let address = cluster.addresses(cluster.follower().await?).resp;
     let mut zero = RespConnection::open(address).await?;
     let mut one = RespConnection::open(address).await?;
@@ -124,7 +123,6 @@ async fn other_protocols_and_upstreams_see_only_database_0() -> anyhow::Result<(
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("fetched"));
     let cluster = node(&users(&origin, "", ", ttl: 1min")).await?;
-    cluster.until_level(10).await?;
     let client = cluster.client(0);
     let mut watch = client.watch_many(Scope::All).stream();
     watch.next().await.context("the watch ended")??;

@@ -10,11 +10,9 @@ use crate::{cli::commands::User, in_process};
 
 const CONTENT_TYPE: &str = "application/vnd.holdfast.hash";
 const WRONG_TYPE: &str = "WRONGTYPE *";
-const HASHES_LEVEL: u32 = 14;
 
 async fn start() -> anyhow::Result<(Cluster, RespConnection)> {
     let cluster = node("").await?;
-    cluster.until_level(HASHES_LEVEL).await?;
     let connection = RespConnection::open(cluster.addresses(0).resp).await?;
     Ok((cluster, connection))
 }
@@ -51,7 +49,6 @@ async fn strings_and_hashes_are_never_confused() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hash_writes_on_every_node_are_atomic() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().resp().start().await?;
-    cluster.until_level(HASHES_LEVEL).await?;
     let writers = (0..3).map(|node| {
         let address = cluster.addresses(node).resp;
         async move {

@@ -53,7 +53,6 @@ async fn first_stage_matches_the_rest_of_the_read_path() -> anyhow::Result<()> {
     };
     let policies = users(&origin, "", ", ttl: 1h, negative_ttl: 1h");
     let cluster = setup.extra(format!("{policies}\n{auth}")).start().await?;
-    cluster.until_level(14).await?;
 
     let keys = random_entries(&cluster, &mut rng).await?;
     compare_answers(&cluster, &keys).await?;

@@ -52,7 +52,6 @@ fn pairs(count: usize) -> String {
 async fn pipelined_increments_share_log_entries() -> anyhow::Result<()> {
     const INCREMENTS: usize = 300;
     let cluster = node("").await?;
-    cluster.until_level(10).await?;
     let mut connection = connect(&cluster, 0).await?;
     let applied_index = async || cluster.metric(0, "holdfast_applied_index", &[]).await;
 
@@ -96,7 +95,6 @@ async fn pipelined_writes_share_log_entries() -> anyhow::Result<()> {
 async fn writes_share_log_entries_across_reads() -> anyhow::Result<()> {
     const PAIRS: usize = 50;
     let cluster = node("").await?;
-    cluster.until_level(10).await?;
     let mut connection = connect(&cluster, 0).await?;
     let applied_index = async || cluster.metric(0, "holdfast_applied_index", &[]).await;
     assert_eq!(connection.call("SET other 7").await?, RespReply::Ok);
@@ -126,7 +124,6 @@ async fn writes_share_log_entries_across_reads() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_replies_of_writes_and_reads_keep_their_order() -> anyhow::Result<()> {
     let cluster = node("").await?;
-    cluster.until_level(10).await?;
     let mut connection = connect(&cluster, 0).await?;
     let sizes = [10, 300_000, 5_000, 40_000, 40_000, 10, 900_000];
     let (mut commands, mut expected) = (Vec::new(), Vec::new());
@@ -288,7 +285,6 @@ fn random_command(rng: &mut StdRng) -> String {
 async fn random_pipelines_match_a_sequential_model() -> anyhow::Result<()> {
     let mut rng = StdRng::seed_from_u64(seed());
     let cluster = in_process().in_memory().shards(3).resp().start().await?;
-    cluster.until_level(10).await?;
     let mut connection = connect(&cluster, cluster.follower().await?).await?;
     let mut model = SequentialModel::default();
     for round in 0..15 {
@@ -510,7 +506,6 @@ impl SequenceWriter {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_sets_keep_their_order_across_leader_changes() -> anyhow::Result<()> {
     let mut cluster = processes().in_memory().resp().start().await?;
-    cluster.until_level(8).await?;
     let follower = cluster.follower().await?;
     let mut writer = SequenceWriter {
         connection: connect(&cluster, follower).await?,

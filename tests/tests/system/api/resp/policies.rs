@@ -16,7 +16,6 @@ use crate::{processes, users};
 const MIB: usize = 1 << 20;
 
 async fn database(cluster: &Cluster, number: u8) -> anyhow::Result<MultiplexedConnection> {
-    cluster.until_level(10).await?;
     let mut connection = connected(cluster.addresses(0).resp).await?;
     run(&mut connection, &format!("SELECT {number}")).await?;
     Ok(connection)

@@ -32,7 +32,6 @@ async fn lagging_replica() -> anyhow::Result<(Cluster, Distance)> {
     for node in [LEADER, REPLICA] {
         cluster.ready(node).await?;
     }
-    cluster.until_level(10).await?;
     Ok((cluster, distance))
 }
 
@@ -156,7 +155,6 @@ async fn reads_do_not_wait_for_a_replica_that_is_far_behind() -> anyhow::Result<
     // A read that waits for the replica misses its deadline.
     let extra = "storage: {log_keep_entries: 10}\nreads: {session_wait: 60s}";
     let mut cluster = processes().resp().extra(extra).start().await?;
-    cluster.until_level(10).await?;
     let (leader, behind) = (cluster.leader().await?, cluster.follower().await?);
     let address = cluster.addresses(behind).resp;
     let mut redis = connected(address).await?;

@@ -40,7 +40,6 @@ async fn count(redis: &mut RespConnection, pattern: &str) -> anyhow::Result<i64>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn script_at_any_limit_writes_nothing_and_cannot_catch_it() -> anyhow::Result<()> {
     let cluster = node("").await?;
-    cluster.until_level(10).await?;
     let redis = &mut connect(&cluster, 0).await?;
     let many_sets = "local t = {} for i = 1, 2000 do t[#t + 1] = 'k' .. i t[#t + 1] = 'v' end \
         for i = 1, 10 do redis.pcall('mset', unpack(t)) end";
@@ -68,7 +67,6 @@ async fn script_at_any_limit_writes_nothing_and_cannot_catch_it() -> anyhow::Res
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn script_command_takes_all_that_unpack_returns() -> anyhow::Result<()> {
     let cluster = node("").await?;
-    cluster.until_level(10).await?;
     let redis = &mut connect(&cluster, 0).await?;
     fill(redis, "k", 7999).await?;
     let script = "local t = {} for i = 1, 7999 do t[i] = 'k' .. (i - 1) end \
@@ -80,7 +78,6 @@ async fn script_command_takes_all_that_unpack_returns() -> anyhow::Result<()> {
 
 /// Clears a group on the last node, while another client runs scripts there.
 async fn check_group_flush(cluster: &Cluster, last: usize) -> anyhow::Result<()> {
-    cluster.until_level(10).await?;
     let writer = &mut connect(cluster, cluster.leader().await?).await?;
     let redis = &mut connect(cluster, last).await?;
     let other = &mut connect(cluster, last).await?;
@@ -160,7 +157,6 @@ async fn bulk_delete_respects_limits_and_grants() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn script_that_only_lists_keys_needs_no_quorum() -> anyhow::Result<()> {
     let mut cluster = in_process().in_memory().resp().start().await?;
-    cluster.until_level(10).await?;
     let survivor = cluster.follower().await?;
     let redis = &mut connect(&cluster, survivor).await?;
     fill(redis, "g:", 3).await?;

@@ -63,7 +63,6 @@ async fn check_rate_limiter(cluster: &Cluster, calls: usize) -> anyhow::Result<(
         Ok(numbers)
     }
 
-    cluster.until_level(10).await?;
     let limit = 40 * calls as i64;
     let clients =
         (0..50).map(|index| client(cluster.addresses(index % 3).resp, calls, limit.to_string()));
@@ -87,7 +86,6 @@ async fn distant_followers_get_their_turn_on_a_hot_key() -> anyhow::Result<()> {
     let round_trip = Duration::from_millis(40);
     let setup = crate::processes().resp();
     let (_distance, cluster) = crate::linux::regions::apart(setup, round_trip).await?;
-    cluster.until_level(10).await?;
     let follower = cluster.follower().await?;
     let mut near = connect(&cluster, cluster.leader().await?).await?;
     let mut far = connect(&cluster, follower).await?;
@@ -220,7 +218,6 @@ async fn script_in_multi_sees_earlier_commands_and_respects_watch() -> anyhow::R
 async fn script_across_slots_fails_alone_and_writes_nothing() -> anyhow::Result<()> {
     let setup = in_process().in_memory().nodes(1, 1).shards(3).hash_tags();
     let cluster = setup.resp().start().await?;
-    cluster.until_level(10).await?;
     let script = "redis.call('incr', KEYS[1]) return redis.pcall('incr', KEYS[2])";
     let address = cluster.addresses(0).resp;
     let clients = (0..20).map(|index| async move {
@@ -302,7 +299,6 @@ async fn client_without_credentials_cannot_flush_scripts() -> anyhow::Result<()>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disconnected_clients_strand_no_script() -> anyhow::Result<()> {
     let cluster = node("").await?;
-    cluster.until_level(10).await?;
     let redis = &mut connect(&cluster, 0).await?;
     let command = "EVAL return(redis.call('incr',KEYS[1])) 1 n";
     let mut last = 0;
@@ -321,7 +317,6 @@ async fn disconnected_clients_strand_no_script() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plain_writes_on_every_node_do_not_starve_a_script() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().resp().start().await?;
-    cluster.until_level(10).await?;
     let redis = &mut connect(&cluster, cluster.follower().await?).await?;
     let (increments, is_done) = (&Cell::new(0_usize), &Cell::new(false));
     let writers = (0..12).map(|index| {
@@ -362,7 +357,6 @@ async fn scripts_stay_exact_across_a_leader_kill() -> anyhow::Result<()> {
         redis.call('set', KEYS[1], n) redis.call('append', KEYS[2], ARGV[1] .. ' ') return n";
 
     let mut cluster = crate::processes().resp().start().await?;
-    cluster.until_level(10).await?;
     let leader = cluster.leader().await?;
     let survivors = [1, 2].map(|offset| cluster.addresses((leader + offset) % 3).resp);
     let (acknowledged, is_done) = (&Cell::new(0_usize), &Cell::new(false));
@@ -419,7 +413,6 @@ async fn scripts_stay_exact_across_a_leader_kill() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn script_kill_stops_a_script_and_discards_its_writes() -> anyhow::Result<()> {
     let cluster = node("").await?;
-    cluster.until_level(10).await?;
     let redis = &mut connect(&cluster, 0).await?;
     let other = &mut connect(&cluster, 0).await?;
     // Hashing takes few instructions, so only the time limit would end this.
@@ -441,7 +434,6 @@ async fn script_kill_stops_a_script_and_discards_its_writes() -> anyhow::Result<
 async fn small_node_stays_within_its_memory_limit() -> anyhow::Result<()> {
     let setup = crate::processes().nodes(1, 1).resp();
     let cluster = setup.extra("memory: {limit: 256MiB}").start().await?;
-    cluster.until_level(10).await?;
     let address = cluster.addresses(0).resp;
 
     let fill = "local s, t = string.rep('x', 2^16), {} for i = 1, 10000 do t[i] = s .. i end";

@@ -106,7 +106,6 @@ async fn unread_replies_count_against_the_response_buffers() -> anyhow::Result<(
     // Far more than the sockets can hold.
     const ROUNDS: usize = 6;
     let cluster = node("").await?;
-    cluster.until_level(10).await?;
     let mut connection = connect(&cluster, 0).await?;
     let set = format!("SET large {}", "v".repeat(VALUE_BYTES as usize));
     expect(&mut connection, &[(set.as_str(), "OK")]).await?;
@@ -166,7 +165,6 @@ async fn watch_detects_every_kind_of_change() -> anyhow::Result<()> {
 async fn reads_never_see_half_a_transaction() -> anyhow::Result<()> {
     const WRITES: usize = 200;
     let cluster = in_process().in_memory().resp().start().await?;
-    cluster.until_level(10).await?;
     let mut writer = connect(&cluster, cluster.leader_of(&[0, 1, 2]).await?).await?;
     let mut reader = connect(&cluster, cluster.follower().await?).await?;
     let write = async {
@@ -221,7 +219,6 @@ async fn read_only_exec_needs_no_quorum() -> anyhow::Result<()> {
 async fn transaction_stays_within_one_slot() -> anyhow::Result<()> {
     let setup = in_process().in_memory().nodes(1, 1).shards(3).hash_tags();
     let cluster = setup.resp().start().await?;
-    cluster.until_level(10).await?;
     let mut connection = connect(&cluster, 0).await?;
     let reply = exec(&mut connection, &["INCR {u}a", "INCR {u}b"]).await?;
     assert_eq!(reply, "[1 1]");

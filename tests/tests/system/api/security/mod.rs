@@ -548,7 +548,6 @@ async fn watch_follows_current_read_grants() -> anyhow::Result<()> {
         .secured(processes().in_memory().nodes(1, 1))
         .start()
         .await?;
-    cluster.until_level(3).await?;
     let ops = cluster.client_of_all();
     let web = cluster.client_as(Some(files.tls()), "web-token");
     let refused = web.watch("job/1").stream().next().await;

@@ -7,7 +7,7 @@ use holdfast_proto::{
 };
 use holdfast_tests::cluster::Setup;
 
-use super::{TxnWire, add, compare, delete, get, incr, operation, refusal, set, start, then};
+use super::{TxnWire, add, compare, delete, get, incr, operation, refusal, set, then};
 use crate::{api::security::hash, in_process};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -21,11 +21,11 @@ async fn every_key_needs_its_grant_and_every_write_is_charged() -> anyhow::Resul
     ops: {{token_sha256: ['{ops}'], read: ['*'], write: ['*'], admin: true}}
 "
     );
-    let cluster = start(Setup {
+    let setup = Setup {
         token: "ops".into(),
         ..in_process().nodes(1, 1).extra(auth)
-    })
-    .await?;
+    };
+    let cluster = setup.start().await?;
     let [app, slow] = ["app", "slow"].map(|token| TxnWire {
         token: Some(token),
         ..TxnWire::to(&cluster, 0)

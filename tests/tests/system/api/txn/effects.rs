@@ -9,7 +9,7 @@ use holdfast_tests::{
     origin::{Behaviour, Gate, Origin},
 };
 
-use super::{TxnWire, add, bytes, compare, delete, get, incr, set, start, then};
+use super::{TxnWire, add, bytes, compare, delete, get, incr, set, then};
 use crate::{in_process, stored, users};
 
 fn touch(key: &str) -> Op {
@@ -25,7 +25,7 @@ fn touch(key: &str) -> Op {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watcher_gets_one_message_with_a_cause_per_key() -> anyhow::Result<()> {
-    let cluster = start(in_process()).await?;
+    let cluster = in_process().start().await?;
     let follower = cluster.follower().await?;
     let wire = TxnWire::to(&cluster, follower);
     let before = wire.txn(then([set("b", "1"), set("c", "1")])).await?;
@@ -59,7 +59,7 @@ async fn watcher_gets_one_message_with_a_cause_per_key() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unchanged_since_detects_a_touch_and_a_recreated_miss() -> anyhow::Result<()> {
-    let cluster = start(in_process().nodes(1, 1)).await?;
+    let cluster = in_process().nodes(1, 1).start().await?;
     let wire = TxnWire::to(&cluster, 0);
     wire.txn(then([set("k", "v")])).await?;
     for (key, changes) in [
@@ -85,7 +85,7 @@ async fn unchanged_since_detects_a_touch_and_a_recreated_miss() -> anyhow::Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transaction_voids_a_lease() -> anyhow::Result<()> {
-    let cluster = start(in_process().nodes(1, 1)).await?;
+    let cluster = in_process().nodes(1, 1).start().await?;
     let request = v1::GetRequest {
         key: bytes("job"),
         lease: true,
@@ -113,7 +113,7 @@ async fn transaction_fences_fetch_and_refreshes_invalidated_key() -> anyhow::Res
     origin.respond(Behaviour::text("fetched").after(&gate));
     let policy = ", ttl: 1h, hard_timeout: 60s, stale_while_revalidate: 1h";
     let config = users(&origin, ", fetch_timeout: 60s", policy);
-    let cluster = start(in_process().nodes(1, 1).extra(config)).await?;
+    let cluster = in_process().nodes(1, 1).extra(config).start().await?;
     let wire = TxnWire::to(&cluster, 0);
     wire.txn(then([get("user/1")])).await?;
     ensure!(wire.values(&["user/1"]).await? == ["-"]);
@@ -149,7 +149,7 @@ async fn full_disk_refuses_only_transactions_that_store() -> anyhow::Result<()> 
     use crate::capacity::fill::{fill_quota, noise};
 
     let setup = crate::processes().nodes(1, 1);
-    let cluster = start(setup.extra("storage: {max_bytes: 32MiB}")).await?;
+    let cluster = setup.extra("storage: {max_bytes: 32MiB}").start().await?;
     fill_quota(&cluster.client(0), 32 << 20, |key| noise(key, 100_000)).await?;
     let wire = TxnWire::to(&cluster, 0);
     let store = Op::Set(v1::TxnSet {

@@ -13,7 +13,7 @@ use holdfast_proto::{
     v1::{self, txn_compare::Condition, txn_op::Op, txn_service_client::TxnServiceClient},
 };
 use holdfast_tests::{
-    cluster::{Cluster, PATIENCE, Setup},
+    cluster::{Cluster, PATIENCE},
     wire::WireError,
 };
 use tonic::{Code, Request, Response, Status, transport::Channel};
@@ -103,12 +103,6 @@ fn was_leaderless(status: &Status) -> bool {
         && WireError::of(status).metadata(reason::APPLIED) != reason::APPLIED_UNKNOWN
 }
 
-async fn start(setup: Setup) -> anyhow::Result<Cluster> {
-    let cluster = setup.start().await?;
-    cluster.until_level(10).await?;
-    Ok(cluster)
-}
-
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
@@ -184,7 +178,7 @@ fn refusal<T>(result: Result<T, Status>) -> anyhow::Result<WireError> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_runs_the_branch_that_the_comparisons_choose() -> anyhow::Result<()> {
-    let cluster = start(in_process()).await?;
+    let cluster = in_process().start().await?;
     let wire = TxnWire::to(&cluster, cluster.follower().await?);
     let request = v1::TxnRequest {
         compare: vec![compare("a", Condition::Exists(false))],
@@ -208,7 +202,7 @@ async fn follower_runs_the_branch_that_the_comparisons_choose() -> anyhow::Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn several_shards_combine_only_keys_of_one_slot() -> anyhow::Result<()> {
-    let cluster = start(in_process().shards(3).hash_tags()).await?;
+    let cluster = in_process().shards(3).hash_tags().start().await?;
     let wire = TxnWire::to(&cluster, 0);
     for tag in 0..12 {
         let (a, b) = (format!("{{{tag}}}a"), format!("{{{tag}}}b"));
@@ -226,7 +220,7 @@ async fn several_shards_combine_only_keys_of_one_slot() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_after_a_leader_change_is_applied_once() -> anyhow::Result<()> {
-    let mut cluster = start(in_process()).await?;
+    let mut cluster = in_process().start().await?;
     let leader = cluster.leader().await?;
     let wire = TxnWire::to(&cluster, (leader + 1) % 3);
     let small = v1::IncrRequest {
@@ -257,7 +251,7 @@ async fn retry_after_a_leader_change_is_applied_once() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn atomic_reads_keep_the_sum_and_need_no_quorum() -> anyhow::Result<()> {
     const TRANSFERS: i64 = 200;
-    let mut cluster = start(in_process()).await?;
+    let mut cluster = in_process().start().await?;
     let follower = cluster.follower().await?;
     let wire = TxnWire::to(&cluster, follower);
     let names: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();

@@ -5,13 +5,18 @@ use holdfast_proto::{reason, v1};
 use holdfast_tests::cluster::{PATIENCE, until};
 use redis::AsyncConnectionConfig;
 
-use super::{TxnWire, add, delete, get, incr, operation, refusal, set, start, then};
+use super::{TxnWire, add, delete, get, incr, operation, refusal, set, then};
 use crate::in_process;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_policy_refuses_new_keys_and_accepts_counters_and_renames() -> anyhow::Result<()> {
     let config = "policies: [{match: fixed/*, max_bytes: 1024KiB}]";
-    let cluster = start(in_process().nodes(1, 1).extra(config).resp()).await?;
+    let cluster = in_process()
+        .nodes(1, 1)
+        .extra(config)
+        .resp()
+        .start()
+        .await?;
     let wire = TxnWire::to(&cluster, 0);
     wire.incr(incr("fixed/counter")).await?;
     let labels = [r#"policy="fixed/*""#];

@@ -6,12 +6,12 @@ use holdfast_proto::{
     v1::{self, txn_op::Op},
 };
 
-use super::{TxnWire, add, bytes, get, incr, operation, refusal, request_id, set, start, then};
+use super::{TxnWire, add, bytes, get, incr, operation, refusal, request_id, set, then};
 use crate::in_process;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_transaction_names_its_field() -> anyhow::Result<()> {
-    let cluster = start(in_process().nodes(1, 1)).await?;
+    let cluster = in_process().nodes(1, 1).start().await?;
     let wire = TxnWire::to(&cluster, 0);
     let valid = || then([set("k", "v")]);
     let second = |op| then([set("k", "v"), op]);
@@ -86,7 +86,7 @@ async fn invalid_transaction_names_its_field() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_operation_aborts_unless_the_request_continues() -> anyhow::Result<()> {
-    let cluster = start(in_process().nodes(1, 1)).await?;
+    let cluster = in_process().nodes(1, 1).start().await?;
     let wire = TxnWire::to(&cluster, 0);
     let large = "x".repeat(1 << 20);
     let stored = [set("text", "abc"), add("max", i64::MAX), set("big", &large)];

@@ -122,7 +122,6 @@ impl Record {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watcher_gets_matching_events_with_causes() -> anyhow::Result<()> {
     let cluster = in_process().shards(3).start().await?;
-    cluster.until_level(3).await?;
     let (writer, reader) = (cluster.client(0), cluster.client(1));
     let (mut key, _) = {
         let mut watch = reader.watch("user/1").with_values().stream();
@@ -186,7 +185,6 @@ async fn compaction_fails_only_watches_from_older_tokens() -> anyhow::Result<()>
         .extra("storage: {log_keep_entries: 10}\nmemory: {limit: 4GiB}")
         .start()
         .await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     let (mut watch, began) = begun(&client, Scope::All).await?;
     let written = async {
@@ -239,7 +237,6 @@ async fn compaction_fails_only_watches_from_older_tokens() -> anyhow::Result<()>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_watcher_fails_with_too_slow() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     let mut slow = client.watch_many(Scope::All).with_values().stream();
     let began = next(&mut slow).await?.token.context("a token")?;
@@ -271,7 +268,6 @@ async fn initial_state_plus_events_equals_stored_state() -> anyhow::Result<()> {
     const KEYS: usize = 1_500;
     const HOUR: Duration = Duration::from_secs(3600);
     let cluster = in_process().shards(2).start().await?;
-    cluster.until_level(3).await?;
     let writer = cluster.client(0);
     let keys: Vec<String> = (0..KEYS).map(|n| format!("{}/{n}", n % 3)).collect();
     for chunk in keys.chunks(100) {
@@ -404,7 +400,6 @@ async fn ten_thousand_watchers_get_their_own_events() -> anyhow::Result<()> {
     /// Of one client, which has one connection for them.
     const TOGETHER: usize = 1_000;
     let cluster = in_process().nodes(1, 1).in_memory().start().await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     let clients: Vec<Client> = (0..WATCHERS / TOGETHER)
         .map(|_| cluster.client(0))
@@ -477,7 +472,6 @@ async fn ten_thousand_watchers_get_their_own_events() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_fails_over_when_its_node_stops() -> anyhow::Result<()> {
     let mut cluster = in_process().start().await?;
-    cluster.until_level(3).await?;
     let alone = cluster.client(1);
     let (mut lost, _) = begun(&alone, Scope::All).await?;
     let both = cluster.client_of(&[1, 2]);
@@ -511,7 +505,6 @@ async fn watch_fails_over_when_its_node_stops() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unusable_tokens_are_rejected_with_a_reason() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     let seen = client.set("k", "v").await?.token;
     let refused = async |node: usize, token: Token| {
@@ -571,7 +564,6 @@ fn lines(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cli_prints_one_line_per_change() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     let before = client.set("a", "1").tag("t").await?.token;
     client.set("b", vec![0xff]).await?;
@@ -624,7 +616,6 @@ async fn resumed_watch_delivers_each_revision_in_order() -> anyhow::Result<()> {
         .in_memory()
         .start()
         .await?;
-    cluster.until_level(3).await?;
     let clients: Vec<Client> = (0..3).map(|node| cluster.client(node)).collect();
     let (_, began) = begun(&clients[0], Scope::All).await?;
     let writers = (0..2).map(|_| cluster.client_of_all()).collect();

@@ -36,7 +36,6 @@ async fn changes(client: &Client, from: Token, until: &Token) -> anyhow::Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_token_is_a_position_in_every_shard() -> anyhow::Result<()> {
     let cluster = in_process().shards(4).in_memory().start().await?;
-    cluster.until_level(7).await?;
     let node = cluster.follower().await?;
     let endpoint = cluster.addresses(node).client.to_string();
     let builder = cluster.builder().endpoints([endpoint]);

@@ -40,7 +40,6 @@ const REPLICA: &str = "{node_id: uint, region: string, replica_lag_ms: uint, rev
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_command_supports_every_output_format() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
-    cluster.until_level(3).await?;
     let leader = cluster.leader().await?;
     let (user, leader) = (User::of(&cluster, leader), cluster.name(leader).to_owned());
     cluster

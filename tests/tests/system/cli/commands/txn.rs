@@ -8,7 +8,6 @@ use crate::in_process;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incr_and_atomic_get_print_values() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
-    cluster.until_level(10).await?;
     let user = User::of(&cluster, 0);
     assert_eq!(user.done("incr a --ttl 1h").await?.text(), "value  1\n");
     assert_eq!(user.done("incr a --by -5 -o raw").await?.text(), "-4\n");
@@ -34,7 +33,6 @@ async fn txn_reports_its_outcome_in_the_exit_code() -> anyhow::Result<()> {
     const CREATE: &str = r#"{"compare": [{"key": "k", "version_equals": 0}],
         "then": [{"set": {"key": "k", "value": "text"}}], "otherwise": [{"get": {"key": "k"}}]}"#;
     let cluster = in_process().nodes(1, 1).start().await?;
-    cluster.until_level(10).await?;
     let user = User::of(&cluster, 0);
     let txn = async |format: &str, input: &str| {
         let mut command = holdfast(["-e", user.endpoint.as_str(), "-o", format, "txn"]);

@@ -75,7 +75,6 @@ async fn reconnect_recovers_updates_inserts_and_deletes_in_every_shard() -> anyh
         .extra(database.users(QUERY, "", POLICY))
         .start()
         .await?;
-    cluster.until_level(3).await?;
     until_listening(&database, 3).await?;
     let client = cluster.client(0);
     until_all(&client, "old").await?;
@@ -109,7 +108,6 @@ async fn new_leader_revalidates_once_the_upstream_is_resumed() -> anyhow::Result
         .extra(database.users(QUERY, "", POLICY))
         .start()
         .await?;
-    cluster.until_level(3).await?;
     until_listening(&database, 3).await?;
     let leader = cluster.leader().await?;
     let others = [(leader + 1) % 3, (leader + 2) % 3];

@@ -92,9 +92,7 @@ impl Database {
     /// One node in front of it.
     async fn cluster(&self, postgres: &str, around: &str, policy: &str) -> anyhow::Result<Cluster> {
         let extra = self.users(postgres, around, policy);
-        let cluster = in_process().nodes(1, 1).extra(extra).start().await?;
-        cluster.until_level(3).await?;
-        Ok(cluster)
+        in_process().nodes(1, 1).extra(extra).start().await
     }
 
     async fn queries_of_ours(&self) -> anyhow::Result<usize> {

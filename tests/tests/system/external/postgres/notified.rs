@@ -22,7 +22,6 @@ const QUERY: &str = "query: \"SELECT name FROM users WHERE id = $1\", result: va
 async fn notification_and_gap_override_the_version_query() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     let cluster = database.cluster(QUERY, "", ", ttl: 1h").await?;
-    cluster.until_level(8).await?;
     until_listening(&database, 1).await?;
     let client = cluster.client(0);
     until_value(&client, 1, Some("old")).await?;
@@ -51,7 +50,6 @@ async fn listen_url_delivers_keys_and_tags_past_a_transaction_pooler() -> anyhow
         .extra(yaml)
         .start()
         .await?;
-    cluster.until_level(8).await?;
     until_listening(&database, 1).await?;
     let client = cluster.client(0);
     until_value(&client, 1, Some("old")).await?;
@@ -106,7 +104,6 @@ async fn standby_serves_stale_values_while_the_primary_is_down() -> anyhow::Resu
         .users(QUERY, ", connect_timeout: 30s, fetch_timeout: 1min", policy)
         .replacen(&primary.to_string(), &format!("{primary},{standby}"), 1);
     let cluster = in_process().nodes(1, 1).extra(yaml).start().await?;
-    cluster.until_level(8).await?;
     until_listening(&database, 1).await?;
     let change = "UPDATE users SET name = 'new'; NOTIFY changed, 'user/1'";
     database.server.execute(change).await?;

@@ -144,7 +144,6 @@ async fn a_password_can_be_changed_and_is_found_nowhere() -> anyhow::Result<()> 
         .extra(database.users(query, "", ", error_ttl: 0s"))
         .start()
         .await?;
-    cluster.until_level(3).await?;
     let client = cluster.client(0);
     stored(&client, "user/1").await?;
     let changed = format!("ALTER ROLE holdfast PASSWORD '{}'", PASSWORDS[1]);

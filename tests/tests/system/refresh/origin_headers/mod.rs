@@ -15,7 +15,7 @@ use holdfast_tests::{
     origin::{Answer, Behaviour, Origin},
 };
 
-use crate::{in_process, stored};
+use crate::{cluster, in_process, stored};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -28,21 +28,13 @@ fn users(origin: &Origin, policy: &str) -> String {
     )
 }
 
-async fn cluster(extra: String) -> anyhow::Result<Cluster> {
-    let cluster = in_process().extra(extra).start().await?;
-    cluster.until_level(2).await?;
-    Ok(cluster)
-}
-
 async fn single_node(extra: String) -> anyhow::Result<Cluster> {
-    let cluster = in_process()
+    in_process()
         .in_memory()
         .nodes(1, 1)
         .extra(extra)
         .start()
-        .await?;
-    cluster.until_level(2).await?;
-    Ok(cluster)
+        .await
 }
 
 fn with_headers(answer: Answer, headers: &[(&str, &str)]) -> Answer {

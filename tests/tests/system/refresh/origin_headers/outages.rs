@@ -83,7 +83,6 @@ policies:
   - {{match: 'expired/*', upstream: users, ttl: 0s, stale_if_error: 0s}}"
     ));
     let cluster = setup.start().await?;
-    cluster.until_level(8).await?;
     let client = cluster.client_of_all();
     let mut extended = vec!["expired/1", "user/1", "user/2", "user/3", "user/4"];
     for key in extended.iter().chain(&["user/by-origin"]) {

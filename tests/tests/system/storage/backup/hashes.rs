@@ -9,7 +9,6 @@ use crate::{
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_hash_keeps_its_type_and_fields() -> anyhow::Result<()> {
     let cluster = processes().nodes(1, 1).resp().start().await?;
-    cluster.until_level(14).await?;
     let mut redis = RespConnection::open(cluster.addresses(0).resp).await?;
     assert_eq!(redis.call("HSET h a 41").await?, RespReply::Integer(1));
     let (snapshot, _) = save(&cluster, 0)?;

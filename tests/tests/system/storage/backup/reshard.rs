@@ -98,7 +98,6 @@ async fn one_shard_becomes_many_and_one_again_with_equal_data() -> anyhow::Resul
     origin.respond(Behaviour::compute(|_, call| Answer::text(call.to_string())));
     let extra = users(&origin, "", ", ttl: 1h");
     let original = processes().nodes(1, 1).resp().extra(&extra).start().await?;
-    original.until_level(16).await?;
     let client = original.client(0);
     write_steady(&client).await?;
     stored(&client, "user/7").await?;

@@ -52,7 +52,6 @@ async fn graphql_error_with_no_store_keeps_the_good_value() -> anyhow::Result<()
         origin.url("/")
     );
     let cluster = in_process().nodes(1, 1).extra(extra).start().await?;
-    cluster.until_level(8).await?;
     let client = cluster.client(0);
     stored(&client, "plan").await?;
 

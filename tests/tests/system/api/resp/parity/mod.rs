@@ -30,7 +30,6 @@ async fn random_commands_get_the_replies_of_redis() -> anyhow::Result<()> {
     let mut generator = Generator::new(seed());
     let sequences = from_environment("HOLDFAST_SEQUENCES").unwrap_or(300);
     let cluster = in_process().in_memory().resp().start().await?;
-    cluster.until_level(14).await?;
     let redis = Redis::start().await?;
     let mut ours = Server::connect(cluster.addresses(cluster.follower().await?).resp).await?;
     let mut theirs = Server::connect(redis.address()).await?;
