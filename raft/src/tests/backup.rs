@@ -1,28 +1,21 @@
 //! Tests of saving a running node's data, and of recovering from its log.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use holdfast_proto::image;
 
-use super::group::{Node, PATIENCE, formed_of, nodes, patience, set, stop};
+use super::group::{Node, formed_of, nodes, patience, set, stop, until, until_async};
 use crate::Replica;
 
-/// Again until somebody leads.
+/// Retries until the shard has a leader.
 async fn write(replica: &Replica, key: &str) {
-    let written = async {
-        while replica
+    let is_written = async || {
+        replica
             .write(set(key, "v"), None, &patience())
             .await
-            .is_err()
-        {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            .is_ok()
     };
-    tokio::time::timeout(PATIENCE, written)
-        .await
-        .expect("in time");
+    until_async("a node leads", is_written).await;
 }
 
 async fn saved(node: &Node) -> Vec<u8> {
@@ -49,14 +42,7 @@ async fn snapshot_holds_acknowledged_writes_and_cleans_up() {
     drop(node.replicas().save_snapshot().expect("it is ready"));
     let scratch = node.dir.path().join("snapshots");
     let is_empty = || std::fs::read_dir(&scratch).map_or(true, |mut files| files.next().is_none());
-    let emptied = async {
-        while !is_empty() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, emptied)
-        .await
-        .expect("in time");
+    until("the scratch directory is empty", is_empty).await;
     stop(nodes).await;
 }
 
@@ -202,11 +188,6 @@ mod durable {
     async fn restores_and_recoveries_never_repeat_a_revision() {
         let (original, _) = formed_of(nodes(1, 1, 2)).await;
         let replica = original[0].replica();
-        let deadline = patience();
-        while replica.feature_level() < record::FEATURE_LEVEL {
-            assert!(!deadline.has_passed(), "the feature level never rose");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
         write(&replica, "k").await;
         let file = original[0].dir.path().join("saved");
         std::fs::write(&file, saved(&original[0]).await).expect("written");

@@ -87,6 +87,7 @@ async fn diverged_follower_is_repaired_from_the_leader() {
 async fn diverged_leader_steps_down_and_is_repaired() {
     let (nodes, leader) = formed(3).await;
     let replicas: Vec<_> = nodes.iter().map(Node::replica).collect();
+    nodes[leader].use_production_lease();
     replicas[leader].state().spoil(42);
     // It may be repaired within a moment of that.
     write_until(&nodes, || {

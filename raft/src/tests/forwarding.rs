@@ -4,7 +4,6 @@ use std::{
     collections::BTreeSet,
     future::{pending, ready},
     sync::Arc,
-    time::Duration,
 };
 
 use futures::future::join_all;
@@ -12,22 +11,13 @@ use holdfast_proto::peer::{
     Command, Set, Txn, TxnGet, TxnOp, command::Op, outcome::Result as Came, txn_op,
 };
 
-use super::group::{Node, formed, patience, set, stop, value, write_on};
+use super::group::{Node, formed, patience, set, stop, until, value, write_on};
 use crate::{CallError, Replica, transport::proposals::ProposalStream};
-
-async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let deadline = patience();
-    while !is_so() {
-        assert!(!deadline.has_passed(), "never: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
 
 /// Three nodes, which of them leads, and a follower's replica.
 async fn forwarding() -> (Vec<Node>, usize, Arc<Replica>) {
     let (nodes, leader) = formed(3).await;
     let follower = nodes[(leader + 1) % 3].replica();
-    until("all speak this version", || follower.takes_many()).await;
     (nodes, leader, follower)
 }
 
@@ -177,7 +167,6 @@ async fn never_sent_means_never_delivered() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batch_with_results_beyond_one_message_completes_in_order() {
     let (nodes, _, follower) = forwarding().await;
-    until("transactions are supported", || follower.can_txn()).await;
     write_on(&follower, set("large", &"v".repeat(1 << 20))).await;
     let get = TxnOp {
         op: Some(txn_op::Op::Get(TxnGet {

@@ -9,18 +9,15 @@ use holdfast_proto::{
 };
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 use rand::{RngExt as _, distr::Alphanumeric};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{
     divergence::{are_level, write_until},
-    group::{Node, PATIENCE, formed, patience, set, stop, value},
+    group::{Node, PATIENCE, formed, patience, set, stop, until_async, value},
 };
 use crate::{
-    Clock, ReadRequirement, Recovery, Replica,
-    consensus::log::SpacePurge,
-    recover,
-    state::{InstallMode, record::DISCARDS_SINCE_LEVEL},
-    storage::space::small_volume,
+    Clock, ReadRequirement, Recovery, Replica, consensus::log::SpacePurge, recover,
+    state::InstallMode, storage::space::small_volume,
 };
 
 const KEYS: usize = 20;
@@ -28,17 +25,8 @@ const VALUE_BYTES: usize = 100_000;
 /// Half of the state.
 const TOO_LITTLE: u64 = (KEYS * VALUE_BYTES / 2) as u64;
 
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let waiting = async {
-        while !holds().await {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(PATIENCE, waiting).await.expect(what);
-}
-
 async fn catch_up(replica: &Replica) {
-    until("it catches up", async || {
+    until_async("it catches up", async || {
         let (everything, deadline) = (ReadRequirement::Everything, patience());
         let seen = replica.wait_until_seen(&everything, PATIENCE, &deadline);
         seen.await.is_ok() && !replica.must_catch_up()
@@ -55,10 +43,6 @@ async fn write(replica: &Replica, key: &str, value: &str) {
 async fn filled() -> (Vec<Node>, [usize; 3]) {
     let (nodes, leader) = formed(3).await;
     let leads = nodes[leader].replica();
-    until("the feature level rises", async || {
-        leads.feature_level() >= DISCARDS_SINCE_LEVEL
-    })
-    .await;
     for key in 0..KEYS {
         let letters = rand::rng().sample_iter(Alphanumeric).take(VALUE_BYTES);
         let letters: String = letters.map(char::from).collect();
@@ -93,7 +77,7 @@ async fn follower_discards_its_state_only_without_room_for_two() {
         // The log advances to an installed snapshot later than the state does.
         let behind = nodes[follower].replica().highest_log_index();
         nodes[follower].stop().await;
-        until("the log is purged", async || {
+        until_async("the log is purged", async || {
             write(&leads, "k0", &"new".repeat(1000)).await;
             // On both, because either may lead when the follower returns.
             let mut are_purged = true;
@@ -159,7 +143,7 @@ async fn discarded_replica_votes_but_neither_serves_nor_leads_nor_acknowledges()
     assert!(read.is_err_and(|error| error.kind() == io::ErrorKind::NotConnected));
     assert!(nodes[empty].replicas().save_snapshot().is_err());
 
-    until("the complete replica is elected", async || {
+    until_async("the complete replica is elected", async || {
         survivor.role() == Role::Leader
     })
     .await;
@@ -202,7 +186,7 @@ async fn log_is_purged_before_the_state_is_discarded() {
         .state()
         .discard(u64::MAX, InstallMode::Newer)
         .unwrap();
-    until("the log is purged", async || {
+    until_async("the log is purged", async || {
         replica.log_bytes() < TOO_LITTLE
     })
     .await;

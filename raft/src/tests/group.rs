@@ -1,22 +1,20 @@
-//! In-process clusters on real listeners: bootstrap, writes, reads, failover, restarts and joins.
+//! The harness of this crate's tests: in-process nodes on real listeners, without the server.
 
 use std::{
-    collections::BTreeSet,
     net::{Shutdown, SocketAddr, TcpStream},
     os::fd::AsFd as _,
-    sync::Arc,
-    time::Duration,
+    path::Path,
+    sync::{Arc, Weak},
 };
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use holdfast_proto::{
-    Key, Token,
-    peer::{self, Delete, Lifetime, Outcome, Set, command::Op, outcome},
+    Key,
+    peer::{Lifetime, Outcome, Set, command::Op},
     timeline::FOREVER,
     v1::{Origin, RequestId},
 };
-use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -25,9 +23,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::util::MapRequestLayer;
 
+pub(super) use crate::harness::PATIENCE;
 use crate::{
-    Clock, Deadline, LogKept, Membership, Options, ReadRequirement, Replica, Replicas,
-    consensus::types::{Types, log_id_from, vote_from},
+    Clock, Deadline, LogKept, Membership, Options, Replica, Replicas, harness,
     storage::{Budget, Engine, Stores},
 };
 
@@ -37,6 +35,10 @@ pub(super) struct Node {
     pub(super) stores: Stores,
     pub(super) address: SocketAddr,
     pub(super) calls: Arc<Mutex<Calls>>,
+    /// Set for a node whose links fail. Its cluster keeps the production lease.
+    pub(super) has_faulty_links: bool,
+    /// The members of this node's cluster that have the long lease.
+    long_leases: Arc<Mutex<Vec<Weak<Replicas>>>>,
     running: Option<Running>,
 }
 
@@ -63,39 +65,39 @@ impl Calls {
     }
 }
 
-struct Running {
-    replicas: Arc<Replicas>,
+/// Replicas that run and serve their peers.
+pub(super) struct Running {
+    pub(super) replicas: Arc<Replicas>,
     stop: CancellationToken,
     server: tokio::task::JoinHandle<()>,
     accepted: Arc<Mutex<Vec<TcpStream>>>,
 }
 
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
-
 pub(super) fn patience() -> Deadline {
     Clock::system().deadline(PATIENCE)
 }
 
-impl Node {
-    pub(super) async fn start(&mut self) {
-        self.start_with(Clock::system()).await;
-    }
+/// Waits for a condition, and panics with `what` on timeout.
+pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    until_async(what, async || holds()).await;
+}
 
-    pub(super) async fn start_with(&mut self, clock: Clock) {
-        let listener = bind(self.address).await;
-        let replicas = Replicas::open(
-            self.options.clone(),
-            self.stores.clone(),
-            clock,
-            Arc::new(()),
-        )
-        .await
-        .expect("opens");
+pub(super) async fn until_async(what: &str, holds: impl AsyncFnMut() -> bool) {
+    harness::until(what, holds).await.unwrap();
+}
+
+impl Running {
+    pub(super) fn start(
+        replicas: Arc<Replicas>,
+        listener: TcpListener,
+        calls: Arc<Mutex<Calls>>,
+    ) -> Self {
         let stop = CancellationToken::new();
-        let calls = self.calls.clone();
         let accepted = Arc::<Mutex<Vec<TcpStream>>>::default();
         let sockets = accepted.clone();
         let incoming = TcpListenerStream::new(listener).inspect_ok(move |connection| {
+            // It fails only if the peer has already left.
+            let _ = connection.set_nodelay(true);
             let socket = connection.as_fd().try_clone_to_owned().expect("a file");
             sockets.lock().push(socket.into());
         });
@@ -105,30 +107,61 @@ impl Node {
             }))
             .add_service(replicas.replica_service())
             .add_service(replicas.membership_service())
+            .add_service(replicas.backup_service())
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         let server = tokio::spawn(async move { served.await.expect("serves") });
         replicas.start();
-        self.running = Some(Running {
+        Self {
             replicas,
             stop,
             server,
             accepted,
-        });
+        }
+    }
+
+    /// Closes the node without a leadership transfer, and waits until it is dropped.
+    pub(super) async fn stop(self) {
+        self.replicas.close().await;
+        self.stop.cancel();
+        self.server.abort();
+        let _ = self.server.await;
+        // As when a process exits. A peer's idle stream would keep the node in memory.
+        for socket in self.accepted.lock().drain(..) {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+        let dropped = self.replicas.until_dropped();
+        drop(self.replicas);
+        dropped.await.unwrap();
+    }
+}
+
+impl Node {
+    pub(super) async fn start(&mut self) {
+        self.start_with(Clock::system()).await;
+    }
+
+    pub(super) async fn start_with(&mut self, clock: Clock) {
+        let listener = bind(self.address).await;
+        let (options, stores) = (self.options.clone(), self.stores.clone());
+        let replicas = Replicas::open(options, stores, clock, Arc::new(())).await;
+        let replicas = replicas.expect("opens");
+        self.running = Some(Running::start(replicas, listener, self.calls.clone()));
     }
 
     pub(super) async fn stop(&mut self) {
-        let Some(running) = self.running.take() else {
-            return;
-        };
-        running.replicas.close().await;
-        running.stop.cancel();
-        running.server.abort();
-        let _ = running.server.await;
-        // As when a process exits. A peer's idle stream would keep the node in memory.
-        for socket in running.accepted.lock().drain(..) {
-            let _ = socket.shutdown(Shutdown::Both);
+        self.use_production_lease();
+        if let Some(running) = self.running.take() {
+            running.stop().await;
         }
-        drop(running.replicas);
+    }
+
+    /// Takes the long lease from this node's whole cluster.
+    pub(super) fn use_production_lease(&self) {
+        for node in self.long_leases.lock().drain(..) {
+            if let Some(node) = node.upgrade() {
+                node.use_long_lease(false);
+            }
+        }
     }
 
     pub(super) fn replicas(&self) -> &Arc<Replicas> {
@@ -136,14 +169,11 @@ impl Node {
     }
 
     pub(super) async fn member(&self) {
-        let mut membership = self.replicas().membership();
-        tokio::time::timeout(
-            PATIENCE,
-            membership.wait_for(|membership| *membership == Membership::Member),
-        )
-        .await
-        .expect("in time")
-        .expect("open");
+        let membership = self.replicas().membership();
+        until("the node is a member", || {
+            *membership.borrow() == Membership::Member
+        })
+        .await;
     }
 
     pub(super) fn replica(&self) -> Arc<Replica> {
@@ -151,57 +181,58 @@ impl Node {
     }
 }
 
-/// Not given out before, and below the ports that the system hands out: no other test, and no connection,
-/// takes it while its node is stopped.
 pub(super) fn free_address() -> SocketAddr {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    loop {
-        let address = SocketAddr::from(([127, 0, 0, 1], rand::random_range(10_000..32_000)));
-        if GIVEN.lock().insert(address.port()) && std::net::TcpListener::bind(address).is_ok() {
-            return address;
-        }
-    }
+    harness::free_port_and(&[]).expect("a port")
 }
 
+/// A program that another test is starting holds this process's sockets until it runs.
 async fn bind(address: SocketAddr) -> TcpListener {
-    for _ in 0..200 {
-        if let Ok(listener) = TcpListener::bind(address).await {
-            return listener;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+    let mut listener = None;
+    until_async("the port is free", async || {
+        listener = TcpListener::bind(address).await.ok();
+        listener.is_some()
+    })
+    .await;
+    listener.expect("it is bound")
+}
+
+/// Returns the options of the node at `discover[number]`, in a cluster of one shard that all form.
+pub(super) fn options(number: usize, discover: &[String], data_dir: &Path) -> Options {
+    Options {
+        name: format!("n{}", number + 1),
+        region: String::new(),
+        zone: String::new(),
+        learner_only: false,
+        data_dir: data_dir.into(),
+        peer_address: discover[number].clone(),
+        client_address: String::new(),
+        expect: discover.len() as u32,
+        leader_regions: Vec::new(),
+        autopilot: Default::default(),
+        discover: discover.to_vec(),
+        shards: 1,
+        memory_bytes_max: 64 << 20,
+        disk_bytes_max: 1 << 40,
+        log_kept: LogKept {
+            entries: 1000,
+            bytes: 64 << 20,
+        },
+        peer_links: Default::default(),
     }
-    TcpListener::bind(address)
-        .await
-        .expect("the port is free again")
 }
 
 /// `n` nodes that know of each other; `expect` of them form.
 pub(super) fn nodes(n: usize, expect: u32, shards: u32) -> Vec<Node> {
     let addresses: Vec<SocketAddr> = (0..n).map(|_| free_address()).collect();
     let discover: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    let long_leases = Arc::<Mutex<_>>::default();
     let node = |(number, &address): (usize, &SocketAddr)| {
         let dir = tempfile::tempdir().expect("a directory");
         let stores = Stores::open(Engine::DEFAULT, dir.path(), Budget::default()).expect("stores");
         let options = Options {
-            name: format!("n{}", number + 1),
-            region: String::new(),
-            zone: String::new(),
-            learner_only: false,
-            data_dir: dir.path().into(),
-            peer_address: address.to_string(),
-            client_address: String::new(),
             expect,
-            leader_regions: Vec::new(),
-            autopilot: Default::default(),
-            discover: discover.clone(),
             shards,
-            memory_bytes_max: 64 << 20,
-            disk_bytes_max: 1 << 40,
-            log_kept: LogKept {
-                entries: 1000,
-                bytes: 64 << 20,
-            },
-            peer_links: Default::default(),
+            ..options(number, &discover, dir.path())
         };
         Node {
             dir,
@@ -209,6 +240,8 @@ pub(super) fn nodes(n: usize, expect: u32, shards: u32) -> Vec<Node> {
             stores,
             address,
             calls: Arc::default(),
+            has_faulty_links: false,
+            long_leases: long_leases.clone(),
             running: None,
         }
     };
@@ -229,13 +262,6 @@ pub(super) fn set(key: &str, value: &str) -> Op {
     })
 }
 
-fn revision(outcome: Outcome) -> u64 {
-    match outcome.result {
-        Some(outcome::Result::Done(done)) => done.revision,
-        other => panic!("not done: {other:?}"),
-    }
-}
-
 pub(super) fn value(replica: &Replica, key: &str) -> Option<Bytes> {
     replica
         .state()
@@ -244,330 +270,62 @@ pub(super) fn value(replica: &Replica, key: &str) -> Option<Bytes> {
         .and_then(|view| view.value())
 }
 
-/// Writes again until somebody says what it came to, as a client does: the request id makes it
-/// happen once.
+/// Retries a write until its outcome is known, as a client does. The request ID makes it apply once.
 pub(super) async fn write_on(replica: &Replica, op: Op) -> Outcome {
     let request_id = RequestId {
         client: Bytes::from_static(&[7; 16]),
         seq: 1,
         done_below: 0,
     };
-    let written = async {
-        loop {
-            match replica
-                .write(op.clone(), Some(request_id.clone()), &patience())
-                .await
-            {
-                Ok(outcome) => return outcome,
-                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
-    };
-    tokio::time::timeout(PATIENCE, written)
-        .await
-        .expect("written in time")
+    let mut outcome = None;
+    until_async("the write has an outcome", async || {
+        let (id, deadline) = (Some(request_id.clone()), patience());
+        outcome = replica.write(op.clone(), id, &deadline).await.ok();
+        outcome.is_some()
+    })
+    .await;
+    outcome.expect("it has one")
 }
 
 pub(super) async fn leader_of(nodes: &[Node]) -> usize {
-    let found = async {
-        loop {
-            for (number, node) in nodes.iter().enumerate() {
-                if node.running.is_some()
-                    && node
-                        .replicas()
-                        .replica(0)
-                        .is_some_and(|replica| replica.leads().is_some())
-                {
-                    return number;
-                }
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, found)
-        .await
-        .expect("a leader in time")
+    let leads = |node: &Node| node.running.as_ref()?.replicas.first()?.leads();
+    let mut leader = None;
+    until("a node leads", || {
+        leader = nodes.iter().position(|node| leads(node).is_some());
+        leader.is_some()
+    })
+    .await;
+    leader.expect("one leads")
 }
 
-/// `n` voters of one shard and which of them leads.
+/// Starts a settled cluster of `n` voters and one shard. Also returns its leader.
 pub(super) async fn formed(n: u32) -> (Vec<Node>, usize) {
     formed_of(nodes(n as usize, n, 1)).await
 }
 
+/// Starts and settles the nodes. They have the long lease until one of them stops.
 pub(super) async fn formed_of(mut nodes: Vec<Node>) -> (Vec<Node>, usize) {
     for node in &mut nodes {
         node.start().await;
+        node.long_leases
+            .lock()
+            .push(Arc::downgrade(node.replicas()));
     }
-    for node in &nodes {
-        node.member().await;
+    let members: Vec<&Replicas> = nodes.iter().map(|node| &**node.replicas()).collect();
+    harness::settle(&members).await.unwrap();
+    if let Some(node) = nodes.iter().find(|node| node.has_faulty_links) {
+        node.use_production_lease();
     }
     let leader = leader_of(&nodes).await;
     (nodes, leader)
 }
 
-pub(super) async fn stop(nodes: Vec<Node>) {
-    for mut node in nodes {
+pub(super) async fn stop_all(nodes: &mut [Node]) {
+    for node in nodes {
         node.stop().await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_form_replicate_fail_over_and_restart() {
-    let (mut nodes, leader) = formed(3).await;
-    let follower = (leader + 1) % 3;
-
-    // A write through a follower is forwarded, and every node has it.
-    let outcome = nodes[follower]
-        .replica()
-        .write(set("greeting", "hello"), None, &patience())
-        .await
-        .expect("written");
-    let revision_1 = revision(outcome);
-    let epoch = nodes[leader].replica().peers_identity().epoch;
-    let mut token = Token::new(epoch);
-    token.see(0, revision_1);
-    for node in &nodes {
-        node.replica()
-            .wait_until_seen(
-                &ReadRequirement::Token(token.clone()),
-                PATIENCE,
-                &patience(),
-            )
-            .await
-            .expect("seen");
-        assert_eq!(
-            value(&node.replica(), "greeting").as_deref(),
-            Some(b"hello".as_slice())
-        );
-    }
-
-    // The leader goes: the others elect, write, and read linearizably.
-    nodes[leader].stop().await;
-    let outcome = write_on(&nodes[follower].replica(), set("greeting", "again")).await;
-    assert!(revision(outcome) > revision_1);
-    let other = (leader + 2) % 3;
-    nodes[other]
-        .replica()
-        .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
-        .await
-        .expect("linearizable on a follower");
-    assert_eq!(
-        value(&nodes[other].replica(), "greeting").as_deref(),
-        Some(b"again".as_slice())
-    );
-
-    if Engine::DEFAULT == Engine::Memory {
-        return;
-    }
-    // It comes back and catches up.
-    nodes[leader].start().await;
-    nodes[leader]
-        .replica()
-        .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
-        .await
-        .expect("caught up");
-    assert_eq!(
-        value(&nodes[leader].replica(), "greeting").as_deref(),
-        Some(b"again".as_slice())
-    );
-
-    // All of them go and come back: nothing acknowledged is lost.
-    let deleted = nodes[other]
-        .replica()
-        .write(
-            Op::Delete(Delete {
-                key: Bytes::from_static(b"greeting"),
-            }),
-            None,
-            &patience(),
-        )
-        .await;
-    revision(deleted.expect("deleted"));
-    for node in &mut nodes {
-        node.stop().await;
-    }
-    for node in &mut nodes {
-        node.start().await;
-    }
-    nodes[0]
-        .replica()
-        .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
-        .await
-        .expect("a quorum again");
-    assert_eq!(value(&nodes[0].replica(), "greeting"), None);
-    for node in &mut nodes {
-        node.stop().await;
-        assert!(node.dir.path().exists());
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_node_is_a_cluster_of_three_shards() {
-    let mut nodes = nodes(1, 1, 3);
-    nodes[0].options.discover.clear();
-    nodes[0].start().await;
-    nodes[0].member().await;
-    for n in 0..50 {
-        let key = format!("key-{n}");
-        let replica = nodes[0]
-            .replicas()
-            .route(key.as_bytes())
-            .and_then(crate::Route::local)
-            .expect("open")
-            .into_owned();
-        revision(
-            replica
-                .write(set(&key, "v"), None, &patience())
-                .await
-                .expect("written"),
-        );
-        assert_eq!(value(&replica, &key).as_deref(), Some(b"v".as_slice()));
-    }
-    nodes[0].stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fourth_node_joins_a_formed_cluster() {
-    let mut nodes = nodes(4, 3, 1);
-    for node in &mut nodes[..3] {
-        node.start().await;
-    }
-    for node in &nodes[..3] {
-        node.member().await;
-    }
-    leader_of(&nodes[..3]).await;
-    nodes[3].start().await;
-    nodes[3].member().await;
-    let joined = nodes[3].replica();
-    joined
-        .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
-        .await
-        .expect("the new node is level");
-    assert_eq!(joined.peers_identity().node_id, 4);
-    for node in &mut nodes {
-        node.stop().await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn abandoned_joint_configuration_is_completed() {
-    let (mut nodes, _) = formed(3).await;
-    let changes = |replica: &Replica| {
-        let metrics = replica.raft().metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.log_id().map(|id| id.index())
-    };
-    // Asked once and dropped: the first of its two steps is committed, and nobody takes the second.
-    // Who has lost its leadership since refuses.
-    let replica = loop {
-        let replica = nodes[leader_of(&nodes).await].replica();
-        let (before, me) = (changes(&replica), replica.peers_identity().node_id);
-        let gone = replica.voters().into_iter().find(|&voter| voter != me);
-        let gone = [gone.expect("another voter")].into();
-        let change = openraft::ChangeMembers::RemoveVoters(gone);
-        let mut change = Box::pin(replica.raft().change_membership(change, true));
-        assert!(futures::poll!(&mut change).is_pending());
-        let begun = async {
-            while changes(&replica) == before {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        let begun = tokio::time::timeout(Duration::from_secs(2), begun).await;
-        drop(change);
-        if begun.is_ok() {
-            break replica;
-        }
-    };
-
-    // Whoever leads ends it, and brings back whom the roster has as a voter.
-    let settled = async {
-        while replica.changes_voters() || replica.voters().len() < 3 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    let settled = tokio::time::timeout(PATIENCE, settled).await;
-    settled.expect("one set of voters, as the roster has it");
-    for node in &mut nodes {
-        node.stop().await;
-    }
-}
-
-/// It votes for nobody yet, itself included: asked at once it would refuse, and nobody would lead.
-#[cfg(feature = "rocksdb")]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_transfers_to_a_restarted_voter() {
-    let (mut nodes, _) = formed(3).await;
-    for _ in 0..3 {
-        let leader = leader_of(&nodes).await;
-        let heir = (leader + 1) % 3;
-        let id = nodes[heir].replica().peers_identity().node_id;
-        nodes[heir].stop().await;
-        nodes[heir].start().await;
-        nodes[heir].member().await;
-        let successor = nodes[leader].replica().hand_over(Some(id)).await;
-        assert_eq!(successor, Some(id));
-        write_on(&nodes[heir].replica(), set("k", "by the new leader")).await;
-    }
-    stop(nodes).await;
-}
-
-/// Both others have voted for somebody newer, and nobody told the leader: within its lease only
-/// their own word says so.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deposed_leader_cannot_confirm_leadership() {
-    let (mut nodes, _) = formed(3).await;
-    let mut forged = 0;
-    for round in 0..5 {
-        // Elected after the last one was left, and by now it knows that.
-        let (leader, replica) = loop {
-            let leader = leader_of(&nodes).await;
-            let replica = nodes[leader].replica();
-            let seen = replica
-                .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
-                .await;
-            seen.expect("somebody leads");
-            if replica
-                .leader()
-                .is_some_and(|leader| leader.is_self && leader.term > forged)
-            {
-                break (leader, replica);
-            }
-        };
-        let others: Vec<_> = (0..3)
-            .filter(|&node| node != leader)
-            .map(|node| nodes[node].replica())
-            .collect();
-        let term = replica.term();
-        forged = term + 1;
-        let vote = peer::Vote {
-            term: term + 1,
-            voted_for: Some(others[0].peers_identity().node_id),
-            committed: false,
-        };
-        let vote = vote_from(Some(vote)).unwrap_or_else(|_| panic!("a vote"));
-        let last = log_id_from(peer::LogId {
-            term,
-            index: 1 << 40,
-        });
-        let mut request = openraft::raft::VoteRequest::<Types>::new(vote, Some(last));
-        request.leadership_transfer = true;
-        for other in &others {
-            assert!(
-                other
-                    .raft()
-                    .vote(request.clone())
-                    .await
-                    .expect("votes")
-                    .vote_granted,
-                "round {round}"
-            );
-        }
-        assert!(
-            replica.confirm_leadership().await.is_err(),
-            "round {round}: it took itself for the leader"
-        );
-    }
-    for node in &mut nodes {
-        node.stop().await;
-    }
+pub(super) async fn stop(mut nodes: Vec<Node>) {
+    stop_all(&mut nodes).await;
 }

@@ -5,19 +5,10 @@ use std::time::Duration;
 use holdfast_proto::peer::{ForgetMember, command::Op};
 
 use super::{
-    group::{Node, PATIENCE, formed_of, nodes, set, stop, value, write_on},
+    group::{Node, PATIENCE, formed_of, nodes, set, stop, until, value, write_on},
     link::Uplink,
 };
 use crate::storage::Stores;
-
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let wait = async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, wait).await.expect(what);
-}
 
 /// Removes the leader of two voters, and cuts its uplink as it appends shard 0's final membership.
 async fn interrupt_removal(shards: u32) -> (Vec<Node>, Vec<Uplink>, usize) {

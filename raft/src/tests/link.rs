@@ -57,6 +57,7 @@ impl Uplink {
                 listeners.spawn(accept(listener, peer, state.clone(), clock.clone()));
             }
             node.options.peer_links = Arc::new(PeerLinks::with_detours(detours));
+            node.has_faulty_links = true;
             uplinks.push(Self {
                 state,
                 _listeners: listeners,

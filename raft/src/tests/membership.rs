@@ -14,33 +14,19 @@ use tonic::Code;
 
 use super::{
     group::{
-        Node, PATIENCE, formed_of, free_address, leader_of, nodes, patience, set, value, write_on,
+        Node, PATIENCE, formed_of, free_address, leader_of, nodes, patience, set, stop_all,
+        until_async, value, write_on,
     },
     link::Uplink,
 };
 use crate::{Membership, ReadRequirement, storage::Stores, transport::Acknowledged};
 
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let waited = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let waited = tokio::time::timeout(PATIENCE, waited).await;
-    waited.unwrap_or_else(|_| panic!("never: {what}"));
-}
-
 async fn formed(count: usize) -> Vec<Node> {
     let mut nodes = nodes(count, u32::try_from(count).unwrap(), 1);
     for node in &mut nodes {
         node.stores = Stores::lasting();
-        node.start().await;
     }
-    for node in &nodes {
-        node.member().await;
-    }
-    leader_of(&nodes).await;
-    nodes
+    formed_of(nodes).await.0
 }
 
 fn moves(node: &mut Node) {
@@ -56,12 +42,6 @@ async fn retired(node: &Node) -> String {
     match &*retired.expect("in time").expect("open") {
         Membership::Retired(why) => why.clone(),
         other => panic!("{other:?}"),
-    }
-}
-
-async fn stop_all(nodes: &mut [Node]) {
-    for node in nodes {
-        node.stop().await;
     }
 }
 
@@ -183,14 +163,14 @@ async fn moved_member_announces_its_new_address() {
         nodes[mover].address.to_string(),
     );
     for node in &nodes {
-        until("the roster has the new addresses everywhere", async || {
+        until_async("the roster has the new addresses everywhere", async || {
             status(node, &name).await.is_some_and(|seen| {
                 seen.peer_address == address && seen.client_address == "elsewhere:7400"
             })
         })
         .await;
     }
-    until("Raft's own members follow", async || {
+    until_async("Raft's own members follow", async || {
         let members = nodes[leader].replica().members();
         members.iter().any(|member| member.peer_address == address)
     })
@@ -221,7 +201,7 @@ async fn moved_cluster_reconnects_through_discovery() {
             .await
             .expect("linearizable");
         assert_eq!(value(&read, "k").as_deref(), Some(b"v".as_slice()));
-        until("everybody is where it is", async || {
+        until_async("everybody is where it is", async || {
             let members = node.replicas().peers().unwrap().members();
             members
                 .iter()
@@ -330,7 +310,7 @@ async fn delayed_hello_does_not_retire_a_voter_with_a_complete_log() {
     let id = |node| peers(node).identity().node_id;
     let (voter_peers, judge_id) = (peers(voter), id(judge));
     let is_verified = || !voter_peers.roster().is_to_greet(judge_id);
-    until("the first handshake", async || is_verified()).await;
+    until_async("the first handshake", async || is_verified()).await;
 
     peers(judge).acknowledged().note(&[peer::Acknowledged {
         shard: 0,
@@ -347,7 +327,7 @@ async fn delayed_hello_does_not_retire_a_voter_with_a_complete_log() {
     set_delay(Duration::from_millis(700));
     voter_peers.roster().reset_handshake(judge_id);
     // The voter's log grows while its Hello is on its way.
-    until("the accusation", async || {
+    until_async("the accusation", async || {
         write_on(&nodes[leader].replica(), set("k", "after")).await;
         !peers(judge).roster().refused().is_empty()
     })
@@ -355,7 +335,7 @@ async fn delayed_hello_does_not_retire_a_voter_with_a_complete_log() {
     peers(judge).acknowledged().keep_only(|_| false);
     set_delay(Duration::ZERO);
 
-    until("a verdict", async || {
+    until_async("a verdict", async || {
         is_verified() || voter_peers.is_closed()
     })
     .await;
@@ -376,12 +356,12 @@ async fn voter_with_lost_entries_cannot_vote() {
     }
     // Everybody has heard what everybody acknowledged.
     let id = nodes[lost].replicas().peers().unwrap().identity().node_id;
-    until("it is known what it acknowledged", async || {
+    until_async("it is known what it acknowledged", async || {
         let peers = nodes[behind].replicas().peers().unwrap();
         peers.acknowledged().lost(id, 0, &[20]).is_some()
     })
     .await;
-    until("it is written down", async || {
+    until_async("it is written down", async || {
         let written = Acknowledged::default();
         written.read(nodes[behind].dir.path()).unwrap();
         written.lost(id, 0, &[20]).is_some()
@@ -401,7 +381,7 @@ async fn voter_with_lost_entries_cannot_vote() {
     );
     assert!(why.contains("holdfast member replace"), "{why}");
     let name = nodes[lost].options.name.clone();
-    until("the others say why it does not count", async || {
+    until_async("the others say why it does not count", async || {
         status(&nodes[behind], &name).await.is_some_and(|seen| {
             !seen.healthy
                 && seen.problems.len() == 1
@@ -422,12 +402,8 @@ async fn wiped_member_rejoins_automatically() {
     let mut nodes = nodes(3, 3, 1);
     for node in &mut nodes {
         node.stores = Stores::memory();
-        node.start().await;
     }
-    for node in &nodes {
-        node.member().await;
-    }
-    let leader = leader_of(&nodes).await;
+    let (mut nodes, leader) = formed_of(nodes).await;
     write_on(&nodes[leader].replica(), set("k", "v")).await;
     let lost = others(3, leader)[0];
     nodes[lost].stop().await;
@@ -436,7 +412,7 @@ async fn wiped_member_rejoins_automatically() {
     nodes[lost].member().await;
     let id = nodes[lost].replicas().peers().unwrap().identity().node_id;
     assert_eq!(id, 4, "an id is never used again");
-    until("it votes again", async || {
+    until_async("it votes again", async || {
         let voters = nodes[leader].replica().voters();
         voters.len() == 3 && voters.contains(&id)
     })

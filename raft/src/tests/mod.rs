@@ -13,6 +13,7 @@ mod golden;
 mod group;
 mod leader_removal;
 mod leadership;
+mod lifecycle;
 mod link;
 mod membership;
 #[cfg(all(feature = "rocksdb", target_os = "linux"))]

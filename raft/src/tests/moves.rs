@@ -12,7 +12,7 @@ use holdfast_proto::{
     peer::{ChangePlacement, ShardTarget, command::Op},
 };
 
-use super::group::{Node, PATIENCE, formed_of, nodes, patience, set, stop, value};
+use super::group::{Node, formed_of, nodes, patience, set, stop, until_async, value};
 use crate::{Membership, Replicas, state::record::PLACES_SINCE_LEVEL};
 
 const CYCLES: usize = 3;
@@ -52,18 +52,18 @@ async fn replica_is_deleted_and_returns_under_load() {
     let cycles = env::var("HOLDFAST_CYCLES").map_or(CYCLES, |count| count.parse().unwrap());
     let (mut nodes, _) = formed_of(nodes(3, 3, 2)).await;
     let (written, hits) = (Cell::new(0), Cell::new(0));
-    until("a write", async || write_next(&nodes[2], &written).await).await;
+    until_async("a write", async || write_next(&nodes[2], &written).await).await;
     let churn = async {
         let mut most_open = None;
         for _ in 0..cycles {
             delete_replica(&nodes).await;
             let open = || open_files(nodes[2].dir.path()).len();
             let most = *most_open.get_or_insert_with(open);
-            until("the files to be closed", async || open() <= most).await;
+            until_async("the files to be closed", async || open() <= most).await;
             let before = (written.get(), hits.get());
             return_replica(&nodes, before.0).await;
             let is_loaded = async || written.get() > before.0 && hits.get() > before.1;
-            until("a write and a read", is_loaded).await;
+            until_async("a write and a read", is_loaded).await;
         }
     };
     tokio::select! {
@@ -87,7 +87,7 @@ async fn delete_replica(nodes: &[Node]) {
     move_shard(nodes, &[]).await;
     let dir = nodes[2].stores.state_dir(1).expect("RocksDB");
     let is_deleted = async || !dir.exists() && open_files(&dir).is_empty();
-    until("the deletion", is_deleted).await;
+    until_async("the deletion", is_deleted).await;
     assert!(nodes[2].replicas().replica(1).is_none());
 }
 
@@ -95,14 +95,14 @@ async fn delete_replica(nodes: &[Node]) {
 async fn return_replica(nodes: &[Node], number: u64) {
     move_shard(nodes, &[nodes[2].replica().node_id()]).await;
     let route = nodes[2].replicas().route_to(1).expect("a member");
-    until("the replica to serve", async || route.local().is_some()).await;
+    until_async("the replica to serve", async || route.local().is_some()).await;
     assert!(value(&route.local().unwrap(), &key(number)).is_some());
 }
 
 async fn move_shard(nodes: &[Node], learners: &[u64]) {
     let voters = [0, 1].map(|node| nodes[node].replica().node_id());
     let is_placed = async || approach(nodes[0].replicas(), &voters, learners).await;
-    until("the move", is_placed).await;
+    until_async("the move", is_placed).await;
 }
 
 /// Writes through `node`, and reads the first key whenever its own replica serves. Never returns.
@@ -131,7 +131,7 @@ async fn write_next(node: &Node, written: &Cell<u64>) -> bool {
     }
     if number == 1 {
         let is_applied = async || value(&route.local().unwrap(), &key(1)).is_some();
-        until("the first write", is_applied).await;
+        until_async("the first write", is_applied).await;
     }
     written.set(number);
     true
@@ -149,13 +149,4 @@ fn open_files(dir: &Path) -> Vec<PathBuf> {
     files
         .filter(|file| file.starts_with(dir) && !is_table(file))
         .collect()
-}
-
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let wait = async {
-        while !holds().await {
-            tokio::time::sleep(PAUSE).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, wait).await.expect(what);
 }

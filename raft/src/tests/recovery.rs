@@ -1,13 +1,15 @@
 //! Tests of which clusters a recovered cluster fences, and of two recoveries of one cluster.
 
-use std::{fs, net::TcpListener, path::Path, sync::Arc, time::Duration};
+use std::{fs, net::TcpListener, path::Path, time::Duration};
 
 use holdfast_proto::{
     peer::{SourceCheck, Successor},
     verdict::SUPERSEDED,
 };
 
-use super::group::{Node, formed, nodes, patience, set, stop, write_on};
+use super::group::{
+    Node, formed, nodes, patience, set, stop, stop_all, until, until_async, write_on,
+};
 use crate::{
     Clock, Lineage, Recovery,
     cluster::{
@@ -20,35 +22,13 @@ use crate::{
 
 const SOURCE: usize = 2;
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = patience();
-    while !holds() {
-        assert!(!deadline.has_passed(), "never: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 /// Starts three voters that have all applied a write and know each other.
 async fn original() -> Vec<Node> {
     let (nodes, leader) = formed(3).await;
     write_on(&nodes[leader].replica(), set("k", "v")).await;
-    let is_complete = |node: &Node| {
-        let replica = node.replica();
-        replica.applied().revision > 0 && replica.state().roster().voters.len() == 3
-    };
+    let is_complete = |node: &Node| node.replica().applied().revision > 0;
     until("all have the data", || nodes.iter().all(is_complete)).await;
     nodes
-}
-
-/// Stops nodes, and waits until their connections' tasks no longer keep their files open.
-async fn shut_down(nodes: &mut [Node]) {
-    let mut locals = Vec::new();
-    for node in nodes {
-        locals.push(Arc::downgrade(&node.replicas().local()));
-        node.stop().await;
-    }
-    let are_gone = || locals.iter().all(|local| local.strong_count() == 0);
-    until("the nodes are gone", are_gone).await;
 }
 
 fn copy_directory(from: &Path, to: &Path) {
@@ -101,17 +81,19 @@ async fn assert_harmless(mut drill: Node, original: &[Node]) {
     drill.stop().await;
     assert!(!original.iter().any(is_fenced));
     let replica = original[0].replica();
-    let deadline = patience();
-    while replica.write(set("k", "w"), None, &deadline).await.is_err() {
-        assert!(!deadline.has_passed(), "the original takes no writes");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let is_written = async || {
+        replica
+            .write(set("k", "w"), None, &patience())
+            .await
+            .is_ok()
+    };
+    until_async("the original takes a write", is_written).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drill_spares_a_running_quorum_while_the_source_is_down() {
     let mut original = original().await;
-    shut_down(&mut original[SOURCE..]).await;
+    original[SOURCE].stop().await;
     for takes_its_address in [false, true] {
         let mut drill = recovered_copy(&original[SOURCE]).await;
         if takes_its_address {
@@ -127,7 +109,7 @@ async fn drill_spares_a_running_quorum_while_the_source_is_down() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drill_waits_for_a_source_that_returns_last() {
     let mut original = original().await;
-    shut_down(&mut original).await;
+    stop_all(&mut original).await;
     let mut drill = recovered_copy(&original[SOURCE]).await;
     drill.start().await;
     until("it has looked", || {
@@ -149,7 +131,7 @@ async fn drill_waits_for_a_source_that_returns_last() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_ignore_a_successor_whose_source_runs() {
     let mut original = original().await;
-    shut_down(&mut original[SOURCE..]).await;
+    original[SOURCE].stop().await;
     let mut drill = recovered_copy(&original[SOURCE]).await;
     original[SOURCE].start().await;
     // As if a clone of the whole machine had first been started in an isolated network.
@@ -166,7 +148,7 @@ async fn members_ignore_a_successor_whose_source_runs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_on_another_machine_fences_returning_voters() {
     let mut original = original().await;
-    shut_down(&mut original).await;
+    stop_all(&mut original).await;
     let mut successor = recovered_copy(&original[SOURCE]).await;
     successor.start().await;
     until("it has looked", || {
@@ -183,11 +165,7 @@ async fn recovery_on_another_machine_fences_returning_voters() {
             .iter()
             .any(|it| it.contains("not fenced yet"))
     };
-    let deadline = patience();
-    while !is_reported().await {
-        assert!(!deadline.has_passed(), "the old voters are never reported");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    until_async("the old voters are reported", &is_reported).await;
     until("the old voters are fenced", || {
         original[..SOURCE].iter().all(is_fenced)
     })
@@ -200,7 +178,7 @@ async fn recovery_on_another_machine_fences_returning_voters() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_successors_are_unhealthy_until_one_stops() {
     let mut nodes = original().await;
-    shut_down(&mut nodes).await;
+    stop_all(&mut nodes).await;
     for node in &mut nodes[1..] {
         recover_node(node);
         node.start().await;
@@ -251,7 +229,7 @@ async fn members_remember_a_copy_while_its_source_is_silent() {
     is_rejected(&original[SOURCE], &original[0], &drill).await;
     until("one member knows", || knows_a_copy(&original[0])).await;
 
-    shut_down(&mut original[SOURCE..]).await;
+    original[SOURCE].stop().await;
     let _silent = TcpListener::bind(original[SOURCE].address).unwrap();
     is_rejected(&original[0], &original[1], &drill).await;
     until("the other learns it", || knows_a_copy(&original[1])).await;
@@ -271,7 +249,7 @@ async fn refreshed_copy_is_recognized() {
     fs::create_dir(copy.path().join("log")).unwrap();
     fs::write(copy.path().join("lock"), "").unwrap();
     let mut original = original().await;
-    shut_down(&mut original[SOURCE..]).await;
+    original[SOURCE].stop().await;
     let own = original[SOURCE].dir.path();
     copy_directory(own, copy.path());
     for (dir, expected) in [(copy.path(), true), (own, false)] {

@@ -1,4 +1,4 @@
-//! A cluster on given data directories, with buffers so small that a few writes cause flushes.
+//! Nodes of the harness on given data directories, with buffers so small that a few writes cause flushes.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -12,15 +12,13 @@ use holdfast_proto::{
     peer::{command::Op, outcome},
     v1::RequestId,
 };
-use tokio::{net::TcpListener, task::JoinHandle};
-use tokio_util::sync::CancellationToken;
-use tonic::transport::{Server, server::TcpIncoming};
+use tokio::net::TcpListener;
 
 use super::Checked;
 use crate::{
-    Clock, Engine, LogKept, Membership, MemoryBudget, Options, PeerLinks, ReadRequirement, Replica,
-    Replicas, Stores,
-    tests::group::{PATIENCE, patience},
+    Clock, Engine, Membership, MemoryBudget, Options, PeerLinks, ReadRequirement, Replica,
+    Replicas, Stores, harness,
+    tests::group::{PATIENCE, Running, options, patience},
 };
 
 /// The first three are stored in the release fixture. Nodes advertise them, but every connection
@@ -36,14 +34,7 @@ pub(super) struct Cluster {
     root: PathBuf,
     pub(super) shards: u32,
     addresses: Vec<SocketAddr>,
-    running: Vec<Option<RunningNode>>,
-}
-
-struct RunningNode {
-    replicas: Arc<Replicas>,
-    /// Ends the open connections, which would otherwise keep peers talking to the closed node.
-    shutdown: CancellationToken,
-    server: JoinHandle<Result<(), tonic::transport::Error>>,
+    running: Vec<Option<Running>>,
 }
 
 impl Cluster {
@@ -91,20 +82,7 @@ impl Cluster {
         let opening = Replicas::open(options, stores, Clock::system(), Arc::new(()));
         let replicas = Box::pin(opening).await?;
         let has_lost = replicas.held().iter().any(|replica| replica.log_is_short());
-        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-        let shutdown = CancellationToken::new();
-        let server = Server::builder()
-            .add_service(replicas.replica_service())
-            .add_service(replicas.membership_service())
-            .add_service(replicas.backup_service())
-            .serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned());
-        let server = tokio::spawn(server);
-        replicas.start();
-        self.running[node] = Some(RunningNode {
-            replicas,
-            shutdown,
-            server,
-        });
+        self.running[node] = Some(Running::start(replicas, listener, Arc::default()));
         if has_lost {
             return Err(format!("{} reports lost log entries", name(node)).into());
         }
@@ -120,10 +98,7 @@ impl Cluster {
 
     pub(super) async fn stop(&mut self, node: usize) {
         if let Some(running) = self.running[node].take() {
-            running.replicas.close().await;
-            running.shutdown.cancel();
-            running.server.abort();
-            let _ = running.server.await;
+            running.stop().await;
         }
     }
 
@@ -197,47 +172,36 @@ impl Cluster {
         what: &str,
         attempt: impl AsyncFn() -> Option<T>,
     ) -> Checked<T> {
-        let deadline = patience();
-        while !deadline.has_passed() {
-            for replicas in self.running() {
-                let membership = replicas.membership().borrow().clone();
-                if let Membership::Failed(why) | Membership::Retired(why) = membership {
-                    return Err(format!("{} stopped: {why}", replicas.options().name).into());
-                }
-            }
-            if let Some(value) = Box::pin(attempt()).await {
-                return Ok(value);
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        Err(format!("timed out waiting for {what}").into())
+        let mut outcome = None;
+        harness::until(what, async || {
+            outcome = match self.running().find_map(|node| failure(node)) {
+                Some(failure) => Some(Err(failure.into())),
+                None => Box::pin(attempt()).await.map(Ok),
+            };
+            outcome.is_some()
+        })
+        .await?;
+        outcome.ok_or("no outcome")?
     }
 
     fn options(&self, node: usize) -> Options {
-        let advertised = self.nodes().map(|node| ADVERTISED[node].to_owned());
-        let detours = advertised.clone().zip(self.addresses.iter().copied());
+        let advertised: Vec<String> = self.nodes().map(|node| ADVERTISED[node].into()).collect();
+        let detours = advertised.iter().cloned().zip(self.addresses.clone());
         Options {
-            name: name(node),
-            region: String::new(),
-            zone: String::new(),
-            learner_only: false,
-            data_dir: self.data_dir(node),
-            peer_address: ADVERTISED[node].to_owned(),
-            client_address: String::new(),
-            expect: self.addresses.len() as u32,
-            leader_regions: Vec::new(),
-            autopilot: Default::default(),
-            discover: advertised.collect(),
             shards: self.shards,
             memory_bytes_max: 8 << 20,
-            disk_bytes_max: 1 << 40,
-            log_kept: LogKept {
-                entries: 1000,
-                bytes: 64 << 20,
-            },
             peer_links: Arc::new(PeerLinks::with_detours(detours.collect())),
+            ..options(node, &advertised, &self.data_dir(node))
         }
     }
+}
+
+fn failure(node: &Replicas) -> Option<String> {
+    let membership = node.membership().borrow().clone();
+    let (Membership::Failed(why) | Membership::Retired(why)) = membership else {
+        return None;
+    };
+    Some(format!("{} stopped: {why}", node.options().name))
 }
 
 pub(super) fn name(node: usize) -> String {
