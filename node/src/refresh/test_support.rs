@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
@@ -16,9 +16,7 @@ use holdfast_proto::{
     Key, Revision,
     peer::{Outcome, command::Op, outcome},
 };
-use holdfast_raft::{
-    Clock, InMemory, LogKept, Membership, Options, Replica, Replicas, Stores, View,
-};
+use holdfast_raft::{Clock, InMemory, LogKept, Options, Replica, Replicas, Stores, View, harness};
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tokio_stream::wrappers::TcpListenerStream;
 
@@ -138,6 +136,7 @@ pub(super) struct Node {
     pub(super) refresher: Arc<Refresher>,
     pub(super) policy: Policy,
     listener: JoinHandle<()>,
+    members: Vec<Weak<Replicas>>,
 }
 
 impl Node {
@@ -147,7 +146,7 @@ impl Node {
         nodes.pop().unwrap()
     }
 
-    /// So many, with one leader.
+    /// Starts a settled cluster, which has the long lease until a node stops.
     pub(super) async fn cluster(
         count: usize,
         origin: &Origin,
@@ -184,23 +183,14 @@ impl Node {
             };
             Self::start(options, listener, origin, policy.clone(), clock.clone())
         });
-        let nodes = join_all(started).await;
-        for node in &nodes {
-            let mut membership = node.replicas.membership();
-            let member = membership.wait_for(|membership| *membership == Membership::Member);
-            tokio::time::timeout(PATIENCE, member)
-                .await
-                .expect("the cluster forms in time")
-                .unwrap();
+        let mut nodes = join_all(started).await;
+        let members: Vec<&Replicas> = nodes.iter().map(|node| &*node.replicas).collect();
+        harness::settle(&members).await.unwrap();
+        let members = nodes.iter().map(|node| Arc::downgrade(&node.replicas));
+        let members: Vec<_> = members.collect();
+        for node in &mut nodes {
+            node.members.clone_from(&members);
         }
-        for node in &nodes {
-            let mut leader = node.replica().watch_leader();
-            tokio::time::timeout(PATIENCE, leader.wait_for(Option::is_some))
-                .await
-                .expect("a leader in time")
-                .unwrap();
-        }
-        leading(&nodes).await;
         nodes
     }
 
@@ -257,6 +247,7 @@ impl Node {
             refresher,
             policy,
             listener,
+            members: Vec::new(),
         }
     }
 
@@ -341,6 +332,9 @@ impl Node {
 
     /// Gone from the network, and its flights with it.
     pub(super) async fn stop(self) {
+        for member in self.members.iter().filter_map(Weak::upgrade) {
+            member.use_long_lease(false);
+        }
         self.listener.abort();
         self.refresher.stop().await;
         self.replicas.close().await;

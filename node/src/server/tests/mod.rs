@@ -1,5 +1,6 @@
-//! Whole nodes on the memory engine, in this process.
+//! Tests that need a node's private parts, on one node with the memory engine.
 
+mod txn;
 mod untaken;
 
 use std::path::Path;
@@ -7,14 +8,16 @@ use std::path::Path;
 use holdfast_proto::{
     peer::{FetchRequest, refresh_service_client::RefreshServiceClient},
     v1::{
-        Consistency, GetRequest, SetRequest, State, cache_service_client::CacheServiceClient,
-        cluster_service_client::ClusterServiceClient,
+        Consistency, ExchangeCall, ExchangeRequest, GetRequest, SetRequest, State,
+        cache_service_client::CacheServiceClient, cluster_service_client::ClusterServiceClient,
+        exchange_call::Call,
     },
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, transport::Channel};
 use tonic_health::{
     ServingStatus,
@@ -39,23 +42,21 @@ fn config(dir: &Path, overrides: Overrides) -> Config {
 }
 
 async fn alone(dir: &Path) -> Node {
-    let node = Node::start(config(dir, Overrides::default()), Clock::system())
-        .await
-        .unwrap();
-    until(async || node.readiness().to_write().all_hold()).await;
+    start(config(dir, Overrides::default())).await
+}
+
+async fn start(config: Config) -> Node {
+    let node = Node::start(config, Clock::system()).await.unwrap();
+    harness::settle(&[&**node.replicas()]).await.unwrap();
+    until("it takes writes", async || {
+        node.readiness().to_write().all_hold()
+    })
+    .await;
     node
 }
 
-/// Looks again and again, for a while.
-async fn until(mut holds: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), wait)
-        .await
-        .expect("it should hold by now");
+async fn until(what: &str, holds: impl AsyncFnMut() -> bool) {
+    harness::until(what, holds).await.unwrap();
 }
 
 async fn channel(node: &Node) -> Channel {
@@ -208,7 +209,10 @@ async fn probes_and_health_track_readiness_and_shutdown() {
         assert_eq!(probe(admin, path).await.0, 200, "{path}");
     }
     for service in ["", "holdfast.v1.CacheService", "holdfast.v1.ClusterService"] {
-        until(async || health(&channel, service).await == ServingStatus::Serving).await;
+        until("it is serving", async || {
+            health(&channel, service).await == ServingStatus::Serving
+        })
+        .await;
     }
 
     node.mark_not_ready().await;
@@ -246,6 +250,39 @@ async fn stop_ends_open_streams() {
 }
 
 #[tokio::test]
+async fn closing_stream_still_answers_calls() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = alone(dir.path()).await;
+    let (calls, queue) = tokio::sync::mpsc::channel(1);
+    let mut client = CacheServiceClient::new(channel(&node).await);
+    let replies = client.exchange(ReceiverStream::new(queue)).await;
+    let mut replies = replies.unwrap().into_inner();
+    let mut next = async || {
+        let message = tokio::time::timeout(harness::PATIENCE, replies.message()).await;
+        message.unwrap().unwrap()
+    };
+    let get = |id| ExchangeRequest {
+        calls: vec![ExchangeCall {
+            id,
+            call: Some(Call::Get(GetRequest {
+                key: "k".into(),
+                ..Default::default()
+            })),
+            ..Default::default()
+        }],
+    };
+    calls.send(get(1)).await.unwrap();
+    while next().await.unwrap().replies.is_empty() {}
+    node.parts.cache.stop().await;
+    assert!(next().await.unwrap().closing);
+    calls.send(get(2)).await.unwrap();
+    assert_eq!(next().await.unwrap().replies[0].id, 2);
+    drop(calls);
+    assert!(next().await.is_none());
+    node.stop().await;
+}
+
+#[tokio::test]
 async fn stop_answers_readers_waiting_for_a_fetch() {
     let dir = tempfile::tempdir().unwrap();
     // Takes calls and answers none.
@@ -264,10 +301,7 @@ async fn stop_answers_readers_waiting_for_a_fetch() {
             "policies",
             "[{match: 'u/*', upstream: u, hard_timeout: 60s}]",
         );
-    let node = Node::start(config(dir.path(), overrides), Clock::system())
-        .await
-        .unwrap();
-    until(async || node.readiness().to_write().all_hold()).await;
+    let node = start(config(dir.path(), overrides)).await;
     let mut cache = CacheServiceClient::new(channel(&node).await);
     let mut get = tonic::Request::new(GetRequest {
         key: "u/a".into(),

@@ -94,9 +94,12 @@ async fn unread_responses_are_bounded_and_reclaimed() {
         ask(&clients[call % clients.len()]).await;
     }
     let untaken = "holdfast_answer_in_flight_bytes";
-    until(async || metric(&node, untaken).await > 100 << 20).await;
+    until("responses pile up", async || {
+        metric(&node, untaken).await > 100 << 20
+    })
+    .await;
     let shed = "holdfast_requests_shed_total{kind=\"answer_bytes\"}";
-    until(async || {
+    until("a request is shed", async || {
         assert!(metric(&node, untaken).await <= 128 << 20);
         metric(&node, shed).await > 0
     })
@@ -109,7 +112,7 @@ async fn unread_responses_are_bounded_and_reclaimed() {
         keys: keys(),
         ..Default::default()
     };
-    until(async || {
+    until("a reader is served", async || {
         let answer = caller.batch_get(batch.clone()).await;
         answer.is_ok_and(|answer| answer.into_inner().results.len() == KEYS)
     })

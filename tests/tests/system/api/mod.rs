@@ -3,7 +3,7 @@
 pub(crate) mod bad_input;
 pub(crate) mod cachish;
 pub(crate) mod dache;
-pub(crate) mod gzip;
+pub(crate) mod grpc;
 pub(crate) mod leases;
 pub(crate) mod read_controls;
 pub(crate) mod reconnect;

@@ -1,25 +1,47 @@
 //! Speculations whose keys change before the commit, and watches of revisions with several keys.
 
+use std::time::Duration;
+
+use bytes::Bytes;
 use holdfast_proto::{
+    Token,
     limits::CLIENT_MESSAGE_BYTES_MAX,
     peer::{TxnOutcome, txn_modify::Change},
     timeline::timestamp,
+    v1::{
+        self, State, cache_service_client::CacheServiceClient, delete_request, invalidate_request,
+    },
 };
+use holdfast_raft::harness::PATIENCE;
 use tonic::Streaming;
 
-use super::{node::Running, *};
+use super::{Node, alone, channel};
 use crate::cache::{
     ConcurrentWrites, ExpiryCondition, Mutation, Speculation, Txn, TxnOp, WriteOrder, Written,
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-async fn start() -> Running {
-    let cluster = Cluster::of(1).start().await;
-    cluster.nodes[0]
-        .until(|node| async move { node.cache.supports_txn() })
-        .await;
-    cluster
+fn set(key: &str, value: &str) -> v1::SetRequest {
+    v1::SetRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..Default::default()
+    }
+}
+
+fn seconds(seconds: i64) -> Option<prost_types::Duration> {
+    Some(prost_types::Duration { seconds, nanos: 0 })
+}
+
+async fn get(node: &Node, key: &'static str) -> v1::Answer {
+    let request = v1::GetRequest {
+        key: key.into(),
+        ..Default::default()
+    };
+    let mut client = CacheServiceClient::new(channel(node).await);
+    let response = client.get(request).await.unwrap();
+    response.into_inner().answer.unwrap()
 }
 
 fn store(request: v1::SetRequest) -> TxnOp {
@@ -54,8 +76,9 @@ fn transaction(then: Vec<TxnOp>) -> Txn {
 }
 
 async fn write(node: &Node, mutation: Mutation) -> Written {
-    let deadline = node.replicas.clock().deadline(PATIENCE);
+    let deadline = node.replicas().clock().deadline(PATIENCE);
     let results = node
+        .parts
         .cache
         .write_batch(vec![mutation], WriteOrder::Any, &deadline);
     Box::pin(results).await.remove(0).unwrap()
@@ -66,9 +89,9 @@ async fn commit(node: &Node, txn: Txn) -> TxnOutcome {
 }
 
 async fn speculate(node: &Node, ops: Vec<TxnOp>) -> Speculation {
-    let deadline = node.replicas.clock().deadline(PATIENCE);
+    let deadline = node.replicas().clock().deadline(PATIENCE);
     let keys: Vec<Bytes> = ops.iter().flat_map(TxnOp::keys).cloned().collect();
-    let mut speculation = node.cache.speculate(Bytes::new());
+    let mut speculation = node.parts.cache.speculate(Bytes::new());
     Box::pin(speculation.load(&keys, &deadline)).await.unwrap();
     speculation.run(ops).unwrap();
     speculation
@@ -99,7 +122,7 @@ async fn watch_all(node: &Node, token: Bytes) -> Streaming<v1::WatchResponse> {
         with_values: true,
         ..Default::default()
     };
-    let client = node.client();
+    let client = CacheServiceClient::new(channel(node).await);
     let mut client = client.max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX);
     client.watch(request).await.unwrap().into_inner()
 }
@@ -119,8 +142,9 @@ async fn next_events(watch: &mut Streaming<v1::WatchResponse>) -> v1::WatchRespo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn speculation_fails_after_any_change_to_a_key_that_it_read() {
-    let cluster = start().await;
-    let node = &cluster.nodes[0];
+    let dir = tempfile::tempdir().unwrap();
+    let running = alone(dir.path()).await;
+    let node = &running;
     let changes = [
         Mutation::Set(set("k", "v")),
         Mutation::Touch(v1::TouchRequest {
@@ -145,7 +169,7 @@ async fn speculation_fails_after_any_change_to_a_key_that_it_read() {
     }
 
     let speculation = speculate_on_new_value(node).await;
-    cluster.clock.advance(HOUR);
+    node.replicas().clock().advance(HOUR);
     assert!(!commits(node, speculation).await, "the value expired");
 
     let speculation = speculate(node, vec![read("new"), increment("n")]).await;
@@ -155,14 +179,15 @@ async fn speculation_fails_after_any_change_to_a_key_that_it_read() {
     let speculation = speculate_on_new_value(node).await;
     write(node, Mutation::Set(set("other", "v"))).await;
     assert!(commits(node, speculation).await);
-    assert_eq!(text(&get(node, "n").await), "1");
-    cluster.stop().await;
+    assert_eq!(get(node, "n").await.value.unwrap(), "1");
+    running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blind_write_ignores_changes_and_a_rolled_back_read_does_not() {
-    let cluster = start().await;
-    let node = &cluster.nodes[0];
+    let dir = tempfile::tempdir().unwrap();
+    let running = alone(dir.path()).await;
+    let node = &running;
     let blind = speculate(node, vec![store(set("n", "10")), increment("n")]).await;
     let mut undone = speculate(node, vec![store(set("kept", "v")), read("k")]).await;
     let savepoint = undone.savepoint();
@@ -174,39 +199,41 @@ async fn blind_write_ignores_changes_and_a_rolled_back_read_does_not() {
     let changes = vec![store(set("n", "0")), store(set("k", "v"))];
     commit(node, transaction(changes)).await;
     assert!(commits(node, blind).await);
-    assert_eq!(text(&get(node, "n").await), "11");
+    assert_eq!(get(node, "n").await.value.unwrap(), "11");
     assert!(!commit(node, undone).await.succeeded);
-    cluster.stop().await;
+    running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expiry_that_passes_before_the_commit_leaves_no_persistent_value() {
-    let cluster = start().await;
-    let node = &cluster.nodes[0];
+    let dir = tempfile::tempdir().unwrap();
+    let running = alone(dir.path()).await;
+    let node = &running;
     write(node, Mutation::Set(set("n", "5"))).await;
     let expire = TxnOp::Touch {
         request: Box::new(v1::TouchRequest {
             key: "n".into(),
-            expires_at: timestamp(cluster.clock.wall_ms() + 1_800_000),
+            expires_at: timestamp(node.replicas().clock().wall_ms() + 1_800_000),
             ..Default::default()
         }),
         when: ExpiryCondition::default(),
     };
     let speculation = speculate(node, vec![expire, increment("n")]).await;
-    cluster.clock.advance(HOUR);
+    node.replicas().clock().advance(HOUR);
     assert!(commits(node, speculation).await);
     assert_eq!(get(node, "n").await.state(), State::Miss);
-    cluster.stop().await;
+    running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_of_half_a_transaction_starts_a_watch_before_it() {
-    let cluster = start().await;
-    let node = &cluster.nodes[0];
+    let dir = tempfile::tempdir().unwrap();
+    let running = alone(dir.path()).await;
+    let node = &running;
     let before = write(node, Mutation::Set(set("other", "v"))).await;
     let both = transaction(vec![increment("a"), increment("b")]);
     let revision = commit(node, both).await.revision;
-    let replica = &node.replicas.replica(0).unwrap();
+    let replica = &node.replicas().replica(0).unwrap();
 
     let mut seen = ConcurrentWrites::after(before.revision);
     seen.record(&Bytes::from("a"), revision);
@@ -222,14 +249,15 @@ async fn read_of_half_a_transaction_starts_a_watch_before_it() {
     let mut watch = watch_all(node, token.encode()).await;
     assert_eq!(next_events(&mut watch).await.events.len(), 2);
     drop(watch);
-    cluster.stop().await;
+    running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_resumed_within_a_large_transaction_misses_no_key() {
     const COPIES: usize = 10;
-    let cluster = start().await;
-    let node = &cluster.nodes[0];
+    let dir = tempfile::tempdir().unwrap();
+    let running = alone(dir.path()).await;
+    let node = &running;
     let source = set("source", &"x".repeat(1 << 20));
     let before = write(node, Mutation::Set(source)).await;
     let mut watch = watch_all(node, before.token.encode()).await;
@@ -256,5 +284,5 @@ async fn watch_resumed_within_a_large_transaction_misses_no_key() {
     let rest = next_events(&mut resumed).await;
     assert_eq!(again.events.len() + rest.events.len(), COPIES);
     drop((watch, resumed));
-    cluster.stop().await;
+    running.stop().await;
 }

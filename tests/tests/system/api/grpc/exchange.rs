@@ -7,14 +7,12 @@ use holdfast_proto::{
     Token, reason,
     v1::{self, exchange_call::Call, exchange_reply::Reply},
 };
+use holdfast_tests::origin::Behaviour;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::{
-    node::{Cluster, Node, Origin},
-    set, told,
-};
+use super::{NodeApi, behind, counting_origin, details, set, setup, start};
 
 struct Exchange {
     calls: mpsc::Sender<v1::ExchangeRequest>,
@@ -22,7 +20,7 @@ struct Exchange {
 }
 
 impl Exchange {
-    async fn with(node: &Node) -> Self {
+    async fn with(node: &NodeApi) -> Self {
         let (calls, sent) = mpsc::channel(8);
         let sent = ReceiverStream::new(sent);
         let replies = node.client().exchange(sent).await.unwrap().into_inner();
@@ -83,8 +81,8 @@ fn value_of(reply: &Reply) -> Option<&[u8]> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streamed_calls_behave_like_unary_calls() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     let mut exchange = Exchange::with(node).await;
     exchange.ask([]);
     assert!(exchange.next().await.unwrap().replies.is_empty());
@@ -130,69 +128,43 @@ async fn streamed_calls_behave_like_unary_calls() {
     let (code, reason, metadata) = why(2);
     assert_eq!((code, &*reason), (9, reason::VERSION_CONFLICT));
     assert_eq!(metadata["applied"], "no");
-    let counted = |state, code| node.metrics.requests_counted("Get", state, code);
-    assert_eq!(counted("FRESH", crate::error::Code::Ok), 301);
-    assert_eq!(counted("ERROR", crate::error::Code::InvalidArgument), 1);
-    cluster.stop().await;
+    let counted = |state, code| node.requests("Get", state, code);
+    assert_eq!(counted("FRESH", "OK").await, 301);
+    assert_eq!(counted("ERROR", "INVALID_ARGUMENT").await, 1);
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_call_does_not_block_the_stream() {
-    let origin = Origin::start().await;
-    origin.hangs();
-    let cluster = Cluster {
-        origin: Some(&origin),
-        ..Cluster::of(1)
-    };
-    let cluster = cluster.start().await;
-    let node = &cluster.nodes[0];
+    let origin = counting_origin().await;
+    origin.respond(Behaviour::Hang);
+    let (cluster, nodes) = start(behind(&origin, 1, "")).await;
+    let node = &nodes[0];
     let mut exchange = Exchange::with(node).await;
     exchange.ask([(1, get("u/1")), (2, get("k"))]);
     let first = exchange.next().await.unwrap();
     assert_eq!(first.replies.len(), 1);
     assert_eq!(first.replies[0].id, 2);
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn closing_stream_still_answers_calls() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
-    let mut exchange = Exchange::with(node).await;
-    exchange.ask([(1, get("k"))]);
-    exchange.replies(1).await;
-    node.cache.stop().await;
-    assert!(exchange.next().await.unwrap().closing);
-    exchange.ask([(2, get("k"))]);
-    assert!(exchange.replies(1).await.contains_key(&2));
-    let Exchange { calls, mut replies } = exchange;
-    drop(calls);
-    let end = tokio::time::timeout(super::PATIENCE, replies.next());
-    assert!(end.await.unwrap().is_none());
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_calls_than_a_message_may_have_end_the_stream() {
-    let cluster = Cluster::of(1).start().await;
-    let mut exchange = Exchange::with(&cluster.nodes[0]).await;
+    let (cluster, nodes) = start(setup(1)).await;
+    let mut exchange = Exchange::with(&nodes[0]).await;
     exchange.ask((0..1025).map(|n| (n, get("k"))));
-    let (code, _, metadata) = told(&exchange.next().await.unwrap_err());
+    let (code, _, metadata) = details(&exchange.next().await.unwrap_err());
     assert_eq!(
         (code, &*metadata["field"]),
         (Code::InvalidArgument, "calls")
     );
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn linearizable_gets_of_a_stream_see_every_write_before_them_on_any_node() {
-    let origin = Origin::start().await;
-    let cluster = Cluster {
-        origin: Some(&origin),
-        ..Cluster::of(3)
-    };
-    let cluster = cluster.start().await;
+    let origin = counting_origin().await;
+    let (cluster, nodes) = start(behind(&origin, 3, "")).await;
     let linearizable = |key: &str| match get(key) {
         Call::Get(get) => Call::Get(v1::GetRequest {
             consistency: v1::Consistency::Linearizable.into(),
@@ -201,7 +173,7 @@ async fn linearizable_gets_of_a_stream_see_every_write_before_them_on_any_node()
         other => panic!("{other:?}"),
     };
     let mut exchanges = Vec::new();
-    for node in &cluster.nodes {
+    for node in &nodes {
         let mut exchange = Exchange::with(node).await;
         // Who asks is known from then on.
         exchange.ask([(0, get("k"))]);
@@ -209,7 +181,7 @@ async fn linearizable_gets_of_a_stream_see_every_write_before_them_on_any_node()
         exchanges.push(exchange);
     }
     for n in 0..30 {
-        let writer = cluster.nodes[n % 3].client();
+        let writer = nodes[n % 3].client();
         let value = n.to_string();
         let written = writer.clone().set(set("k", &value)).await.unwrap();
         let written = written.into_inner();
@@ -237,17 +209,13 @@ async fn linearizable_gets_of_a_stream_see_every_write_before_them_on_any_node()
     assert!(matches!(&found[&2], Reply::Error(error) if error.metadata["field"] == "key"));
     assert_eq!(value_of(&found[&3]), Some(&b"29"[..]));
     drop(exchanges);
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batched_sets_have_individual_outcomes() {
-    let setup = Cluster {
-        shards: 2,
-        ..Cluster::of(3)
-    };
-    let cluster = setup.start().await;
-    for (n, node) in cluster.nodes.iter().enumerate() {
+    let (cluster, nodes) = start(setup(3).shards(2)).await;
+    for (n, node) in nodes.iter().enumerate() {
         let mut exchange = Exchange::with(node).await;
         // Who asks is known from then on.
         exchange.ask([(0, get("k"))]);
@@ -298,10 +266,10 @@ async fn batched_sets_have_individual_outcomes() {
             let answer = found.unwrap().answer.unwrap();
             assert_eq!(answer.version, stored(id).version);
         }
-        let counted = |state, code| node.metrics.requests_counted("Set", state, code);
-        assert_eq!(counted("", crate::error::Code::Ok), 93);
-        assert_eq!(counted("ERROR", crate::error::Code::FailedPrecondition), 1);
-        assert_eq!(counted("ERROR", crate::error::Code::InvalidArgument), 1);
+        let counted = |state, code| node.requests("Set", state, code);
+        assert_eq!(counted("", "OK").await, 93);
+        assert_eq!(counted("ERROR", "FAILED_PRECONDITION").await, 1);
+        assert_eq!(counted("ERROR", "INVALID_ARGUMENT").await, 1);
     }
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }

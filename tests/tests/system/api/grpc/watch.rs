@@ -15,7 +15,7 @@ fn all() -> v1::WatchRequest {
     request(v1::watch_request::Target::All(true))
 }
 
-async fn watch(node: &Node, request: v1::WatchRequest) -> Streaming<v1::WatchResponse> {
+async fn watch(node: &NodeApi, request: v1::WatchRequest) -> Streaming<v1::WatchResponse> {
     node.client().watch(request).await.unwrap().into_inner()
 }
 
@@ -35,8 +35,8 @@ fn keys(response: &v1::WatchResponse) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_sends_initial_and_periodic_progress() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     let mut watched = watch(
         node,
         v1::WatchRequest {
@@ -64,13 +64,13 @@ async fn watch_sends_initial_and_periodic_progress() {
     };
     let passed = tokio::time::timeout(PATIENCE, passed).await.unwrap();
     assert!(passed.replica.unwrap().replica_lag_ms.is_some());
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_resumes_from_token_on_another_node() {
-    let cluster = Cluster::of(3).start().await;
-    let (here, there) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let (cluster, nodes) = start(setup(3)).await;
+    let (here, there) = (&nodes[0], &nodes[1]);
     let mut watched = watch(here, all()).await;
     next(&mut watched).await;
     here.client().set(set("a", "v")).await.unwrap();
@@ -89,14 +89,14 @@ async fn watch_resumes_from_token_on_another_node() {
         }
     };
     assert_eq!(keys(&told), ["b"]);
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn initial_state_has_token_only_when_complete() {
     const LARGE: usize = 200 << 10;
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     for key in ["a", "b", "c", "d"] {
         let large = "v".repeat(LARGE);
         node.client().set(set(key, &large)).await.unwrap();
@@ -125,5 +125,5 @@ async fn initial_state_has_token_only_when_complete() {
             assert_eq!(value.map(|value| value.len()), with_values.then_some(LARGE));
         }
     }
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }

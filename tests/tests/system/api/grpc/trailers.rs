@@ -6,13 +6,10 @@ use http_body_util::{BodyExt as _, Full};
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-use super::{
-    node::{Cluster, Node},
-    set,
-};
+use super::{NodeApi, set, setup, start};
 
 /// Sends raw bytes, and returns the response's headers and trailers together.
-async fn call(node: &Node, method: &str, encoding: &str, wire: Vec<u8>) -> http::HeaderMap {
+async fn call(node: &NodeApi, method: &str, encoding: &str, wire: Vec<u8>) -> http::HeaderMap {
     let request = http::Request::post(format!("/holdfast.v1.CacheService/{method}"))
         .header("content-type", "application/grpc")
         .header("grpc-encoding", encoding)
@@ -27,8 +24,8 @@ async fn call(node: &Node, method: &str, encoding: &str, wire: Vec<u8>) -> http:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handler_errors_have_plain_trailers() {
-    let cluster = Cluster::of(1).start().await;
-    let mut client = cluster.nodes[0].client();
+    let (cluster, nodes) = start(setup(1)).await;
+    let mut client = nodes[0].client();
     let conflicting = v1::SetRequest {
         if_version: Some(7),
         ..set("k", "v")
@@ -41,13 +38,13 @@ async fn handler_errors_have_plain_trailers() {
     let status = client.get(v1::GetRequest::default()).await.unwrap_err();
     let trailer = status.metadata().get("holdfast-reason").unwrap();
     assert_eq!(trailer, reason::INVALID_FIELD);
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn router_and_codec_errors_have_plain_trailers() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     let undecodable = vec![0, 0, 0, 0, 1, 0xff];
     let length = u32::try_from(CLIENT_MESSAGE_BYTES_MAX + 1).unwrap();
     let oversized = [&[0][..], &length.to_be_bytes()[..]].concat();
@@ -69,5 +66,5 @@ async fn router_and_codec_errors_have_plain_trailers() {
     let metadata = call(node, "Set", "snappy", undecodable).await;
     assert_eq!(metadata["holdfast-reason"], reason::NOT_BUILT);
     assert_eq!(metadata["grpc-accept-encoding"], "gzip,identity");
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }

@@ -1,21 +1,17 @@
-//! Compressed requests.
+//! Tests of the decompression of requests. The system tests cover the rest of this front end.
 
-use std::{io::Write as _, sync::Arc};
+use std::{collections::HashMap, io::Write as _, sync::Arc};
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
-use holdfast_proto::{
-    limits::CLIENT_MESSAGE_BYTES_MAX,
-    reason,
-    v1::{self, exchange_call::Call, exchange_reply::Reply},
-};
+use holdfast_proto::{limits::CLIENT_MESSAGE_BYTES_MAX, reason};
 use holdfast_raft::Clock;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use tonic::{Code, Status, body::Body, codec::CompressionEncoding};
+use tonic::{Code, Status, body::Body};
+use tonic_types::StatusExt as _;
 use tower::{Layer as _, ServiceExt as _};
 
-use super::{node::Cluster, set, told};
 use crate::{
     api::grpc::{CONTROL_MESSAGE_BYTES_MAX, GzipLayer, gzip::DecompressedBody},
     request::{Limits, Operations},
@@ -23,6 +19,12 @@ use crate::{
 };
 
 const SET: &str = "/holdfast.v1.CacheService/Set";
+
+fn details(status: &Status) -> (Code, String, HashMap<String, String>) {
+    let info = status.get_details_error_info().unwrap();
+    assert_eq!(info.domain, reason::DOMAIN);
+    (status.code(), info.reason, info.metadata)
+}
 
 fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
     let length = u32::try_from(message.len()).unwrap().to_be_bytes();
@@ -73,7 +75,7 @@ async fn decompressed_size_is_limited_per_method() {
         let body = decompress(Limits::default(), path, &compressed(&zeros[1..])).await;
         assert_eq!(body.unwrap().len(), 5 + limit, "{path}");
         let body = decompress(Limits::default(), path, &compressed(&zeros)).await;
-        assert_eq!(told(&body.unwrap_err()).1, reason::TOO_LARGE, "{path}");
+        assert_eq!(details(&body.unwrap_err()).1, reason::TOO_LARGE, "{path}");
     }
 }
 
@@ -84,7 +86,7 @@ async fn decompressed_size_counts_against_the_request_buffers() {
         ..Limits::default()
     };
     let wire = compressed(&vec![0; 2 << 20]);
-    let (_, why, metadata) = told(&decompress(limits, SET, &wire).await.unwrap_err());
+    let (_, why, metadata) = details(&decompress(limits, SET, &wire).await.unwrap_err());
     assert_eq!(why, reason::OVERLOADED);
     assert_eq!(metadata["applied"], "no");
 }
@@ -98,40 +100,8 @@ async fn corrupt_or_truncated_gzip_is_a_client_error() {
         valid[..valid.len() - 1].to_vec(),
     ] {
         let body = decompress(Limits::default(), SET, &wire).await;
-        let (code, _, metadata) = told(&body.unwrap_err());
+        let (code, _, metadata) = details(&body.unwrap_err());
         assert_eq!(code, Code::InvalidArgument);
         assert_eq!(metadata["applied"], "no");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gzip_requests_get_uncompressed_responses() {
-    let cluster = Cluster::of(1).start().await;
-    // This client does not accept gzip, so it would fail on a compressed response.
-    let mut client = cluster.nodes[0]
-        .client()
-        .send_compressed(CompressionEncoding::Gzip);
-    let value = "v".repeat(100_000);
-    client.set(set("k", &value)).await.unwrap();
-    let get = v1::GetRequest {
-        key: "k".into(),
-        ..Default::default()
-    };
-    let read = client.get(get).await.unwrap().into_inner();
-    assert_eq!(read.answer.unwrap().value.unwrap(), value);
-
-    let calls = vec![v1::ExchangeCall {
-        call: Some(Call::Set(set("other", &value))),
-        ..Default::default()
-    }];
-    let messages = futures::stream::iter([v1::ExchangeRequest { calls }]);
-    let mut replies = client.exchange(messages).await.unwrap().into_inner();
-    let message = replies.message().await.unwrap().unwrap();
-    assert!(matches!(message.replies[0].reply, Some(Reply::Set(_))));
-
-    let huge = set("k", &"v".repeat(CLIENT_MESSAGE_BYTES_MAX));
-    let (_, why, metadata) = told(&client.set(huge).await.unwrap_err());
-    assert_eq!(why, reason::TOO_LARGE);
-    assert_eq!(metadata["applied"], "no");
-    cluster.stop().await;
 }

@@ -40,13 +40,8 @@ fn read(key: &str) -> v1::GetRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn response_metadata_covers_every_shard_of_the_session() {
-    let cluster = Cluster {
-        shards: 3,
-        ..Cluster::of(1)
-    }
-    .start()
-    .await;
-    let mut client = cluster.nodes[0].client();
+    let (cluster, nodes) = start(setup(1).shards(3)).await;
+    let mut client = nodes[0].client();
     let (mut session, mut expected, mut singles) = (Bytes::new(), Token::default(), Vec::new());
     for index in 0..24 {
         let request = with_token(set(&format!("k{index}"), "v"), &session);
@@ -71,14 +66,14 @@ async fn response_metadata_covers_every_shard_of_the_session() {
 
     let response = client.get(read("k0")).await.unwrap();
     assert!(response.metadata().get_bin(TOKEN).is_none());
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 /// A read that requires the token cannot succeed, because no replica has reached it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_require_the_tokens_in_the_metadata() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     let mut ahead = decoded(&get_token(node).await);
     ahead.see(0, u64::MAX);
     let ahead = ahead.encode();
@@ -104,7 +99,7 @@ async fn reads_require_the_tokens_in_the_metadata() {
         client.inspect(with_token(inspect, &ahead)).await.err(),
         client.scan(with_token(scan, &ahead)).await.err(),
     ] {
-        assert_eq!(told(&status.unwrap()).1, reason::TOKEN_AHEAD);
+        assert_eq!(details(&status.unwrap()).1, reason::TOKEN_AHEAD);
     }
     let in_field = v1::BatchGetRequest {
         token: ahead.clone(),
@@ -131,13 +126,13 @@ async fn reads_require_the_tokens_in_the_metadata() {
     let message = replies.unwrap().into_inner().message().await;
     let reply = message.unwrap().unwrap().replies.remove(0).reply;
     assert!(matches!(reply, Some(Reply::Error(error)) if error.reason == reason::TOKEN_AHEAD));
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_starts_at_the_session_unless_it_resumes() {
-    let cluster = Cluster::of(1).start().await;
-    let mut client = cluster.nodes[0].client();
+    let (cluster, nodes) = start(setup(1)).await;
+    let mut client = nodes[0].client();
     let mut tokens = Vec::new();
     for key in ["a", "b", "c"] {
         tokens.push(client.set(set(key, "v")).await.unwrap().into_inner().token);
@@ -161,13 +156,13 @@ async fn watch_starts_at_the_session_unless_it_resumes() {
         let first = tokio::time::timeout(PATIENCE, first).await.unwrap();
         assert_eq!(first, Some(v1::watch_event::Target::Key(expected.into())));
     }
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_metadata_fails_before_the_write() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     let mut client = node.client();
     let valid = STANDARD.encode(get_token(node).await);
     for values in [
@@ -179,11 +174,11 @@ async fn invalid_metadata_fails_before_the_write() {
             client.set(with_headers(set("k", "v"), &values)).await.err(),
             client.get(with_headers(read("k"), &values)).await.err(),
         ] {
-            let (code, _, metadata) = told(&status.unwrap());
+            let (code, _, metadata) = details(&status.unwrap());
             assert_eq!(code, Code::InvalidArgument);
             assert_eq!((&*metadata["field"], &*metadata["applied"]), (TOKEN, "no"));
         }
     }
     assert_eq!(get(node, "k").await.state(), State::Miss);
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }

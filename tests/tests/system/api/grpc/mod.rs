@@ -1,11 +1,9 @@
-//! Tests of the gRPC front end, with in-memory nodes and a real upstream.
+//! The gRPC front end, as a generated client sees it.
 
 mod exchange;
 mod gzip;
-mod node;
 mod session;
 mod trailers;
-mod txn;
 mod watch;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -16,17 +14,105 @@ use holdfast_proto::{
     Token, reason,
     v1::{
         self, Consistency, FailureClass, State, batch_get_result::Result as KeyResult,
-        delete_request, invalidate_request,
+        cache_service_client::CacheServiceClient, delete_request, invalidate_request,
     },
 };
-use tonic::{Code, Request, Status, body::Body};
+use holdfast_tests::{
+    cluster::{Addresses, Cluster, PATIENCE, Place, Setup, metric, until},
+    origin::{Answer, Behaviour, Origin},
+};
+use hyper_util::{
+    client::legacy::{Client, connect::HttpConnector},
+    rt::TokioExecutor,
+};
+use tonic::{
+    Code, Request, Status,
+    body::Body,
+    transport::{Channel, Endpoint},
+};
 use tonic_types::StatusExt as _;
 use tower::ServiceExt as _;
 
-use self::node::{Cluster, Node, Origin, PATIENCE, policy};
-use crate::policy::Policy;
+use crate::in_process;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Without a wait for sessions, a follower asks the leader for whatever it lacks.
+const CONFIG: &str = "storage: {engine: memory}\nreads: {session_wait: 0s}\n";
+
+/// Calls one node without retries. Each client has its own connection, because the node closes those
+/// that were idle while the clock moved.
+struct NodeApi(Addresses);
+
+impl NodeApi {
+    fn channel(&self) -> Channel {
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.0.client));
+        endpoint.unwrap().connect_lazy()
+    }
+
+    fn client(&self) -> CacheServiceClient<Channel> {
+        CacheServiceClient::new(self.channel())
+    }
+
+    /// Returns a client that sends a request's timeout but leaves it to the node. A [`Channel`] also
+    /// enforces it, and cancels the call if the node's error takes more than 50 ms to arrive.
+    fn client_without_timer(&self) -> CacheServiceClient<Client<HttpConnector, Body>> {
+        let http = Client::builder(TokioExecutor::new())
+            .http2_only(true)
+            .build_http::<Body>();
+        let origin = format!("http://{}", self.0.client).parse().unwrap();
+        CacheServiceClient::with_origin(http, origin)
+    }
+
+    async fn get(
+        &self,
+        key: &str,
+        consistency: Consistency,
+        token: &[u8],
+    ) -> Result<v1::GetResponse, Status> {
+        let request = v1::GetRequest {
+            key: key.to_owned().into(),
+            consistency: consistency.into(),
+            token: token.to_vec().into(),
+            ..Default::default()
+        };
+        Ok(self.client().get(request).await?.into_inner())
+    }
+
+    async fn requests(&self, method: &str, state: &str, code: &str) -> u64 {
+        let labels = format!("method=\"{method}\",state=\"{state}\",code=\"{code}\"");
+        let count = metric(self.0.admin, "holdfast_requests_total", &[&labels]).await;
+        count.unwrap() as u64
+    }
+}
+
+fn setup(nodes: usize) -> Setup {
+    in_process().nodes(nodes, nodes).extra(CONFIG)
+}
+
+/// Puts `origin` behind the keys `u/*`, with further settings of their policy.
+fn behind(origin: &Origin, nodes: usize, policy: &str) -> Setup {
+    let url = origin.url("/u/{1}");
+    setup(nodes).extra(format!(
+        "{CONFIG}upstreams: {{u: {{http: {{url: '{url}'}}, fetch_timeout: 60s}}}}
+policies: [{{match: 'u/*', upstream: u, ttl_jitter: 0, stale_if_error: forever{policy}}}]"
+    ))
+}
+
+async fn start(setup: Setup) -> (Cluster, Vec<NodeApi>) {
+    let cluster = setup.start().await.unwrap();
+    let nodes = (0..cluster.len()).map(|node| NodeApi(cluster.addresses(node)));
+    let nodes = nodes.collect();
+    (cluster, nodes)
+}
+
+/// Starts an origin that responds with `{path}#{call}`, and counts the calls of each path.
+async fn counting_origin() -> Origin {
+    let origin = Origin::start().await.unwrap();
+    origin.respond(Behaviour::compute(|path, call| {
+        Answer::text(format!("{}#{call}", &path[1..]))
+    }));
+    origin
+}
 
 fn set(key: &str, value: &str) -> v1::SetRequest {
     v1::SetRequest {
@@ -40,7 +126,7 @@ fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-async fn get(node: &Node, key: &str) -> v1::Answer {
+async fn get(node: &NodeApi, key: &str) -> v1::Answer {
     node.get(key, Consistency::Unspecified, &[])
         .await
         .unwrap()
@@ -48,11 +134,11 @@ async fn get(node: &Node, key: &str) -> v1::Answer {
         .unwrap()
 }
 
-async fn get_token(node: &Node) -> Bytes {
+async fn get_token(node: &NodeApi) -> Bytes {
     node.get("k", Consistency::Local, &[]).await.unwrap().token
 }
 
-async fn delete(node: &Node, key: &str) -> v1::DeleteResponse {
+async fn delete(node: &NodeApi, key: &str) -> v1::DeleteResponse {
     let target = Some(delete_request::Target::Key(key.to_owned().into()));
     node.client()
         .delete(v1::DeleteRequest {
@@ -64,7 +150,7 @@ async fn delete(node: &Node, key: &str) -> v1::DeleteResponse {
         .into_inner()
 }
 
-async fn invalidate(node: &Node, key: &str) -> v1::InvalidateResponse {
+async fn invalidate(node: &NodeApi, key: &str) -> v1::InvalidateResponse {
     let target = Some(invalidate_request::Target::Key(key.to_owned().into()));
     node.client()
         .invalidate(v1::InvalidateRequest {
@@ -80,7 +166,7 @@ fn text(answer: &v1::Answer) -> &str {
     std::str::from_utf8(answer.value.as_deref().unwrap()).unwrap()
 }
 
-fn told(status: &Status) -> (Code, String, BTreeMap<String, String>) {
+fn details(status: &Status) -> (Code, String, BTreeMap<String, String>) {
     let info = status.get_details_error_info().unwrap();
     assert_eq!(info.domain, reason::DOMAIN);
     (
@@ -93,8 +179,8 @@ fn told(status: &Status) -> (Code, String, BTreeMap<String, String>) {
 /// Those in a trace go the way of all other calls.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fast_path_get_matches_the_tonic_path() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     node.client().set(set("k", "v")).await.unwrap();
     let token = get_token(node).await;
     for request in [
@@ -129,22 +215,22 @@ async fn fast_path_get_matches_the_tonic_path() {
                     found.answer.as_mut().unwrap().age_ms = 0;
                     Ok((format!("{metadata:?}"), found))
                 }
-                Err(status) => Err(told(&status)),
+                Err(status) => Err(details(&status)),
             });
         }
         assert_eq!(answers[0], answers[1]);
     }
-    let counted = |state, code| node.metrics.requests_counted("Get", state, code);
-    assert_eq!(counted("FRESH", crate::error::Code::Ok), 3);
-    assert_eq!(counted("MISS", crate::error::Code::Ok), 2);
-    assert_eq!(counted("ERROR", crate::error::Code::InvalidArgument), 4);
-    cluster.stop().await;
+    let counted = |state, code| node.requests("Get", state, code);
+    assert_eq!(counted("FRESH", "OK").await, 3);
+    assert_eq!(counted("MISS", "OK").await, 2);
+    assert_eq!(counted("ERROR", "INVALID_ARGUMENT").await, 4);
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plain_value_stays_fresh_until_deleted() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     assert_eq!(get(node, "k").await.state(), State::Miss);
     let version = node
         .client()
@@ -172,13 +258,13 @@ async fn plain_value_stays_fresh_until_deleted() {
     assert!(delete(node, "k").await.existed);
     assert!(!delete(node, "k").await.existed);
     assert_eq!(get(node, "k").await.state(), State::Miss);
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn value_passes_through_stale_windows_then_expires() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     let request = v1::SetRequest {
         ttl: seconds(10),
         stale_while_revalidate: seconds(10),
@@ -205,13 +291,13 @@ async fn value_passes_through_stale_windows_then_expires() {
         .unwrap();
     assert!(invalidate(node, "k").await.existed);
     assert_eq!(get(node, "k").await.state(), State::StaleOnError);
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditions_hold_or_nothing_changes_and_a_retry_happens_once() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     let absent = v1::SetRequest {
         if_absent: true,
         ..set("k", "first")
@@ -230,7 +316,7 @@ async fn conditions_hold_or_nothing_changes_and_a_retry_happens_once() {
             ..set("k", "second")
         },
     ] {
-        let (code, reason, metadata) = told(&node.client().set(lost).await.unwrap_err());
+        let (code, reason, metadata) = details(&node.client().set(lost).await.unwrap_err());
         assert_eq!(
             (code, reason.as_str()),
             (Code::FailedPrecondition, reason::VERSION_CONFLICT)
@@ -254,13 +340,13 @@ async fn conditions_hold_or_nothing_changes_and_a_retry_happens_once() {
     let first = node.client().set(once.clone()).await.unwrap().into_inner();
     let again = node.client().set(once).await.unwrap().into_inner();
     assert_eq!((first.version, &first.token), (again.version, &again.token));
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_request_names_field_and_changes_nothing() {
-    let cluster = Cluster::of(1).start().await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1)).await;
+    let node = &nodes[0];
     let both = v1::SetRequest {
         ttl: seconds(1),
         expires_at: Some(Default::default()),
@@ -284,7 +370,7 @@ async fn invalid_request_names_field_and_changes_nothing() {
         (large, Code::ResourceExhausted, "value"),
     ];
     for (request, code, field) in mistakes {
-        let (got, _, metadata) = told(&node.client().set(request).await.unwrap_err());
+        let (got, _, metadata) = details(&node.client().set(request).await.unwrap_err());
         assert_eq!(
             (
                 got,
@@ -299,7 +385,7 @@ async fn invalid_request_names_field_and_changes_nothing() {
         ..Default::default()
     };
     assert_eq!(
-        told(&node.client().scan(scan).await.unwrap_err()).2["field"],
+        details(&node.client().scan(scan).await.unwrap_err()).2["field"],
         "limit"
     );
     let lease = v1::GetRequest {
@@ -308,7 +394,7 @@ async fn invalid_request_names_field_and_changes_nothing() {
         only_if_cached: true,
         ..Default::default()
     };
-    let (code, reason, metadata) = told(&node.client().get(lease).await.unwrap_err());
+    let (code, reason, metadata) = details(&node.client().get(lease).await.unwrap_err());
     assert_eq!(
         (code, reason.as_str(), metadata["field"].as_str()),
         (
@@ -317,7 +403,7 @@ async fn invalid_request_names_field_and_changes_nothing() {
             "only_if_cached"
         )
     );
-    let (code, reason, _) = told(
+    let (code, reason, _) = details(
         &node
             .get("k", Consistency::Session, &Token::new(99).encode())
             .await
@@ -328,12 +414,12 @@ async fn invalid_request_names_field_and_changes_nothing() {
         (Code::FailedPrecondition, reason::TOKEN_EPOCH)
     );
     assert_eq!(get(node, "k").await.state(), State::Miss);
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_request_body_is_invalid_argument() {
-    let cluster = Cluster::of(1).start().await;
+    let (cluster, nodes) = start(setup(1)).await;
     for path in [
         "/holdfast.v1.CacheService/Get",
         "/holdfast.v1.ClusterService/Remove",
@@ -342,26 +428,21 @@ async fn empty_request_body_is_invalid_argument() {
             .header("content-type", "application/grpc")
             .body(Body::empty())
             .unwrap();
-        let response = cluster.nodes[0].channel().oneshot(request).await.unwrap();
-        let (code, reason, _) = told(&Status::from_header_map(response.headers()).unwrap());
+        let response = nodes[0].channel().oneshot(request).await.unwrap();
+        let (code, reason, _) = details(&Status::from_header_map(response.headers()).unwrap());
         assert_eq!(
             (code, reason.as_str()),
             (Code::InvalidArgument, reason::INVALID_FIELD),
             "{path}"
         );
     }
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scan_shows_every_live_key_once_in_order_over_all_shards() {
-    let cluster = Cluster {
-        shards: 3,
-        ..Cluster::of(1)
-    }
-    .start()
-    .await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1).shards(3)).await;
+    let node = &nodes[0];
     let keys: Vec<String> = (0..57).map(|n| format!("s/{n:03}")).collect();
     join_all(keys.iter().map(|key| async move {
         node.client()
@@ -454,19 +535,14 @@ async fn a_scan_shows_every_live_key_once_in_order_over_all_shards() {
         messages.last().unwrap().next_cursor.is_empty(),
         "a full page that is the last one says so"
     );
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 /// A short page is worth more to who waits than an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timed_out_scan_returns_a_cursor() {
-    let cluster = Cluster {
-        shards: 3,
-        ..Cluster::of(1)
-    }
-    .start()
-    .await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1).shards(3)).await;
+    let node = &nodes[0];
     let keys: Vec<String> = (0..300).map(|n| format!("s/{n:03}")).collect();
     for keys in keys.chunks(50) {
         let value = "v".repeat(40_000);
@@ -495,18 +571,13 @@ async fn timed_out_scan_returns_a_cursor() {
         pages += 1;
     }
     assert_eq!((seen, pages), (keys, 3));
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batch_get_has_per_key_results() {
-    let cluster = Cluster {
-        shards: 3,
-        ..Cluster::of(1)
-    }
-    .start()
-    .await;
-    let node = &cluster.nodes[0];
+    let (cluster, nodes) = start(setup(1).shards(3)).await;
+    let node = &nodes[0];
     for n in 0..20 {
         node.client()
             .set(set(&format!("k{n}"), &format!("v{n}")))
@@ -540,19 +611,14 @@ async fn batch_get_has_per_key_results() {
     }
     let token = Token::decode(&response.token).unwrap().unwrap();
     assert!((0..3).all(|shard| token.revision(shard) > 0), "{token:?}");
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn miss_fetches_and_upstream_failure_serves_stale() {
-    let origin = Origin::start().await;
-    let cluster = Cluster {
-        origin: Some(&origin),
-        ..Cluster::of(1)
-    }
-    .start()
-    .await;
-    let node = &cluster.nodes[0];
+    let origin = counting_origin().await;
+    let (cluster, nodes) = start(behind(&origin, 1, "")).await;
+    let node = &nodes[0];
     let answer = get(node, "u/a").await;
     assert_eq!(
         (
@@ -566,13 +632,16 @@ async fn miss_fetches_and_upstream_failure_serves_stale() {
     assert_eq!(get(node, "u/a").await.version, answer.version);
     assert_eq!(origin.calls(), 1);
 
-    origin.answers(503);
+    origin.respond(Behaviour::status(503));
     // Past its lifetime, inside stale_while_revalidate: at once, and refreshed behind the reader's
     // back.
     cluster.clock.advance(Duration::from_secs(70));
     assert_eq!(get(node, "u/a").await.state(), State::Stale);
-    node.until(|node| async { get(node, "u/a").await.last_error.is_some() })
-        .await;
+    until("the refresh fails", async || {
+        get(node, "u/a").await.last_error.is_some()
+    })
+    .await
+    .unwrap();
     cluster.clock.advance(Duration::from_secs(600));
     let answer = get(node, "u/a").await;
     assert_eq!(
@@ -586,7 +655,7 @@ async fn miss_fetches_and_upstream_failure_serves_stale() {
     );
     assert!(answer.age_ms >= 670_000);
 
-    let (code, reason, metadata) = told(
+    let (code, reason, metadata) = details(
         &node
             .get("u/new", Consistency::Local, &[])
             .await
@@ -604,91 +673,77 @@ async fn miss_fetches_and_upstream_failure_serves_stale() {
         ),
         ("u", "STATUS", "503")
     );
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn zero_threshold_refreshes_only_stale_values() {
-    let origin = Origin::start().await;
-    let policy = Policy {
-        eager_refresh_threshold: 0.0,
-        ..policy()
-    };
-    let cluster = Cluster {
-        origin: Some(&origin),
-        policy,
-        ..Cluster::of(1)
-    }
-    .start()
-    .await;
-    let node = &cluster.nodes[0];
+    let origin = counting_origin().await;
+    let (cluster, nodes) = start(behind(&origin, 1, ", eager_refresh_threshold: 0")).await;
+    let node = &nodes[0];
     assert!(!get(node, "u/a").await.refresh_due);
     cluster.clock.advance(Duration::from_secs(59));
     assert!(!get(node, "u/a").await.refresh_due);
     cluster.clock.advance(Duration::from_secs(11));
     let answer = get(node, "u/a").await;
     assert_eq!((answer.state(), answer.refresh_due), (State::Stale, true));
-    node.until(|node| async { get(node, "u/a").await.state() == State::Fresh })
-        .await;
+    until("the value is refreshed", async || {
+        get(node, "u/a").await.state() == State::Fresh
+    })
+    .await
+    .unwrap();
     assert_eq!(
         (text(&get(node, "u/a").await), origin.calls()),
         ("u/a#2", 2)
     );
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hanging_upstream_serves_stale_and_fails_misses() {
-    let origin = Origin::start().await;
-    let cluster = Cluster {
-        origin: Some(&origin),
-        ..Cluster::of(3)
-    }
-    .start()
-    .await;
-    let node = &cluster.nodes[0];
+    let origin = counting_origin().await;
+    let (cluster, nodes) = start(behind(&origin, 3, "")).await;
+    let node = &nodes[0];
     assert_eq!(get(node, "u/a").await.state(), State::Fresh);
-    origin.hangs();
+    origin.respond(Behaviour::Hang);
     cluster.clock.advance(Duration::from_secs(60 + 600));
     // A heartbeat from before the clock was moved may still be on its way.
-    node.until(|node| async { get(node, "u/a").await.state() == State::StaleOnError })
-        .await;
+    until("the follower sees the new time", async || {
+        get(node, "u/a").await.state() == State::StaleOnError
+    })
+    .await
+    .unwrap();
 
     let mut hurried = Request::new(v1::GetRequest {
         key: "u/other".into(),
         ..Default::default()
     });
-    // A timeout is the upstream's only once it has been called, and that may take an election.
-    hurried.set_timeout(policy().hard_timeout / 2);
+    // Half of the default `hard_timeout`.
+    hurried.set_timeout(Duration::from_secs(2));
     let mut client = node.client_without_timer();
     let (patient, hurried) = tokio::join!(
         node.get("u/new", Consistency::Local, &[]),
         client.get(hurried)
     );
-    let (code, reason, metadata) = told(&patient.unwrap_err());
+    let (code, reason, metadata) = details(&patient.unwrap_err());
     let class = metadata.get("class").map(String::as_str);
     assert_eq!(
         (code, reason.as_str(), class),
         (Code::Unavailable, reason::UPSTREAM_FAILED, Some("TIMEOUT"))
     );
-    let (code, reason, _) = told(&hurried.unwrap_err());
+    let (code, reason, _) = details(&hurried.unwrap_err());
     assert_eq!(
         (code, reason.as_str()),
         (Code::DeadlineExceeded, reason::DEADLINE)
     );
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn inspect_reports_details_without_fetching() {
-    let origin = Origin::start().await;
-    let cluster = Cluster {
-        origin: Some(&origin),
-        ..Cluster::of(1)
-    }
-    .start()
-    .await;
-    let node = &cluster.nodes[0];
+    let origin = counting_origin().await;
+    let (cluster, nodes) = start(behind(&origin, 1, "")).await;
+    let node = &nodes[0];
     let inspect = |key: &str| {
         let request = v1::InspectRequest {
             key: key.to_owned().into(),
@@ -729,16 +784,16 @@ async fn inspect_reports_details_without_fetching() {
     assert!(entry.refresh_at.is_some() && there.answer.unwrap().value.is_none());
     delete(node, "u/a").await;
     assert!(inspect("u/a").await.tombstone_revision.is_some());
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_takes_any_request_and_names_the_leader() {
-    let cluster = Cluster::of(3).start().await;
-    let leader = cluster.leader().await;
-    let leader_address = &cluster.nodes[leader].address;
+    let (cluster, nodes) = start(setup(3)).await;
+    let leader = cluster.leader().await.unwrap();
+    let leader_address = &cluster.addresses(leader).client.to_string();
     for n in 0..30 {
-        let (writer, reader) = (&cluster.nodes[n % 3], &cluster.nodes[(n + 1) % 3]);
+        let (writer, reader) = (&nodes[n % 3], &nodes[(n + 1) % 3]);
         let written = writer.client().set(set("k", &n.to_string())).await.unwrap();
         let named = written
             .metadata()
@@ -760,10 +815,10 @@ async fn any_node_takes_any_request_and_names_the_leader() {
         }
     }
     // What nobody has seen nobody can show, not even the leader that a follower asks.
-    let follower = &cluster.nodes[(leader + 1) % 3];
+    let follower = &nodes[(leader + 1) % 3];
     let mut ahead = Token::decode(&get_token(follower).await).unwrap().unwrap();
     ahead.see(0, u64::MAX);
-    let (code, reason, metadata) = told(
+    let (code, reason, metadata) = details(
         &follower
             .get("k", Consistency::Session, &ahead.encode())
             .await
@@ -774,28 +829,20 @@ async fn any_node_takes_any_request_and_names_the_leader() {
         (Code::OutOfRange, reason::TOKEN_AHEAD)
     );
     assert_eq!(metadata.get("leader"), None, "the leader itself said so");
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_batch_honors_session_across_shards() {
-    let cluster = Cluster {
-        shards: 3,
-        ..Cluster::of(3)
-    }
-    .start()
-    .await;
+    let (cluster, nodes) = start(setup(3).shards(3)).await;
     for round in 0..10 {
         let mut session = Token::default();
         let keys: Vec<String> = (0..12).map(|n| format!("k{n}")).collect();
         let value = round.to_string();
-        for written in join_all(keys.iter().map(|key| async {
-            cluster.nodes[0]
-                .client()
-                .set(set(key, &value))
-                .await
-                .unwrap()
-        }))
+        for written in join_all(
+            keys.iter()
+                .map(|key| async { nodes[0].client().set(set(key, &value)).await.unwrap() }),
+        )
         .await
         {
             session.merge(&Token::decode(&written.into_inner().token).unwrap().unwrap());
@@ -805,7 +852,7 @@ async fn follower_batch_honors_session_across_shards() {
             token: session.encode(),
             ..Default::default()
         };
-        for node in &cluster.nodes {
+        for node in &nodes {
             let read = node
                 .client()
                 .batch_get(request.clone())
@@ -825,43 +872,41 @@ async fn follower_batch_honors_session_across_shards() {
             );
         }
     }
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_loss_keeps_local_reads_and_rejects_writes() {
-    let mut cluster = Cluster::of(3).start().await;
-    let written = cluster.nodes[0]
+    let setup = Setup {
+        place: Place::Processes,
+        ..setup(3)
+    };
+    let (mut cluster, nodes) = start(setup).await;
+    let written = nodes[0]
         .client()
         .set(set("k", "v"))
         .await
         .unwrap()
         .into_inner();
     // Each by itself: what one lacks that is asked with a token, the leader answers.
-    for node in &cluster.nodes {
-        let has_it = async {
-            let read = async || node.get("k", Consistency::Local, &[]).await.unwrap();
-            while read().await.answer.unwrap().value.is_none() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+    for node in &nodes {
+        let has_value = async || {
+            let read = node.get("k", Consistency::Local, &[]).await.unwrap();
+            read.answer.unwrap().value.is_some()
         };
-        tokio::time::timeout(PATIENCE, has_it).await.unwrap();
+        until("the node has the value", has_value).await.unwrap();
     }
-    let leader = cluster.leader().await;
-    cluster.nodes.swap(0, leader);
-    for node in cluster.nodes.drain(..2) {
-        node.stop().await;
+    let leader = cluster.leader().await.unwrap();
+    // The follower goes first, so that no election can succeed.
+    for node in [(leader + 1) % 3, leader] {
+        cluster.kill(node).unwrap();
     }
-    let left = &cluster.nodes[0];
-    let replica = left.replicas.replica(0).unwrap();
-    // Who stops hands over, and the last to stop may just have acknowledged the one that is left as
-    // leader: no leader at this instant may be one elected at the next.
-    tokio::time::sleep(replica.pace().heard_for()).await;
-    let mut watched = replica.watch_leader();
-    tokio::time::timeout(PATIENCE, watched.wait_for(Option::is_none))
-        .await
-        .unwrap()
-        .unwrap();
+    let left = &nodes[(leader + 2) % 3];
+    let is_leaderless = async || {
+        let leaders = metric(left.0.admin, "holdfast_has_leader", &[]).await;
+        leaders.unwrap() == 0.0
+    };
+    until("it has no leader", is_leaderless).await.unwrap();
 
     assert_eq!(
         text(
@@ -889,7 +934,7 @@ async fn quorum_loss_keeps_local_reads_and_rejects_writes() {
         request.set_timeout(Duration::from_millis(400));
         request
     };
-    let (code, _, metadata) = told(
+    let (code, _, metadata) = details(
         &left
             .client_without_timer()
             .set(hurried(Request::new(set("k", "w"))))
@@ -908,7 +953,7 @@ async fn quorum_loss_keeps_local_reads_and_rejects_writes() {
     let mut strict = Request::new(strict);
     strict.set_timeout(Duration::from_millis(400));
     assert_eq!(
-        told(&left.client_without_timer().get(strict).await.unwrap_err()).0,
+        details(&left.client_without_timer().get(strict).await.unwrap_err()).0,
         Code::Unavailable
     );
     let mut ahead = Token::decode(&written.token).unwrap().unwrap();
@@ -917,27 +962,22 @@ async fn quorum_loss_keeps_local_reads_and_rejects_writes() {
         .get("k", Consistency::Session, &ahead.encode())
         .await
         .unwrap_err();
-    assert_eq!(told(&status).0, Code::Unavailable);
-    cluster.stop().await;
+    assert_eq!(details(&status).0, Code::Unavailable);
+    cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarded_misses_coalesce_and_keep_failure_class() {
-    let origin = Origin::start().await;
-    let cluster = Cluster {
-        origin: Some(&origin),
-        ..Cluster::of(3)
-    }
-    .start()
-    .await;
-    let readers = (0..60).map(|n| get(&cluster.nodes[n % 3], "u/a"));
+    let origin = counting_origin().await;
+    let (cluster, nodes) = start(behind(&origin, 3, "")).await;
+    let readers = (0..60).map(|n| get(&nodes[n % 3], "u/a"));
     for answer in join_all(readers).await {
         assert_eq!((text(&answer), answer.state()), ("u/a#1", State::Fresh));
     }
     assert_eq!(origin.calls(), 1);
-    origin.answers(403);
-    for node in &cluster.nodes {
-        let (code, _, metadata) = told(
+    origin.respond(Behaviour::status(403));
+    for node in &nodes {
+        let (code, _, metadata) = details(
             &node
                 .get("u/new", Consistency::Unspecified, &[])
                 .await
@@ -952,5 +992,5 @@ async fn forwarded_misses_coalesce_and_keep_failure_class() {
             (Code::Unavailable, "STATUS", "403")
         );
     }
-    cluster.stop().await;
+    cluster.stop().await.unwrap();
 }
