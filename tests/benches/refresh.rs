@@ -90,10 +90,10 @@ impl Upstream {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}/{{1}}", listener.local_addr()?);
         let hangs = Arc::new(AtomicBool::new(false));
-        let told = hangs.clone();
+        let hang_flag = hangs.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(stream, told.clone()));
+                tokio::spawn(serve(stream, hang_flag.clone()));
             }
         });
         Ok(Self { url, hangs })

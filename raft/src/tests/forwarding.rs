@@ -8,7 +8,7 @@ use std::{
 
 use futures::future::join_all;
 use holdfast_proto::peer::{
-    Command, Set, Txn, TxnGet, TxnOp, command::Op, outcome::Result as Came, txn_op,
+    Command, Set, Txn, TxnGet, TxnOp, command::Op, outcome::Result as OutcomeKind, txn_op,
 };
 
 use super::group::{Node, formed, patience, set, stop, until, value, write_on};
@@ -55,8 +55,10 @@ async fn writes_that_come_together_go_in_few_messages_and_each_has_its_own_outco
     let mut revisions = BTreeSet::new();
     for (n, outcome) in join_all(writes).await.into_iter().enumerate() {
         match outcome.unwrap().result {
-            Some(Came::Done(done)) if !is_refused(n) => assert!(revisions.insert(done.revision)),
-            Some(Came::Conflict(_)) if is_refused(n) => {}
+            Some(OutcomeKind::Done(done)) if !is_refused(n) => {
+                assert!(revisions.insert(done.revision))
+            }
+            Some(OutcomeKind::Conflict(_)) if is_refused(n) => {}
             other => panic!("{n}: {other:?}"),
         }
     }
@@ -102,8 +104,11 @@ async fn a_leader_without_streams_costs_no_write_and_is_not_asked_for_one_each_t
             .unwrap();
     }
     let seconds = (follower.monotonic() - began).as_secs() as usize;
-    let asked = calls.lock().of("StreamPropose");
-    assert!((1..=seconds + 3).contains(&asked), "{asked} in {seconds} s");
+    let attempts = calls.lock().of("StreamPropose");
+    assert!(
+        (1..=seconds + 3).contains(&attempts),
+        "{attempts} in {seconds} s"
+    );
     stop(nodes).await;
 }
 
@@ -182,7 +187,7 @@ async fn batch_with_results_beyond_one_message_completes_in_order() {
     let ops = (0..20).flat_map(|_| [(read.clone(), None), (set("k", "v"), None)]);
     let batch: Vec<_> = ops.collect();
     let before = follower.write(set("k", "v"), None, &patience()).await;
-    let Some(Came::Done(before)) = before.unwrap().result else {
+    let Some(OutcomeKind::Done(before)) = before.unwrap().result else {
         panic!("the Set has no condition");
     };
     let outcomes = follower.write_batch(batch, &patience()).await;
@@ -190,11 +195,11 @@ async fn batch_with_results_beyond_one_message_completes_in_order() {
     let mut revision = before.revision;
     for outcome in outcomes {
         match outcome.unwrap().result {
-            Some(Came::Txn(done)) => {
+            Some(OutcomeKind::Txn(done)) => {
                 assert_eq!(done.revision, revision);
                 assert_eq!(done.results[0].value.as_ref().unwrap().len(), 1 << 20);
             }
-            Some(Came::Done(done)) => {
+            Some(OutcomeKind::Done(done)) => {
                 revision += 1;
                 assert_eq!(done.revision, revision);
             }

@@ -47,17 +47,20 @@ pub(super) struct Node {
 pub(super) struct Calls {
     /// The node does not know this one, as an older version.
     pub(super) unknown: Option<&'static str>,
-    came: Vec<String>,
+    received: Vec<String>,
 }
 
 impl Calls {
     pub(super) fn of(&self, method: &str) -> usize {
-        self.came.iter().filter(|came| *came == method).count()
+        self.received
+            .iter()
+            .filter(|received| *received == method)
+            .count()
     }
 
     fn note(&mut self, mut request: http::Request<Body>) -> http::Request<Body> {
         let method = request.uri().path().rsplit('/').next();
-        self.came.extend(method.map(str::to_owned));
+        self.received.extend(method.map(str::to_owned));
         if method == self.unknown {
             *request.uri_mut() = http::Uri::from_static("/unknown");
         }

@@ -134,8 +134,8 @@ impl Cluster {
             .join(format!("{}.log", self.nodes[node].name))
     }
 
-    /// Assigns new ports to stopped nodes, updating their configuration files and those of `told`.
-    pub fn move_nodes(&mut self, moved: &[usize], told: &[usize]) -> anyhow::Result<()> {
+    /// Assigns new ports to stopped nodes, updating their configuration files and those of `updated`.
+    pub fn move_nodes(&mut self, moved: &[usize], updated: &[usize]) -> anyhow::Result<()> {
         let ports = free_ports(moved.len() * 3)?;
         for (&node, ports) in moved.iter().zip(ports.chunks(3)) {
             let old = self.nodes[node].addresses;
@@ -145,7 +145,7 @@ impl Cluster {
                 admin: ports[2],
                 resp: old.resp,
             };
-            for file in [&[node], told]
+            for file in [&[node], updated]
                 .concat()
                 .iter()
                 .map(|&n| &self.nodes[n].file)
@@ -333,7 +333,7 @@ impl Cluster {
     pub fn pause(&self, node: usize) -> anyhow::Result<()> {
         self.use_production_lease();
         self.send(node, rustix::process::Signal::STOP)?;
-        let tasks = format!("/proc/{}/task", self.pid(node).context("a child process")?);
+        let tasks = format!("/proc/{}/task", self.pid(node).context("no child process")?);
         let state = |task: std::io::Result<std::fs::DirEntry>| {
             let stat = std::fs::read_to_string(task.ok()?.path().join("stat")).ok()?;
             stat.rsplit(") ").next()?.chars().next()
@@ -526,8 +526,8 @@ impl Cluster {
     }
 
     /// The exit code and output of `holdfast cluster health` against one node.
-    pub fn health(&self, asked: usize) -> anyhow::Result<(Option<i32>, String)> {
-        let output = self.holdfast(asked, &["cluster", "health"])?;
+    pub fn health(&self, node: usize) -> anyhow::Result<(Option<i32>, String)> {
+        let output = self.holdfast(node, &["cluster", "health"])?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         Ok((output.status.code(), text))
     }
@@ -580,7 +580,7 @@ impl Cluster {
             false
         })
         .await?;
-        found.context("a leader")
+        found.context("no leader")
     }
 
     /// The leader of shard 0, as each of these nodes reports it.
@@ -605,7 +605,7 @@ impl Cluster {
             },
         )
         .await?;
-        found.context("a leader")
+        found.context("no leader")
     }
 
     /// The sum of all shards' terms. It changes whenever a leader does.
@@ -616,7 +616,7 @@ impl Cluster {
         let known = futures::future::join_all(known).await;
         // Who missed the last election tells of the one before.
         let newest = known.into_iter().flatten().reduce(f64::max);
-        Ok(newest.context("a node that tells its terms")? as u64)
+        Ok(newest.context("no node reports its terms")? as u64)
     }
 
     /// Checks the number of upstream calls since `terms` was sampled. Allows for new leaders
@@ -635,7 +635,7 @@ impl Cluster {
         let leader = self.leader().await?;
         self.running()
             .find(|&node| node != leader)
-            .context("a follower")
+            .context("no follower")
     }
 
     /// Waits for a condition. On timeout, the error names `what`.
@@ -704,7 +704,7 @@ pub fn sum_of(page: &str, name: &str, labels: &[&str]) -> f64 {
 
 /// A small GET; the admin listener speaks HTTP/1.1.
 pub async fn http_get(address: SocketAddr, path: &str) -> anyhow::Result<(u16, String)> {
-    let asked = async {
+    let exchange = async {
         let mut stream = tokio::net::TcpStream::connect(address).await?;
         stream
             .write_all(
@@ -716,12 +716,12 @@ pub async fn http_get(address: SocketAddr, path: &str) -> anyhow::Result<(u16, S
         stream.read_to_string(&mut answer).await?;
         anyhow::Ok(answer)
     };
-    let answer = tokio::time::timeout(Duration::from_secs(5), asked).await??;
+    let answer = tokio::time::timeout(Duration::from_secs(5), exchange).await??;
     let status = answer
         .split(' ')
         .nth(1)
         .and_then(|status| status.parse().ok())
-        .context("a status line")?;
+        .context("no status line")?;
     let body = answer
         .split_once("\r\n\r\n")
         .map(|(_, body)| body.to_owned())

@@ -29,7 +29,7 @@ pub(super) fn signal(child: &Child, what: Signal) -> anyhow::Result<()> {
     let pid = i32::try_from(child.id())
         .ok()
         .and_then(rustix::process::Pid::from_raw)
-        .context("a pid")?;
+        .context("no pid")?;
     Ok(rustix::process::kill_process(pid, what)?)
 }
 
@@ -41,5 +41,5 @@ pub(super) async fn wait(child: &mut Child) -> anyhow::Result<ExitStatus> {
         status.is_some()
     })
     .await?;
-    status.context("an exit status")
+    status.context("no exit status")
 }

@@ -71,7 +71,7 @@ async fn stored(client: &Client, key: &str) -> anyhow::Result<Found> {
         has_ended
     })
     .await?;
-    Ok(read.context("a read")??)
+    Ok(read.context("no read")??)
 }
 
 /// Three nodes as child processes.

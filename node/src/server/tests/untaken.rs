@@ -39,13 +39,13 @@ async fn ask(client: &SendRequest<Bytes>) {
         .body(())
         .unwrap();
     let mut message = BytesMut::new();
-    let asked = BatchGetRequest {
+    let batch = BatchGetRequest {
         keys: keys(),
         ..Default::default()
     };
     message.put_u8(0);
-    message.put_u32(u32::try_from(asked.encoded_len()).unwrap());
-    asked.encode(&mut message).unwrap();
+    message.put_u32(u32::try_from(batch.encoded_len()).unwrap());
+    batch.encode(&mut message).unwrap();
     let mut client = client.clone().ready().await.unwrap();
     let (answer, mut body) = client.send_request(request, false).unwrap();
     body.send_data(message.freeze(), true).unwrap();

@@ -86,10 +86,10 @@ async fn bulk_change_is_visible_on_every_node() -> anyhow::Result<()> {
             (preview.entries, preview.fresh, preview.size_bytes),
             (150, 150, 150)
         );
-        let asked = &clients[round % 3];
+        let target_client = &clients[round % 3];
         let done = match deletes {
-            true => asked.delete_many(scope).await?,
-            false => asked.invalidate_many(scope).await?,
+            true => target_client.delete_many(scope).await?,
+            false => target_client.invalidate_many(scope).await?,
         };
         let wanted = if deletes { State::Miss } else { State::Stale };
         for client in &clients {

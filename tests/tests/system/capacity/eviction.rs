@@ -107,7 +107,7 @@ async fn evicting_all_keys_keeps_read_ones_across_shards_and_leaders() -> anyhow
     let client = cluster.client_of_all();
     let hot: Vec<String> = (0..8).map(|number| format!("hot/{number}")).collect();
     set_all(&client, "hot", 0..hot.len()).await?;
-    let entry = client.inspect("hot/0").await?.entry.context("an entry")?;
+    let entry = client.inspect("hot/0").await?.entry.context("no entry")?;
     assert_eq!(entry.expires_at, None, "the policy gave a Set a lifetime");
 
     let mut pace = pace();
@@ -246,7 +246,7 @@ async fn watcher_sees_an_eviction_as_a_removal() -> anyhow::Result<()> {
     let client = cluster.client(cluster.follower().await?);
     let mut watch = client.watch_many(Scope::Prefix("small/".into())).stream();
     // The first message shows that the watch has started.
-    watch.next().await.context("a first message")??;
+    watch.next().await.context("the watch has ended")??;
 
     set_all(&client, "small", 0..3 * POLICY_VALUES).await?;
 

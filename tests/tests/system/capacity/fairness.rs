@@ -114,7 +114,7 @@ async fn stalled_watchers_block_neither_reads_nor_other_watchers() -> anyhow::Re
     client.set("other", vec![7_u8; 200_000]).await?;
     let _stalled = try_join_all((0..STALLED).map(|_| stalled_watcher(&cluster))).await?;
     let mut healthy = watcher.watch_many(Scope::All).with_values().stream();
-    healthy.next().await.context("a first message")??;
+    healthy.next().await.context("the watch has ended")??;
 
     for _ in 0..CHANGES {
         client.set("w/1", vec![7_u8; MB]).await?;
@@ -124,7 +124,7 @@ async fn stalled_watchers_block_neither_reads_nor_other_watchers() -> anyhow::Re
             while healthy
                 .next()
                 .await
-                .context("a message")??
+                .context("no message")??
                 .events
                 .is_empty()
             {}

@@ -40,7 +40,7 @@ async fn comparisons_choose_the_branch() -> anyhow::Result<()> {
     let second = order().await?;
     ensure!(!second.succeeded);
     let found = second.results.context("results")?.remove(0)?.answer;
-    assert_eq!(found.context("an answer")?.value, Some("paid!".into()));
+    assert_eq!(found.context("no answer")?.value, Some("paid!".into()));
 
     let answers = client.atomic_get(["stock", "absent"]).await?.answers;
     assert_eq!(answers[0].value, Some("-2".into()));

@@ -55,7 +55,7 @@ async fn check_keys(cluster: &Cluster, node: usize, has_tags: bool) -> anyhow::R
 async fn exec_tagged_keys(cluster: &Cluster, node: usize) -> anyhow::Result<RespReply> {
     let mut connection = RespConnection::open(cluster.addresses(node).resp).await?;
     let mut replies = connection.pipeline(&TRANSACTION).await?;
-    replies.pop().context("a reply")
+    replies.pop().context("no reply")
 }
 
 pub(super) fn set_rule(cluster: &Cluster, node: usize, from: &str, to: &str) -> anyhow::Result<()> {

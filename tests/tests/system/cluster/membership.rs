@@ -54,13 +54,13 @@ async fn roles(cluster: &Cluster, node: usize) -> BTreeMap<String, (u64, String)
 
 async fn has_role(
     cluster: &Cluster,
-    asked: usize,
+    observer: usize,
     name: &str,
     roles_wanted: &[&str],
 ) -> anyhow::Result<()> {
     cluster
         .until(&format!("{name} is one of {roles_wanted:?}"), async || {
-            roles(cluster, asked)
+            roles(cluster, observer)
                 .await
                 .get(name)
                 .is_some_and(|(_, role)| roles_wanted.contains(&role.as_str()))
@@ -86,13 +86,13 @@ async fn step(cluster: &Cluster) {
 }
 
 /// Time enough to promote a learner goes by twice over, and it stays what it is.
-async fn keeps_up(cluster: &Cluster, asked: usize, name: &str) -> anyhow::Result<()> {
+async fn keeps_up(cluster: &Cluster, observer: usize, name: &str) -> anyhow::Result<()> {
     let began = cluster.clock.monotonic();
     while cluster.clock.monotonic() - began < Duration::from_secs(12) {
         step(cluster).await;
-        cluster.client(asked).set("level", "v").await?;
+        cluster.client(observer).set("level", "v").await?;
     }
-    assert_eq!(roles(cluster, asked).await[name].1, "learner");
+    assert_eq!(roles(cluster, observer).await[name].1, "learner");
     Ok(())
 }
 
@@ -104,21 +104,21 @@ async fn learner_is_promoted_only_after_staying_caught_up() -> anyhow::Result<()
     info!("--- it is down, and there is room");
     cluster.stop_node(3).await?;
     let lost = cluster.follower().await?;
-    let (name, asked) = (
+    let (name, observer) = (
         cluster.name(lost).to_owned(),
         (0..3).find(|&node| node != lost).unwrap(),
     );
     cluster.stop_node(lost).await?;
-    let removed = holdfast(&cluster, asked, &["member", "remove", &name])?;
+    let removed = holdfast(&cluster, observer, &["member", "remove", &name])?;
     assert_eq!(removed.0, 0, "{removed:?}");
-    let status = holdfast(&cluster, asked, &["cluster", "status"])?.1;
+    let status = holdfast(&cluster, observer, &["cluster", "status"])?.1;
     assert_eq!(
         status["per_shard"][0]["voters"].as_array().map(Vec::len),
         Some(2),
         "it is gone when the command ends: {status}"
     );
-    keeps_up(&cluster, asked, "node-4").await?;
-    let (code, error) = holdfast(&cluster, asked, &["member", "promote", "node-4"])?;
+    keeps_up(&cluster, observer, "node-4").await?;
+    let (code, error) = holdfast(&cluster, observer, &["member", "promote", "node-4"])?;
     assert_eq!(
         (code, &error["reason"]),
         (6, &"MEMBERSHIP".into()),
@@ -130,7 +130,11 @@ async fn learner_is_promoted_only_after_staying_caught_up() -> anyhow::Result<()
             .is_some_and(|message| message.contains("has not caught up yet")),
         "{error}"
     );
-    let (code, error) = holdfast(&cluster, asked, &["cluster", "transfer-leader", "node-4"])?;
+    let (code, error) = holdfast(
+        &cluster,
+        observer,
+        &["cluster", "transfer-leader", "node-4"],
+    )?;
     assert_eq!(
         (code, &error["reason"]),
         (6, &"MEMBERSHIP".into()),
@@ -145,24 +149,24 @@ async fn learner_is_promoted_only_after_staying_caught_up() -> anyhow::Result<()
 
     info!("--- it goes, and the next one is promoted, but not at once");
     assert_eq!(
-        holdfast(&cluster, asked, &["member", "remove", "node-4"])?.0,
+        holdfast(&cluster, observer, &["member", "remove", "node-4"])?.0,
         0
     );
     let _ = std::fs::remove_dir_all(cluster.data_dir(3));
     let began = cluster.clock.monotonic();
     cluster.start_node(3).await?;
-    has_role(&cluster, asked, "node-4", &VOTES).await?;
+    has_role(&cluster, observer, "node-4", &VOTES).await?;
     let took = cluster.clock.monotonic() - began;
     assert!(took >= Duration::from_secs(5), "it votes after {took:?}");
     cluster.stop().await
 }
 
 /// How long it took until it votes.
-async fn votes_after(cluster: &Cluster, asked: usize, name: &str) -> anyhow::Result<Duration> {
+async fn votes_after(cluster: &Cluster, observer: usize, name: &str) -> anyhow::Result<Duration> {
     let began = cluster.clock.monotonic();
     while cluster.clock.monotonic() - began < Duration::from_secs(300) {
         step(cluster).await;
-        let roles = roles(cluster, asked).await;
+        let roles = roles(cluster, observer).await;
         if roles.get(name).is_some_and(|(_, role)| role != "learner") {
             return Ok(cluster.clock.monotonic() - began);
         }
@@ -188,11 +192,11 @@ async fn autopilot_replaces_a_dead_voter() -> anyhow::Result<()> {
         );
         info!("--- {lost_name} dies, and {spare_name} votes in its place");
         cluster.stop_node(lost).await?;
-        let asked = cluster.leader().await?;
-        let took = votes_after(&cluster, asked, &spare_name).await?;
+        let observer = cluster.leader().await?;
+        let took = votes_after(&cluster, observer, &spare_name).await?;
         assert!(took >= Duration::from_secs(14), "it votes after {took:?}");
-        has_role(&cluster, asked, &lost_name, &["learner"]).await?;
-        let status = holdfast(&cluster, asked, &["cluster", "status"])?.1;
+        has_role(&cluster, observer, &lost_name, &["learner"]).await?;
+        let status = holdfast(&cluster, observer, &["cluster", "status"])?.1;
         assert_eq!(
             status["per_shard"][0]["voters"].as_array().map(Vec::len),
             Some(3),
@@ -210,15 +214,15 @@ async fn disabled_autopilot_requires_manual_promotion() -> anyhow::Result<()> {
     let mut cluster = three_of(4, in_process().autopilot("promote: false")).await?;
     cluster.start_node(3).await?;
     cluster.ready(3).await?;
-    let (lost, asked) = (cluster.follower().await?, cluster.leader().await?);
+    let (lost, observer) = (cluster.follower().await?, cluster.leader().await?);
     let name = cluster.name(lost).to_owned();
     cluster.stop_node(lost).await?;
-    let removed = holdfast(&cluster, asked, &["member", "remove", &name])?;
+    let removed = holdfast(&cluster, observer, &["member", "remove", &name])?;
     assert_eq!(removed.0, 0, "{removed:?}");
-    keeps_up(&cluster, asked, "node-4").await?;
-    let promoted = holdfast(&cluster, asked, &["member", "promote", "node-4"])?;
+    keeps_up(&cluster, observer, "node-4").await?;
+    let promoted = holdfast(&cluster, observer, &["member", "promote", "node-4"])?;
     assert_eq!(promoted.0, 0, "{promoted:?}");
-    has_role(&cluster, asked, "node-4", &VOTES).await?;
+    has_role(&cluster, observer, "node-4", &VOTES).await?;
     cluster.stop().await
 }
 
@@ -228,17 +232,17 @@ async fn remote_learner_requires_manual_promotion() -> anyhow::Result<()> {
     let mut cluster = three_of(4, setup).await?;
     cluster.start_node(3).await?;
     cluster.ready(3).await?;
-    let (lost, asked) = (cluster.follower().await?, cluster.leader().await?);
+    let (lost, observer) = (cluster.follower().await?, cluster.leader().await?);
     let name = cluster.name(lost).to_owned();
     cluster.stop_node(lost).await?;
     assert_eq!(
-        holdfast(&cluster, asked, &["member", "remove", &name])?.0,
+        holdfast(&cluster, observer, &["member", "remove", &name])?.0,
         0
     );
-    keeps_up(&cluster, asked, "node-4").await?;
-    let promoted = holdfast(&cluster, asked, &["member", "promote", "node-4"])?;
+    keeps_up(&cluster, observer, "node-4").await?;
+    let promoted = holdfast(&cluster, observer, &["member", "promote", "node-4"])?;
     assert_eq!(promoted.0, 0, "{promoted:?}");
-    has_role(&cluster, asked, "node-4", &VOTES).await?;
+    has_role(&cluster, observer, "node-4", &VOTES).await?;
     cluster.stop().await
 }
 
@@ -322,28 +326,28 @@ async fn a_fourth_node_joins_as_a_learner_and_votes_once_a_voter_is_gone_for_goo
     info!("--- with three voters it stays one, however long it has kept up");
     keeps_up(&cluster, 0, "node-4").await?;
     let lost = cluster.follower().await?;
-    let asked = (0..3).find(|&node| node != lost).unwrap();
+    let observer = (0..3).find(|&node| node != lost).unwrap();
     cluster.stop_node(lost).await?;
     cluster.leader().await?;
-    keeps_up(&cluster, asked, "node-4").await?;
+    keeps_up(&cluster, observer, "node-4").await?;
     let name = cluster.name(lost).to_owned();
     assert_eq!(
-        roles(&cluster, asked).await["node-4"].1,
+        roles(&cluster, observer).await["node-4"].1,
         "learner",
         "dead voters count"
     );
 
     info!("--- the dead one is removed: there is room");
-    let removed = holdfast(&cluster, asked, &["member", "remove", &name])?;
+    let removed = holdfast(&cluster, observer, &["member", "remove", &name])?;
     assert_eq!(removed.0, 0, "{removed:?}");
-    has_role(&cluster, asked, "node-4", &VOTES).await?;
-    let status = holdfast(&cluster, asked, &["cluster", "status"])?.1;
+    has_role(&cluster, observer, "node-4", &VOTES).await?;
+    let status = holdfast(&cluster, observer, &["cluster", "status"])?.1;
     assert_eq!(
         status["per_shard"][0]["voters"].as_array().map(Vec::len),
         Some(3)
     );
     assert_eq!(status["per_shard"][0]["learners"], serde_json::json!([]));
-    assert!(!roles(&cluster, asked).await.contains_key(&name));
+    assert!(!roles(&cluster, observer).await.contains_key(&name));
     cluster.client(3).set("after", "v").await?;
     cluster.stop().await
 }
@@ -440,10 +444,10 @@ async fn transfer_leader_moves_leadership_to_the_target() -> anyhow::Result<()> 
     let cluster = three_of(3, in_process()).await?;
     for _ in 0..2 {
         let (leader, to) = (cluster.leader().await?, cluster.follower().await?);
-        let asked = (0..3).find(|&node| node != leader && node != to).unwrap();
+        let observer = (0..3).find(|&node| node != leader && node != to).unwrap();
         let (code, answer) = holdfast(
             &cluster,
-            asked,
+            observer,
             &["cluster", "transfer-leader", cluster.name(to)],
         )?;
         assert_eq!(
@@ -456,13 +460,13 @@ async fn transfer_leader_moves_leadership_to_the_target() -> anyhow::Result<()> 
                 cluster.leader().await.is_ok_and(|leader| leader == to)
             })
             .await?;
-        cluster.client(asked).set("k", "v").await?;
+        cluster.client(observer).set("k", "v").await?;
     }
     info!("--- asked of a follower, which passes it on");
     let (leader, to) = (cluster.leader().await?, cluster.follower().await?);
-    let asked = (0..3).find(|&node| node != leader && node != to).unwrap();
+    let observer = (0..3).find(|&node| node != leader && node != to).unwrap();
     let to = cluster.name(to).to_owned();
-    let mut members = ClusterServiceClient::new(cluster.channel(asked));
+    let mut members = ClusterServiceClient::new(cluster.channel(observer));
     assert_eq!(
         members
             .transfer_leader(TransferLeaderRequest { to: to.clone() })
@@ -519,9 +523,9 @@ async fn an_operator_promotes_a_learner_and_removes_it_again() -> anyhow::Result
     cluster
         .until("it is no member any more", async || {
             let removed = holdfast(&cluster, 0, &["member", "remove", "node-4"]);
-            let told =
+            let is_removed =
                 removed.is_ok_and(|(code, error)| code == 0 || error["reason"] == "NO_MEMBER");
-            told && !roles(&cluster, 0).await.contains_key("node-4")
+            is_removed && !roles(&cluster, 0).await.contains_key("node-4")
         })
         .await?;
     cluster.stop_node(3).await?;
@@ -562,10 +566,10 @@ async fn a_removed_node_with_an_empty_directory_joins_with_an_id_never_used_befo
 }
 
 /// Until a node knows these as the voters of shard 0.
-async fn votes(cluster: &Cluster, asked: usize, wanted: &[&str]) -> anyhow::Result<()> {
+async fn votes(cluster: &Cluster, observer: usize, wanted: &[&str]) -> anyhow::Result<()> {
     cluster
         .until(&format!("{wanted:?} vote"), async || {
-            let roles = roles(cluster, asked).await;
+            let roles = roles(cluster, observer).await;
             let voters = roles
                 .iter()
                 .filter(|(_, (_, role))| VOTES.contains(&&**role));
@@ -578,7 +582,7 @@ async fn votes(cluster: &Cluster, asked: usize, wanted: &[&str]) -> anyhow::Resu
 async fn another_node_takes_the_place_of_the_leader_while_writes_go_on() -> anyhow::Result<()> {
     let mut cluster = three_of(4, in_process()).await?;
     let leader = cluster.leader().await?;
-    let asked = (0..3).find(|&node| node != leader).unwrap();
+    let observer = (0..3).find(|&node| node != leader).unwrap();
     let old = cluster.name(leader).to_owned();
     let writes = Writes::start(vec![cluster.client_of_all()], "k", 100, &cluster.clock);
     writes.more(10).await?;
@@ -586,25 +590,25 @@ async fn another_node_takes_the_place_of_the_leader_while_writes_go_on() -> anyh
     info!("--- nobody has come yet, and the command is cut off");
     let replace = ["member", "replace", &old, "node-4"];
     let briefly = [&replace[..], &["--within", "2s"]].concat();
-    let (code, error) = holdfast(&cluster, asked, &briefly)?;
+    let (code, error) = holdfast(&cluster, observer, &briefly)?;
     assert_eq!((code, &error["reason"]), (5, &"DEADLINE".into()), "{error}");
-    votes(&cluster, asked, &["node-1", "node-2", "node-3"]).await?;
+    votes(&cluster, observer, &["node-1", "node-2", "node-3"]).await?;
 
     info!("--- it comes, and the command goes on; again, it finds nothing to do");
     cluster.start_node(3).await?;
     let mut left = vec!["node-1", "node-2", "node-3", "node-4"];
     left.remove(leader);
     for _ in 0..2 {
-        let (code, answer) = holdfast(&cluster, asked, &replace)?;
+        let (code, answer) = holdfast(&cluster, observer, &replace)?;
         assert_eq!((code, &answer["id"]), (0, &4.into()), "{answer}");
-        votes(&cluster, asked, &left).await?;
+        votes(&cluster, observer, &left).await?;
     }
     info!("--- nobody takes the place of another member by being one");
     let other = (0..3)
-        .find(|&node| node != leader && node != asked)
+        .find(|&node| node != leader && node != observer)
         .unwrap();
     let by_other = ["member", "replace", "node-4", cluster.name(other)];
-    let (code, error) = holdfast(&cluster, asked, &by_other)?;
+    let (code, error) = holdfast(&cluster, observer, &by_other)?;
     assert_eq!(
         (code, &error["reason"]),
         (6, &"MEMBERSHIP".into()),
@@ -622,23 +626,23 @@ async fn wiped_node_is_replaced_under_its_name() -> anyhow::Result<()> {
     let mut cluster = three_of(3, in_process()).await?;
     cluster.client(0).set("k", "v").await?;
     let lost = cluster.follower().await?;
-    let asked = (0..3).find(|&node| node != lost).unwrap();
+    let observer = (0..3).find(|&node| node != lost).unwrap();
     let name = cluster.name(lost).to_owned();
     let replace = ["member", "replace", &name];
 
     info!("--- it is well: nothing is done");
-    let (before, _) = roles(&cluster, asked).await[&name].clone();
-    let (code, answer) = holdfast(&cluster, asked, &replace)?;
+    let (before, _) = roles(&cluster, observer).await[&name].clone();
+    let (code, answer) = holdfast(&cluster, observer, &replace)?;
     assert_eq!((code, &answer["id"]), (0, &before.into()), "{answer}");
 
     info!("--- it starts with nothing, and is somebody else to the cluster");
     cluster.stop_node(lost).await?;
     std::fs::remove_dir_all(cluster.data_dir(lost))?;
     cluster.start_node(lost).await?;
-    let (code, answer) = holdfast(&cluster, asked, &replace)?;
+    let (code, answer) = holdfast(&cluster, observer, &replace)?;
     assert_eq!(code, 0, "{answer}");
     assert!(answer["id"].as_u64() > Some(before), "{answer}");
-    votes(&cluster, asked, &["node-1", "node-2", "node-3"]).await?;
+    votes(&cluster, observer, &["node-1", "node-2", "node-3"]).await?;
     cluster.ready(lost).await?;
     let read = cluster.client(lost).get("k");
     let read = read.consistency(Consistency::Linearizable).await?;
@@ -663,16 +667,16 @@ async fn a_node_configured_to_learn_never_votes() -> anyhow::Result<()> {
 
     info!("--- not where there is room");
     let lost = cluster.follower().await?;
-    let asked = (0..3).find(|&node| node != lost).unwrap();
+    let observer = (0..3).find(|&node| node != lost).unwrap();
     let name = cluster.name(lost).to_owned();
     cluster.stop_node(lost).await?;
     assert_eq!(
-        holdfast(&cluster, asked, &["member", "remove", &name])?.0,
+        holdfast(&cluster, observer, &["member", "remove", &name])?.0,
         0
     );
-    keeps_up(&cluster, asked, "node-4").await?;
+    keeps_up(&cluster, observer, "node-4").await?;
     info!("--- nor by an operator's word");
-    let (code, error) = holdfast(&cluster, asked, &["member", "promote", "node-4"])?;
+    let (code, error) = holdfast(&cluster, observer, &["member", "promote", "node-4"])?;
     assert_eq!(
         (code, &error["reason"]),
         (6, &"MEMBERSHIP".into()),
@@ -684,7 +688,7 @@ async fn a_node_configured_to_learn_never_votes() -> anyhow::Result<()> {
             .is_some_and(|message| message.contains("`node.role: learner`")),
         "{error}"
     );
-    assert_eq!(roles(&cluster, asked).await["node-4"].1, "learner");
+    assert_eq!(roles(&cluster, observer).await["node-4"].1, "learner");
     cluster.stop().await
 }
 

@@ -121,10 +121,10 @@ async fn leader_policies_apply_while_configurations_differ() -> anyhow::Result<(
     match read {
         Ok(read) => ensure!(read.answer.is_some_and(|answer| answer.value.is_none())),
         Err(status) => {
-            let told = WireError::of(&status);
+            let wire_error = WireError::of(&status);
             ensure!(
-                told.code != Code::Internal && told.metadata("upstream").is_empty(),
-                "{told:?}"
+                wire_error.code != Code::Internal && wire_error.metadata("upstream").is_empty(),
+                "{wire_error:?}"
             );
         }
     }

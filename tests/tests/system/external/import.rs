@@ -42,8 +42,8 @@ async fn imports(user: &User, words: &[&str], password: Option<&str>) -> anyhow:
 async fn counted(user: &User, line: &str) -> anyhow::Result<(Value, Option<i32>)> {
     let line = format!("{line} -o json");
     let words: Vec<&str> = line.split(' ').collect();
-    let ran = imports(user, &words, Some(Postgres::PASSWORD)).await?;
-    Ok((ran.json()?, ran.code))
+    let outcome = imports(user, &words, Some(Postgres::PASSWORD)).await?;
+    Ok((outcome.json()?, outcome.code))
 }
 
 async fn keys(user: &User) -> anyhow::Result<usize> {
@@ -81,7 +81,7 @@ async fn dache_import_keeps_expiries_in_source_time_zone() -> anyhow::Result<()>
         .await?;
     let (cluster, user) = alone().await?;
     let line = format!("{} --time-zone europe/berlin", dache_at(postgres.address()));
-    let told = |written, unchanged, dry_run| {
+    let summary = |written, unchanged, dry_run| {
         json!({
             "read": 10, "written": written, "unchanged": unchanged, "skipped": {"expired": 1, "refused": 4},
             "missing": 0, "dry_run": dry_run, "time_zone": "Europe/Berlin",
@@ -90,22 +90,26 @@ async fn dache_import_keeps_expiries_in_source_time_zone() -> anyhow::Result<()>
 
     info!("--- a dry run counts the same, and changes nothing");
     let dry = counted(&user, &format!("{line} --dry-run")).await?;
-    assert_eq!(dry, (told(5, 0, true), Some(8)));
+    assert_eq!(dry, (summary(5, 0, true), Some(8)));
     assert_eq!(keys(&user).await?, 0);
 
     info!("--- what cannot come is named, and keeps nothing else out");
     let words: Vec<&str> = line.split(' ').collect();
-    let ran = imports(&user, &words, Some(Postgres::PASSWORD)).await?;
-    assert_eq!(ran.code, Some(8), "{ran:?}");
+    let outcome = imports(&user, &words, Some(Postgres::PASSWORD)).await?;
+    assert_eq!(outcome.code, Some(8), "{outcome:?}");
     let sentence = "10 read, 5 written, 5 skipped (1 expired, 4 refused)\ntimes without a zone were read as Europe/Berlin\n";
-    ensure!(ran.text().starts_with(sentence), "{ran:?}");
+    ensure!(outcome.text().starts_with(sentence), "{outcome:?}");
     for named in [
         "skipped kkk",
         "skipped large: ",
         "skipped larger: ",
         "skipped null: ",
     ] {
-        ensure!(ran.stderr.contains(named), "{named}: {}", ran.stderr);
+        ensure!(
+            outcome.stderr.contains(named),
+            "{named}: {}",
+            outcome.stderr
+        );
     }
     for (key, value, end) in [
         ("forever", "1", Value::Null),
@@ -123,11 +127,17 @@ async fn dache_import_keeps_expiries_in_source_time_zone() -> anyhow::Result<()>
     info!(
         "--- again: only what changed is written, and nothing over what is newer if that is asked for"
     );
-    assert_eq!(counted(&user, &line).await?, (told(0, 5, false), Some(8)));
+    assert_eq!(
+        counted(&user, &line).await?,
+        (summary(0, 5, false), Some(8))
+    );
     postgres
         .execute("UPDATE dache SET value = '4b' WHERE key = 'summer'")
         .await?;
-    assert_eq!(counted(&user, &line).await?, (told(1, 4, false), Some(8)));
+    assert_eq!(
+        counted(&user, &line).await?,
+        (summary(1, 4, false), Some(8))
+    );
     user.done("set forever newer").await?;
     let (kept, _) = counted(&user, &format!("{line} --if-absent")).await?;
     assert_eq!(
@@ -139,8 +149,11 @@ async fn dache_import_keeps_expiries_in_source_time_zone() -> anyhow::Result<()>
     info!("--- or the first one that cannot come ends it");
     let strict = format!("{line} --strict");
     let words: Vec<&str> = strict.split(' ').collect();
-    let ran = imports(&user, &words, Some(Postgres::PASSWORD)).await?;
-    ensure!(ran.code == Some(2) && ran.stdout.is_empty(), "{ran:?}");
+    let outcome = imports(&user, &words, Some(Postgres::PASSWORD)).await?;
+    ensure!(
+        outcome.code == Some(2) && outcome.stdout.is_empty(),
+        "{outcome:?}"
+    );
     cluster.stop().await
 }
 
@@ -214,18 +227,19 @@ async fn unreadable_source_error_hides_the_password() -> anyhow::Result<()> {
         ),
     ] {
         let words: Vec<&str> = line.split(' ').chain(more).collect();
-        let ran = imports(&user, &words, password).await?;
+        let outcome = imports(&user, &words, password).await?;
         ensure!(
-            ran.code == Some(code) && ran.stderr.contains(why) && ran.stdout.is_empty(),
-            "{words:?}: {ran:?}"
+            outcome.code == Some(code) && outcome.stderr.contains(why) && outcome.stdout.is_empty(),
+            "{words:?}: {outcome:?}"
         );
-        let is_told = [Postgres::PASSWORD, NOT_THE_PASSWORD].map(|word| ran.stderr.contains(word));
-        assert_eq!(is_told, [false, false], "{words:?}: {ran:?}");
+        let is_told =
+            [Postgres::PASSWORD, NOT_THE_PASSWORD].map(|word| outcome.stderr.contains(word));
+        assert_eq!(is_told, [false, false], "{words:?}: {outcome:?}");
     }
     info!("--- and with the right one all is well: the table is there still");
     for line in [&dache, &of_redis] {
-        let (told, code) = counted(&user, line).await?;
-        assert_eq!((&told["read"], code), (&json!(0), Some(0)), "{line}");
+        let (summary, code) = counted(&user, line).await?;
+        assert_eq!((&summary["read"], code), (&json!(0), Some(0)), "{line}");
     }
     cluster.stop().await
 }
@@ -264,12 +278,12 @@ async fn redis_import_is_binary_safe_and_resumable() -> anyhow::Result<()> {
     );
     assert_eq!(some.1, Some(8));
     let found = cluster.client(0).get(b"old/odd/\xff\0").await?;
-    assert_eq!(found.value().context("a value")?, &value);
+    assert_eq!(found.value().context("no value")?, &value);
     let hash = user.json("get old/odd/hash").await?;
     assert_eq!(hash["value"], "5:field,5:value,");
     assert_eq!(hash["content_type"], "application/vnd.holdfast.hash");
     let timed = user.json("get old/odd/timed").await?;
-    let left = timed["expires_in_ms"].as_u64().context("an end")?;
+    let left = timed["expires_in_ms"].as_u64().context("no expiry")?;
     ensure!(
         timed["value"] == "" && (3_000_000..=3_600_000).contains(&left),
         "{timed}"
@@ -290,11 +304,11 @@ async fn redis_import_is_binary_safe_and_resumable() -> anyhow::Result<()> {
     ensure!(keys(&user).await? < MANY, "it was killed too late");
 
     info!("--- and run again: what is there is not written again");
-    let (told, code) = counted(&user, &line).await?;
-    let count = |name: &str| told[name].as_u64().unwrap_or_default();
+    let (summary, code) = counted(&user, &line).await?;
+    let count = |name: &str| summary[name].as_u64().unwrap_or_default();
     ensure!(
         code == Some(0) && count("unchanged") > 40 && count("written") > 0 && count("missing") == 0,
-        "{told}"
+        "{summary}"
     );
     assert_eq!(keys(&user).await?, MANY + 3);
     cluster.stop().await
@@ -365,15 +379,15 @@ items:
     let user = User::of(&cluster, 0);
 
     let line = format!("import cachish --config {}", config.display());
-    let ran = user.types(&line).await?;
+    let outcome = user.types(&line).await?;
     let sentence = "5 read, 2 written, 3 skipped (1 absent, 1 orphaned, 1 refused)\n";
     ensure!(
-        ran.code == Some(8) && ran.text().starts_with(sentence),
-        "{ran:?}"
+        outcome.code == Some(8) && outcome.text().starts_with(sentence),
+        "{outcome:?}"
     );
     ensure!(
-        ran.stderr.contains("skipped 8a5edab2") && ran.stderr.contains("skipped /broken: "),
-        "{ran:?}"
+        outcome.stderr.contains("skipped 8a5edab2") && outcome.stderr.contains("skipped /broken: "),
+        "{outcome:?}"
     );
 
     info!("--- its upstream fails: the old value is better than none, and says what it is");
@@ -431,7 +445,7 @@ async fn export_and_import_round_trip() -> anyhow::Result<()> {
         let lines = user.done("scan --all -o jsonl").await?.text();
         let kept = |line: &str| -> anyhow::Result<Value> {
             let mut entry: Value = serde_json::from_str(line)?;
-            let fields = entry.as_object_mut().context("an object")?;
+            let fields = entry.as_object_mut().context("no object")?;
             // What is of the moment.
             for name in ["version", "age_ms", "ttl_ms", "expires_in_ms"] {
                 ensure!(fields.remove(name).is_some(), "{name}");
@@ -454,8 +468,12 @@ async fn export_and_import_round_trip() -> anyhow::Result<()> {
     info!("--- gone, and back");
     user.done("del --all").await?;
     assert_eq!(keys(&user).await?, 0);
-    let (told, code) = counted(&user, &format!("import jsonl {}", file.display())).await?;
-    assert_eq!((&told["written"], code), (&json!(7), Some(0)), "{told}");
+    let (summary, code) = counted(&user, &format!("import jsonl {}", file.display())).await?;
+    assert_eq!(
+        (&summary["written"], code),
+        (&json!(7), Some(0)),
+        "{summary}"
+    );
     user.done(&export).await?;
     assert_eq!(fs::read_to_string(&file)?, before);
     assert_eq!(scanned().await?, scanned_before);
@@ -482,18 +500,18 @@ async fn export_and_import_round_trip() -> anyhow::Result<()> {
 async fn invalid_lines_are_skipped() -> anyhow::Result<()> {
     let (cluster, user) = alone().await?;
     let lines = b"{\"key\":\"a\",\"value\":\"1\"}\nno json\n\n{\"key\":\"\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":2}\n{\"key\":\"c\",\"value\":\"\xff\"}\n{\"key\":\"d\",\"value\":\"4\",\"expires_at\":\"2001-01-01T00:00:00Z\"}\n{\"key\":\"e\",\"value\":\"5\"}";
-    let ran = run(
+    let outcome = run(
         holdfast(["-e", &user.endpoint]).args(["import", "jsonl"]),
         lines,
     )
     .await?;
     let sentence = "7 read, 2 written, 5 skipped (1 expired, 4 refused)\n";
     ensure!(
-        ran.code == Some(8) && ran.text().starts_with(sentence),
-        "{ran:?}"
+        outcome.code == Some(8) && outcome.text().starts_with(sentence),
+        "{outcome:?}"
     );
     for line in ["line 2: ", "line 5: ", "line 6: "] {
-        ensure!(ran.stderr.contains(line), "{line}: {ran:?}");
+        ensure!(outcome.stderr.contains(line), "{line}: {outcome:?}");
     }
     assert_eq!(user.done("scan -o raw").await?.text(), "a\ne\n");
     cluster.stop().await
@@ -555,10 +573,10 @@ async fn redis_import_warns_of_a_cluster_and_rejects_a_sentinel() -> anyhow::Res
     let (cluster, user) = alone().await?;
     for (server, code, message) in [(node, 0, "every master"), (sentinel, 2, "Sentinel")] {
         let url = format!("redis://{}", server.address());
-        let ran = imports(&user, &["import", "redis", &url], None).await?;
+        let outcome = imports(&user, &["import", "redis", &url], None).await?;
         ensure!(
-            ran.code == Some(code) && ran.stderr.contains(message),
-            "{ran:?}"
+            outcome.code == Some(code) && outcome.stderr.contains(message),
+            "{outcome:?}"
         );
     }
     cluster.stop().await

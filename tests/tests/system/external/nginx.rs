@@ -121,7 +121,7 @@ async fn unchanged_file_is_revalidated_by_etag() -> anyhow::Result<()> {
     let (client, terms) = (cluster.client(1), cluster.terms().await?);
     let first = stored(&client, "file/a").await?.answer;
     ensure!(first.value.as_deref() == Some(b"first"), "{first:?}");
-    let entry = client.inspect("file/a").await?.entry.context("an entry")?;
+    let entry = client.inspect("file/a").await?.entry.context("no entry")?;
     ensure!(
         entry.etag.is_some() && entry.last_modified.is_some(),
         "{entry:?}"
@@ -161,7 +161,7 @@ async fn cache_control_404_and_gzip_are_honored() -> anyhow::Result<()> {
     let cluster = cluster(&nginx, ", ttl: 1min, negative_ttl: 10s").await?;
     let client = cluster.client(2);
     let hour = stored(&client, "file/hour/a").await?.answer;
-    let ttl = match hour.ttl.context("a lifetime")? {
+    let ttl = match hour.ttl.context("no lifetime")? {
         Ttl::Left(left) => left,
         Ttl::Past(_) => Duration::ZERO,
     };

@@ -55,7 +55,7 @@ async fn failure(client: &Client, key: &str) -> anyhow::Result<(String, Option<u
         failure.is_some()
     })
     .await?;
-    failure.context("a failure")
+    failure.context("no failure")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -127,7 +127,7 @@ async fn batch_is_pipelined_over_one_connection() -> anyhow::Result<()> {
         let stats: String = redis.execute(cmd("INFO").arg("stats")).await?;
         let of = |name: &str| {
             let line = stats.lines().find_map(|line| line.strip_prefix(name));
-            anyhow::Ok(line.context("a count")?.parse()?)
+            anyhow::Ok(line.context("no count")?.parse()?)
         };
         Ok([
             of("total_reads_processed:")?,
@@ -155,7 +155,7 @@ async fn source_ttl_caps_lifetime_unless_ignored() -> anyhow::Result<()> {
         let cluster = cluster(in_process(), redis.address(), [ttl, "", ", ttl: 1min"]).await?;
         let client = cluster.client(0);
         let answer = stored(&client, "s/7").await?.answer;
-        let expires_in = answer.expires_in.context("an end")?;
+        let expires_in = answer.expires_in.context("no expiry")?;
         assert_eq!(expires_in > 100 * SECOND, outlives, "{answer:?}");
 
         info!("--- it is stale, and then at its end");
@@ -316,9 +316,13 @@ async fn p8_password_rotates_and_never_leaks() -> anyhow::Result<()> {
     let leave = cmd("CLIENT").arg(&["KILL", "USER", "reader"]).to_owned();
     redis.execute::<redis::Value>(&leave).await?;
     assert_eq!(failure(&client, "session:10").await?.0, "CONNECT");
-    let told = "the server rejected the user or password";
+    let log_message = "the server rejected the user or password";
     cluster.run_background_tasks().await?;
-    ensure!(cluster.log_of(0).contains(told), "{}", cluster.log_of(0));
+    ensure!(
+        cluster.log_of(0).contains(log_message),
+        "{}",
+        cluster.log_of(0)
+    );
     fs::write(&secret, PASSWORDS[1])?;
     until_reloaded(&cluster, 0, "taken", 1.0).await?;
     cluster
@@ -372,9 +376,13 @@ async fn redis_cluster_redirect_is_explained() -> anyhow::Result<()> {
     let client = cluster.client(0);
     ensure!(read(&client, "bar").await?.value.as_deref() == Some(&b"v"[..]));
     assert_eq!(failure(&client, "foo").await?.0, "REDIRECT");
-    let told = "this is one node of a Redis Cluster";
+    let log_message = "this is one node of a Redis Cluster";
     cluster.run_background_tasks().await?;
-    ensure!(cluster.log_of(0).contains(told), "{}", cluster.log_of(0));
+    ensure!(
+        cluster.log_of(0).contains(log_message),
+        "{}",
+        cluster.log_of(0)
+    );
     cluster.stop().await
 }
 

@@ -84,7 +84,7 @@ async fn overtake(wire: &Wire, key: &str, how: RacingWrite) -> anyhow::Result<By
         !is_unknown
     })
     .await?;
-    Ok(done.context("an outcome")??)
+    Ok(done.context("no outcome")??)
 }
 
 async fn overtake_once(wire: &Wire, key: &str, how: RacingWrite) -> Result<Bytes, Status> {
@@ -379,7 +379,7 @@ async fn plain_value_stays_fresh_for_a_year() -> anyhow::Result<()> {
             .get("plain", Consistency::Linearizable, &Bytes::new())
             .await?;
         assert_eq!((&*text(&found), state(&found)), ("kept", State::Fresh));
-        let answer = found.answer.context("an answer")?;
+        let answer = found.answer.context("no answer")?;
         assert_eq!(
             (answer.version, answer.ttl_ms, answer.expires_in_ms),
             (plain.version, None, None)
@@ -443,9 +443,9 @@ async fn a_retried_write_happens_once_on_any_node_and_over_leader_changes() -> a
             .get("k", Consistency::Linearizable, &Bytes::new())
             .await?;
         anyhow::Ok((
-            found.replica.as_ref().context("a replica")?.revision,
+            found.replica.as_ref().context("no replica")?.revision,
             text(&found),
-            found.answer.context("an answer")?.version,
+            found.answer.context("no answer")?.version,
         ))
     };
     let settled = revision(&wires[0]).await?;

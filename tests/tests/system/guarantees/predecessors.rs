@@ -200,7 +200,7 @@ async fn ac06_a_list_is_selected_as_it_is_and_no_credentials_are_sent() -> anyho
     let cluster = node_with(rules(&origin, ", select: [git]", "ttl: 1min")).await?;
     let found = read(&cluster.client(0), "user/meta").await?;
     assert_eq!(text(&found), "{\"git\":[\"1.2.3.4/32\"]}");
-    let request = origin.last_request().context("a call")?;
+    let request = origin.last_request().context("no call")?;
     ensure!(
         !request.headers.contains_key("authorization"),
         "{request:?}"
@@ -244,7 +244,7 @@ async fn ac09_select_picks_fields_or_whole_object() -> anyhow::Result<()> {
         let cluster = node_with(rules(&origin, http, "ttl: 1min")).await?;
         let found = read(&cluster.client(0), "user/7").await?;
         assert_eq!((text(&found).as_str(), origin.calls()), (wanted, 1));
-        let request = origin.last_request().context("a call")?;
+        let request = origin.last_request().context("no call")?;
         ensure!(
             request.headers["user-agent"]
                 .to_str()?
@@ -280,7 +280,7 @@ policies: [{{match: heroku/shop, upstream: shop}}]",
         .await?;
         let found = read(&cluster.client(0), "heroku/shop").await?;
         assert_eq!((text(&found).as_str(), origin.calls()), (wanted, 1));
-        let request = origin.last_request().context("a call")?;
+        let request = origin.last_request().context("no call")?;
         assert_eq!(request.headers["authorization"], "Bearer api-token");
         let version = "application/vnd.heroku+json; version=3";
         assert_eq!(request.headers["accept"], version);
@@ -313,7 +313,7 @@ async fn ac11_a_request_is_signed_by_hawk_and_a_field_or_the_whole_object_is_the
         .await?;
         let found = read(&cluster.client(0), "user/7").await?;
         assert_eq!((text(&found).as_str(), origin.calls()), (wanted, 1));
-        let request = origin.last_request().context("a call")?;
+        let request = origin.last_request().context("no call")?;
         let header = request.headers["authorization"].to_str()?;
         ensure!(header.starts_with("Hawk ") && header.contains("id=\"mysecretID\""));
         cluster.stop().await?;
@@ -369,15 +369,15 @@ async fn policy_hash(arguments: &[&str], settings: &[(&str, &str)]) -> anyhow::R
     let mut node = holdfastd(directory.path(), arguments, &[&places, settings].concat());
     node.stdout(Stdio::null()).stderr(Stdio::null());
     let _node = Child(node.spawn()?);
-    let asked = Client::builder().endpoints([client]).build()?;
+    let node_client = Client::builder().endpoints([client]).build()?;
     let mut hash = None;
     until("the node tells of its policies", async || {
-        let status = asked.cluster().status().await.ok();
+        let status = node_client.cluster().status().await.ok();
         hash = status.and_then(|status| Some(status.nodes.first()?.policy_hash));
         hash.is_some_and(|hash| hash != 0)
     })
     .await?;
-    hash.context("a node")
+    hash.context("no node")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -536,11 +536,11 @@ async fn ab09_set_overrides_fetch_and_inspect_is_passive() -> anyhow::Result<()>
         .inspect("user/foo")
         .await?
         .entry
-        .context("an entry")?;
+        .context("no entry")?;
     let lifetime = entry
         .fresh_until
-        .context("an end")?
-        .duration_since(entry.fetched_at.context("a beginning")?)?;
+        .context("no expiry")?
+        .duration_since(entry.fetched_at.context("no fetch time")?)?;
     assert_eq!(lifetime, 10 * MINUTE);
     cluster.stop().await
 }
@@ -766,9 +766,9 @@ async fn ad05_missing_value_or_invalid_expiry_is_rejected() -> anyhow::Result<()
         ),
     ] {
         let refused = cluster.holdfast(0, words)?;
-        let said = String::from_utf8_lossy(&refused.stderr);
+        let stderr = String::from_utf8_lossy(&refused.stderr);
         ensure!(
-            refused.status.code() == Some(2) && said.contains(named),
+            refused.status.code() == Some(2) && stderr.contains(named),
             "{words:?}: {refused:?}"
         );
     }

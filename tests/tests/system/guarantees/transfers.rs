@@ -265,7 +265,7 @@ async fn leader_of_shard(cluster: &Cluster, shard: u32) -> anyhow::Result<usize>
         leader.is_some()
     })
     .await?;
-    leader.context("a leader")
+    leader.context("no leader")
 }
 
 fn account(index: usize) -> String {

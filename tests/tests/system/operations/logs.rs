@@ -106,15 +106,15 @@ async fn logs_are_one_json_object_a_line_and_show_no_value_and_no_key() -> anyho
                 );
             }
         }
-        for said in [
+        for expected in [
             "listening",
             "this node is a cluster member",
             "stopping",
             "stopped",
         ] {
             ensure!(
-                log.contains(&format!("\"message\":\"{said}\"")),
-                "{} does not say `{said}`",
+                log.contains(&format!("\"message\":\"{expected}\"")),
+                "{} does not say `{expected}`",
                 cluster.name(node)
             );
         }

@@ -262,7 +262,7 @@ async fn metrics_exist_at_startup_and_track_events() -> anyhow::Result<()> {
             > 0.0,
         "that is no time at all"
     );
-    let revision = Token::decode(&written)?.context("a token")?.revision(0) as f64;
+    let revision = Token::decode(&written)?.context("no token")?.revision(0) as f64;
     for node in 0..3 {
         until_above(
             &cluster,

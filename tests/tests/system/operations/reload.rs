@@ -64,7 +64,7 @@ pub(crate) async fn until_reloaded(
 
 async fn ttl(cluster: &Cluster, key: &str) -> anyhow::Result<Duration> {
     let answer = stored(&cluster.client(0), key).await?.answer;
-    match answer.ttl.context("a lifetime")? {
+    match answer.ttl.context("no lifetime")? {
         holdfast_client::Ttl::Left(left) => Ok(left),
         holdfast_client::Ttl::Past(_) => Ok(Duration::ZERO),
     }
@@ -105,8 +105,8 @@ async fn reload_applies_policies_upstreams_and_secrets() -> anyhow::Result<()> {
     fs::rename(next, directory.path().join("token"))?;
     until_reloaded(&cluster, 0, "taken", 2.0).await?;
     client.get("user/3").await?;
-    let asked = origin.last_request().context("a call")?;
-    assert_eq!(asked.headers["authorization"], "Bearer hunter2-second");
+    let request = origin.last_request().context("no call")?;
+    assert_eq!(request.headers["authorization"], "Bearer hunter2-second");
     cluster.stop().await
 }
 

@@ -10,16 +10,16 @@ use crate::{cli::commands::User, in_process};
 
 /// Runs a command that must be refused, and returns its stderr.
 async fn refused(user: &User, line: &str) -> anyhow::Result<String> {
-    let ran = user.types(line).await?;
-    ensure!(ran.code == Some(6), "{line}: {ran:?}");
-    Ok(ran.stderr)
+    let outcome = user.types(line).await?;
+    ensure!(outcome.code == Some(6), "{line}: {outcome:?}");
+    Ok(outcome.stderr)
 }
 
 /// Waits until `check` fails with this problem.
 pub(super) async fn until_check_reports(user: &User, problem: &str) -> anyhow::Result<()> {
     until(problem, async || {
-        let ran = user.types("check").await;
-        ran.is_ok_and(|ran| ran.code == Some(8) && ran.text().contains(problem))
+        let outcome = user.types("check").await;
+        outcome.is_ok_and(|outcome| outcome.code == Some(8) && outcome.text().contains(problem))
     })
     .await
 }
@@ -189,8 +189,8 @@ async fn health_is_degraded_while_a_shard_lacks_a_voter() -> anyhow::Result<()> 
     let mut cluster = start(placed(in_process().in_memory(), 4, 5)).await?;
     let user = User::of(&cluster, 0);
     let reports = async |code: i32, text: &str| {
-        let ran = user.types("cluster health").await;
-        ran.is_ok_and(|ran| ran.code == Some(code) && ran.text().contains(text))
+        let outcome = user.types("cluster health").await;
+        outcome.is_ok_and(|outcome| outcome.code == Some(code) && outcome.text().contains(text))
     };
     until("it is healthy", async || reports(0, "healthy").await).await?;
     user.json("placement pause").await?;
@@ -236,7 +236,7 @@ async fn check_reports_a_shard_that_loses_its_holders() -> anyhow::Result<()> {
     until("check finds nothing", async || {
         user.types("check")
             .await
-            .is_ok_and(|ran| ran.code == Some(0))
+            .is_ok_and(|outcome| outcome.code == Some(0))
     })
     .await?;
 

@@ -49,8 +49,8 @@ impl Load {
 }
 
 /// Repeats the removal of a member until it has given up its replicas.
-pub(super) async fn remove(cluster: &Cluster, asked: usize, node: usize) -> anyhow::Result<()> {
-    let mut client = ClusterServiceClient::new(cluster.channel(asked));
+pub(super) async fn remove(cluster: &Cluster, via: usize, node: usize) -> anyhow::Result<()> {
+    let mut client = ClusterServiceClient::new(cluster.channel(via));
     let request = v1::RemoveRequest {
         name: cluster.name(node).to_owned(),
         id: None,

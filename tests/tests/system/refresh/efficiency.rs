@@ -539,7 +539,7 @@ async fn queued_reader_uses_the_reloaded_upstream() -> anyhow::Result<()> {
         .await?;
     let client = cluster.client(0);
     let read = |key: &str| tokio::spawn(client.get(key).timeout(MINUTE).into_future());
-    let asked = read("user/asked");
+    let in_flight = read("user/asked");
     old.reached(1).await?;
     let waiting = read("user/waiting");
     cluster
@@ -555,7 +555,7 @@ async fn queued_reader_uses_the_reloaded_upstream() -> anyhow::Result<()> {
     cluster.hang_up(0)?;
     until_reloaded(&cluster, 0, "taken", 1.0).await?;
     gate.open();
-    for (read, wanted) in [(asked, "old"), (waiting, "new")] {
+    for (read, wanted) in [(in_flight, "old"), (waiting, "new")] {
         let answer = read.await??.answer;
         let value = answer.value.as_deref();
         ensure!(value == Some(wanted.as_bytes()), "{wanted}: {answer:?}");

@@ -98,7 +98,7 @@ async fn rest_marks_overlay_and_stale_responses() -> anyhow::Result<()> {
 async fn rust_client_is_served_stale_unless_it_asks_to_fail() -> anyhow::Result<()> {
     let (_origin, mut cluster) = start("", "").await?;
     let ahead = store_and_fail_over(&mut cluster).await?;
-    let token = Token::decode(&ahead).ok().flatten().context("a token")?;
+    let token = Token::decode(&ahead).ok().flatten().context("no token")?;
     let client = cluster.client(0);
     let get = || client.get("k").token(token.clone());
     let batch_get = || client.batch_get(["k"]).token(token.clone());

@@ -498,7 +498,7 @@ async fn a_slow_upstream_is_not_called_more_often_and_its_values_are_fresh_when_
         let seen = wire.inspect(&key).await?;
         let entry = seen.entry.context("it is stored")?;
         let at = |instant: Option<prost_types::Timestamp>| -> anyhow::Result<i64> {
-            let instant = instant.context("an instant")?;
+            let instant = instant.context("no instant")?;
             Ok(instant.seconds * 1_000 + i64::from(instant.nanos) / 1_000_000)
         };
         let (fetched, fresh) = (at(entry.fetched_at)?, at(entry.fresh_until)?);

@@ -82,7 +82,7 @@ async fn reload_invalidates_only_values_of_a_changed_source() -> anyhow::Result<
     reload(&cluster, 0, "x-tenant: a", "x-tenant: b")?;
     client.get("user/7").await?;
     origin.reached(calls + 1).await?;
-    let request = origin.last_request().context("a call")?;
+    let request = origin.last_request().context("no call")?;
     ensure!(!request.headers.contains_key("if-none-match"));
     cluster.stop().await
 }

@@ -145,7 +145,7 @@ async fn stale_value_is_served_through_upstream_outage() -> anyhow::Result<()> {
                     .is_some_and(|answer| answer.state == State::Fresh && answer.stored)
             })
             .await?;
-        let answer = last.context("an answer")?;
+        let answer = last.context("no answer")?;
         ensure!(
             answer.value.as_deref() == Some(&b"better"[..])
                 && answer.version > version
@@ -329,7 +329,7 @@ async fn p3_failed_fetch_keeps_the_stored_value() -> anyhow::Result<()> {
                 .inspect(format!("user/{way}"))
                 .await?
                 .entry
-                .context("an entry")?,
+                .context("no entry")?,
         );
         clients.iter().for_each(|client| client.see(&good.token));
     }
@@ -369,7 +369,7 @@ async fn p3_failed_fetch_keeps_the_stored_value() -> anyhow::Result<()> {
             .inspect(format!("user/{way}"))
             .await?
             .entry
-            .context("an entry")?;
+            .context("no entry")?;
         assert_eq!(&after, before, "{way}: something stored has changed");
     }
     cluster.stop().await
@@ -382,22 +382,22 @@ async fn refused(wire: &Wire, key: &str) -> anyhow::Result<WireError> {
         .await
         .err()
         .with_context(|| format!("`{key}` was answered"))?;
-    let told = WireError::of(&status);
+    let wire_error = WireError::of(&status);
     for secret in SECRETS {
         ensure!(
-            !format!("{status:?} {told:?}").contains(secret),
+            !format!("{status:?} {wire_error:?}").contains(secret),
             "an answer shows the credential"
         );
     }
     ensure!(
-        (told.code, &*told.reason) == (Code::Unavailable, reason::UPSTREAM_FAILED),
-        "`{key}`: {told:?}"
+        (wire_error.code, &*wire_error.reason) == (Code::Unavailable, reason::UPSTREAM_FAILED),
+        "`{key}`: {wire_error:?}"
     );
     ensure!(
-        told.metadata(reason::UPSTREAM) == "users",
-        "`{key}`: {told:?}"
+        wire_error.metadata(reason::UPSTREAM) == "users",
+        "`{key}`: {wire_error:?}"
     );
-    Ok(told)
+    Ok(wire_error)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -421,17 +421,20 @@ async fn failed_miss_is_cached_for_error_ttl() -> anyhow::Result<()> {
     };
     let wires = patient()?;
     let terms = cluster.terms().await?;
-    let told = refused(&wires[1], "user/7").await?;
+    let wire_error = refused(&wires[1], "user/7").await?;
     assert_eq!(
-        (told.metadata(reason::CLASS), told.metadata(reason::STATUS)),
+        (
+            wire_error.metadata(reason::CLASS),
+            wire_error.metadata(reason::STATUS)
+        ),
         ("STATUS", "503")
     );
     let mut readers = JoinSet::new();
     for wire in wires.iter().cloned().cycle().take(1_000) {
         readers.spawn(async move { refused(&wire, "user/7").await });
     }
-    while let Some(told) = readers.join_next().await {
-        assert_eq!(told??.metadata(reason::CLASS), "STATUS");
+    while let Some(wire_error) = readers.join_next().await {
+        assert_eq!(wire_error??.metadata(reason::CLASS), "STATUS");
     }
     let calls = origin.calls();
     cluster.check_calls(calls, 1, terms).await?;
@@ -529,21 +532,21 @@ async fn shown_of_failures(
                 "{way}"
             );
             for output in ["table", "json"] {
-                let asked = cluster.holdfast(node, &["get", &key, "-o", output])?;
+                let command = cluster.holdfast(node, &["get", &key, "-o", output])?;
                 assert_eq!(
-                    asked.status.code(),
+                    command.status.code(),
                     Some(4),
                     "{}",
-                    String::from_utf8_lossy(&asked.stderr)
+                    String::from_utf8_lossy(&command.stderr)
                 );
-                shown.extend([asked.stdout, asked.stderr]);
+                shown.extend([command.stdout, command.stderr]);
                 let inspected = cluster.holdfast(node, &["inspect", &key, "-o", output])?;
                 shown.extend([inspected.stdout, inspected.stderr]);
             }
         }
     }
     assert_eq!(
-        origin.last_request().context("a call")?.headers["authorization"],
+        origin.last_request().context("no call")?.headers["authorization"],
         format!("Bearer {secret}")
     );
     Ok(shown)
@@ -603,12 +606,12 @@ async fn p8_an_upstreams_credential_is_in_no_answer_log_metric_or_file() -> anyh
     };
     cluster.until("the refresh fails", has_failed).await?;
     for node in 0..3 {
-        for asked in [
+        for command in [
             &["inspect", "user/good", "-o", "json"][..],
             &["upstream", "list", "-o", "json"],
             &["cluster", "status", "-o", "json"],
         ] {
-            shown.push(cluster.holdfast(node, asked)?.stdout);
+            shown.push(cluster.holdfast(node, command)?.stdout);
         }
         shown.push(cluster.admin(node, "/metrics").await?.1.into());
         assert!(

@@ -70,12 +70,12 @@ fn request(key: &str) -> v1::GetRequest {
 
 async fn answer(wire: &Wire, key: &str) -> anyhow::Result<v1::Answer> {
     let response = wire.send_get(request(key)).await?;
-    response.answer.context("an answer")
+    response.answer.context("no answer")
 }
 
 /// Returns a token of a session that has seen writes which no node has.
 pub(super) fn ahead_of(token: &Bytes) -> anyhow::Result<Bytes> {
-    let mut token = Token::decode(token).ok().flatten().context("a token")?;
+    let mut token = Token::decode(token).ok().flatten().context("no token")?;
     token.see(0, 1_000_000);
     Ok(token.encode())
 }

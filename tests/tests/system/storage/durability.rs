@@ -280,10 +280,12 @@ async fn p10_a_full_disk_refuses_values_only_and_clears_by_itself() -> anyhow::R
         );
     }
     let cli = cluster.holdfast(0, &["set", "k", "v", "-o", "json"])?;
-    let said: serde_json::Value = serde_json::from_slice(&cli.stderr)?;
+    let printed: serde_json::Value = serde_json::from_slice(&cli.stderr)?;
     ensure!(
-        cli.status.code() == Some(4) && said["reason"] == "DISK_FULL" && said["applied"] == "no",
-        "the command line said {said}"
+        cli.status.code() == Some(4)
+            && printed["reason"] == "DISK_FULL"
+            && printed["applied"] == "no",
+        "the command line said {printed}"
     );
     let replaced = client.set("k0", incompressible(stored)).await;
     replaced.context("a replacement on a full disk")?;
@@ -354,10 +356,10 @@ async fn data_files_are_private_despite_umask() -> anyhow::Result<()> {
     }
     ensure!(seen >= 3, "a log, a state and an identity");
     cluster.run_background_tasks().await?;
-    let said = cluster.log_of(0);
+    let printed = cluster.log_of(0);
     ensure!(
-        said.contains("data directory is accessible to all users"),
-        "{said}"
+        printed.contains("data directory is accessible to all users"),
+        "{printed}"
     );
     cluster.stop().await
 }
@@ -368,17 +370,20 @@ async fn a_data_directory_in_use_is_refused_before_any_port_opens() -> anyhow::R
     let cluster = processes().nodes(1, 1).start().await?;
     cluster.client(0).set("k", "v").await?;
     let second = second_process(&cluster)?;
-    let said = String::from_utf8_lossy(&second.stderr).into_owned();
+    let printed = String::from_utf8_lossy(&second.stderr).into_owned();
     ensure!(
         second.status.code() == Some(2),
-        "it ended with {:?}: {said}",
+        "it ended with {:?}: {printed}",
         second.status.code()
     );
     ensure!(
-        said.contains("in use by another process") && said.contains("node-1.yaml:1"),
-        "it said: {said}"
+        printed.contains("in use by another process") && printed.contains("node-1.yaml:1"),
+        "it said: {printed}"
     );
-    ensure!(!said.contains("listening"), "it opened its ports: {said}");
+    ensure!(
+        !printed.contains("listening"),
+        "it opened its ports: {printed}"
+    );
     ensure!(cluster.client(0).get("k").await?.answer.is_hit());
     cluster.client(0).set("k", "w").await?;
     Ok(())

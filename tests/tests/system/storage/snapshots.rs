@@ -192,7 +192,7 @@ async fn knows_its_lag(follower: &Client) -> bool {
 async fn lag(follower: &Client, writes: &Writes) -> anyhow::Result<Duration> {
     let newest = writes
         .newest()
-        .context("a write was acknowledged")?
+        .context("no write was acknowledged")?
         .1
         .revision(0);
     let began = writes.now();

@@ -158,7 +158,7 @@ async fn only_whole_regular_files_are_values() -> anyhow::Result<()> {
     }
     assert_eq!(read(&files, "empty").await, Ok(String::new()));
     let good = fetch(&files, "good.JSON", None).await?.into_value();
-    assert_eq!(good.context("a value")?.content_type, "application/json");
+    assert_eq!(good.context("no value")?.content_type, "application/json");
 
     // A volume that is not mounted says nothing of which files there are.
     drop(directory);
@@ -189,7 +189,7 @@ async fn unchanged_file_is_not_reread() -> anyhow::Result<()> {
     replace(&path, "other")?;
     File::open(&path)?.set_modified(SystemTime::UNIX_EPOCH + HOUR)?;
     let other = fetch(&files, "a", known.as_ref()).await?.into_value();
-    assert_eq!(other.context("a value")?.body, "other");
+    assert_eq!(other.context("no value")?.body, "other");
     Ok(())
 }
 
@@ -207,15 +207,15 @@ async fn file_changes_notify_the_requesting_keys() -> anyhow::Result<()> {
     let mut next = async || {
         let next = tokio::time::timeout(PATIENCE, changes.next()).await;
         anyhow::Ok(
-            next.context("a change")?
+            next.context("no change")?
                 .context("the stream goes on")?
                 .to_string(),
         )
     };
-    let asked = [
+    let names = [
         "a.json", "in_place", "renamed", "gone", "same", "deeper/b", "new",
     ];
-    for name in asked {
+    for name in names {
         _ = fetch(&files, name, None).await;
     }
     fs::write(path("unasked"), "newer")?;

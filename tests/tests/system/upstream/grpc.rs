@@ -48,7 +48,7 @@ pub(crate) async fn entry(
     client: &Client,
     key: &str,
 ) -> anyhow::Result<holdfast_client::StoredEntry> {
-    client.inspect(key).await?.entry.context("an entry")
+    client.inspect(key).await?.entry.context("no entry")
 }
 
 fn seconds(seconds: i64) -> Option<prost_types::Duration> {
@@ -102,7 +102,7 @@ async fn loader_request_and_response_fields_are_honored() -> anyhow::Result<()> 
     assert_eq!(call.requests[0].captures, ["7/x"]);
     assert_eq!(call.requests[0].etag, "");
     assert_eq!(call.metadata.get("x-shop").context("metadata")?, "tea");
-    let left = holdfast_proto::timeout::remaining(&call.metadata).context("a deadline")?;
+    let left = holdfast_proto::timeout::remaining(&call.metadata).context("no deadline")?;
     ensure!(
         left <= Duration::from_secs(4) && !left.is_zero(),
         "{left:?}"
@@ -116,8 +116,8 @@ async fn loader_request_and_response_fields_are_honored() -> anyhow::Result<()> 
     CacheServiceClient::new(cluster.channel(0))
         .get(traced)
         .await?;
-    let told = loader.last_call()?.metadata;
-    assert_eq!(told.get("traceparent").context("a trace")?, parent);
+    let metadata = loader.last_call()?.metadata;
+    assert_eq!(metadata.get("traceparent").context("no trace")?, parent);
 
     info!("--- still the same: asked by its etag, and its tags stay");
     loader.respond(|request| {
@@ -338,7 +338,7 @@ async fn a_loader_that_is_down_restarts_or_hangs_harms_no_value() -> anyhow::Res
     info!("--- a connection is used again, and not for longer than a minute");
     let from = async |key: &str| {
         client.get(key).await?;
-        loader.last_call()?.from.context("an address")
+        loader.last_call()?.from.context("no address")
     };
     let first = from("order/8").await?;
     assert_eq!(from("order/9").await?, first);
@@ -434,8 +434,8 @@ async fn p8_loader_secrets_and_errors_never_leak() -> anyhow::Result<()> {
     for code in [Code::Internal, Code::Unauthenticated, Code::Unavailable] {
         loader.respond(move |_| Err(Status::new(code, format!("{WORDS} {SECRET}"))));
         let key = format!("order/{code:?}");
-        for asked in [&["get", &key][..], &["inspect", &key, "-o", "json"]] {
-            let output = cluster.holdfast(0, asked)?;
+        for arguments in [&["get", &key][..], &["inspect", &key, "-o", "json"]] {
+            let output = cluster.holdfast(0, arguments)?;
             shown.extend([output.stdout, output.stderr]);
         }
     }

@@ -118,7 +118,7 @@ async fn breaker_opened_by_one_leader_stops_the_others() -> anyhow::Result<()> {
     let refused = others.len() - 2;
     let mut reads = read_all(&cluster, others.clone());
     for _ in 0..refused {
-        let error = reads.join_next().await.context("a read")??;
+        let error = reads.join_next().await.context("no read")??;
         let error = error.context("the read was refused")?;
         ensure!(error.contains("BREAKER"), "{error}");
     }

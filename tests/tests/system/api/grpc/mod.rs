@@ -370,10 +370,10 @@ async fn invalid_request_names_field_and_changes_nothing() {
         (large, Code::ResourceExhausted, "value"),
     ];
     for (request, code, field) in mistakes {
-        let (got, _, metadata) = details(&node.client().set(request).await.unwrap_err());
+        let (actual, _, metadata) = details(&node.client().set(request).await.unwrap_err());
         assert_eq!(
             (
-                got,
+                actual,
                 metadata["field"].as_str(),
                 metadata["applied"].as_str()
             ),

@@ -74,21 +74,21 @@ async fn watch_resumes_from_token_on_another_node() {
     let mut watched = watch(here, all()).await;
     next(&mut watched).await;
     here.client().set(set("a", "v")).await.unwrap();
-    let told = next(&mut watched).await;
-    assert_eq!(keys(&told), ["a"]);
+    let update = next(&mut watched).await;
+    assert_eq!(keys(&update), ["a"]);
     drop(watched);
     here.client().set(set("b", "v")).await.unwrap();
-    let token = told.token.clone();
+    let token = update.token.clone();
     let again = v1::WatchRequest { token, ..all() };
     let mut again = watch(there, again).await;
     // It begins at once, and the other node may not have the change yet.
-    let told = loop {
+    let update = loop {
         let message = next(&mut again).await;
         if !message.events.is_empty() {
             break message;
         }
     };
-    assert_eq!(keys(&told), ["b"]);
+    assert_eq!(keys(&update), ["b"]);
     cluster.stop().await.unwrap();
 }
 
@@ -108,18 +108,18 @@ async fn initial_state_has_token_only_when_complete() {
             ..all()
         };
         let mut watched = watch(node, first_state).await;
-        let (mut messages, mut told) = (0, Vec::new());
+        let (mut messages, mut update) = (0, Vec::new());
         loop {
             let message = next(&mut watched).await;
             messages += 1;
-            told.extend(message.events);
+            update.extend(message.events);
             if !message.token.is_empty() {
                 break;
             }
         }
-        assert_eq!(told.len(), 4);
+        assert_eq!(update.len(), 4);
         assert_eq!(messages > 1, with_values, "messages are bounded");
-        for event in told {
+        for event in update {
             assert_eq!(event.cause(), v1::ChangeCause::Stored);
             let value = event.answer.unwrap().value;
             assert_eq!(value.map(|value| value.len()), with_values.then_some(LARGE));

@@ -158,9 +158,9 @@ async fn abandoned_lease_passes_to_next_reader() -> anyhow::Result<()> {
     info!("--- failed: nobody tries for a while");
     let failed = won(&first, "failed").await?;
     assert!(failed.abandon().retry_after(MINUTE).await?.existed);
-    let told = second.lease("failed").timeout(PATIENCE).await?;
-    ensure!(is_held(&told), "{told:?}");
-    let error = told.found.answer.last_error.context("why")?;
+    let outcome = second.lease("failed").timeout(PATIENCE).await?;
+    ensure!(is_held(&outcome), "{outcome:?}");
+    let error = outcome.found.answer.last_error.context("why")?;
     assert_eq!((error.class.as_str(), error.count), ("LEASE", 1));
     cluster.advance(MINUTE).await?;
     drop(won(&second, "failed").await?);
@@ -177,7 +177,7 @@ async fn old_value_is_served_during_a_lease() -> anyhow::Result<()> {
     let good = first.lease("job/7").await?;
     ensure!(matches!(good.maker, Maker::Nobody), "{good:?}");
     assert_eq!(good.found.answer.state, State::Fresh);
-    let entry = first.inspect("job/7").await?.entry.context("an entry")?;
+    let entry = first.inspect("job/7").await?.entry.context("no entry")?;
     let life = entry
         .fresh_until
         .zip(entry.fetched_at)

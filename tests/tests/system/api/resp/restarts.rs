@@ -116,7 +116,7 @@ async fn reads_after_a_power_loss_wait_for_the_leader() -> anyhow::Result<()> {
             first.is_some()
         })
         .await?;
-        assert_eq!(first.context("a reply")?, expected, "{read}");
+        assert_eq!(first.context("no reply")?, expected, "{read}");
         anyhow::Ok(())
     };
     futures::future::try_join_all(connections.into_iter().zip(reads()).map(check)).await?;

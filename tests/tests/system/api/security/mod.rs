@@ -142,8 +142,8 @@ async fn clients_are_limited_to_their_grants() -> anyhow::Result<()> {
         ensure!(refused == NO, "{refused:?}");
     }
     let batch = web.batch_get(["user/1", "job/1"]).await?;
-    let told: Vec<bool> = batch.results.iter().map(Result::is_ok).collect();
-    ensure!(told == [true, false], "each key is judged by itself");
+    let results: Vec<bool> = batch.results.iter().map(Result::is_ok).collect();
+    ensure!(results == [true, false], "each key is judged by itself");
     let scanned = web.scan().await?;
     let keys: Vec<&[u8]> = scanned.entries.iter().map(|entry| &entry.key[..]).collect();
     ensure!(keys == [b"public/1".as_slice(), b"user/1"], "{keys:?}");
@@ -188,7 +188,7 @@ async fn untrusted_certificates_are_rejected_and_logged() -> anyhow::Result<()> 
     for node in 0..3 {
         cluster.ready(node).await?;
     }
-    let said = async |node: usize, words: &str| {
+    let logged = async |node: usize, words: &str| {
         until(&format!("node {node} says: {words}"), async || {
             cluster.log_of(node).contains(words)
         })
@@ -218,7 +218,7 @@ async fn untrusted_certificates_are_rejected_and_logged() -> anyhow::Result<()> 
         let refused = cluster.client_as(tls, "ops-token").get("k").await;
         let refused = refused.map(|_| ()).expect_err(what);
         ensure!(refused.code() == Code::Unavailable, "{what}: {refused}");
-        said(0, words).await?;
+        logged(0, words).await?;
     }
     let wary = cluster.client_as(Some(Tls::new().ca(other.pem())), "ops-token");
     ensure!(
@@ -228,10 +228,10 @@ async fn untrusted_certificates_are_rejected_and_logged() -> anyhow::Result<()> 
 
     info!("--- the command line is told what to do");
     let failed = cluster.holdfast(0, &["get", "k"])?;
-    let said = String::from_utf8_lossy(&failed.stderr).into_owned();
+    let logged = String::from_utf8_lossy(&failed.stderr).into_owned();
     ensure!(
-        failed.status.code() == Some(4) && said.contains("uses TLS: pass its CA with --ca"),
-        "{said}"
+        failed.status.code() == Some(4) && logged.contains("uses TLS: pass its CA with --ca"),
+        "{logged}"
     );
 
     info!("--- a peer with a client's certificate");
@@ -294,9 +294,9 @@ impl Load {
                     let new = connect();
                     for client in [&lasting, &new] {
                         let began = clock.monotonic();
-                        client.set(&key, "v").await.context("a write")?;
+                        client.set(&key, "v").await.context("no write")?;
                         let written = clock.monotonic();
-                        client.get(&key).await.context("a read")?;
+                        client.get(&key).await.context("no read")?;
                         let slowest = (written - began).max(clock.monotonic() - written);
                         slowest_ms.fetch_max(slowest.as_millis() as u64, Ordering::Relaxed);
                     }
@@ -551,16 +551,16 @@ async fn watch_follows_current_read_grants() -> anyhow::Result<()> {
     let ops = cluster.client_of_all();
     let web = cluster.client_as(Some(files.tls()), "web-token");
     let refused = web.watch("job/1").stream().next().await;
-    ensure!(code(refused.context("a word")?) == Code::PermissionDenied);
+    ensure!(code(refused.context("the watch has ended")?) == Code::PermissionDenied);
 
     let mut watch = web.watch_many(Scope::All).stream();
-    let first = watch.next().await.context("a word")??;
+    let first = watch.next().await.context("the watch has ended")??;
     ensure!(
         first.events.is_empty() && first.token.is_some(),
         "{first:?}"
     );
     let mut next = async || {
-        let told = tokio::time::timeout(PATIENCE, async {
+        let results = tokio::time::timeout(PATIENCE, async {
             loop {
                 let watched = watch.next().await.context("it has no end")??;
                 if !watched.events.is_empty() {
@@ -568,7 +568,7 @@ async fn watch_follows_current_read_grants() -> anyhow::Result<()> {
                 }
             }
         });
-        let events = told.await??;
+        let events = results.await??;
         anyhow::Ok(
             events
                 .into_iter()
@@ -579,27 +579,27 @@ async fn watch_follows_current_read_grants() -> anyhow::Result<()> {
     let key = |key: &'static str| Subject::Key(key.into());
     ops.set("job/1", "v").await?;
     ops.set("user/1", "v").await?;
-    let mut told = next().await?;
-    ensure!(told == [key("user/1")], "{told:?}");
+    let mut results = next().await?;
+    ensure!(results == [key("user/1")], "{results:?}");
 
     info!("--- of many at once it learns no name that it may not know");
     ops.delete_many(Scope::Prefix("job/".into())).await?;
     ops.invalidate_many(Scope::Prefix("user/1".into())).await?;
     ops.invalidate_many(Scope::Tag("secret".into())).await?;
-    told = next().await?;
-    while told.len() < 2 {
-        told.extend(next().await?);
+    results = next().await?;
+    while results.len() < 2 {
+        results.extend(next().await?);
     }
     let known = Subject::Many(Scope::Prefix("user/1".into()));
-    ensure!(told == [known, Subject::Unnamed], "{told:?}");
+    ensure!(results == [known, Subject::Unnamed], "{results:?}");
 
     info!("--- what it may read changes, and the watch goes on");
     change(&cluster, "read: ['user/*']", "read: ['job/*']")?;
     until_reloaded(&cluster, 0, "taken", 1.0).await?;
     ops.set("user/1", "w").await?;
     ops.set("job/1", "w").await?;
-    told = next().await?;
-    ensure!(told == [key("job/1")], "{told:?}");
+    results = next().await?;
+    ensure!(results == [key("job/1")], "{results:?}");
     cluster.stop().await
 }
 
@@ -681,7 +681,7 @@ auth:
         .follow(Follow::Nobody)
         .token("jobs")
         .build()?;
-    let said = |node: usize, words: &[&str]| {
+    let logged = |node: usize, words: &[&str]| {
         let log = cluster.log_of(node);
         log.lines()
             .any(|line| words.iter().all(|word| line.contains(word)))
@@ -691,7 +691,7 @@ auth:
         let _ = jobs.set("user/1", "v").await;
         // A miss is the leader's to answer too.
         let _ = jobs.get("user/2").await;
-        let answered = |method| (0..ASKED).any(|node| said(node, &of(method)));
+        let answered = |method| (0..ASKED).any(|node| logged(node, &of(method)));
         answered("\"method\":\"Set\"") && answered("\"method\":\"Get\"")
     })
     .await
@@ -711,9 +711,9 @@ auth:
     let mut stub = CacheServiceClient::new(cluster.channel(0));
     stub.get(request).await?;
     until("it is logged", async || {
-        said(0, &["lied", "\"client\":\"jobs\""])
+        logged(0, &["lied", "\"client\":\"jobs\""])
     })
     .await?;
-    ensure!(!said(0, &["somebody"]));
+    ensure!(!logged(0, &["somebody"]));
     cluster.stop().await
 }

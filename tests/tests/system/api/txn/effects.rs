@@ -69,7 +69,7 @@ async fn unchanged_since_detects_a_touch_and_a_recreated_miss() -> anyhow::Resul
         let read = wire
             .atomic_get(&[key], v1::Consistency::Linearizable)
             .await?;
-        let revision = read.replica.context("a replica")?.revision;
+        let revision = read.replica.context("no replica")?.revision;
         let check = v1::TxnRequest {
             compare: vec![compare(key, Condition::UnchangedSince(revision))],
             ..Default::default()
@@ -97,7 +97,7 @@ async fn transaction_voids_a_lease() -> anyhow::Result<()> {
 
     let late = v1::CompleteLeaseRequest {
         key: bytes("job"),
-        lease_id: leased.lease.context("a lease")?.id,
+        lease_id: leased.lease.context("no lease")?.id,
         value: bytes("late"),
         ..Default::default()
     };

@@ -188,7 +188,7 @@ async fn follower_runs_the_branch_that_the_comparisons_choose() -> anyhow::Resul
 
     let first = wire.txn(request.clone()).await?;
     ensure!(first.succeeded && first.results[1].number == 7, "{first:?}");
-    let answer = first.results[3].answer.as_ref().context("an answer")?;
+    let answer = first.results[3].answer.as_ref().context("no answer")?;
     ensure!(text(answer) == "7" && answer.version == first.revision);
 
     let second = wire.txn(request).await?;

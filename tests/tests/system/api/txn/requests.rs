@@ -111,7 +111,7 @@ async fn failed_operation_aborts_unless_the_request_continues() -> anyhow::Resul
         request.set_on_error(v1::OnError::Continue);
         let results = wire.txn(request).await?.results;
         ensure!(results[0].number == continued, "{results:?}");
-        ensure!(results[1].error.as_ref().context("an error")?.reason == wanted);
+        ensure!(results[1].error.as_ref().context("no error")?.reason == wanted);
     }
     ensure!(refusal(wire.incr(incr("text")).await)?.reason == reason::NOT_INTEGER);
 

@@ -9,7 +9,7 @@ use holdfast_client::Follow;
 use holdfast_proto::reason;
 use holdfast_tests::{cluster::PATIENCE, web::Web};
 
-use super::{events, next, told};
+use super::{events, next, summaries};
 use crate::{linux::regions::apart, processes};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,7 +62,7 @@ async fn watch_on_a_cut_off_node_moves_or_fails() -> anyhow::Result<()> {
         .set("flag", "after")
         .timeout(PATIENCE)
         .await?;
-    assert_eq!(told(&events(&mut moving, 1).await?), ["SET flag"]);
+    assert_eq!(summaries(&events(&mut moving, 1).await?), ["SET flag"]);
     let ended = tokio::time::timeout(PATIENCE, stuck.next()).await?;
     let error = ended.and_then(Result::err).context("an error")?;
     assert_eq!(error.reason(), reason::BEHIND, "{error}");
@@ -81,7 +81,7 @@ async fn watch_on_a_cut_off_node_moves_or_fails() -> anyhow::Result<()> {
     );
 
     let mut stored = pinned.watch("flag").first_state().stream();
-    assert_eq!(told(&events(&mut stored, 1).await?), ["STORED flag"]);
+    assert_eq!(summaries(&events(&mut stored, 1).await?), ["STORED flag"]);
 
     network.join();
     cluster
@@ -94,6 +94,6 @@ async fn watch_on_a_cut_off_node_moves_or_fails() -> anyhow::Result<()> {
         })
         .await?;
     let mut resumed = pinned.watch("flag").after(token).stream();
-    assert_eq!(told(&events(&mut resumed, 1).await?), ["SET flag"]);
+    assert_eq!(summaries(&events(&mut resumed, 1).await?), ["SET flag"]);
     cluster.stop().await
 }

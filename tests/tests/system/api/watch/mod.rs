@@ -32,7 +32,7 @@ const MORE_THAN_KEPT: usize = 80;
 /// The next message, which has to come.
 async fn next(watch: &mut WatchStream) -> anyhow::Result<Watched> {
     let message = tokio::time::timeout(PATIENCE, watch.next()).await?;
-    Ok(message.context("a watch has no end")??)
+    Ok(message.context("the watch has ended")??)
 }
 
 /// Waits until the watch has begun.
@@ -53,7 +53,7 @@ async fn events(watch: &mut WatchStream, count: usize) -> anyhow::Result<Vec<Eve
     Ok(events)
 }
 
-fn told(events: &[Event]) -> Vec<String> {
+fn summaries(events: &[Event]) -> Vec<String> {
     let one = |event: &Event| {
         let what = match &event.subject {
             Subject::Key(key) => String::from_utf8_lossy(key).into_owned(),
@@ -133,7 +133,7 @@ async fn watcher_gets_matching_events_with_causes() -> anyhow::Result<()> {
 
     writer.set("user/1", "ada").tag("admin").await?;
     let set = events(&mut key, 1).await?.remove(0);
-    let answer = set.answer.context("an entry")?;
+    let answer = set.answer.context("no entry")?;
     assert_eq!((set.cause, answer.value), (Cause::Set, Some("ada".into())));
     assert_eq!(
         (set.revision, set.tags),
@@ -149,13 +149,13 @@ async fn watcher_gets_matching_events_with_causes() -> anyhow::Result<()> {
     writer.set("user/1", "ada").await?;
     writer.delete("user/1").await?;
     let ended = ["INVALIDATE user/1", "SET user/1", "DELETE user/1 removed"];
-    assert_eq!(told(&events(&mut key, 3).await?), ended);
+    assert_eq!(summaries(&events(&mut key, 3).await?), ended);
     // The second Set took the tag away: that is told, and nothing of the key behind it.
     assert_eq!(
-        told(&events(&mut tag, 3).await?),
+        summaries(&events(&mut tag, 3).await?),
         ["SET user/1", "INVALIDATE user/1", "SET user/1"]
     );
-    let mut all = told(&events(&mut prefix, 5).await?);
+    let mut all = summaries(&events(&mut prefix, 5).await?);
     all.sort();
     let mut expected = [&["SET user/1", "SET user/2"], &ended[..]].concat();
     expected.sort_unstable();
@@ -172,7 +172,7 @@ async fn watcher_gets_matching_events_with_causes() -> anyhow::Result<()> {
         .await?;
     writer.set("user/3", "max").await?;
     let rest = events(&mut prefix, 4).await?;
-    assert_eq!(told(&rest[3..]), ["SET user/3"], "groups are no users");
+    assert_eq!(summaries(&rest[3..]), ["SET user/3"], "groups are no users");
     cluster.stop().await
 }
 
@@ -207,7 +207,11 @@ async fn compaction_fails_only_watches_from_older_tokens() -> anyhow::Result<()>
 
     info!("--- from before what is kept");
     let mut late = client.watch_many(Scope::All).after(began.clone()).stream();
-    let error = late.next().await.context("a word")?.unwrap_err();
+    let error = late
+        .next()
+        .await
+        .context("the watch has ended")?
+        .unwrap_err();
     assert_eq!(
         (error.reason(), error.code()),
         (reason::COMPACTED, holdfast_client::Code::OutOfRange)
@@ -239,7 +243,7 @@ async fn slow_watcher_fails_with_too_slow() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     let client = cluster.client(0);
     let mut slow = client.watch_many(Scope::All).with_values().stream();
-    let began = next(&mut slow).await?.token.context("a token")?;
+    let began = next(&mut slow).await?.token.context("no token")?;
     // As many again as may lie between the two.
     for _ in 0..MORE_THAN_KEPT + 20 {
         client.set("k", vec![7_u8; MIB]).await?;
@@ -248,7 +252,7 @@ async fn slow_watcher_fails_with_too_slow() -> anyhow::Result<()> {
     let error = loop {
         match tokio::time::timeout(PATIENCE, slow.next())
             .await?
-            .context("a word")?
+            .context("the watch has ended")?
         {
             Ok(watched) => record.take(&watched)?,
             Err(error) => break error,
@@ -332,7 +336,7 @@ async fn initial_state_plus_events_equals_stored_state() -> anyhow::Result<()> {
             .events
             .iter()
             .for_each(|event| apply(&mut mirror, event));
-        let token = watched.token.context("a token")?;
+        let token = watched.token.context("no token")?;
         if (0..2).all(|shard| token.revision(shard) >= until.revision(shard)) {
             break;
         }
@@ -419,15 +423,15 @@ async fn ten_thousand_watchers_get_their_own_events() -> anyhow::Result<()> {
 
     info!("--- each is told of its own key");
     let started = cluster.clock.monotonic();
-    let told: Vec<usize> = (0..WATCHERS).step_by(50).collect();
-    for chunk in told.chunks(50) {
+    let notified: Vec<usize> = (0..WATCHERS).step_by(50).collect();
+    for chunk in notified.chunks(50) {
         let sets = chunk
             .iter()
             .map(|n| client.set(format!("k{n}"), "v").into_future());
         try_join_all(sets).await?;
     }
-    let mut heard = Vec::new();
-    while heard.len() < told.len() {
+    let mut received = Vec::new();
+    while received.len() < notified.len() {
         let message = tokio::time::timeout(PATIENCE, watches.next()).await?;
         let (n, watched) = message.context("they go on")?;
         for event in watched?.events {
@@ -435,29 +439,32 @@ async fn ten_thousand_watchers_get_their_own_events() -> anyhow::Result<()> {
                 event.subject == Subject::Key(format!("k{n}").into()),
                 "{n}: {event:?}"
             );
-            heard.push(n);
+            received.push(n);
         }
     }
-    heard.sort_unstable();
-    ensure!(heard == told);
+    received.sort_unstable();
+    ensure!(received == notified);
     println!(
         "{} of {WATCHERS} were told in {:?}",
-        told.len(),
+        notified.len(),
         cluster.clock.monotonic() - started
     );
 
     info!("--- and all of what concerns all");
     let started = cluster.clock.monotonic();
     client.invalidate_many(Scope::All).await?;
-    let mut heard = 0;
-    while heard < WATCHERS {
+    let mut received = 0;
+    while received < WATCHERS {
         let message = tokio::time::timeout(PATIENCE, watches.next()).await?;
         let (n, watched) = message.context("they go on")?;
         for event in watched?.events {
             // Behind it comes the sweep of what it ended.
             match event.cause {
-                Cause::Barrier => heard += 1,
-                cause => ensure!(cause == Cause::Sweep && told.contains(&n), "{n}: {event:?}"),
+                Cause::Barrier => received += 1,
+                cause => ensure!(
+                    cause == Cause::Sweep && notified.contains(&n),
+                    "{n}: {event:?}"
+                ),
             }
         }
     }
@@ -492,7 +499,7 @@ async fn watch_fails_over_when_its_node_stops() -> anyhow::Result<()> {
     let error = loop {
         match tokio::time::timeout(PATIENCE, lost.next())
             .await?
-            .context("a word")?
+            .context("the watch has ended")?
         {
             Ok(_) => {}
             Err(error) => break error,
@@ -510,8 +517,8 @@ async fn unusable_tokens_are_rejected_with_a_reason() -> anyhow::Result<()> {
     let refused = async |node: usize, token: Token| {
         let client = cluster.client(node);
         let mut watch = client.watch("k").after(token).stream();
-        let told = watch.next().await.context("a word")?;
-        anyhow::Ok(told.err().context("it is refused")?)
+        let first = watch.next().await.context("the watch has ended")?;
+        anyhow::Ok(first.err().context("it is refused")?)
     };
     for node in 0..3 {
         let mut ahead = Token::new(seen.epoch());
@@ -554,7 +561,7 @@ fn lines(
         .args(["watch", "-o", "jsonl", "-e", &endpoint])
         .args(arguments);
     let mut running = Running(command.stdout(Stdio::piped()).spawn()?);
-    let stdout = running.0.stdout.take().context("a pipe")?;
+    let stdout = running.0.stdout.take().context("no pipe")?;
     let lines = BufReader::new(stdout).lines().take(count);
     lines
         .map(|line| Ok(serde_json::from_str(&line?)?))

@@ -9,7 +9,7 @@ use holdfast_client::{Client, Consistency, Revision, Scope, Token};
 use holdfast_proto::v1::{self, cache_service_client::CacheServiceClient};
 use prost::encoding::decode_varint;
 
-use super::{next, told};
+use super::{next, summaries};
 use crate::in_process;
 
 /// Writes keys to every shard and returns the events expected for them.
@@ -25,7 +25,7 @@ async fn changes(client: &Client, from: Token, until: &Token) -> anyhow::Result<
     let mut changes = Vec::new();
     loop {
         let watched = next(&mut watch).await?;
-        changes.extend(told(&watched.events));
+        changes.extend(summaries(&watched.events));
         if watched.token.is_some_and(|token| token.covers(until)) {
             changes.sort();
             return Ok(changes);
@@ -167,7 +167,7 @@ async fn change_during_a_read_is_in_the_response_or_the_watch() -> anyhow::Resul
         check(
             "batch",
             answer.version,
-            Token::decode(&response.token)?.context("a token")?,
+            Token::decode(&response.token)?.context("no token")?,
         )
         .await?;
     }
@@ -177,12 +177,12 @@ async fn change_during_a_read_is_in_the_response_or_the_watch() -> anyhow::Resul
     let listing: serde_json::Value = serde_json::from_slice(&output.stdout)?;
     let version = listing["entries"][0]["version"]
         .as_u64()
-        .context("a version")?;
-    let token = URL_SAFE_NO_PAD.decode(listing["token"].as_str().context("a token")?)?;
+        .context("no version")?;
+    let token = URL_SAFE_NO_PAD.decode(listing["token"].as_str().context("no token")?)?;
     check(
         "scan --all",
         version,
-        Token::decode(&token)?.context("a token")?,
+        Token::decode(&token)?.context("no token")?,
     )
     .await?;
     writes.abort();
@@ -212,7 +212,7 @@ async fn released_near_cache_can_tell_the_shard_of_a_get() -> anyhow::Result<()>
         ..Default::default()
     };
     let mut watch = grpc.watch(request).await?.into_inner();
-    let position = watch.message().await?.context("a message")?.token;
+    let position = watch.message().await?.context("no message")?.token;
     ensure!(pairs(&position)?.len() >= 4);
     for only_if_cached in [false, true] {
         let request = v1::GetRequest {

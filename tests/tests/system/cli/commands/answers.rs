@@ -341,7 +341,7 @@ async fn a_scan_comes_page_by_page_or_whole() -> anyhow::Result<()> {
         page.code == Some(0) && page.text().lines().count() == 100,
         "{page:?}"
     );
-    let first: Value = serde_json::from_str(page.text().lines().next().context("a line")?)?;
+    let first: Value = serde_json::from_str(page.text().lines().next().context("no line")?)?;
     assert_eq!(
         (&first["key"], &first["value"]),
         (&json!("page/000"), &json!("v"))

@@ -79,7 +79,7 @@ impl Database {
         let file = self.file("holdfastd.yaml");
         fs::write(&file, yaml)?;
         let config = Config::load(Some(&file), std::iter::empty(), &Default::default())?;
-        let upstream = config.upstreams.first().context("an upstream")?;
+        let upstream = config.upstreams.first().context("no upstream")?;
         let parts = Parts {
             name: &upstream.name,
             limits: upstream.limits,
@@ -175,7 +175,7 @@ async fn results_use_postgresql_formatting() -> anyhow::Result<()> {
     let settings = text(&column("settings")?, "1").await.unwrap();
     assert_eq!(settings, (r#"{"a": [null], "b": 1}"#.to_owned(), json));
     let picture = ask(&column("picture")?, b"1", None).await.unwrap();
-    let picture = picture.into_value().context("a value")?;
+    let picture = picture.into_value().context("no value")?;
     assert_eq!(
         (&picture.body[..], &*picture.content_type),
         (&[0, 255][..], "application/octet-stream")
@@ -258,7 +258,7 @@ async fn batch_has_per_key_rows_and_errors() -> anyhow::Result<()> {
     let batch = ", batch_size: 10, batch_buffer_timeout: 1s";
     let query =
         "query: \"SELECT id AS key, name FROM users WHERE id = ANY($1) ORDER BY name DESC\"";
-    let asked = [
+    let ids = [
         "1",
         "007",
         "x7",
@@ -276,7 +276,7 @@ async fn batch_has_per_key_rows_and_errors() -> anyhow::Result<()> {
         ("value", ["n7", "", ""]),
     ] {
         let source = database.source(&format!("{query}, result: {result}"), batch)?;
-        let texts = join_all(asked.iter().map(|captured| text(&source, captured))).await;
+        let texts = join_all(ids.iter().map(|captured| text(&source, captured))).await;
         let body = |at: usize| texts[at].as_ref().map_or("", |(body, _)| body.as_str());
         // By what the server makes of them.
         assert_eq!((body(1), body(3)), (expected[0], expected[0]), "{texts:?}");
@@ -381,7 +381,7 @@ async fn unchanged_version_skips_the_query() -> anyhow::Result<()> {
             .await?;
         let (same, new) = both(known).await;
         assert_eq!(same.content, Content::Unchanged);
-        let new = new.into_value().context("a value")?;
+        let new = new.into_value().context("no value")?;
         assert_eq!(new.body, format!("two{}", "!".repeat(round + 1)));
         // What another one was asked with is no version of this one.
         let other = ask(source, b"2", known[0]);
@@ -398,16 +398,19 @@ async fn notifications_resume_after_a_database_restart() -> anyhow::Result<()> {
     let mut changes = source.changes().context("it tells of changes")?;
     for round in ["user/7", "user/8"] {
         // Told again and again, for nobody hears of what was told before.
-        let told =
+        let notify_sql =
             format!("SELECT pg_notify('Users changed', ''), pg_notify('Users changed', '{round}')");
-        let heard = tokio::select! {
-            key = changes.next() => key.context("a key")?,
-            telling = until("it is heard", async || database.server.execute(&told).await.is_err()) => {
+        let notified = tokio::select! {
+            key = changes.next() => key.context("no key")?,
+            telling = until("it is heard", async || database.server.execute(&notify_sql).await.is_err()) => {
                 telling?;
                 anyhow::bail!("the server is gone")
             }
         };
-        ensure!(heard.as_bytes() == round, "{heard} instead of {round}");
+        ensure!(
+            notified.as_bytes() == round,
+            "{notified} instead of {round}"
+        );
         database.server.kill();
         database.server.resume().await?;
     }

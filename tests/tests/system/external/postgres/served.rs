@@ -106,8 +106,11 @@ async fn ten_thousand_keys_that_are_kept_fresh_cost_a_hundredth_of_the_queries()
         .await?;
         so_far = refreshed().await;
     }
-    let asked = queries().await? - first;
-    ensure!(asked <= KEYS / 80, "{asked} queries for {so_far} refreshes");
+    let query_count = queries().await? - first;
+    ensure!(
+        query_count <= KEYS / 80,
+        "{query_count} queries for {so_far} refreshes"
+    );
     read_users(&client, KEYS, 10 * MINUTE).await?;
     cluster.stop().await
 }
@@ -157,11 +160,12 @@ async fn a_password_can_be_changed_and_is_found_nowhere() -> anyhow::Result<()> 
         Err(error) => error.to_string(),
         Ok(found) => format!("{found:?}"),
     };
-    let mut said = String::new();
+    let mut shown = String::new();
     cluster
         .until("the old one is refused", async || {
-            said += &refused(&client).await;
-            said.contains("CONNECT") && cluster.log_of(0).contains("password authentication failed")
+            shown += &refused(&client).await;
+            shown.contains("CONNECT")
+                && cluster.log_of(0).contains("password authentication failed")
         })
         .await?;
     let next = database.file("next");
@@ -185,7 +189,7 @@ async fn a_password_can_be_changed_and_is_found_nowhere() -> anyhow::Result<()> 
     let (_, metrics) = cluster.admin(0, "/metrics").await?;
     let inspected = format!("{:?}", client.inspect("user/2").await?);
     cluster.stop_node(0).await?;
-    let mut places = vec![said, log, metrics, inspected];
+    let mut places = vec![shown, log, metrics, inspected];
     read_all(cluster.data_dir(0), &mut places)?;
     for (place, password) in places
         .iter()

@@ -119,7 +119,7 @@ impl Collector {
             let sent = self.spans(trace, node).into_iter().map(|span| span.name);
             format!("it sent {:?}", sent.collect::<Vec<_>>())
         })?;
-        found.context("a span")
+        found.context("no span")
     }
 
     /// The same, of a part of what another span is about.
@@ -231,7 +231,7 @@ async fn trace_spans_follower_leader_and_upstream() -> anyhow::Result<()> {
     let answer = cache
         .get(traced(get("unsampled"), UNSAMPLED, "00")?)
         .await?;
-    ensure!(answer.into_inner().answer.context("an answer")?.value() == FETCHED.as_bytes());
+    ensure!(answer.into_inner().answer.context("no answer")?.value() == FETCHED.as_bytes());
     let received = passed_on(&origin)?;
     ensure!(
         received.starts_with(&format!("00-{UNSAMPLED}-")) && received.ends_with("-00"),
@@ -240,13 +240,13 @@ async fn trace_spans_follower_leader_and_upstream() -> anyhow::Result<()> {
 
     info!("--- a miss at a follower, which the leader fetches");
     let answer = cache.get(traced(get(KEY), GET, "01")?).await?;
-    ensure!(answer.into_inner().answer.context("an answer")?.value() == FETCHED.as_bytes());
-    let asked = collector
+    ensure!(answer.into_inner().answer.context("no answer")?.value() == FETCHED.as_bytes());
+    let request_span = collector
         .span(GET, follower, "holdfast.v1.CacheService/Get")
         .await?;
     ensure!(
-        hex(&asked.parent_span_id) == CALLER,
-        "the caller's span is not the parent of {asked:?}"
+        hex(&request_span.parent_span_id) == CALLER,
+        "the caller's span is not the parent of {request_span:?}"
     );
     for (name, value) in [
         ("rpc.system.name", "grpc"),
@@ -254,10 +254,10 @@ async fn trace_spans_follower_leader_and_upstream() -> anyhow::Result<()> {
         ("rpc.response.status_code", "OK"),
         ("holdfast.state", "FRESH"),
     ] {
-        let found = attribute(&asked.attributes, name);
+        let found = attribute(&request_span.attributes, name);
         ensure!(found == value, "{name} is `{found}`");
     }
-    let missed = collector.part(&asked, follower, "miss").await?;
+    let missed = collector.part(&request_span, follower, "miss").await?;
     let taken = collector.part(&missed, leader, "refresh.question").await?;
     let flight = collector.part(&taken, leader, "refresh.fetch").await?;
     let call = collector.part(&flight, leader, "GET").await?;
@@ -280,14 +280,14 @@ async fn trace_spans_follower_leader_and_upstream() -> anyhow::Result<()> {
         ..Default::default()
     };
     cache.set(traced(set, SET, "01")?).await?;
-    let asked = collector
+    let request_span = collector
         .span(SET, follower, "holdfast.v1.CacheService/Set")
         .await?;
     ensure!(
-        hex(&asked.parent_span_id) == CALLER,
-        "the caller's span is not the parent of {asked:?}"
+        hex(&request_span.parent_span_id) == CALLER,
+        "the caller's span is not the parent of {request_span:?}"
     );
-    let commit = collector.part(&asked, follower, "commit").await?;
+    let commit = collector.part(&request_span, follower, "commit").await?;
     let taken = collector
         .part(&commit, leader, "holdfast.peer.v1.ReplicaService/Propose")
         .await?;
@@ -305,26 +305,29 @@ async fn trace_spans_follower_leader_and_upstream() -> anyhow::Result<()> {
     for trace in [GET, SET] {
         let log = std::fs::read_to_string(&follower_log)?;
         let line = log.lines().find(|line| line.contains(trace));
-        let line: serde_json::Value = serde_json::from_str(line.context("a line")?)?;
+        let line: serde_json::Value = serde_json::from_str(line.context("no line")?)?;
         ensure!(line["trace_id"] == trace && line["code"] == "OK", "{line}");
-        let told = line["waited"].as_str().context("what it waited for")?;
-        let told = told.split(", ").filter_map(|wait| wait.split(' ').next());
+        let logged = line["waited"].as_str().context("what it waited for")?;
+        let logged = logged.split(", ").filter_map(|wait| wait.split(' ').next());
         let spans = collector.spans(trace, follower);
         let waits = spans
             .iter()
             .filter(|span| span.kind() == SpanKind::Internal);
         let waits: BTreeSet<_> = waits.map(|span| span.name.as_str()).collect();
-        ensure!(told.collect::<BTreeSet<_>>() == waits, "{line}: {waits:?}");
+        ensure!(
+            logged.collect::<BTreeSet<_>>() == waits,
+            "{line}: {waits:?}"
+        );
     }
 
     info!("--- a fetch that fails says so, and not of which key");
     let failed = cache.get(traced(get(&format!("broken-{KEY}")), FAILED, "01")?);
     ensure!(failed.await.is_err());
-    let asked = collector
+    let request_span = collector
         .span(FAILED, follower, "holdfast.v1.CacheService/Get")
         .await?;
     let call = collector.span(FAILED, leader, "GET").await?;
-    for (span, error) in [(asked, "UNAVAILABLE"), (call, "status 500")] {
+    for (span, error) in [(request_span, "UNAVAILABLE"), (call, "status 500")] {
         ensure!(
             attribute(&span.attributes, "error.type") == error
                 && span
@@ -393,7 +396,7 @@ async fn the_steps_of_a_shared_commit_are_linked_with_each_write() -> anyhow::Re
         shared.is_some()
     })
     .await?;
-    let shared = shared.context("a commit")?;
+    let shared = shared.context("no commit")?;
     let is_linked = |with: &Span, span: &Span| {
         let mut links = span.links.iter();
         links.any(|link| (&link.trace_id, &link.span_id) == (&with.trace_id, &with.span_id))
@@ -410,7 +413,7 @@ async fn the_steps_of_a_shared_commit_are_linked_with_each_write() -> anyhow::Re
 
 /// What the upstream was told last of the trace that it is called in.
 fn passed_on(origin: &Origin) -> anyhow::Result<String> {
-    let request = origin.last_request().context("a call")?;
+    let request = origin.last_request().context("no call")?;
     Ok(request
         .headers
         .get("traceparent")
@@ -446,7 +449,7 @@ async fn unavailable_collector_does_not_affect_the_node() -> anyhow::Result<()> 
                 .await?
                 .into_inner()
                 .answer
-                .context("an answer")?;
+                .context("no answer")?;
             ensure!(
                 answer.value.as_deref() == Some(VALUE.as_bytes()),
                 "{answer:?}"

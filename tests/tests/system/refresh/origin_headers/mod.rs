@@ -83,7 +83,7 @@ async fn commits(cluster: &Cluster, outcome: &str) -> anyhow::Result<f64> {
 async fn an_origins_lifetime_counts_within_the_policys_bounds() -> anyhow::Result<()> {
     let hour = 60 * MINUTE;
     // By key: what the origin says, then for how long the value is fresh and for how long served.
-    let said = [
+    let cases = [
         ("nothing", vec![], 10 * MINUTE, 30 * MINUTE),
         (
             "max-age",
@@ -147,14 +147,14 @@ async fn an_origins_lifetime_counts_within_the_policys_bounds() -> anyhow::Resul
         ),
     ];
     let origin = Origin::start().await?;
-    for (key, headers, ..) in &said {
+    for (key, headers, ..) in &cases {
         let answer = with_headers(Answer::text("v"), headers);
         origin.respond_at(&format!("/{key}"), Behaviour::Answer(answer));
     }
     let bounds = "ttl: 10min, min_ttl: 5min, max_ttl: 1h, stale_while_revalidate: 10min, stale_if_error: 20min";
     let cluster = cluster(users(&origin, bounds)).await?;
     let client = cluster.client(0);
-    for (key, _, fresh, served) in &said {
+    for (key, _, fresh, served) in &cases {
         let answer = stored(&client, &format!("user/{key}")).await?.answer;
         ensure!(
             answer.state == State::Fresh
@@ -266,13 +266,13 @@ async fn unchanged_value_renews_lifetime_and_keeps_version() -> anyhow::Result<(
             .await?;
     }
     let sent = origin.requests();
-    let asked = sent
+    let validators = sent
         .iter()
         .filter_map(|sent| sent.headers.get("if-none-match"));
-    let asked: Vec<_> = asked.collect();
+    let validators: Vec<_> = validators.collect();
     ensure!(
-        !asked.is_empty() && asked.iter().all(|tag| *tag == "\"1\""),
-        "{asked:?}"
+        !validators.is_empty() && validators.iter().all(|tag| *tag == "\"1\""),
+        "{validators:?}"
     );
 
     // After its end: what has a name is kept, and what has none is gone.
@@ -289,7 +289,7 @@ async fn unchanged_value_renews_lifetime_and_keeps_version() -> anyhow::Result<(
         missed.state == State::Fresh && missed.value.as_deref() == Some(b"v"),
         "{missed:?}"
     );
-    let last = origin.last_request().context("a call")?;
+    let last = origin.last_request().context("no call")?;
     assert_eq!(last.headers["if-none-match"], "\"1\"");
     assert_eq!(commits(&cluster, "stored").await? as u64, 2);
     cluster.stop().await

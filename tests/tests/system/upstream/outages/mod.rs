@@ -26,7 +26,7 @@ const KEYS: usize = 40;
 
 async fn listed(client: &Client) -> anyhow::Result<Upstream> {
     let listed = client.upstreams().list().await?;
-    listed.into_iter().next().context("an upstream")
+    listed.into_iter().next().context("no upstream")
 }
 
 /// On every node.
@@ -296,9 +296,9 @@ async fn a_first_value_too_large_to_store_gets_a_line_in_the_log_and_not_for_eac
     }
     cluster.run_background_tasks().await?;
     let log = cluster.log_of(0);
-    let told = |line: &&str| line.contains("too large to store") && line.contains("user/7");
-    let (told, calls) = (log.lines().filter(told).count(), origin.calls());
-    assert_eq!(told as u32, calls.ilog2() + 1, "of 1, 2, 4, …: {log}");
+    let warnings = |line: &&str| line.contains("too large to store") && line.contains("user/7");
+    let (warnings, calls) = (log.lines().filter(warnings).count(), origin.calls());
+    assert_eq!(warnings as u32, calls.ilog2() + 1, "of 1, 2, 4, …: {log}");
     let inspected = client.inspect("user/7").await?;
     ensure!(inspected.entry.is_none() && inspected.answer.last_error.is_some());
     let why = inspected.why;
