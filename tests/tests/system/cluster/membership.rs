@@ -581,6 +581,7 @@ async fn votes(cluster: &Cluster, observer: usize, wanted: &[&str]) -> anyhow::R
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_node_takes_the_place_of_the_leader_while_writes_go_on() -> anyhow::Result<()> {
     let mut cluster = three_of(4, in_process()).await?;
+    cluster.use_production_lease();
     let leader = cluster.leader().await?;
     let observer = (0..3).find(|&node| node != leader).unwrap();
     let old = cluster.name(leader).to_owned();

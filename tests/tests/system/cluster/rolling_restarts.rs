@@ -103,6 +103,7 @@ async fn draining_node_serves_during_endpoints_lag() -> anyhow::Result<()> {
     const LAG: Duration = Duration::from_secs(8);
     let extra = format!("drain: {{endpoints_lag: {}s}}", LAG.as_secs());
     let mut cluster = processes().in_memory().extra(extra).start().await?;
+    cluster.use_production_lease();
     let leader = cluster.leader().await?;
     let other = (leader + 1) % 3;
     cluster.client(leader).set("k", "v").await?;
