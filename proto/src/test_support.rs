@@ -13,7 +13,11 @@ pub fn golden(name: &str, written: &[u8]) -> Vec<u8> {
     // A binary that was built in another checkout must read the files of this one.
     let manifest_dir = std::env::var("CARGO_MANIFEST_DIR");
     let manifest_dir = manifest_dir.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
-    let path = Path::new(&manifest_dir).join("../tests/golden").join(name);
+    let mut directories = Path::new(&manifest_dir)
+        .ancestors()
+        .map(|it| it.join("tests/golden"));
+    let directory = directories.find(|it| it.is_dir());
+    let path = directory.expect("the crate is in a checkout").join(name);
     let written = to_text(written);
     let stored = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {

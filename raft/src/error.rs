@@ -4,6 +4,7 @@
 use std::{io, time::Duration};
 
 use holdfast_proto::{Revision, ShardId, reason};
+pub(crate) use holdfast_store::storage::invalid_data;
 
 /// The reason a write returned no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -174,9 +175,4 @@ pub enum ReadManyError {
     OverBound,
     #[error(transparent)]
     Disk(#[from] io::Error),
-}
-
-/// Returns the error for stored data that is damaged or inconsistent.
-pub(crate) fn invalid_data(message: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message.into())
 }

@@ -10,10 +10,10 @@
 //! | `replica` | One replica of one shard: reads, writes and background tasks |
 //! | `consensus` | The openraft integration: log, proposer, elections, ReadIndex and snapshots |
 //! | `transport` | Connections and calls to peers |
-//! | `state` | The state machine and its memory tier |
-//! | `storage` | The RocksDB and memory engines |
-//! | `runtime` | The clock, task supervision, event hooks and the interface to the simulation |
 //! | `error` | The errors of reads, writes and membership changes |
+//!
+//! All of them may use `state` and `storage`, which are the crate `holdfast-store`, and `runtime`, which
+//! is `holdfast-runtime`.
 //!
 //! Positions in a shard's log, on any replica:
 //! ```text
@@ -32,13 +32,6 @@ mod error;
 mod replica;
 mod replicas;
 mod route;
-mod runtime;
-mod state;
-#[allow(
-    unreachable_pub,
-    reason = "its traits are the engines' face, within this crate"
-)]
-mod storage;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -58,6 +51,8 @@ pub use cluster::{
 pub use compat::*;
 pub use consensus::{leadership::Leader, log::LogKept, proposer::queue::Outcomes};
 pub use error::{ChangeError, ReadError, ReadManyError, WriteError};
+use holdfast_runtime as runtime;
+use holdfast_store::{state, storage};
 pub use replica::{
     Inspected, ReadPosition, ReadRequirement, Replica,
     evict::{EntryInfo, EntryPage},

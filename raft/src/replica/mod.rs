@@ -15,7 +15,6 @@ mod read;
 mod service;
 mod tasks;
 mod throttles;
-mod unlogged;
 pub(crate) mod write;
 
 use std::{

@@ -12,7 +12,7 @@ use super::tick::IDLE_TICK_MS;
 use crate::{
     replica::Replica,
     runtime::task::{blocking_io, until_next},
-    state::{BarrierCount, OldBarrier, record::TAG_INDEX_SINCE_LEVEL},
+    state::{BarrierCount, record::TAG_INDEX_SINCE_LEVEL},
 };
 
 const SETTLE_EVERY: Duration = Duration::from_millis(1000);
@@ -188,15 +188,6 @@ impl Replica {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
-        }
-    }
-}
-
-impl From<OldBarrier> for SettledBarrier {
-    fn from(old: OldBarrier) -> Self {
-        Self {
-            scope: Some(old.scope.into()),
-            revision: old.revision,
         }
     }
 }

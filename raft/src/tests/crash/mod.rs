@@ -149,8 +149,8 @@ fn every_failpoint_is_tested() {
         return;
     }
     let mut declared = BTreeSet::from(["written", "voted", "finished"]);
-    let sources = read_tree(&source_dir().join("src")).unwrap();
-    for source in sources.values().flatten() {
+    let trees = ["src", "store/src"].map(|src| read_tree(&source_dir().join(src)).unwrap());
+    for source in trees.iter().flat_map(|tree| tree.values().flatten()) {
         let uses = str::from_utf8(source).unwrap_or_default();
         let uses = uses.split("failpoint!(\"").skip(1);
         declared.extend(uses.filter_map(|rest| rest.split('"').next()));

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 
 use super::source::{Source, assert_none, is_word, sources};
 
-/// A scan that finds fewer dependencies between the modules of a crate is broken.
-const EDGES_MIN: usize = 25;
+/// Each crate's sources, and a number of dependencies between its modules below which the scan is broken.
+const LAYERED: [(&str, usize); 3] = [("node/src/", 25), ("raft/src/", 25), ("raft/store/src/", 1)];
+/// The modules of other crates that a `lib.rs` imports. Cargo keeps them below all of its own.
+const IMPORTED: [&str; 4] = ["runtime", "state", "storage", "upstream"];
 
 #[test]
 fn modules_depend_only_on_lower_layers() {
     let sources = sources();
-    for src in ["node/src/", "raft/src/"] {
+    for (src, edges_min) in LAYERED {
         let lib = Source::read(&format!("{src}lib.rs"));
         let rows = lib.text.lines().filter(|line| line.starts_with("//! | "));
         let layers: Vec<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
@@ -38,8 +40,9 @@ fn modules_depend_only_on_lower_layers() {
                     continue;
                 }
                 edges.insert((from, to.to_owned()));
+                let is_imported = depth(to).is_none() && IMPORTED.contains(&to);
                 // A re-export at the crate root has no depth, so it cannot hide a dependency.
-                if depth(to) <= depth(from) {
+                if !is_imported && depth(to) <= depth(from) {
                     violations.insert(format!("  {}: crate::{to}", source.path));
                 }
             }
@@ -50,7 +53,7 @@ fn modules_depend_only_on_lower_layers() {
             "the table in {src}lib.rs must list every module"
         );
         assert!(
-            edges.len() >= EDGES_MIN,
+            edges.len() >= edges_min,
             "too few edges in {src}: {edges:?}"
         );
         assert_none(

@@ -1,6 +1,6 @@
 //! The rules for manifests that `deny.toml` does not express.
 
-use super::source::{CRATES, Source, assert_none, has_word};
+use super::source::{Source, assert_none, crates, has_word};
 
 /// A cargo-deny ban must list every allowed dependent. That is impractical for crates that most of
 /// the ecosystem uses. `holdfast-tests` is here because it has no dependents to list.
@@ -10,8 +10,17 @@ fn crates_have_no_banned_dependencies() {
         ("proto", "tokio"),
         ("raft", "serde"),
         ("raft", "serde_json"),
+        ("raft/runtime", "serde"),
+        ("raft/runtime", "serde_json"),
+        ("raft/store", "serde"),
+        ("raft/store", "serde_json"),
+        ("raft/store", "tonic"),
     ];
-    let libraries = CRATES.into_iter().filter(|name| *name != "tests");
+    let crates = crates();
+    let libraries = crates
+        .iter()
+        .map(String::as_str)
+        .filter(|name| *name != "tests");
     let banned = libraries.map(|name| (name, "holdfast-tests")).chain(banned);
     assert_none(
         "a manifest names a banned dependency",
@@ -29,11 +38,11 @@ fn every_crate_keeps_the_workspaces_lints_and_licence() {
     };
     assert_none(
         "a manifest lacks `[lints] workspace = true` or `license.workspace = true`",
-        CRATES
-            .map(manifest)
+        crates()
             .iter()
+            .map(|name| manifest(name))
             .filter(|source| !inherits(source))
-            .map(Source::whole),
+            .map(|source| source.whole()),
     );
 }
 

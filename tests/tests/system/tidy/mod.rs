@@ -10,12 +10,12 @@ use source::{Source, Violation, assert_none, has_word, sources, texts};
 
 #[test]
 fn rocksdb_is_named_only_in_the_store() {
-    const ENGINE: [&str; 1] = ["raft/src/storage/"];
+    const ENGINE: [&str; 1] = ["raft/store/src/storage/"];
     let outside = sources_outside_tidy()
         .into_iter()
         .filter(|source| !source.is_in(&ENGINE));
     assert_none(
-        "the storage engine is named outside raft/src/storage",
+        "the storage engine is named outside raft/store/src/storage",
         outside.flat_map(|source| source.uses_crate("rocksdb")),
     );
 }
@@ -73,10 +73,12 @@ fn apply_uses_no_clock_randomness_or_files() {
     ];
     let apply: Vec<Source> = sources()
         .into_iter()
-        .filter(|source| source.is_in(&["raft/src/state/apply/", "raft/src/state/txn/"]))
-        .chain([Source::read("raft/src/state/record.rs")])
+        .filter(|source| {
+            source.is_in(&["raft/store/src/state/apply/", "raft/store/src/state/txn/"])
+        })
+        .chain([Source::read("raft/store/src/state/record.rs")])
         .collect();
-    assert!(apply.len() > 2, "raft/src/state/apply has moved");
+    assert!(apply.len() > 2, "raft/store/src/state/apply has moved");
     let is_banned = |line: &str| IMPURE.iter().any(|word| has_word(line, word));
     assert_none(
         "apply is a pure function of state, command and timestamp",
@@ -101,6 +103,27 @@ fn node_reads_entries_only_through_view() {
             .iter()
             .filter(|source| source.is_in(&["node/src/"]) && !source.is_test())
             .flat_map(|source| source.find_outside_tests(is_banned)),
+    );
+}
+
+/// A filter such as `holdfast_raft=debug` must also cover the crates that are nested in `raft`.
+#[test]
+fn nested_crates_log_under_the_target_of_raft() {
+    let lacks_target = |source: &Source| {
+        let code: String = source.text.split_whitespace().collect();
+        ["error!(", "warn!(", "info!(", "debug!(", "trace!("]
+            .into_iter()
+            .flat_map(|call| code.split(call).skip(1))
+            .any(|arguments| !arguments.starts_with("target:\"holdfast_raft::"))
+    };
+    assert_none(
+        "a log line needs a `target` that starts with `holdfast_raft::`",
+        sources()
+            .iter()
+            .filter(|source| {
+                source.is_in(&["raft/runtime/", "raft/store/"]) && lacks_target(source)
+            })
+            .map(Source::whole),
     );
 }
 

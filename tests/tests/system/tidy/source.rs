@@ -7,7 +7,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub(super) const CRATES: [&str; 6] = ["proto", "raft", "postgres", "node", "client", "tests"];
 /// A scan that finds fewer Rust files has searched the wrong directory.
 const SOURCES_MIN: usize = 100;
 
@@ -207,6 +206,15 @@ pub(super) fn root() -> PathBuf {
         .to_owned()
 }
 
+/// Returns the directories of the workspace's members.
+pub(super) fn crates() -> Vec<String> {
+    let manifest = Source::read("Cargo.toml");
+    let (_, members) = manifest.text.split_once("\nmembers = [").unwrap();
+    let (members, _) = members.split_once(']').unwrap();
+    let quoted = members.split('"').skip(1).step_by(2);
+    quoted.map(str::to_owned).collect()
+}
+
 /// Returns all Rust files.
 pub(super) fn sources() -> Vec<Source> {
     let sources: Vec<Source> = texts()
@@ -224,6 +232,7 @@ pub(super) fn sources() -> Vec<Source> {
 
 /// Returns the text files of the root directory, the crates, `deploy`, `docs` and CI.
 pub(super) fn texts() -> Vec<Source> {
+    let crates = crates();
     let mut texts = Vec::new();
     for entry in fs::read_dir(root()).expect("the workspace can be read") {
         let path = entry.expect("the workspace can be read").path();
@@ -234,10 +243,8 @@ pub(super) fn texts() -> Vec<Source> {
             .into_owned();
         if path.is_file() && !["Cargo.lock", ".git"].contains(&name.as_str()) {
             texts.extend(text_of(&path));
-        } else if CRATES
-            .iter()
-            .chain(&["deploy", "docs", ".ci", ".github"])
-            .any(|dir| *dir == name)
+        } else if crates.contains(&name)
+            || ["deploy", "docs", ".ci", ".github"].contains(&name.as_str())
         {
             collect(&path, &mut texts);
         }

@@ -1,0 +1,149 @@
+//! Leases prevent stampedes: of the clients that find a key missing or past its refresh point, one
+//! computes the new value while the others wait or use the old one.
+//!
+//! ```text
+//! vacant ─► won ─┬─► completed: the value is stored like a fetched one
+//!    ▲           ├─► void: the key changed, a barrier covers it, or the lease timed out
+//!    │           └─► abandoned ─► backoff, if the holder reported a failure
+//!    └───────────────────────────┘
+//! ```
+//! Leases use log time, so a key has at most one valid lease across leader changes. All leases are
+//! kept in memory, where readers can find them without a lock and wait for them to end.
+
+use std::{
+    io,
+    sync::atomic::{AtomicUsize, Ordering},
+};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Key, Revision,
+    peer::{FailureRecord, LeaseRecord, SweepKey},
+    timeline::Millis,
+};
+use holdfast_runtime::HashMap;
+use tokio_util::sync::CancellationToken;
+
+use super::record;
+use crate::storage::{Family, StateStore};
+
+/// The leases of one state. Only apply writes them.
+#[derive(Default)]
+pub struct Leases {
+    out: papaya::HashMap<Bytes, KeyLease>,
+    count: AtomicUsize,
+}
+
+/// The leases that a batch changed; `None` means ended.
+pub(super) type ChangedLeases = HashMap<Key, Option<LeaseRecord>>;
+
+/// A reader's handle to the lease on a key.
+#[derive(Debug, Clone)]
+pub struct KeyLease {
+    record: LeaseRecord,
+    over: CancellationToken,
+}
+
+impl KeyLease {
+    fn new(record: LeaseRecord) -> Self {
+        Self {
+            record,
+            over: CancellationToken::new(),
+        }
+    }
+
+    pub fn id(&self) -> u64 {
+        self.record.id
+    }
+
+    /// Returns the time at which the lease expires and can be acquired again.
+    pub fn until(&self) -> Millis {
+        self.record.until_ms
+    }
+
+    pub fn given_at(&self) -> Millis {
+        self.record.given_at_ms
+    }
+
+    /// Returns the last holder's failure, if the key is in backoff rather than leased.
+    pub fn failure(&self) -> Option<&FailureRecord> {
+        self.record.failure.as_ref()
+    }
+
+    /// Resolves when the lease is ended or replaced, after the change that did so is readable.
+    pub async fn ended(&self) {
+        self.over.cancelled().await;
+    }
+
+    pub(super) fn record(&self) -> LeaseRecord {
+        self.record
+    }
+}
+
+impl Leases {
+    pub(super) fn load(store: &dyn StateStore) -> io::Result<Self> {
+        let leases = Self::default();
+        for row in store.scan(Family::Lease, b"", None) {
+            let (key, bytes) = row?;
+            leases.put(key, record::decode("lease", &bytes)?);
+        }
+        Ok(leases)
+    }
+
+    /// Publishes a batch's changes. Call this after the memory tier has the batch's entries, so
+    /// that woken waiters find the value.
+    pub(super) fn apply(&self, changes: ChangedLeases) {
+        for (key, lease) in changes {
+            match lease {
+                // Copy, or the slice would keep the whole log entry alive.
+                Some(record) => self.put(Bytes::copy_from_slice(&key), record),
+                None => self.remove(&key),
+            }
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<KeyLease> {
+        // Fast path: there are usually no leases.
+        if self.count() == 0 {
+            return None;
+        }
+        self.out.pin().get(key).cloned()
+    }
+
+    /// Returns the keys and IDs of expired leases. Scans all leases: they are few, and a row in the
+    /// due index for each would cost more.
+    pub(super) fn expired(&self, now: Millis, limit: usize) -> Vec<SweepKey> {
+        let out = self.out.pin();
+        let expired = out.iter().filter(|(_, lease)| now >= lease.until());
+        let swept = expired.map(|(key, lease)| SweepKey {
+            key: key.clone(),
+            changed: lease.record.id,
+        });
+        swept.take(limit).collect()
+    }
+
+    /// Returns the revision at which the oldest unexpired lease was granted.
+    pub fn oldest(&self, now: Millis) -> Option<Revision> {
+        let out = self.out.pin();
+        let running = out.values().filter(|lease| now < lease.until());
+        running.map(|lease| lease.record.revision).min()
+    }
+
+    fn put(&self, key: Bytes, record: LeaseRecord) {
+        match self.out.pin().insert(key, KeyLease::new(record)) {
+            Some(before) => before.over.cancel(),
+            None => _ = self.count.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+
+    fn remove(&self, key: &[u8]) {
+        if let Some(before) = self.out.pin().remove(key) {
+            self.count.fetch_sub(1, Ordering::Relaxed);
+            before.over.cancel();
+        }
+    }
+}
