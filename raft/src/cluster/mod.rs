@@ -1,4 +1,5 @@
 //! Bootstraps a cluster, maintains its membership and this node's identity, and serves peer RPCs.
+//! `placement` decides which members hold a shard, and `leaders` which of its voters leads it.
 
 pub(crate) mod bootstrap;
 mod catch_up;
@@ -7,10 +8,12 @@ pub(crate) mod founding;
 pub(crate) mod heartbeats;
 pub(crate) mod host;
 pub(crate) mod identity;
+pub(crate) mod leaders;
 pub(crate) mod lineage;
 pub(crate) mod local;
 pub(crate) mod membership;
 pub(crate) mod membership_server;
+pub(crate) mod placement;
 mod progress;
 pub(crate) mod replica_server;
 pub(crate) mod succession;

@@ -147,7 +147,7 @@ impl Replicas {
         // A move chooses its own leader, and can take minutes.
         let placement = roster.placement.as_ref().and_then(|map| map.shard(shard));
         if !placement.is_some_and(|it| it.is_moving())
-            && let Some(preferred) = self.placement.preferred_over(shard, leader.id)
+            && let Some(preferred) = self.balancer.preferred_over(shard, leader.id)
         {
             if let Some(replica) = replica.filter(|_| leader.is_self) {
                 replica.offer_leadership(preferred).await;

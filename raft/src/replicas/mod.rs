@@ -33,12 +33,11 @@ use crate::{
         concurrent::concurrently,
         heartbeats, host,
         identity::{IdentityError, IdentityFile},
+        leaders::LeaderBalancer,
         local::{LocalNode, Membership, Options},
-        membership::{
-            self, ChangeCoordinator, HelloExchange, LeaderPlacement, MemberChange,
-            moves::{self, MoveController, ReplicaKeeper},
-        },
+        membership::{self, ChangeCoordinator, HelloExchange, MemberChange},
         membership_server::MembershipServer,
+        placement::{self, MoveController, ReplicaKeeper},
         replica_server::ReplicaServer,
         succession::rivals,
         tasks::NodeMaintenance,
@@ -72,7 +71,7 @@ pub struct Replicas {
     bootstrap: Arc<Bootstrap>,
     changes: Arc<ChangeCoordinator>,
     contact: Arc<HelloExchange>,
-    placement: Arc<LeaderPlacement>,
+    balancer: Arc<LeaderBalancer>,
     maintenance: Arc<NodeMaintenance>,
     events: Arc<dyn Events>,
     stores: Stores,
@@ -122,12 +121,12 @@ impl Replicas {
         )?);
         let tasks = Tasks::new(events.clone());
         let local = Arc::new(LocalNode::new(options, clock, identity));
-        let placement = Arc::new(LeaderPlacement::new(local.clone()));
+        let balancer = Arc::new(LeaderBalancer::new(local.clone()));
         let replicas = Arc::new(Self {
             bootstrap: Arc::new(Bootstrap::new(local.clone())),
-            changes: Arc::new(ChangeCoordinator::new(local.clone(), placement.clone())),
+            changes: Arc::new(ChangeCoordinator::new(local.clone(), balancer.clone())),
             contact: Arc::new(HelloExchange::new(local.clone())),
-            placement,
+            balancer,
             maintenance: Arc::new(NodeMaintenance::new(
                 local.clone(),
                 log.clone(),
@@ -197,7 +196,7 @@ impl Replicas {
             node,
             NodeMaintenance::notify_former_members,
         );
-        self.duty("place leaders", &self.placement, LeaderPlacement::keep);
+        self.duty("place leaders", &self.balancer, LeaderBalancer::keep);
         self.duty("keep routes", self, |this| async move {
             let opened = this.local.until_opened().await;
             opened.routes.maintain(&this.tasks).await;
@@ -206,7 +205,7 @@ impl Replicas {
             MoveController::run(this.local.clone(), this.changes.clone())
         });
         self.duty("expire transfers", &self.backups, BackupServer::expire);
-        self.duty("drive moves", &self.local, moves::drive_all);
+        self.duty("drive moves", &self.local, placement::drive_all);
         let keeper = ReplicaKeeper::run(self.local.clone(), self.tasks.stopping().clone());
         self.tasks.spawn_apart("keep replicas", keeper);
         let contact = &self.contact;
@@ -440,7 +439,7 @@ impl Replicas {
         &self,
         request: v1::SetPlacementRequest,
     ) -> Result<v1::SetPlacementResponse, ChangeError> {
-        moves::request::check_supported(&self.local, &request).await?;
+        placement::request::check_supported(&self.local, &request).await?;
         let changed = self
             .changes
             .run(0, MemberChange::SetPlacement(request))
@@ -564,7 +563,7 @@ impl Replicas {
             return Err(io::Error::other("this node already belongs to a cluster"));
         }
         if let Some(formation) = formation {
-            self.placement.stagger_first_elections(&formation.members);
+            self.balancer.stagger_first_elections(&formation.members);
         }
         self.local.set_membership(Membership::Member);
         self.report_ignored_slot_rule();
@@ -628,7 +627,7 @@ impl Replicas {
     /// listeners close.
     pub async fn hand_over(&self) {
         self.decline_leadership();
-        self.placement.hand_over_all().await;
+        self.balancer.hand_over_all().await;
     }
 
     /// Stops and flushes the replicas. The node sends nothing to peers afterwards.

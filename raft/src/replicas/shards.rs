@@ -9,7 +9,7 @@ use holdfast_proto::{ShardId, peer::PlacementSettings};
 
 use super::Replicas;
 use crate::{
-    cluster::membership::moves,
+    cluster::placement,
     replica::{Replica, evict::EntryInfo},
     route::{HeldReplicas, Route},
 };
@@ -77,7 +77,7 @@ impl Replicas {
 
     /// With placement, returns the logical bytes above which a shard must evict, once they are known.
     pub fn shard_capacity(&self, shard: ShardId) -> Option<u64> {
-        moves::shard_capacity(self.local.opened()?, shard)
+        placement::shard_capacity(self.local.opened()?, shard)
     }
 
     /// Sets the voters of each shard, or 0 for all, and the copies in each region with which this node

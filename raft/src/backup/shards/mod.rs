@@ -32,7 +32,7 @@ use self::plan::{Offer, Survey, Verdict};
 use crate::{
     cluster::{
         local::{LocalNode, OpenReplicas},
-        membership::moves,
+        placement,
     },
     consensus::snapshot::engine_family,
     error::ChangeError,
@@ -246,7 +246,7 @@ impl<'n> RecoveryCoordinator<'n> {
             let roster = self.current_roster().await?;
             let change = ChangePlacement {
                 founder: Some(founder),
-                ..moves::unchanged(&roster, self.opened.table.shards())
+                ..placement::unchanged(&roster, self.opened.table.shards())
             };
             let written = first.write(Op::ChangePlacement(change), None, self.deadline);
             if !matches!(written.await?.result, Some(outcome::Result::Rejected(_))) {

@@ -8,7 +8,7 @@ use super::{CAUGHT_UP_ENTRIES, entries_behind};
 use crate::{replica::Replica, transport::Peers};
 
 /// How long a member must stay caught up.
-pub(super) const STABLE_FOR: Duration = Duration::from_secs(5);
+pub(crate) const STABLE_FOR: Duration = Duration::from_secs(5);
 
 /// The time since which each member has been caught up, per shard that this node leads.
 #[derive(Debug, Default)]

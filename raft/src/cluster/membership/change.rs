@@ -14,18 +14,17 @@ use holdfast_proto::{
 };
 
 use super::{
-    CAUGHT_UP_ENTRIES, CHANGE_TIMEOUT, LeaderPlacement, entries_behind, members_of,
-    moves::request::{self, Removal},
-    propose, rules,
-    status::request_report,
-    unexpected,
+    CAUGHT_UP_ENTRIES, CHANGE_TIMEOUT, entries_behind, members_of, propose, rules,
+    status::request_report, unexpected,
 };
 use crate::{
     cluster::{
         bootstrap::discovery,
         concurrent::try_concurrently,
+        leaders::LeaderBalancer,
         lineage::source,
         local::{LocalNode, OpenReplicas},
+        placement::request::{self, Removal},
         succession,
     },
     error::{ChangeError, WriteError},
@@ -128,7 +127,7 @@ pub(crate) enum Admission {
 
 pub(crate) struct ChangeCoordinator {
     local: Arc<LocalNode>,
-    placement: Arc<LeaderPlacement>,
+    balancer: Arc<LeaderBalancer>,
     /// Serialises changes to the voters, so that each sees the result of the previous one.
     changing: tokio::sync::Mutex<()>,
 }
@@ -136,10 +135,10 @@ pub(crate) struct ChangeCoordinator {
 // ---- on any node ----
 
 impl ChangeCoordinator {
-    pub(crate) fn new(local: Arc<LocalNode>, placement: Arc<LeaderPlacement>) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>, balancer: Arc<LeaderBalancer>) -> Self {
         Self {
             local,
-            placement,
+            balancer,
             changing: tokio::sync::Mutex::default(),
         }
     }
@@ -241,7 +240,7 @@ impl ChangeCoordinator {
     /// Suspends balancing on all members. Failures are ignored: a member that is unreachable leads
     /// nothing, and one that does not know the request does not balance.
     async fn suspend_balancing(&self) {
-        self.placement.suspend_balancing();
+        self.balancer.suspend_balancing();
         let Some(peers) = self.local.peers() else {
             return;
         };
@@ -422,7 +421,7 @@ impl ChangeCoordinator {
             }
             MemberChange::TransferLeader(name) => self.transfer(&group, &name).await,
             MemberChange::SuspendBalancing => {
-                self.placement.suspend_balancing();
+                self.balancer.suspend_balancing();
                 Ok(ChangeOutcome::default())
             }
         }
@@ -499,7 +498,7 @@ impl ChangeCoordinator {
     }
 
     /// Removes a member that has given up its replicas, unless its removal was cancelled meanwhile.
-    pub(super) async fn remove_emptied(
+    pub(crate) async fn remove_emptied(
         &self,
         opened: &OpenReplicas,
         member: &Member,

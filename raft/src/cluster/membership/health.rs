@@ -170,6 +170,6 @@ fn of_followers(local: &LocalNode, opened: &OpenReplicas, replica: &Replica) -> 
 }
 
 /// Returns true if a member with this lag is too far behind to be relied on.
-pub(super) fn is_behind(lag: u64) -> bool {
+pub(crate) fn is_behind(lag: u64) -> bool {
     lag > CAUGHT_UP_ENTRIES
 }

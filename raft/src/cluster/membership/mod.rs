@@ -4,10 +4,8 @@
 //!
 //! ```text
 //! change      an operator's request, on any node ─► a command in shard 0
-//! reconcile   every leader ─► its Raft group follows the roster
-//! moves       with placement, shards other than shard 0 follow the map instead
+//! reconcile   every leader ─► its Raft group follows the roster, unless the shard is placed
 //! promotions  shard 0's leader ─► caught-up learners replace missing or dead voters
-//! placement   every leader ─► leadership spreads over the voters of the preferred regions
 //! contact     the `Hello` handshake: verifies members and tracks their addresses
 //! health      problems of this node and of its followers
 //! holders     the other members that have a complete copy of the data
@@ -15,17 +13,15 @@
 //! rules       safety checks and the next step, as pure functions
 //! ```
 
-mod caught_up;
+pub(super) mod caught_up;
 mod change;
 mod contact;
 pub(crate) mod health;
 pub(crate) mod holders;
-pub(crate) mod moves;
-mod placement;
 mod promotions;
 mod reconcile;
-mod rules;
-mod status;
+pub(super) mod rules;
+pub(super) mod status;
 pub(crate) mod unevictable;
 
 use std::time::Duration;
@@ -35,7 +31,6 @@ use holdfast_proto::peer::{Member, Outcome, command::Op, outcome};
 pub(crate) use self::{
     change::{Admission, ChangeCoordinator, MemberChange},
     contact::HelloExchange,
-    placement::LeaderPlacement,
     reconcile::Reconciler,
     status::{members, report, report_routes, request_report, status},
 };
@@ -44,7 +39,7 @@ use crate::{error::ChangeError, replica::Replica, transport::Peers};
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member at most this many entries behind the leader is caught up.
-const CAUGHT_UP_ENTRIES: u64 = 1000;
+pub(super) const CAUGHT_UP_ENTRIES: u64 = 1000;
 /// A member heard from within this time is alive.
 const ALIVE_WITHIN: Duration = Duration::from_secs(1);
 
@@ -60,13 +55,13 @@ fn members_of(local: &LocalNode, first: &Replica) -> Vec<Member> {
         .unwrap_or_default()
 }
 
-fn entries_behind(replica: &Replica, peers: &Peers, member: u64) -> Option<u64> {
+pub(super) fn entries_behind(replica: &Replica, peers: &Peers, member: u64) -> Option<u64> {
     let view = peers.view(replica.shard(), member)?;
     let is_alive = replica.monotonic().saturating_sub(view.heard_at) < ALIVE_WITHIN;
     is_alive.then(|| replica.applied().index.saturating_sub(view.applied_index))
 }
 
-async fn propose(first: &Replica, op: Op) -> Result<Outcome, ChangeError> {
+pub(super) async fn propose(first: &Replica, op: Op) -> Result<Outcome, ChangeError> {
     let outcome = first.propose_own(op, CHANGE_TIMEOUT).await?;
     match outcome.result {
         Some(outcome::Result::Rejected(_)) | None => Err(unexpected(outcome)),

@@ -12,18 +12,18 @@ use crate::consensus::types::Membership;
 
 /// The members of one Raft group.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct GroupMembership {
-    pub(super) voters: BTreeSet<u64>,
-    pub(super) learners: BTreeSet<u64>,
+pub(crate) struct GroupMembership {
+    pub(crate) voters: BTreeSet<u64>,
+    pub(crate) learners: BTreeSet<u64>,
     /// Voters and learners, as recorded in the group.
-    pub(super) members: BTreeMap<u64, Member>,
+    pub(crate) members: BTreeMap<u64, Member>,
     /// True during joint consensus.
-    pub(super) is_joint: bool,
+    pub(crate) is_joint: bool,
 }
 
 /// One change of a Raft group towards the roster.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum ReconcileStep {
+pub(crate) enum ReconcileStep {
     /// Leaves a joint configuration whose proposer lost leadership or timed out. Nothing else would
     /// complete the change.
     FinishVoters,
@@ -55,7 +55,7 @@ impl fmt::Display for ReconcileStep {
 
 impl ReconcileStep {
     /// Returns openraft's change, and whether it retains demoted voters as learners.
-    pub(super) fn into_change(self) -> (ChangeMembers<u64, Member>, bool) {
+    pub(crate) fn into_change(self) -> (ChangeMembers<u64, Member>, bool) {
         match self {
             Self::AddLearner(member) => {
                 (ChangeMembers::AddNodes([(member.id, member)].into()), true)
@@ -72,7 +72,7 @@ impl ReconcileStep {
 }
 
 impl GroupMembership {
-    pub(super) fn of(membership: &Membership) -> Self {
+    pub(crate) fn of(membership: &Membership) -> Self {
         let members = membership.nodes().map(|(&id, member)| (id, member.clone()));
         Self {
             voters: membership.voter_ids().collect(),
@@ -82,7 +82,7 @@ impl GroupMembership {
         }
     }
 
-    pub(super) fn present(&self) -> BTreeSet<u64> {
+    pub(crate) fn present(&self) -> BTreeSet<u64> {
         self.voters.union(&self.learners).copied().collect()
     }
 }
@@ -119,7 +119,7 @@ pub(super) fn next_step(group: &GroupMembership, roster: &RosterRecord) -> Optio
 }
 
 /// Returns the members whose roster entry differs from the group's.
-pub(super) fn changed(
+pub(crate) fn changed(
     group: &GroupMembership,
     roster: &RosterRecord,
 ) -> Option<BTreeMap<u64, Member>> {

@@ -14,11 +14,15 @@ use holdfast_proto::{
     verdict::{IN_FAILOVER, SUPERSEDED},
 };
 
-use super::{
-    health, members_of,
-    moves::{self, status::Survey},
+use super::{health, members_of};
+use crate::{
+    cluster::{
+        local::LocalNode,
+        placement::status::{Survey, add_placement},
+    },
+    replica::Replica,
+    transport::Peers,
 };
-use crate::{cluster::local::LocalNode, replica::Replica, transport::Peers};
 
 const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
 
@@ -74,7 +78,7 @@ pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
     };
     if let Some(opened) = local.opened() {
         let (members, reports) = (&members[..], &reports[..]);
-        moves::status::add_placement(&mut status, local, opened, Survey { members, reports });
+        add_placement(&mut status, local, opened, Survey { members, reports });
     }
     // With placement, shard 0 may have no keys, so its lag says little.
     if status.placement.is_some() {
@@ -352,7 +356,7 @@ pub(crate) fn report_routes(local: &LocalNode) -> ReportResponse {
     }
 }
 
-pub(super) fn report_replica(replica: &Replica, map: Option<&ShardMap>) -> ShardReport {
+pub(crate) fn report_replica(replica: &Replica, map: Option<&ShardMap>) -> ShardReport {
     let (applied, leader) = (replica.applied(), replica.leader());
     let report = ShardReport {
         shard: replica.shard(),

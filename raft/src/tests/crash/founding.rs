@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     ReadRequirement,
-    cluster::membership::moves::unchanged,
+    cluster::placement::unchanged,
     tests::{
         group::{PATIENCE, patience},
         moves::approach,

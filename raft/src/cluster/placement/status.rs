@@ -16,13 +16,13 @@ use crate::cluster::{
 
 /// The members, and their reports in the same order.
 #[derive(Clone, Copy)]
-pub(in crate::cluster::membership) struct Survey<'s> {
-    pub(in crate::cluster::membership) members: &'s [Member],
-    pub(in crate::cluster::membership) reports: &'s [Option<ReportResponse>],
+pub(crate) struct Survey<'s> {
+    pub(crate) members: &'s [Member],
+    pub(crate) reports: &'s [Option<ReportResponse>],
 }
 
 /// Replaces the status of every shard but shard 0, and adds that of the placement.
-pub(in crate::cluster::membership) fn add_placement(
+pub(crate) fn add_placement(
     status: &mut v1::StatusResponse,
     local: &LocalNode,
     opened: &OpenReplicas,

@@ -4,7 +4,7 @@ use holdfast_proto::peer::Member;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::cluster::membership::moves::unchanged;
+use crate::cluster::placement::unchanged;
 
 fn stable() -> Conditions {
     Conditions {

@@ -33,7 +33,7 @@ const LEVEL_POLL_EVERY: Duration = Duration::from_millis(50);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How a member may be removed.
-pub(in crate::cluster::membership) enum Removal {
+pub(crate) enum Removal {
     Now,
     /// The member is giving up its replicas.
     OnceEmpty,
@@ -42,7 +42,7 @@ pub(in crate::cluster::membership) enum Removal {
 /// The members' fresh reports, by ID. A silent member has none.
 type Reports = BTreeMap<u64, ReportResponse>;
 
-pub(in crate::cluster::membership) async fn set_placement(
+pub(crate) async fn set_placement(
     local: &LocalNode,
     opened: &OpenReplicas,
     request: v1::SetPlacementRequest,
@@ -77,7 +77,7 @@ pub(in crate::cluster::membership) async fn set_placement(
 }
 
 /// Starts to empty a member that responds. Checks that every shard can do without one that does not.
-pub(in crate::cluster::membership) async fn prepare_removal(
+pub(crate) async fn prepare_removal(
     local: &LocalNode,
     opened: &OpenReplicas,
     member: &Member,
@@ -142,10 +142,7 @@ pub(crate) async fn check_supported(
 }
 
 /// Lets a member that is being emptied stay.
-pub(in crate::cluster::membership) async fn cancel_removal(
-    opened: &OpenReplicas,
-    id: u64,
-) -> Result<(), ChangeError> {
+pub(crate) async fn cancel_removal(opened: &OpenReplicas, id: u64) -> Result<(), ChangeError> {
     if is_leaving(opened, id) {
         commit(opened, |change| change.leaving.retain(|&it| it != id)).await?;
     }
@@ -153,7 +150,7 @@ pub(in crate::cluster::membership) async fn cancel_removal(
 }
 
 /// Returns true if a member is giving up its replicas in order to be removed.
-pub(in crate::cluster::membership) fn is_leaving(opened: &OpenReplicas, id: u64) -> bool {
+pub(crate) fn is_leaving(opened: &OpenReplicas, id: u64) -> bool {
     let roster = opened.routes.first().state().roster();
     roster.placement.iter().any(|map| map.leaving.contains(&id))
 }

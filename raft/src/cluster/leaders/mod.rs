@@ -16,11 +16,11 @@ use self::{
     order::LeaderOrder,
     timers::{Transfer, TransferTimers},
 };
-use super::{entries_behind, health};
 use crate::{
     cluster::{
         concurrent::concurrently,
         local::{LocalNode, OpenReplicas},
+        membership::{entries_behind, health},
     },
     consensus::election::timeouts::is_slower,
     replica::Replica,
@@ -38,7 +38,7 @@ const HEAD_START_PER_SHARD: Duration = Duration::from_millis(10);
 /// How long a stopping leader waits for its preferred successor before it takes any voter.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
-pub(crate) struct LeaderPlacement {
+pub(crate) struct LeaderBalancer {
     local: Arc<LocalNode>,
     suspension: Mutex<Option<Suspension>>,
 }
@@ -50,7 +50,7 @@ struct Suspension {
     voters: Vec<u64>,
 }
 
-impl LeaderPlacement {
+impl LeaderBalancer {
     pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self {
             local,
