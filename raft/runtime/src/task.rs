@@ -102,8 +102,10 @@ impl Tasks {
     /// Resolves with a message when an essential task panics.
     pub async fn failed(&self) -> String {
         let mut failed = self.failed.subscribe();
-        let why = failed.wait_for(Option::is_some).await.ok();
-        why.and_then(|why| why.clone()).unwrap_or_default()
+        let message = failed.wait_for(Option::is_some).await.ok();
+        message
+            .and_then(|message| message.clone())
+            .unwrap_or_default()
     }
 
     /// Signals the tasks to stop and waits for them.

@@ -189,10 +189,10 @@ impl ChangeCoordinator {
         let members = peers.members();
         let member = members.iter().find(|member| member.name == name);
         let header = peers.header(member.ok_or_else(unknown)?.id, 0);
-        let asked = peers.call(header, deadline, DrainRequest::default()).await;
+        let call = peers.call(header, deadline, DrainRequest::default()).await;
         let failed =
             |error| ChangeError::Refused(format!("`{name}` could not be drained: {error}"));
-        asked.map(|_| ()).map_err(failed)
+        call.map(|_| ()).map_err(failed)
     }
 
     /// Transfers the leadership of every shard, and suspends balancing. Returns the name of shard
@@ -296,13 +296,13 @@ async fn ask_leader(
     leader: u64,
     change: MemberChange,
 ) -> Result<ChangeOutcome, ChangeError> {
-    let question = ChangeMemberRequest {
+    let request = ChangeMemberRequest {
         header: None,
         change: Some(change.into()),
     };
     let deadline = peers.clock().deadline(CHANGE_TIMEOUT);
-    let asked = peers.call(peers.header(leader, shard), &deadline, question);
-    let answer = asked.await.map_err(|error| match error {
+    let call = peers.call(peers.header(leader, shard), &deadline, request);
+    let answer = call.await.map_err(|error| match error {
         CallError::NeverSent(_) => WriteError::Unreachable,
         error => WriteError::Unknown(error.to_string()),
     })?;
@@ -541,20 +541,20 @@ impl ChangeCoordinator {
         if !first.voters().contains(&member.id) {
             return Ok(());
         }
-        let asked = members.iter().map(|member| {
-            let asked = request_report(&self.local, &peers, member);
-            async move { asked.await.map(|_| member.id) }
+        let probes = members.iter().map(|member| {
+            let report = request_report(&self.local, &peers, member);
+            async move { report.await.map(|_| member.id) }
         });
-        let alive = join_all(asked).await.into_iter().flatten().collect();
+        let alive = join_all(probes).await.into_iter().flatten().collect();
         // Voters that are no longer in the roster are leaving too.
         let stays =
             |voter: &u64| *voter != member.id && members.iter().any(|member| member.id == *voter);
-        let gone = first
+        let removed = first
             .voters()
             .into_iter()
             .filter(|voter| !stays(voter))
             .collect();
-        rules::may_remove(&voters, &alive, &gone, &member.name).map_err(ChangeError::Refused)
+        rules::may_remove(&voters, &alive, &removed, &member.name).map_err(ChangeError::Refused)
     }
 
     /// Returns the groups that have the roster's members. With placement, that is only shard 0.

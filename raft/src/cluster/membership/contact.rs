@@ -78,7 +78,7 @@ impl HelloExchange {
     /// Greets each member that is due a `Hello`. Never returns.
     pub(crate) async fn greet(self: Arc<Self>) {
         let opened = self.local.until_opened().await;
-        let mut asked = FuturesUnordered::new();
+        let mut greetings = FuturesUnordered::new();
         let mut busy = HashSet::new();
         let mut retries: HashMap<u64, HelloBackoff> = HashMap::new();
         loop {
@@ -93,11 +93,11 @@ impl HelloExchange {
             for member in unverified {
                 let is_due = retries.get(&member.id).is_none_or(|retry| retry.at <= now);
                 if is_due && busy.insert(member.id) {
-                    asked.push(self.greet_one(member));
+                    greetings.push(self.greet_one(member));
                 }
             }
             tokio::select! {
-                Some(id) = asked.next() => {
+                Some(id) = greetings.next() => {
                     busy.remove(&id);
                     if roster.is_to_greet(id) {
                         retries.entry(id).or_default().later(now);
@@ -273,8 +273,8 @@ impl HelloExchange {
         if roster.session(member.id) == Some(session) && known == member {
             return HelloVerdict::member();
         }
-        let there = self.session_at(&known.peer_address, member).await;
-        if let Some(other) = there.filter(|&there| there != session) {
+        let at_known_address = self.session_at(&known.peer_address, member).await;
+        if let Some(other) = at_known_address.filter(|&other| other != session) {
             // Keep talking to the process at the known address, wherever it was last seen.
             roster.meet(known, other);
             let reason = format!(
@@ -283,9 +283,9 @@ impl HelloExchange {
             );
             return HelloVerdict::new(Standing::Copy, reason);
         }
-        if known.peer_address != member.peer_address && there.is_none() {
-            let here = self.session_at(&member.peer_address, member).await;
-            if here != Some(session) {
+        if known.peer_address != member.peer_address && at_known_address.is_none() {
+            let at_new_address = self.session_at(&member.peer_address, member).await;
+            if at_new_address != Some(session) {
                 return HelloVerdict::new(
                     Standing::Unspecified,
                     format!("it does not respond at {}", member.peer_address),

@@ -34,13 +34,13 @@ struct SilentVoters {
 }
 
 impl SilentVoters {
-    /// Records the voters that are silent now, and returns one that has been for at least `patience`.
+    /// Records the voters that are silent now, and returns one that has been for at least `dead_after`.
     fn dead(
         &mut self,
         term: u64,
         silent: &BTreeSet<u64>,
         now: Duration,
-        patience: Duration,
+        dead_after: Duration,
     ) -> Option<u64> {
         if term != self.term {
             self.since.clear();
@@ -51,7 +51,7 @@ impl SilentVoters {
             self.since.entry(id).or_insert(now);
         }
         let mut since = self.since.iter();
-        since.find_map(|(&id, &at)| (now.saturating_sub(at) >= patience).then_some(id))
+        since.find_map(|(&id, &at)| (now.saturating_sub(at) >= dead_after).then_some(id))
     }
 }
 
@@ -101,7 +101,7 @@ impl AutoPromoter {
     /// dead voter stays a learner, so it can replace another voter if it returns.
     async fn replace_dead(&self, opened: &OpenReplicas, first: &Replica, roster: &RosterRecord) {
         let options = self.local.options();
-        let Some(patience) = options.autopilot.replaces_dead_after else {
+        let Some(dead_after) = options.autopilot.replaces_dead_after else {
             return;
         };
         let Some(term) = first.leads() else {
@@ -115,7 +115,7 @@ impl AutoPromoter {
         let (alive, silent): (BTreeSet<u64>, BTreeSet<u64>) =
             roster.voters.iter().partition(|id| is_alive(**id));
         let now = first.monotonic();
-        let dead = self.silent.lock().dead(term, &silent, now, patience);
+        let dead = self.silent.lock().dead(term, &silent, now, dead_after);
         let (Some(dead), false) = (dead, first.changes_voters()) else {
             return;
         };
@@ -132,7 +132,7 @@ impl AutoPromoter {
             tracing::warn!(
                 dead,
                 successor,
-                silent_for_s = patience.as_secs(),
+                silent_for_s = dead_after.as_secs(),
                 "promoting a learner to replace a dead voter"
             );
             promote(first, successor, dead).await;

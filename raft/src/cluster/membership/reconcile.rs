@@ -116,8 +116,9 @@ fn group_of(group: &Replica) -> GroupMembership {
 async fn reconcile(first: &Replica, group: &Replica) {
     // This node's replica of shard 0 may lag, and acting on a stale roster could undo a change.
     let deadline = first.deadline(RECONCILE_TIMEOUT);
-    let seen = first.wait_until_seen(&ReadRequirement::Everything, RECONCILE_TIMEOUT, &deadline);
-    if seen.await.is_err() {
+    let caught_up =
+        first.wait_until_seen(&ReadRequirement::Everything, RECONCILE_TIMEOUT, &deadline);
+    if caught_up.await.is_err() {
         return;
     }
     let roster = first.state().roster();

@@ -65,7 +65,7 @@ impl ReconcileStep {
             Self::FinishVoters => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
             Self::SetVoters(voters) => (ChangeMembers::ReplaceAllVoters(voters), true),
             Self::RemoveVoters(voters) => (ChangeMembers::RemoveVoters(voters), false),
-            Self::RemoveLearners(gone) => (ChangeMembers::RemoveNodes(gone), false),
+            Self::RemoveLearners(removed) => (ChangeMembers::RemoveNodes(removed), false),
             Self::UpdateMembers(members) => (ChangeMembers::SetNodes(members), true),
         }
     }
@@ -100,20 +100,20 @@ pub(super) fn next_step(group: &GroupMembership, roster: &RosterRecord) -> Optio
     }
     // Voters that leave the cluster are removed in a separate step.
     let leaving = group.voters.difference(&wanted).copied();
-    let told = roster
+    let roster_voters = roster
         .voters
         .iter()
         .copied()
         .filter(|id| wanted.contains(id));
-    let voters: BTreeSet<u64> = leaving.chain(told).collect();
+    let voters: BTreeSet<u64> = leaving.chain(roster_voters).collect();
     if voters != group.voters {
         return Some(ReconcileStep::SetVoters(voters));
     }
-    let gone: BTreeSet<u64> = present.difference(&wanted).copied().collect();
-    let voters: BTreeSet<u64> = gone.intersection(&group.voters).copied().collect();
-    match (voters.is_empty(), gone.is_empty()) {
+    let removed: BTreeSet<u64> = present.difference(&wanted).copied().collect();
+    let voters: BTreeSet<u64> = removed.intersection(&group.voters).copied().collect();
+    match (voters.is_empty(), removed.is_empty()) {
         (false, _) => Some(ReconcileStep::RemoveVoters(voters)),
-        (true, false) => Some(ReconcileStep::RemoveLearners(gone)),
+        (true, false) => Some(ReconcileStep::RemoveLearners(removed)),
         (true, true) => changed(group, roster).map(ReconcileStep::UpdateMembers),
     }
 }
@@ -179,15 +179,15 @@ pub(super) fn successor(
     successor.map(|learner| learner.id)
 }
 
-/// Checks that removing `gone` is safe: both the current and the remaining voters need a quorum in
+/// Checks that removing `removed` is safe: both the current and the remaining voters need a quorum in
 /// `alive`, the members that have just responded.
 pub(super) fn may_remove(
     voters: &BTreeSet<u64>,
     alive: &BTreeSet<u64>,
-    gone: &BTreeSet<u64>,
+    removed: &BTreeSet<u64>,
     name: &str,
 ) -> Result<(), String> {
-    let left: BTreeSet<u64> = voters.difference(gone).copied().collect();
+    let left: BTreeSet<u64> = voters.difference(removed).copied().collect();
     let alive_of = |set: &BTreeSet<u64>| set.intersection(alive).count();
     if left.is_empty() || alive_of(&left) < majority(left.len()) {
         return Err(format!(
@@ -360,7 +360,7 @@ mod tests {
 
     #[test]
     fn removal_needs_quorum_before_and_after() {
-        for (voters, alive, gone, may) in [
+        for (voters, alive, removed, may) in [
             (&[1, 2, 3][..], &[1, 2, 3][..], 3, true),
             (&[1, 2, 3], &[1, 2], 3, true),
             (&[1, 2, 3], &[1, 3], 3, false),
@@ -370,8 +370,8 @@ mod tests {
             (&[1, 2], &[1, 2], 2, true),
             (&[1], &[1], 1, false),
         ] {
-            let verdict = may_remove(&ids(voters), &ids(alive), &ids(&[gone]), "n");
-            assert_eq!(verdict.is_ok(), may, "{voters:?} {alive:?} {gone}");
+            let verdict = may_remove(&ids(voters), &ids(alive), &ids(&[removed]), "n");
+            assert_eq!(verdict.is_ok(), may, "{voters:?} {alive:?} {removed}");
         }
     }
 }

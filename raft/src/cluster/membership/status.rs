@@ -44,10 +44,10 @@ pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
         return retired_status(local);
     }
     let members = members_of(local, first);
-    let asked = members
+    let requests = members
         .iter()
         .map(|member| request_report(local, &peers, member));
-    let reports = join_all(asked).await;
+    let reports = join_all(requests).await;
     let name = |id: u64| {
         let member = members.iter().find(|member| member.id == id);
         member.map(|member| member.name.clone()).unwrap_or_default()
@@ -170,11 +170,11 @@ impl Reports<'_> {
     fn problems(&self, member: u64, own: Option<&ReportResponse>) -> Vec<String> {
         let accusations = self.answered().flat_map(|report| &report.accusations);
         let accusations = accusations.filter(|accusation| accusation.id == member);
-        let said = |accusation: &Accusation| accusation.problem.clone();
+        let problem_of = |accusation: &Accusation| accusation.problem.clone();
         let Some(own) = own else {
             let refused: BTreeSet<String> = accusations
                 .filter(|accusation| accusation.is_refused)
-                .map(said)
+                .map(problem_of)
                 .collect();
             return if refused.is_empty() {
                 vec!["it does not respond".to_owned()]
@@ -189,7 +189,7 @@ impl Reports<'_> {
         });
         let problems = own.problems.iter().cloned().chain(behind);
         let mut known = BTreeSet::new();
-        let mut problems: Vec<String> = problems.chain(accusations.map(said)).collect();
+        let mut problems: Vec<String> = problems.chain(accusations.map(problem_of)).collect();
         problems.retain(|problem| known.insert(problem.clone()));
         problems
     }
@@ -211,10 +211,10 @@ fn nodes(
     let judged_by = leaders.and_then(|(_, answer)| Some(answer.as_ref()?.policy_hash));
     let node = |(member, answer): (&Member, &Option<ReportResponse>)| {
         let shard = answer.as_ref().and_then(|answer| answer.shards.first());
-        let seen = peers.view(0, member.id).unwrap_or_default();
+        let view = peers.view(0, member.id).unwrap_or_default();
         let (revision, applied_index) = match shard {
             Some(shard) => (shard.revision, shard.applied_index),
-            None => (seen.revision, seen.applied_index),
+            None => (view.revision, view.applied_index),
         };
         let mut problems = all.problems(member.id, answer.as_ref());
         let healthy = problems.is_empty();
@@ -290,13 +290,13 @@ pub(crate) async fn request_report(
     }
     let header = peers.header(member.id, 0);
     let deadline = local.clock().deadline(REPORT_TIMEOUT);
-    let asked = peers.call_at(
+    let call = peers.call_at(
         &member.peer_address,
         header,
         &deadline,
         ReportRequest::default(),
     );
-    asked.await.ok()
+    call.await.ok()
 }
 
 /// Builds this node's own report.

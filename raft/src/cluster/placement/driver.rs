@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use holdfast_proto::peer::{MarkPlaced, RosterRecord, ShardPlacement, command::Op};
 use openraft::Precondition;
 
-use super::step::{self, MoveStep, Progress};
+use super::step::{self, MoveProgress, MoveStep};
 use crate::{
     cluster::{
         local::{LocalNode, OpenReplicas},
@@ -107,8 +107,9 @@ impl MoveDriver<'_> {
                 Some(_) => {}
             }
             let deadline = first.deadline(STEP_TIMEOUT);
-            let seen = first.wait_until_seen(&ReadRequirement::Everything, STEP_TIMEOUT, &deadline);
-            seen.await.map_err(io::Error::other)?;
+            let caught_up =
+                first.wait_until_seen(&ReadRequirement::Everything, STEP_TIMEOUT, &deadline);
+            caught_up.await.map_err(io::Error::other)?;
             match self.decide(&state, &first.state().roster()) {
                 None => return Ok(true),
                 Some((MoveStep::Reached, generation)) => {
@@ -159,9 +160,9 @@ impl MoveDriver<'_> {
         (step != MoveStep::Reached || target.is_moving()).then_some((step, target.generation))
     }
 
-    fn progress(&self, state: &GroupState, target: &ShardPlacement) -> Progress {
+    fn progress(&self, state: &GroupState, target: &ShardPlacement) -> MoveProgress {
         let (group, me) = (&self.group, self.group.node_id());
-        let mut progress = Progress {
+        let mut progress = MoveProgress {
             leader: me,
             opened: [me].into(),
             current: [me].into(),

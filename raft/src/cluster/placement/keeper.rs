@@ -84,8 +84,8 @@ impl ReplicaKeeper<'_> {
             Ok(()) => _ = order.done.send(()),
             Err(error) if self.local.is_closing() => tracing::debug!(%error, shard, "stopping"),
             Err(error) => {
-                let why = format!("cannot install the recovered shard {shard}: {error}");
-                self.local.fail(why);
+                let message = format!("cannot install the recovered shard {shard}: {error}");
+                self.local.fail(message);
             }
         }
     }
@@ -124,8 +124,8 @@ impl ReplicaKeeper<'_> {
                 Ok(Dropped::StillMember) => _ = self.not_before.insert(shard, now + DRAIN_TIME),
                 Err(error) if self.local.is_closing() => tracing::debug!(%error, shard, "stopping"),
                 Err(error) => {
-                    let why = format!("cannot delete the replica of shard {shard}: {error}");
-                    self.local.fail(why);
+                    let message = format!("cannot delete the replica of shard {shard}: {error}");
+                    self.local.fail(message);
                 }
             }
         }

@@ -38,8 +38,8 @@ fn conditions(local: &LocalNode, opened: &OpenReplicas, roster: &RosterRecord) -
         .filter(|&id| !reports.is_reachable(id))
         .collect();
     // Several silent members may be a partition, which an operator must judge.
-    let patience = local.options().autopilot.replaces_dead_after;
-    let is_dead = |id: &u64| reports.silent_for(*id) >= patience.unwrap_or(Duration::MAX);
+    let dead_after = local.options().autopilot.replaces_dead_after;
+    let is_dead = |id: &u64| reports.silent_for(*id) >= dead_after.unwrap_or(Duration::MAX);
     let only = silent.first().copied().filter(|_| silent.len() == 1);
     let routes = opened.routes.all().iter();
     Conditions {

@@ -8,7 +8,7 @@ use crate::cluster::membership::rules::{self, GroupMembership, ReconcileStep};
 
 /// What a shard's leader knows about the other members.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Progress {
+pub(super) struct MoveProgress {
     pub(super) leader: u64,
     /// The members that have a replica, and know the target's generation.
     pub(super) opened: BTreeSet<u64>,
@@ -36,7 +36,7 @@ pub(super) fn next_step(
     group: &GroupMembership,
     target: &ShardPlacement,
     roster: &RosterRecord,
-    progress: &Progress,
+    progress: &MoveProgress,
 ) -> MoveStep {
     if group.is_joint {
         return MoveStep::Change(ReconcileStep::FinishVoters);
@@ -89,13 +89,13 @@ pub(super) fn next_step(
     if !new_learners.all(is_ready) {
         return MoveStep::Wait;
     }
-    let gone = present.into_iter().filter(|&id| !target.targets(id));
-    let gone: BTreeSet<u64> = gone.collect();
-    if !gone.is_disjoint(&progress.serving) {
+    let removed = present.into_iter().filter(|&id| !target.targets(id));
+    let removed: BTreeSet<u64> = removed.collect();
+    if !removed.is_disjoint(&progress.serving) {
         return MoveStep::Wait;
     }
-    if !gone.is_empty() {
-        return MoveStep::Change(ReconcileStep::RemoveLearners(gone));
+    if !removed.is_empty() {
+        return MoveStep::Change(ReconcileStep::RemoveLearners(removed));
     }
     match rules::changed(group, roster) {
         Some(members) => MoveStep::Change(ReconcileStep::UpdateMembers(members)),
@@ -117,7 +117,7 @@ mod tests {
     }
 
     /// Returns the next step of a move from node 3 to node 4.
-    fn step(voters: &[u64], learners: &[u64], progress: &Progress) -> MoveStep {
+    fn step(voters: &[u64], learners: &[u64], progress: &MoveProgress) -> MoveStep {
         let members = voters.iter().chain(learners).map(|&id| (id, member(id)));
         let group = GroupMembership {
             voters: voters.iter().copied().collect(),
@@ -139,12 +139,12 @@ mod tests {
 
     #[test]
     fn each_step_of_a_move_waits_for_its_condition() {
-        let mut progress = Progress {
+        let mut progress = MoveProgress {
             leader: 1,
             current: [1, 2, 3].into(),
             complete: [1, 2, 3].into(),
             serving: [3].into(),
-            ..Progress::default()
+            ..MoveProgress::default()
         };
         assert_eq!(step(&[1, 2, 3], &[], &progress), MoveStep::Wait);
         progress.opened.insert(4);
@@ -166,23 +166,23 @@ mod tests {
 
     #[test]
     fn leaving_leader_hands_over_before_the_swap() {
-        let progress = Progress {
+        let progress = MoveProgress {
             leader: 3,
             current: [1, 2, 3, 4].into(),
             complete: [1, 2, 3, 4].into(),
-            ..Progress::default()
+            ..MoveProgress::default()
         };
         assert_eq!(step(&[1, 2, 3], &[4], &progress), MoveStep::HandOver(2));
     }
 
     #[test]
     fn leaving_leader_prefers_a_successor_that_reaches_all() {
-        let mut progress = Progress {
+        let mut progress = MoveProgress {
             leader: 3,
             current: [1, 2, 3, 4].into(),
             complete: [1, 2, 3, 4].into(),
             cut_off: [1, 2].into(),
-            ..Progress::default()
+            ..MoveProgress::default()
         };
         let add = MoveStep::Change(ReconcileStep::SetVoters([1, 2, 3, 4].into()));
         assert_eq!(step(&[1, 2, 3], &[4], &progress), add);
@@ -193,10 +193,10 @@ mod tests {
 
     #[test]
     fn demoted_leader_hands_over_instead_of_removing_itself() {
-        let mut progress = Progress {
+        let mut progress = MoveProgress {
             leader: 3,
             current: [3].into(),
-            ..Progress::default()
+            ..MoveProgress::default()
         };
         assert_eq!(step(&[1, 2, 4], &[3], &progress), MoveStep::Wait);
         progress.current.insert(4);
@@ -205,11 +205,11 @@ mod tests {
 
     #[test]
     fn voters_without_a_live_quorum_are_not_chosen() {
-        let progress = Progress {
+        let progress = MoveProgress {
             leader: 1,
             current: [1, 3].into(),
             complete: [1, 3].into(),
-            ..Progress::default()
+            ..MoveProgress::default()
         };
         assert_eq!(step(&[1, 2, 3, 4], &[], &progress), MoveStep::Wait);
     }

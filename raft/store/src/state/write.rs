@@ -60,14 +60,14 @@ impl State {
     ) -> io::Result<Arc<AppliedRecord>> {
         let mut writer = self.writer.lock();
         self.check_not_dropped()?;
-        let here = applied_of(&writer.published.applied);
-        let there = self
+        let current = applied_of(&writer.published.applied);
+        let incoming = self
             .stores
             .read_checkpoint(dir, Family::System, record::APPLIED)?;
-        let there = applied_of(&decoded(there)?);
+        let incoming = applied_of(&decoded(incoming)?);
         let goes_back = match install {
-            InstallMode::Newer => there.revision < here.revision,
-            InstallMode::Repair => there.index < here.index,
+            InstallMode::Newer => incoming.revision < current.revision,
+            InstallMode::Repair => incoming.index < current.index,
         };
         if goes_back {
             return Err(invalid_data(
@@ -77,7 +77,7 @@ impl State {
         let store = self.stores.install_state(self.shard, dir)?;
         *writer = Writer::load(store.as_ref())?;
         let memory_bytes_max = self.memory_bytes_max.load(Ordering::Relaxed);
-        let generation = Generation::new(store, there.revision, memory_bytes_max)?;
+        let generation = Generation::new(store, incoming.revision, memory_bytes_max)?;
         let record = writer.published.applied.clone();
         self.visible.store(record.revision, Ordering::Release);
         self.absent_fence
@@ -85,7 +85,7 @@ impl State {
         let publication = self.txn_sequence.publish(record.revision);
         self.generation.store(Arc::new(generation));
         drop(publication);
-        self.flushed_index.store(there.index, Ordering::Release);
+        self.flushed_index.store(incoming.index, Ordering::Release);
         self.hashes.lock().clear();
         self.publish(&writer);
         self.feed.restart(record.revision);

@@ -109,9 +109,9 @@ pub fn freed_by(dirs: &[PathBuf]) -> io::Result<u64> {
             match unless_removed(entry.metadata())? {
                 Some(found) if found.is_dir() => pending.push(entry.path()),
                 Some(found) => {
-                    let seen: &mut u64 = links.entry(found.ino()).or_default();
-                    *seen += 1;
-                    if *seen == found.nlink() {
+                    let link_count: &mut u64 = links.entry(found.ino()).or_default();
+                    *link_count += 1;
+                    if *link_count == found.nlink() {
                         bytes += found.len();
                     }
                 }

@@ -52,12 +52,12 @@ mod tests {
     fn new_files_are_private_to_their_owner() {
         let home = tempfile::tempdir().unwrap();
         std::fs::set_permissions(home.path(), PermissionsExt::from_mode(0o777)).unwrap();
-        let made = ["a", "b", "b/c", "d", "e"].map(|name| home.path().join(name));
-        create_directory(&made[0]).unwrap();
-        create_directories(&made[2]).unwrap();
-        create_file(&made[3]).unwrap();
-        open_file(&made[4]).unwrap();
-        for path in made {
+        let paths = ["a", "b", "b/c", "d", "e"].map(|name| home.path().join(name));
+        create_directory(&paths[0]).unwrap();
+        create_directories(&paths[2]).unwrap();
+        create_file(&paths[3]).unwrap();
+        open_file(&paths[4]).unwrap();
+        for path in paths {
             let mode = path.metadata().unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{}: {mode:o}", path.display());
         }

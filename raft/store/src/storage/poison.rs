@@ -50,8 +50,8 @@ mod tests {
                 .is_err()
         );
 
-        let told = poison.check().expect_err("poisoned").to_string();
-        assert!(told.contains("disk on fire"), "{told}");
+        let message = poison.check().expect_err("poisoned").to_string();
+        assert!(message.contains("disk on fire"), "{message}");
         assert!(poison.watch(Ok(1)).is_ok());
         assert!(poison.check().is_err());
     }

@@ -38,7 +38,7 @@ pub(super) struct Conditions {
 
 /// A member, and its share of the targets of all shards but the one being planned.
 #[derive(Debug, Clone, Copy)]
-struct Node {
+struct Candidate {
     id: u64,
     region: usize,
     zone: usize,
@@ -59,7 +59,7 @@ struct Node {
 type Crowding = (usize, usize, usize);
 
 struct Planner {
-    nodes: BTreeMap<u64, Node>,
+    nodes: BTreeMap<u64, Candidate>,
     replicas: usize,
     region_copies: usize,
     is_stable: bool,
@@ -132,7 +132,7 @@ impl Planner {
             let mut places = members.iter().map(|it| (&it.region, &it.zone));
             let zone = places.position(|place| place == (&member.region, &member.zone));
             let rank = preferred.iter().position(|it| *it == member.region);
-            let node = Node {
+            let node = Candidate {
                 id,
                 region: region.unwrap_or_default(),
                 zone: zone.unwrap_or_default(),
@@ -177,7 +177,7 @@ impl Planner {
         }
     }
 
-    fn nodes_of(&self, ids: &[u64]) -> Vec<Node> {
+    fn nodes_of(&self, ids: &[u64]) -> Vec<Candidate> {
         let known = ids.iter().filter_map(|id| self.nodes.get(id));
         known.copied().collect()
     }
@@ -200,7 +200,7 @@ impl Planner {
     }
 
     /// Approaches the placement of a cluster in which every member holds every shard.
-    fn everywhere(&self, shard: &ShardPlacement) -> (Vec<Node>, Vec<Node>) {
+    fn everywhere(&self, shard: &ShardPlacement) -> (Vec<Candidate>, Vec<Candidate>) {
         let mut held = self.nodes_of(&shard.target().collect::<Vec<_>>());
         held.retain(|node| !node.is_leaving);
         let free = self.candidates(shard).filter(|node| !node.is_receiving);
@@ -209,27 +209,27 @@ impl Planner {
     }
 
     /// Returns the members that the shard is on or may move to.
-    fn candidates(&self, shard: &ShardPlacement) -> impl Iterator<Item = Node> {
+    fn candidates(&self, shard: &ShardPlacement) -> impl Iterator<Item = Candidate> {
         let nodes = self.nodes.values().copied();
         nodes.filter(|node| {
             !node.is_leaving && !node.is_silent && (!node.is_avoided || shard.targets(node.id))
         })
     }
 
-    fn voters(&self, shard: &ShardPlacement) -> Vec<Node> {
+    fn voters(&self, shard: &ShardPlacement) -> Vec<Candidate> {
         let mut voters = self.nodes_of(&shard.voters);
         if voters.len() > self.replicas {
             return keep_best(voters, &[], self.replicas, |node| !node.may_vote);
         }
-        let candidates: Vec<Node> = self
+        let candidates: Vec<Candidate> = self
             .candidates(shard)
             .filter(|node| node.may_vote && !shard.voters.contains(&node.id))
             .collect();
-        let must_wait = |node: &Node| node.is_receiving && !shard.targets(node.id);
-        let lacks_room = |node: &Node| node.is_full && !shard.targets(node.id);
+        let must_wait = |node: &Candidate| node.is_receiving && !shard.targets(node.id);
+        let lacks_room = |node: &Candidate| node.is_full && !shard.targets(node.id);
         if voters.len() < self.replicas {
             // The shard is at risk, so it does not wait for the emptiest member.
-            let cost = |node: &Node| {
+            let cost = |node: &Candidate| {
                 let place = (lacks_room(node), crowding(&voters, node));
                 (place, must_wait(node), node.replicas)
             };
@@ -268,13 +268,13 @@ impl Planner {
     }
 
     /// Returns the learners that give each region its copies beside `voters`.
-    fn learners(&self, shard: &ShardPlacement, voters: &[Node]) -> Vec<Node> {
+    fn learners(&self, shard: &ShardPlacement, voters: &[Candidate]) -> Vec<Candidate> {
         let votes = |id: u64| voters.iter().any(|voter| voter.id == id);
         let may_balance = self.is_stable && ids(voters) == shard.voters;
         let regions: BTreeSet<usize> = self.nodes.values().map(|node| node.region).collect();
         let mut learners = Vec::new();
         for region in regions {
-            let is_spare = |node: &Node| node.region == region && !votes(node.id);
+            let is_spare = |node: &Candidate| node.region == region && !votes(node.id);
             let spare = self.nodes.values().filter(|node| is_spare(node));
             let voting = voters.iter().filter(|voter| voter.region == region).count();
             let wanted = self.region_copies.saturating_sub(voting);
@@ -289,7 +289,7 @@ impl Planner {
             let old = fullest.filter(|_| kept.len() == wanted);
             let old = old.map(|at| kept.swap_remove(at));
             let rest = [voters, &kept].concat();
-            let cost = |node: &Node| (crowding(&rest, node), node.replicas);
+            let cost = |node: &Candidate| (crowding(&rest, node), node.replicas);
             let new = self
                 .candidates(shard)
                 .filter(|node| is_spare(node) && !shard.targets(node.id))
@@ -297,7 +297,7 @@ impl Planner {
                 .filter(|new| !new.is_receiving && kept.len() < wanted)
                 .filter(|new| {
                     let balances =
-                        |old: &Node| may_balance && !new.is_full && cost(new) < cost(old);
+                        |old: &Candidate| may_balance && !new.is_full && cost(new) < cost(old);
                     old.is_none_or(|old| old.is_leaving || balances(&old))
                 });
             learners.extend(kept.into_iter().chain(new.or(old)));
@@ -308,13 +308,14 @@ impl Planner {
 
 /// Picks `count` of the members that hold a shard, to go with `chosen`. Keeps their order.
 fn keep_best(
-    mut held: Vec<Node>,
-    chosen: &[Node],
+    mut held: Vec<Candidate>,
+    chosen: &[Candidate],
     count: usize,
-    is_unfit: impl Fn(&Node) -> bool,
-) -> Vec<Node> {
+    is_unfit: impl Fn(&Candidate) -> bool,
+) -> Vec<Candidate> {
     let mut chosen = chosen.to_vec();
-    let is_among = |chosen: &[Node], node: &Node| chosen.iter().any(|it| it.id == node.id);
+    let is_among =
+        |chosen: &[Candidate], node: &Candidate| chosen.iter().any(|it| it.id == node.id);
     for _ in 0..count {
         let left = held.iter().filter(|node| !is_among(&chosen, node));
         let best = left.min_by_key(|node| {
@@ -328,7 +329,7 @@ fn keep_best(
 }
 
 /// Moves a voter of the best region to the front, and among those one that leads the fewest shards.
-fn prefer_least_leading(voters: &mut [Node]) {
+fn prefer_least_leading(voters: &mut [Candidate]) {
     let positions = 0..voters.len();
     // The first of equal voters wins, so the order changes only for a gain.
     if let Some(best) = positions.min_by_key(|&at| (voters[at].rank, voters[at].leaderships)) {
@@ -337,10 +338,10 @@ fn prefer_least_leading(voters: &mut [Node]) {
 }
 
 /// Returns the crowding of `others` together with `node`.
-fn crowding(others: &[Node], node: &Node) -> Crowding {
+fn crowding(others: &[Candidate], node: &Candidate) -> Crowding {
     let all = || others.iter().chain([node]);
-    let pairs = |place: fn(&Node) -> usize| {
-        let same = |(at, one): (usize, &Node)| {
+    let pairs = |place: fn(&Candidate) -> usize| {
+        let same = |(at, one): (usize, &Candidate)| {
             let earlier = others[..at].iter();
             earlier.filter(|other| place(other) == place(one)).count()
         };
@@ -350,6 +351,6 @@ fn crowding(others: &[Node], node: &Node) -> Crowding {
     (pairs(|node| node.region), rank, pairs(|node| node.zone))
 }
 
-fn ids(nodes: &[Node]) -> Vec<u64> {
+fn ids(nodes: &[Candidate]) -> Vec<u64> {
     nodes.iter().map(|node| node.id).collect()
 }

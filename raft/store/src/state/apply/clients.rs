@@ -176,7 +176,8 @@ impl ClientTable {
 
     /// Removes a bounded number of idle clients.
     pub(crate) fn forget_idle(&mut self, now: Millis, effects: &mut BatchEffects) {
-        let is_idle = |seen: Millis| seen.saturating_add(CLIENT_IDLE.as_millis() as Millis) <= now;
+        let is_idle =
+            |seen_at: Millis| seen_at.saturating_add(CLIENT_IDLE.as_millis() as Millis) <= now;
         for _ in 0..FORGET_PER_ENTRY {
             // Fast path: usually no client is idle, even by its outdated position.
             if !self
@@ -187,7 +188,7 @@ impl ClientTable {
                 return;
             }
             match self.least_recent() {
-                Some((seen, client)) if is_idle(seen) => self.forget(client, effects),
+                Some((seen_at, client)) if is_idle(seen_at) => self.forget(client, effects),
                 _ => return,
             }
         }

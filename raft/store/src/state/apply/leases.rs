@@ -54,9 +54,9 @@ impl ApplyBatch<'_> {
             until_ms: after(now, acquire.timeout_ms.min(timeout_max)),
             failure: None,
         };
-        let won = leased(log_id, &lease, true);
+        let outcome = leased(log_id, &lease, true);
         self.put_lease(&key, Some(lease));
-        Ok(won)
+        Ok(outcome)
     }
 
     /// Stores the holder's value, unless the key changed after the lease was granted.

@@ -36,7 +36,7 @@ impl ApplyBatch<'_> {
             self.roster = Some(roster);
             return Ok(outcome::Result::Admitted(Admitted { id }).into());
         }
-        let was_removed = |gone: &RemovedMember| gone.incarnation == member.incarnation;
+        let was_removed = |removed: &RemovedMember| removed.incarnation == member.incarnation;
         if member.id != 0 || roster.removed.iter().any(was_removed) {
             let message = format!(
                 "`{}` was removed: to let it join again as a new member, remove its data directory first",
@@ -51,10 +51,10 @@ impl ApplyBatch<'_> {
             let id = replaced.id;
             forget(&mut roster, id);
         }
-        let taken = |known: &&Member| {
+        let conflicts = |known: &&Member| {
             known.name == member.name || known.peer_address == member.peer_address
         };
-        if let Some(known) = roster.members.iter().find(taken) {
+        if let Some(known) = roster.members.iter().find(conflicts) {
             let message = format!(
                 "a member `{}` at {} exists with another incarnation: run `holdfast member remove {}` if it is gone for good",
                 known.name, known.peer_address, known.name
@@ -103,15 +103,15 @@ fn forget(roster: &mut RosterRecord, id: u64) {
     let Some(at) = roster.members.iter().position(|member| member.id == id) else {
         return;
     };
-    let gone = roster.members.remove(at);
+    let removed = roster.members.remove(at);
     roster.voters.retain(|&voter| voter != id);
     if let Some(map) = &mut roster.placement {
         super::placement::forget(map, id, &roster.members);
     }
     roster.removed.push(RemovedMember {
         id,
-        incarnation: gone.incarnation,
-        name: gone.name,
+        incarnation: removed.incarnation,
+        name: removed.name,
     });
     let too_many = roster.removed.len().saturating_sub(REMOVED_MAX);
     roster.removed.drain(..too_many);

@@ -21,7 +21,7 @@ impl ApplyBatch<'_> {
         let mut roster = self.roster();
         match changed(&roster, change) {
             Ok(map) => roster.placement = Some(map),
-            Err(why) => return rejected(reason::MEMBERSHIP, why),
+            Err(message) => return rejected(reason::MEMBERSHIP, message),
         }
         self.roster = Some(roster);
         self.unchanged()

@@ -216,11 +216,11 @@ mod tests {
 
         fn kind(&self, name: &str) -> QueueKind {
             let token = token_of(name.as_bytes());
-            let stands =
+            let is_current =
                 |kind: &QueueKind| self.table.of_token(token, *kind, token_of).next().is_some();
             [QueueKind::Small, QueueKind::Main]
                 .into_iter()
-                .find(stands)
+                .find(is_current)
                 .unwrap()
         }
 

@@ -30,7 +30,7 @@ use super::{
 pub(super) const FREQUENCY_MAX: u16 = 3;
 
 const FREE: u16 = 0;
-const GONE: u16 = 1;
+const DELETED: u16 = 1;
 const IN_MAIN: u16 = 1 << 2;
 const FINGERPRINT_SHIFT: u32 = 3;
 /// A prime, so that every bit of the token affects the fingerprint.
@@ -114,7 +114,7 @@ struct TableSlots {
     /// The numbers of occupied slots and of deleted slots that probes must skip. Written under the
     /// segment's lock.
     used: AtomicUsize,
-    gone: AtomicUsize,
+    deleted: AtomicUsize,
 }
 
 impl Table {
@@ -242,7 +242,7 @@ impl Table {
 impl TableSlots {
     /// Returns whether one more entry keeps the load factor at or below 4/5.
     fn has_room(&self) -> bool {
-        let taken = self.used.load(Ordering::Relaxed) + self.gone.load(Ordering::Relaxed);
+        let taken = self.used.load(Ordering::Relaxed) + self.deleted.load(Ordering::Relaxed);
         (taken + 1) * 5 <= self.marks.len() * 4
     }
 
@@ -271,11 +271,11 @@ impl TableSlots {
     }
 
     fn insert(&self, token: KeyToken, entry: Entry, kind: QueueKind) {
-        let is_taken = |place: &usize| self.marks[*place].load(Ordering::Relaxed) > GONE;
+        let is_taken = |place: &usize| self.marks[*place].load(Ordering::Relaxed) > DELETED;
         let place = probed(token, self.marks.len()).find(|place| !is_taken(place));
         let place = place.expect("a fifth of all places is free");
-        if self.marks[place].load(Ordering::Relaxed) == GONE {
-            self.gone.fetch_sub(1, Ordering::Relaxed);
+        if self.marks[place].load(Ordering::Relaxed) == DELETED {
+            self.deleted.fetch_sub(1, Ordering::Relaxed);
         }
         self.used.fetch_add(1, Ordering::Relaxed);
         self.entries.set(place, Some(entry.0));
@@ -285,18 +285,18 @@ impl TableSlots {
     fn remove(&self, place: usize) {
         self.entries.set(place, None);
         self.used.fetch_sub(1, Ordering::Relaxed);
-        self.gone.fetch_add(1, Ordering::Relaxed);
-        self.marks[place].store(GONE, Ordering::Release);
+        self.deleted.fetch_add(1, Ordering::Relaxed);
+        self.marks[place].store(DELETED, Ordering::Release);
         // Deleted slots at the end of a probe sequence can be freed.
         let len = self.marks.len();
         let mut next = (place + 1) % len;
         while self.marks[next].load(Ordering::Relaxed) == FREE {
             next = (next + len - 1) % len;
-            if self.marks[next].load(Ordering::Relaxed) != GONE {
+            if self.marks[next].load(Ordering::Relaxed) != DELETED {
                 return;
             }
             self.marks[next].store(FREE, Ordering::Release);
-            self.gone.fetch_sub(1, Ordering::Relaxed);
+            self.deleted.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
@@ -311,7 +311,7 @@ impl TableSlots {
     /// small table that only gains keys nearly triples.
     fn grown_len(&self) -> usize {
         let used = self.used.load(Ordering::Relaxed);
-        if used < FAST_GROWTH_ENTRIES && self.gone.load(Ordering::Relaxed) == 0 {
+        if used < FAST_GROWTH_ENTRIES && self.deleted.load(Ordering::Relaxed) == 0 {
             self.usual_len() + used
         } else {
             self.usual_len()
@@ -336,7 +336,7 @@ impl TableSlots {
             marks: marks.into_iter().map(AtomicU16::new).collect(),
             entries,
             used: AtomicUsize::new(used),
-            gone: AtomicUsize::new(0),
+            deleted: AtomicUsize::new(0),
         }
     }
 }
@@ -398,7 +398,7 @@ mod tests {
             }
             let places = table.places.load();
             let taken = |mark: &&AtomicU16| mark.load(Ordering::Relaxed) != FREE;
-            let counted = places.used.load(Ordering::Relaxed) + places.gone.load(Ordering::Relaxed);
+            let counted = places.used.load(Ordering::Relaxed) + places.deleted.load(Ordering::Relaxed);
             prop_assert_eq!(places.marks.iter().filter(taken).count(), counted);
         }
     }

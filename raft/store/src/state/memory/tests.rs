@@ -464,9 +464,9 @@ fn is_alive(version: u64) -> bool {
 }
 
 /// Ends the other threads, also when this one panics.
-struct Done<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Done<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -474,7 +474,7 @@ impl Drop for Done<'_> {
 
 /// One run after another in the order of the module's documentation.
 fn stress_apply(memory: &Memory, versions: &Versions) {
-    let _done = Done(&versions.done);
+    let _done = StopOnDrop(&versions.done);
     let mut random = 88_172_645_463_325_252u64;
     for _ in 0..10_000 {
         let mut run = Vec::new();
@@ -597,7 +597,7 @@ fn stored_key_is_never_absent_under_concurrency() {
     let memory = || memories.get(now.load(Ordering::SeqCst));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let _done = Done(&done);
+            let _done = StopOnDrop(&done);
             for memory in &memories {
                 for n in STORED {
                     memory.load(memory.ticket(&key(n)), entry(&key(n), 1, 10));

@@ -63,11 +63,11 @@ impl State {
         prefix: &[u8],
         from: &[u8],
         limit: usize,
-        shown: ScanContent,
+        content: ScanContent,
     ) -> io::Result<Scanned> {
         let generation = self.generation();
         let (rows, next) = generation.rows(prefix, from, limit)?;
-        let entries = match shown {
+        let entries = match content {
             ScanContent::Records => rows
                 .into_iter()
                 .filter_map(ScanRow::without_value)

@@ -167,11 +167,11 @@ async fn barrier_affects_exactly_its_scope_immediately() {
                 };
                 assert_eq!(phase(&state, key, 2_000), wanted, "{key}: {scope}");
             }
-            let shown = state
+            let scanned = state
                 .scan(b"", b"", 10, ScanContent::Records)
                 .unwrap()
                 .entries;
-            let shown: Vec<_> = shown
+            let scanned: Vec<_> = scanned
                 .iter()
                 .map(|(key, view)| (key.clone(), view.phase(2_000)))
                 .collect();
@@ -179,7 +179,7 @@ async fn barrier_affects_exactly_its_scope_immediately() {
                 .into_iter()
                 .filter_map(|of| Some((key(of), phase(&state, of, 2_000)?)))
                 .collect();
-            assert_eq!(shown, looked_up);
+            assert_eq!(scanned, looked_up);
 
             // What comes later is not covered.
             applied(&state, 1, 3_000, set("ab", &["t"]));
@@ -733,12 +733,12 @@ proptest! {
             state.apply(&log[log.len() - 1..]).unwrap();
             // Whatever was stale then, and what it is when nothing happens for a while.
             for now in [now, now + STALE_MS - 1, now + STALE_MS] {
-                let seen: Vec<_> = KEYS.iter().filter_map(|&of| {
+                let actual: Vec<_> = KEYS.iter().filter_map(|&of| {
                     let view = state.get(&key(of)).unwrap()?;
                     Some((of, view.version(), view.phase(now)))
                 }).collect();
                 let wanted: Vec<_> = model.entries.iter().map(|(&key, stored)| (key, stored.version, stored.phase(now))).collect();
-                prop_assert_eq!(seen, wanted);
+                prop_assert_eq!(actual, wanted);
             }
             prop_assert_eq!(state.applied().revision, model.revision);
             let kept = state.applied_record().hash_sum;

@@ -31,8 +31,8 @@ fn invalidate(key: &str) -> peer::command::Op {
 }
 
 /// One line for each change after a revision: `5 SET k=v [tags]`, `6 DELETE -k [tags]`.
-fn told(state: &State, after: Revision) -> Vec<String> {
-    let (mut told, mut position) = (Vec::new(), after);
+fn events(state: &State, after: Revision) -> Vec<String> {
+    let (mut events, mut position) = (Vec::new(), after);
     while let Some(part) = state.changes_after(position).unwrap() {
         for change in part.after(position) {
             assert_eq!(change.revision, position + 1, "none is left out");
@@ -52,11 +52,11 @@ fn told(state: &State, after: Revision) -> Vec<String> {
                     keys.collect::<Vec<_>>().join(", ")
                 }
             };
-            told.push(format!("{position} {cause} {what}"));
+            events.push(format!("{position} {cause} {what}"));
         }
     }
     assert_eq!(position, state.applied().revision);
-    told
+    events
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn each_revision_is_published_once_with_cause() {
     };
     applied(&state, 1, 9_000, peer::command::Op::Sweep(sweep));
     assert_eq!(
-        told(&state, 1),
+        events(&state, 1),
         [
             r#"2 SET a=Some(b"1") ["old", "both"]"#,
             // Who follows `old` learns that it lost the tag.
@@ -101,7 +101,7 @@ async fn each_revision_is_published_once_with_cause() {
             r#"10 SWEEP -before [], -b ["t"]"#,
         ]
     );
-    assert_eq!(told(&state, 10), [""; 0]);
+    assert_eq!(events(&state, 10), [""; 0]);
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn the_changes_of_one_run_come_in_the_order_of_their_revisions() {
     newest.changed().await.unwrap();
     assert_eq!(newest.borrow().newest, KEYS);
     let expected = (1..=KEYS).map(|n| format!(r#"{n} SET k{n}=Some(b"v") []"#));
-    assert_eq!(told(&state, 0), expected.collect::<Vec<_>>());
+    assert_eq!(events(&state, 0), expected.collect::<Vec<_>>());
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn lagging_reader_gets_a_compacted_error() {
     let kept = KEPT_MIB + 20 - usize::try_from(oldest).unwrap();
     assert!((KEPT_MIB - 2..=KEPT_MIB).contains(&kept), "{kept}");
     assert_eq!(state.changes_after(oldest - 1).unwrap_err().oldest, oldest);
-    assert_eq!(told(&state, oldest).len(), kept);
+    assert_eq!(events(&state, oldest).len(), kept);
 }
 
 #[tokio::test]

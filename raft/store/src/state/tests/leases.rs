@@ -73,11 +73,11 @@ fn barrier(of: peer::scope::Of, deletes: bool) -> Op {
     })
 }
 
-fn won(until_ms: u64) -> impl Fn(Option<OutcomeResult>) {
-    move |came| {
+fn assert_won(until_ms: u64) -> impl Fn(Option<OutcomeResult>) {
+    move |outcome| {
         assert!(
-            matches!(came, Some(OutcomeResult::Won(Leased { until_ms: until, .. })) if until == until_ms),
-            "{came:?}"
+            matches!(outcome, Some(OutcomeResult::Won(Leased { until_ms: until, .. })) if until == until_ms),
+            "{outcome:?}"
         )
     }
 }
@@ -101,19 +101,19 @@ fn key() -> Key {
 #[tokio::test]
 async fn lease_is_exclusive_until_completed() {
     let state = empty();
-    won(11_000)(applied(&state, 1, 1_000, acquire(7)));
+    assert_won(11_000)(applied(&state, 1, 1_000, acquire(7)));
     let held = applied(&state, 1, 1_100, acquire(8));
     assert!(matches!(held, Some(OutcomeResult::Held(held)) if held.until_ms == 11_000));
     // An answer that was lost is given again, in another term too.
-    won(11_000)(applied(&state, 2, 1_200, acquire(7)));
+    assert_won(11_000)(applied(&state, 2, 1_200, acquire(7)));
 
     let lease = state.lease(&key(), None).unwrap();
     assert!(matches!(
         applied(&state, 2, 1_500, complete(8, "not its own")),
         Some(OutcomeResult::Fenced(_))
     ));
-    let came = applied(&state, 2, 1_500, complete(7, "made"));
-    assert!(matches!(came, Some(OutcomeResult::Done(done)) if done.revision == 1));
+    let outcome = applied(&state, 2, 1_500, complete(7, "made"));
+    assert!(matches!(outcome, Some(OutcomeResult::Done(done)) if done.revision == 1));
     assert_eq!(value(&state).as_deref(), Some("made"));
     lease.ended().await;
 
@@ -127,13 +127,16 @@ async fn lease_is_granted_only_when_due() {
     let state = empty();
     applied(&state, 1, 1_000, set());
     for (stamp_ms, is_due) in [(1_000, false), (1_799, false), (1_800, true)] {
-        let came = applied(&state, 1, stamp_ms, acquire(stamp_ms));
+        let outcome = applied(&state, 1, stamp_ms, acquire(stamp_ms));
         assert_eq!(
-            matches!(came, Some(OutcomeResult::Won(_))),
+            matches!(outcome, Some(OutcomeResult::Won(_))),
             is_due,
-            "{came:?}"
+            "{outcome:?}"
         );
-        assert_eq!(matches!(came, Some(OutcomeResult::Unchanged(_))), !is_due);
+        assert_eq!(
+            matches!(outcome, Some(OutcomeResult::Unchanged(_))),
+            !is_due
+        );
     }
 }
 
@@ -155,18 +158,18 @@ async fn any_key_change_voids_its_lease() {
             if has_value {
                 applied(&state, 1, 1_000, set());
             }
-            won(15_000)(applied(&state, 1, 5_000, acquire(7)));
+            assert_won(15_000)(applied(&state, 1, 5_000, acquire(7)));
             applied(&state, 1, 6_000, change.clone());
             let before = value(&state);
-            let came = applied(&state, 1, 6_000, complete(7, "old"));
+            let outcome = applied(&state, 1, 6_000, complete(7, "old"));
             assert!(
-                matches!(came, Some(OutcomeResult::Fenced(_))),
-                "{change:?} {came:?}"
+                matches!(outcome, Some(OutcomeResult::Fenced(_))),
+                "{change:?} {outcome:?}"
             );
             assert_eq!(value(&state), before, "{change:?}");
             // The next one need not wait for the end of its time.
             if !matches!(change, Op::Set(_)) {
-                won(16_000)(applied(&state, 1, 6_000, acquire(8)));
+                assert_won(16_000)(applied(&state, 1, 6_000, acquire(8)));
             }
         }
     }
@@ -192,7 +195,7 @@ async fn expired_lease_passes_to_next_caller() {
         applied(&state, 1, 10_999, acquire(8)),
         Some(OutcomeResult::Held(_))
     ));
-    won(21_000)(applied(&state, 1, 11_000, acquire(8)));
+    assert_won(21_000)(applied(&state, 1, 11_000, acquire(8)));
     assert!(matches!(
         applied(&state, 1, 11_000, complete(7, "late")),
         Some(OutcomeResult::Fenced(_))
@@ -231,7 +234,7 @@ async fn abandoned_lease_passes_on_after_any_backoff() {
         applied(&state, 1, 5_000, abandon(7, None)),
         Some(OutcomeResult::Unchanged(_))
     ));
-    won(15_000)(applied(&state, 1, 5_000, acquire(8)));
+    assert_won(15_000)(applied(&state, 1, 5_000, acquire(8)));
 
     applied(&state, 1, 5_000, abandon(8, Some(2_000)));
     let view = view(&state).unwrap();
@@ -242,7 +245,7 @@ async fn abandoned_lease_passes_on_after_any_backoff() {
         let held = applied(&state, 1, 6_999, acquire(id));
         assert!(matches!(held, Some(OutcomeResult::Held(held)) if held.until_ms == 7_000));
     }
-    won(17_000)(applied(&state, 1, 7_000, acquire(9)));
+    assert_won(17_000)(applied(&state, 1, 7_000, acquire(9)));
     applied(&state, 1, 7_000, complete(9, "made"));
     assert!(self::view(&state).unwrap().failure().is_none());
 }
@@ -350,25 +353,25 @@ proptest! {
                 Step::Invalidate => Op::Invalidate(peer::Invalidate { key: "k".into() }),
                 Step::InvalidateAll => barrier(peer::scope::Of::All(true), false),
             };
-            let came = applied(&state, 1, now, op).unwrap();
+            let outcome = applied(&state, 1, now, op).unwrap();
             match step {
-                Step::Acquire => match came {
+                Step::Acquire => match outcome {
                     OutcomeResult::Won(leased) => {
                         prop_assert!(valid.is_none() && now >= rests_until);
                         has = Some((last, leased.until_ms));
                     }
                     OutcomeResult::Held(_) => prop_assert!(valid.is_some() || now < rests_until),
-                    came => prop_assert!(matches!(came, OutcomeResult::Unchanged(_)) && valid.is_none()),
+                    outcome => prop_assert!(matches!(outcome, OutcomeResult::Unchanged(_)) && valid.is_none()),
                 },
                 Step::Complete { back } => {
-                    let is_his = valid == Some(last - back);
-                    prop_assert_eq!(matches!(came, OutcomeResult::Done(_)), is_his);
-                    if is_his { has = None; }
+                    let is_holder = valid == Some(last - back);
+                    prop_assert_eq!(matches!(outcome, OutcomeResult::Done(_)), is_holder);
+                    if is_holder { has = None; }
                 }
                 Step::Abandon | Step::Fail => {
-                    let is_his = valid == Some(last);
-                    prop_assert_eq!(matches!(came, OutcomeResult::Unchanged(_)), is_his);
-                    if is_his {
+                    let is_holder = valid == Some(last);
+                    prop_assert_eq!(matches!(outcome, OutcomeResult::Unchanged(_)), is_holder);
+                    if is_holder {
                         has = None;
                         if matches!(step, Step::Fail) { rests_until = now + 3_000; }
                     }

@@ -17,20 +17,20 @@ use crate::{
 };
 
 /// A store that counts what is read of each family, key by key.
-struct Counted {
+struct CountingStore {
     store: Arc<dyn StateStore>,
     reads: Mutex<HashMap<Family, usize>>,
     /// What each batch wrote, in words.
     batches: Mutex<Vec<String>>,
     /// Rows that were there when a scan began, and are gone when they are looked up.
-    gone: &'static [&'static str],
+    missing: &'static [&'static str],
     /// Rows that scans came by.
     scanned: AtomicU64,
     /// Where a barrier is retired now and then while rows are scanned.
     retiring: OnceLock<Weak<State>>,
 }
 
-impl Counted {
+impl CountingStore {
     fn came_by(&self) {
         const RETIRE_EVERY: u64 = 100;
         // A scan that never ended would end here.
@@ -54,7 +54,7 @@ impl Counted {
     }
 }
 
-impl StateStore for Counted {
+impl StateStore for CountingStore {
     fn get(&self, family: Family, key: &[u8]) -> io::Result<Option<Bytes>> {
         self.count(family, 1);
         self.store.get(family, key)
@@ -67,12 +67,12 @@ impl StateStore for Counted {
 
     fn scan<'a>(&'a self, family: Family, from: &[u8], end: Option<&[u8]>) -> Scan<'a> {
         let from = from.to_vec();
-        if self.gone.is_empty() || family != Family::Entry {
+        if self.missing.is_empty() || family != Family::Entry {
             let rows = self.store.scan(family, &from, end);
             return Box::new(rows.inspect(|_| self.came_by()));
         }
         let rows = self
-            .gone
+            .missing
             .iter()
             .filter(move |key| key.as_bytes() >= from.as_slice());
         let record = record::encode(&peer::EntryRecord::default());
@@ -102,12 +102,16 @@ impl StateStore for Counted {
 }
 
 /// Puts a counted store under a state, with so much memory in front of it.
-fn counted(state: &State, memory_bytes: u64, gone: &'static [&'static str]) -> Arc<Counted> {
-    let store = Arc::new(Counted {
+fn counted(
+    state: &State,
+    memory_bytes: u64,
+    missing: &'static [&'static str],
+) -> Arc<CountingStore> {
+    let store = Arc::new(CountingStore {
         store: state.generation().store.clone(),
         reads: Mutex::default(),
         batches: Mutex::default(),
-        gone,
+        missing,
         scanned: AtomicU64::new(0),
         retiring: OnceLock::new(),
     });
@@ -324,7 +328,7 @@ fn delete(key: &str) -> peer::command::Op {
 }
 
 /// How many of a thousand keys that nobody ever set cost a read of the disk.
-fn reads_for_absent_keys(state: &State, store: &Counted) -> usize {
+fn reads_for_absent_keys(state: &State, store: &CountingStore) -> usize {
     let before = store.reads(Family::Entry);
     for n in 0..1_000 {
         let absent = Key::new(format!("absent{n}")).unwrap();
@@ -335,8 +339,8 @@ fn reads_for_absent_keys(state: &State, store: &Counted) -> usize {
 
 async fn until_loaded(state: &State) {
     let loaded = async {
-        let nobodys = Key::new("nobody's").unwrap();
-        while !matches!(state.peek_in_memory(&nobodys), InMemory::Absent) {
+        let absent_key = Key::new("nobody's").unwrap();
+        while !matches!(state.peek_in_memory(&absent_key), InMemory::Absent) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };

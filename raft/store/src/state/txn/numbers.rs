@@ -115,11 +115,11 @@ impl Decimal {
     }
 
     fn text(&self) -> String {
-        let spell = |digits: &[u8]| -> String {
+        let to_text = |digits: &[u8]| -> String {
             let digits = digits.iter().rev();
             digits.map(|digit| char::from(b'0' + digit)).collect()
         };
-        let (whole, fraction) = (spell(self.whole()), spell(&self.digits[..self.places]));
+        let (whole, fraction) = (to_text(self.whole()), to_text(&self.digits[..self.places]));
         let sign = if self.is_negative { "-" } else { "" };
         match (whole.as_str(), fraction.trim_end_matches('0')) {
             ("", "") => "0".to_owned(),

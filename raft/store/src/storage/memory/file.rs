@@ -135,8 +135,8 @@ fn length_of(field: &[u8]) -> io::Result<[u8; 4]> {
     }
 }
 
-fn damaged(why: &str) -> io::Error {
-    invalid_data(format!("the file {NAME} cannot be read: {why}"))
+fn damaged(reason: &str) -> io::Error {
+    invalid_data(format!("the file {NAME} cannot be read: {reason}"))
 }
 
 #[cfg(test)]
@@ -179,9 +179,9 @@ mod tests {
         let path = dir.join(NAME);
         let whole = std::fs::read(&path).unwrap();
         for at in 0..whole.len() {
-            let mut bent = whole.clone();
-            bent[at] ^= 0x40;
-            std::fs::write(&path, &bent).unwrap();
+            let mut corrupt = whole.clone();
+            corrupt[at] ^= 0x40;
+            std::fs::write(&path, &corrupt).unwrap();
             assert!(
                 read(&dir).is_err(),
                 "a flipped bit in byte {at} went unseen"

@@ -181,8 +181,8 @@ struct ShardLog {
 }
 
 impl MemoryLog {
-    fn look<T>(&self, shard: ShardId, look: impl FnOnce(&ShardLog) -> Option<T>) -> Option<T> {
-        self.shards.read().get(&shard).and_then(look)
+    fn with_log<T>(&self, shard: ShardId, read: impl FnOnce(&ShardLog) -> Option<T>) -> Option<T> {
+        self.shards.read().get(&shard).and_then(read)
     }
 }
 
@@ -244,7 +244,7 @@ impl LogStore for MemoryLog {
     }
 
     fn bounds(&self, shard: ShardId) -> io::Result<Option<(u64, u64)>> {
-        Ok(self.look(shard, |log| {
+        Ok(self.with_log(shard, |log| {
             Some((
                 *log.entries.first_key_value()?.0,
                 *log.entries.last_key_value()?.0,
@@ -253,7 +253,7 @@ impl LogStore for MemoryLog {
     }
 
     fn last(&self, shard: ShardId) -> io::Result<Option<(u64, Bytes)>> {
-        Ok(self.look(shard, |log| {
+        Ok(self.with_log(shard, |log| {
             log.entries
                 .last_key_value()
                 .map(|(index, entry)| (*index, entry.clone()))
@@ -261,7 +261,7 @@ impl LogStore for MemoryLog {
     }
 
     fn mark(&self, shard: ShardId, mark: LogMark) -> io::Result<Option<Bytes>> {
-        Ok(self.look(shard, |log| log.marks.get(&mark).cloned()))
+        Ok(self.with_log(shard, |log| log.marks.get(&mark).cloned()))
     }
 
     fn lost(&self, _shard: ShardId) -> Option<LostWrites> {

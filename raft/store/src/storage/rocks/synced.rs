@@ -376,7 +376,7 @@ mod tests {
 
         synced.file.write_all_at(&[0xFF; 30], 0).unwrap();
         synced.file.write_all_at(&[0xFF; 30], SLOT_BYTES).unwrap();
-        let said = SyncedFile::open(home.path()).map(|_| ()).unwrap_err();
-        assert!(said.to_string().contains("damaged"), "{said}");
+        let error = SyncedFile::open(home.path()).map(|_| ()).unwrap_err();
+        assert!(error.to_string().contains("damaged"), "{error}");
     }
 }

@@ -141,13 +141,13 @@ fn a_flipped_bit_in_the_last_records_of_the_log_is_damage() {
         let mut damaged = good.clone();
         damaged[at] ^= 1 << (at % 8);
         fs::write(&wal, &damaged).unwrap();
-        let said = disk(image.path()).open_log().map(|_| ()).unwrap_err();
+        let error = disk(image.path()).open_log().map(|_| ()).unwrap_err();
         assert_eq!(
-            said.kind(),
+            error.kind(),
             std::io::ErrorKind::InvalidData,
-            "byte {at}: {said}"
+            "byte {at}: {error}"
         );
-        assert!(said.to_string().contains("is damaged at byte"), "{said}");
+        assert!(error.to_string().contains("is damaged at byte"), "{error}");
     }
     fs::write(&wal, good).unwrap();
     let log = disk(image.path()).open_log().unwrap();
@@ -329,8 +329,8 @@ fn damaged_state_fails_on_open_or_read() {
             let keys = Family::ALL.map(|family| state.get(family, b"key"));
             keys.into_iter().collect::<std::io::Result<Vec<_>>>()
         });
-        let said = read.unwrap_err();
-        assert_eq!(said.kind(), std::io::ErrorKind::InvalidData, "{said}");
+        let error = read.unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::InvalidData, "{error}");
         fs::write(&table, good).unwrap();
     }
     let manifest = fs::read_dir(&directory)
@@ -342,8 +342,8 @@ fn damaged_state_fails_on_open_or_read() {
     let middle = damaged.len() / 2;
     damaged[middle] ^= 1;
     fs::write(&manifest, damaged).unwrap();
-    let said = disk(home.path()).open_state(0).map(|_| ()).unwrap_err();
-    assert_eq!(said.kind(), std::io::ErrorKind::InvalidData, "{said}");
+    let error = disk(home.path()).open_state(0).map(|_| ()).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::InvalidData, "{error}");
 }
 
 #[test]
@@ -537,11 +537,11 @@ fn a_store_that_failed_to_write_refuses_everything() {
     log.poison.watch(failure()).unwrap_err();
     state.poison.watch(failure()).unwrap_err();
 
-    let told = log
+    let message = log
         .write(LogBatch::default(), true)
         .unwrap_err()
         .to_string();
-    assert!(told.contains("disk on fire"), "{told}");
+    assert!(message.contains("disk on fire"), "{message}");
     assert!(log.read(0, 0..1, 1).is_err() && log.bounds(0).is_err() && log.last(0).is_err());
     assert!(
         log.mark(0, LogMark::Vote).is_err() && log.disk_bytes().is_err() && log.compact().is_err()

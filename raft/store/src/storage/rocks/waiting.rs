@@ -46,7 +46,7 @@ impl SpaceWaiter {
     /// would prevent that.
     pub(super) fn for_space<T>(
         &self,
-        whose: &str,
+        store_name: &str,
         database: &DB,
         mut write: impl FnMut() -> Result<T, rocksdb::Error>,
     ) -> io::Result<T> {
@@ -55,14 +55,14 @@ impl SpaceWaiter {
             match write() {
                 Err(error) if is_no_space(&error) && self.waits(database, last_tries) => {
                     if !waited {
-                        tracing::error!(target: "holdfast_raft::storage::rocks::waiting", %error, "the disk is full: {whose} is waiting for space");
+                        tracing::error!(target: "holdfast_raft::storage::rocks::waiting", %error, "the disk is full: {store_name} is waiting for space");
                     }
                     waited = true;
                     self.until_writable(database, &mut last_tries);
                 }
                 result => {
                     if waited && result.is_ok() {
-                        tracing::info!(target: "holdfast_raft::storage::rocks::waiting", "disk space is available again: {whose} has resumed");
+                        tracing::info!(target: "holdfast_raft::storage::rocks::waiting", "disk space is available again: {store_name} has resumed");
                     }
                     return result.map_err(io_error);
                 }

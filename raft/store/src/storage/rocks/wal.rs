@@ -101,7 +101,7 @@ fn read_tail(mut file: impl Read) -> io::Result<WalTail> {
             return Ok(tail);
         }
         if let Some(at) = end {
-            if let Err(Damage { what, .. }) = zeros_from(&block, 0) {
+            if let Err(WalDamage { what, .. }) = zeros_from(&block, 0) {
                 return Ok(WalTail::Damaged { at, what });
             }
             continue;
@@ -113,7 +113,7 @@ fn read_tail(mut file: impl Read) -> io::Result<WalTail> {
                 let at = offset + at as u64;
                 (tail, end) = (WalTail::Torn { at }, Some(at));
             }
-            Err(Damage { at, what }) => {
+            Err(WalDamage { at, what }) => {
                 let at = offset + at as u64;
                 return Ok(WalTail::Damaged { at, what });
             }
@@ -130,12 +130,12 @@ enum BlockEnd {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Damage {
+struct WalDamage {
     at: usize,
     what: &'static str,
 }
 
-fn check_block(block: &[u8]) -> Result<BlockEnd, Damage> {
+fn check_block(block: &[u8]) -> Result<BlockEnd, WalDamage> {
     let mut at = 0;
     loop {
         let rest = &block[at..];
@@ -151,7 +151,7 @@ fn check_block(block: &[u8]) -> Result<BlockEnd, Damage> {
             Fragment::Good { length } => at += HEADER_BYTES + length,
             Fragment::Zeros => return Ok(BlockEnd::Zeros { at }),
             Fragment::CutOff => return Ok(BlockEnd::CutOff { at }),
-            Fragment::Damaged(what) => return Err(Damage { at, what }),
+            Fragment::Damaged(what) => return Err(WalDamage { at, what }),
         }
     }
 }
@@ -218,12 +218,12 @@ fn masked(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xA282_EAD8)
 }
 
-fn zeros_from(block: &[u8], at: usize) -> Result<(), Damage> {
+fn zeros_from(block: &[u8], at: usize) -> Result<(), WalDamage> {
     if block[at..].iter().all(|byte| *byte == 0) {
         return Ok(());
     }
     let what = "unexpected data after the last record";
-    Err(Damage { at, what })
+    Err(WalDamage { at, what })
 }
 
 #[cfg(test)]
@@ -318,9 +318,9 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("000001.log");
         fs::write(&path, [&good[..], &[0; 2 * BLOCK_BYTES], b"x"].concat()).unwrap();
-        let said = truncate_torn(home.path(), || false).unwrap_err();
-        assert_eq!(said.kind(), io::ErrorKind::InvalidData);
-        assert!(said.to_string().contains("damaged at byte"), "{said}");
+        let error = truncate_torn(home.path(), || false).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+        assert!(error.to_string().contains("damaged at byte"), "{error}");
     }
 
     #[test]

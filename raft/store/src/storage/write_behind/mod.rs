@@ -184,9 +184,9 @@ impl<S: StateStore> StateStore for WriteBehind<S> {
             let changes = self.inner.kept.read();
             keys.iter().map(|key| changes.get(family, key)).collect()
         };
-        let asked = keys.iter().zip(&kept).filter(|(_, kept)| kept.is_none());
-        let asked: Vec<&[u8]> = asked.map(|(key, _)| *key).collect();
-        let mut found = self.inner.engine.get_many(family, &asked)?.into_iter();
+        let unbuffered = keys.iter().zip(&kept).filter(|(_, kept)| kept.is_none());
+        let unbuffered: Vec<&[u8]> = unbuffered.map(|(key, _)| *key).collect();
+        let mut found = self.inner.engine.get_many(family, &unbuffered)?.into_iter();
         let one = |kept: Option<Option<Record>>| match kept {
             Some(kept) => kept.map(Record::into_bytes),
             None => found.next().flatten(),
