@@ -17,6 +17,8 @@ pub mod input;
 #[cfg(feature = "json")]
 pub mod json;
 pub mod limits;
+#[doc(hidden)]
+pub mod pem;
 pub mod reason;
 pub mod redis_hash;
 #[doc(hidden)]

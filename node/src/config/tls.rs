@@ -121,7 +121,7 @@ fn peer(
         needs_identity(&fields, had_identity);
         return None;
     };
-    match identity.certificate() {
+    match tls::Certificate::leaf(&identity) {
         // Empty `names` were reported above, or one of them is invalid.
         Ok(own) if !names.is_empty() && !own.has_any(&names) => {
             let own = own.names.join(", ");

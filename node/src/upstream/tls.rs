@@ -7,10 +7,8 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use holdfast_proto::tls::ServerVerifier;
-use rustls::{ClientConfig, RootCertStore};
-
-use crate::net::tls::{Identity, provider};
+use holdfast_proto::{pem::Identity, tls::ServerVerifier};
+use rustls::{ClientConfig, RootCertStore, crypto::ring::default_provider};
 
 /// The system's root certificates, loaded on first use and shared by all upstreams.
 #[derive(Debug, Clone, Default)]
@@ -67,7 +65,7 @@ impl Tls {
 
     pub(crate) fn client(&self, system: &SystemRoots) -> Result<ClientConfig, rustls::Error> {
         let roots = self.roots.clone().unwrap_or_else(|| system.get());
-        let builder = ClientConfig::builder_with_provider(provider())
+        let builder = ClientConfig::builder_with_provider(default_provider().into())
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(ServerVerifier::new(roots)));

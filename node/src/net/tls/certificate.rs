@@ -2,6 +2,7 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
+use holdfast_proto::pem::Identity;
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 /// The parsed fields of a certificate.
@@ -34,6 +35,23 @@ impl Certificate {
             expires_at,
             lifetime: expires_at.abs_diff(parsed.validity().not_before.timestamp()),
         })
+    }
+
+    /// Parses the leaf of the identity's chain.
+    pub(crate) fn leaf(identity: &Identity) -> Result<Self, String> {
+        Self::parse(identity.chain().first().ok_or("there is no certificate")?)
+    }
+
+    /// Parses the certificate of the identity's chain that expires first.
+    pub(super) fn first_to_expire(identity: &Identity) -> Result<Self, String> {
+        let mut first = Self::leaf(identity)?;
+        for der in identity.chain().iter().skip(1) {
+            let issuer = Self::parse(der)?;
+            if issuer.expires_at < first.expires_at {
+                first = issuer;
+            }
+        }
+        Ok(first)
     }
 
     pub(crate) fn has(&self, pattern: &NamePattern) -> bool {

@@ -10,10 +10,12 @@
 mod certificate;
 mod deferred;
 mod peers;
-mod pem;
 
 use std::sync::Arc;
 
+#[doc(inline)]
+pub use holdfast_proto::pem::{Identity, read_identity, read_roots};
+pub(crate) use holdfast_proto::pem::{IdentityFile, read_identity_files};
 use rustls::{
     RootCertStore, ServerConfig,
     crypto::CryptoProvider,
@@ -21,15 +23,9 @@ use rustls::{
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
 };
 
+pub use self::certificate::{Certificate, NamePattern};
 use self::deferred::DeferredVerifier;
-pub use self::{
-    certificate::{Certificate, NamePattern},
-    pem::{Identity, read_identity, read_roots},
-};
-pub(crate) use self::{
-    peers::between_peers,
-    pem::{IdentityFile, read_identity_files},
-};
+pub(crate) use self::peers::between_peers;
 
 /// The TLS configuration of one listener.
 #[derive(Debug, Clone)]
@@ -122,7 +118,7 @@ impl ListenerTls {
             })
             .map_err(|error| error.to_string())?;
         server.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-        let first = identity.first_to_expire()?;
+        let first = Certificate::first_to_expire(identity)?;
         Ok(Self {
             server: Arc::new(server),
             or_plain,

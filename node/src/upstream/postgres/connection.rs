@@ -3,11 +3,11 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use holdfast_postgres::{ConnectOptions, Connection, Connector};
-use rustls::sign::CertifiedKey;
+use rustls::{crypto::ring::default_provider, sign::CertifiedKey};
 use tokio_postgres::{CancelToken, Client};
 
 use super::{PostgresSpec, failure::CallError};
-use crate::{net::tls::provider, upstream::Parts};
+use crate::upstream::Parts;
 
 /// The connect timeout is split so that this many addresses can be tried.
 const ADDRESSES: u32 = 4;
@@ -43,8 +43,11 @@ impl Dialer {
             options.tls.roots = Some(roots.clone());
         }
         if let Some(identity) = &tls.identity {
-            let identity =
-                CertifiedKey::from_der(identity.chain().to_vec(), identity.key(), &provider())?;
+            let identity = CertifiedKey::from_der(
+                identity.chain().to_vec(),
+                identity.key(),
+                &default_provider(),
+            )?;
             options.tls.identity = Some(Arc::new(identity));
         }
         Ok(Self {

@@ -5,7 +5,10 @@ mod large;
 
 use std::io::{Read, Write};
 
-use holdfast_proto::Key;
+use holdfast_proto::{
+    Key,
+    pem::{read_identity, read_roots},
+};
 use http::header::HeaderMap;
 use rustls::{
     RootCertStore,
@@ -14,10 +17,7 @@ use rustls::{
 };
 
 use super::*;
-use crate::{
-    net::tls,
-    upstream::{Bounds, Limits, Shared, Value, secret::Secret, template::TextTemplate},
-};
+use crate::upstream::{Bounds, Limits, Shared, Value, secret::Secret, template::TextTemplate};
 
 /// Signed by itself for `localhost` and 127.0.0.1, 2020 to 2120. Of no use but here.
 const CERTIFICATE: &[u8] = include_bytes!("../../testdata/localhost.cert.der");
@@ -129,7 +129,7 @@ async fn a_private_ca_and_a_client_certificate_are_read_from_pem_files() {
     let certificate = write("cert.pem", "CERTIFICATE", CERTIFICATE);
     let key = write("key.pem", "PRIVATE KEY", CERTIFICATE_KEY);
     let mut tls = Tls {
-        roots: Some(tls::read_roots(&certificate).unwrap()),
+        roots: Some(read_roots(&certificate).unwrap()),
         identity: None,
         files: Vec::new(),
     };
@@ -138,7 +138,7 @@ async fn a_private_ca_and_a_client_certificate_are_read_from_pem_files() {
         refused.is_err(),
         "a certificate was asked for and not shown"
     );
-    tls.identity = Some(tls::read_identity(&certificate, &key).unwrap());
+    tls.identity = Some(read_identity(&certificate, &key).unwrap());
     let fetched = fetch_by_tls("localhost", tls, true).await.unwrap();
     assert_eq!(fetched.body, "by tls");
 
@@ -146,16 +146,16 @@ async fn a_private_ca_and_a_client_certificate_are_read_from_pem_files() {
     let absent = directory.path().join("absent.pem");
     for (error, why) in [
         (
-            tls::read_roots(&other).map(drop),
+            read_roots(&other).map(drop),
             "contains no valid PEM certificate",
         ),
-        (tls::read_roots(&absent).map(drop), "No such file"),
+        (read_roots(&absent).map(drop), "No such file"),
         (
-            tls::read_identity(&certificate, &other).map(drop),
+            read_identity(&certificate, &other).map(drop),
             "contains no valid PEM private key",
         ),
         (
-            tls::read_identity(&key, &key).map(drop),
+            read_identity(&key, &key).map(drop),
             "contains no valid PEM certificate",
         ),
     ] {

@@ -2,13 +2,12 @@
 
 use std::{fs::File, io::Read, path::Path, sync::Arc};
 
-use holdfast_proto::tls::{PemError, pem_certificates, pem_private_key, signing_key};
 use rustls::{
     InconsistentKeys, RootCertStore,
     pki_types::{CertificateDer, PrivateKeyDer},
 };
 
-use super::certificate::Certificate;
+use crate::tls::{PemError, pem_certificates, pem_private_key, signing_key};
 
 const PEM_BYTES_MAX: u64 = 1 << 20;
 
@@ -21,30 +20,14 @@ pub struct Identity {
 
 impl Identity {
     /// Returns the chain, leaf first.
-    pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
+    #[doc(hidden)]
+    pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
     }
 
-    pub(crate) fn key(&self) -> PrivateKeyDer<'static> {
+    #[doc(hidden)]
+    pub fn key(&self) -> PrivateKeyDer<'static> {
         self.key.clone_key()
-    }
-
-    /// Parses the leaf certificate.
-    pub(crate) fn certificate(&self) -> Result<Certificate, String> {
-        let own = self.chain.first().ok_or("there is no certificate")?;
-        Certificate::parse(own)
-    }
-
-    /// Parses the certificate of the chain that expires first.
-    pub(super) fn first_to_expire(&self) -> Result<Certificate, String> {
-        let mut first = self.certificate()?;
-        for der in self.chain.iter().skip(1) {
-            let issuer = Certificate::parse(der)?;
-            if issuer.expires_at < first.expires_at {
-                first = issuer;
-            }
-        }
-        Ok(first)
     }
 }
 
@@ -66,13 +49,13 @@ pub fn read_identity(certificate: &Path, key: &Path) -> Result<Arc<Identity>, St
 
 /// The file of an identity that an error is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IdentityFile {
+pub enum IdentityFile {
     Certificate,
     Key,
 }
 
 /// Like [`read_identity`], but an error also says which file is at fault.
-pub(crate) fn read_identity_files(
+pub fn read_identity_files(
     certificate: &Path,
     key: &Path,
 ) -> Result<Arc<Identity>, (IdentityFile, String)> {
