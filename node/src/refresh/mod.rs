@@ -8,6 +8,7 @@
 //! - `eviction` removes the entries that are read least when space runs out.
 //! - `events` starts and ends each replica's tasks, and wakes the others, which sleep while idle.
 //! - `runway` estimates when values expire while their upstream is not called.
+//! - `tokens` carries the upstreams' OAuth 2 tokens between nodes.
 //! - `failover` lets a node that has long had no leader fetch into a local overlay.
 //!
 //! Outside failover mode, only the leader of a key's shard calls the upstream, with at most one flight
@@ -31,6 +32,7 @@ mod status_map;
 mod test_support;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tokens;
 
 use std::{
     borrow::Cow,

@@ -64,7 +64,7 @@ use crate::{
         rules::{CurrentRules, Rules},
         source::SourceHistory,
     },
-    refresh::Refresher,
+    refresh::{Refresher, tokens::PeerTokens},
     request::Operations,
     telemetry::{metrics::Metrics, stderr},
     upstream::{Shared, Upstream, Upstreams},
@@ -236,7 +236,7 @@ impl Node {
         let placement = config.placement();
         replicas.configure_placement(placement.replicas, placement.region_copies);
         replicas.set_move_rate(placement.move_rate);
-        shared.tokens.connect(&replicas);
+        shared.tokens.connect(PeerTokens(Arc::downgrade(&replicas)));
 
         let rules = Rules::new(config.policies.clone(), upstreams)
             .with_history(SourceHistory::new(&replicas))

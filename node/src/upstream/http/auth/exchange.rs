@@ -12,9 +12,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use holdfast_proto::peer::ShareTokenRequest;
-use holdfast_raft::{Peers, Replicas};
+use holdfast_raft::Clock;
 use parking_lot::Mutex;
 
 use super::{
@@ -22,18 +22,36 @@ use super::{
     token::{Token, TokenKey},
 };
 
+/// Carries token requests to the other members of the cluster.
+pub(crate) trait TokenTransport: Send + Sync {
+    /// Returns this node's ID, or `None` while it belongs to no cluster.
+    fn own_id(&self) -> Option<u64>;
+
+    fn member_ids(&self) -> Vec<u64>;
+
+    /// Returns the member's sealed token, which may be empty. Returns `None` if the member is
+    /// unreachable, slow or older, or has other credentials.
+    fn call(
+        &self,
+        member: u64,
+        request: ShareTokenRequest,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Option<Bytes>>;
+}
+
 /// The token sources of one node, and its way to those of the others.
 #[derive(Default)]
 pub(crate) struct TokenExchange {
     /// Oldest first.
     sources: Mutex<Vec<Weak<TokenSource>>>,
-    replicas: OnceLock<Weak<Replicas>>,
+    transport: OnceLock<Box<dyn TokenTransport>>,
 }
 
 /// Asks other members for the token of one set of credentials.
 pub(super) struct TokenPeers<'a> {
-    replicas: Arc<Replicas>,
-    peers: Arc<Peers>,
+    transport: &'a dyn TokenTransport,
+    own_id: u64,
+    clock: &'a Clock,
     upstream: &'a str,
     key: &'a TokenKey,
 }
@@ -46,8 +64,8 @@ pub(super) struct TokenPoll {
 }
 
 impl TokenExchange {
-    pub(crate) fn connect(&self, replicas: &Arc<Replicas>) {
-        let _ = self.replicas.set(Arc::downgrade(replicas));
+    pub(crate) fn connect(&self, transport: impl TokenTransport + 'static) {
+        let _ = self.transport.set(Box::new(transport));
     }
 
     /// Returns the sealed token, which may be empty, or `None` if this node has other credentials.
@@ -70,11 +88,17 @@ impl TokenExchange {
     }
 
     /// Returns `None` until this node belongs to a cluster.
-    pub(super) fn peers<'a>(&self, upstream: &'a str, key: &'a TokenKey) -> Option<TokenPeers<'a>> {
-        let replicas = self.replicas.get()?.upgrade()?;
+    pub(super) fn peers<'a>(
+        &'a self,
+        upstream: &'a str,
+        key: &'a TokenKey,
+        clock: &'a Clock,
+    ) -> Option<TokenPeers<'a>> {
+        let transport = self.transport.get()?.as_ref();
         Some(TokenPeers {
-            peers: replicas.peers()?,
-            replicas,
+            transport,
+            own_id: transport.own_id()?,
+            clock,
             upstream,
             key,
         })
@@ -84,20 +108,19 @@ impl TokenExchange {
 impl TokenPeers<'_> {
     /// Asks all other members for the token that they have.
     pub(super) async fn poll(&self, timeout: Duration) -> TokenPoll {
-        let own = self.peers.identity().node_id;
         let mut calls = Vec::new();
-        for member in self.peers.members() {
-            if member.id != own {
-                calls.push(self.call(member.id, ShareTokenRequest::default(), timeout));
+        for member in self.transport.member_ids() {
+            if member != self.own_id {
+                calls.push(self.call(member, ShareTokenRequest::default(), timeout));
             }
         }
         let responses = Vec::from_iter(join_all(calls).await.into_iter().flatten());
         let lowest = responses.iter().map(|(id, _)| *id).min();
         let tokens = responses.into_iter().filter_map(|(_, token)| token);
-        let now = self.now();
+        let now = self.clock.monotonic();
         TokenPoll {
             newest: tokens.min_by_key(|token| token.age(now)),
-            obtainer: lowest.filter(|id| *id < own),
+            obtainer: lowest.filter(|id| *id < self.own_id),
         }
     }
 
@@ -108,7 +131,7 @@ impl TokenPeers<'_> {
         known: Option<&Token>,
         timeout: Duration,
     ) -> Option<Token> {
-        let replaced = known.and_then(|known| self.key.seal(known, self.now()));
+        let replaced = known.and_then(|known| self.key.seal(known, self.clock.monotonic()));
         let request = ShareTokenRequest {
             obtains: true,
             replaced: replaced.unwrap_or_default(),
@@ -117,7 +140,7 @@ impl TokenPeers<'_> {
         self.call(member, request, timeout).await?.1
     }
 
-    /// Returns `None` if the member is unreachable, slow or older, or has other credentials.
+    /// Opens the token as soon as it arrives, because its times are relative.
     async fn call(
         &self,
         member: u64,
@@ -129,15 +152,8 @@ impl TokenPeers<'_> {
             credentials_id: self.key.id.clone(),
             ..request
         };
-        let header = self.peers.header(member, 0);
-        let deadline = self.replicas.clock().deadline(timeout);
-        let call = Box::pin(self.peers.call(header, &deadline, request));
-        let response = call.await.ok()?;
-        Some((member, self.key.open(&response.sealed, self.now())))
-    }
-
-    fn now(&self) -> Duration {
-        self.replicas.clock().monotonic()
+        let sealed = self.transport.call(member, request, timeout).await?;
+        Some((member, self.key.open(&sealed, self.clock.monotonic())))
     }
 }
 

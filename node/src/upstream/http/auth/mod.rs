@@ -28,7 +28,7 @@ use self::{
 };
 pub(crate) use self::{
     aws::{AwsAuth, AwsKeys},
-    exchange::TokenExchange,
+    exchange::{TokenExchange, TokenTransport},
     sts::WebIdentity,
 };
 use super::{

@@ -305,7 +305,9 @@ impl TokenSource {
     }
 
     fn peers(&self) -> Option<TokenPeers<'_>> {
-        self.exchange.as_ref()?.peers(&self.name, &self.key)
+        self.exchange
+            .as_ref()?
+            .peers(&self.name, &self.key, &self.clock)
     }
 
     fn poll_timeout(&self) -> Duration {
