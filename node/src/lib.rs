@@ -5,7 +5,8 @@
 //! | `fuzz` | Entry points for fuzzers; only in test and fuzz builds |
 //! | `cli` | The commands of `holdfastd`, and the life of its process |
 //! | [`server`] | Builds, reloads and stops one node |
-//! | [`api`] | Protocol front ends: gRPC, REST, Redis, the admin port and peer RPCs |
+//! | `redis` | The Redis server: commands, scripts and discovery |
+//! | [`api`] | Protocol front ends: gRPC, REST, proxies, the admin port and peer RPCs |
 //! | [`config`] | Parses and validates the configuration |
 //! | [`cache`] | The read path, the write path, watches and leases |
 //! | [`refresh`] | Fetches values from upstreams, once per key in the cluster |
@@ -36,6 +37,7 @@ pub mod upstream;
 
 mod cli;
 mod compat;
+mod redis;
 
 #[doc(hidden)]
 pub use cli::main_with;

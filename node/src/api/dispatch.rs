@@ -25,14 +25,14 @@ use crate::{
 };
 
 /// A larger value must reserve space in the response buffers.
-pub(super) const SMALL_VALUE_BYTES: usize = 4 << 10;
+pub(crate) const SMALL_VALUE_BYTES: usize = 4 << 10;
 /// The same for all values of a BatchGet together.
-pub(super) const SMALL_BATCH_BYTES: usize = 16 << 10;
+pub(crate) const SMALL_BATCH_BYTES: usize = 16 << 10;
 /// The size of a write batch. A larger write is a batch of its own.
 const WRITE_BATCH_BYTES: usize = 256 << 10;
 
 /// Serves the Gets of one admission. A hit needs no future, timer or permit.
-pub(super) struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     cache: &'a Cache,
     admission: &'a Admission,
     batch: ReadBatch,
@@ -40,14 +40,14 @@ pub(super) struct Reader<'a> {
     has_answers: bool,
 }
 
-pub(super) enum Read {
+pub(crate) enum Read {
     /// The Get is answered and recorded. [`Reader::position`] covers it.
     Ready(v1::Answer),
     Pending(Box<PendingGet>),
 }
 
 /// A Get that has been charged and validated, and has to wait.
-pub(super) struct PendingGet {
+pub(crate) struct PendingGet {
     request: v1::GetRequest,
     next: Continuation,
 }
@@ -59,7 +59,7 @@ enum Continuation {
 }
 
 /// A Get whose read has ended, and whose response has no buffer space yet.
-pub(super) struct FinishedGet {
+pub(crate) struct FinishedGet {
     request: v1::GetRequest,
     operation: Arc<Operation>,
     progress: GetProgress,
@@ -73,21 +73,21 @@ enum GetProgress {
     Unread(RemoteGet),
 }
 
-pub(super) enum BatchRead {
+pub(crate) enum BatchRead {
     /// Every key has an answer, and the BatchGet is recorded.
     Ready(Vec<v1::BatchGetResult>),
     Pending(Box<PendingBatchGet>),
 }
 
 /// An atomic BatchGet that has been charged and looked up, and needs an operation to finish.
-pub(super) struct PendingBatchGet {
+pub(crate) struct PendingBatchGet {
     request: v1::BatchGetRequest,
     batch: ReadBatch,
     lookup: AtomicLookup,
 }
 
 /// Accepted writes that are committed together, under one deadline.
-pub(super) struct WriteBatch {
+pub(crate) struct WriteBatch {
     order: WriteOrder,
     operation: Option<Operation>,
     mutations: Vec<Mutation>,
@@ -97,12 +97,12 @@ pub(super) struct WriteBatch {
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(cache: &'a Cache, admission: &'a Admission) -> Self {
+    pub(crate) fn new(cache: &'a Cache, admission: &'a Admission) -> Self {
         Self::with_batch(cache, admission, cache.read_batch())
     }
 
     /// Returns a reader for a front end that keeps the session itself, and sends no tokens.
-    pub(super) fn for_session(cache: &'a Cache, admission: &'a Admission) -> Self {
+    pub(crate) fn for_session(cache: &'a Cache, admission: &'a Admission) -> Self {
         Self::with_batch(cache, admission, cache.session_batch())
     }
 
@@ -125,7 +125,7 @@ impl<'a> Reader<'a> {
 
     /// Admits a Get and looks it up in memory. An error is already recorded.
     #[inline]
-    pub(super) fn get(&mut self, request: v1::GetRequest, trace: &Trace) -> Result<Read, Error> {
+    pub(crate) fn get(&mut self, request: v1::GetRequest, trace: &Trace) -> Result<Read, Error> {
         trace.enter(|| self.admission.accept(Method::GET, &request))?;
         self.get_accepted(request, trace)
     }
@@ -161,7 +161,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the entries that the next lookups use instead of the disk.
-    pub(super) fn preloaded(&mut self) -> &mut PreloadedKeys {
+    pub(crate) fn preloaded(&mut self) -> &mut PreloadedKeys {
         &mut self.batch.preloaded
     }
 
@@ -179,7 +179,7 @@ impl<'a> Reader<'a> {
 
     /// Admits an atomic BatchGet and looks it up in memory, for a reader made by [`Self::for_session`].
     /// Call [`Self::extend_session`] after each one that is ready. An error is already recorded.
-    pub(super) fn atomic_batch_get(
+    pub(crate) fn atomic_batch_get(
         &mut self,
         request: v1::BatchGetRequest,
     ) -> Result<BatchRead, Error> {
@@ -215,7 +215,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the replica and the session token for all ready answers, if there are any.
-    pub(super) fn position(&self) -> Option<(v1::Replica, Bytes)> {
+    pub(crate) fn position(&self) -> Option<(v1::Replica, Bytes)> {
         let position = self
             .has_answers
             .then(|| self.cache.batch_position(&self.batch));
@@ -223,14 +223,14 @@ impl<'a> Reader<'a> {
     }
 
     /// Makes `session` require what the ready answers reflect.
-    pub(super) fn extend_session(&self, session: &mut Token) {
+    pub(crate) fn extend_session(&self, session: &mut Token) {
         if self.has_answers {
             session.merge(&self.cache.required_by(&self.batch));
         }
     }
 
     /// Returns a ready answer as a response of its own.
-    pub(super) fn response(&self, answer: v1::Answer) -> Result<v1::GetResponse, Error> {
+    pub(crate) fn response(&self, answer: v1::Answer) -> Result<v1::GetResponse, Error> {
         self.cache.get_response(&self.batch, answer)
     }
 
@@ -280,17 +280,17 @@ impl<'a> Reader<'a> {
 }
 
 impl PendingGet {
-    pub(super) fn key(&self) -> &Bytes {
+    pub(crate) fn key(&self) -> &Bytes {
         &self.request.key
     }
 
     /// Returns whether this node does not hold the key's shard.
-    pub(super) fn is_remote(&self) -> bool {
+    pub(crate) fn is_remote(&self) -> bool {
         matches!(self.next, Continuation::Read(PendingRead::Remote(_)))
     }
 
     /// Returns what the Get waits for, unless that is only buffer space.
-    pub(super) fn read(&self) -> Option<&PendingRead> {
+    pub(crate) fn read(&self) -> Option<&PendingRead> {
         match &self.next {
             Continuation::Read(read) => Some(read),
             Continuation::Buffer(_) => None,
@@ -298,7 +298,7 @@ impl PendingGet {
     }
 
     /// Completes the Get. The operation holds the response's buffer space until it is dropped.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         self: Box<Self>,
         cache: &Cache,
         admission: Admission,
@@ -310,7 +310,7 @@ impl PendingGet {
     }
 
     /// Does the first half of [`Self::run`], for front ends that send responses in order.
-    pub(super) async fn wait(
+    pub(crate) async fn wait(
         self: Box<Self>,
         cache: &Cache,
         admission: Admission,
@@ -348,15 +348,15 @@ impl PendingGet {
 }
 
 impl FinishedGet {
-    pub(super) fn key(&self) -> &Bytes {
+    pub(crate) fn key(&self) -> &Bytes {
         &self.request.key
     }
 
-    pub(super) fn is_remote(&self) -> bool {
+    pub(crate) fn is_remote(&self) -> bool {
         self.is_remote
     }
 
-    pub(super) fn error(&self) -> Option<&Error> {
+    pub(crate) fn error(&self) -> Option<&Error> {
         match &self.progress {
             GetProgress::Read(result) => result.as_ref().err(),
             GetProgress::Unread(_) => None,
@@ -365,7 +365,7 @@ impl FinishedGet {
 
     /// Returns whether a holder is asked again: for a large value, or because its answer is older than
     /// what `seen` requires.
-    pub(super) fn must_repeat(&self, cache: &Cache, seen: &Token) -> bool {
+    pub(crate) fn must_repeat(&self, cache: &Cache, seen: &Token) -> bool {
         match &self.progress {
             GetProgress::Read(Ok((response, Provenance::Cache))) if self.is_remote => {
                 cache.predates(&self.request.key, response, seen)
@@ -376,7 +376,7 @@ impl FinishedGet {
     }
 
     /// Makes [`Self::buffer`] read the key again, in the session of `token`.
-    pub(super) fn repeat(&mut self, token: Bytes) {
+    pub(crate) fn repeat(&mut self, token: Bytes) {
         self.request.token = token;
         if matches!(self.progress, GetProgress::Read(_)) {
             self.progress = GetProgress::Unread(RemoteGet::default());
@@ -384,7 +384,7 @@ impl FinishedGet {
     }
 
     /// Reserves buffer space for the response, and records the Get.
-    pub(super) async fn buffer(
+    pub(crate) async fn buffer(
         self,
         cache: &Cache,
     ) -> Result<(v1::GetResponse, Provenance, Arc<Operation>), Error> {
@@ -405,12 +405,12 @@ impl FinishedGet {
 }
 
 impl PendingBatchGet {
-    pub(super) fn keys(&self) -> &[Bytes] {
+    pub(crate) fn keys(&self) -> &[Bytes] {
         &self.request.keys
     }
 
     /// Completes the BatchGet. The operation holds the response's buffer space until it is dropped.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         self: Box<Self>,
         cache: &Cache,
         admission: Admission,
@@ -433,7 +433,7 @@ impl PendingBatchGet {
 }
 
 impl WriteBatch {
-    pub(super) fn new(order: WriteOrder) -> Self {
+    pub(crate) fn new(order: WriteOrder) -> Self {
         Self {
             order,
             operation: None,
@@ -444,12 +444,12 @@ impl WriteBatch {
     }
 
     /// Makes room for `writes` more, so that large requests are not moved as the batch grows.
-    pub(super) fn reserve(&mut self, writes: usize) {
+    pub(crate) fn reserve(&mut self, writes: usize) {
         self.mutations.reserve(writes.min(ENTRY_COMMANDS_MAX));
     }
 
     /// Returns whether a write fits. Joining a batch shortens its timeout by an eighth at most.
-    pub(super) fn has_room(&self, mutation: &Mutation, timeout: Option<Duration>) -> bool {
+    pub(crate) fn has_room(&self, mutation: &Mutation, timeout: Option<Duration>) -> bool {
         let (shortest, longest) = self.timeouts_with(timeout);
         self.mutations.is_empty()
             || self.mutations.len() < ENTRY_COMMANDS_MAX
@@ -458,7 +458,7 @@ impl WriteBatch {
     }
 
     /// Reserves capacity for a write that `admission` has accepted. An error is already recorded.
-    pub(super) fn push(
+    pub(crate) fn push(
         &mut self,
         admission: &Admission,
         mutation: Mutation,
@@ -487,7 +487,7 @@ impl WriteBatch {
     }
 
     /// Commits the writes, records them, and returns their results in order.
-    pub(super) async fn commit(self, cache: &Cache) -> Vec<Result<Written, Error>> {
+    pub(crate) async fn commit(self, cache: &Cache) -> Vec<Result<Written, Error>> {
         let Some(operation) = self.operation.map(Arc::new) else {
             return Vec::new();
         };
@@ -502,7 +502,7 @@ impl WriteBatch {
 }
 
 /// Accepts all writes of one command, or none of them.
-pub(super) fn accept_all(admission: &Admission, mutations: &[Mutation]) -> Result<(), Error> {
+pub(crate) fn accept_all(admission: &Admission, mutations: &[Mutation]) -> Result<(), Error> {
     for (index, mutation) in mutations.iter().enumerate() {
         admission
             .accept(mutation.method(), mutation)
@@ -518,7 +518,7 @@ pub(super) fn accept_all(admission: &Admission, mutations: &[Mutation]) -> Resul
 }
 
 /// Runs an authorized BatchGet, and audits the keys that its client may not read.
-pub(super) async fn batch_get(
+pub(crate) async fn batch_get(
     cache: &Cache,
     operation: &Arc<Operation>,
     request: &v1::BatchGetRequest,
@@ -530,7 +530,7 @@ pub(super) async fn batch_get(
 }
 
 /// Like [`batch_get`], but never shows part of a transaction.
-pub(super) async fn atomic_batch_get(
+pub(crate) async fn atomic_batch_get(
     cache: &Cache,
     operation: &Arc<Operation>,
     request: &v1::BatchGetRequest,
@@ -547,7 +547,7 @@ pub(super) fn value_len(answer: &v1::Answer) -> usize {
 }
 
 /// Returns the value in a key's result as Redis's MGET does, which takes a hash for missing.
-pub(super) fn batch_value(result: &v1::BatchGetResult) -> Option<&Bytes> {
+pub(crate) fn batch_value(result: &v1::BatchGetResult) -> Option<&Bytes> {
     match &result.result {
         Some(batch_get_result::Result::Answer(answer))
             if answer.content_type != redis_hash::CONTENT_TYPE =>

@@ -1,17 +1,17 @@
-//! The protocol front ends, and the admin and peer services.
+//! The gRPC and HTTP front ends, and the admin and peer services.
 //!
 //! ```text
 //!                 ┌─ gRPC      ─► grpc ─┐
 //! client port ─► layer                  ├─► request ─► cache
 //!                 └─ any other ─► http ─┘
 //!                                  └─ rest · cachish · dache
-//! RESP port   ─► resp ─────────────────► request ─► cache
 //! proxy ports ─► http::proxy ──────────► request ─► cache
 //! ```
 //! A front end only translates. Permissions, metrics and cache semantics are the same for all of them.
 
 pub(crate) mod admin;
 pub mod diagnosis;
+pub(crate) mod dispatch;
 pub(crate) mod fanout;
 pub mod grpc;
 pub(crate) mod http;
@@ -19,13 +19,11 @@ pub(crate) mod members;
 pub mod peer;
 pub mod ready;
 pub(crate) mod relay;
+pub(crate) mod usage;
 
-mod dispatch;
 mod json;
 mod layer;
 mod reconnect;
-pub(crate) mod resp;
-pub(crate) mod usage;
 
 use std::task::{Context, Poll};
 

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use holdfast_proto::{fuzz::first_line, limits::KEY_BYTES_MAX};
 
-use crate::{api::resp::keyspace::Pattern, policy::glob::Glob};
+use crate::{policy::glob::Glob, redis::keyspace::Pattern};
 
 /// The reference matcher recurses once per byte, so it gets no longer pattern or key.
 const REFERENCE_BYTES_MAX: usize = 64;

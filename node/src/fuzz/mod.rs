@@ -9,11 +9,9 @@ mod token;
 
 pub use self::{cache_control::cache_control, glob::glob, template::template, token::token};
 pub use crate::{
-    api::{
-        http::fuzz::rest,
-        resp::{input::fuzz::resp, script::fuzz::lua},
-    },
+    api::http::fuzz::rest,
     config::fuzz::config,
+    redis::{input::fuzz::resp, script::fuzz::lua},
 };
 
 #[cfg(test)]

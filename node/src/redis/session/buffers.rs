@@ -1,0 +1,278 @@
+//! Reserves the memory for what a command returns or creates, before the command runs.
+//!
+//! A short command such as GETEX, SETRANGE or COPY can produce a large value. The estimate comes from
+//! the entries that this node has now, so a reply may still have to wait for more space.
+
+use std::{collections::HashMap, sync::atomic::Ordering};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    limits::{CLIENT_MESSAGE_BYTES_MAX, DEADLINE_DEFAULT, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX},
+    peer::txn_modify::Change,
+    reason,
+};
+use holdfast_raft::Deadline;
+
+use super::Session;
+use crate::{
+    cache::{Cache, TxnOp},
+    error::Error,
+    redis::{input::SMALL_BYTES, plan::Plan},
+    request::{ByteBudget, GrowingReservation, Permit, Reservation},
+};
+
+/// The values that the writes of one batch may return or create. A larger write runs alone.
+const BATCH_VALUE_BYTES: usize = 2 << 20;
+/// A bound on the size of a reply without its value.
+const FRAMING_BYTES: usize = 32;
+/// Looking up sizes may take one part in this many of a command's time.
+const LOOKUP_SHARE: u32 = 4;
+
+/// Write commands that may share commits, and have not run yet.
+#[derive(Default)]
+pub(in crate::redis) struct WriteQueue {
+    plans: Vec<Plan>,
+    /// The estimate for each plan, once it has been made.
+    bytes: Vec<usize>,
+    /// For each plan, whether a read comes between its reply and the previous one.
+    follows_read: Vec<bool>,
+}
+
+/// Estimates the values of consecutive operations.
+struct ValueEstimator<'a> {
+    cache: &'a Cache,
+    /// After this, a value counts with the default size limit.
+    lookups_by: Deadline,
+    /// The largest value that earlier operations may have given each key.
+    written: HashMap<Bytes, usize>,
+}
+
+impl WriteQueue {
+    pub(in crate::redis) fn push(&mut self, plan: Plan, follows_read: bool) {
+        self.plans.push(plan);
+        self.follows_read.push(follows_read);
+    }
+
+    pub(in crate::redis) fn len(&self) -> usize {
+        self.plans.len()
+    }
+
+    pub(in crate::redis) fn is_empty(&self) -> bool {
+        self.plans.is_empty()
+    }
+}
+
+impl Session {
+    /// Takes the commands that run together, and returns them with the size of their values.
+    pub(super) async fn next_writes(&mut self, queue: &mut WriteQueue) -> (Vec<Plan>, usize) {
+        if queue.bytes.is_empty() {
+            let produces_values = |plan: &Plan| plan.ops.iter().any(produces_value);
+            if !queue.plans.iter().any(produces_values) || !self.is_authenticated() {
+                return (std::mem::take(&mut queue.plans), 0);
+            }
+            let mut estimator = ValueEstimator::new(&self.resp.cache, &self.deadline);
+            for plan in &queue.plans {
+                queue.bytes.push(estimator.add(&plan.ops).await);
+            }
+        }
+        let (mut count, mut total, mut spans_read) = (0, 0, false);
+        for (&bytes, &follows_read) in queue.bytes.iter().zip(&queue.follows_read) {
+            // A read must not wait for buffer space while the replies behind it hold some.
+            spans_read |= follows_read && count > 0;
+            if spans_read && total + bytes > SMALL_BYTES {
+                break;
+            }
+            if total > 0 && bytes > 0 && total + bytes > BATCH_VALUE_BYTES {
+                break;
+            }
+            (count, total) = (count + 1, total + bytes);
+        }
+        queue.bytes.drain(..count);
+        queue.follows_read.drain(..count);
+        (queue.plans.drain(..count).collect(), total)
+    }
+
+    /// Waits for buffer space for the values of a transaction's operations.
+    pub(in crate::redis) async fn reserve_for_transaction(
+        &mut self,
+        ops: &[TxnOp],
+    ) -> Result<(), Error> {
+        if !ops.iter().any(produces_value) {
+            return Ok(());
+        }
+        let mut estimator = ValueEstimator::new(&self.resp.cache, &self.deadline);
+        let bytes = estimator.add(ops).await;
+        self.reserve_values(bytes).await
+    }
+
+    /// Waits for `bytes` of buffer space. Only an outage counts against the command's deadline.
+    pub(super) async fn reserve_values(&mut self, bytes: usize) -> Result<(), Error> {
+        // After its deadline a write fails at once.
+        if bytes <= SMALL_BYTES || self.deadline.has_passed() {
+            return Ok(());
+        }
+        let bytes = bytes.min(CLIENT_MESSAGE_BYTES_MAX);
+        let Some(share) = Box::pin(self.reserve_write_share(bytes)).await else {
+            return Err(self.overloaded("waiting writes"));
+        };
+        let (resp, left) = (self.resp.clone(), self.deadline.left());
+        let reserve = resp.operations.reserve_reply(bytes, self.caller.clone());
+        self.write_buffers = Box::pin(reserve).await.map(|permit| (permit, share));
+        if self.write_buffers.is_none() {
+            return Err(self.overloaded("unread replies"));
+        }
+        self.deadline = resp.clock.deadline(left);
+        Ok(())
+    }
+
+    /// Waits for `bytes` of the writes' share. Waiting behind batches that commit costs no time.
+    async fn reserve_write_share(&mut self, bytes: usize) -> Option<Reservation> {
+        let resp = self.resp.clone();
+        let mut reserve = std::pin::pin!(resp.write_share.reserve(bytes));
+        loop {
+            let commits = resp.commits.load(Ordering::Relaxed);
+            let share = self.deadline.limit(reserve.as_mut()).await.ok();
+            if resp.commits.load(Ordering::Relaxed) == commits {
+                return share;
+            }
+            self.deadline = resp.clock.deadline(DEADLINE_DEFAULT);
+            if share.is_some() {
+                return share;
+            }
+        }
+    }
+
+    /// Takes the buffer space that the latest writes reserved, if it can be made to cover `bytes`.
+    pub(in crate::redis) fn take_write_buffers(&mut self, bytes: usize) -> Option<Permit> {
+        let (permit, _) = self.write_buffers.take()?;
+        permit.shrink_response(bytes);
+        (permit.holds_response() && permit.try_reserve_response(bytes).is_ok()).then_some(permit)
+    }
+
+    /// Waits until the running command may hold `bytes` of listed names.
+    pub(in crate::redis) async fn reserve_listing(&mut self, bytes: usize) -> Result<(), Error> {
+        if bytes <= SMALL_BYTES {
+            return Ok(());
+        }
+        let (resp, mut listing) = (self.resp.clone(), std::mem::take(&mut self.listing));
+        let grow = self.grow(&resp.listings, &mut listing, bytes, "other KEYS commands");
+        grow.await?;
+        self.listing = listing;
+        Ok(())
+    }
+
+    /// Releases the memory of listed names, once their reply has buffer space.
+    pub(in crate::redis) fn release_listing(&mut self) {
+        self.listing = GrowingReservation::default();
+    }
+
+    /// Grows `held` to `bytes`. The wait does not count against the command's deadline. An error names
+    /// the budget's `holders`.
+    pub(in crate::redis) async fn grow(
+        &mut self,
+        budget: &ByteBudget,
+        held: &mut GrowingReservation,
+        bytes: usize,
+        holders: &str,
+    ) -> Result<(), Error> {
+        if budget.try_grow(held, bytes) {
+            return Ok(());
+        }
+        let (resp, left) = (self.resp.clone(), self.deadline.left());
+        let grow = budget.grow_in_time(held, bytes, self.deadline.clone(), &resp.clock);
+        if !Box::pin(grow).await {
+            return Err(self.overloaded(holders));
+        }
+        self.deadline = resp.clock.deadline(left);
+        Ok(())
+    }
+
+    fn overloaded(&mut self, holders: &str) -> Error {
+        self.has_stalled = true;
+        let message = format!("too much memory is held by {holders}; retry later");
+        Error::new(reason::OVERLOADED, message).not_applied()
+    }
+}
+
+impl<'a> ValueEstimator<'a> {
+    fn new(cache: &'a Cache, deadline: &Deadline) -> Self {
+        Self {
+            cache,
+            lookups_by: deadline.at_most(deadline.left() / LOOKUP_SHARE),
+            written: HashMap::new(),
+        }
+    }
+
+    /// Returns the size of the values that `ops` return, or create from stored ones.
+    async fn add(&mut self, ops: &[TxnOp]) -> usize {
+        let mut bytes = 0;
+        for op in ops {
+            match op {
+                TxnOp::Set { request, .. } => {
+                    self.write(&request.key, request.value.len());
+                }
+                TxnOp::SetAll(sets) => {
+                    for set in sets {
+                        self.write(&set.key, set.value.len());
+                    }
+                }
+                _ if !produces_value(op) => {}
+                TxnOp::Get { key, .. } => bytes += FRAMING_BYTES + self.size(key).await,
+                TxnOp::Copy { from, to, .. } => {
+                    let size = self.size(from).await;
+                    bytes += self.write(to, size);
+                }
+                TxnOp::Modify { key, change, .. } => {
+                    let size = changed_size(self.size(key).await, change);
+                    bytes += self.write(key, size);
+                }
+                _ => {}
+            }
+        }
+        bytes
+    }
+
+    async fn size(&self, key: &Bytes) -> usize {
+        let mut stored = VALUE_BYTES_DEFAULT;
+        if !self.lookups_by.has_passed() {
+            let lookup = self
+                .lookups_by
+                .limit(self.cache.stored_bytes(vec![key.clone()]));
+            stored = lookup.await.unwrap_or(stored);
+        }
+        stored.max(self.written.get(key).copied().unwrap_or(0))
+    }
+
+    /// Notes that `key` may get a value of `size`, and returns that size within the limit of a value.
+    fn write(&mut self, key: &Bytes, size: usize) -> usize {
+        let size = size.min(VALUE_BYTES_MAX);
+        let largest = self.written.entry(key.clone()).or_default();
+        *largest = size.max(*largest);
+        size
+    }
+}
+
+/// Returns whether an operation may return or create a value that is much larger than its command.
+fn produces_value(op: &TxnOp) -> bool {
+    match op {
+        TxnOp::Get { with_value, .. } => *with_value,
+        TxnOp::Modify { change, .. } => matches!(
+            change,
+            Change::Append(_) | Change::Overwrite(_) | Change::EditHash(_)
+        ),
+        TxnOp::Copy { .. } => true,
+        _ => false,
+    }
+}
+
+fn changed_size(size: usize, change: &Change) -> usize {
+    match change {
+        Change::Append(bytes) => size + bytes.len(),
+        Change::EditHash(edit) => size + edit.fields.len(),
+        Change::Overwrite(overwrite) => {
+            let offset = usize::try_from(overwrite.offset).unwrap_or(usize::MAX);
+            size.max(offset.saturating_add(overwrite.bytes.len()))
+        }
+        _ => size,
+    }
+}
