@@ -22,11 +22,3 @@ pub mod tls {
 pub mod wanted {
     pub use crate::policy::accept::{AcceptRules as Wanted, PreviousValue as Before, *};
 }
-
-/// Former names in modules that have not moved. Each of those modules re-exports its own.
-pub(crate) mod renamed {
-    pub use crate::upstream::{
-        CacheDirectives as Said, FetchParams as Question, batches::BatchKey as Wanted,
-        http::auth::hawk::ResponseSigning as Answers,
-    };
-}

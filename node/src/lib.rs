@@ -13,9 +13,10 @@
 //! | [`request`] | Admission: authentication, rate limits, capacity, deadlines and request logs |
 //! | [`policy`] | Matches keys to policies, and computes lifetimes |
 //! | [`telemetry`] | Logs, metrics and traces |
-//! | [`upstream`] | Clients for HTTP, gRPC, PostgreSQL, Redis and file origins |
 //! | [`net`] | Listeners, connection limits and TLS |
 //! | [`error`] | The error that clients receive |
+//!
+//! [`upstream`] is a crate below all of these: the clients for HTTP, gRPC, PostgreSQL, Redis and file origins.
 
 // The default is too low to prove that the futures of the Redis listener are `Send`.
 #![recursion_limit = "256"]
@@ -33,7 +34,6 @@ pub mod refresh;
 pub mod request;
 pub mod server;
 pub mod telemetry;
-pub mod upstream;
 
 mod cli;
 mod compat;
@@ -44,4 +44,6 @@ pub use cli::main_with;
 pub use cli::{allocators::Allocator, main};
 #[doc(hidden)]
 pub use compat::*;
+#[doc(inline)]
+pub use holdfast_upstream as upstream;
 pub use server::{Node, StartError};

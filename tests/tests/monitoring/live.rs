@@ -15,8 +15,8 @@ const PROGRAMS: Programs = Programs {
     holdfast: env!("CARGO_BIN_EXE_holdfast-under-test"),
 };
 
-const CERTIFICATE: &[u8] = include_bytes!("../../../node/src/upstream/testdata/localhost.cert.der");
-const KEY: &[u8] = include_bytes!("../../../node/src/upstream/testdata/localhost.key.der");
+const CERTIFICATE: &[u8] = include_bytes!("../../../node/upstream/src/testdata/localhost.cert.der");
+const KEY: &[u8] = include_bytes!("../../../node/upstream/src/testdata/localhost.key.der");
 
 /// `/metrics` of each node. Some series only a leader has, some only a node with a certificate, and
 /// a runway is counted down only where a value cannot be refreshed.

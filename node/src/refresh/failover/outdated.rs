@@ -237,7 +237,7 @@ impl Refresher {
                 outdated.notices.add(shard, Subject::Key(key), now);
                 return Some(key);
             }
-            UpstreamEvent::Changed(_) => {}
+            _ => {}
         }
         None
     }

@@ -109,22 +109,30 @@ fn node_reads_entries_only_through_view() {
 
 /// A filter such as `holdfast_raft=debug` must also cover the crates that are nested in `raft`.
 #[test]
-fn nested_crates_log_under_the_target_of_raft() {
-    let lacks_target = |source: &Source| {
+fn nested_crates_log_under_their_parents_target() {
+    const CALLS: [&str; 6] = [
+        "error!(",
+        "warn!(",
+        "info!(",
+        "debug!(",
+        "trace!(",
+        "info_span!(",
+    ];
+    let lacks_target = |source: &&Source| {
+        let target = if source.is_in(&["raft/runtime/", "raft/store/"]) {
+            "target:\"holdfast_raft::"
+        } else if source.is_in(&["node/upstream/"]) && !source.is_test() {
+            "target:\"holdfast_node::upstream"
+        } else {
+            return false;
+        };
         let code: String = source.text.split_whitespace().collect();
-        ["error!(", "warn!(", "info!(", "debug!(", "trace!("]
-            .into_iter()
-            .flat_map(|call| code.split(call).skip(1))
-            .any(|arguments| !arguments.starts_with("target:\"holdfast_raft::"))
+        let mut calls = CALLS.into_iter().flat_map(|call| code.split(call).skip(1));
+        calls.any(|arguments| !arguments.starts_with(target))
     };
     assert_none(
-        "a log line needs a `target` that starts with `holdfast_raft::`",
-        sources()
-            .iter()
-            .filter(|source| {
-                source.is_in(&["raft/runtime/", "raft/store/"]) && lacks_target(source)
-            })
-            .map(Source::whole),
+        "a log line needs a `target` below that of the parent crate",
+        sources().iter().filter(lacks_target).map(Source::whole),
     );
 }
 

@@ -116,9 +116,9 @@ impl Refresher {
     ) -> bool {
         self.note_event(&upstream, &replica, &event).await;
         match event {
-            UpstreamEvent::Subscribed => false,
             UpstreamEvent::Changed(key) => self.apply_change(&upstream, &key).await,
             UpstreamEvent::TagChanged(tag) => self.invalidate_tag(&upstream, &replica, tag).await,
+            _ => false,
         }
     }
 

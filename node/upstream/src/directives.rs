@@ -1,0 +1,78 @@
+//! Interprets an origin's cache directives (RFC 9111 and RFC 5861).
+
+use std::time::Duration;
+
+use holdfast_proto::{
+    peer::Directives,
+    timeline::{FOREVER, Millis},
+};
+
+use super::CacheDirectives;
+
+/// The settings that a policy or `policy_defaults` sets explicitly. An explicit value takes
+/// precedence over the upstream in cases where the built-in default does not.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct ExplicitSettings {
+    pub stale_while_revalidate: bool,
+    pub stale_if_error: bool,
+    pub on_not_found: bool,
+    /// How long a fetch satisfies `no_cache` and `network_first` reads. Zero unless it is set.
+    pub min_recheck_interval: Duration,
+}
+
+/// Part of the policy hash, so a newer setting shows only if it is used.
+impl std::fmt::Debug for ExplicitSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut text = f.debug_struct("ExplicitSettings");
+        text.field("stale_while_revalidate", &self.stale_while_revalidate)
+            .field("stale_if_error", &self.stale_if_error)
+            .field("on_not_found", &self.on_not_found);
+        if !self.min_recheck_interval.is_zero() {
+            text.field("min_recheck_interval", &self.min_recheck_interval);
+        }
+        text.finish()
+    }
+}
+
+/// Returns the times that the directives dictate. `None` leaves a time to the policy.
+pub fn interpret(directives: &Directives, explicit: ExplicitSettings) -> CacheDirectives {
+    let control = directives.cache_control.unwrap_or_default();
+    // `Expires` counts from `Date`, which entries of earlier releases may lack.
+    let expires_in = match (directives.expires_ms, directives.date_ms) {
+        (Some(expires), Some(date)) => Some(expires.saturating_sub(date)),
+        (expires, _) => expires.filter(|&expires| expires == 0),
+    };
+    // `s-maxage` implies `proxy-revalidate` (RFC 9111 §5.2.2.10).
+    let forbids_stale = control.must_revalidate || control.has_s_maxage;
+    let fallback = |is_explicit: bool| (forbids_stale && !is_explicit).then_some(0);
+    let (while_revalidate, if_error) = if control.must_revalidate {
+        (Some(0), None)
+    } else {
+        (control.stale_while_revalidate_ms, control.stale_if_error_ms)
+    };
+    CacheDirectives {
+        lifetime: control.max_age_ms.or(expires_in).map(Duration::from_millis),
+        stale_while_revalidate: while_revalidate
+            .or(fallback(explicit.stale_while_revalidate))
+            .map(Duration::from_millis),
+        stale_if_error: if_error
+            .or(fallback(explicit.stale_if_error))
+            .map(Duration::from_millis),
+        ends_in: directives.ends_in_ms.map(Duration::from_millis),
+        ..CacheDirectives::default()
+    }
+}
+
+#[inline]
+pub fn millis(duration: Duration) -> Millis {
+    Millis::try_from(duration.as_millis()).unwrap_or(FOREVER)
+}
+
+/// Returns how old a response's `Date` was when it was requested (RFC 9111 §4.2.3).
+pub fn apparent_age(received: &Directives, requested_ms: u64) -> Duration {
+    // `Date` is rounded down to a second.
+    let latest_ms = received
+        .date_ms
+        .map_or(u64::MAX, |date_ms| date_ms.saturating_add(1_000));
+    Duration::from_millis(requested_ms.saturating_sub(latest_ms))
+}

@@ -1,0 +1,246 @@
+//! Sends requests over pooled connections and reads response bodies.
+//!
+//! A request is retried only if a reused connection closed without a response. The body size limit
+//! is enforced while streaming.
+
+use std::{error::Error as _, io, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use h2::Reason;
+use holdfast_proto::v1::FailureClass;
+use holdfast_runtime::clock::Clock;
+use http::{Response, StatusCode};
+use http_body::Body as _;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+
+use super::{
+    connection::Connection,
+    dial::{DialError, Dialer},
+    origin::Origin,
+    pool::Pool,
+    proxy::ProxyError,
+    redirect::AddressPolicy,
+    request::OriginRequest,
+};
+use crate::{
+    FetchFailed, Shared,
+    bodies::{BodyBudget, BodyPermit, UNBUDGETED_BYTES},
+    cause,
+};
+
+/// Limits for draining an unwanted body so that its connection can be reused.
+const DRAIN_BYTES_MAX: u64 = 16 << 10;
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The HTTP client of one upstream.
+#[derive(Debug)]
+pub(super) struct Client {
+    /// The upstream's name.
+    name: String,
+    dialer: Dialer,
+    pool: Pool,
+    pub(super) budget: BodyBudget,
+    clock: Clock,
+}
+
+/// A response whose body is unread, and the connection that carries it.
+pub(super) type OpenResponse = (Response<Incoming>, Connection);
+
+/// Why a request got no complete response.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RequestError {
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error("no valid response: {0}")]
+    Send(#[from] hyper::Error),
+    #[error("the response body is incomplete: {0}")]
+    Body(#[source] hyper::Error),
+    #[error("the URL is too long or contains invalid characters")]
+    Url,
+}
+
+impl Client {
+    /// Creates a client that keeps up to `idle_max` idle connections.
+    pub(super) fn new(name: &str, dialer: Dialer, idle_max: usize, shared: &Shared) -> Self {
+        Self {
+            name: name.to_owned(),
+            dialer,
+            pool: Pool::with_idle_max(idle_max),
+            budget: shared.body_budget(),
+            clock: shared.clock.clone(),
+        }
+    }
+
+    /// Sends a request and returns the response head. An origin may close an idle connection at any
+    /// time, so a request on a reused connection that closes without a response is retried once on
+    /// a new one. This is safe for GET (RFC 9110 §9.2.2) and for the other configured methods,
+    /// which are also reads that every refresh repeats.
+    pub(super) async fn send(
+        &self,
+        request: &OriginRequest,
+        policy: &AddressPolicy,
+    ) -> Result<OpenResponse, FetchFailed> {
+        self.checked(Box::pin(self.try_to_send(request, policy)).await)
+    }
+
+    /// Sends a request that must not be repeated. It gets a new connection, which the origin cannot
+    /// be about to close as idle.
+    pub(super) async fn send_once(
+        &self,
+        request: &OriginRequest,
+    ) -> Result<OpenResponse, FetchFailed> {
+        self.checked(Box::pin(self.dial_and_send(request, &AddressPolicy::Configured)).await)
+    }
+
+    fn checked(
+        &self,
+        answered: Result<OpenResponse, RequestError>,
+    ) -> Result<OpenResponse, FetchFailed> {
+        let (response, connection) = answered.map_err(|error| self.failed(&error))?;
+        let status = response.status();
+        if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED
+            && self.dialer.forwarding_proxy(&connection.origin).is_some()
+        {
+            return Err(self.failed(&RequestError::Dial(ProxyError::Refused(status).into())));
+        }
+        Ok((response, connection))
+    }
+
+    async fn try_to_send(
+        &self,
+        request: &OriginRequest,
+        policy: &AddressPolicy,
+    ) -> Result<OpenResponse, RequestError> {
+        let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
+        let proxy = self.dialer.forwarding_proxy(&origin);
+        let now = self.clock.monotonic();
+        if let Some(mut used) = self.pool.take(&origin, policy, now).await {
+            let wire = request.to_send(used.is_http2(), proxy);
+            match used.send(wire.ok_or(RequestError::Url)?).await {
+                Ok(response) => return Ok((response, used)),
+                Err(error) if !closed_without_response(&error) => return Err(error.into()),
+                Err(error) => {
+                    let upstream = self.name.as_str();
+                    tracing::debug!(
+                        target: "holdfast_node::upstream::http::client",
+                        upstream, %error,
+                        "a reused connection closed; retrying on a new one"
+                    );
+                }
+            }
+        }
+        self.dial_and_send(request, policy).await
+    }
+
+    async fn dial_and_send(
+        &self,
+        request: &OriginRequest,
+        policy: &AddressPolicy,
+    ) -> Result<OpenResponse, RequestError> {
+        let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
+        let proxy = self.dialer.forwarding_proxy(&origin);
+        let mut new = self.dialer.dial(&origin, policy).await?;
+        if let Some(shared) = new.share() {
+            self.keep(shared);
+        }
+        let wire = request.to_send(new.is_http2(), proxy);
+        let response = new.send(wire.ok_or(RequestError::Url)?).await?;
+        Ok((response, new))
+    }
+
+    /// Reads a whole body. Reserves `reserve_bytes` once it grows past `UNBUDGETED_BYTES`.
+    ///
+    /// Many servers close TLS without `close_notify`, which looks like truncation (RFC 9112 §9.8).
+    /// Set `allows_abrupt_end` for a close-delimited body whose format proves that it is complete.
+    pub(super) async fn read(
+        &self,
+        mut body: Incoming,
+        bytes_max: u64,
+        reserve_bytes: u64,
+        allows_abrupt_end: bool,
+    ) -> Result<(Bytes, Option<BodyPermit>), FetchFailed> {
+        let mut held = None;
+        let mut read = BytesMut::new();
+        while let Some(frame) = body.frame().await {
+            let frame = match frame {
+                Ok(frame) => frame,
+                Err(error) if allows_abrupt_end && is_unexpected_eof(&error) => break,
+                Err(error) => return Err(self.failed(&RequestError::Body(error))),
+            };
+            // Ignore trailers.
+            let Ok(data) = frame.into_data() else {
+                continue;
+            };
+            let bytes = (read.len() + data.len()) as u64;
+            if bytes > bytes_max {
+                return Err(FailureClass::TooLarge.into());
+            }
+            if bytes > UNBUDGETED_BYTES && held.is_none() {
+                held = self.budget.reserve(reserve_bytes).await;
+            }
+            read.extend_from_slice(&data);
+        }
+        Ok((read.freeze(), held))
+    }
+
+    /// Returns a connection to the pool. Its last response must have been read to the end.
+    pub(super) fn keep(&self, connection: Connection) {
+        self.pool.put(connection, self.clock.monotonic());
+    }
+
+    /// Discards a body if it is small and arrives quickly, so that its connection can be reused.
+    pub(super) async fn drain(&self, (response, connection): OpenResponse) {
+        let mut body = response.into_body();
+        let bytes = body.size_hint().exact();
+        if bytes.is_none_or(|bytes| bytes > DRAIN_BYTES_MAX) {
+            return;
+        }
+        let drained = async {
+            while let Some(frame) = body.frame().await {
+                frame?;
+            }
+            hyper::Result::Ok(())
+        };
+        if let Ok(Ok(())) = tokio::time::timeout(DRAIN_TIMEOUT, drained).await {
+            self.keep(connection);
+        }
+    }
+
+    /// Logs the error and converts it. The cause omits the URL, which would contain the key.
+    fn failed(&self, error: &RequestError) -> FetchFailed {
+        let cause = cause::chain(error);
+        tracing::debug!(
+            target: "holdfast_node::upstream::http::client",
+            upstream = self.name, cause,
+            "fetch failed"
+        );
+        FetchFailed::from(error.class()).because(cause)
+    }
+}
+
+impl RequestError {
+    fn class(&self) -> FailureClass {
+        match self {
+            Self::Dial(error) => error.class(),
+            Self::Url => FailureClass::Refused,
+            Self::Send(_) | Self::Body(_) => FailureClass::Incomplete,
+        }
+    }
+}
+
+fn is_unexpected_eof(error: &hyper::Error) -> bool {
+    let source = error
+        .source()
+        .and_then(|source| source.downcast_ref::<io::Error>());
+    source.is_some_and(|source| source.kind() == io::ErrorKind::UnexpectedEof)
+}
+
+/// Returns whether the connection closed without a response. A stream reset other than
+/// `REFUSED_STREAM` counts as a response and is not retried.
+fn closed_without_response(error: &hyper::Error) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref());
+    let was_answered = cause
+        .is_some_and(|h2: &h2::Error| h2.is_reset() && h2.reason() != Some(Reason::REFUSED_STREAM));
+    !was_answered && !error.is_parse() && !error.is_user()
+}

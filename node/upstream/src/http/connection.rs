@@ -1,0 +1,139 @@
+//! A connection to an origin: HTTP/1.1 with one request at a time, or multiplexed HTTP/2.
+//!
+//! The socket closes when its last handle is dropped, so a cancelled fetch releases its connection.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::Full;
+use hyper::{
+    body::Incoming,
+    client::conn::{http1, http2},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::origin::Origin;
+
+/// A request with a buffered body, ready to send.
+pub(super) type WireRequest = Request<Full<Bytes>>;
+
+/// An HTTP/2 connection that is silent for this long is pinged.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// The connection is closed if a ping gets no reply within this time.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// HTTP/2 flow control windows.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// Maximum size of response headers, as HTTP/2 counts it.
+const HEADER_LIST_BYTES_MAX: u32 = 64 << 10;
+/// After a body ends, an HTTP/1.1 connection becomes ready only once its task has run.
+const READY_TIMEOUT: Duration = Duration::from_millis(20);
+
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) origin: Origin,
+    /// The dialled address; DNS may have changed since. `None` for a Unix socket, or a name that a
+    /// proxy resolved.
+    pub(super) address: Option<SocketAddr>,
+    /// On the monotonic clock.
+    pub(super) dialled_at: Duration,
+    sender: Sender,
+    driver: Arc<AbortOnDropHandle<()>>,
+}
+
+#[derive(Debug)]
+enum Sender {
+    Http1(http1::SendRequest<Full<Bytes>>),
+    Http2(http2::SendRequest<Full<Bytes>>),
+}
+
+impl Connection {
+    pub(super) async fn open(
+        io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        is_http2: bool,
+        origin: Origin,
+        address: Option<SocketAddr>,
+        dialled_at: Duration,
+    ) -> hyper::Result<Self> {
+        let io = TokioIo::new(io);
+        // Not in the span of the fetch that happened to dial: the connection outlives it.
+        let (sender, driver) = if is_http2 {
+            let (sender, connection) = http2_builder()
+                .keep_alive_interval(PING_INTERVAL)
+                .keep_alive_timeout(PING_TIMEOUT)
+                .keep_alive_while_idle(true)
+                .handshake(io)
+                .await?;
+            let driver = tokio::spawn(async move { _ = connection.await });
+            (Sender::Http2(sender), driver)
+        } else {
+            let (sender, connection) = http1::Builder::new().handshake(io).await?;
+            let driver = tokio::spawn(async move { _ = connection.await });
+            (Sender::Http1(sender), driver)
+        };
+        Ok(Self {
+            origin,
+            address,
+            dialled_at,
+            sender,
+            driver: Arc::new(AbortOnDropHandle::new(driver)),
+        })
+    }
+
+    /// Returns another handle to an HTTP/2 connection, or `None` for HTTP/1.1.
+    pub(super) fn share(&self) -> Option<Self> {
+        let Sender::Http2(sender) = &self.sender else {
+            return None;
+        };
+        Some(Self {
+            origin: self.origin.clone(),
+            sender: Sender::Http2(sender.clone()),
+            driver: self.driver.clone(),
+            ..*self
+        })
+    }
+
+    pub(super) fn is_http2(&self) -> bool {
+        matches!(self.sender, Sender::Http2(_))
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        match &self.sender {
+            Sender::Http1(sender) => sender.is_closed(),
+            Sender::Http2(sender) => sender.is_closed(),
+        }
+    }
+
+    /// Returns whether the connection can take another request.
+    pub(super) async fn is_ready(&mut self) -> bool {
+        let ready = async {
+            match &mut self.sender {
+                Sender::Http1(sender) => sender.ready().await,
+                Sender::Http2(sender) => sender.ready().await,
+            }
+        };
+        matches!(tokio::time::timeout(READY_TIMEOUT, ready).await, Ok(Ok(())))
+    }
+
+    /// Returns the response head. `self` must stay alive until the body has been read.
+    pub(super) async fn send(&mut self, request: WireRequest) -> hyper::Result<Response<Incoming>> {
+        match &mut self.sender {
+            Sender::Http1(sender) => sender.send_request(request).await,
+            Sender::Http2(sender) => sender.send_request(request).await,
+        }
+    }
+}
+
+/// Returns the HTTP/2 settings that HTTP and gRPC upstreams share.
+pub(crate) fn http2_builder() -> http2::Builder<TokioExecutor> {
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_header_list_size(HEADER_LIST_BYTES_MAX);
+    builder
+}

@@ -1,0 +1,357 @@
+//! Opens connections: DNS, Happy Eyeballs (RFC 8305), proxies and TLS, within the connect timeout.
+//!
+//! The request's `AddressPolicy` is checked against resolved addresses, not names. A proxy resolves
+//! names itself, so behind one only literal addresses are checked. If a Unix socket is configured,
+//! all connections go there and none to the network.
+
+use std::{
+    fmt, io,
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use holdfast_proto::v1::FailureClass;
+use holdfast_runtime::clock::Clock;
+use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, UnixStream},
+    sync::Semaphore,
+};
+use tokio_rustls::TlsConnector;
+use url::Host;
+
+use super::{
+    connection::Connection,
+    origin::Origin,
+    proxy::{Proxy, ProxyError},
+    redirect::AddressPolicy,
+};
+
+/// The head start of each address over the next (RFC 8305 §5).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// Maximum number of addresses tried for one name.
+pub(crate) const ADDRESSES_MAX: usize = 16;
+/// Maximum concurrent DNS lookups per upstream. They share threads with disk reads, and a hung
+/// lookup keeps its thread even after its fetch is cancelled.
+const LOOK_UPS_MAX: usize = 4;
+
+#[derive(Clone)]
+pub(super) struct Dialer {
+    /// A Unix socket that replaces every host.
+    socket: Option<PathBuf>,
+    proxy: Option<Proxy>,
+    tls: TlsConnector,
+    /// Has no client certificate. Used after a redirect away from the configured origin.
+    anonymous_tls: TlsConnector,
+    connect_timeout: Duration,
+    look_ups: Arc<Semaphore>,
+    clock: Clock,
+}
+
+/// Why a connection could not be opened.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DialError {
+    #[error("no connection within connect_timeout")]
+    Timeout,
+    #[error("cannot resolve the host name: {0}")]
+    Resolve(io::Error),
+    #[error("the redirect leads to a loopback, link-local or metadata address, or to this node")]
+    Forbidden,
+    #[error("cannot connect: {0}")]
+    Connect(io::Error),
+    #[error("TLS handshake failed: {0}")]
+    Tls(io::Error),
+    #[error(
+        "the server's certificate is not trusted; set `tls.ca` to its CA, or to the certificate if it is self-signed"
+    )]
+    Untrusted,
+    #[error("HTTP handshake failed: {0}")]
+    Handshake(#[from] hyper::Error),
+    #[error(transparent)]
+    Proxy(#[from] ProxyError),
+}
+
+impl Dialer {
+    pub(super) fn new(tls: ClientConfig, connect_timeout: Duration, clock: Clock) -> Self {
+        let tls = TlsConnector::from(Arc::new(tls));
+        Self {
+            socket: None,
+            proxy: None,
+            anonymous_tls: tls.clone(),
+            tls,
+            connect_timeout,
+            look_ups: Arc::new(Semaphore::new(LOOK_UPS_MAX)),
+            clock,
+        }
+    }
+
+    pub(super) fn with_anonymous_tls(self, tls: ClientConfig) -> Self {
+        Self {
+            anonymous_tls: TlsConnector::from(Arc::new(tls)),
+            ..self
+        }
+    }
+
+    /// Returns a dialer that never presents the client certificate.
+    pub(super) fn anonymous(&self) -> Self {
+        Self {
+            tls: self.anonymous_tls.clone(),
+            ..self.clone()
+        }
+    }
+
+    pub(super) fn with_socket(self, socket: Option<PathBuf>) -> Self {
+        Self { socket, ..self }
+    }
+
+    pub(super) fn with_proxy(self, proxy: Option<Proxy>) -> Self {
+        Self { proxy, ..self }
+    }
+
+    /// Returns the proxy if it forwards the requests for `origin` instead of tunnelling them.
+    pub(super) fn forwarding_proxy(&self, origin: &Origin) -> Option<&Proxy> {
+        self.proxy
+            .as_ref()
+            .filter(|proxy| proxy.forwards_to(origin))
+    }
+
+    pub(super) async fn dial(
+        &self,
+        origin: &Origin,
+        policy: &AddressPolicy,
+    ) -> Result<Connection, DialError> {
+        tokio::time::timeout(self.connect_timeout, Box::pin(self.connect(origin, policy)))
+            .await
+            .unwrap_or(Err(DialError::Timeout))
+    }
+
+    async fn connect(
+        &self,
+        origin: &Origin,
+        policy: &AddressPolicy,
+    ) -> Result<Connection, DialError> {
+        let dialled_at = self.clock.monotonic();
+        if let Some(socket) = &self.socket {
+            let stream = UnixStream::connect(socket).await;
+            let stream = stream.map_err(DialError::Connect)?;
+            return self
+                .handshake(stream, origin, policy, None, dialled_at)
+                .await;
+        }
+        if let Some(proxy) = &self.proxy {
+            let address = origin.literal_address();
+            if address.is_some_and(|address| !policy.permits(address)) {
+                return Err(DialError::Forbidden);
+            }
+            let stream = self
+                .connect_to_proxy(proxy)
+                .await
+                .map_err(ProxyError::Connect)?;
+            if proxy.forwards_to(origin) {
+                return self
+                    .handshake(stream, origin, policy, address, dialled_at)
+                    .await;
+            }
+            let tunnel = proxy.tunnel(stream, origin).await?;
+            return self
+                .handshake(tunnel, origin, policy, address, dialled_at)
+                .await;
+        }
+        let mut addresses = self.resolve(origin).await.map_err(DialError::Resolve)?;
+        addresses.retain(|address| policy.permits(*address));
+        if addresses.is_empty() {
+            return Err(DialError::Forbidden);
+        }
+        let stream = connect_first(interleaved(addresses))
+            .await
+            .map_err(DialError::Connect)?;
+        let address = stream.peer_addr().map_err(DialError::Connect)?;
+        stream.set_nodelay(true).map_err(DialError::Connect)?;
+        self.handshake(stream, origin, policy, Some(address), dialled_at)
+            .await
+    }
+
+    async fn connect_to_proxy(&self, proxy: &Proxy) -> io::Result<TcpStream> {
+        let addresses = self.resolve(&proxy.address).await?;
+        let stream = connect_first(interleaved(addresses)).await?;
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+
+    /// Performs the TLS handshake, if the origin uses TLS, and then the HTTP handshake.
+    async fn handshake(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        origin: &Origin,
+        policy: &AddressPolicy,
+        address: Option<SocketAddr>,
+        dialled_at: Duration,
+    ) -> Result<Connection, DialError> {
+        let own = origin.clone();
+        if !origin.is_tls {
+            return Ok(Connection::open(stream, false, own, address, dialled_at).await?);
+        }
+        let tls = if policy.is_home(origin) {
+            &self.tls
+        } else {
+            &self.anonymous_tls
+        };
+        let stream = tls
+            .connect(server_name(&origin.host)?, stream)
+            .await
+            .map_err(DialError::from_tls)?;
+        let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+        Ok(Connection::open(stream, is_http2, own, address, dialled_at).await?)
+    }
+
+    /// Resolves the origin to at least one address.
+    async fn resolve(&self, origin: &Origin) -> io::Result<Vec<SocketAddr>> {
+        let port = origin.port;
+        let name = match &origin.host {
+            Host::Ipv4(ip) => return Ok(vec![SocketAddr::new(IpAddr::V4(*ip), port)]),
+            Host::Ipv6(ip) => return Ok(vec![SocketAddr::new(IpAddr::V6(*ip), port)]),
+            Host::Domain(name) => name.clone(),
+        };
+        let permit = self
+            .look_ups
+            .clone()
+            .acquire_owned()
+            .await
+            .map_err(io::Error::other)?;
+        let found = holdfast_runtime::task::blocking(move || {
+            let _held_until_the_look_up_ends = permit;
+            (name.as_str(), port)
+                .to_socket_addrs()
+                .map(|addresses| addresses.take(ADDRESSES_MAX).collect::<Vec<_>>())
+        });
+        let addresses = found.await.map_err(io::Error::other)??;
+        if addresses.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "no address"));
+        }
+        Ok(addresses)
+    }
+}
+
+impl fmt::Debug for Dialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Dialer")
+    }
+}
+
+impl DialError {
+    fn from_tls(error: io::Error) -> Self {
+        match error
+            .get_ref()
+            .and_then(|inner| inner.downcast_ref::<rustls::Error>())
+        {
+            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                Self::Untrusted
+            }
+            _ => Self::Tls(error),
+        }
+    }
+
+    pub(super) fn class(&self) -> FailureClass {
+        match self {
+            Self::Forbidden => FailureClass::Redirect,
+            _ => FailureClass::Connect,
+        }
+    }
+}
+
+fn server_name(host: &Host) -> Result<ServerName<'static>, DialError> {
+    match host {
+        Host::Ipv4(ip) => Ok(IpAddr::V4(*ip).into()),
+        Host::Ipv6(ip) => Ok(IpAddr::V6(*ip).into()),
+        Host::Domain(name) => ServerName::try_from(name.clone())
+            .map_err(|error| DialError::Tls(io::Error::other(error))),
+    }
+}
+
+/// Alternates address families, starting with the system's first choice, so that a host with broken
+/// IPv6 gets IPv4 on the second attempt (RFC 8305 §4).
+pub(crate) fn interleaved(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    let first_is_ipv6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
+    let (preferred, others): (Vec<_>, Vec<_>) = addresses
+        .into_iter()
+        .partition(|address| address.is_ipv6() == first_is_ipv6);
+    let mut others = others.into_iter();
+    let mut in_turn: Vec<SocketAddr> = preferred
+        .into_iter()
+        .flat_map(|address| [Some(address), others.next()])
+        .flatten()
+        .collect();
+    in_turn.extend(others);
+    in_turn
+}
+
+/// Races connection attempts with staggered starts. A failed attempt starts the next at once.
+pub(crate) async fn connect_first(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let mut ahead = addresses.into_iter().peekable();
+    let mut attempts = FuturesUnordered::new();
+    let mut failed = io::Error::new(io::ErrorKind::NotFound, "no address");
+    loop {
+        attempts.extend(ahead.next().map(TcpStream::connect));
+        tokio::select! {
+            answered = attempts.next() => match answered {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(error)) => failed = error,
+                None => return Err(failed),
+            },
+            () = tokio::time::sleep(ATTEMPT_DELAY), if ahead.peek().is_some() => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_families_are_interleaved() {
+        let in_turn = |addresses: &[&str]| {
+            let addresses = addresses.iter().map(|text| text.parse().unwrap());
+            interleaved(addresses.collect())
+                .iter()
+                .map(SocketAddr::to_string)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            in_turn(&["[::1]:1", "[::2]:1", "[::3]:1", "1.1.1.1:1"]),
+            ["[::1]:1", "1.1.1.1:1", "[::2]:1", "[::3]:1"]
+        );
+        assert_eq!(
+            in_turn(&["1.1.1.1:1", "[::1]:1", "[::2]:1"]),
+            ["1.1.1.1:1", "[::1]:1", "[::2]:1"]
+        );
+    }
+
+    #[tokio::test]
+    async fn dial_skips_refusing_and_silent_addresses() {
+        let good = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let refusing = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let (good, refused) = (good.local_addr().unwrap(), refusing.local_addr().unwrap());
+        drop(refusing);
+        // A listener whose backlog is full does not answer.
+        let silent = tokio::net::TcpSocket::new_v4().unwrap();
+        silent.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let silent = silent.listen(0).unwrap();
+        let mut waiting = Vec::new();
+        let full = silent.local_addr().unwrap();
+        while let Ok(Ok(stream)) =
+            tokio::time::timeout(Duration::from_millis(200), TcpStream::connect(full)).await
+        {
+            waiting.push(stream);
+        }
+        let reached = connect_first(vec![refused, full, good]);
+        let reached = tokio::time::timeout(Duration::from_secs(20), reached).await;
+        let reached = reached.expect("the silent one is overtaken").unwrap();
+        assert_eq!(reached.peer_addr().unwrap(), good);
+        assert!(connect_first(vec![refused, refused]).await.is_err());
+        assert!(connect_first(Vec::new()).await.is_err());
+    }
+}

@@ -1,0 +1,414 @@
+//! Parses `Cache-Control`, `Age`, `Date`, `Expires`, `Vary` and validators as a shared cache
+//! (RFC 9111, RFC 5861).
+//!
+//! Invalid input never extends a lifetime: an unparsable lifetime is zero (RFC 9111 §4.2.1).
+//! `private` is ignored, because the value goes only to the application that requested it.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use holdfast_proto::peer::{self, Directives, RedirectLimit, Validators};
+use http::{
+    StatusCode,
+    header::{self, HeaderMap, HeaderName, HeaderValue},
+};
+
+use crate::{
+    CacheDirectives,
+    directives::{ExplicitSettings, interpret, millis},
+};
+
+/// Larger numbers of seconds are clamped to this (RFC 9111 §1.2.2).
+const SECONDS_MAX: u64 = 1 << 31;
+/// Longer validators are ignored, because they are stored with each entry.
+const VALIDATOR_BYTES_MAX: usize = 256;
+
+/// When a request was sent and its response arrived, on this node's wall clock.
+#[derive(Debug, Clone, Copy)]
+pub struct ExchangeTimes {
+    pub requested_ms: u64,
+    pub received_ms: u64,
+}
+
+/// Returns the response's caching instructions, before any policy is applied.
+/// The age is that of the `Age` header. The caller counts `Date`, since a 304 may inherit its lifetime.
+pub fn parse(headers: &HeaderMap, times: ExchangeTimes) -> CacheDirectives {
+    CacheDirectives {
+        age: age(headers),
+        no_store: CacheControl::of(headers).no_store,
+        ..interpret(
+            &cache_directives(headers, times),
+            ExplicitSettings::default(),
+        )
+    }
+}
+
+/// Parses the headers that are stored with a value, so that a 304 can update them one by one.
+pub(super) fn cache_directives(headers: &HeaderMap, times: ExchangeTimes) -> Directives {
+    let mut control = CacheControl::of(headers);
+    // `Vary: *` matches no later request, so every reuse needs validation (RFC 9111 §4.1).
+    control.no_cache |= varies_on_everything(headers);
+    let has_control = control.no_cache || headers.contains_key(header::CACHE_CONTROL);
+    // A response without `Date` is dated when it arrives (RFC 9110 §6.6.1).
+    let date = headers.get(header::DATE).and_then(date_ms);
+    let max_age = if control.no_cache {
+        Some(Duration::ZERO)
+    } else {
+        control.shared_max_age.or(control.max_age)
+    };
+    let cache_control = peer::CacheControl {
+        max_age_ms: max_age.map(millis),
+        stale_while_revalidate_ms: control.stale_while_revalidate.map(millis),
+        stale_if_error_ms: control.stale_if_error.map(millis),
+        must_revalidate: control.must_revalidate || control.no_cache,
+        has_s_maxage: control.shared_max_age.is_some(),
+    };
+    Directives {
+        cache_control: has_control.then_some(cache_control),
+        // An invalid date is in the past (RFC 9111 §5.3).
+        expires_ms: headers
+            .get(header::EXPIRES)
+            .map(|expires| date_ms(expires).unwrap_or(0)),
+        date_ms: Some(date.unwrap_or(times.received_ms)),
+        ..Directives::default()
+    }
+}
+
+/// Narrows `limit` to the freshness of one more redirect. A permanent one without a lifetime does
+/// not expire (RFC 9110 §15.4.2).
+pub(super) fn add_redirect(limit: &mut RedirectLimit, status: StatusCode, said: &CacheDirectives) {
+    let lifetime = if said.no_store {
+        Some(Duration::ZERO)
+    } else {
+        said.lifetime
+    };
+    if let Some(lifetime) = lifetime {
+        let fresh_ms = millis(lifetime.saturating_sub(said.age));
+        limit.fresh_ms = Some(limit.fresh_ms.map_or(fresh_ms, |least| least.min(fresh_ms)));
+    } else if !matches!(
+        status,
+        StatusCode::MOVED_PERMANENTLY | StatusCode::PERMANENT_REDIRECT
+    ) {
+        limit.is_limited_by_ttl = true;
+    }
+}
+
+/// Returns the validators for a later conditional request. `source` identifies this request.
+pub fn validators(headers: &HeaderMap, source: u64) -> Option<Validators> {
+    let text = |name: HeaderName| {
+        let text = headers.get(name)?.to_str().ok()?.trim();
+        (1..=VALIDATOR_BYTES_MAX)
+            .contains(&text.len())
+            .then(|| text.to_owned())
+    };
+    let (etag, last_modified) = (text(header::ETAG), text(header::LAST_MODIFIED));
+    (etag.is_some() || last_modified.is_some()).then(|| Validators {
+        etag: etag.unwrap_or_default(),
+        // Kept verbatim, so that the origin gets its own format back.
+        last_modified: last_modified.unwrap_or_default(),
+        source,
+    })
+}
+
+/// Adds conditional headers (RFC 9110 §13.1). A server that supports `If-None-Match` ignores
+/// `If-Modified-Since`.
+pub(super) fn make_conditional(known: &Validators, headers: &mut HeaderMap) {
+    let both = [
+        (header::IF_NONE_MATCH, &known.etag),
+        (header::IF_MODIFIED_SINCE, &known.last_modified),
+    ];
+    for (name, text) in both.into_iter().filter(|(_, text)| !text.is_empty()) {
+        if let Ok(value) = HeaderValue::from_str(text) {
+            headers.insert(name, value);
+        }
+    }
+}
+
+/// Returns whether a 304 is about the stored response (RFC 9111 §4.3.4). Tags are compared weakly,
+/// because a server that compresses weakens the tag of a 200 but not that of a 304.
+pub(super) fn confirms(known: &Validators, not_modified: &HeaderMap) -> bool {
+    let Some(sent) = validators(not_modified, known.source) else {
+        return true;
+    };
+    if sent.etag.is_empty() {
+        known.last_modified.is_empty() || sent.last_modified == known.last_modified
+    } else {
+        sent.etag.trim_start_matches("W/") == known.etag.trim_start_matches("W/")
+    }
+}
+
+/// The supported directives. If one is repeated, the first wins (RFC 9111 §4.2.1).
+#[derive(Debug, Default)]
+struct CacheControl {
+    max_age: Option<Duration>,
+    shared_max_age: Option<Duration>,
+    stale_while_revalidate: Option<Duration>,
+    stale_if_error: Option<Duration>,
+    no_store: bool,
+    no_cache: bool,
+    must_revalidate: bool,
+}
+
+impl CacheControl {
+    fn of(headers: &HeaderMap) -> Self {
+        let mut control = Self::default();
+        for line in headers.get_all(header::CACHE_CONTROL) {
+            // No supported directive contains non-ASCII bytes.
+            let line = String::from_utf8_lossy(line.as_bytes());
+            for (name, argument) in directives(&line) {
+                control.take(&name, argument.as_deref());
+            }
+        }
+        control
+    }
+
+    fn take(&mut self, name: &str, argument: Option<&str>) {
+        let seconds = |said: &mut Option<Duration>| {
+            said.get_or_insert_with(|| delta_seconds(argument.unwrap_or_default()));
+        };
+        match name {
+            "max-age" => seconds(&mut self.max_age),
+            "s-maxage" => seconds(&mut self.shared_max_age),
+            "stale-while-revalidate" => seconds(&mut self.stale_while_revalidate),
+            "stale-if-error" => seconds(&mut self.stale_if_error),
+            "no-store" => self.no_store = true,
+            // With an argument it applies only to header fields, which are not stored.
+            "no-cache" => self.no_cache |= argument.is_none(),
+            "must-revalidate" | "proxy-revalidate" => self.must_revalidate = true,
+            _ => {}
+        }
+    }
+}
+
+/// Splits a header line into lowercase directive names and their unquoted arguments.
+pub fn directives(line: &str) -> Vec<(String, Option<String>)> {
+    let mut directives = Vec::new();
+    let mut rest = line;
+    while !rest.is_empty() {
+        let end = rest.find([',', '=']).unwrap_or(rest.len());
+        let name = rest[..end].trim().to_ascii_lowercase();
+        let mut argument = None;
+        rest = &rest[end..];
+        if let Some(after) = rest.strip_prefix('=') {
+            let (read, left) = argument_of(after);
+            argument = Some(read);
+            rest = left;
+        }
+        // Skip anything between a quoted argument and the next comma.
+        rest = rest.find(',').map_or("", |comma| &rest[comma + 1..]);
+        if !name.is_empty() {
+            directives.push((name, argument));
+        }
+    }
+    directives
+}
+
+/// Parses a token or a quoted string (RFC 9110 §5.6) and returns it with the remaining text.
+fn argument_of(text: &str) -> (String, &str) {
+    let text = text.trim_start();
+    let Some(quoted) = text.strip_prefix('"') else {
+        let end = text.find(',').unwrap_or(text.len());
+        return (text[..end].trim().to_owned(), &text[end..]);
+    };
+    let mut argument = String::new();
+    let mut is_escaped = false;
+    for (at, character) in quoted.char_indices() {
+        match character {
+            _ if is_escaped => {
+                argument.push(character);
+                is_escaped = false;
+            }
+            '\\' => is_escaped = true,
+            '"' => return (argument, &quoted[at + 1..]),
+            _ => argument.push(character),
+        }
+    }
+    // An unterminated string is discarded with the rest of the line.
+    (String::new(), "")
+}
+
+/// Parses a number of seconds. Invalid input is zero.
+fn delta_seconds(text: &str) -> Duration {
+    let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let seconds = if is_number {
+        // A number that overflows `u64` is clamped too.
+        text.parse().unwrap_or(SECONDS_MAX).min(SECONDS_MAX)
+    } else {
+        0
+    };
+    Duration::from_secs(seconds)
+}
+
+/// Parses `Age`. Uses the first member of a list and ignores an invalid value (RFC 9111 §5.1).
+fn age(headers: &HeaderMap) -> Duration {
+    let first = headers
+        .get(header::AGE)
+        .and_then(|age| age.to_str().ok()?.split(',').next());
+    first.map_or(Duration::ZERO, |age| delta_seconds(age.trim()))
+}
+
+fn varies_on_everything(headers: &HeaderMap) -> bool {
+    let lines = headers.get_all(header::VARY).into_iter();
+    let mut names = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    names.any(|name| name.trim_ascii() == b"*")
+}
+
+fn date_ms(value: &HeaderValue) -> Option<u64> {
+    let date = httpdate::parse_http_date(value.to_str().ok()?.trim()).ok()?;
+    date.duration_since(UNIX_EPOCH).ok().map(millis)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fri, 31 Dec 1999 23:59:00 GMT.
+    const NOW_MS: u64 = 946_684_740_000;
+
+    fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (name, value) in pairs {
+            let name: HeaderName = name.parse().unwrap();
+            headers.append(name, value.parse().unwrap());
+        }
+        headers
+    }
+
+    fn said(pairs: &[(&str, &str)]) -> CacheDirectives {
+        let times = ExchangeTimes {
+            requested_ms: NOW_MS,
+            received_ms: NOW_MS,
+        };
+        parse(&headers(pairs), times)
+    }
+
+    fn control(line: &str) -> CacheDirectives {
+        said(&[("cache-control", line)])
+    }
+
+    fn secs(seconds: u64) -> Option<Duration> {
+        Some(Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn unrelated_directives_leave_the_defaults() {
+        assert_eq!(said(&[]), CacheDirectives::default());
+        assert_eq!(
+            control("public, immutable, private, foo=\"a, max-age=7\""),
+            CacheDirectives::default()
+        );
+    }
+
+    #[test]
+    fn the_shared_lifetime_goes_before_the_private_one_and_both_before_expires() {
+        let expires = ("expires", "Fri, 31 Dec 1999 23:59:59 GMT");
+        let date = ("date", "Fri, 31 Dec 1999 23:59:00 GMT");
+        let all = ("cache-control", "max-age=10, S-MaxAge=20");
+        assert_eq!(said(&[all, expires, date]).lifetime, secs(20));
+        let private = ("cache-control", "Max-Age = 10");
+        assert_eq!(said(&[private, expires, date]).lifetime, secs(10));
+        assert_eq!(said(&[expires, date]).lifetime, secs(59));
+        assert_eq!(said(&[date]).lifetime, None);
+    }
+
+    #[test]
+    fn expires_counts_from_the_origins_own_clock() {
+        let date = ("date", "Fri, 31 Dec 1999 23:59:00 GMT");
+        let past = ("expires", "Fri, 31 Dec 1999 23:00:00 GMT");
+        assert_eq!(said(&[past, date]).lifetime, secs(0));
+        for wrong in ["0", "-1", "tomorrow", ""] {
+            assert_eq!(said(&[("expires", wrong), date]).lifetime, secs(0));
+            assert_eq!(said(&[("expires", wrong)]).lifetime, secs(0));
+        }
+    }
+
+    #[test]
+    fn expires_without_date_counts_from_receipt() {
+        let past = ("expires", "Fri, 31 Dec 1999 23:00:00 GMT");
+        let future = ("expires", "Fri, 31 Dec 1999 23:59:59 GMT");
+        assert_eq!(said(&[past]).lifetime, secs(0));
+        assert_eq!(said(&[future]).lifetime, secs(59));
+        assert_eq!(said(&[future, ("date", "now")]).lifetime, secs(59));
+    }
+
+    #[test]
+    fn invalid_max_age_never_extends_lifetime() {
+        for wrong in [
+            "max-age",
+            "max-age=",
+            "max-age=x",
+            "max-age=-1",
+            "max-age=1.5",
+            "max-age=1e9",
+            "max-age=\"60",
+            "max-age=60 60",
+            "max-age==60",
+        ] {
+            assert_eq!(control(wrong).lifetime, secs(0), "{wrong}");
+        }
+        assert_eq!(control("max-age=\"60\"").lifetime, secs(60));
+        assert_eq!(control("max-age=60;foo").lifetime, secs(0));
+        let first = control("max-age=60, max-age=x, max-age=7");
+        assert_eq!(first.lifetime, secs(60), "the first counts");
+        let lines = [
+            ("cache-control", "max-age=5"),
+            ("cache-control", "max-age=9"),
+        ];
+        assert_eq!(said(&lines).lifetime, secs(5));
+        let huge = format!("max-age={}", "9".repeat(40));
+        assert_eq!(control(&huge).lifetime, secs(SECONDS_MAX));
+        assert_eq!(control(",,  , =, =5, max-age=5").lifetime, secs(5));
+    }
+
+    #[test]
+    fn must_revalidate_disables_stale_windows() {
+        let windows = |line: &str| {
+            let said = control(line);
+            (said.stale_while_revalidate, said.stale_if_error)
+        };
+        let both = "stale-while-revalidate=7, stale-if-error=70";
+        assert_eq!(windows(both), (secs(7), secs(70)));
+        assert_eq!(windows("max-age=9"), (None, None));
+        for strict in ["must-revalidate", "Proxy-Revalidate", "no-cache"] {
+            let line = format!("{both}, {strict}");
+            assert_eq!(windows(&line), (secs(0), secs(0)), "{strict}");
+        }
+        assert_eq!(control("max-age=9, no-cache").lifetime, secs(0));
+        assert_eq!(control("max-age=9, must-revalidate").lifetime, secs(9));
+        let fields = control("max-age=9, no-cache=\"set-cookie, x\"");
+        assert_eq!((fields.lifetime, fields.stale_if_error), (secs(9), None));
+    }
+
+    #[test]
+    fn no_store_is_recognized_in_any_position() {
+        assert!(control("NO-STORE").no_store && control("max-age=9 ,no-store").no_store);
+        assert!(said(&[("cache-control", "a"), ("cache-control", "no-store")]).no_store);
+        assert!(!control("x=\"no-store\"").no_store && !control("no-stores").no_store);
+    }
+
+    #[test]
+    fn an_age_is_a_number_of_seconds() {
+        let age = |text: &str| said(&[("age", text)]).age.as_secs();
+        assert_eq!((age("7"), age(" 7 "), age("x"), age("-7")), (7, 7, 0, 0));
+        assert_eq!((age("7200, 0"), age("0, 7200")), (7200, 0));
+    }
+
+    #[test]
+    fn validators_are_echoed_unless_too_long() {
+        let long = "x".repeat(VALIDATOR_BYTES_MAX + 1);
+        let date = "Fri, 31 Dec 1999 23:59:59 GMT";
+        let pairs = [("etag", "W/\"v 1\""), ("last-modified", date)];
+        let found = validators(&headers(&pairs), 7).unwrap();
+        assert_eq!(found.source, 7);
+        let mut asked = HeaderMap::new();
+        make_conditional(&found, &mut asked);
+        let wanted = [("if-none-match", "W/\"v 1\""), ("if-modified-since", date)];
+        assert_eq!(asked, headers(&wanted));
+
+        let only_date = validators(&headers(&[("etag", &long), pairs[1]]), 7).unwrap();
+        let mut asked = HeaderMap::new();
+        make_conditional(&only_date, &mut asked);
+        assert_eq!(asked, headers(&wanted[1..]));
+        assert_eq!(validators(&headers(&[("etag", &long)]), 7), None);
+        assert_eq!(validators(&headers(&[("etag", "")]), 7), None);
+    }
+}

@@ -1,0 +1,173 @@
+//! Passes one caller's request to the origin, and streams the response back.
+//!
+//! A write is sent at most once. Direct calls have their own connections, so a caller that stops
+//! reading cannot use up the HTTP/2 window of the shared fetches.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use holdfast_proto::v1::FailureClass;
+use http::{
+    HeaderMap, Method, StatusCode,
+    header::{CONTENT_LENGTH, TRANSFER_ENCODING},
+};
+use http_body::Body as _;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use tokio::sync::Semaphore;
+
+use super::{Identity, fields, links};
+use crate::{
+    FetchFailed, Parts,
+    http::{
+        Http, client::Client, connection::Connection, dial::Dialer, redirect::AddressPolicy,
+        response,
+    },
+    template::UrlTemplate,
+};
+
+/// How long a streamed body may pause.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A request that is passed through.
+pub struct DirectCall {
+    pub method: Method,
+    pub target: String,
+    pub headers: HeaderMap,
+    pub body: Bytes,
+    pub identity: Identity,
+}
+
+/// A response whose body is unread.
+pub struct DirectResponse {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    pub retry_after: Option<Duration>,
+    body: Incoming,
+    /// `None` once the body has ended.
+    connection: Option<Connection>,
+    client: Arc<Client>,
+}
+
+/// The connection pools of one upstream's direct calls.
+#[derive(Debug)]
+pub(in crate::http) struct DirectClients {
+    upstream: Arc<Client>,
+    /// Presents no client certificate.
+    caller: Arc<Client>,
+    /// One permit for each call that awaits its response head.
+    slots: Semaphore,
+}
+
+impl DirectClients {
+    pub(in crate::http) fn new(upstream: Dialer, caller: Dialer, parts: Parts<'_>) -> Self {
+        let calls = parts.limits.max_concurrent;
+        let client = |dialer| Arc::new(Client::new(parts.name, dialer, calls, parts.shared));
+        Self {
+            upstream: client(upstream),
+            caller: client(caller),
+            slots: Semaphore::new(calls.min(Semaphore::MAX_PERMITS)),
+        }
+    }
+}
+
+impl Http {
+    /// Waits until this node may start another direct call.
+    #[doc(hidden)]
+    pub async fn direct_slot(&self) -> impl Sized {
+        self.direct.slots.acquire().await
+    }
+
+    /// Sends the request to the first endpoint that accepts a connection. It has no timeout.
+    #[doc(hidden)]
+    pub async fn call_directly(&self, call: &DirectCall) -> Result<DirectResponse, FetchFailed> {
+        let mut result = Err(FailureClass::Refused.into());
+        for place in self.endpoints() {
+            result = Box::pin(self.call_below(&self.spec.urls[place], call)).await;
+            match &result {
+                Err(failed) if failed.class == FailureClass::Connect => {
+                    self.mark_down(place, *failed)
+                }
+                _ => break,
+            }
+        }
+        result
+    }
+
+    async fn call_below(
+        &self,
+        base: &UrlTemplate,
+        call: &DirectCall,
+    ) -> Result<DirectResponse, FetchFailed> {
+        let is_write = !call.method.is_safe();
+        let mut headers =
+            fields::end_to_end(&call.headers, |name| fields::is_forwarded(name, is_write));
+        fields::join_cookies(&mut headers);
+        let (mut request, base) = self.request_below(base, &call.target, headers, call.identity)?;
+        (request.method, request.body) = (call.method.clone(), call.body.clone());
+        let (client, auth) = match call.identity {
+            Identity::Upstream => (&self.direct.upstream, self.auth.as_ref()),
+            Identity::Caller => (&self.direct.caller, None),
+        };
+        let proof = match auth {
+            Some(auth) => Some(auth.authorize(&mut request).await?),
+            None => None,
+        };
+        let (received, connection) = if is_write {
+            client.send_once(&request).await?
+        } else {
+            client.send(&request, &AddressPolicy::Configured).await?
+        };
+        let (head, body) = received.into_parts();
+        if let (Some(auth), Some(proof), StatusCode::UNAUTHORIZED) = (auth, proof, head.status) {
+            // For the next call.
+            Box::pin(auth.reauthorize(&proof, head.status, &head.headers, &mut request)).await;
+        }
+        if head.status.is_informational() {
+            return Err(FailureClass::Malformed.into());
+        }
+        response::check_transfer_coding(&head.headers)?;
+        // hyper has framed the body by its transfer coding, whatever length it declares.
+        let is_chunked = head.headers.contains_key(TRANSFER_ENCODING);
+        let mut headers =
+            fields::end_to_end(&head.headers, |name| !is_chunked || name != CONTENT_LENGTH);
+        links::generalize(&mut headers, &request, &base, &self.credentials);
+        let mut response = DirectResponse {
+            status: head.status,
+            retry_after: response::retry_after(head.status, &headers, self.clock.wall_ms()),
+            headers,
+            body,
+            connection: Some(connection),
+            client: client.clone(),
+        };
+        response.release_if(response.body.is_end_stream());
+        Ok(response)
+    }
+}
+
+impl DirectResponse {
+    pub fn has_body(&self) -> bool {
+        self.connection.is_some()
+    }
+
+    /// Returns the next part of the body, or `None` at its end. Trailers are dropped.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, FetchFailed> {
+        if self.connection.is_none() {
+            return Ok(None);
+        }
+        let frame = tokio::time::timeout(BODY_TIMEOUT, self.body.frame()).await;
+        let frame = frame.map_err(|_| FailureClass::Timeout)?.transpose();
+        let data = frame
+            .map_err(|_| FailureClass::Incomplete)?
+            .and_then(|frame| frame.into_data().ok());
+        // A body of known length is not polled after its last byte.
+        self.release_if(data.is_none() || self.body.is_end_stream());
+        Ok(data)
+    }
+
+    fn release_if(&mut self, has_ended: bool) {
+        if let Some(connection) = self.connection.take_if(|_| has_ended) {
+            self.client.keep(connection);
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Decides which header fields cross the proxy.
+
+use http::header::{self, AsHeaderName, HeaderMap, HeaderName, HeaderValue};
+
+/// Returns the members of a comma-separated field, over all its lines.
+pub fn members(headers: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = &[u8]> {
+    let lines = headers.get_all(name).into_iter();
+    let members = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    members
+        .map(<[u8]>::trim_ascii)
+        .filter(|member| !member.is_empty())
+}
+
+/// Copies the end-to-end fields (RFC 9110 §7.6.1) that `keeps` accepts.
+pub(super) fn end_to_end(headers: &HeaderMap, keeps: impl Fn(&HeaderName) -> bool) -> HeaderMap {
+    let listed: Vec<&[u8]> = members(headers, header::CONNECTION).collect();
+    let mut kept = HeaderMap::with_capacity(headers.len());
+    for (name, value) in headers {
+        let is_listed = listed
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(name.as_ref()));
+        if !is_listed && !is_hop_by_hop(name.as_str()) && keeps(name) {
+            kept.append(name, value.clone());
+        }
+    }
+    kept
+}
+
+/// Returns whether a caller's field may reach the origin. Those that are left out set the framing, or
+/// make some servers use another host, path or method. CGI servers read `_` as `-`.
+pub(super) fn is_forwarded(name: &HeaderName, is_write: bool) -> bool {
+    match name.as_str().replace('_', "-").as_str() {
+        "host" | "content-length" | "expect" | "forwarded" | "proxy" | "x-host" | "x-real-ip"
+        | "x-original-host" | "x-original-uri" | "x-original-url" | "x-rewrite-url" => false,
+        "x-http-method" | "x-http-method-override" | "x-method-override" => is_write,
+        name => !name.starts_with("x-forwarded-"),
+    }
+}
+
+/// Returns whether a caller's field belongs in a fetch that serves all callers, now and later.
+pub(super) fn is_shared(name: &HeaderName) -> bool {
+    let is_of_one_call = matches!(
+        name.as_str(),
+        "cache-control"
+            | "pragma"
+            | "range"
+            | "referer"
+            | "traceparent"
+            | "tracestate"
+            | "baggage"
+            | "x-request-id"
+            | "x-correlation-id"
+    );
+    !is_of_one_call && !name.as_str().starts_with("if-") && is_forwarded(name, false)
+}
+
+/// Joins the `Cookie` lines of an HTTP/2 request, since HTTP/1.1 allows only one (RFC 9113 §8.2.3).
+pub(super) fn join_cookies(headers: &mut HeaderMap) {
+    let lines: Vec<&[u8]> = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
+    if lines.len() > 1
+        && let Ok(joined) = HeaderValue::try_from(lines.join(&b"; "[..]))
+    {
+        headers.insert(header::COOKIE, joined);
+    }
+}
+
+/// Returns whether `Accept-Encoding` allows gzip.
+pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
+    members(headers, header::ACCEPT_ENCODING).any(|member| {
+        let member = String::from_utf8_lossy(member);
+        let (coding, weight) = member.split_once(';').unwrap_or((&member, "q=1"));
+        let weight = weight
+            .split_once('=')
+            .map(|(_, weight)| weight.trim().parse::<f32>());
+        coding.trim().eq_ignore_ascii_case("gzip") && matches!(weight, Some(Ok(q)) if q > 0.0)
+    })
+}
+
+/// `Alt-Svc` counts too, because it describes the origin's ports.
+fn is_hop_by_hop(name: &str) -> bool {
+    name.starts_with("proxy-")
+        || matches!(
+            name,
+            "connection"
+                | "keep-alive"
+                | "te"
+                | "trailer"
+                | "transfer-encoding"
+                | "upgrade"
+                | "alt-svc"
+        )
+}

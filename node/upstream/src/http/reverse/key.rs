@@ -1,0 +1,141 @@
+//! Maps request targets to keys.
+//!
+//! ```text
+//! api/users?page=2            the first response for a URL, whose `Vary` selects among the others
+//! api/users?page=2#DIGEST     the response for other values of the varied headers
+//! api/search?q=aaa…#~DIGEST   a URL that is too long for a key
+//! ```
+//! No target contains `#`, so no caller can name a digest.
+
+use std::fmt::Write as _;
+
+use holdfast_proto::{Key, limits::KEY_BYTES_MAX};
+use percent_encoding::percent_decode;
+use ring::digest::{SHA256, digest};
+
+const DIGEST_CHARS: usize = 32;
+/// Leaves room for both digests.
+const PLAIN_BYTES_MAX: usize = KEY_BYTES_MAX - 2 * DIGEST_CHARS - 3;
+
+/// Refuses a target that an origin could resolve to a place outside the base path.
+pub fn check_target(target: &str) -> Result<(), &'static str> {
+    let is_invalid = |byte: u8| byte <= b' ' || byte == b'#' || byte == 0x7f;
+    if !target.starts_with('/') || target.bytes().any(is_invalid) {
+        return Err("expected a path that begins with `/`, without spaces or a fragment");
+    }
+    let path = target.split_once('?').map_or(target, |(path, _)| path);
+    let climbs = if path.contains('%') {
+        // A gateway and the server behind it may each decode the path.
+        let once: Vec<u8> = percent_decode(path.as_bytes()).collect();
+        has_dot_segment(&percent_decode(&once).collect::<Vec<u8>>())
+    } else {
+        has_dot_segment(path.as_bytes())
+    };
+    if climbs {
+        return Err("a path cannot contain a `.` or `..` segment; resolve it before the request");
+    }
+    Ok(())
+}
+
+/// Returns the key of a checked target.
+pub fn of_target(proxy: &str, target: &str) -> Key {
+    let mut key = [proxy, target].concat();
+    if key.len() > PLAIN_BYTES_MAX {
+        key.truncate(key.floor_char_boundary(PLAIN_BYTES_MAX));
+        key.push_str("#~");
+        key.push_str(&hex_digest(target.as_bytes()));
+    }
+    Key::new(key).expect("a target is not empty, and was cut to fit")
+}
+
+/// Returns the key of a variant. `url` is the result of [`of_target`].
+pub(super) fn of_variant(url: &Key, selection: &[u8]) -> Key {
+    let mut key = variant_prefix(url);
+    key.extend_from_slice(hex_digest(selection).as_bytes());
+    Key::new(key).expect("the key of a URL leaves room for a digest")
+}
+
+/// Returns the prefix of all variants of a URL.
+pub fn variant_prefix(url: &Key) -> Vec<u8> {
+    [url.as_bytes(), b"#".as_slice()].concat()
+}
+
+/// Returns the key of a variant's URL, or `None` if `key` is not a variant's.
+#[inline]
+pub fn url_of_variant(key: &[u8]) -> Option<&[u8]> {
+    key[..key.len().checked_sub(DIGEST_CHARS)?].strip_suffix(b"#")
+}
+
+/// Some servers take `\` for `/`, and end a segment's name at `;`, at a decoded delimiter or at white space.
+fn has_dot_segment(path: &[u8]) -> bool {
+    path.split(|byte| matches!(byte, b'/' | b'\\'))
+        .any(|segment| {
+            let name = segment
+                .split(|byte| matches!(byte, b';' | b'?' | b'#' | 0))
+                .next();
+            matches!(name.unwrap_or_default().trim_ascii(), b"." | b"..")
+        })
+}
+
+fn hex_digest(text: &[u8]) -> String {
+    let mut hex = String::with_capacity(DIGEST_CHARS);
+    for byte in &digest(&SHA256, text).as_ref()[..DIGEST_CHARS / 2] {
+        let _ = write!(hex, "{byte:02x}");
+    }
+    hex
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn targets_cannot_climb() {
+        for target in [
+            "/..",
+            "/a/../b",
+            "/%2e%2E/b",
+            "/a%2f..%2fb",
+            "/%252e%252e/b",
+            "/..;x/b",
+            "/a\\..\\b",
+            "/..%00/b",
+            "/./a",
+            "*",
+            "@host/",
+            "/a#b",
+            "/a b",
+        ] {
+            assert!(check_target(target).is_err(), "{target}");
+        }
+        for target in [
+            "/",
+            "//a",
+            "/@a%2Fb",
+            "/a...b",
+            "/.well-known",
+            "/a?b=/../",
+            "/%",
+        ] {
+            assert_eq!(check_target(target), Ok(()), "{target}");
+        }
+    }
+
+    #[test]
+    fn long_targets_and_their_variants_have_distinct_keys() {
+        let long = |end: &str| of_target("api", &format!("/?q={}{end}", "é".repeat(2000)));
+        assert_ne!(long("a"), long("b"));
+        assert_eq!(url_of_variant(&long("a")), None);
+        let variant = of_variant(&long("a"), b"de");
+        assert_eq!(url_of_variant(&variant), Some(&long("a")[..]));
+    }
+
+    #[test]
+    fn stored_keys_do_not_change() {
+        let variant = of_variant(&of_target("api", "/users?page=2"), b"abc");
+        assert_eq!(
+            &variant[..],
+            b"api/users?page=2#ba7816bf8f01cfea414140de5dae2223"
+        );
+    }
+}

@@ -1,0 +1,154 @@
+//! Points `Link`, `Location` and `Content-Location` at the proxy.
+//!
+//! Callers reach the proxy under many names. A received URL therefore gets a placeholder for its
+//! origin, which each response replaces with the one that its caller used.
+
+use http::header::{CONTENT_LOCATION, Entry, HeaderMap, HeaderValue, LINK, LOCATION};
+use url::{Position, Url};
+
+use super::ConfiguredCredentials;
+use crate::http::request::OriginRequest;
+
+/// Part of the stored format.
+const PLACEHOLDER: &str = "http://proxy.holdfast.invalid";
+
+/// Replaces the placeholder with the caller's `scheme://host`.
+pub fn localize(headers: &mut HeaderMap, origin: impl Fn() -> String) {
+    rewrite(headers, |url| match url.strip_prefix(PLACEHOLDER) {
+        Some(rest) => origin() + rest,
+        None => url.to_owned(),
+    });
+}
+
+/// Returns the proxied targets that a response to a write of `target` names (RFC 9111 §4.4).
+pub fn named_targets(headers: &HeaderMap, target: &str) -> Vec<String> {
+    let resolve = |name| {
+        let reference = headers.get(name)?.to_str().ok()?;
+        let base = Url::parse(&format!("{PLACEHOLDER}{target}")).ok()?;
+        let url = base.join(reference).ok()?;
+        let target = &url[Position::BeforePath..Position::AfterQuery];
+        (url.origin() == base.origin()).then(|| target.to_owned())
+    };
+    [LOCATION, CONTENT_LOCATION]
+        .into_iter()
+        .filter_map(resolve)
+        .collect()
+}
+
+/// Rewrites the URLs below `base` in the response to `request`.
+pub(super) fn generalize(
+    headers: &mut HeaderMap,
+    request: &OriginRequest,
+    base: &Url,
+    credentials: &ConfiguredCredentials,
+) {
+    rewrite(headers, |url| {
+        let url = credentials.redact(url);
+        below(&url, base, &request.effective_url()).unwrap_or(url)
+    });
+}
+
+/// Returns `None` for a reference that is right as it stands. `effective` has the `Host` that was sent.
+fn below(reference: &str, base: &Url, effective: &Url) -> Option<String> {
+    let relative_to_base = |target: &str| {
+        let rest = target.strip_prefix(base.path().trim_end_matches('/'))?;
+        match rest.bytes().next() {
+            Some(b'/') => Some(rest.to_owned()),
+            None | Some(b'?' | b'#') => Some(format!("/{rest}")),
+            Some(_) => None,
+        }
+    };
+    if reference.starts_with('/') && !reference.starts_with("//") {
+        return Some(match relative_to_base(reference) {
+            // It would be taken for a host.
+            Some(rest) if rest.starts_with("//") => format!("{PLACEHOLDER}{rest}"),
+            Some(rest) => rest,
+            None => format!("{}{reference}", &base[..Position::BeforePath]),
+        });
+    }
+    let (scheme, rest) = reference.split_once("//")?;
+    let url = base
+        .join(reference)
+        .ok()
+        .filter(|_| !scheme.contains(['/', '?', '#']))?;
+    // Servers build URLs from the `Host` and either its port or the one that they listen on.
+    let is_origin = (scheme.is_empty() || scheme.ends_with(':'))
+        && url.scheme() == base.scheme()
+        && [base.host(), effective.host()].contains(&url.host())
+        && [base.port(), effective.port()].contains(&url.port());
+    let target = relative_to_base(&rest[rest.find(['/', '?', '#']).unwrap_or(rest.len())..])?;
+    is_origin.then(|| format!("{PLACEHOLDER}{target}"))
+}
+
+fn rewrite(headers: &mut HeaderMap, map: impl Fn(&str) -> String) {
+    for name in [LINK, LOCATION, CONTENT_LOCATION] {
+        let is_link = name == LINK;
+        let Entry::Occupied(lines) = headers.entry(name) else {
+            continue;
+        };
+        for line in lines {
+            let old = String::from_utf8_lossy(line.as_bytes());
+            let new = if is_link {
+                map_links(&old, &map)
+            } else {
+                map(&old)
+            };
+            if new != old
+                && let Ok(new) = HeaderValue::try_from(new)
+            {
+                *line = new;
+            }
+        }
+    }
+}
+
+/// Maps each `<URL>` of a `Link` line, except within quoted parameters.
+fn map_links(line: &str, map: impl Fn(&str) -> String) -> String {
+    let (mut mapped, mut rest, mut is_quoted) = (String::new(), line.chars(), false);
+    while let Some(next) = rest.next() {
+        mapped.push(next);
+        match next {
+            '"' => is_quoted = !is_quoted,
+            '\\' if is_quoted => mapped.extend(rest.next()),
+            '<' if !is_quoted => {
+                if let Some((url, after)) = rest.as_str().split_once('>') {
+                    mapped += &(map(url) + ">");
+                    rest = after.chars();
+                }
+            }
+            _ => {}
+        }
+    }
+    mapped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_urls_below_the_base_lead_to_the_proxy() {
+        let base = Url::parse("https://api.example/v1").unwrap();
+        for (reference, expected) in [
+            ("https://API.example:443/v1/a?q='", Some("PROXY/a?q='")),
+            ("//api.example/v1?page=2", Some("PROXY/?page=2")),
+            ("/v1/a", Some("/a")),
+            ("/v1//other.example", Some("PROXY//other.example")),
+            ("/v10/a", Some("https://api.example/v10/a")),
+            ("https://api.example/v10/a", None),
+            ("https://api.example.org/v1/a", None),
+            ("http://api.example/v1/a", None),
+            ("?next=https://api.example/v1/a", None),
+            ("a//b/v1/c", None),
+        ] {
+            let found = below(reference, &base, &base).map(|url| url.replace(PLACEHOLDER, "PROXY"));
+            assert_eq!(found.as_deref(), expected, "{reference}");
+        }
+    }
+
+    #[test]
+    fn quoted_link_parameters_stay_text() {
+        let mapped = map_links(r#"<a>; title="\"<b>", <c>; rel=<"#, str::to_uppercase);
+        assert_eq!(mapped, r#"<A>; title="\"<b>", <C>; rel=<"#);
+    }
+}

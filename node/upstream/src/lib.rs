@@ -1,0 +1,551 @@
+//! Upstreams: the named data sources that the cache fetches values from.
+//!
+//! ```text
+//! config ─► Spec ─ Kind::build ─► Source ◄── fetch(Question) ── Upstream ◄── refresh
+//!                                   └─ or Batches, around a BatchSource
+//! ```
+//! A fetch returns a complete value or a failure within the upstream's timeout. A failure never
+//! contains a response body, URL or credential; `cause` explains it to operators. Scheduling,
+//! coalescing and storing fetches are the job of the node's `refresh`.
+//!
+//! To add a kind, implement `Kind` and `Source` (or `BatchSource`) in a module here, add variants
+//! to `Spec` and `InvalidUpstream`, and parse its section in the node's `config::upstreams`.
+//!
+//! This crate has no stable API of its own. The node exports it as `holdfast_node::upstream`,
+//! and its log lines and spans name that path as their target, so that `RUST_LOG` filters cover them.
+
+#![forbid(unsafe_code)]
+
+pub mod batches;
+#[doc(hidden)]
+pub mod cause;
+#[doc(hidden)]
+pub mod directives;
+pub mod file;
+pub mod grpc;
+pub mod http;
+pub mod postgres;
+pub mod redis;
+pub mod secret;
+pub mod template;
+pub mod tls;
+
+mod allowance;
+mod bodies;
+mod body;
+mod coding;
+mod fetched;
+mod limits;
+mod no_store;
+mod pointer;
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use ::http::HeaderMap;
+use futures::{StreamExt as _, future::BoxFuture, stream::BoxStream};
+use holdfast_proto::{
+    Key,
+    limits::FETCH_TIMEOUT_MAX,
+    peer::{CallQuota, Directives, Validators},
+};
+use holdfast_runtime::clock::Clock;
+use parking_lot::Mutex;
+use tracing::Span;
+
+#[doc(hidden)]
+pub use self::{CacheDirectives as Said, FetchParams as Question};
+#[doc(hidden)]
+pub use self::{allowance::CallAllowance, limits::LimitShare};
+use self::{
+    bodies::{BUDGET_BYTES, BodyBudget, BodyWorkers},
+    file::{FileSpec, InvalidFile},
+    grpc::{GrpcSpec, InvalidGrpc},
+    http::{Http, HttpSpec, InvalidHttp, OwnListeners, auth::TokenExchange},
+    limits::CallSlots,
+    no_store::NoStoreTracker,
+    postgres::{InvalidPostgres, PostgresSpec},
+    redis::{InvalidRedis, RedisSpec},
+    secret::Secrets,
+    tls::SystemRoots,
+};
+pub use self::{
+    fetched::{CacheDirectives, Content, FetchFailed, Fetched, Value},
+    limits::{Batch, Bounds, BreakerSettings, Limits, Rate},
+    pointer::Pointer,
+};
+
+/// The configuration of an upstream, by kind.
+#[derive(Debug, Clone)]
+pub enum Spec {
+    Http(Box<HttpSpec>),
+    Grpc(Box<GrpcSpec>),
+    File(FileSpec),
+    Redis(Box<RedisSpec>),
+    Postgres(Box<PostgresSpec>),
+    /// Not available in configuration files. A program that embeds a node, such as the refresh
+    /// benchmark, puts it into the `Config`.
+    Embedded(Embedded),
+}
+
+/// An in-process source, provided by the program that embeds the node.
+#[derive(Debug, Clone)]
+pub struct Embedded(pub Arc<dyn Source>);
+
+/// A configured kind of upstream, which builds its [`Source`].
+pub trait Kind {
+    /// Returns the kind's name in the configuration.
+    fn name(&self) -> &'static str;
+
+    fn bounds(&self) -> Bounds;
+
+    /// Returns the files that the configuration refers to, such as certificates.
+    fn files(&self) -> &[PathBuf] {
+        &[]
+    }
+
+    /// Returns a label for each template, and the highest capture number that it uses.
+    fn captures(&self) -> Vec<(String, usize)>;
+
+    fn build(&self, parts: Parts<'_>) -> Result<Arc<dyn Source>, InvalidUpstream>;
+}
+
+/// The inputs to [`Kind::build`].
+#[derive(Debug, Clone, Copy)]
+pub struct Parts<'p> {
+    /// The upstream's name.
+    pub name: &'p str,
+    pub limits: Limits,
+    pub secrets: &'p Arc<Secrets>,
+    pub shared: &'p Shared,
+}
+
+/// Fetches values, one key at a time.
+pub trait Source: fmt::Debug + Send + Sync {
+    /// Fetches one key within the kind's [`Bounds`]. Dropping the future cancels the call.
+    fn fetch<'a>(
+        &'a self,
+        question: FetchParams<'a>,
+    ) -> BoxFuture<'a, Result<Fetched, FetchFailed>>;
+
+    /// Fetches like [`Self::fetch`], and also returns the response's HTTP cache directives, which are
+    /// more detailed than [`CacheDirectives`]. Sources that do not speak HTTP return `None`.
+    fn fetch_with_directives<'a>(
+        &'a self,
+        question: FetchParams<'a>,
+    ) -> BoxFuture<'a, FetchResult> {
+        Box::pin(async move { Ok((self.fetch(question).await?, None)) })
+    }
+
+    /// Streams the keys that change at the upstream, or returns `None` if it has no notifications.
+    /// The stream manages its own connection.
+    fn changes(&self) -> Option<BoxStream<'static, Key>> {
+        None
+    }
+
+    /// Like `changes`, but also reports each new subscription, so that missed changes are recovered.
+    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
+        Some(self.changes()?.map(ChangeEvent::Changed).boxed())
+    }
+
+    /// Like `change_events`, but also reports changed tags.
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        Some(self.change_events()?.map(UpstreamEvent::from).boxed())
+    }
+
+    /// Returns why the stream of `change_events` can deliver nothing at present, if so.
+    fn notification_problem(&self) -> Option<String> {
+        None
+    }
+
+    /// Counts the calls that a replica has served which may lack a notified change. If the count rises
+    /// during a fetch, its result is never fresh.
+    fn lagging_calls(&self) -> u64 {
+        0
+    }
+
+    /// Lets the next fetch retry a dependency that is in backoff, such as a token issuer.
+    fn cut_backoff_short(&self) {}
+
+    /// Creates the span for one fetch of a traced request.
+    fn span(&self, upstream: &str) -> Span {
+        tracing::info_span!(
+            target: "holdfast_node::upstream",
+            "upstream.fetch",
+            holdfast.upstream = upstream
+        )
+    }
+}
+
+/// An event in an upstream's change notifications.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ChangeEvent {
+    /// Notifications are delivered from now on. Earlier changes may have been missed.
+    Subscribed,
+    /// The value of this key changed at the upstream.
+    Changed(Key),
+}
+
+/// A [`ChangeEvent`], or an event that it cannot express.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UpstreamEvent {
+    /// See [`ChangeEvent::Subscribed`].
+    Subscribed,
+    /// See [`ChangeEvent::Changed`].
+    Changed(Key),
+    /// The values with this tag changed at the upstream. It must be a valid tag.
+    TagChanged(String),
+}
+
+impl From<ChangeEvent> for UpstreamEvent {
+    fn from(event: ChangeEvent) -> Self {
+        match event {
+            ChangeEvent::Subscribed => Self::Subscribed,
+            ChangeEvent::Changed(key) => Self::Changed(key),
+        }
+    }
+}
+
+/// The result of a fetch, with the cache directives of an HTTP response.
+pub type FetchResult = Result<(Fetched, Option<Directives>), FetchFailed>;
+
+/// The parameters of one fetch.
+#[derive(Debug, Clone, Copy)]
+pub struct FetchParams<'q> {
+    pub key: &'q Key,
+    /// The parts of the key that the policy's pattern captured.
+    pub captures: &'q [&'q [u8]],
+    /// Headers from the caller, such as the trace context.
+    pub headers: &'q HeaderMap,
+    /// Validators of the cached value, for a conditional fetch. They are ignored unless their
+    /// `source` hash matches this fetch.
+    pub known: Option<&'q Validators>,
+    /// False for a background refresh, which no reader is waiting for.
+    pub is_waited_for: bool,
+}
+
+/// State shared by all upstreams of a node.
+#[derive(Debug, Clone)]
+pub struct Shared {
+    clock: Clock,
+    own_listeners: OwnListeners,
+    system_roots: SystemRoots,
+    workers: BodyWorkers,
+    /// The budget of each upstream for large bodies.
+    body_bytes: u64,
+    #[doc(hidden)]
+    pub tokens: Arc<TokenExchange>,
+    /// By upstream name.
+    allowances: Arc<Mutex<BTreeMap<String, Arc<CallAllowance>>>>,
+    /// This node's share of the limits. Each upstream is built with its own.
+    share: Arc<Mutex<LimitShare>>,
+}
+
+/// Why an upstream cannot be built.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidUpstream {
+    #[error(transparent)]
+    Http(#[from] InvalidHttp),
+    #[error(transparent)]
+    Grpc(#[from] InvalidGrpc),
+    #[error(transparent)]
+    File(#[from] InvalidFile),
+    #[error(transparent)]
+    Redis(#[from] InvalidRedis),
+    #[error(transparent)]
+    Postgres(#[from] InvalidPostgres),
+}
+
+/// A named upstream, ready to fetch from.
+#[derive(Debug)]
+pub struct Upstream {
+    name: String,
+    kind: &'static str,
+    source: Arc<dyn Source>,
+    /// The source, if a proxy can use it.
+    http: Option<Arc<Http>>,
+    has_notifications: AtomicBool,
+    /// A reload builds a new upstream, and so forgets what the old policies lost.
+    #[doc(hidden)]
+    pub no_store: NoStoreTracker,
+    /// As configured, in calls.
+    limits: Limits,
+    share: Arc<Mutex<LimitShare>>,
+    #[doc(hidden)]
+    pub allowance: Arc<CallAllowance>,
+    #[doc(hidden)]
+    pub tokens: Arc<TokenExchange>,
+}
+
+/// Every upstream of this node, by name.
+#[derive(Debug, Default)]
+pub struct Upstreams(BTreeMap<String, Arc<Upstream>>);
+
+impl Spec {
+    pub fn kind(&self) -> &dyn Kind {
+        match self {
+            Self::Http(http) => &**http,
+            Self::Grpc(grpc) => &**grpc,
+            Self::File(file) => file,
+            Self::Redis(redis) => &**redis,
+            Self::Postgres(postgres) => &**postgres,
+            Self::Embedded(embedded) => embedded,
+        }
+    }
+}
+
+impl<'q> FetchParams<'q> {
+    pub fn of(
+        key: &'q Key,
+        captures: &'q [&'q [u8]],
+        headers: &'q HeaderMap,
+        known: Option<&'q Validators>,
+    ) -> Self {
+        Self {
+            key,
+            captures,
+            headers,
+            known,
+            is_waited_for: true,
+        }
+    }
+}
+
+impl Parts<'_> {
+    fn call_slots(&self) -> CallSlots {
+        CallSlots::new(self.limits.max_concurrent, self.shared.share.clone())
+    }
+
+    fn allowance(&self) -> Arc<CallAllowance> {
+        let mut allowances = self.shared.allowances.lock();
+        allowances.entry(self.name.to_owned()).or_default().clone()
+    }
+}
+
+impl Kind for Embedded {
+    fn name(&self) -> &'static str {
+        "embedded"
+    }
+
+    fn bounds(&self) -> Bounds {
+        Bounds {
+            fetch_timeout: FETCH_TIMEOUT_MAX,
+            max_body_bytes: u64::MAX,
+            ..Bounds::default()
+        }
+    }
+
+    fn captures(&self) -> Vec<(String, usize)> {
+        Vec::new()
+    }
+
+    fn build(&self, _: Parts<'_>) -> Result<Arc<dyn Source>, InvalidUpstream> {
+        Ok(self.0.clone())
+    }
+}
+
+impl Shared {
+    pub fn new(clock: Clock) -> Self {
+        Self {
+            clock,
+            own_listeners: OwnListeners::default(),
+            system_roots: SystemRoots::default(),
+            workers: BodyWorkers::default(),
+            body_bytes: BUDGET_BYTES,
+            tokens: Arc::default(),
+            allowances: Arc::default(),
+            share: Arc::default(),
+        }
+    }
+
+    /// Lowers each upstream's budget for large bodies to `bytes`.
+    #[doc(hidden)]
+    pub fn with_body_bytes(self, bytes: usize) -> Self {
+        Self {
+            body_bytes: self.body_bytes.min(bytes as u64),
+            ..self
+        }
+    }
+
+    fn body_budget(&self) -> BodyBudget {
+        BodyBudget::new(self.body_bytes)
+    }
+
+    /// Returns a copy for a configuration reload, which reads the system's root certificates again.
+    #[doc(hidden)]
+    pub fn anew(&self) -> Self {
+        Self {
+            system_roots: SystemRoots::default(),
+            ..self.clone()
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    /// Returns this node's listening addresses, which redirects must never reach.
+    pub fn own_listeners(&self) -> &OwnListeners {
+        &self.own_listeners
+    }
+}
+
+impl Upstream {
+    pub fn new(
+        name: String,
+        spec: &Spec,
+        limits: Limits,
+        secrets: &Arc<Secrets>,
+        shared: &Shared,
+    ) -> Result<Self, InvalidUpstream> {
+        let kind = spec.kind();
+        let shared = &Shared {
+            share: Arc::default(),
+            ..shared.clone()
+        };
+        let parts = Parts {
+            name: &name,
+            limits,
+            secrets,
+            shared,
+        };
+        let (source, http): (Arc<dyn Source>, _) = match spec {
+            Spec::Http(spec) => {
+                let http = Arc::new(Http::new(HttpSpec::clone(spec), parts)?);
+                (http.clone(), Some(http))
+            }
+            _ => (kind.build(parts)?, None),
+        };
+        Ok(Self {
+            source,
+            http,
+            has_notifications: AtomicBool::new(false),
+            no_store: NoStoreTracker::default(),
+            kind: kind.name(),
+            limits,
+            share: shared.share.clone(),
+            allowance: parts.allowance(),
+            tokens: shared.tokens.clone(),
+            name,
+        })
+    }
+
+    /// Returns the kind's name in the configuration.
+    pub fn kind(&self) -> &'static str {
+        self.kind
+    }
+
+    /// Returns the limits, counted in keys rather than in batched calls.
+    pub fn limits(&self) -> Limits {
+        self.limits.in_keys()
+    }
+
+    /// Returns this node's share of [`Self::limits`].
+    #[doc(hidden)]
+    pub fn own_limits(&self) -> Limits {
+        self.share().of(self.limits).in_keys()
+    }
+
+    /// Returns the limit per minute or hour, counted in calls.
+    #[doc(hidden)]
+    pub fn quota(&self) -> Option<CallQuota> {
+        self.limits.rate?.quota
+    }
+
+    #[doc(hidden)]
+    pub fn share(&self) -> LimitShare {
+        *self.share.lock()
+    }
+
+    #[doc(hidden)]
+    pub fn set_share(&self, share: LimitShare) {
+        *self.share.lock() = share;
+    }
+
+    #[inline]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    #[doc(hidden)]
+    pub fn http(&self) -> Option<&Arc<Http>> {
+        self.http.as_ref()
+    }
+
+    /// See [`Source::span`].
+    #[doc(hidden)]
+    pub fn span(&self) -> Span {
+        self.source.span(&self.name)
+    }
+
+    /// See [`Source::events`].
+    #[doc(hidden)]
+    pub fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        let events = self.source.events()?;
+        self.has_notifications.store(true, Ordering::Relaxed);
+        Some(events)
+    }
+
+    /// Returns whether this node has subscribed to the upstream's change notifications.
+    #[doc(hidden)]
+    pub fn has_notifications(&self) -> bool {
+        self.has_notifications.load(Ordering::Relaxed)
+    }
+
+    /// See [`Source::notification_problem`].
+    #[doc(hidden)]
+    pub fn notification_problem(&self) -> Option<String> {
+        self.source.notification_problem()
+    }
+
+    /// See [`Source::lagging_calls`].
+    #[doc(hidden)]
+    pub fn lagging_calls(&self) -> u64 {
+        self.source.lagging_calls()
+    }
+
+    /// See [`Source::cut_backoff_short`].
+    #[doc(hidden)]
+    pub fn cut_backoff_short(&self) {
+        self.source.cut_backoff_short();
+    }
+
+    /// See [`Source::fetch_with_directives`].
+    #[doc(hidden)]
+    pub async fn fetch_with_directives(&self, question: FetchParams<'_>) -> FetchResult {
+        self.source.fetch_with_directives(question).await
+    }
+
+    /// See [`Source::fetch`].
+    pub async fn fetch(&self, question: FetchParams<'_>) -> Result<Fetched, FetchFailed> {
+        self.source.fetch(question).await
+    }
+}
+
+impl Upstreams {
+    pub fn get(&self, name: &str) -> Option<&Arc<Upstream>> {
+        self.0.get(name)
+    }
+
+    /// Iterates in name order.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Upstream>> {
+        self.0.values()
+    }
+}
+
+/// If two upstreams have the same name, the later one wins.
+impl FromIterator<Upstream> for Upstreams {
+    fn from_iter<I: IntoIterator<Item = Upstream>>(upstreams: I) -> Self {
+        let by_name = |upstream: Upstream| (upstream.name.clone(), Arc::new(upstream));
+        Self(upstreams.into_iter().map(by_name).collect())
+    }
+}
