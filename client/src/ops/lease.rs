@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use holdfast_proto::v1;
 
 use crate::{
-    Client, Consistency, Done, Error, FetchOnMiss, Found, Stored, Value,
+    Client, Done, Error, FetchOnMiss, Found, Stored, Value,
     ops::{
+        builder::{send_when_awaited, setters},
         read::{ReadOptions, encoded},
         write::{check_value_size, done, kind, stored},
     },
@@ -151,17 +151,7 @@ impl GetLease {
         self
     }
 
-    /// Sets the consistency level. Defaults to [`Consistency::Session`].
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.options.consistency = consistency;
-        self
-    }
-
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.timeout = Some(timeout);
-        self
-    }
+    setters!(consistency, read_timeout);
 
     async fn send(self) -> Result<Leased, Error> {
         let (client, options) = (&self.client, &self.options);
@@ -263,22 +253,7 @@ impl Drop for Lease {
 times!(CompleteLease);
 
 impl CompleteLease {
-    /// Adds a tag of 1 to 256 bytes. An entry can have at most 64 tags.
-    pub fn tag(mut self, tag: impl Into<String>) -> Self {
-        self.request.tags.push(tag.into());
-        self
-    }
-
-    pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
-        self.request.content_type = content_type.into();
-        self
-    }
-
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
+    setters!(tag, content_type, timeout);
 
     async fn send(self) -> Result<Stored, Error> {
         let Self {
@@ -320,11 +295,7 @@ impl AbandonLease {
         self.failed()
     }
 
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
+    setters!(timeout);
 
     /// In the response, `existed` tells whether the caller still held the lease.
     async fn send(mut self) -> Result<Done, Error> {
@@ -343,26 +314,6 @@ impl AbandonLease {
     }
 }
 
-impl IntoFuture for GetLease {
-    type Output = Result<Leased, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
-
-impl IntoFuture for CompleteLease {
-    type Output = Result<Stored, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
-
-impl IntoFuture for AbandonLease {
-    type Output = Result<Done, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+send_when_awaited!(GetLease => Leased);
+send_when_awaited!(CompleteLease => Stored);
+send_when_awaited!(AbandonLease => Done);

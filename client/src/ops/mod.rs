@@ -1,5 +1,6 @@
 //! The operations of the client. Most are request builders that run when they are awaited.
 
+mod builder;
 pub(crate) mod cluster;
 pub(crate) mod diagnosis;
 #[cfg(feature = "json")]

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use holdfast_proto::{
     Token,
     v1::{self, refresh_request},
@@ -11,6 +10,7 @@ use holdfast_proto::{
 
 use crate::{
     Client, Error, LastError, Replica,
+    ops::builder::{send_when_awaited, setters},
     transport::{retry::CallKind, stub::timed},
     types::answer,
 };
@@ -60,11 +60,7 @@ impl Refresh {
         self
     }
 
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
+    setters!(timeout);
 
     async fn send(self) -> Result<Refreshed, Error> {
         let client = &self.client;
@@ -87,10 +83,4 @@ impl Refresh {
     }
 }
 
-impl IntoFuture for Refresh {
-    type Output = Result<Refreshed, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+send_when_awaited!(Refresh => Refreshed);

@@ -4,18 +4,20 @@
 use std::{
     pin::Pin,
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 use bytes::Bytes;
 use futures::{Stream, future::BoxFuture};
-use holdfast_proto::{Token, limits::SCAN_LIMIT_MAX, v1};
+use holdfast_proto::{limits::SCAN_LIMIT_MAX, v1};
 use tonic::{Response, Status, Streaming};
 
 use crate::{
-    Client, Consistency, Error, Page, Scanned,
+    Client, Error, Page, Scanned,
     error::malformed_status,
-    ops::read::{ReadOptions, encoded},
+    ops::{
+        builder::{send_when_awaited, setters},
+        read::{ReadOptions, encoded},
+    },
     transport::{retry::CallKind, stub::timed},
     types::answer,
 };
@@ -70,11 +72,7 @@ impl Scan {
         self
     }
 
-    /// Sets the consistency level. Defaults to [`Consistency::Session`].
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.options.consistency = consistency;
-        self
-    }
+    setters!(consistency);
 
     /// Returns the available data instead of an error if the replica cannot satisfy a session or
     /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
@@ -83,24 +81,7 @@ impl Scan {
         self
     }
 
-    /// Fails if no replica can satisfy the read, even on a node in failover mode, which otherwise
-    /// serves session reads as [`serve_behind`](Self::serve_behind) does.
-    pub fn fail_behind(mut self) -> Self {
-        self.options.on_behind = v1::OnBehind::Error;
-        self
-    }
-
-    /// Adds a session token for this call only, on top of the client's own.
-    pub fn token(mut self, token: Token) -> Self {
-        self.options.token = Some(token);
-        self
-    }
-
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.timeout = Some(timeout);
-        self
-    }
+    setters!(fail_behind, token, read_timeout);
 
     /// Returns a stream of all entries, reading pages on demand. Each page is a separate read with
     /// its own timeout, so the pages do not form a snapshot.
@@ -207,13 +188,7 @@ impl std::fmt::Debug for ScanStream {
     }
 }
 
-impl IntoFuture for Scan {
-    type Output = Result<Page, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+send_when_awaited!(Scan => Page);
 
 /// Merges the messages of a page. Fails if there are more entries than a page may have.
 async fn whole_page(

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use holdfast_proto::{
     limits::VALUE_BYTES_MAX,
     v1::{self, delete_request, invalidate_request},
@@ -12,6 +11,7 @@ use holdfast_proto::{
 
 use crate::{
     Applied, Client, Done, Error, Stored,
+    ops::builder::{send_when_awaited, setters},
     request_id::RequestIdGuard,
     transport::{deadline::Deadline, retry::CallKind},
     types::{answer, times::times},
@@ -71,16 +71,7 @@ impl Set {
         }
     }
 
-    /// Adds a tag of 1 to 256 bytes. An entry can have at most 64 tags.
-    pub fn tag(mut self, tag: impl Into<String>) -> Self {
-        self.request.tags.push(tag.into());
-        self
-    }
-
-    pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
-        self.request.content_type = content_type.into();
-        self
-    }
+    setters!(tag, content_type);
 
     /// Writes only if the key has this version. Replaces `if_absent`.
     pub fn if_version(mut self, version: u64) -> Self {
@@ -96,11 +87,7 @@ impl Set {
         self
     }
 
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
+    setters!(timeout);
 
     async fn send(mut self) -> Result<Stored, Error> {
         let client = &self.client;
@@ -135,11 +122,7 @@ impl Touch {
         self
     }
 
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
+    setters!(timeout);
 
     async fn send(mut self) -> Result<Done, Error> {
         let client = &self.client;
@@ -164,11 +147,7 @@ impl Delete {
         }
     }
 
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
+    setters!(timeout);
 
     async fn send(self) -> Result<Done, Error> {
         let client = &self.client;
@@ -199,11 +178,7 @@ impl Invalidate {
         }
     }
 
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
+    setters!(timeout);
 
     async fn send(self) -> Result<Done, Error> {
         let client = &self.client;
@@ -225,37 +200,10 @@ impl Invalidate {
     }
 }
 
-impl IntoFuture for Set {
-    type Output = Result<Stored, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
-
-impl IntoFuture for Touch {
-    type Output = Result<Done, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
-
-impl IntoFuture for Delete {
-    type Output = Result<Done, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
-
-impl IntoFuture for Invalidate {
-    type Output = Result<Done, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+send_when_awaited!(Set => Stored);
+send_when_awaited!(Touch => Done);
+send_when_awaited!(Delete => Done);
+send_when_awaited!(Invalidate => Done);
 
 impl Client {
     /// Allocates a request ID if they are enabled. Waiting for one counts against the deadline.

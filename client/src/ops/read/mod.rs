@@ -10,7 +10,10 @@ use holdfast_proto::{Revision, Token, limits::BATCH_KEYS_MAX, reason, v1};
 
 use crate::{
     Batch, Client, Consistency, Error, Found, Inspection,
-    ops::read::first_attempt::FirstAttempt,
+    ops::{
+        builder::{send_when_awaited, setters},
+        read::first_attempt::FirstAttempt,
+    },
     transport::{deadline::Deadline, stub::timed},
     types::times::duration,
 };
@@ -91,25 +94,7 @@ impl Get {
         }
     }
 
-    /// Sets the consistency level. Defaults to [`Consistency::Session`].
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.options.consistency = consistency;
-        self
-    }
-
-    /// Returns the available data instead of an error if no replica can satisfy a session or
-    /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
-    pub fn serve_behind(mut self) -> Self {
-        self.options.on_behind = v1::OnBehind::Serve;
-        self
-    }
-
-    /// Fails if no replica can satisfy the read, even on a node in failover mode, which otherwise
-    /// serves session reads as [`serve_behind`](Self::serve_behind) does.
-    pub fn fail_behind(mut self) -> Self {
-        self.options.on_behind = v1::OnBehind::Error;
-        self
-    }
+    setters!(consistency, serve_behind, fail_behind);
 
     /// Refetches the value if it is older than `max_age`. The older value is not served even if the
     /// fetch fails.
@@ -141,17 +126,7 @@ impl Get {
         self
     }
 
-    /// Adds a session token for this call only, on top of the client's own.
-    pub fn token(mut self, token: Token) -> Self {
-        self.options.token = Some(token);
-        self
-    }
-
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.timeout = Some(timeout);
-        self
-    }
+    setters!(token, read_timeout);
 
     async fn send(&self) -> Result<Found, Error> {
         let Self {
@@ -239,37 +214,7 @@ impl BatchGet {
         }
     }
 
-    /// Sets the consistency level. Defaults to [`Consistency::Session`].
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.options.consistency = consistency;
-        self
-    }
-
-    /// Returns the available data instead of an error if no replica can satisfy a session or
-    /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
-    pub fn serve_behind(mut self) -> Self {
-        self.options.on_behind = v1::OnBehind::Serve;
-        self
-    }
-
-    /// Fails if no replica can satisfy the read, even on a node in failover mode, which otherwise
-    /// serves session reads as [`serve_behind`](Self::serve_behind) does.
-    pub fn fail_behind(mut self) -> Self {
-        self.options.on_behind = v1::OnBehind::Error;
-        self
-    }
-
-    /// Adds a session token for this call only, on top of the client's own.
-    pub fn token(mut self, token: Token) -> Self {
-        self.options.token = Some(token);
-        self
-    }
-
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.timeout = Some(timeout);
-        self
-    }
+    setters!(consistency, serve_behind, fail_behind, token, read_timeout);
 
     async fn send(self) -> Result<Batch, Error> {
         let Self {
@@ -318,37 +263,7 @@ impl Inspect {
         }
     }
 
-    /// Sets the consistency level. Defaults to [`Consistency::Session`].
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.options.consistency = consistency;
-        self
-    }
-
-    /// Returns the available data instead of an error if no replica can satisfy a session or
-    /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
-    pub fn serve_behind(mut self) -> Self {
-        self.options.on_behind = v1::OnBehind::Serve;
-        self
-    }
-
-    /// Fails if no replica can satisfy the read, even on a node in failover mode, which otherwise
-    /// serves session reads as [`serve_behind`](Self::serve_behind) does.
-    pub fn fail_behind(mut self) -> Self {
-        self.options.on_behind = v1::OnBehind::Error;
-        self
-    }
-
-    /// Adds a session token for this call only, on top of the client's own.
-    pub fn token(mut self, token: Token) -> Self {
-        self.options.token = Some(token);
-        self
-    }
-
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.timeout = Some(timeout);
-        self
-    }
+    setters!(consistency, serve_behind, fail_behind, token, read_timeout);
 
     async fn send(self) -> Result<Inspection, Error> {
         let (client, options) = (&self.client, &self.options);
@@ -380,21 +295,8 @@ impl IntoFuture for Get {
     }
 }
 
-impl IntoFuture for BatchGet {
-    type Output = Result<Batch, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
-
-impl IntoFuture for Inspect {
-    type Output = Result<Inspection, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+send_when_awaited!(BatchGet => Batch);
+send_when_awaited!(Inspect => Inspection);
 
 impl ReadOptions {
     pub(crate) fn max_staleness(&self) -> Option<prost_types::Duration> {

@@ -1,15 +1,15 @@
 //! The request builder for AtomicGet.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use holdfast_proto::{Token, limits::BATCH_KEYS_MAX, v1};
 
 use super::explain_unimplemented;
 use crate::{
-    Answer, Client, Consistency, Error, Replica,
-    ops::read::{ReadOptions, encoded},
+    Answer, Client, Error, Replica,
+    ops::{
+        builder::{send_when_awaited, setters},
+        read::{ReadOptions, encoded},
+    },
     transport::stub,
     types::answer,
 };
@@ -43,37 +43,7 @@ impl AtomicGet {
         }
     }
 
-    /// Sets the consistency level. Defaults to [`Consistency::Session`].
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.options.consistency = consistency;
-        self
-    }
-
-    /// Returns the available data instead of an error if no replica can satisfy a session or
-    /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
-    pub fn serve_behind(mut self) -> Self {
-        self.options.on_behind = v1::OnBehind::Serve;
-        self
-    }
-
-    /// Fails if no replica can satisfy the read, even on a node in failover mode, which otherwise
-    /// serves session reads as [`serve_behind`](Self::serve_behind) does.
-    pub fn fail_behind(mut self) -> Self {
-        self.options.on_behind = v1::OnBehind::Error;
-        self
-    }
-
-    /// Adds a session token for this call only, on top of the client's own.
-    pub fn token(mut self, token: Token) -> Self {
-        self.options.token = Some(token);
-        self
-    }
-
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.timeout = Some(timeout);
-        self
-    }
+    setters!(consistency, serve_behind, fail_behind, token, read_timeout);
 
     async fn send(self) -> Result<AtomicRead, Error> {
         let Self {
@@ -119,10 +89,4 @@ impl AtomicGet {
     }
 }
 
-impl IntoFuture for AtomicGet {
-    type Output = Result<AtomicRead, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+send_when_awaited!(AtomicGet => AtomicRead);

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use holdfast_proto::{Revision, Token, v1};
 
 use super::explain_unimplemented;
 use crate::{
     Client, Error, Replica,
-    ops::write::kind,
+    ops::{
+        builder::{send_when_awaited, setters},
+        write::kind,
+    },
     request_id::RequestIdGuard,
     transport::stub::{self, timed},
     types::{answer, times::duration},
@@ -60,11 +62,7 @@ impl Incr {
         self
     }
 
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
+    setters!(timeout);
 
     async fn send(mut self) -> Result<Incremented, Error> {
         let client = &self.client;
@@ -91,10 +89,4 @@ impl Incr {
     }
 }
 
-impl IntoFuture for Incr {
-    type Output = Result<Incremented, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+send_when_awaited!(Incr => Incremented);

@@ -10,6 +10,7 @@ use holdfast_proto::{
 use crate::{
     Value,
     client::key_bytes,
+    ops::builder::setters,
     types::times::{duration, times},
 };
 
@@ -170,16 +171,7 @@ times!(TxnSet);
 times!(TxnTouch);
 
 impl TxnSet {
-    /// Adds a tag of 1 to 256 bytes. An entry can have at most 64 tags.
-    pub fn tag(mut self, tag: impl Into<String>) -> Self {
-        self.request.tags.push(tag.into());
-        self
-    }
-
-    pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
-        self.request.content_type = content_type.into();
-        self
-    }
+    setters!(tag, content_type);
 
     /// Skips the operation if the key has a value. Replaces `if_present`.
     pub fn if_absent(mut self) -> Self {

@@ -8,7 +8,6 @@ pub(crate) mod outcome;
 
 use std::{collections::HashMap, time::Duration};
 
-use futures::future::BoxFuture;
 use holdfast_proto::{limits::TXN_BYTES_MAX, reason, v1};
 use prost::Message as _;
 use tonic::{Code, Status};
@@ -16,7 +15,10 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::{
     Client, Error, TxnCompare, TxnOp, TxnOutcome,
-    ops::write::kind,
+    ops::{
+        builder::{send_when_awaited, setters},
+        write::kind,
+    },
     request_id::RequestIdGuard,
     transport::stub::{self, timed},
 };
@@ -65,11 +67,7 @@ impl Txn {
         self
     }
 
-    /// Overrides the client's timeout for this call.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
+    setters!(timeout);
 
     /// Sends the request, under its own request ID if it has one.
     pub(crate) async fn call(self) -> Result<v1::TxnResponse, Error> {
@@ -115,13 +113,7 @@ impl Txn {
     }
 }
 
-impl IntoFuture for Txn {
-    type Output = Result<TxnOutcome, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+send_when_awaited!(Txn => TxnOutcome);
 
 /// Returns the key that routes a transaction. With several shards, all its keys share a slot.
 fn first_key(request: &v1::TxnRequest) -> Option<&[u8]> {
