@@ -180,7 +180,7 @@ fn print_id(id: u64, output: &mut Output) -> io::Result<()> {
 
 fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => return output.object(&json::status(status)),
+        OutputFormat::Json | OutputFormat::Jsonl => return output.object(&json::object(status)),
         OutputFormat::Raw => {
             return output.line(&safe(status.leader.as_deref().unwrap_or_default()));
         }
@@ -271,7 +271,7 @@ fn report_health(
 fn print_members(nodes: &[NodeStatus], output: &mut Output) -> io::Result<()> {
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => {
-            output.objects("nodes", nodes.iter().map(json::node))
+            output.objects("nodes", nodes.iter().map(json::object))
         }
         OutputFormat::Raw => nodes
             .iter()

@@ -59,7 +59,7 @@ pub(super) async fn get(
     let answer = &found.answer;
     let is_unchanged = answer.stored && arguments.if_version_not == Some(answer.version);
     match (output.format, &answer.value) {
-        (OutputFormat::Json | OutputFormat::Jsonl, _) => output.object(&json::found(&found))?,
+        (OutputFormat::Json | OutputFormat::Jsonl, _) => output.object(&json::object(&found))?,
         (OutputFormat::Raw, Some(value)) => output.raw(value)?,
         (OutputFormat::Table, Some(value)) => {
             let mut fields = vec![("value", Some(output::display_value(value)))];
@@ -110,7 +110,7 @@ pub(super) async fn set(
 }
 
 pub(super) fn stored(stored: &Stored, output: &mut Output) -> Result<Outcome, Failure> {
-    output.scalar("version", stored.version.to_string(), &json::stored(stored))?;
+    output.scalar("version", stored.version.to_string(), &json::object(stored))?;
     Ok(Outcome::Ok)
 }
 
@@ -203,7 +203,7 @@ async fn preview(client: &Client, target: Target, output: &mut Output) -> Result
 
 pub(super) fn print_preview(preview: &Preview, output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::preview(preview)),
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::object(preview)),
         OutputFormat::Raw => output.line(&preview.entries.to_string()),
         OutputFormat::Table => {
             let mut fields = vec![
@@ -233,7 +233,7 @@ pub(super) async fn refresh(
     }
     let response = refresh.await?;
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::refreshed(&response))?,
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::object(&response))?,
         OutputFormat::Raw => output.line(&response.keys.to_string())?,
         OutputFormat::Table => output.fields(&[
             ("keys", Some(response.keys.to_string())),
@@ -402,7 +402,7 @@ impl ScanPrinter<'_> {
             self.output.bytes(b"\n],\"next_cursor\":")?;
             self.output.object_inline(&cursor)?;
             self.output.bytes(b",\"replica\":")?;
-            self.output.object_inline(&json::replica(&last.replica))?;
+            self.output.object_inline(&json::object(&last.replica))?;
             self.output.bytes(b",\"token\":")?;
             self.output.object_inline(&json::token(&last.token))?;
             self.output.bytes(b"}\n")?;
@@ -445,7 +445,7 @@ impl ScanPrinter<'_> {
 }
 
 pub(super) fn done(done: &Done, output: &mut Output) -> Result<Outcome, Failure> {
-    output.scalar("existed", done.existed.to_string(), &json::done(done))?;
+    output.scalar("existed", done.existed.to_string(), &json::object(done))?;
     Ok(Outcome::Ok)
 }
 

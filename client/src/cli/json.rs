@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 pub(super) use holdfast_proto::json::{Object, url_safe};
 use holdfast_proto::{
     json::{Style, encode},
@@ -12,9 +13,20 @@ use serde::Serialize;
 
 use crate::{
     Answer, AtomicRead, ClusterStatus, Done, Event, Found, Incremented, Inspection, LastError,
-    NodeStatus, PlacementPlan, PlacementStatus, Preview, Refreshed, Replica, Scanned, Scope,
-    ShardMove, Stored, StoredEntry, Subject, Token, Ttl, Watched,
+    MatchedPolicy, NodeStatus, PlacementPlan, PlacementStatus, Preview, Refreshed, Replica, Role,
+    Scanned, Scope, ShardMove, ShardPlan, ShardStatus, Stored, StoredEntry, Subject, Token, Ttl,
+    Watched, ZoneRisk,
 };
+
+/// A response type that has an API message.
+pub(super) trait Message {
+    fn to_object(&self) -> Object;
+}
+
+/// Converts a field to its type in the API message.
+trait ToWire<W> {
+    fn to_wire(&self) -> W;
+}
 
 /// `inspect`: unlike everywhere else, the answer is nested.
 #[derive(Serialize)]
@@ -42,129 +54,70 @@ pub(super) struct EventJson {
     token: Option<String>,
 }
 
-pub(super) fn found(found: &Found) -> Object {
-    let message = v1::GetResponse {
-        answer: Some(wire_answer(&found.answer)),
-        replica: Some(wire_replica(&found.replica)),
-        token: found.token.encode(),
-        lease: None,
-    };
-    encode("GetResponse", &message, Style::Cli)
+/// Maps each type to its message. A field without an expression converts the field of that name.
+macro_rules! messages {
+    (@field $from:ident.$field:ident) => { $from.$field.to_wire() };
+    (@field $from:ident.$field:ident $value:expr) => { $value };
+    ($($from:ident: $type:ty => $message:ident { $($field:ident $(: $value:expr)?),+ $(,)? })+) => {$(
+        impl ToWire<v1::$message> for $type {
+            fn to_wire(&self) -> v1::$message {
+                let $from = self;
+                v1::$message { $($field: messages!(@field $from.$field $($value)?)),+ }
+            }
+        }
+
+        impl ToWire<Option<v1::$message>> for $type {
+            fn to_wire(&self) -> Option<v1::$message> {
+                Some(self.to_wire())
+            }
+        }
+
+        impl Message for $type {
+            fn to_object(&self) -> Object {
+                let message: v1::$message = self.to_wire();
+                encode(stringify!($message), &message, Style::Cli)
+            }
+        }
+    )+};
 }
 
-pub(super) fn stored(stored: &Stored) -> Object {
-    let message = v1::SetResponse {
-        version: stored.version,
-        replica: Some(wire_replica(&stored.replica)),
-        token: stored.token.encode(),
-    };
-    encode("SetResponse", &message, Style::Cli)
-}
-
-pub(super) fn done(done: &Done) -> Object {
-    let message = v1::DeleteResponse {
-        existed: done.existed,
-        replica: Some(wire_replica(&done.replica)),
-        token: done.token.encode(),
-    };
-    encode("DeleteResponse", &message, Style::Cli)
-}
-
-pub(super) fn counter(counter: &Incremented) -> Object {
-    let message = v1::IncrResponse {
-        value: counter.value,
-        version: counter.version,
-        replica: Some(wire_replica(&counter.replica)),
-        token: counter.token.encode(),
-    };
-    encode("IncrResponse", &message, Style::Cli)
-}
-
-pub(super) fn atomic_read(read: &AtomicRead) -> Object {
-    let message = v1::AtomicGetResponse {
-        answers: read.answers.iter().map(wire_answer).collect(),
-        replica: Some(wire_replica(&read.replica)),
-        token: read.token.encode(),
-    };
-    encode("AtomicGetResponse", &message, Style::Cli)
-}
-
-pub(super) fn txn(response: &v1::TxnResponse) -> Object {
-    encode("TxnResponse", response, Style::Cli)
-}
-
-pub(super) fn preview(preview: &Preview) -> Object {
-    let message = v1::PreviewResponse {
-        entries: preview.entries,
-        fresh: preview.fresh,
-        size_bytes: preview.size_bytes,
-        examples: preview.examples.clone(),
-        replica: Some(wire_replica(&preview.replica)),
-        token: preview.token.encode(),
-    };
-    encode("PreviewResponse", &message, Style::Cli)
-}
-
-pub(super) fn refreshed(refreshed: &Refreshed) -> Object {
-    let message = v1::RefreshResponse {
-        keys: refreshed.keys,
-        refreshed: refreshed.refreshed,
-        failed: refreshed.failed,
-        last_error: refreshed.last_error.as_ref().map(wire_last_error),
-        replica: Some(wire_replica(&refreshed.replica)),
-        token: refreshed.token.encode(),
-    };
-    encode("RefreshResponse", &message, Style::Cli)
-}
-
-pub(super) fn scanned(scanned: &Scanned, keys_only: bool) -> Object {
-    let message = v1::ScanEntry {
-        key: scanned.key.clone(),
-        answer: Some(wire_answer(&scanned.answer)),
-        entry: None,
-    };
-    let mut object = encode("ScanEntry", &message, Style::Cli);
-    if keys_only {
-        object.remove("value");
+messages! {
+    found: Found => GetResponse { answer, replica, token, lease: None }
+    stored: Stored => SetResponse { version, replica, token }
+    done: Done => DeleteResponse { existed, replica, token }
+    counter: Incremented => IncrResponse { value, version, replica, token }
+    read: AtomicRead => AtomicGetResponse { answers, replica, token }
+    preview: Preview => PreviewResponse { entries, fresh, size_bytes, examples, replica, token }
+    refresh: Refreshed => RefreshResponse { keys, refreshed, failed, last_error, replica, token }
+    scanned: Scanned => ScanEntry { key, answer, entry: None }
+    inspection: Inspection => InspectResponse {
+        replica, token, why, shard, slot, now, entry, tombstone_revision, policy, answer: None,
     }
-    object
-}
-
-pub(super) fn inspection(inspection: &Inspection) -> InspectJson {
-    let mut answer = encode("Answer", &wire_answer(&inspection.answer), Style::Cli);
-    answer.remove("value");
-    let message = v1::InspectResponse {
-        answer: None,
-        replica: Some(wire_replica(&inspection.replica)),
-        token: inspection.token.encode(),
-        why: inspection.why.clone(),
-        shard: inspection.shard,
-        slot: inspection.slot,
-        now: inspection.now.map(Into::into),
-        entry: inspection.entry.as_ref().map(wire_entry),
-        tombstone_revision: inspection.tombstone_revision,
-        policy: inspection.policy.clone().map(|policy| v1::MatchedPolicy {
-            r#match: policy.pattern,
-            captures: policy.captures,
-            upstream: policy.upstream.unwrap_or_default(),
-        }),
-    };
-    let rest = encode("InspectResponse", &message, Style::Cli);
-    InspectJson { answer, rest }
-}
-
-pub(super) fn watched(watched: &Watched) -> WatchedJson {
-    WatchedJson {
-        begins: watched.begins,
-        replica: replica(&watched.replica),
-        token: watched.token.as_ref().map(token),
+    policy: MatchedPolicy => MatchedPolicy { captures, upstream, r#match: policy.pattern.clone() }
+    answer: Answer => Answer {
+        value, version, refresh_due, refreshing, stored, upstream, content_type,
+        state: enum_number(v1::State::from_str_name, "STATE_", answer.state.as_str()),
+        age_ms: millis(answer.age),
+        ttl_ms: answer.ttl.map(signed_millis),
+        expires_in_ms: answer.expires_in.map(millis),
+        last_error: answer.last_error.as_ref().map(|error| Box::new(error.to_wire())),
     }
-}
-
-pub(super) fn event(event: &Event, resume_from: Option<&Token>, keys_only: bool) -> EventJson {
-    let cause = event.cause.as_str();
-    let message = v1::WatchEvent {
-        cause: enum_number(v1::ChangeCause::from_str_name, "CHANGE_CAUSE_", cause),
+    error: LastError => LastError {
+        at, count, next_attempt,
+        class: enum_number(v1::FailureClass::from_str_name, "FAILURE_CLASS_", &error.class),
+        status: error.status.map_or(0, u32::from),
+    }
+    replica: Replica => Replica {
+        node_id, region, role, revision, stale, replica_lag_ms: replica.lag.map(millis),
+    }
+    entry: StoredEntry => StoredEntry {
+        version, changed, size_bytes, tags, fetched_at, refresh_at, fresh_until, stale_until,
+        expires_at, content_hash, in_memory, etag, last_modified, kept_until, fetched_by,
+        origin: enum_number(v1::Origin::from_str_name, "ORIGIN_", &entry.origin),
+    }
+    event: Event => WatchEvent {
+        shard, revision, at, removed, answer, tags,
+        cause: enum_number(v1::ChangeCause::from_str_name, "CHANGE_CAUSE_", event.cause.as_str()),
         target: match event.subject.clone() {
             Subject::Key(key) => Some(Target::Key(key)),
             Subject::Many(Scope::Tag(tag)) => Some(Target::Tag(tag)),
@@ -172,14 +125,98 @@ pub(super) fn event(event: &Event, resume_from: Option<&Token>, keys_only: bool)
             Subject::Many(Scope::All) => Some(Target::All(true)),
             Subject::Unnamed => None,
         },
-        shard: event.shard,
-        revision: event.revision,
-        at: event.at.map(Into::into),
-        removed: event.removed,
-        answer: event.answer.as_ref().map(wire_answer),
-        tags: event.tags.clone(),
-    };
-    let mut object = encode("WatchEvent", &message, Style::Cli);
+    }
+    status: ClusterStatus => StatusResponse {
+        cluster_id, epoch, shards, leader, nodes, per_shard, expect, removed, placement,
+    }
+    node: NodeStatus => NodeStatus {
+        name, id, role, region, zone, revision, lag, version, healthy, client_address, peer_address,
+        problems, policy_hash, policies_differ, learner_only, replicas, stored_bytes,
+        capacity_bytes, replica_lag_ms: node.replica_lag.map(millis),
+    }
+    shard: ShardStatus => ShardStatus {
+        shard, leader, term, revision, voters, learners, log_time_ahead_ms, stored_bytes,
+        wanted_voters, r#move: shard.moving.to_wire(),
+    }
+    moving: ShardMove => ShardMove { to, from, step, received_bytes, entries_behind, obstacle }
+    placement: PlacementStatus => PlacementStatus {
+        region_copies, paused, leaving, limiting_node, capacity_bytes, zone_risks, is_balanced,
+        replicas: placement.replicas.unwrap_or(0),
+    }
+    risk: ZoneRisk => ZoneRisk { region, zone, shards }
+    plan: PlacementPlan => SetPlacementResponse { created, deleted, copied_bytes, shards }
+    shard: ShardPlan => ShardPlan { shard, voters, learners }
+}
+
+/// Implements [`ToWire`] for the types of fields.
+macro_rules! fields {
+    ($($type:ty => $wire:ty: $convert:expr;)+) => {$(
+        impl ToWire<$wire> for $type {
+            fn to_wire(&self) -> $wire {
+                let convert: fn(&Self) -> $wire = $convert;
+                convert(self)
+            }
+        }
+    )+};
+}
+
+fields! {
+    bool => bool: Clone::clone;
+    u32 => u32: Clone::clone;
+    u64 => u64: Clone::clone;
+    i64 => i64: Clone::clone;
+    Bytes => Bytes: Clone::clone;
+    String => String: Clone::clone;
+    Option<String> => String: |text| text.clone().unwrap_or_default();
+    SystemTime => prost_types::Timestamp: |at| (*at).into();
+    Token => Bytes: Token::encode;
+    Role => i32: |role| enum_number(v1::Role::from_str_name, "ROLE_", role.as_str());
+}
+
+impl<T: ToWire<W>, W> ToWire<Option<W>> for Option<T> {
+    fn to_wire(&self) -> Option<W> {
+        self.as_ref().map(T::to_wire)
+    }
+}
+
+impl<T: ToWire<W>, W> ToWire<Vec<W>> for Vec<T> {
+    fn to_wire(&self) -> Vec<W> {
+        self.iter().map(T::to_wire).collect()
+    }
+}
+
+pub(super) fn object(response: &impl Message) -> Object {
+    response.to_object()
+}
+
+pub(super) fn txn(response: &v1::TxnResponse) -> Object {
+    encode("TxnResponse", response, Style::Cli)
+}
+
+pub(super) fn scanned(scanned: &Scanned, keys_only: bool) -> Object {
+    let mut object = object(scanned);
+    if keys_only {
+        object.remove("value");
+    }
+    object
+}
+
+pub(super) fn inspection(inspection: &Inspection) -> InspectJson {
+    let (mut answer, rest) = (object(&inspection.answer), object(inspection));
+    answer.remove("value");
+    InspectJson { answer, rest }
+}
+
+pub(super) fn watched(watched: &Watched) -> WatchedJson {
+    WatchedJson {
+        begins: watched.begins,
+        replica: object(&watched.replica),
+        token: watched.token.as_ref().map(token),
+    }
+}
+
+pub(super) fn event(event: &Event, resume_from: Option<&Token>, keys_only: bool) -> EventJson {
+    let mut object = object(event);
     // An event carries only a new value, so null would wrongly suggest a miss.
     if keys_only || !event.answer.as_ref().is_some_and(Answer::is_hit) {
         object.remove("value");
@@ -188,60 +225,6 @@ pub(super) fn event(event: &Event, resume_from: Option<&Token>, keys_only: bool)
         event: object,
         token: resume_from.map(token),
     }
-}
-
-pub(super) fn status(status: &ClusterStatus) -> Object {
-    let per_shard = status.per_shard.iter().map(|shard| v1::ShardStatus {
-        shard: shard.shard,
-        leader: shard.leader.clone().unwrap_or_default(),
-        term: shard.term,
-        revision: shard.revision,
-        voters: shard.voters.clone(),
-        learners: shard.learners.clone(),
-        log_time_ahead_ms: shard.log_time_ahead_ms,
-        stored_bytes: shard.stored_bytes,
-        wanted_voters: shard.wanted_voters,
-        r#move: shard.moving.as_ref().map(wire_move),
-    });
-    let message = v1::StatusResponse {
-        cluster_id: status.cluster_id.clone(),
-        epoch: status.epoch,
-        shards: status.shards,
-        leader: status.leader.clone().unwrap_or_default(),
-        nodes: status.nodes.iter().map(wire_node).collect(),
-        per_shard: per_shard.collect(),
-        expect: status.expect,
-        removed: status.removed.clone(),
-        placement: status.placement.as_ref().map(wire_placement),
-    };
-    encode("StatusResponse", &message, Style::Cli)
-}
-
-pub(super) fn plan(plan: &PlacementPlan) -> Object {
-    let shards = plan.shards.iter().map(|shard| v1::ShardPlan {
-        shard: shard.shard,
-        voters: shard.voters.clone(),
-        learners: shard.learners.clone(),
-    });
-    let message = v1::SetPlacementResponse {
-        created: plan.created,
-        deleted: plan.deleted,
-        copied_bytes: plan.copied_bytes,
-        shards: shards.collect(),
-    };
-    encode("SetPlacementResponse", &message, Style::Cli)
-}
-
-pub(super) fn node(node: &NodeStatus) -> Object {
-    encode("NodeStatus", &wire_node(node), Style::Cli)
-}
-
-pub(super) fn replica(replica: &Replica) -> Object {
-    encode("Replica", &wire_replica(replica), Style::Cli)
-}
-
-pub(super) fn last_error(error: &LastError) -> Object {
-    encode("LastError", &wire_last_error(error), Style::Cli)
 }
 
 pub(super) fn token(token: &Token) -> String {
@@ -254,123 +237,6 @@ pub(super) fn instant(at: SystemTime) -> String {
 
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn wire_answer(answer: &Answer) -> v1::Answer {
-    let last_error = answer.last_error.as_ref().map(wire_last_error);
-    v1::Answer {
-        value: answer.value.clone(),
-        state: enum_number(v1::State::from_str_name, "STATE_", answer.state.as_str()),
-        version: answer.version,
-        age_ms: millis(answer.age),
-        ttl_ms: answer.ttl.map(signed_millis),
-        expires_in_ms: answer.expires_in.map(millis),
-        refresh_due: answer.refresh_due,
-        refreshing: answer.refreshing,
-        stored: answer.stored,
-        upstream: answer.upstream.clone().unwrap_or_default(),
-        last_error: last_error.map(Box::new),
-        content_type: answer.content_type.clone().unwrap_or_default(),
-    }
-}
-
-fn wire_last_error(error: &LastError) -> v1::LastError {
-    v1::LastError {
-        class: enum_number(
-            v1::FailureClass::from_str_name,
-            "FAILURE_CLASS_",
-            &error.class,
-        ),
-        status: error.status.map_or(0, u32::from),
-        at: error.at.map(Into::into),
-        count: error.count,
-        next_attempt: error.next_attempt.map(Into::into),
-    }
-}
-
-fn wire_replica(replica: &Replica) -> v1::Replica {
-    v1::Replica {
-        node_id: replica.node_id,
-        region: replica.region.clone(),
-        role: enum_number(v1::Role::from_str_name, "ROLE_", replica.role.as_str()),
-        revision: replica.revision,
-        replica_lag_ms: replica.lag.map(millis),
-        stale: replica.stale,
-    }
-}
-
-fn wire_entry(entry: &StoredEntry) -> v1::StoredEntry {
-    v1::StoredEntry {
-        version: entry.version,
-        changed: entry.changed,
-        origin: enum_number(v1::Origin::from_str_name, "ORIGIN_", &entry.origin),
-        size_bytes: entry.size_bytes,
-        tags: entry.tags.clone(),
-        fetched_at: entry.fetched_at.map(Into::into),
-        refresh_at: entry.refresh_at.map(Into::into),
-        fresh_until: entry.fresh_until.map(Into::into),
-        stale_until: entry.stale_until.map(Into::into),
-        expires_at: entry.expires_at.map(Into::into),
-        content_hash: entry.content_hash,
-        in_memory: entry.in_memory,
-        etag: entry.etag.clone().unwrap_or_default(),
-        last_modified: entry.last_modified.clone().unwrap_or_default(),
-        kept_until: entry.kept_until.map(Into::into),
-        fetched_by: entry.fetched_by,
-    }
-}
-
-fn wire_node(node: &NodeStatus) -> v1::NodeStatus {
-    v1::NodeStatus {
-        name: node.name.clone(),
-        id: node.id,
-        role: enum_number(v1::Role::from_str_name, "ROLE_", node.role.as_str()),
-        region: node.region.clone(),
-        zone: node.zone.clone(),
-        revision: node.revision,
-        lag: node.lag,
-        replica_lag_ms: node.replica_lag.map(millis),
-        version: node.version.clone(),
-        healthy: node.healthy,
-        client_address: node.client_address.clone(),
-        peer_address: node.peer_address.clone(),
-        problems: node.problems.clone(),
-        policy_hash: node.policy_hash,
-        policies_differ: node.policies_differ,
-        learner_only: node.learner_only,
-        replicas: node.replicas,
-        stored_bytes: node.stored_bytes,
-        capacity_bytes: node.capacity_bytes,
-    }
-}
-
-fn wire_placement(placement: &PlacementStatus) -> v1::PlacementStatus {
-    let zone_risks = placement.zone_risks.iter().map(|risk| v1::ZoneRisk {
-        region: risk.region.clone(),
-        zone: risk.zone.clone(),
-        shards: risk.shards.clone(),
-    });
-    v1::PlacementStatus {
-        replicas: placement.replicas.unwrap_or(0),
-        region_copies: placement.region_copies,
-        paused: placement.paused,
-        leaving: placement.leaving.clone(),
-        limiting_node: placement.limiting_node.clone().unwrap_or_default(),
-        capacity_bytes: placement.capacity_bytes,
-        zone_risks: zone_risks.collect(),
-        is_balanced: placement.is_balanced,
-    }
-}
-
-fn wire_move(moving: &ShardMove) -> v1::ShardMove {
-    v1::ShardMove {
-        to: moving.to.clone(),
-        from: moving.from.clone(),
-        step: moving.step.clone(),
-        received_bytes: moving.received_bytes,
-        entries_behind: moving.entries_behind,
-        obstacle: moving.obstacle.clone().unwrap_or_default(),
-    }
 }
 
 /// Returns the number of the enum value `name`, or 0 (unspecified) if `parse` does not know it.
@@ -421,7 +287,7 @@ mod tests {
             revision: 9,
             ..Default::default()
         });
-        serde_json::to_value(found(&Found {
+        serde_json::to_value(object(&Found {
             answer: answer.clone(),
             replica,
             token: Token::new(1),
@@ -495,7 +361,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            serde_json::to_string(&super::status(&ClusterStatus::from(status))).unwrap(),
+            serde_json::to_string(&object(&ClusterStatus::from(status))).unwrap(),
             concat!(
                 r#"{"cluster_id":"c","epoch":0,"shards":1,"leader":null,"nodes":[{"name":"a","id":1,"role":"leader","region":"","zone":"","#,
                 r#""revision":0,"lag":0,"replica_lag_ms":20,"version":"","healthy":true,"client_address":"","peer_address":"","problems":[],"#,
@@ -549,7 +415,7 @@ mod tests {
 
     #[test]
     fn preview_examples_are_objects() {
-        let json = serde_json::to_value(preview(&Preview {
+        let json = serde_json::to_value(object(&Preview {
             entries: 2,
             fresh: 0,
             size_bytes: 0,
@@ -566,17 +432,17 @@ mod tests {
         let (replica, token) = (Replica::from(v1::Replica::default()), Token::new(1));
         let last = answer(None).last_error.unwrap();
         let objects = [
-            stored(&Stored {
+            object(&Stored {
                 version: 1,
                 replica: replica.clone(),
                 token: token.clone(),
             }),
-            done(&Done {
+            object(&Done {
                 existed: true,
                 replica: replica.clone(),
                 token: token.clone(),
             }),
-            refreshed(&Refreshed {
+            object(&Refreshed {
                 keys: 1,
                 refreshed: 1,
                 failed: 0,
@@ -584,9 +450,9 @@ mod tests {
                 replica: replica.clone(),
                 token,
             }),
-            super::replica(&replica),
-            node(&NodeStatus::from(v1::NodeStatus::default())),
-            last_error(&last),
+            object(&replica),
+            object(&NodeStatus::from(v1::NodeStatus::default())),
+            object(&last),
         ];
         let fields = objects.map(|object| serde_json::Map::from(object).len());
         assert_eq!(fields, [3, 3, 6, 6, 16, 5]);

@@ -132,7 +132,7 @@ async fn get(
     let id = lease.as_ref().and_then(|lease| lease.id);
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&LeasedJson {
-            found: json::found(&found),
+            found: json::object(&found),
             lease,
         })?,
         OutputFormat::Raw => {

@@ -85,7 +85,7 @@ pub(super) async fn incr(
 ) -> Result<Outcome, Failure> {
     let incr = client.incr(arguments.key.bytes()?).by(arguments.by);
     let counter = arguments.ttl.into_iter().fold(incr, Incr::ttl).await?;
-    output.scalar("value", counter.value.to_string(), &json::counter(&counter))?;
+    output.scalar("value", counter.value.to_string(), &json::object(&counter))?;
     Ok(Outcome::Ok)
 }
 
@@ -153,7 +153,7 @@ pub(super) async fn atomic_get(
     }
     let read = get.await?;
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::atomic_read(&read))?,
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::object(&read))?,
         OutputFormat::Raw => {
             for answer in &read.answers {
                 output.bytes(answer.value.as_deref().unwrap_or_default())?;

@@ -82,7 +82,7 @@ impl<'a> From<&'a UpstreamAtNode> for AtNodeJson<'a> {
             calls_failed: at.calls_failed,
             usual_fetch_ms: at.usual_fetch.map(json::millis),
             last_success: at.last_success.map(json::instant),
-            last_failure: at.last_failure.as_ref().map(json::last_error),
+            last_failure: at.last_failure.as_ref().map(json::object),
             last_failure_cause: at.last_failure_cause.as_deref(),
         }
     }

@@ -92,7 +92,7 @@ pub(super) async fn placement(
 
 fn print_plan(plan: &PlacementPlan, is_dry_run: bool, output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => return output.object(&json::plan(plan)),
+        OutputFormat::Json | OutputFormat::Jsonl => return output.object(&json::object(plan)),
         OutputFormat::Raw => return output.line(&plan.copied_bytes.to_string()),
         OutputFormat::Table => {}
     }

@@ -21,7 +21,7 @@ pub(in crate::cli) fn summary(status: &ClusterStatus) -> Option<String> {
 
 pub(super) fn print(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => return output.object(&json::status(status)),
+        OutputFormat::Json | OutputFormat::Jsonl => return output.object(&json::object(status)),
         OutputFormat::Raw => return output.line(state(status)),
         OutputFormat::Table => {}
     }
