@@ -73,13 +73,13 @@ pub enum Style {
 
 /// A JSON object that serializes its fields in order. Converting it to a [`Map`] sorts them by name.
 #[derive(Debug, Default)]
-pub struct Object(Vec<(String, Node)>);
+pub struct Object(Vec<(String, JsonValue)>);
 
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-enum Node {
+enum JsonValue {
     Scalar(Value),
-    List(Vec<Node>),
+    List(Vec<JsonValue>),
     Object(Object),
 }
 
@@ -87,7 +87,7 @@ impl Object {
     /// Creates an object with a single bytes field.
     pub fn from_bytes(name: &str, bytes: &[u8]) -> Self {
         let (name, text) = bytes_field(name, bytes);
-        Self(vec![(name, Node::Scalar(text.into()))])
+        Self(vec![(name, JsonValue::Scalar(text.into()))])
     }
 
     /// Removes a top-level field, in its text or base64 form.
@@ -101,9 +101,11 @@ impl Object {
         self.0
             .retain(|(name, _)| !PLACEMENT_FIELDS.contains(&name.as_str()));
         for (_, value) in &mut self.0 {
-            let Node::List(items) = value else { continue };
+            let JsonValue::List(items) = value else {
+                continue;
+            };
             for item in items {
-                if let Node::Object(object) = item {
+                if let JsonValue::Object(object) = item {
                     object.remove_placement();
                 }
             }
@@ -184,9 +186,9 @@ fn object(message: &DynamicMessage, style: Style) -> Object {
             Field::Message(answer) if name == "answer" => entries.extend(object(answer, style).0),
             Field::Message(time) if time.descriptor().full_name() == "google.protobuf.Duration" => {
                 let millis = is_set.then(|| millis(time)).flatten();
-                entries.push((format!("{name}_ms"), Node::Scalar(millis.into())));
+                entries.push((format!("{name}_ms"), JsonValue::Scalar(millis.into())));
             }
-            _ if !is_set => entries.push((name.to_owned(), Node::Scalar(Value::Null))),
+            _ if !is_set => entries.push((name.to_owned(), JsonValue::Scalar(Value::Null))),
             Field::Bytes(bytes) => entries.extend(Object::from_bytes(name, bytes).0),
             value => entries.push((name.to_owned(), node(&field, value, style))),
         }
@@ -205,7 +207,7 @@ fn bytes_field(name: &str, bytes: &[u8]) -> (String, String) {
     }
 }
 
-fn node(field: &FieldDescriptor, value: &Field, style: Style) -> Node {
+fn node(field: &FieldDescriptor, value: &Field, style: Style) -> JsonValue {
     let scalar: Value = match value {
         Field::U32(0) if style == Style::Cli && field.name() == "status" => Value::Null,
         Field::Bool(value) => (*value).into(),
@@ -222,7 +224,7 @@ fn node(field: &FieldDescriptor, value: &Field, style: Style) -> Node {
         // Only list elements get here. They have no name of their own that could mark base64.
         Field::Bytes(bytes) => match style {
             Style::Rest => bytes_field(field.name(), bytes).1.into(),
-            Style::Cli => return Node::Object(Object::from_bytes("key", bytes)),
+            Style::Cli => return JsonValue::Object(Object::from_bytes("key", bytes)),
         },
         Field::EnumNumber(number) => match field.kind() {
             Kind::Enum(descriptor) => enum_value(&descriptor, *number, style),
@@ -230,11 +232,11 @@ fn node(field: &FieldDescriptor, value: &Field, style: Style) -> Node {
         },
         Field::Message(message) => match message.descriptor().full_name() {
             "google.protobuf.Timestamp" => rfc3339(message).into(),
-            _ => return Node::Object(object(message, style)),
+            _ => return JsonValue::Object(object(message, style)),
         },
         Field::List(values) => {
             let nodes = values.iter().map(|value| node(field, value, style));
-            return Node::List(nodes.collect());
+            return JsonValue::List(nodes.collect());
         }
         Field::Map(values) => {
             let entry = |(key, value): (&MapKey, &Field)| {
@@ -244,10 +246,10 @@ fn node(field: &FieldDescriptor, value: &Field, style: Style) -> Node {
                 };
                 (key, node(field, value, style))
             };
-            return Node::Object(Object(values.iter().map(entry).collect()));
+            return JsonValue::Object(Object(values.iter().map(entry).collect()));
         }
     };
-    Node::Scalar(scalar)
+    JsonValue::Scalar(scalar)
 }
 
 fn enum_value(descriptor: &EnumDescriptor, number: i32, style: Style) -> Value {
@@ -278,10 +280,10 @@ fn rfc3339(message: &DynamicMessage) -> Option<String> {
     Some(text)
 }
 
-fn to_value(node: Node) -> Value {
+fn to_value(node: JsonValue) -> Value {
     match node {
-        Node::Scalar(value) => value,
-        Node::List(nodes) => Value::Array(nodes.into_iter().map(to_value).collect()),
-        Node::Object(object) => Value::Object(object.into()),
+        JsonValue::Scalar(value) => value,
+        JsonValue::List(nodes) => Value::Array(nodes.into_iter().map(to_value).collect()),
+        JsonValue::Object(object) => Value::Object(object.into()),
     }
 }

@@ -254,14 +254,14 @@ mod tests {
     use holdfast_proto::v1;
 
     use super::*;
-    use crate::test_support::{Node, client, token};
+    use crate::test_support::{MockNode, client, token};
 
-    async fn run(node: &Node, line: &[&str]) -> (Outcome, String) {
+    async fn run(node: &MockNode, line: &[&str]) -> (Outcome, String) {
         let (outcome, text) = try_run(node, line).await;
         (outcome.unwrap(), text)
     }
 
-    async fn try_run(node: &Node, line: &[&str]) -> (Result<Outcome, Failure>, String) {
+    async fn try_run(node: &MockNode, line: &[&str]) -> (Result<Outcome, Failure>, String) {
         let arguments = Arguments::try_parse_from([&["holdfast"], line].concat()).unwrap();
         let (mut output, written) = Output::into_memory(arguments.format().unwrap());
         let outcome = dispatch(arguments.command, &client(&[node]), &mut output).await;
@@ -293,7 +293,7 @@ mod tests {
 
     #[tokio::test]
     async fn miss_prints_only_in_json() {
-        let node = Node::start([]).await;
+        let node = MockNode::start([]).await;
         assert_eq!(
             run(&node, &["get", "k"]).await,
             (Outcome::Miss, String::new())
@@ -312,7 +312,7 @@ mod tests {
 
     #[tokio::test]
     async fn hit_is_escaped_unless_raw() {
-        let node = Node::start([]).await;
+        let node = MockNode::start([]).await;
         let hit = v1::Answer {
             value: Some("a\x1b\n".into()),
             state: v1::State::Stale as i32,
@@ -339,7 +339,7 @@ mod tests {
 
     #[tokio::test]
     async fn set_prints_version_and_token() {
-        let node = Node::start([]).await;
+        let node = MockNode::start([]).await;
         let (outcome, text) = run(&node, &["set", "k", "v", "-o", "jsonl"]).await;
         assert_eq!((outcome, text.lines().count()), (Outcome::Ok, 1));
         let json: serde_json::Value = serde_json::from_str(&text).unwrap();
@@ -354,7 +354,7 @@ mod tests {
     async fn check_exit_code_depends_on_format() {
         use crate::test_support::operators::{node, status, upstream};
 
-        let server = Node::start([]).await;
+        let server = MockNode::start([]).await;
         let check = |format| ["check", "--format", format];
         server.status(status(), vec![upstream("profiles")]);
         assert_eq!(run(&server, &["check"]).await.0, Outcome::Ok);
@@ -374,7 +374,7 @@ mod tests {
 
     #[tokio::test]
     async fn self_health_reports_serving_status() {
-        let node = Node::start([]).await;
+        let node = MockNode::start([]).await;
         let health = ["cluster", "health", "--self"];
         let (outcome, text) = run(&node, &health).await;
         assert_eq!((outcome, text.as_str()), (Outcome::Ok, "healthy\n"));
@@ -386,7 +386,7 @@ mod tests {
 
     #[tokio::test]
     async fn export_fails_without_entry_metadata() {
-        let node = Node::start([]).await;
+        let node = MockNode::start([]).await;
         node.page(vec![page(&["a"], "")]);
         let (outcome, text) = try_run(&node, &["export", "jsonl"]).await;
         assert!(matches!(
@@ -398,7 +398,7 @@ mod tests {
 
     #[tokio::test]
     async fn scan_of_all_pages_is_one_json_document() {
-        let node = Node::start([]).await;
+        let node = MockNode::start([]).await;
         for messages in [
             vec![page(&[], "1")],
             vec![page(&["a", "b"], "2")],

@@ -244,9 +244,9 @@ impl<'a> Cluster<'a> {
                     .diagnose(timed(v1::DiagnoseRequest {}, left))
                     .await
             });
-        let told = Diagnosis::read(parts.await?);
-        let told = tokio::time::timeout(deadline.left(), told).await;
-        told.map_err(|_| Error::deadline(deadline.total(), None))?
+        let diagnosis = Diagnosis::read(parts.await?);
+        let diagnosis = tokio::time::timeout(deadline.left(), diagnosis).await;
+        diagnosis.map_err(|_| Error::deadline(deadline.total(), None))?
     }
 }
 

@@ -23,7 +23,7 @@ pub struct Diagnosis {
 
 impl Diagnosis {
     pub(crate) async fn read(mut parts: Streaming<DiagnoseResponse>) -> Result<Self, Error> {
-        let mut told = Self::default();
+        let mut diagnosis = Self::default();
         let mut bytes = 0;
         let failed = |status| Error::from_status(&status, false);
         while let Some(part) = parts.message().await.map_err(failed)? {
@@ -32,12 +32,13 @@ impl Diagnosis {
                 let message = format!("the node's diagnostics exceed {BYTES_MAX} bytes");
                 return Err(Error::too_large(None, &message, false));
             }
-            told.node = part.name;
-            told.files
+            diagnosis.node = part.name;
+            diagnosis
+                .files
                 .entry(part.file)
                 .or_default()
                 .extend_from_slice(&part.data);
         }
-        Ok(told)
+        Ok(diagnosis)
     }
 }

@@ -90,12 +90,12 @@ mod tests {
     use super::*;
     use crate::{
         Applied,
-        test_support::{Node, client},
+        test_support::{MockNode, client},
     };
 
     #[tokio::test]
     async fn a_value_of_another_type_is_an_error_and_no_miss() {
-        let node = Node::start([]).await;
+        let node = MockNode::start([]).await;
         let client = client(&[&node]);
         node.answer(v1::Answer {
             value: Some("[2,3,5]".into()),

@@ -32,7 +32,7 @@ pub(crate) enum Step {
     Hang,
 }
 
-pub(crate) struct Node {
+pub(crate) struct MockNode {
     address: String,
     script: Arc<Script>,
     server: tokio::task::JoinHandle<()>,
@@ -63,7 +63,7 @@ struct Seen {
 #[derive(Clone)]
 struct Service(Arc<Script>);
 
-impl Node {
+impl MockNode {
     pub(crate) async fn start(steps: impl IntoIterator<Item = Step>) -> Self {
         Self::serve(
             tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
@@ -117,7 +117,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for MockNode {
     fn drop(&mut self) {
         self.server.abort();
     }
@@ -348,13 +348,13 @@ fn unknown() -> Step {
     )
 }
 
-fn builder(nodes: &[&Node]) -> Builder {
+fn builder(nodes: &[&MockNode]) -> Builder {
     Client::builder()
         .endpoints(nodes.iter().map(|node| node.address.clone()))
         .follow(Follow::Leader)
 }
 
-pub(crate) fn client(nodes: &[&Node]) -> Client {
+pub(crate) fn client(nodes: &[&MockNode]) -> Client {
     builder(nodes).build().unwrap()
 }
 
@@ -368,7 +368,7 @@ async fn nobody() -> String {
 async fn breaks_off() -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let node = Node::start([Step::Hang]).await;
+    let node = MockNode::start([Step::Hang]).await;
     tokio::spawn(async move {
         let (mut near, _) = listener.accept().await.unwrap();
         let mut far = tokio::net::TcpStream::connect(&node.address).await.unwrap();
@@ -389,7 +389,10 @@ async fn breaks_off() -> String {
 
 #[tokio::test]
 async fn a_write_without_request_id_is_not_sent_again_when_its_outcome_is_unknown() {
-    let (a, b) = (Node::start([unknown()]).await, Node::start([]).await);
+    let (a, b) = (
+        MockNode::start([unknown()]).await,
+        MockNode::start([]).await,
+    );
     let error = builder(&[&a, &b])
         .request_ids(false)
         .build()
@@ -407,7 +410,7 @@ async fn a_write_without_request_id_is_not_sent_again_when_its_outcome_is_unknow
 
 #[tokio::test]
 async fn a_write_without_request_id_is_sent_again_when_it_did_not_happen() {
-    let (a, b) = (Node::start([no()]).await, Node::start([]).await);
+    let (a, b) = (MockNode::start([no()]).await, MockNode::start([]).await);
     let stored = builder(&[&a, &b])
         .request_ids(false)
         .build()
@@ -420,7 +423,7 @@ async fn a_write_without_request_id_is_sent_again_when_it_did_not_happen() {
 
 #[tokio::test]
 async fn every_try_of_a_mutation_carries_the_same_request_id() {
-    let a = Node::start([unknown(), no(), unknown()]).await;
+    let a = MockNode::start([unknown(), no(), unknown()]).await;
     let client = client(&[&a]);
     client.delete("k").await.unwrap();
     let ids: Vec<_> = a
@@ -439,7 +442,7 @@ async fn every_try_of_a_mutation_carries_the_same_request_id() {
 
 #[tokio::test]
 async fn once_unknown_a_mutation_is_never_reported_as_not_applied() {
-    let a = Node::start([unknown(), no(), no()]).await;
+    let a = MockNode::start([unknown(), no(), no()]).await;
     let error = builder(&[&a])
         .retries(2)
         .build()
@@ -456,7 +459,7 @@ async fn once_unknown_a_mutation_is_never_reported_as_not_applied() {
 
 #[tokio::test]
 async fn lost_connection_retries_only_with_request_id() {
-    let b = Node::start([]).await;
+    let b = MockNode::start([]).await;
     let to = |address: String| {
         let builder = Client::builder().endpoints([address, b.address.clone()]);
         builder.follow(Follow::Leader)
@@ -489,8 +492,8 @@ async fn lost_connection_retries_only_with_request_id() {
 
 #[tokio::test]
 async fn only_writes_follow_the_leader_hint() {
-    let leader = Node::start([]).await;
-    let a = Node::start([Step::Hint(leader.address.clone())]).await;
+    let leader = MockNode::start([]).await;
+    let a = MockNode::start([Step::Hint(leader.address.clone())]).await;
     let client = client(&[&a]);
     // Until the connection to an address that was only heard of stands, writes go on as before.
     let mut writes = 0;
@@ -505,8 +508,8 @@ async fn only_writes_follow_the_leader_hint() {
 
 #[tokio::test]
 async fn a_client_that_does_not_follow_the_leader_stays_with_its_endpoints() {
-    let leader = Node::start([]).await;
-    let a = Node::start([Step::Hint(leader.address.clone())]).await;
+    let leader = MockNode::start([]).await;
+    let a = MockNode::start([Step::Hint(leader.address.clone())]).await;
     let client = builder(&[&a]).follow(Follow::Nobody).build().unwrap();
     for _ in 0..100 {
         client.set("k", "v").await.unwrap();
@@ -537,7 +540,7 @@ async fn black_hole() -> (String, Vec<tokio::net::TcpStream>) {
 async fn blackholed_leader_does_not_stall_writes() {
     const CONNECT: Duration = Duration::from_secs(30);
     let (address, _queued) = black_hole().await;
-    let a = Node::start([Step::Hint(address.clone()), Step::Hint(address)]).await;
+    let a = MockNode::start([Step::Hint(address.clone()), Step::Hint(address)]).await;
     let client = builder(&[&a])
         .connect_timeout(CONNECT)
         .timeout(CONNECT)
@@ -559,21 +562,21 @@ async fn next_call_skips_a_failed_node() {
     // It refuses connections until it listens.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let a = Node::start([]).await;
+    let a = MockNode::start([]).await;
     let endpoints = [socket.local_addr().unwrap().to_string(), a.address.clone()];
     let builder = Client::builder().endpoints(endpoints).hedging(false);
     let client = builder.build().unwrap();
     client.get("k").await.unwrap();
     // Its first backoff is over, and it would answer a call that tried it first.
     tokio::time::sleep(Duration::from_millis(400)).await;
-    let failed = Node::serve(socket.listen(8).unwrap(), []);
+    let failed = MockNode::serve(socket.listen(8).unwrap(), []);
     client.get("k").await.unwrap();
     assert_eq!((failed.calls(), a.calls()), (0, 2));
 }
 
 #[tokio::test]
 async fn sessions_share_request_ids_but_not_tokens() {
-    let a = Node::start([]).await;
+    let a = MockNode::start([]).await;
     let client = client(&[&a]);
     let (ada, bob) = (client.session(), client.session());
     ada.set("k", "v").await.unwrap();
@@ -596,12 +599,12 @@ async fn sessions_share_request_ids_but_not_tokens() {
 
 #[tokio::test]
 async fn refused_write_follows_leader_hint_immediately() {
-    let leader = Node::start([]).await;
+    let leader = MockNode::start([]).await;
     let metadata = [
         (reason::APPLIED, reason::APPLIED_NO),
         (reason::LEADER, leader.address.as_str()),
     ];
-    let a = Node::start([unavailable(reason::NO_LEADER, &metadata)]).await;
+    let a = MockNode::start([unavailable(reason::NO_LEADER, &metadata)]).await;
     let client = builder(&[&a]).retries(0).build().unwrap();
     client.set("k", "v").await.unwrap();
     assert_eq!((a.calls(), leader.calls()), (1, 1));
@@ -609,7 +612,7 @@ async fn refused_write_follows_leader_hint_immediately() {
 
 #[tokio::test]
 async fn unreachable_leader_does_not_fail_writes() {
-    let a = Node::start([Step::Hint(nobody().await)]).await;
+    let a = MockNode::start([Step::Hint(nobody().await)]).await;
     let client = client(&[&a]);
     client.set("k", "v").await.unwrap();
     client.set("k", "v").await.unwrap();
@@ -618,7 +621,7 @@ async fn unreachable_leader_does_not_fail_writes() {
 
 #[tokio::test]
 async fn a_dead_first_endpoint_fails_over() {
-    let b = Node::start([]).await;
+    let b = MockNode::start([]).await;
     let client = Client::builder()
         .endpoints([nobody().await, b.address.clone()])
         .retries(0)
@@ -631,13 +634,13 @@ async fn a_dead_first_endpoint_fails_over() {
 
 #[tokio::test]
 async fn node_death_between_calls_fails_no_request() {
-    let b = Node::start([]).await;
+    let b = MockNode::start([]).await;
     let mortal = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .unwrap();
-    let a = mortal.spawn(Node::start([])).await.unwrap();
+    let a = mortal.spawn(MockNode::start([])).await.unwrap();
     // Nor does a slow machine make it ask twice.
     let client = builder(&[&a, &b])
         .retries(0)
@@ -653,7 +656,10 @@ async fn node_death_between_calls_fails_no_request() {
 
 #[tokio::test]
 async fn read_fails_over_and_demotes_silent_node() {
-    let (a, b) = (Node::start([Step::Hang]).await, Node::start([]).await);
+    let (a, b) = (
+        MockNode::start([Step::Hang]).await,
+        MockNode::start([]).await,
+    );
     let client = builder(&[&a, &b])
         .hedging(false)
         .timeout(Duration::from_millis(600))
@@ -667,7 +673,7 @@ async fn read_fails_over_and_demotes_silent_node() {
 #[tokio::test]
 async fn slow_read_is_hedged_to_another_node() {
     let silent = std::iter::repeat_with(|| Step::Hang).take(10);
-    let (a, b) = (Node::start(silent).await, Node::start([]).await);
+    let (a, b) = (MockNode::start(silent).await, MockNode::start([]).await);
     let client = client(&[&a, &b]);
     for _ in 0..20 {
         let read = client
@@ -685,8 +691,8 @@ async fn slow_read_is_hedged_to_another_node() {
 #[cfg(feature = "cli")]
 #[tokio::test]
 async fn client_discovers_members_and_reads_the_nearest() {
-    let (asked, near) = (Node::start([]).await, Node::start([]).await);
-    let member = |name: &str, region: &str, node: &Node| v1::Member {
+    let (asked, near) = (MockNode::start([]).await, MockNode::start([]).await);
+    let member = |name: &str, region: &str, node: &MockNode| v1::Member {
         name: name.into(),
         region: region.into(),
         client_address: node.address.clone(),
@@ -715,8 +721,8 @@ async fn client_discovers_members_and_reads_the_nearest() {
 #[tokio::test]
 async fn read_fails_over_from_an_unavailable_node() {
     let (a, b) = (
-        Node::start([unavailable(reason::NOT_READY, &[])]).await,
-        Node::start([]).await,
+        MockNode::start([unavailable(reason::NOT_READY, &[])]).await,
+        MockNode::start([]).await,
     );
     let client = builder(&[&a, &b]).retries(0).build().unwrap();
     client.get("k").await.unwrap();
@@ -740,7 +746,7 @@ async fn a_permanent_error_is_not_tried_again() {
         "the key is empty",
         details,
     ));
-    let (a, b) = (Node::start([fail]).await, Node::start([]).await);
+    let (a, b) = (MockNode::start([fail]).await, MockNode::start([]).await);
     let error = client(&[&a, &b]).get("").await.unwrap_err();
     assert_eq!(error.field(), Some("key"));
     assert_eq!((a.calls(), b.calls()), (1, 0));
@@ -748,7 +754,7 @@ async fn a_permanent_error_is_not_tried_again() {
 
 #[tokio::test]
 async fn exhausted_retries_report_the_server_error() {
-    let a = Node::start(std::iter::repeat_with(no).take(10)).await;
+    let a = MockNode::start(std::iter::repeat_with(no).take(10)).await;
     let client = Client::builder()
         .endpoints([a.address.clone(), nobody().await])
         .retries(2)
@@ -763,7 +769,7 @@ async fn exhausted_retries_report_the_server_error() {
 
 #[tokio::test]
 async fn each_attempt_sends_the_remaining_timeout() {
-    let a = Node::start([no(), no()]).await;
+    let a = MockNode::start([no(), no()]).await;
     client(&[&a])
         .set("k", "v")
         .timeout(Duration::from_secs(3))
@@ -789,7 +795,7 @@ async fn each_attempt_sends_the_remaining_timeout() {
 
 #[tokio::test]
 async fn timeout_after_send_leaves_write_unknown() {
-    let a = Node::start([Step::Hang]).await;
+    let a = MockNode::start([Step::Hang]).await;
     let error = client(&[&a])
         .set("k", "v")
         .timeout(Duration::from_millis(100))
@@ -801,7 +807,7 @@ async fn timeout_after_send_leaves_write_unknown() {
 
 #[tokio::test]
 async fn timed_out_retry_reports_the_previous_error() {
-    let a = Node::start([unavailable(reason::NO_LEADER, &[]), Step::Hang]).await;
+    let a = MockNode::start([unavailable(reason::NO_LEADER, &[]), Step::Hang]).await;
     let error = client(&[&a])
         .get("k")
         .timeout(Duration::from_millis(500))
@@ -825,7 +831,7 @@ async fn unconnected_write_is_not_applied() {
 
 #[tokio::test]
 async fn session_read_sends_the_write_token() {
-    let a = Node::start([]).await;
+    let a = MockNode::start([]).await;
     let client = client(&[&a]);
     client.set("k", "v").await.unwrap();
     client.get("k").await.unwrap();
@@ -847,7 +853,7 @@ async fn session_read_sends_the_write_token() {
 async fn old_epoch_token_is_dropped_after_error() {
     let details =
         ErrorDetails::with_error_info(reason::TOKEN_EPOCH, reason::DOMAIN, HashMap::new());
-    let a = Node::start([Step::Fail(Status::with_error_details(
+    let a = MockNode::start([Step::Fail(Status::with_error_details(
         Code::FailedPrecondition,
         "",
         details,
@@ -880,7 +886,7 @@ async fn a_page_is_whole_or_an_error() {
         replica: Some(v1::Replica::default()),
         token: token(3).encode(),
     };
-    let a = Node::start([]).await;
+    let a = MockNode::start([]).await;
     let client = client(&[&a]);
 
     a.page(vec![first.clone(), last]);
@@ -915,7 +921,7 @@ async fn scan_stream_follows_pages_and_keeps_cursor() {
             token: token(3).encode(),
         }]
     };
-    let a = Node::start([]).await;
+    let a = MockNode::start([]).await;
     let client = client(&[&a]);
 
     a.page(page("a", "2"));
@@ -944,9 +950,9 @@ async fn scan_stream_follows_pages_and_keeps_cursor() {
 #[tokio::test]
 async fn watch_resumes_on_another_node() {
     let (a, b, c) = (
-        Node::start([]).await,
-        Node::start([out_of_range()]).await,
-        Node::start([]).await,
+        MockNode::start([]).await,
+        MockNode::start([out_of_range()]).await,
+        MockNode::start([]).await,
     );
     a.changes([3, 4]);
     c.changes([5]);
@@ -971,8 +977,8 @@ async fn watch_resumes_on_another_node() {
 #[tokio::test]
 async fn watch_fails_when_every_node_has_compacted() {
     let (a, b) = (
-        Node::start([out_of_range()]).await,
-        Node::start([out_of_range()]).await,
+        MockNode::start([out_of_range()]).await,
+        MockNode::start([out_of_range()]).await,
     );
     let mut watch = client(&[&a, &b]).watch("k").after(token(1)).stream();
     let error = watch.next().await.unwrap().unwrap_err();

@@ -17,7 +17,7 @@ use tonic_health::pb::{
     health_server::{Health, HealthServer},
 };
 
-use super::{Node, Service, not_scripted};
+use super::{MockNode, Service, not_scripted};
 
 #[derive(Default)]
 pub(super) struct Script {
@@ -28,7 +28,7 @@ pub(super) struct Script {
     members: Mutex<Vec<v1::Member>>,
 }
 
-impl Node {
+impl MockNode {
     pub(crate) fn status(&self, status: v1::StatusResponse, upstreams: Vec<v1::Upstream>) {
         *self.script.operators.status.lock() = status;
         *self.script.operators.upstreams.lock() = upstreams;
@@ -159,8 +159,8 @@ impl ClusterService for Service {
         if members.is_empty() {
             return not_scripted();
         }
-        let told = stream::iter([Ok(v1::WatchMembersResponse { members })]);
-        Ok(Response::new(told.chain(stream::pending()).boxed()))
+        let first = stream::iter([Ok(v1::WatchMembersResponse { members })]);
+        Ok(Response::new(first.chain(stream::pending()).boxed()))
     }
 
     async fn add_member(

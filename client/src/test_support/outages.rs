@@ -11,7 +11,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Node, Step, black_hole, builder, nobody, unavailable};
+use super::{MockNode, Step, black_hole, builder, nobody, unavailable};
 use crate::{Applied, Builder, Client, Follow, transport::retry::CallKind};
 
 /// A timeout that no test waits for.
@@ -36,7 +36,7 @@ fn patient(endpoints: Vec<String>) -> Builder {
 }
 
 /// Forwards connections to `node` until `is_cut` is set. After that they stay open and silent.
-async fn link(node: &Node, is_cut: &watch::Sender<bool>) -> String {
+async fn link(node: &MockNode, is_cut: &watch::Sender<bool>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (target, is_cut) = (node.address.clone(), is_cut.clone());
@@ -59,7 +59,7 @@ async fn link(node: &Node, is_cut: &watch::Sender<bool>) -> String {
 
 #[tokio::test]
 async fn new_client_does_not_wait_for_dead_endpoints() {
-    let node = Node::start([]).await;
+    let node = MockNode::start([]).await;
     let (dropping, _queued) = black_hole().await;
     let silent = link(&node, &watch::Sender::new(true)).await;
     let endpoints = vec![silent, dropping, nobody().await, node.address.clone()];
@@ -78,7 +78,7 @@ async fn new_client_does_not_wait_for_dead_endpoints() {
 async fn dead_members_of_the_clients_region_get_no_reads() {
     use holdfast_proto::v1;
 
-    let node = Node::start([]).await;
+    let node = MockNode::start([]).await;
     let (dropping, _queued) = black_hole().await;
     let silent = link(&node, &watch::Sender::new(true)).await;
     let member = |region: &str, address: &str| v1::Member {
@@ -107,7 +107,7 @@ async fn dead_members_of_the_clients_region_get_no_reads() {
 #[tokio::test]
 async fn running_client_leaves_a_lost_region() {
     const LOST_NODES: usize = 8;
-    let (lost, survivor) = (Node::start([]).await, Node::start([]).await);
+    let (lost, survivor) = (MockNode::start([]).await, MockNode::start([]).await);
     let is_cut = watch::Sender::new(false);
     let mut endpoints = Vec::new();
     for _ in 0..LOST_NODES {
@@ -132,7 +132,7 @@ async fn running_client_leaves_a_lost_region() {
 
 #[tokio::test]
 async fn long_outage_fails_after_one_round() {
-    let node = Node::start([leaderless(NEVER * 2)]).await;
+    let node = MockNode::start([leaderless(NEVER * 2)]).await;
     let (dropping, _queued) = black_hole().await;
     let endpoints = vec![dropping, node.address.clone()];
     let client = patient(endpoints).build().unwrap();
@@ -147,8 +147,8 @@ async fn long_outage_fails_after_one_round() {
 
 #[tokio::test]
 async fn write_moves_from_an_isolated_node_to_the_majority() {
-    let isolated = Node::start([leaderless(NEVER)]).await;
-    let connected = Node::start([]).await;
+    let isolated = MockNode::start([leaderless(NEVER)]).await;
+    let connected = MockNode::start([]).await;
     let client = builder(&[&isolated, &connected]).build().unwrap();
     client.set("k", "v").await.unwrap();
     assert_eq!((isolated.calls(), connected.calls()), (1, 1));
@@ -157,7 +157,7 @@ async fn write_moves_from_an_isolated_node_to_the_majority() {
 #[tokio::test]
 async fn longer_timeout_outlasts_the_retry_limit() {
     let steps = std::iter::repeat_with(|| leaderless(PATIENCE / 2)).take(4);
-    let node = Node::start(steps).await;
+    let node = MockNode::start(steps).await;
     let client = builder(&[&node]).retries(1).build().unwrap();
     client.set("k", "v").timeout(PATIENCE).await.unwrap();
     assert_eq!(node.calls(), 5);
@@ -165,7 +165,7 @@ async fn longer_timeout_outlasts_the_retry_limit() {
 
 #[tokio::test]
 async fn write_to_silent_nodes_reports_its_deadline() {
-    let node = Node::start([]).await;
+    let node = MockNode::start([]).await;
     let is_cut = watch::Sender::new(true);
     let endpoints = vec![link(&node, &is_cut).await, link(&node, &is_cut).await];
     let client = patient(endpoints).build().unwrap();
@@ -179,7 +179,7 @@ async fn write_to_silent_nodes_reports_its_deadline() {
 
 #[tokio::test]
 async fn reads_return_to_a_first_endpoint_that_was_slow_to_connect() {
-    let (first, second) = (Node::start([]).await, Node::start([]).await);
+    let (first, second) = (MockNode::start([]).await, MockNode::start([]).await);
     // The kernel accepts the connection, which is silent until it is forwarded below.
     let slow = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = slow.local_addr().unwrap().to_string();
@@ -221,7 +221,7 @@ async fn balancer(targets: Vec<String>) -> (String, watch::Receiver<usize>) {
 #[tokio::test]
 async fn client_behind_one_address_leaves_an_isolated_node() {
     let steps = std::iter::repeat_with(|| leaderless(Duration::from_secs(3))).take(1000);
-    let (isolated, healthy) = (Node::start(steps).await, Node::start([]).await);
+    let (isolated, healthy) = (MockNode::start(steps).await, MockNode::start([]).await);
     let (address, _) = balancer(vec![isolated.address.clone(), healthy.address.clone()]).await;
     let builder = patient(vec![address]).follow(Follow::Nobody);
     let client = builder.timeout(PATIENCE).build().unwrap();
@@ -232,7 +232,7 @@ async fn client_behind_one_address_leaves_an_isolated_node() {
 
 #[tokio::test]
 async fn client_behind_one_address_skips_connections_to_a_frozen_node() {
-    let (frozen, healthy) = (Node::start([]).await, Node::start([]).await);
+    let (frozen, healthy) = (MockNode::start([]).await, MockNode::start([]).await);
     let is_cut = watch::Sender::new(false);
     let mut targets = vec![link(&frozen, &is_cut).await; 3];
     targets.push(healthy.address.clone());
@@ -250,7 +250,7 @@ async fn client_behind_one_address_skips_connections_to_a_frozen_node() {
 async fn lost_quorum_causes_few_reconnects() {
     const CALLS: usize = 50;
     let steps = std::iter::repeat_with(|| leaderless(NEVER * 2)).take(CALLS * 4);
-    let node = Node::start(steps).await;
+    let node = MockNode::start(steps).await;
     let (address, connections) = balancer(vec![node.address.clone()]).await;
     let client = patient(vec![address])
         .follow(Follow::Nobody)

@@ -366,7 +366,7 @@ impl ExchangeStream {
             replica,
             token,
             decoded: decoded.map(|token| Arc::new(token.unwrap_or_default())),
-            came_at: now(),
+            received_at: now(),
         });
         // Wake callers outside the lock, because each will immediately send its next call.
         let callers: Vec<_> = {

@@ -280,12 +280,12 @@ mod tests {
 
     #[test]
     fn overload_retries_follow_pushback_and_are_bounded() {
-        let said = Some(Duration::from_millis(40));
+        let retry_after = Some(Duration::from_millis(40));
         let full = error(
             Code::ResourceExhausted,
             reason::OVERLOADED,
             None,
-            said,
+            retry_after,
             CallKind::Read,
         );
         assert_eq!(

@@ -242,7 +242,7 @@ pub(crate) struct ReplyPosition {
     pub(crate) token: Bytes,
     /// `token`, decoded once for all replies. `None` if it is invalid.
     pub(crate) decoded: Option<Arc<Token>>,
-    pub(crate) came_at: Instant,
+    pub(crate) received_at: Instant,
 }
 
 /// One page of a Scan.

@@ -19,12 +19,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const HEARTBEAT_POLLS: u32 = 10;
 
 /// Streams the member list. Ends with an error when the node stops or leaves the cluster.
-pub(crate) fn told(
+pub(crate) fn watch(
     replicas: Arc<Replicas>,
     stopping: CancellationToken,
 ) -> BoxStream<'static, Result<WatchMembersResponse, Error>> {
     let state = Some((replicas, stopping, Vec::new()));
-    let told = stream::unfold(state, |state| async {
+    let updates = stream::unfold(state, |state| async {
         let (replicas, stopping, known) = state?;
         for poll in 0.. {
             if poll > 0 {
@@ -38,14 +38,14 @@ pub(crate) fn told(
                 break;
             }
             if members != known || poll == HEARTBEAT_POLLS {
-                let told = WatchMembersResponse {
+                let response = WatchMembersResponse {
                     members: members.clone(),
                 };
-                return Some((Ok(told), Some((replicas, stopping, members))));
+                return Some((Ok(response), Some((replicas, stopping, members))));
             }
         }
         let why = "this node is not participating in the cluster; request the member list from another node";
         Some((Err(Error::new(reason::NOT_READY, why)), None))
     });
-    told.boxed()
+    updates.boxed()
 }

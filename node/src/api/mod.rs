@@ -62,7 +62,7 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let content_type = request.headers().get(CONTENT_TYPE);
-        if content_type.is_some_and(|said| said.as_bytes().starts_with(GRPC)) {
+        if content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC)) {
             self.grpc.call(request)
         } else {
             self.http.call(request)

@@ -119,10 +119,10 @@ impl Readiness {
     /// Keeps the gRPC health status up to date. Never returns.
     pub(crate) async fn report(self: Arc<Self>, health: HealthReporter) {
         let mut membership = self.replicas.membership();
-        let mut told = None;
+        let mut reported = None;
         loop {
             let is_ready = self.to_read().all_hold();
-            if told.replace(is_ready) != Some(is_ready) {
+            if reported.replace(is_ready) != Some(is_ready) {
                 tracing::info!(ready = is_ready, "readiness changed");
                 set_health(&health, is_ready).await;
             }
@@ -157,10 +157,10 @@ pub(crate) async fn set_health(health: &HealthReporter, is_ready: bool) {
         ServingStatus::NotServing
     };
     let current = HealthService::from_health_reporter(health.clone());
-    let wanted = health_check_response::ServingStatus::from(status);
+    let serving = health_check_response::ServingStatus::from(status);
     for service in SERVICES {
         let known = current.check(request_for(service)).await;
-        if !known.is_ok_and(|known| known.get_ref().status() == wanted) {
+        if !known.is_ok_and(|known| known.get_ref().status() == serving) {
             health.set_service_status(service, status).await;
         }
     }

@@ -173,7 +173,7 @@ impl Error {
         } = failure;
         let name = class.as_str_name();
         let class = name.strip_prefix("FAILURE_CLASS_").unwrap_or(name);
-        let said = if status == 0 {
+        let status_suffix = if status == 0 {
             String::new()
         } else {
             format!(" {status}")
@@ -183,7 +183,7 @@ impl Error {
         } else {
             "nothing is stored"
         };
-        let message = format!("upstream `{upstream}` failed ({class}{said}) and {rest}");
+        let message = format!("upstream `{upstream}` failed ({class}{status_suffix}) and {rest}");
         let mut error = Self::new(reason::UPSTREAM_FAILED, message)
             .with(reason::UPSTREAM, upstream)
             .with(reason::CLASS, class);
@@ -435,8 +435,8 @@ mod tests {
             Error::upstream_failed(has_value).to_string(),
             "upstream `profiles` failed (STATUS 503) and the stored value does not meet the read's freshness requirements"
         );
-        let said = ["upstream", "class", "status"].map(|name| error.metadata(name));
-        assert_eq!(said, [Some("profiles"), Some("STATUS"), Some("503")]);
+        let metadata = ["upstream", "class", "status"].map(|name| error.metadata(name));
+        assert_eq!(metadata, [Some("profiles"), Some("STATUS"), Some("503")]);
         assert_eq!(
             error.into_details().retry_after,
             Some(Duration::from_millis(1234))

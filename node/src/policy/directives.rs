@@ -23,16 +23,16 @@ use crate::upstream::{
 const DATE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Converts the times given by a source that does not speak HTTP.
-pub(crate) fn from_said(said: &CacheDirectives) -> Directives {
+pub(crate) fn from_cache_directives(caching: &CacheDirectives) -> Directives {
     let control = CacheControl {
-        max_age_ms: said.lifetime.map(millis),
-        stale_while_revalidate_ms: said.stale_while_revalidate.map(millis),
-        stale_if_error_ms: said.stale_if_error.map(millis),
+        max_age_ms: caching.lifetime.map(millis),
+        stale_while_revalidate_ms: caching.stale_while_revalidate.map(millis),
+        stale_if_error_ms: caching.stale_if_error.map(millis),
         ..CacheControl::default()
     };
     Directives {
         cache_control: (control != CacheControl::default()).then_some(control),
-        ends_in_ms: said.ends_in.map(millis),
+        ends_in_ms: caching.ends_in.map(millis),
         ..Directives::default()
     }
 }
@@ -57,14 +57,14 @@ pub(crate) fn resolve(
     policy: &Policy,
     explicit: ExplicitSettings,
 ) -> CacheDirectives {
-    let mut said = interpret(directives, explicit);
-    if said.stale_while_revalidate.is_none() && !explicit.stale_while_revalidate {
+    let mut caching = interpret(directives, explicit);
+    if caching.stale_while_revalidate.is_none() && !explicit.stale_while_revalidate {
         let default_ms = policy.stale_while_revalidate.as_millis();
-        said.stale_while_revalidate = said
+        caching.stale_while_revalidate = caching
             .stale_if_error
             .filter(|&limit| millis(limit) < default_ms);
     }
-    said
+    caching
 }
 
 /// Counts an old `Date` as age if the origin set the lifetime, also in an earlier response.
@@ -72,14 +72,14 @@ pub(crate) fn resolve(
 /// If that leaves little of the lifetime, returns a pause for [`pace`]: the origin's clock may be
 /// behind, and then no refresh yields a fresher value.
 pub(crate) fn count_date(
-    said: &mut CacheDirectives,
+    caching: &mut CacheDirectives,
     received: &Directives,
     requested_ms: u64,
 ) -> Option<Duration> {
-    let lifetime = said.lifetime?;
-    let pause = (lifetime.saturating_sub(said.age) / 2).min(DATE_PAUSE_MAX);
-    said.age = said.age.max(apparent_age(received, requested_ms));
-    (lifetime.saturating_sub(said.age) < pause).then_some(pause)
+    let lifetime = caching.lifetime?;
+    let pause = (lifetime.saturating_sub(caching.age) / 2).min(DATE_PAUSE_MAX);
+    caching.age = caching.age.max(apparent_age(received, requested_ms));
+    (lifetime.saturating_sub(caching.age) < pause).then_some(pause)
 }
 
 /// Spaces out the fetches of a value that arrives with this `age`. It is served stale during the
@@ -94,7 +94,7 @@ pub(crate) fn pace(lifetime: &mut Lifetime, age: Duration, pause: Duration, poli
 
 /// Shortens the lifetime, so that a value is fresh no longer than the redirects that led to it.
 pub(crate) fn limit_to_redirects(
-    said: &mut CacheDirectives,
+    caching: &mut CacheDirectives,
     received: &Directives,
     policy: &Policy,
 ) {
@@ -105,8 +105,8 @@ pub(crate) fn limit_to_redirects(
     let stated = limit.fresh_ms.map(Duration::from_millis);
     let assumed = limit.is_limited_by_ttl.then_some(policy.ttl);
     if let Some(remaining) = stated.into_iter().chain(assumed).min() {
-        let own = said.lifetime.unwrap_or(policy.ttl);
-        said.lifetime = Some(own.min(remaining.saturating_add(said.age)));
+        let own = caching.lifetime.unwrap_or(policy.ttl);
+        caching.lifetime = Some(own.min(remaining.saturating_add(caching.age)));
     }
 }
 
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn age_is_the_larger_of_the_header_and_the_apparent_age() {
         let counted = |lifetime: Option<u64>, age: u64, date_ms: u64| {
-            let mut said = CacheDirectives {
+            let mut caching = CacheDirectives {
                 lifetime: lifetime.map(Duration::from_secs),
                 age: Duration::from_secs(age),
                 ..CacheDirectives::default()
@@ -134,8 +134,8 @@ mod tests {
                 date_ms: Some(date_ms),
                 ..Directives::default()
             };
-            let pause = count_date(&mut said, &received, 60_000);
-            (said.age.as_secs(), pause.map(|pause| pause.as_secs()))
+            let pause = count_date(&mut caching, &received, 60_000);
+            (caching.age.as_secs(), pause.map(|pause| pause.as_secs()))
         };
         assert_eq!(counted(Some(600), 7, 0), (59, None));
         assert_eq!(counted(Some(600), 70, 0), (70, None));

@@ -582,37 +582,38 @@ impl Policy {
     /// `after_miss` means that nothing was stored before.
     pub fn lifetime(
         &self,
-        said: &CacheDirectives,
+        caching: &CacheDirectives,
         random: f64,
         usual_fetch: Duration,
         after_miss: bool,
     ) -> Lifetime {
         let random = random.clamp(0.0, 1.0);
-        let life = said.lifetime.unwrap_or(self.ttl);
+        let life = caching.lifetime.unwrap_or(self.ttl);
         // Not `clamp`, which panics if the bounds contradict each other.
         let remaining = life
-            .saturating_sub(said.age)
+            .saturating_sub(caching.age)
             .max(self.min_ttl)
             .min(self.max_ttl);
         // The origin's stale windows began when the value went stale there.
-        let overdue = said.age.saturating_sub(life);
-        let ends_in_ms = said.ends_in.map_or(FOREVER, millis);
+        let overdue = caching.age.saturating_sub(life);
+        let ends_in_ms = caching.ends_in.map_or(FOREVER, millis);
         let remaining_ms = scaled(remaining, 1.0 - self.ttl_jitter * random).min(ends_in_ms);
-        let window = |said: Option<Duration>, own: Window| {
-            let window_ms =
-                said.map_or(own.as_millis(), |said| millis(said.saturating_sub(overdue)));
+        let window = |stated: Option<Duration>, own: Window| {
+            let window_ms = stated.map_or(own.as_millis(), |stated| {
+                millis(stated.saturating_sub(overdue))
+            });
             match ends_in_ms {
                 FOREVER => window_ms,
                 _ => window_ms.min(ends_in_ms - remaining_ms),
             }
         };
-        let age_ms = millis(said.age);
+        let age_ms = millis(caching.age);
         let mut refresh_after_ms =
             self.refresh_after(remaining_ms, random, usual_fetch, after_miss);
         let mut min_refresh_interval_ms = millis(self.min_refresh_interval);
         // The interval is also a lower bound on freshness. Where that could outlast the source's
         // limit, the refresh point enforces the interval instead.
-        if said.ends_in.is_some() || (age_ms > 0 && remaining_ms < min_refresh_interval_ms) {
+        if caching.ends_in.is_some() || (age_ms > 0 && remaining_ms < min_refresh_interval_ms) {
             let earliest = min_refresh_interval_ms.saturating_add(millis(usual_fetch));
             refresh_after_ms = refresh_after_ms.max(earliest);
             min_refresh_interval_ms = 0;
@@ -621,10 +622,10 @@ impl Policy {
             fresh_ms: remaining_ms.saturating_add(age_ms),
             refresh_after_ms: refresh_after_ms.saturating_add(age_ms),
             stale_while_revalidate_ms: window(
-                said.stale_while_revalidate,
+                caching.stale_while_revalidate,
                 self.stale_while_revalidate,
             ),
-            stale_if_error_ms: window(said.stale_if_error, self.stale_if_error),
+            stale_if_error_ms: window(caching.stale_if_error, self.stale_if_error),
             min_refresh_interval_ms,
             keep_ms: self.keep.as_millis(),
         }
@@ -644,11 +645,11 @@ impl Policy {
     }
 
     /// Drops the cache directives if the policy ignores them. Expiry at the source always applies.
-    pub fn heeded(&self, said: CacheDirectives) -> CacheDirectives {
+    pub fn heeded(&self, caching: CacheDirectives) -> CacheDirectives {
         match self.origin {
-            OriginHeaders::Honour => said,
+            OriginHeaders::Honour => caching,
             OriginHeaders::Ignore => CacheDirectives {
-                ends_in: said.ends_in,
+                ends_in: caching.ends_in,
                 ..CacheDirectives::default()
             },
         }
@@ -825,11 +826,11 @@ mod tests {
     fn source_expiry_caps_fresh_and_stale_windows() {
         let policy = policy("*");
         let life = |seconds| {
-            let said = CacheDirectives {
+            let caching = CacheDirectives {
                 ends_in: Some(Duration::from_secs(seconds)),
                 ..unsaid()
             };
-            let lifetime = policy.lifetime(&said, 0.0, Duration::ZERO, false);
+            let lifetime = policy.lifetime(&caching, 0.0, Duration::ZERO, false);
             [
                 lifetime.fresh_ms,
                 lifetime.stale_while_revalidate_ms,
@@ -851,11 +852,11 @@ mod tests {
             ..policy("*")
         };
         for ends_in_ms in [50, 2_000, 100_000] {
-            let said = policy.heeded(CacheDirectives {
+            let caching = policy.heeded(CacheDirectives {
                 ends_in: Some(Duration::from_millis(ends_in_ms)),
                 ..unsaid()
             });
-            let lifetime = policy.lifetime(&said, 0.0, Duration::ZERO, false);
+            let lifetime = policy.lifetime(&caching, 0.0, Duration::ZERO, false);
             // The fetch began at 0 and took 50 ms.
             let timeline = Timeline::from_lifetime(50, 50, 0, &lifetime);
             assert_eq!(timeline.expires_at(), ends_in_ms);
@@ -866,13 +867,13 @@ mod tests {
     #[test]
     fn value_expired_by_age_is_neither_fresh_nor_refetched_at_once() {
         const NOW: Millis = 1_000_000;
-        let said = CacheDirectives {
+        let caching = CacheDirectives {
             lifetime: Some(60 * SECOND),
             age: 70 * SECOND,
             stale_while_revalidate: Some(30 * SECOND),
             ..unsaid()
         };
-        let lifetime = policy("*").lifetime(&said, 0.0, Duration::ZERO, false);
+        let lifetime = policy("*").lifetime(&caching, 0.0, Duration::ZERO, false);
         let timeline = Timeline::from_lifetime(NOW, 0, 70_000, &lifetime);
         assert_eq!(timeline.fresh_until, NOW);
         assert_eq!(timeline.refresh_at, NOW + 1_000);

@@ -47,7 +47,7 @@ impl Node {
         if !fixed.is_empty() {
             return Err(ReloadError::NeedsRestart(fixed));
         }
-        let upstreams = upstreams(&new, &self.parts.shared.anew())?;
+        let upstreams = upstreams(&new, &self.parts.shared.for_reload())?;
         let disk_quota = disk::quota(&new, engine(&new)?).map_err(|error| {
             let reason =
                 format!("cannot read the size of the data directory's file system: {error}");

@@ -58,10 +58,10 @@ impl Sampling {
         })
     }
 
-    pub(super) fn takes(self, said: Option<TraceParent>) -> bool {
-        match said {
-            Some(said) if self.follows_caller => said.is_recorded,
-            Some(said) => said.id_low >> 1 < self.share,
+    pub(super) fn takes(self, caller: Option<TraceParent>) -> bool {
+        match caller {
+            Some(caller) if self.follows_caller => caller.is_recorded,
+            Some(caller) => caller.id_low >> 1 < self.share,
             None => rand::random::<u64>() >> 1 < self.share,
         }
     }
@@ -85,18 +85,18 @@ impl TraceParent {
 mod tests {
     use super::*;
 
-    fn said(traceparent: &'static str) -> Option<TraceParent> {
+    fn parent_of(traceparent: &'static str) -> Option<TraceParent> {
         TraceParent::of(&HeaderValue::from_static(traceparent))
     }
 
     #[test]
     fn sampling_follows_the_traceparent_flag() {
-        let recorded = said("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
-        let not = said("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00");
+        let recorded = parent_of("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
+        let not = parent_of("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00");
         assert_eq!(recorded.unwrap().id_low, 0x8448_eb21_1c80_319c);
         assert!(recorded.unwrap().is_recorded && !not.unwrap().is_recorded);
         for nothing in ["", "made up", "00-0af7651916cd43dd8448eb211c80319c"] {
-            assert_eq!(said(nothing), None, "{nothing}");
+            assert_eq!(parent_of(nothing), None, "{nothing}");
         }
         let sampling = Sampling::default();
         assert!(sampling.takes(recorded) && !sampling.takes(not) && sampling.takes(None));

@@ -55,8 +55,10 @@ pub(crate) type Within<F> = Either<Instrumented<F>, TaskLocalFuture<HeaderValue,
 impl Trace {
     /// Returns the context of a client request. A request without a trace may start one.
     pub(crate) fn of_client(headers: &HeaderMap, span: impl FnOnce() -> Span) -> Self {
-        let said = headers.get(&TRACEPARENT).and_then(TraceParent::of);
-        let is_recorded = SAMPLING.get().is_some_and(|sampling| sampling.takes(said));
+        let incoming = headers.get(&TRACEPARENT).and_then(TraceParent::of);
+        let is_recorded = SAMPLING
+            .get()
+            .is_some_and(|sampling| sampling.takes(incoming));
         Self::begin(headers, is_recorded, span)
     }
 
@@ -70,8 +72,9 @@ impl Trace {
 
     /// Returns the context of a peer request, which is recorded if the peer records it.
     pub(crate) fn of_peer(headers: &HeaderMap, span: impl FnOnce() -> Span) -> Self {
-        let said = headers.get(&TRACEPARENT).and_then(TraceParent::of);
-        let is_recorded = said.is_some_and(|said| said.is_recorded) && SAMPLING.get().is_some();
+        let incoming = headers.get(&TRACEPARENT).and_then(TraceParent::of);
+        let is_recorded =
+            incoming.is_some_and(|incoming| incoming.is_recorded) && SAMPLING.get().is_some();
         Self::begin(headers, is_recorded, span)
     }
 
@@ -136,8 +139,8 @@ impl Trace {
             Self::Recorded(span) => span.context(),
             // Parsed and re-encoded, because a client can send anything.
             Self::PassedOn(parent) => {
-                let said = (TRACEPARENT.clone(), parent.clone());
-                extract(&HeaderMap::from_iter([said]))
+                let header = (TRACEPARENT.clone(), parent.clone());
+                extract(&HeaderMap::from_iter([header]))
             }
         };
         TraceContextPropagator::new().inject_context(&context, carrier);
@@ -197,8 +200,8 @@ fn headers_of(traceparent: &str) -> HeaderMap {
         return HeaderMap::new();
     }
     let parent = HeaderValue::from_str(traceparent).ok();
-    let said = parent.map(|parent| (TRACEPARENT.clone(), parent));
-    said.into_iter().collect()
+    let header = parent.map(|parent| (TRACEPARENT.clone(), parent));
+    header.into_iter().collect()
 }
 
 fn extract(headers: &HeaderMap) -> Context {
@@ -259,16 +262,16 @@ mod tests {
     }
 
     fn request(parent: &'static str) -> HeaderMap {
-        let said = [("traceparent", parent), ("tracestate", "vendor=made-up")];
-        let said = said.map(|(name, value)| {
+        let pairs = [("traceparent", parent), ("tracestate", "vendor=made-up")];
+        let pairs = pairs.map(|(name, value)| {
             let name = HeaderName::from_static(name);
             (name, HeaderValue::from_static(value))
         });
-        HeaderMap::from_iter(said)
+        HeaderMap::from_iter(pairs)
     }
 
     /// What a node and an upstream are told.
-    fn told(trace: &Trace) -> (MetadataMap, HeaderMap) {
+    fn propagated(trace: &Trace) -> (MetadataMap, HeaderMap) {
         let mut metadata = MetadataMap::new();
         let headers = trace.enter(|| {
             outgoing(&mut metadata);
@@ -281,7 +284,7 @@ mod tests {
     fn trace_propagates_to_peers_and_upstreams() {
         let (metadata, headers) = traced(|| {
             let trace = Trace::begin(&request(PARENT), true, || tracing::info_span!("request"));
-            told(&trace)
+            propagated(&trace)
         });
         for passed_on in [
             headers["traceparent"].to_str().unwrap(),
@@ -302,12 +305,12 @@ mod tests {
 
     #[test]
     fn unsampled_trace_propagates_without_a_span() {
-        for said in [UNRECORDED, PARENT] {
+        for traceparent in [UNRECORDED, PARENT] {
             // Nobody takes spans in this process.
-            let trace = Trace::of_client(&request(said), || panic!("a span for nobody"));
-            let (metadata, headers) = told(&trace);
-            assert_eq!(metadata.get("traceparent").unwrap(), said);
-            assert_eq!(headers["traceparent"], said);
+            let trace = Trace::of_client(&request(traceparent), || panic!("a span for nobody"));
+            let (metadata, headers) = propagated(&trace);
+            assert_eq!(metadata.get("traceparent").unwrap(), traceparent);
+            assert_eq!(headers["traceparent"], traceparent);
             assert!(!headers.contains_key("tracestate"));
             assert!(trace.enter(request_span).is_none());
         }
@@ -318,7 +321,7 @@ mod tests {
         let made_up = request("made up");
         for headers in [&HeaderMap::new(), &made_up] {
             let trace = Trace::of_client(headers, Span::none);
-            let (metadata, headers) = told(&trace);
+            let (metadata, headers) = propagated(&trace);
             assert!(metadata.is_empty() && headers.is_empty());
         }
         assert!(traceparent().is_empty());

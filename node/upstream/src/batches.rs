@@ -115,12 +115,12 @@ struct QueuedFetch {
 type KeyResult = Result<Fetched, (FetchFailed, String)>;
 
 impl BatchKey {
-    fn of(question: FetchParams<'_>) -> Self {
-        let captures = question.captures.iter();
+    fn of(params: FetchParams<'_>) -> Self {
+        let captures = params.captures.iter();
         Self {
-            key: question.key.clone(),
+            key: params.key.clone(),
             captures: captures.map(|part| Bytes::copy_from_slice(part)).collect(),
-            known: question.known.cloned(),
+            known: params.known.cloned(),
         }
     }
 }
@@ -141,26 +141,23 @@ impl<S: BatchSource> Batches<S> {
 }
 
 impl<S: BatchSource> Source for Batches<S> {
-    fn fetch<'a>(
-        &'a self,
-        question: FetchParams<'a>,
-    ) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
+    fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
         let queue = &self.0;
         Box::pin(async move {
-            let wanted = BatchKey::of(question);
+            let wanted = BatchKey::of(params);
             if queue.limits.batch.keys == 1 {
                 // The fetch timeout starts once the permit is held.
                 let _call = queue.calls.acquire().await;
-                let answers = queue.ask(&[wanted], question.headers).await?;
+                let answers = queue.ask(&[wanted], params.headers).await?;
                 return answers.into_iter().next().unwrap_or_else(gone);
             }
-            let wait_factor = if question.is_waited_for {
+            let wait_factor = if params.is_waited_for {
                 1
             } else {
                 BACKGROUND_WAIT_FACTOR
             };
             match queue
-                .join(wanted, question.headers.clone(), wait_factor)
+                .join(wanted, params.headers.clone(), wait_factor)
                 .await
             {
                 Ok(result) => result.map_err(|(failed, cause)| failed.because(cause)),
@@ -430,14 +427,14 @@ mod tests {
 
     async fn fetch(batches: &Batches<Arc<Echo>>, key: &str) -> Result<Bytes, FetchFailed> {
         let key = Key::new(key.to_owned()).unwrap();
-        let question = FetchParams {
+        let params = FetchParams {
             key: &key,
             captures: &[],
             headers: &HeaderMap::new(),
             known: None,
             is_waited_for: !key.starts_with(b"ahead/"),
         };
-        let fetched = batches.fetch(question).await?;
+        let fetched = batches.fetch(params).await?;
         Ok(fetched.into_value().unwrap().body)
     }
 

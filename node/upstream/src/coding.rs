@@ -91,8 +91,8 @@ fn decode_zstd(mut body: &[u8], bytes_max: u64) -> Result<Bytes, FailureClass> {
             }
             Err(_) => return Err(FailureClass::Malformed),
         }
-        let said = decoder.get_checksum_from_data();
-        if said.is_some() && said != decoder.get_calculated_checksum() {
+        let declared = decoder.get_checksum_from_data();
+        if declared.is_some() && declared != decoder.get_calculated_checksum() {
             return Err(FailureClass::Malformed);
         }
     }

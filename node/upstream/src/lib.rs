@@ -130,18 +130,12 @@ pub struct Parts<'p> {
 /// Fetches values, one key at a time.
 pub trait Source: fmt::Debug + Send + Sync {
     /// Fetches one key within the kind's [`Bounds`]. Dropping the future cancels the call.
-    fn fetch<'a>(
-        &'a self,
-        question: FetchParams<'a>,
-    ) -> BoxFuture<'a, Result<Fetched, FetchFailed>>;
+    fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>>;
 
     /// Fetches like [`Self::fetch`], and also returns the response's HTTP cache directives, which are
     /// more detailed than [`CacheDirectives`]. Sources that do not speak HTTP return `None`.
-    fn fetch_with_directives<'a>(
-        &'a self,
-        question: FetchParams<'a>,
-    ) -> BoxFuture<'a, FetchResult> {
-        Box::pin(async move { Ok((self.fetch(question).await?, None)) })
+    fn fetch_with_directives<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, FetchResult> {
+        Box::pin(async move { Ok((self.fetch(params).await?, None)) })
     }
 
     /// Streams the keys that change at the upstream, or returns `None` if it has no notifications.
@@ -381,7 +375,7 @@ impl Shared {
 
     /// Returns a copy for a configuration reload, which reads the system's root certificates again.
     #[doc(hidden)]
-    pub fn anew(&self) -> Self {
+    pub fn for_reload(&self) -> Self {
         Self {
             system_roots: SystemRoots::default(),
             ..self.clone()
@@ -521,13 +515,13 @@ impl Upstream {
 
     /// See [`Source::fetch_with_directives`].
     #[doc(hidden)]
-    pub async fn fetch_with_directives(&self, question: FetchParams<'_>) -> FetchResult {
-        self.source.fetch_with_directives(question).await
+    pub async fn fetch_with_directives(&self, params: FetchParams<'_>) -> FetchResult {
+        self.source.fetch_with_directives(params).await
     }
 
     /// See [`Source::fetch`].
-    pub async fn fetch(&self, question: FetchParams<'_>) -> Result<Fetched, FetchFailed> {
-        self.source.fetch(question).await
+    pub async fn fetch(&self, params: FetchParams<'_>) -> Result<Fetched, FetchFailed> {
+        self.source.fetch(params).await
     }
 }
 

@@ -50,13 +50,13 @@ fn every_kubernetes_takes_the_manifests() {
                 .args(["--strict", "--quiet", "-k", &format!("1.{version}")])
                 .args(&files),
         );
-        let said = match checked {
-            Ok(said) => said,
+        let report = match checked {
+            Ok(report) => report,
             Err(end) if end.contains("does not support kubernetes version") => break,
             Err(wrong) => panic!("Kubernetes 1.{version}: {wrong}"),
         };
         // A kind without a schema is only a warning.
-        let unknown = said.lines().filter(|line| {
+        let unknown = report.lines().filter(|line| {
             !FOREIGN
                 .iter()
                 .any(|(kind, _)| line.contains(&format!("kind {kind} ")))

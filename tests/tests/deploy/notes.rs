@@ -81,12 +81,12 @@ fn install_notes_report_missing_secrets() {
     let secret =
         json!({"kind": "Secret", "metadata": {"name": "cache-tokens"}, "data": {"jobs": "eA=="}});
     let notes = notes(&ApiServer::start(vec![secret]), "secrets");
-    for said in [
+    for expected in [
         "!! MISSING: the Secret `cache-tokens` has no jobs-next.",
         "!! MISSING: there is no Secret `upstreams`.",
         "create secret generic upstreams --from-file=orders=FILE",
     ] {
-        assert!(notes.contains(said), "{said}\n{notes}");
+        assert!(notes.contains(expected), "{expected}\n{notes}");
     }
 }
 

@@ -66,11 +66,11 @@ mod tests {
     use holdfast_proto::v1;
 
     use super::{super::entry::Lifetimes, *};
-    use crate::test_support::{Node, client, token};
+    use crate::test_support::{MockNode, client, token};
 
     #[tokio::test]
     async fn absent_key_is_missing_unless_expired() {
-        let node = Node::start([]).await;
+        let node = MockNode::start([]).await;
         let entry = v1::ScanEntry {
             key: "a".into(),
             answer: Some(v1::Answer::default()),

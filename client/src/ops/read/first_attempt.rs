@@ -87,7 +87,7 @@ impl FirstAttempt {
             return None;
         };
         let retry_policy = &client.shared.retry_policy;
-        let took = position.came_at.saturating_duration_since(self.at);
+        let took = position.received_at.saturating_duration_since(self.at);
         self.node.answered(took);
         if let Some(hedging) = &retry_policy.hedging {
             hedging.took(took);

@@ -74,13 +74,13 @@ pub(crate) struct ReadOptions {
 }
 
 impl FetchOnMiss {
-    pub(crate) fn to_wire(said: Option<Self>) -> i32 {
-        let said = match said {
+    pub(crate) fn to_wire(setting: Option<Self>) -> i32 {
+        let setting = match setting {
             None => v1::FetchOnMiss::Unspecified,
             Some(Self::Sync) => v1::FetchOnMiss::Sync,
             Some(Self::Async) => v1::FetchOnMiss::Async,
         };
-        said.into()
+        setting.into()
     }
 }
 

@@ -153,12 +153,12 @@ mod tests {
     use super::*;
     use crate::{
         Applied,
-        test_support::{Node, client},
+        test_support::{MockNode, client},
     };
 
     #[tokio::test]
     async fn node_without_the_service_asks_for_an_upgrade() {
-        let node = Node::start([]).await;
+        let node = MockNode::start([]).await;
         let client = client(&[&node]);
         for error in [
             client.incr("k").await.unwrap_err(),
@@ -173,7 +173,7 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_transaction_is_not_sent() {
-        let node = Node::start([]).await;
+        let node = MockNode::start([]).await;
         let half = || TxnOp::set("k", vec![0_u8; TXN_BYTES_MAX / 2]);
         let txn = client(&[&node]).txn().then(half()).otherwise(half());
         let error = txn.await.unwrap_err();

@@ -101,8 +101,8 @@ impl ClusterServer {
         request: Request<v1::WatchMembersRequest>,
     ) -> Result<Response<WatchMembersStream>, Status> {
         let (operation, v1::WatchMembersRequest {}) = authorized(request)?;
-        let told = async { Ok(members::told(self.replicas.clone(), self.stopping.clone())) };
-        let told = operation.run_stream(told).await?;
+        let updates = async { Ok(members::watch(self.replicas.clone(), self.stopping.clone())) };
+        let updates = operation.run_stream(updates).await?;
         // End the stream when access changes, so that the client is authorized again.
         let access = operation.call().until_access_changes();
         let access_changes = async move {
@@ -111,8 +111,8 @@ impl ClusterServer {
                 None => std::future::pending().await,
             }
         };
-        let told = told.map_err(Status::from);
-        Ok(Response::new(Box::pin(told.take_until(access_changes))))
+        let updates = updates.map_err(Status::from);
+        Ok(Response::new(Box::pin(updates.take_until(access_changes))))
     }
 
     async fn add_member(
@@ -204,11 +204,11 @@ impl ClusterServer {
         request: Request<v1::DiagnoseRequest>,
     ) -> Result<Response<DiagnoseStream>, Status> {
         let (operation, v1::DiagnoseRequest {}) = authorized(request)?;
-        let told = async {
+        let diagnosis = async {
             let parts = self.diagnosis.tell().await;
             Ok(stream::iter(parts).map(Ok).boxed())
         };
-        let parts = operation.run_stream(told).await?;
+        let parts = operation.run_stream(diagnosis).await?;
         Ok(Response::new(Box::pin(parts.map_err(Status::from))))
     }
 }
@@ -341,10 +341,10 @@ fn failed(error: ChangeError) -> Error {
         ChangeError::Write(error) => return error.into(),
         other => other,
     };
-    let told = Error::new(error.reason().to_owned(), error.to_string());
+    let converted = Error::new(error.reason().to_owned(), error.to_string());
     match error {
-        ChangeError::NoMember(_) => told.not_applied(),
-        _ => told.maybe_applied(),
+        ChangeError::NoMember(_) => converted.not_applied(),
+        _ => converted.maybe_applied(),
     }
 }
 

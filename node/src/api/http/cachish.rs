@@ -42,7 +42,7 @@ const NAME: HeaderValue = HeaderValue::from_static(concat!(
 pub(crate) struct CachishPaths(ArcSwap<Cachish>);
 
 #[derive(Debug, Clone)]
-pub(crate) struct Route {
+pub(crate) struct CachishRoute {
     /// `None` if the path is not configured.
     key: Option<Bytes>,
     shows_credentials: bool,
@@ -64,7 +64,10 @@ impl CachishPaths {
 
     /// Routes an unknown path. By default the client is authenticated first, so that anonymous clients
     /// cannot discover which paths exist.
-    pub(super) fn unknown<B>(&self, request: &http::Request<B>) -> Result<Route, EarlyResponse> {
+    pub(super) fn unknown<B>(
+        &self,
+        request: &http::Request<B>,
+    ) -> Result<CachishRoute, EarlyResponse> {
         if self.0.load().tells_unknown {
             Err(not_found().into())
         } else {
@@ -76,10 +79,10 @@ impl CachishPaths {
 pub(super) fn route<B>(
     request: &http::Request<B>,
     key: Option<Bytes>,
-) -> Result<Route, EarlyResponse> {
+) -> Result<CachishRoute, EarlyResponse> {
     let shown = request.headers().get(AUTHORIZATION);
     match *request.method() {
-        Method::GET | Method::HEAD => Ok(Route {
+        Method::GET | Method::HEAD => Ok(CachishRoute {
             key,
             shows_credentials: shown.is_some_and(|shown| !shown.is_empty()),
         }),
@@ -89,7 +92,7 @@ pub(super) fn route<B>(
 
 pub(super) async fn answer(
     handler: &HttpHandler,
-    route: Route,
+    route: CachishRoute,
     admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
     // Authorize an unknown path as if it were a key, so that a refusal does not reveal whether it
@@ -116,20 +119,20 @@ pub(super) async fn answer(
     let Some(value) = answer.value else {
         return Ok(upstream_failure());
     };
-    let mut said = plain(StatusCode::OK, value);
+    let mut response = plain(StatusCode::OK, value);
     let content_type = HeaderValue::from_str(&answer.content_type).ok();
     let content_type = content_type.filter(|text| !text.is_empty());
-    let headers = said.headers_mut();
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, content_type.unwrap_or(JSON));
     headers.insert(
         X_CACHE,
         HeaderValue::from_static(if is_fresh { "miss" } else { "hit" }),
     );
     headers.insert(SERVER, NAME);
-    Ok(said)
+    Ok(response)
 }
 
-impl Route {
+impl CachishRoute {
     pub(super) fn refuse(&self, error: &Error) -> Response<Body> {
         let status = match error.code() {
             Code::Unauthenticated if !self.shows_credentials => StatusCode::UNAUTHORIZED,
@@ -141,22 +144,23 @@ impl Route {
             Code::Unavailable | Code::DeadlineExceeded => return upstream_failure(),
             _ => problem::status(error),
         };
-        let mut said = plain(status, status.canonical_reason().unwrap_or_default());
-        said.headers_mut().insert(SERVER, NAME);
-        said
+        let mut response = plain(status, status.canonical_reason().unwrap_or_default());
+        response.headers_mut().insert(SERVER, NAME);
+        response
     }
 }
 
 fn upstream_failure() -> Response<Body> {
-    let mut said = plain(StatusCode::SERVICE_UNAVAILABLE, "Upstream failure");
-    said.headers_mut()
+    let mut response = plain(StatusCode::SERVICE_UNAVAILABLE, "Upstream failure");
+    response
+        .headers_mut()
         .insert(X_CACHE, HeaderValue::from_static("miss"));
-    said.headers_mut().insert(SERVER, NAME);
-    said
+    response.headers_mut().insert(SERVER, NAME);
+    response
 }
 
 fn not_found() -> Response<Body> {
-    let mut said = plain(StatusCode::NOT_FOUND, "Not Found");
-    said.headers_mut().insert(SERVER, NAME);
-    said
+    let mut response = plain(StatusCode::NOT_FOUND, "Not Found");
+    response.headers_mut().insert(SERVER, NAME);
+    response
 }

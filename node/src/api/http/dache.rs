@@ -22,7 +22,7 @@ const VALUE: &str = "value is required.";
 const EXPIRY: &str = "expiry should be omitted, null or a unix timestamp.";
 
 #[derive(Debug, Clone)]
-pub(crate) enum Route {
+pub(crate) enum DacheRoute {
     Get(Bytes),
     Set(Bytes),
     Delete(Bytes),
@@ -32,7 +32,7 @@ pub(super) fn has(path: &str) -> bool {
     path == HEALTH || path.starts_with(PREFIX)
 }
 
-pub(super) fn route(verb: &Verb, path: &str) -> Result<Route, EarlyResponse> {
+pub(super) fn route(verb: &Verb, path: &str) -> Result<DacheRoute, EarlyResponse> {
     let Some(rest) = path.strip_prefix(PREFIX) else {
         let passes = Map::from_iter([("status".to_owned(), "pass".into())]);
         let answer = match *verb {
@@ -47,14 +47,14 @@ pub(super) fn route(verb: &Verb, path: &str) -> Result<Route, EarlyResponse> {
     }
     let key = Bytes::from(headers::key(rest).map_err(refuse)?);
     match *verb {
-        Verb::GET | Verb::HEAD => Ok(Route::Get(key)),
-        Verb::POST => Ok(Route::Set(key)),
-        Verb::DELETE => Ok(Route::Delete(key)),
+        Verb::GET | Verb::HEAD => Ok(DacheRoute::Get(key)),
+        Verb::POST => Ok(DacheRoute::Set(key)),
+        Verb::DELETE => Ok(DacheRoute::Delete(key)),
         _ => Err(problem::not_allowed(&[Verb::GET, Verb::HEAD, Verb::POST, Verb::DELETE]).into()),
     }
 }
 
-impl Route {
+impl DacheRoute {
     pub(super) fn method(&self) -> &'static Method {
         match self {
             Self::Get(_) => Method::GET,
@@ -66,13 +66,13 @@ impl Route {
 
 pub(super) async fn answer(
     handler: &HttpHandler,
-    route: Route,
+    route: DacheRoute,
     admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
     match route {
-        Route::Get(key) => get(handler, key, &admitted).await,
-        Route::Set(key) => set(handler, key, admitted).await,
-        Route::Delete(key) => {
+        DacheRoute::Get(key) => get(handler, key, &admitted).await,
+        DacheRoute::Set(key) => set(handler, key, admitted).await,
+        DacheRoute::Delete(key) => {
             let request = v1::DeleteRequest {
                 target: Some(v1::delete_request::Target::Key(key)),
                 ..Default::default()
@@ -155,14 +155,14 @@ fn instant(seconds: f64) -> Option<prost_types::Timestamp> {
 
 fn refused(admitted: &AdmittedRequest, message: &str) -> Response<Body> {
     admitted.operation.ended(Code::InvalidArgument, "");
-    said(StatusCode::BAD_REQUEST, message)
+    error_response(StatusCode::BAD_REQUEST, message)
 }
 
 pub(super) fn refuse(error: Error) -> Response<Body> {
-    said(problem::status(&error), &error.to_string())
+    error_response(problem::status(&error), &error.to_string())
 }
 
-fn said(status: StatusCode, message: &str) -> Response<Body> {
+fn error_response(status: StatusCode, message: &str) -> Response<Body> {
     let object = Map::from_iter([("message".to_owned(), message.into())]);
     json(status, object)
 }

@@ -167,7 +167,7 @@ mod tests {
             let value = HeaderValue::from_static(value);
             CacheControl::of(&HeaderMap::from_iter([(CACHE_CONTROL, value)]))
         };
-        let said = CacheControl {
+        let expected = CacheControl {
             no_cache: true,
             only_if_cached: true,
             max_age: Some(5),
@@ -175,7 +175,7 @@ mod tests {
         };
         assert_eq!(
             of("No-Cache , max-age=\"5\",only-if-cached, max-stale"),
-            said
+            expected
         );
         assert_eq!(
             of("max-age=soon, min-fresh=3, no-store"),

@@ -71,10 +71,10 @@ pub(crate) struct Http {
 
 /// The API and endpoint that a request was routed to.
 #[derive(Debug, Clone)]
-pub(crate) enum Route {
-    Rest(rest::Route),
-    Cachish(cachish::Route),
-    Dache(dache::Route),
+pub(crate) enum HttpRoute {
+    Rest(rest::RestRoute),
+    Cachish(cachish::CachishRoute),
+    Dache(dache::DacheRoute),
 }
 
 /// The service that runs routed requests.
@@ -99,23 +99,23 @@ impl Http {
 }
 
 impl FrontEnd for Http {
-    type Adapter = Route;
+    type Adapter = HttpRoute;
 
     fn route<B>(
         &self,
         request: &mut Request<B>,
-    ) -> Result<(&'static Method, Route), EarlyResponse> {
+    ) -> Result<(&'static Method, HttpRoute), EarlyResponse> {
         if is_cross_origin(request) {
             return Err(problem::cross_origin().into());
         }
         let path = request.uri().path();
         let route = match self.cachish.find(path) {
-            Some(key) => cachish::route(request, Some(key)).map(Route::Cachish),
+            Some(key) => cachish::route(request, Some(key)).map(HttpRoute::Cachish),
             None if path == "/v1" || path.starts_with("/v1/") => {
-                rest::route(request).map(Route::Rest)
+                rest::route(request).map(HttpRoute::Rest)
             }
-            None if dache::has(path) => dache::route(request.method(), path).map(Route::Dache),
-            None if self.cachish.is_used() => self.cachish.unknown(request).map(Route::Cachish),
+            None if dache::has(path) => dache::route(request.method(), path).map(HttpRoute::Dache),
+            None if self.cachish.is_used() => self.cachish.unknown(request).map(HttpRoute::Cachish),
             None => Err(problem::no_such_path().into()),
         }?;
         request.extensions_mut().insert(route.clone());
@@ -123,7 +123,7 @@ impl FrontEnd for Http {
     }
 }
 
-impl Route {
+impl HttpRoute {
     fn method(&self) -> &'static Method {
         match self {
             Self::Rest(rest) => rest.method(),
@@ -133,13 +133,13 @@ impl Route {
     }
 }
 
-impl ProtocolAdapter for Route {
+impl ProtocolAdapter for HttpRoute {
     fn timeout(&self, headers: &HeaderMap) -> Option<Duration> {
         timeout_of(headers)
     }
 
     fn needs_operation(&self, headers: &HeaderMap) -> bool {
-        !matches!(self, Self::Rest(rest::Route::Get(_)))
+        !matches!(self, Self::Rest(rest::RestRoute::Get(_)))
             || CacheControl::of(headers).may_read_twice()
     }
 
@@ -171,14 +171,14 @@ impl HttpHandler {
 
     async fn answer(
         self,
-        route: &Route,
+        route: &HttpRoute,
         admitted: AdmittedRequest,
     ) -> Result<Response<Body>, Error> {
         let is_mutation = admitted.operation.method().is_mutation;
         let answer = match route.clone() {
-            Route::Rest(route) => rest::answer(&self, route, admitted).await,
-            Route::Cachish(route) => cachish::answer(&self, route, admitted).await,
-            Route::Dache(route) => dache::answer(&self, route, admitted).await,
+            HttpRoute::Rest(route) => rest::answer(&self, route, admitted).await,
+            HttpRoute::Cachish(route) => cachish::answer(&self, route, admitted).await,
+            HttpRoute::Dache(route) => dache::answer(&self, route, admitted).await,
         };
         // An error without an outcome arose before the write reached the cache.
         answer.map_err(|error| {
@@ -205,10 +205,10 @@ where
 
     fn call(&mut self, request: Request<RequestBody<B>>) -> Self::Future {
         let (mut head, body) = request.into_parts();
-        let route = head.extensions.remove::<Route>();
+        let route = head.extensions.remove::<HttpRoute>();
         let (route, operation) = match (route, head.extensions.remove::<Arc<Operation>>()) {
             (Some(route), Some(operation)) => (route, operation),
-            (Some(Route::Rest(rest::Route::Get(key))), None) => {
+            (Some(HttpRoute::Rest(rest::RestRoute::Get(key))), None) => {
                 return rest::admit_get(self, key, head);
             }
             _ => {

@@ -147,12 +147,12 @@ mod tests {
         assert_eq!(answer.status(), 400);
         assert_eq!(answer.headers()[CONTENT_TYPE], "application/problem+json");
         let body = answer.into_body().collect().await.unwrap().to_bytes();
-        let said: Value = serde_json::from_slice(&body).unwrap();
+        let problem_json: Value = serde_json::from_slice(&body).unwrap();
         let expected = json!({
             "type": "about:blank", "title": "A request field is invalid; `field` names it.", "status": 400,
             "detail": "ttl: it is negative", "reason": "INVALID_FIELD", "applied": "no", "field": "ttl",
         });
-        assert_eq!(said, expected);
+        assert_eq!(problem_json, expected);
     }
 
     #[test]

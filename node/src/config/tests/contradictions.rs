@@ -14,7 +14,7 @@ fn fits(yaml: &str) {
 fn times_that_contradict_each_other_are_refused_where_one_was_set() {
     let two = |one: &str, other: &str| policy_with(&format!("{one}\n    {other}"));
     // Both set, or one against the default of the other: the line that was written.
-    for (yaml, line, said) in [
+    for (yaml, line, expected) in [
         (
             two("hard_timeout: 1ms", "soft_timeout: 5s"),
             9,
@@ -76,7 +76,7 @@ fn times_that_contradict_each_other_are_refused_where_one_was_set() {
             "longer than `retry_cap` 1m (default)",
         ),
     ] {
-        refused(&yaml, line, said);
+        refused(&yaml, line, expected);
     }
     for fine in [
         two("soft_timeout: 1s", "hard_timeout: 1s"),
@@ -187,7 +187,7 @@ fn memory_limit_changes_only_with_a_restart() {
 #[test]
 fn invalid_response_filters_are_rejected() {
     let http = |line: &str| format!("{UPSTREAM}      {line}\n");
-    for (line, said) in [
+    for (line, expected) in [
         ("accept_status: [200, 206]", "206 is a partial response"),
         (
             "accept_status: [200, 404]",
@@ -213,7 +213,7 @@ fn invalid_response_filters_are_rejected() {
             "No such file",
         ),
     ] {
-        refused(&http(line), 5, said);
+        refused(&http(line), 5, expected);
     }
     refused(
         &policy_with("accept: [json]"),
@@ -237,7 +237,7 @@ fn invalid_response_filters_are_rejected() {
 #[test]
 fn an_upstream_has_one_url_or_several_and_the_near_ones_come_first() {
     let http = |line: &str| format!("upstreams:\n  u:\n    http:\n      {line}\n");
-    for (line, said) in [
+    for (line, expected) in [
         ("endpoints: []", "has no `url`"),
         (
             "endpoints: [{region: eu}]",
@@ -253,7 +253,7 @@ fn an_upstream_has_one_url_or_several_and_the_near_ones_come_first() {
         ),
     ] {
         let complaints = Fixture::new(&http(line)).complaints();
-        assert!(complaints.contains(said), "{complaints}");
+        assert!(complaints.contains(expected), "{complaints}");
     }
     let both = format!("{UPSTREAM}      endpoints: [{{url: 'http://h/'}}]\n");
     let complaints = Fixture::new(&both).complaints();

@@ -2,18 +2,18 @@
 
 use super::*;
 
-/// Asserts that `yaml` has exactly one mistake, in this line, with this said of it.
+/// Asserts that `yaml` has exactly one mistake, in this line, whose message contains `expected`.
 #[track_caller]
-pub(super) fn refused(yaml: &str, line: u64, said: &str) {
+pub(super) fn refused(yaml: &str, line: u64, expected: &str) {
     let complaints = Fixture::new(yaml).complaints();
-    let expected = format!("holdfastd.yaml:{line}: ");
+    let place = format!("holdfastd.yaml:{line}: ");
     assert!(
-        complaints.starts_with(&expected),
-        "wanted {expected}…, got {complaints}"
+        complaints.starts_with(&place),
+        "wanted {place}…, got {complaints}"
     );
     assert!(
-        complaints.contains(said),
-        "wanted …{said}…, got {complaints}"
+        complaints.contains(expected),
+        "wanted …{expected}…, got {complaints}"
     );
     assert_eq!(complaints.lines().count(), 1, "{complaints}");
 }
@@ -144,7 +144,7 @@ fn unknown_and_unsupported_keys_are_distinguished() {
 
 #[test]
 fn invalid_limits_and_refresh_settings_are_rejected() {
-    for (line, said) in [
+    for (line, expected) in [
         ("max_concurrent: 0", "`upstreams.u.max_concurrent`"),
         ("max_concurrent: 10001", "`upstreams.u.max_concurrent`"),
         ("max_backlog: 0", "`upstreams.u.max_backlog`"),
@@ -160,9 +160,9 @@ fn invalid_limits_and_refresh_settings_are_rejected() {
             "`0/s` is not a valid rate; expected a value such as `100/s`",
         ),
     ] {
-        refused(&format!("{UPSTREAM}    {line}\n"), 5, said);
+        refused(&format!("{UPSTREAM}    {line}\n"), 5, expected);
     }
-    for (line, said) in [
+    for (line, expected) in [
         ("refresh: sometimes", "on_access"),
         ("priority: urgent", "high"),
         ("warm: [\"\"]", "warm key ``: the key is empty"),
@@ -171,7 +171,7 @@ fn invalid_limits_and_refresh_settings_are_rejected() {
             "warm key `nobody's`: it does not match the policy's pattern",
         ),
     ] {
-        refused(&policy_with(line), 8, said);
+        refused(&policy_with(line), 8, expected);
     }
 }
 
@@ -478,7 +478,7 @@ fn an_undeclared_secret_is_refused() {
 
 #[test]
 fn a_redis_upstream_has_an_address_and_no_credential_inline() {
-    for (redis, said) in [
+    for (redis, expected) in [
         ("{}", "upstream `u` has no `url`"),
         (
             "{url: 'cache:6379'}",
@@ -511,13 +511,17 @@ fn a_redis_upstream_has_an_address_and_no_credential_inline() {
             "`5s` is not valid; expected `keep` or `ignore`",
         ),
     ] {
-        refused(&format!("upstreams:\n  u:\n    redis: {redis}\n"), 3, said);
+        refused(
+            &format!("upstreams:\n  u:\n    redis: {redis}\n"),
+            3,
+            expected,
+        );
     }
 }
 
 #[test]
 fn a_file_upstream_has_a_path_of_its_own() {
-    for (file, said) in [
+    for (file, expected) in [
         ("{}", "upstream `u` has no `path`"),
         ("{path: 'flags/{1}'}", "start it with `/`"),
         (
@@ -530,7 +534,11 @@ fn a_file_upstream_has_a_path_of_its_own() {
             "`json` is not a content type",
         ),
     ] {
-        refused(&format!("upstreams:\n  u:\n    file: {file}\n"), 3, said);
+        refused(
+            &format!("upstreams:\n  u:\n    file: {file}\n"),
+            3,
+            expected,
+        );
     }
     let batch = "upstreams:\n  u:\n    file: {path: /f}\n    batch_size: 2\n";
     refused(batch, 4, "`file` upstreams do not support batching");

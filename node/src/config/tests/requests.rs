@@ -22,9 +22,9 @@ fn upstream(kind: &str) -> (TempDir, String) {
 }
 
 #[track_caller]
-fn wrong(line: &str, at: u64, said: &str) {
+fn wrong(line: &str, at: u64, expected: &str) {
     let (_secrets, yaml) = with(line);
-    refused(&yaml, at, said);
+    refused(&yaml, at, expected);
 }
 
 #[track_caller]
@@ -233,7 +233,7 @@ fn auth_needs_one_scheme_without_inline_secrets() {
 fn heroku_requires_app_and_config_vars() {
     let heroku =
         |fields: &str| upstream(&format!("heroku: {{token: \"${{secret:s}}\", {fields}}}"));
-    for (fields, said) in [
+    for (fields, expected) in [
         ("config_vars: [A]", "`upstreams.u.heroku.app` is missing"),
         (
             "app: a/b, config_vars: [A]",
@@ -251,7 +251,7 @@ fn heroku_requires_app_and_config_vars() {
         ),
     ] {
         let (_secrets, yaml) = heroku(fields);
-        refused(&yaml, 4, said);
+        refused(&yaml, 4, expected);
     }
     let (_secrets, yaml) = heroku("app: '{1}', config_vars: [A]");
     let config = load(&yaml);

@@ -61,7 +61,8 @@ impl Discovery {
             for id in members {
                 let period = self.exchange_interval(id);
                 let latest = sent.get(&id);
-                let is_due = latest.is_none_or(|(at, told)| *told != own || now >= *at + period);
+                let is_due =
+                    latest.is_none_or(|(at, reported)| *reported != own || now >= *at + period);
                 if is_due && in_flight.insert(id) {
                     sent.insert(id, (now, own.clone()));
                     exchanges.push(self.exchange(id));

@@ -7,7 +7,7 @@ use std::{cmp::Reverse, ops::RangeInclusive};
 
 use holdfast_proto::{REDIS_SLOTS, SlotTable};
 
-use super::{Discovery, Node, State, Topology, masters};
+use super::{AdvertisedNode, Discovery, State, Topology, masters};
 
 const ALL_SLOTS: RangeInclusive<u16> = 0..=REDIS_SLOTS - 1;
 
@@ -18,8 +18,8 @@ pub(super) struct Layout<'a> {
 
 /// A master with its replicas and slot ranges: one entry of CLUSTER SHARDS.
 pub(super) struct MasterGroup<'a> {
-    pub(super) master: &'a Node,
-    pub(super) replicas: Vec<&'a Node>,
+    pub(super) master: &'a AdvertisedNode,
+    pub(super) replicas: Vec<&'a AdvertisedNode>,
     pub(super) ranges: Vec<RangeInclusive<u16>>,
 }
 
@@ -42,7 +42,7 @@ impl State {
     fn groups<'a>(
         &self,
         topology: &'a Topology,
-        named: &'a Node,
+        named: &'a AdvertisedNode,
         table: &SlotTable,
     ) -> Vec<MasterGroup<'a>> {
         let mut groups: Vec<MasterGroup<'a>> = Vec::new();
@@ -69,7 +69,7 @@ impl State {
                 _ if node.is_self => Some(&self.own),
                 peer => peer.and_then(|peer| peer.report.as_ref()),
             };
-            let shared = |master: &Node| {
+            let shared = |master: &AdvertisedNode| {
                 let shards = self.masters.shards_of(master.member).into_iter();
                 let is_held = |&shard: &u32| report.is_some_and(|it| masters::holds(it, shard));
                 shards.filter(is_held).count()
@@ -95,7 +95,7 @@ impl<'a> Layout<'a> {
 
 impl MasterGroup<'_> {
     /// Returns the master and then its replicas, each with whether it is up.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = (&Node, bool)> {
+    pub(super) fn nodes(&self) -> impl Iterator<Item = (&AdvertisedNode, bool)> {
         let replicas = self.replicas.iter().map(|&node| (node, node.is_up));
         [(self.master, true)].into_iter().chain(replicas)
     }

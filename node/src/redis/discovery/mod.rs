@@ -100,13 +100,13 @@ struct Endpoint {
 /// The nodes with a Redis listener, as one client is told.
 struct Topology {
     /// `None` if the client should ask another node.
-    master: Option<Node>,
-    others: Vec<Node>,
+    master: Option<AdvertisedNode>,
+    others: Vec<AdvertisedNode>,
     /// Shard 0's term.
     epoch: u64,
 }
 
-struct Node {
+struct AdvertisedNode {
     member: u64,
     /// 40 hexadecimal digits, as in Redis.
     id: String,
@@ -250,7 +250,7 @@ impl Discovery {
             };
             let Some(report) = report else { continue };
             let is_master = state.naming.named == Some(member.id) && !must_try_others;
-            let node = Node {
+            let node = AdvertisedNode {
                 member: member.id,
                 id: format!("{:024x}{:016x}", member.incarnation, member.id),
                 endpoint: Endpoint::of(report),
@@ -301,7 +301,7 @@ impl Endpoint {
 
 impl Topology {
     /// Returns every node, the master first.
-    fn nodes(&self) -> impl Iterator<Item = &Node> {
+    fn nodes(&self) -> impl Iterator<Item = &AdvertisedNode> {
         self.master.iter().chain(&self.others)
     }
 }

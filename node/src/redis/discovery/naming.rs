@@ -111,7 +111,7 @@ mod tests {
         }
     }
 
-    fn heard(report: RedisNode, second: u64) -> Peer {
+    fn peer_at(report: RedisNode, second: u64) -> Peer {
         Peer {
             report: Some(report),
             heard_at: Duration::from_secs(second),
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn leader_is_named_until_an_election_has_had_time() {
         let mut naming = Naming::default();
-        let old = || [heard(report(3), 10), heard(report(3), 10)];
+        let old = || [peer_at(report(3), 10), peer_at(report(3), 10)];
         assert_eq!(decide(&mut naming, 10, 3, old()), (3, false));
         assert_eq!(decide(&mut naming, 11, 0, old()), (3, false));
         assert_eq!(decide(&mut naming, 12, 0, old()), (ME, true));
@@ -142,11 +142,11 @@ mod tests {
         let mut naming = Naming::default();
         let stopped = || Peer {
             is_stopped: true,
-            ..heard(report(3), 10)
+            ..peer_at(report(3), 10)
         };
         decide(&mut naming, 10, 3, [stopped(), stopped()]);
         decide(&mut naming, 11, 0, [stopped(), stopped()]);
-        let peers = [heard(report(3), 10), stopped()];
+        let peers = [peer_at(report(3), 10), stopped()];
         assert_eq!(decide(&mut naming, 12, 0, peers), (ME, false));
     }
 
@@ -157,7 +157,7 @@ mod tests {
             is_unlisted: true,
             ..Peer::default()
         };
-        let peers = || [heard(report(3), 10), unlisted()];
+        let peers = || [peer_at(report(3), 10), unlisted()];
         assert_eq!(decide(&mut naming, 10, 3, peers()), (1, false));
         assert_eq!(decide(&mut naming, 13, 3, peers()), (ME, false));
     }
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn node_without_a_leader_follows_a_peer_that_has_one() {
         let mut naming = Naming::default();
-        let peers = |second| [heard(report(3), second), heard(report(3), 1)];
+        let peers = |second| [peer_at(report(3), second), peer_at(report(3), 1)];
         decide(&mut naming, 10, 3, peers(10));
         decide(&mut naming, 11, 0, peers(11));
         assert_eq!(decide(&mut naming, 12, 0, peers(12)), (3, false));

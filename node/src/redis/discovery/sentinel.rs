@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{Node, Topology};
+use super::{AdvertisedNode, Topology};
 use crate::redis::{
     reply::{CommandError, Reply},
     session::Session,
@@ -113,7 +113,7 @@ fn sentinels(topology: &Topology) -> Reply {
 }
 
 /// Returns the fields that every kind of instance has.
-fn describe(node: &Node, name: &str, kind: &str) -> Fields {
+fn describe(node: &AdvertisedNode, name: &str, kind: &str) -> Fields {
     let flags = if node.is_up {
         kind.to_owned()
     } else {

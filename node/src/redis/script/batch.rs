@@ -27,7 +27,7 @@ const REPLY_BYTES: usize = 1 << 20;
 const CONFLICTS_BEFORE_BULK: usize = 2;
 
 /// The jobs of a batch after they ran.
-struct Speculated {
+struct SpeculativeRun {
     ran: Vec<(Job, Execution)>,
     /// The jobs that are left for the next batch.
     deferred: Vec<Job>,
@@ -55,7 +55,7 @@ pub(super) async fn run(resp: &Arc<Resp>, jobs: Vec<Job>, token: &mut Token) -> 
     let (shared, runtime) = (resp.clone(), Handle::current());
     let work = move || speculate(&shared, &runtime, speculation, jobs);
     // A panic drops the jobs, which their connections notice.
-    let Ok(Speculated { ran, deferred, txn }) = resp.scripts.interpret(work).await else {
+    let Ok(SpeculativeRun { ran, deferred, txn }) = resp.scripts.interpret(work).await else {
         return Vec::new();
     };
     let verdict = if ran.iter().all(|(job, _)| job.claim()) {
@@ -104,7 +104,7 @@ fn speculate(
     runtime: &Handle,
     mut speculation: Speculation,
     jobs: Vec<Job>,
-) -> Speculated {
+) -> SpeculativeRun {
     let (mut ran, mut deferred) = (Vec::new(), Vec::new());
     let (until, mut bytes, mut is_full) = (resp.clock.deadline(RUN_TIME), 0, false);
     for mut job in jobs {
@@ -157,7 +157,7 @@ fn speculate(
         }
     }
     let txn = speculation.into_txn();
-    Speculated { ran, deferred, txn }
+    SpeculativeRun { ran, deferred, txn }
 }
 
 /// Commits what the jobs did, if their reads and watches still hold.

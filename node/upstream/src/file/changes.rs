@@ -97,7 +97,7 @@ pub(super) fn of(
         writers,
         interval: SCAN_INTERVAL,
     };
-    let told = stream::unfold(scanner, async |scanner| {
+    let changes = stream::unfold(scanner, async |scanner| {
         tokio::select! {
             () = scanner.tracked.hint.notified() => tokio::time::sleep(DEBOUNCE).await,
             () = tokio::time::sleep(scanner.interval) => {}
@@ -106,7 +106,7 @@ pub(super) fn of(
         let (changed, scanner) = task::blocking(move || scanner.scan()).await.ok()?;
         Some((stream::iter(changed), scanner))
     });
-    told.flatten().boxed()
+    changes.flatten().boxed()
 }
 
 fn watcher(hint: &Arc<Notify>) -> Option<RecommendedWatcher> {
@@ -116,8 +116,8 @@ fn watcher(hint: &Arc<Notify>) -> Option<RecommendedWatcher> {
         // The end of an in-place write.
         | EventKindMask::ACCESS_CLOSE;
     let hint = hint.clone();
-    let told = move |_: notify::Result<notify::Event>| hint.notify_one();
-    RecommendedWatcher::new(told, Config::default().with_event_kinds(kinds))
+    let on_event = move |_: notify::Result<notify::Event>| hint.notify_one();
+    RecommendedWatcher::new(on_event, Config::default().with_event_kinds(kinds))
         .inspect_err(|error| {
             tracing::warn!(
                 target: "holdfast_node::upstream::file::changes",

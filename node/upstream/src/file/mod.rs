@@ -134,23 +134,23 @@ impl Kind for FileSpec {
 impl FileSource {
     async fn read(
         &self,
-        question: &FetchParams<'_>,
+        params: &FetchParams<'_>,
         patience: &Deadline,
     ) -> Result<Fetched, FetchFailed> {
-        let filled = self.spec.path.fill(question.key, question.captures);
+        let filled = self.spec.path.fill(params.key, params.captures);
         let path = filled.map_err(|reason| {
             tracing::debug!(target: "holdfast_node::upstream::file", %reason, "fetch refused");
             FailureClass::Refused
         })?;
         let content_type = self.content_type(&path);
         let asked_for = format!("{} {content_type}", path.display());
-        let (file, stamp) = self.open_finished(question.key, &path, patience).await?;
+        let (file, stamp) = self.open_finished(params.key, &path, patience).await?;
         let validators = Validators {
             etag: stamp.to_text(),
             last_modified: String::new(),
             source: xxh3_64(asked_for.as_bytes()),
         };
-        let content = match question.known {
+        let content = match params.known {
             Some(known) if *known == validators => Content::Unchanged,
             _ => self.value(file, stamp, content_type).await?,
         };
@@ -253,15 +253,12 @@ impl FileSource {
 }
 
 impl Source for FileSource {
-    fn fetch<'a>(
-        &'a self,
-        question: FetchParams<'a>,
-    ) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
+    fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
         Box::pin(async move {
             let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
             // Leave time to read the file after waiting for its writer.
             let patience = self.clock.deadline(self.spec.bounds.fetch_timeout / 2);
-            let fetched = deadline.limit(self.read(&question, &patience)).await;
+            let fetched = deadline.limit(self.read(&params, &patience)).await;
             fetched.unwrap_or(Err(FailureClass::Timeout.into()))
         })
     }

@@ -217,17 +217,17 @@ impl Loader {
     /// Returns one result per key, in order.
     fn load_all<'a>(
         &'a self,
-        wanted: &'a [BatchKey],
+        batch: &'a [BatchKey],
         context: &'a CallContext,
     ) -> BoxFuture<'a, Vec<KeyResult>> {
         let load = async move {
-            if let [one] = wanted {
+            if let [one] = batch {
                 return vec![self.load(one, context).await];
             }
-            if let Some(answers) = self.load_batch(wanted, context).await {
+            if let Some(answers) = self.load_batch(batch, context).await {
                 return answers;
             }
-            let (some, others) = wanted.split_at(wanted.len() / 2);
+            let (some, others) = batch.split_at(batch.len() / 2);
             let (some, others) = (self.load_all(some, context), self.load_all(others, context));
             let (some, others) = join(some, others).await;
             [some, others].concat()
@@ -235,15 +235,15 @@ impl Loader {
         load.boxed()
     }
 
-    async fn load(&self, wanted: &BatchKey, context: &CallContext) -> KeyResult {
-        let question = KeyRequest::of(wanted, self.config_hash);
-        let loaded = self.call(question.request.clone(), context, |mut client, request| {
+    async fn load(&self, item: &BatchKey, context: &CallContext) -> KeyResult {
+        let message = KeyRequest::of(item, self.config_hash);
+        let loaded = self.call(message.request.clone(), context, |mut client, request| {
             async move { client.load(request).await }.boxed()
         });
         // Time out a hanging key early enough to return the other keys' results.
         let loaded = context.deadline.limit(loaded).await;
         match loaded.map_err(|_| FailureClass::Timeout)? {
-            Ok(response) => question.parse_response(response),
+            Ok(response) => message.parse_response(response),
             Err(error) => Err(error.into()),
         }
     }
@@ -251,23 +251,23 @@ impl Loader {
     /// Calls LoadBatch. Returns `None` if the batch must be split.
     async fn load_batch(
         &self,
-        wanted: &[BatchKey],
+        batch: &[BatchKey],
         context: &CallContext,
     ) -> Option<Vec<KeyResult>> {
         if self.clock.monotonic_ms() < self.without_batches_until.load(Ordering::Relaxed) {
             return None;
         }
-        let questions = wanted
+        let key_requests = batch
             .iter()
             .map(|one| KeyRequest::of(one, self.config_hash));
-        let questions: Vec<KeyRequest> = questions.collect();
-        let requests = questions.iter().map(|one| one.request.clone()).collect();
-        let batch = LoadBatchRequest { requests };
-        let loaded = self.call(batch, context, |mut client, request| {
+        let key_requests: Vec<KeyRequest> = key_requests.collect();
+        let requests = key_requests.iter().map(|one| one.request.clone()).collect();
+        let message = LoadBatchRequest { requests };
+        let loaded = self.call(message, context, |mut client, request| {
             async move { client.load_batch(request).await }.boxed()
         });
         match loaded.await {
-            Ok(response) => Some(request::parse_batch(&questions, response)),
+            Ok(response) => Some(request::parse_batch(&key_requests, response)),
             Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
                 let until = self.clock.monotonic_ms() + WITHOUT_BATCHES_FOR_MS;
                 if self.without_batches_until.swap(until, Ordering::Relaxed) == 0 {
@@ -286,7 +286,7 @@ impl Loader {
             {
                 None
             }
-            Err(error) => Some(vec![Err(error.into()); wanted.len()]),
+            Err(error) => Some(vec![Err(error.into()); batch.len()]),
         }
     }
 
@@ -294,7 +294,7 @@ impl Loader {
     /// closes without a response: loaders restart, and loading has no side effects.
     async fn call<Q: Clone, A>(
         &self,
-        question: Q,
+        message: Q,
         context: &CallContext,
         method: Method<Q, A>,
     ) -> Result<A, CallError> {
@@ -306,7 +306,7 @@ impl Loader {
             let client = Client::with_origin(lease.connection.clone(), self.url.0.clone())
                 .accept_compressed(CompressionEncoding::Gzip)
                 .max_decoding_message_size(self.message_bytes_max());
-            let answered = method(client, context.request(question.clone())).await;
+            let answered = method(client, context.request(message.clone())).await;
             match answered {
                 // A status with a source comes from the transport, not from the loader.
                 Err(status) if status.source().is_some() => {
@@ -353,7 +353,7 @@ impl Loader {
 impl BatchSource for Loader {
     fn fetch_batch<'a>(
         &'a self,
-        wanted: &'a [BatchKey],
+        batch: &'a [BatchKey],
         headers: &'a HeaderMap,
     ) -> BoxFuture<'a, Result<Vec<KeyResult>, FetchFailed>> {
         let mut context = CallContext {
@@ -362,14 +362,14 @@ impl BatchSource for Loader {
         };
         context.headers.extend(headers.clone());
         context.headers.extend(self.metadata.clone());
-        async move { Ok(self.load_all(wanted, &context).await) }.boxed()
+        async move { Ok(self.load_all(batch, &context).await) }.boxed()
     }
 }
 
 impl CallContext {
-    fn request<Q>(&self, question: Q) -> Request<Q> {
+    fn request<Q>(&self, message: Q) -> Request<Q> {
         let metadata = MetadataMap::from_headers(self.headers.clone());
-        let mut request = Request::from_parts(metadata, Extensions::new(), question);
+        let mut request = Request::from_parts(metadata, Extensions::new(), message);
         request.set_timeout(self.deadline.left());
         request
     }

@@ -87,8 +87,8 @@ impl KeyRequest {
 pub(super) fn parse_batch(questions: &[KeyRequest], response: LoadBatchResponse) -> Vec<KeyResult> {
     let results = response.results.into_iter();
     let mut results: HashMap<_, _> = results.map(|result| (result.key, result.result)).collect();
-    let answer = |question: &KeyRequest| match results.remove(&question.request.key).flatten() {
-        Some(BatchEntry::Response(response)) => question.parse_response(response),
+    let answer = |sent_key: &KeyRequest| match results.remove(&sent_key.request.key).flatten() {
+        Some(BatchEntry::Response(response)) => sent_key.parse_response(response),
         Some(BatchEntry::Error(LoadError { code, retry_after })) => {
             Err(failed(Code::from_i32(code), retry_after.map(duration)))
         }
@@ -146,8 +146,8 @@ fn classify(code: Code, retry_after: Option<Duration>) -> FetchFailed {
 }
 
 /// Converts a duration, clamping negative values to zero.
-fn duration(said: prost_types::Duration) -> Duration {
-    said.try_into().unwrap_or_default()
+fn duration(wire: prost_types::Duration) -> Duration {
+    wire.try_into().unwrap_or_default()
 }
 
 /// Checks a content type, which the HTTP APIs later send as a header.
@@ -162,7 +162,7 @@ mod tests {
 
     use super::*;
 
-    fn question(captures: &[&'static str], known: Option<&Validators>) -> KeyRequest {
+    fn sent_key(captures: &[&'static str], known: Option<&Validators>) -> KeyRequest {
         let captures = captures.iter().map(|&part| part.into()).collect();
         let wanted = BatchKey {
             key: Key::new("user/7").unwrap(),
@@ -185,16 +185,16 @@ mod tests {
 
     #[test]
     fn etag_is_reused_only_for_same_request() {
-        let first = question(&["7"], None);
+        let first = sent_key(&["7"], None);
         assert_eq!(first.request.etag, "");
         let response = LoadResponse {
             etag: "e".into(),
             ..value("v")
         };
         let known = first.parse_response(response).unwrap().validators.unwrap();
-        assert_eq!(question(&["7"], Some(&known)).request.etag, "e");
+        assert_eq!(sent_key(&["7"], Some(&known)).request.etag, "e");
         // The policy's pattern is another one since.
-        assert_eq!(question(&["user", "7"], Some(&known)).request.etag, "");
+        assert_eq!(sent_key(&["user", "7"], Some(&known)).request.etag, "");
         let response = LoadResponse {
             etag: "e".repeat(ETAG_BYTES_MAX + 1),
             ..value("v")
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn invalid_loader_response_is_malformed() {
-        let first = question(&["7"], None);
+        let first = sent_key(&["7"], None);
         let says = |result| LoadResponse {
             result,
             ..Default::default()

@@ -75,14 +75,18 @@ pub(super) fn cache_directives(headers: &HeaderMap, times: ExchangeTimes) -> Dir
 
 /// Narrows `limit` to the freshness of one more redirect. A permanent one without a lifetime does
 /// not expire (RFC 9110 §15.4.2).
-pub(super) fn add_redirect(limit: &mut RedirectLimit, status: StatusCode, said: &CacheDirectives) {
-    let lifetime = if said.no_store {
+pub(super) fn add_redirect(
+    limit: &mut RedirectLimit,
+    status: StatusCode,
+    caching: &CacheDirectives,
+) {
+    let lifetime = if caching.no_store {
         Some(Duration::ZERO)
     } else {
-        said.lifetime
+        caching.lifetime
     };
     if let Some(lifetime) = lifetime {
-        let fresh_ms = millis(lifetime.saturating_sub(said.age));
+        let fresh_ms = millis(lifetime.saturating_sub(caching.age));
         limit.fresh_ms = Some(limit.fresh_ms.map_or(fresh_ms, |least| least.min(fresh_ms)));
     } else if !matches!(
         status,
@@ -162,8 +166,8 @@ impl CacheControl {
     }
 
     fn take(&mut self, name: &str, argument: Option<&str>) {
-        let seconds = |said: &mut Option<Duration>| {
-            said.get_or_insert_with(|| delta_seconds(argument.unwrap_or_default()));
+        let seconds = |field: &mut Option<Duration>| {
+            field.get_or_insert_with(|| delta_seconds(argument.unwrap_or_default()));
         };
         match name {
             "max-age" => seconds(&mut self.max_age),
@@ -273,7 +277,7 @@ mod tests {
         headers
     }
 
-    fn said(pairs: &[(&str, &str)]) -> CacheDirectives {
+    fn parse_headers(pairs: &[(&str, &str)]) -> CacheDirectives {
         let times = ExchangeTimes {
             requested_ms: NOW_MS,
             received_ms: NOW_MS,
@@ -282,7 +286,7 @@ mod tests {
     }
 
     fn control(line: &str) -> CacheDirectives {
-        said(&[("cache-control", line)])
+        parse_headers(&[("cache-control", line)])
     }
 
     fn secs(seconds: u64) -> Option<Duration> {
@@ -291,7 +295,7 @@ mod tests {
 
     #[test]
     fn unrelated_directives_leave_the_defaults() {
-        assert_eq!(said(&[]), CacheDirectives::default());
+        assert_eq!(parse_headers(&[]), CacheDirectives::default());
         assert_eq!(
             control("public, immutable, private, foo=\"a, max-age=7\""),
             CacheDirectives::default()
@@ -303,21 +307,21 @@ mod tests {
         let expires = ("expires", "Fri, 31 Dec 1999 23:59:59 GMT");
         let date = ("date", "Fri, 31 Dec 1999 23:59:00 GMT");
         let all = ("cache-control", "max-age=10, S-MaxAge=20");
-        assert_eq!(said(&[all, expires, date]).lifetime, secs(20));
+        assert_eq!(parse_headers(&[all, expires, date]).lifetime, secs(20));
         let private = ("cache-control", "Max-Age = 10");
-        assert_eq!(said(&[private, expires, date]).lifetime, secs(10));
-        assert_eq!(said(&[expires, date]).lifetime, secs(59));
-        assert_eq!(said(&[date]).lifetime, None);
+        assert_eq!(parse_headers(&[private, expires, date]).lifetime, secs(10));
+        assert_eq!(parse_headers(&[expires, date]).lifetime, secs(59));
+        assert_eq!(parse_headers(&[date]).lifetime, None);
     }
 
     #[test]
     fn expires_counts_from_the_origins_own_clock() {
         let date = ("date", "Fri, 31 Dec 1999 23:59:00 GMT");
         let past = ("expires", "Fri, 31 Dec 1999 23:00:00 GMT");
-        assert_eq!(said(&[past, date]).lifetime, secs(0));
+        assert_eq!(parse_headers(&[past, date]).lifetime, secs(0));
         for wrong in ["0", "-1", "tomorrow", ""] {
-            assert_eq!(said(&[("expires", wrong), date]).lifetime, secs(0));
-            assert_eq!(said(&[("expires", wrong)]).lifetime, secs(0));
+            assert_eq!(parse_headers(&[("expires", wrong), date]).lifetime, secs(0));
+            assert_eq!(parse_headers(&[("expires", wrong)]).lifetime, secs(0));
         }
     }
 
@@ -325,9 +329,9 @@ mod tests {
     fn expires_without_date_counts_from_receipt() {
         let past = ("expires", "Fri, 31 Dec 1999 23:00:00 GMT");
         let future = ("expires", "Fri, 31 Dec 1999 23:59:59 GMT");
-        assert_eq!(said(&[past]).lifetime, secs(0));
-        assert_eq!(said(&[future]).lifetime, secs(59));
-        assert_eq!(said(&[future, ("date", "now")]).lifetime, secs(59));
+        assert_eq!(parse_headers(&[past]).lifetime, secs(0));
+        assert_eq!(parse_headers(&[future]).lifetime, secs(59));
+        assert_eq!(parse_headers(&[future, ("date", "now")]).lifetime, secs(59));
     }
 
     #[test]
@@ -353,7 +357,7 @@ mod tests {
             ("cache-control", "max-age=5"),
             ("cache-control", "max-age=9"),
         ];
-        assert_eq!(said(&lines).lifetime, secs(5));
+        assert_eq!(parse_headers(&lines).lifetime, secs(5));
         let huge = format!("max-age={}", "9".repeat(40));
         assert_eq!(control(&huge).lifetime, secs(SECONDS_MAX));
         assert_eq!(control(",,  , =, =5, max-age=5").lifetime, secs(5));
@@ -362,8 +366,8 @@ mod tests {
     #[test]
     fn must_revalidate_disables_stale_windows() {
         let windows = |line: &str| {
-            let said = control(line);
-            (said.stale_while_revalidate, said.stale_if_error)
+            let parsed = control(line);
+            (parsed.stale_while_revalidate, parsed.stale_if_error)
         };
         let both = "stale-while-revalidate=7, stale-if-error=70";
         assert_eq!(windows(both), (secs(7), secs(70)));
@@ -381,13 +385,13 @@ mod tests {
     #[test]
     fn no_store_is_recognized_in_any_position() {
         assert!(control("NO-STORE").no_store && control("max-age=9 ,no-store").no_store);
-        assert!(said(&[("cache-control", "a"), ("cache-control", "no-store")]).no_store);
+        assert!(parse_headers(&[("cache-control", "a"), ("cache-control", "no-store")]).no_store);
         assert!(!control("x=\"no-store\"").no_store && !control("no-stores").no_store);
     }
 
     #[test]
     fn an_age_is_a_number_of_seconds() {
-        let age = |text: &str| said(&[("age", text)]).age.as_secs();
+        let age = |text: &str| parse_headers(&[("age", text)]).age.as_secs();
         assert_eq!((age("7"), age(" 7 "), age("x"), age("-7")), (7, 7, 0, 0));
         assert_eq!((age("7200, 0"), age("0, 7200")), (7200, 0));
     }
@@ -399,15 +403,15 @@ mod tests {
         let pairs = [("etag", "W/\"v 1\""), ("last-modified", date)];
         let found = validators(&headers(&pairs), 7).unwrap();
         assert_eq!(found.source, 7);
-        let mut asked = HeaderMap::new();
-        make_conditional(&found, &mut asked);
+        let mut request = HeaderMap::new();
+        make_conditional(&found, &mut request);
         let wanted = [("if-none-match", "W/\"v 1\""), ("if-modified-since", date)];
-        assert_eq!(asked, headers(&wanted));
+        assert_eq!(request, headers(&wanted));
 
         let only_date = validators(&headers(&[("etag", &long), pairs[1]]), 7).unwrap();
-        let mut asked = HeaderMap::new();
-        make_conditional(&only_date, &mut asked);
-        assert_eq!(asked, headers(&wanted[1..]));
+        let mut request = HeaderMap::new();
+        make_conditional(&only_date, &mut request);
+        assert_eq!(request, headers(&wanted[1..]));
         assert_eq!(validators(&headers(&[("etag", &long)]), 7), None);
         assert_eq!(validators(&headers(&[("etag", "")]), 7), None);
     }

@@ -249,15 +249,15 @@ impl Http {
         );
     }
 
-    async fn fetch_url(&self, template: &UrlTemplate, question: &FetchParams<'_>) -> FetchResult {
-        let (key, captures, known) = (question.key, question.captures, question.known);
+    async fn fetch_url(&self, template: &UrlTemplate, params: &FetchParams<'_>) -> FetchResult {
+        let (key, captures, known) = (params.key, params.captures, params.known);
         let mut url = template.fill(key, captures).map_err(refused)?;
         let span = request_span();
         span.record("server.address", url.host_str());
         span.record("server.port", url.port_or_known_default().map(i64::from));
         let headers = self
             .headers
-            .fill(key, captures, question.headers, &self.secrets)
+            .fill(key, captures, params.headers, &self.secrets)
             .map_err(refused)?;
         let body = match self.spec.verb.body() {
             Some(body) => body.fill(key, captures, &self.secrets).map_err(refused)?,
@@ -320,12 +320,12 @@ impl Http {
             if self.auth.as_ref().is_some_and(Auth::wants_signed) {
                 return Err(bad_redirect("`hawk.verify` allows no redirects"));
             }
-            let mut said = freshness::parse(response.headers(), exchange.times);
+            let mut caching = freshness::parse(response.headers(), exchange.times);
             let received = freshness::cache_directives(response.headers(), exchange.times);
-            said.age = said
+            caching.age = caching
                 .age
                 .max(apparent_age(&received, exchange.times.requested_ms));
-            freshness::add_redirect(&mut limit, status, &said);
+            freshness::add_redirect(&mut limit, status, &caching);
             let hosts = &self.spec.redirects;
             let next = request
                 .redirect_to_virtual_host(response.headers())
@@ -438,7 +438,7 @@ impl Http {
             let checked = proof.map_or(Ok(None), |proof| proof.check(response.headers()));
             checked.map_err(|class| failure(class, BAD_SIGNATURE))
         };
-        let said = freshness::parse(response.headers(), times);
+        let caching = freshness::parse(response.headers(), times);
         let directives = Some(Directives {
             redirect_limit: Some(limit),
             ..freshness::cache_directives(response.headers(), times)
@@ -447,7 +447,7 @@ impl Http {
             source.and_then(|source| freshness::validators(response.headers(), source));
         let fetched = |content| Fetched {
             content,
-            said,
+            said: caching,
             validators,
         };
         if is_conditional && response.status() == StatusCode::NOT_MODIFIED {
@@ -558,21 +558,13 @@ impl Http {
 }
 
 impl Source for Http {
-    fn fetch<'a>(
-        &'a self,
-        question: FetchParams<'a>,
-    ) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
-        Box::pin(async move { Ok(self.fetch_with_directives(question).await?.0) })
+    fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
+        Box::pin(async move { Ok(self.fetch_with_directives(params).await?.0) })
     }
 
-    fn fetch_with_directives<'a>(
-        &'a self,
-        question: FetchParams<'a>,
-    ) -> BoxFuture<'a, FetchResult> {
+    fn fetch_with_directives<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
-            let fetched = self
-                .with_failover(|url| self.fetch_url(url, &question))
-                .await;
+            let fetched = self.with_failover(|url| self.fetch_url(url, &params)).await;
             if let Err(failed) = &fetched {
                 let span = request_span();
                 span.record("error.type", field::display(failed));

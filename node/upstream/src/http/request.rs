@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     fn sent_on(method: &Method, status: u16, to: &str) -> Option<(Method, usize, usize)> {
-        let asked = OriginRequest {
+        let original = OriginRequest {
             method: method.clone(),
             url: Url::parse("https://h/a").unwrap(),
             raw_target: None,
@@ -136,10 +136,12 @@ mod tests {
             },
         };
         let status = StatusCode::from_u16(status).unwrap();
-        let asked = asked.redirected(status, Url::parse(to).unwrap())?;
+        let original = original.redirected(status, Url::parse(to).unwrap())?;
         let ours = [header::CONTENT_TYPE, header::AUTHORIZATION];
-        let kept = ours.iter().filter(|name| asked.headers.contains_key(*name));
-        Some((asked.method.clone(), asked.body.len(), kept.count()))
+        let kept = ours
+            .iter()
+            .filter(|name| original.headers.contains_key(*name));
+        Some((original.method.clone(), original.body.len(), kept.count()))
     }
 
     #[test]

@@ -183,7 +183,7 @@ impl Postgres {
     }
 
     /// Returns `None` if the key cannot be converted into parameters.
-    fn question<'w>(&self, place: usize, wanted: &'w BatchKey) -> Option<KeyQuery<'w>> {
+    fn key_query<'w>(&self, place: usize, wanted: &'w BatchKey) -> Option<KeyQuery<'w>> {
         let captures: Vec<&[u8]> = wanted.captures.iter().map(|capture| &**capture).collect();
         let none = Secrets::default();
         let fill = |param: &TextTemplate| {
@@ -232,8 +232,8 @@ impl Postgres {
             .query
             .fetch(&session.client, &mut session.query_sql, &parameters)
             .await?;
-        for (question, found) in changed.iter().zip(found) {
-            answers[question.place] = question.answer(found);
+        for (key_query, found) in changed.iter().zip(found) {
+            answers[key_query.place] = key_query.answer(found);
         }
         Ok(())
     }
@@ -269,7 +269,7 @@ impl BatchSource for Postgres {
             let mut answers = vec![Err(FailureClass::Refused.into()); wanted.len()];
             let questions = wanted.iter().enumerate();
             let questions: Vec<KeyQuery<'_>> = questions
-                .filter_map(|(place, wanted)| self.question(place, wanted))
+                .filter_map(|(place, wanted)| self.key_query(place, wanted))
                 .collect();
             if questions.is_empty() {
                 return Ok(answers);
@@ -357,7 +357,7 @@ impl KeyQuery<'_> {
 }
 
 fn parameters_of<'q>(questions: &'q [KeyQuery<'_>]) -> Vec<&'q [TextParam]> {
-    let parameters = questions.iter().map(|question| &question.parameters[..]);
+    let parameters = questions.iter().map(|key_query| &key_query.parameters[..]);
     parameters.collect()
 }
 
@@ -369,20 +369,20 @@ fn filter_changed<'w>(
     answers: &mut [Result<Fetched, FetchFailed>],
 ) -> Vec<KeyQuery<'w>> {
     let mut changed = Vec::new();
-    for (mut question, version) in questions.into_iter().zip(versions) {
+    for (mut key_query, version) in questions.into_iter().zip(versions) {
         let version = match version {
             Ok(version) => version,
             Err(failed) => {
-                answers[question.place] = Err(failed);
+                answers[key_query.place] = Err(failed);
                 continue;
             }
         };
         let version = version.and_then(|version| String::from_utf8(version.body.into()).ok());
-        question.version = version.filter(|version| version.len() <= VERSION_BYTES_MAX);
-        if question.known.is_some() && question.known == question.version.as_deref() {
-            answers[question.place] = Ok(question.fetched(Content::Unchanged));
+        key_query.version = version.filter(|version| version.len() <= VERSION_BYTES_MAX);
+        if key_query.known.is_some() && key_query.known == key_query.version.as_deref() {
+            answers[key_query.place] = Ok(key_query.fetched(Content::Unchanged));
         } else {
-            changed.push(question);
+            changed.push(key_query);
         }
     }
     changed

@@ -177,7 +177,7 @@ impl Redis {
     async fn fetch(&self, wanted: &[BatchKey]) -> Result<Vec<KeyResult>, FetchFailed> {
         let mut answers = vec![Err(FailureClass::Refused.into()); wanted.len()];
         let share = (UNBUDGETED_BYTES / wanted.len().max(1) as u64).max(1);
-        let asked = wanted.iter().enumerate().filter_map(|(place, wanted)| {
+        let reads = wanted.iter().enumerate().filter_map(|(place, wanted)| {
             let name = self.name_of(wanted)?;
             Some(KeyRead {
                 place,
@@ -185,15 +185,15 @@ impl Redis {
                 bytes: share,
             })
         });
-        let mut long = self.read(asked.collect(), &mut answers).await?;
+        let mut long = self.read(reads.collect(), &mut answers).await?;
         let mut bytes = 0;
-        long.retain(|asked| {
-            let has_room = bytes + asked.bytes <= LONG_BYTES_MAX;
+        long.retain(|reads| {
+            let has_room = bytes + reads.bytes <= LONG_BYTES_MAX;
             if has_room {
-                bytes += asked.bytes;
+                bytes += reads.bytes;
             } else {
                 // The key itself is fine, and can succeed in a smaller batch.
-                answers[asked.place] = Err(FailureClass::Overloaded.into());
+                answers[reads.place] = Err(FailureClass::Overloaded.into());
             }
             has_room
         });
@@ -216,11 +216,11 @@ impl Redis {
     /// Fills in `answers`, and returns the keys whose values are longer than the part read.
     async fn read(
         &self,
-        asked: Vec<KeyRead>,
+        reads: Vec<KeyRead>,
         answers: &mut [KeyResult],
     ) -> Result<Vec<KeyRead>, FetchFailed> {
-        let mut commands = Pipeline::with_capacity(asked.len() * COMMANDS);
-        for KeyRead { name, bytes, .. } in &asked {
+        let mut commands = Pipeline::with_capacity(reads.len() * COMMANDS);
+        for KeyRead { name, bytes, .. } in &reads {
             commands.cmd("MULTI");
             commands.cmd("PTTL").arg(name);
             commands.cmd("STRLEN").arg(name);
@@ -229,14 +229,14 @@ impl Redis {
         }
         let mut replies = self.server.query(&commands).await?.into_iter();
         let mut long = Vec::new();
-        for asked in asked {
+        for reads in reads {
             let found = self.found(replies.by_ref().take(COMMANDS).collect());
             let is_long = |found: &KeyReply| found.bytes > found.prefix.len() as u64;
-            answers[asked.place] = match found {
+            answers[reads.place] = match found {
                 Ok(found) if found.bytes > self.bytes_max => Err(FailureClass::TooLarge.into()),
                 Ok(found) if is_long(&found) => {
                     let bytes = found.bytes;
-                    long.push(KeyRead { bytes, ..asked });
+                    long.push(KeyRead { bytes, ..reads });
                     Err(FailureClass::Incomplete.into())
                 }
                 Ok(found) => Ok(self.fetched(found)),

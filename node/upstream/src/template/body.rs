@@ -284,8 +284,8 @@ mod tests {
             assert_eq!(parsed, Err(TemplateError::NotJson), "{template}");
         }
         let unquoted = BodyTemplate::parse("[${secret:pin}]", JSON);
-        let said = TemplateError::Unquoted("${secret:pin}".to_owned());
-        assert_eq!(unquoted, Err(said));
+        let expected = TemplateError::Unquoted("${secret:pin}".to_owned());
+        assert_eq!(unquoted, Err(expected));
     }
 
     #[test]

@@ -47,7 +47,7 @@ const OPENAPI: &str = include_str!("openapi.json");
 
 /// A REST endpoint, with its path parameters.
 #[derive(Debug, Clone)]
-pub(crate) enum Route {
+pub(crate) enum RestRoute {
     Get(Vec<u8>),
     Set(Vec<u8>),
     Delete(Vec<u8>),
@@ -70,9 +70,9 @@ pub(crate) enum Route {
 }
 
 /// Routes a request by method and path, or responds directly if it needs no operation.
-pub(super) fn route<B>(request: &Request<B>) -> Result<Route, EarlyResponse> {
+pub(super) fn route<B>(request: &Request<B>) -> Result<RestRoute, EarlyResponse> {
     let (verb, path) = (request.method(), request.uri().path());
-    let one = |allowed: Verb, route: Route| {
+    let one = |allowed: Verb, route: RestRoute| {
         if *verb == allowed {
             Ok(route)
         } else {
@@ -82,9 +82,9 @@ pub(super) fn route<B>(request: &Request<B>) -> Result<Route, EarlyResponse> {
     if let Some(rest) = path.strip_prefix("/v1/kv/") {
         let key = headers::key(rest).map_err(problem::of)?;
         return match *verb {
-            Verb::GET | Verb::HEAD => Ok(Route::Get(key)),
-            Verb::PUT => Ok(Route::Set(key)),
-            Verb::DELETE => Ok(Route::Delete(key)),
+            Verb::GET | Verb::HEAD => Ok(RestRoute::Get(key)),
+            Verb::PUT => Ok(RestRoute::Set(key)),
+            Verb::DELETE => Ok(RestRoute::Delete(key)),
             _ => {
                 Err(problem::not_allowed(&[Verb::GET, Verb::HEAD, Verb::PUT, Verb::DELETE]).into())
             }
@@ -92,7 +92,7 @@ pub(super) fn route<B>(request: &Request<B>) -> Result<Route, EarlyResponse> {
     }
     if let Some(rest) = path.strip_prefix("/v1/inspect/") {
         let key = headers::key(rest).map_err(problem::of)?;
-        return one(Verb::GET, Route::Inspect(key));
+        return one(Verb::GET, RestRoute::Inspect(key));
     }
     if let Some((name, what)) = path
         .strip_prefix("/v1/upstreams/")
@@ -100,25 +100,28 @@ pub(super) fn route<B>(request: &Request<B>) -> Result<Route, EarlyResponse> {
         .filter(|(_, what)| matches!(*what, "pause" | "resume"))
     {
         // Upstream names never need percent-decoding.
-        return one(Verb::POST, Route::Pause(name.to_owned(), what == "pause"));
+        return one(
+            Verb::POST,
+            RestRoute::Pause(name.to_owned(), what == "pause"),
+        );
     }
     match path {
         "/v1/kv" => match *verb {
-            Verb::GET => Ok(Route::Scan),
-            Verb::DELETE => Ok(Route::DeleteMany),
+            Verb::GET => Ok(RestRoute::Scan),
+            Verb::DELETE => Ok(RestRoute::DeleteMany),
             _ => Err(problem::not_allowed(&[Verb::GET, Verb::DELETE]).into()),
         },
-        "/v1/batch" => one(Verb::POST, Route::Batch),
-        "/v1/touch" => one(Verb::POST, Route::Touch),
-        "/v1/invalidate" => one(Verb::POST, Route::Invalidate),
-        "/v1/refresh" => one(Verb::POST, Route::Refresh),
-        "/v1/txn" => one(Verb::POST, Route::Txn),
-        "/v1/incr" => one(Verb::POST, Route::Incr),
-        "/v1/atomic-get" => one(Verb::POST, Route::AtomicGet),
-        "/v1/watch" => one(Verb::GET, Route::Watch),
-        "/v1/cluster" => one(Verb::GET, Route::Cluster),
-        "/v1/upstreams" => one(Verb::GET, Route::Upstreams),
-        "/v1/overview" => one(Verb::GET, Route::Overview),
+        "/v1/batch" => one(Verb::POST, RestRoute::Batch),
+        "/v1/touch" => one(Verb::POST, RestRoute::Touch),
+        "/v1/invalidate" => one(Verb::POST, RestRoute::Invalidate),
+        "/v1/refresh" => one(Verb::POST, RestRoute::Refresh),
+        "/v1/txn" => one(Verb::POST, RestRoute::Txn),
+        "/v1/incr" => one(Verb::POST, RestRoute::Incr),
+        "/v1/atomic-get" => one(Verb::POST, RestRoute::AtomicGet),
+        "/v1/watch" => one(Verb::GET, RestRoute::Watch),
+        "/v1/cluster" => one(Verb::GET, RestRoute::Cluster),
+        "/v1/upstreams" => one(Verb::GET, RestRoute::Upstreams),
+        "/v1/overview" => one(Verb::GET, RestRoute::Overview),
         "/v1/openapi.json" if *verb == Verb::GET => {
             let mut answer = plain(StatusCode::OK, OPENAPI);
             answer.headers_mut().insert(CONTENT_TYPE, JSON);
@@ -129,7 +132,7 @@ pub(super) fn route<B>(request: &Request<B>) -> Result<Route, EarlyResponse> {
     }
 }
 
-impl Route {
+impl RestRoute {
     /// Returns the API method, for metrics, logs and admission.
     pub(super) fn method(&self) -> &'static Method {
         match self {
@@ -156,28 +159,28 @@ impl Route {
 
 pub(super) async fn answer(
     handler: &HttpHandler,
-    route: Route,
+    route: RestRoute,
     admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
     match route {
-        Route::Get(key) => read::get(handler, key, admitted).await,
-        Route::Set(key) => write::set(handler, key, admitted).await,
-        Route::Delete(key) => write::delete(handler, key, admitted).await,
-        Route::DeleteMany => write::delete_many(handler, admitted).await,
-        Route::Scan => stream::scan(handler, admitted).await,
-        Route::Batch => read::batch(handler, admitted).await,
-        Route::Touch => write::touch(handler, admitted).await,
-        Route::Invalidate => write::invalidate(handler, admitted).await,
-        Route::Refresh => read::refresh(handler, admitted).await,
-        Route::Txn => txn::txn(handler, admitted).await,
-        Route::Incr => txn::incr(handler, admitted).await,
-        Route::AtomicGet => txn::atomic_get(handler, admitted).await,
-        Route::Watch => stream::watch(handler, admitted).await,
-        Route::Inspect(key) => read::inspect(handler, key, admitted).await,
-        Route::Cluster => operator::cluster(handler, admitted).await,
-        Route::Upstreams => operator::upstreams(handler, admitted).await,
-        Route::Overview => overview::get(handler, admitted).await,
-        Route::Pause(name, paused) => operator::pause(handler, name, paused, admitted).await,
+        RestRoute::Get(key) => read::get(handler, key, admitted).await,
+        RestRoute::Set(key) => write::set(handler, key, admitted).await,
+        RestRoute::Delete(key) => write::delete(handler, key, admitted).await,
+        RestRoute::DeleteMany => write::delete_many(handler, admitted).await,
+        RestRoute::Scan => stream::scan(handler, admitted).await,
+        RestRoute::Batch => read::batch(handler, admitted).await,
+        RestRoute::Touch => write::touch(handler, admitted).await,
+        RestRoute::Invalidate => write::invalidate(handler, admitted).await,
+        RestRoute::Refresh => read::refresh(handler, admitted).await,
+        RestRoute::Txn => txn::txn(handler, admitted).await,
+        RestRoute::Incr => txn::incr(handler, admitted).await,
+        RestRoute::AtomicGet => txn::atomic_get(handler, admitted).await,
+        RestRoute::Watch => stream::watch(handler, admitted).await,
+        RestRoute::Inspect(key) => read::inspect(handler, key, admitted).await,
+        RestRoute::Cluster => operator::cluster(handler, admitted).await,
+        RestRoute::Upstreams => operator::upstreams(handler, admitted).await,
+        RestRoute::Overview => overview::get(handler, admitted).await,
+        RestRoute::Pause(name, paused) => operator::pause(handler, name, paused, admitted).await,
     }
 }
 

@@ -128,11 +128,11 @@ fn events(message: Result<v1::WatchResponse, Error>) -> Vec<Piece> {
     let message = match message {
         Ok(message) => message,
         Err(error) => {
-            let said = Map::from_iter([
+            let details = Map::from_iter([
                 ("reason".to_owned(), error.reason().into()),
                 ("detail".to_owned(), error.to_string().into()),
             ]);
-            return json_text::object("event: error\ndata: ", said, "\n\n");
+            return json_text::object("event: error\ndata: ", details, "\n\n");
         }
     };
     // The token covers all events, so it goes on the last. Without events the client only stores it.

@@ -157,7 +157,8 @@ impl Refresher {
         let validators = validators.map(|new| tags::marked(&new, &of_policy));
         let own_tags = std::mem::take(&mut fetched.said.tags);
         let can_revalidate = round.flight.replica.can_revalidate();
-        let received = http_directives.unwrap_or_else(|| directives::from_said(&fetched.said));
+        let received =
+            http_directives.unwrap_or_else(|| directives::from_cache_directives(&fetched.said));
         let inherited = stored
             .filter(|_| fetched.content == Content::Unchanged)
             .and_then(View::directives);

@@ -97,11 +97,11 @@ impl Signer {
 
     /// Signs a request and its body, even an empty one, as some origins require. Returns `None` if
     /// no header can be built.
-    pub(super) fn sign(self: &Arc<Self>, asked: &OriginRequest) -> Option<SignedRequest> {
-        let content_type = essence(&asked.headers);
-        let hash = PayloadHasher::hash(content_type, self.algorithm, &asked.body).ok()?;
-        let url = asked.effective_url();
-        let request = RequestBuilder::from_url(asked.method.as_str(), &url).ok()?;
+    pub(super) fn sign(self: &Arc<Self>, outgoing: &OriginRequest) -> Option<SignedRequest> {
+        let content_type = essence(&outgoing.headers);
+        let hash = PayloadHasher::hash(content_type, self.algorithm, &outgoing.body).ok()?;
+        let url = outgoing.effective_url();
+        let request = RequestBuilder::from_url(outgoing.method.as_str(), &url).ok()?;
         let request = request.hash(&hash[..]).request();
         let nonce = format!("{:016x}", rand::random::<u64>());
         let ahead_ms = self.ahead_ms.load(Ordering::Relaxed);
@@ -111,7 +111,7 @@ impl Signer {
         Some(SignedRequest {
             signer: self.clone(),
             header: header.ok()?,
-            method: asked.method.clone(),
+            method: outgoing.method.clone(),
             url: url.into_owned(),
             ahead_ms,
         })
@@ -134,10 +134,10 @@ impl Signer {
     }
 
     fn origin_time_ms(&self, answer: &HeaderMap) -> Option<i64> {
-        let said = answer.get(header::WWW_AUTHENTICATE)?.to_str().ok()?;
-        let said = directives(hawk(said)?);
+        let challenge = answer.get(header::WWW_AUTHENTICATE)?.to_str().ok()?;
+        let challenge = directives(hawk(challenge)?);
         let word = |wanted: &str| {
-            let found = said.iter().find(|(name, _)| name == wanted);
+            let found = challenge.iter().find(|(name, _)| name == wanted);
             found.and_then(|(_, argument)| argument.as_deref())
         };
         let (seconds, mac) = (word("ts")?, STANDARD.decode(word("tsm")?).ok()?);
@@ -152,22 +152,22 @@ impl Signer {
 
 impl SignedRequest {
     pub(super) fn check(&self, answer: &HeaderMap) -> Result<Option<SignedBody>, FailureClass> {
-        let Some(said) = answer.get(SERVER_AUTHORIZATION) else {
+        let Some(signature) = answer.get(SERVER_AUTHORIZATION) else {
             return match self.signer.answers {
                 ResponseSigning::Any => Ok(None),
                 ResponseSigning::Signed => Err(FailureClass::Malformed),
             };
         };
-        let said = said.to_str().ok().and_then(hawk);
-        let said: Option<Header> = said.and_then(|said| said.parse().ok());
-        let said = said.ok_or(FailureClass::Malformed)?;
+        let signature = signature.to_str().ok().and_then(hawk);
+        let signature: Option<Header> = signature.and_then(|signature| signature.parse().ok());
+        let signature = signature.ok_or(FailureClass::Malformed)?;
         let request = RequestBuilder::from_url(self.method.as_str(), &self.url);
         let request = request.map_err(|_| FailureClass::Malformed)?.request();
         let response = request.make_response_builder(&self.header).response();
-        if !response.validate_header(&said, &self.signer.credentials.key) {
+        if !response.validate_header(&signature, &self.signer.credentials.key) {
             return Err(FailureClass::Malformed);
         }
-        Ok(said.hash.map(|hash| SignedBody {
+        Ok(signature.hash.map(|hash| SignedBody {
             algorithm: self.signer.algorithm,
             content_type: essence(answer),
             hash,
@@ -195,8 +195,8 @@ impl fmt::Debug for Signer {
 
 /// Strips the `Hawk` scheme from a header value.
 fn hawk(header: &str) -> Option<&str> {
-    let (scheme, said) = header.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("hawk").then_some(said)
+    let (scheme, parameters) = header.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("hawk").then_some(parameters)
 }
 
 /// Returns the content type as it is signed: lowercase and without parameters.

@@ -83,7 +83,7 @@ pub(in crate::http) struct TokenSource {
     client: Client,
     timeout: Duration,
     /// Shared, like `turn`, with this node's other sources that have the same credentials.
-    kept: Arc<Mutex<TokenCache>>,
+    cached: Arc<Mutex<TokenCache>>,
     /// Held during a token request. Other fetches wait for its result.
     turn: Arc<Semaphore>,
     pub(super) key: TokenKey,
@@ -162,11 +162,11 @@ impl TokenSource {
         };
         let request = request(auth, secret)?;
         let (exchange, key) = (&parts.shared.tokens, token_key(&request, spec));
-        let (kept, turn) = match exchange.find(&key.id) {
+        let (cached, turn) = match exchange.find(&key.id) {
             Some(earlier) => {
                 // The reload may have repaired what made the last request fail.
                 earlier.cut_backoff_short();
-                (earlier.kept.clone(), earlier.turn.clone())
+                (earlier.cached.clone(), earlier.turn.clone())
             }
             None => (Arc::default(), Arc::new(Semaphore::new(1))),
         };
@@ -177,7 +177,7 @@ impl TokenSource {
             client: issuer_client(spec, parts)?,
             // Leaves the other half for the fetch itself.
             timeout: bounds.fetch_timeout / 2,
-            kept,
+            cached,
             turn,
             key,
             exchange: is_shared.then(|| exchange.clone()),
@@ -189,7 +189,7 @@ impl TokenSource {
 
     /// Returns the cached token, or waits for a new one.
     pub(super) async fn get(self: &Arc<Self>) -> Result<Arc<Token>, FetchFailed> {
-        if let Some(token) = self.kept() {
+        if let Some(token) = self.cached() {
             if token.is_due(self.clock.monotonic()) {
                 self.renew_in_background();
             }
@@ -197,7 +197,7 @@ impl TokenSource {
         }
         // Never closed.
         let _turn = self.turn.acquire().await;
-        match self.kept() {
+        match self.cached() {
             Some(token) => Ok(token),
             None => self.renew().await,
         }
@@ -214,18 +214,18 @@ impl TokenSource {
         };
         let _turn = self.turn.acquire().await;
         let may_poll = {
-            let kept = self.kept.lock();
-            kept.holds(refused) && self.clock.monotonic() >= kept.next_poll_at
+            let cached = self.cached.lock();
+            cached.holds(refused) && self.clock.monotonic() >= cached.next_poll_at
         };
         if may_poll {
             let newest = peers.poll(self.poll_timeout()).await.newest;
             let now = self.clock.monotonic();
             match newest.filter(|token| token.replaces(Some(&**refused), now)) {
                 Some(token) => drop(self.keep(token)),
-                None => self.kept.lock().next_poll_at = now + POLL_PAUSE,
+                None => self.cached.lock().next_poll_at = now + POLL_PAUSE,
             }
         }
-        !self.kept.lock().holds(refused)
+        !self.cached.lock().holds(refused)
     }
 
     /// Returns the sealed token for another node, and obtains one first if the request says so.
@@ -235,37 +235,37 @@ impl TokenSource {
             let _turn = self.turn.acquire().await;
             let now = self.clock.monotonic();
             let own = self
-                .kept()
+                .cached()
                 .filter(|own| own.replaces(replaced.as_ref(), now));
             match own {
                 Some(own) => own,
                 None => self.renew_at_issuer().await.ok()?,
             }
         } else {
-            self.kept()?
+            self.cached()?
         };
         self.key.seal(&token, self.clock.monotonic())
     }
 
     /// Returns whether the rejected token is no longer in use.
     fn evict(&self, refused: &Arc<Token>, status: StatusCode) -> bool {
-        let (mut kept, now) = (self.kept.lock(), self.clock.monotonic());
-        let may_ask = kept.failed.is_none_or(|(_, until)| now >= until);
-        if kept.holds(refused) && may_ask && refused.may_have_ended(status, now) {
-            kept.refused = kept.token.take();
+        let (mut cached, now) = (self.cached.lock(), self.clock.monotonic());
+        let may_ask = cached.failed.is_none_or(|(_, until)| now >= until);
+        if cached.holds(refused) && may_ask && refused.may_have_ended(status, now) {
+            cached.refused = cached.token.take();
         }
-        !kept.holds(refused)
+        !cached.holds(refused)
     }
 
     /// Shortens the pause after a failure to its minimum, which still bounds a bulk refresh.
     pub(in crate::http) fn cut_backoff_short(&self) {
-        let mut kept = self.kept.lock();
-        let until = kept.failed_at + PAUSE_MIN;
-        kept.failed = kept.failed.map(|(failed, _)| (failed, until));
+        let mut cached = self.cached.lock();
+        let until = cached.failed_at + PAUSE_MIN;
+        cached.failed = cached.failed.map(|(failed, _)| (failed, until));
     }
 
-    fn kept(&self) -> Option<Arc<Token>> {
-        let token = self.kept.lock().token.clone();
+    fn cached(&self) -> Option<Arc<Token>> {
+        let token = self.cached.lock().token.clone();
         token.filter(|token| !token.is_expired(self.clock.monotonic()))
     }
 
@@ -292,7 +292,7 @@ impl TokenSource {
     /// Returns `None` if this node has to ask the issuer itself.
     async fn ask_peers(&self) -> Option<Token> {
         let peers = self.peers()?;
-        let known = self.kept.lock().known();
+        let known = self.cached.lock().known();
         let poll = peers.poll(self.poll_timeout()).await;
         let now = self.clock.monotonic();
         let newest = poll
@@ -318,7 +318,7 @@ impl TokenSource {
 
     fn keep(&self, token: Token) -> Arc<Token> {
         let token = Arc::new(token);
-        *self.kept.lock() = TokenCache {
+        *self.cached.lock() = TokenCache {
             token: Some(token.clone()),
             ..TokenCache::default()
         };
@@ -327,10 +327,10 @@ impl TokenSource {
 
     /// Repeats the issuer's last failure while its backoff lasts.
     fn check_backoff(&self) -> Result<(), FetchFailed> {
-        let kept = self.kept.lock();
-        match kept.failed {
+        let cached = self.cached.lock();
+        match cached.failed {
             Some((failed, until)) if self.clock.monotonic() < until => {
-                Err(failed.because(&kept.cause))
+                Err(failed.because(&cached.cause))
             }
             _ => Ok(()),
         }
@@ -341,8 +341,8 @@ impl TokenSource {
         self.check_backoff()?;
         let now = self.clock.monotonic();
         let (answered, causes) = cause::capture(async {
-            let asked = tokio::time::timeout(self.timeout, Box::pin(self.ask(now))).await;
-            asked.unwrap_or_else(|_| {
+            let result = tokio::time::timeout(self.timeout, Box::pin(self.ask(now))).await;
+            result.unwrap_or_else(|_| {
                 Err(failure(
                     FailureClass::Timeout,
                     "no response within half of fetch_timeout",
@@ -353,31 +353,31 @@ impl TokenSource {
         match answered {
             Ok(token) => Ok(self.keep(token)),
             Err(failed) => {
-                let mut kept = self.kept.lock();
-                kept.cause = format!("token issuer: {}", causes.of(&failed));
+                let mut cached = self.cached.lock();
+                cached.cause = format!("token issuer: {}", causes.of(&failed));
                 tracing::warn!(
                     target: "holdfast_node::upstream::http::auth::oauth2",
                     upstream = self.name,
-                    cause = kept.cause,
+                    cause = cached.cause,
                     "cannot get a token from the issuer"
                 );
-                let pause = PAUSE_MIN * 2_u32.pow(kept.failures.min(16));
+                let pause = PAUSE_MIN * 2_u32.pow(cached.failures.min(16));
                 let asked_for = failed.retry_after.unwrap_or_default();
                 let pause = pause.min(PAUSE_MAX).max(asked_for.min(10 * PAUSE_MAX));
-                kept.failures += 1;
-                if kept.token.is_none() {
-                    kept.token = kept.refused.take();
+                cached.failures += 1;
+                if cached.token.is_none() {
+                    cached.token = cached.refused.take();
                 }
-                kept.failed_at = self.clock.monotonic();
-                kept.failed = Some((failed, kept.failed_at + pause));
-                Err(failed.because(&kept.cause))
+                cached.failed_at = self.clock.monotonic();
+                cached.failed = Some((failed, cached.failed_at + pause));
+                Err(failed.because(&cached.cause))
             }
         }
     }
 
     async fn ask(&self, now: Duration) -> Result<Token, FetchFailed> {
-        let asked = self.client.send(&self.request, &AddressPolicy::Configured);
-        let (answer, connection) = asked.await?;
+        let sending = self.client.send(&self.request, &AddressPolicy::Configured);
+        let (answer, connection) = sending.await?;
         let status = answer.status();
         if !status.is_success() {
             let refused = refusal(status, answer.headers(), &self.clock);

@@ -247,12 +247,12 @@ impl SharedFetch<'_> {
         source: u64,
     ) -> (Fetched, Option<Directives>) {
         let (rules, headers) = (&self.rules, &response.headers);
-        let said = CacheDirectives {
+        let caching = CacheDirectives {
             tags: tags(headers),
             ..freshness::parse(headers, times)
         };
         let mut directives = freshness::cache_directives(headers, times);
-        let has_lifetime = rules.honours_origin && said.lifetime.is_some();
+        let has_lifetime = rules.honours_origin && caching.lifetime.is_some();
         let is_cacheable = match response.status.as_u16() {
             404 | 410 if !has_lifetime => {
                 directives.ends_in_ms = Some(millis(rules.negative_ttl));
@@ -266,14 +266,14 @@ impl SharedFetch<'_> {
             }
         };
         // Without one of its tags, a response would outlive that tag's invalidation.
-        let tags_fit = said.tags.len() <= rules.tags_max
-            && said.tags.iter().all(|tag| tag.len() <= TAG_BYTES_MAX);
+        let tags_fit = caching.tags.len() <= rules.tags_max
+            && caching.tags.iter().all(|tag| tag.len() <= TAG_BYTES_MAX);
         let body = response.encode();
         let is_storable = is_cacheable
             && !is_private(headers)
             && tags_fit
             && body.len() as u64 <= rules.bytes_max;
-        if !is_storable || (said.no_store && rules.honours_origin) {
+        if !is_storable || (caching.no_store && rules.honours_origin) {
             *self.unstored.lock() = Some(Unstored::Private(body));
             return unshared(if is_storable { UNSHARED_NO_STORE } else { b"" });
         }
@@ -282,7 +282,7 @@ impl SharedFetch<'_> {
                 body,
                 content_type: RESPONSE_TYPE.to_owned(),
             }),
-            said,
+            said: caching,
             validators: freshness::validators(headers, source),
         };
         (fetched, Some(directives))

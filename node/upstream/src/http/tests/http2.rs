@@ -184,11 +184,8 @@ async fn no_log_of_the_transport_shows_a_credential_or_a_key() {
     fetch(&http).await.unwrap_err();
     drop(guard);
     let text = log.text();
-    for heard in ["h2::", "rustls::", "fetch failed"] {
-        assert!(
-            text.contains(heard),
-            "nothing of {heard} was logged: it is not heard"
-        );
+    for expected in ["h2::", "rustls::", "fetch failed"] {
+        assert!(text.contains(expected), "no log line contains {expected}");
     }
     let shows = |hidden: &str| {
         text.lines()
