@@ -1,10 +1,11 @@
-//! The chart as helm reads it: what it renders for each file of values in `deploy/helm/ci`, kept in
-//! `golden/` so that a change of a template shows what it changes; and what it refuses.
+//! Checks what the chart renders for each file of values in `deploy/helm/ci`, and which values it
+//! refuses. `golden/` holds the default rendering, and every other as a diff against it.
 
 use std::{fs, path::Path, process::Command, sync::LazyLock};
 
 use holdfast_tests::tools::{outcome, tool};
 use serde_json::Value;
+use similar::TextDiff;
 
 use crate::{at, read};
 
@@ -156,25 +157,39 @@ fn the_linter_finds_nothing() {
 #[test]
 fn rendering_matches_the_golden_files() {
     let directory = at(CASES).join("golden");
-    let file = |name: &str| directory.join(format!("{name}.yaml"));
+    let default = RENDERED.iter().find(|case| case.name == "default");
+    let default = default.expect("default-values.yaml exists").golden();
+    let files = Vec::from_iter(RENDERED.iter().map(|case| {
+        if case.name == "default" {
+            return ("default.yaml".to_owned(), default.clone());
+        }
+        let text = case.golden();
+        let diff = TextDiff::from_lines(&default, &text);
+        let diff = diff.unified_diff().context_radius(1).to_string();
+        (format!("{}.diff", case.name), diff)
+    }));
     if writes() {
         fs::remove_dir_all(&directory).ok();
         fs::create_dir(&directory).unwrap();
-        for rendered in RENDERED.iter() {
-            fs::write(file(&rendered.name), rendered.golden()).unwrap();
+        for (name, text) in &files {
+            fs::write(directory.join(name), text).unwrap();
         }
     }
-    let changed = RENDERED
+    let changed = files
         .iter()
-        .filter_map(|now| compare(&now.name, &file(&now.name), &now.golden()));
+        .filter_map(|(name, text)| compare(name, &directory.join(name), text));
     let changed: Vec<String> = changed.collect();
     assert!(
         changed.is_empty(),
         "the chart renders something else than {CASES}/golden. If that is right: {RENEW}\n{}",
         changed.join("\n")
     );
-    let kept = fs::read_dir(&directory).unwrap().count();
-    assert_eq!(kept, RENDERED.len(), "one golden file for each of {CASES}");
+    let stored = fs::read_dir(&directory).unwrap().count();
+    assert_eq!(
+        stored,
+        RENDERED.len(),
+        "one golden file for each of {CASES}"
+    );
 }
 
 #[test]
