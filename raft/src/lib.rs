@@ -82,4 +82,6 @@ pub use storage::rocks::wal::fuzz;
 pub use storage::{
     Budget, DiskCapacity, Engine, Family, MemoryBudget, StateBatch, StateStore, Stores,
 };
+#[doc(hidden)]
+pub use transport::multiplex::{CallBatch, PeerStream, StreamCall};
 pub use transport::{CallError, Encrypted, Identity, PeerLinks, PeerView, Peers};

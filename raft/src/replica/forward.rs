@@ -42,6 +42,7 @@ use crate::{
     },
     transport::{
         CallError, Peers,
+        multiplex::STREAM_AGE,
         proposals::{IN_FLIGHT_MAX, ProposalStream},
     },
 };
@@ -52,10 +53,6 @@ const BATCH_GAP: Duration = Duration::from_millis(1);
 /// The gap after a large message. A nearby leader has one such entry in flight at a time, so an
 /// earlier message would only queue there.
 const BATCH_GAP_BUSY: Duration = Duration::from_millis(3);
-/// How long a stream is used, and so how soon a failed one is replaced. A stream is not told that
-/// its connection is draining, as a plaintext one is once TLS is required, so it must be replaced
-/// before the connection is cut five seconds later.
-const STREAM_AGE: Duration = Duration::from_secs(2);
 
 /// The handles needed to reach a shard's current leader.
 #[derive(Clone)]

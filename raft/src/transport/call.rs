@@ -201,11 +201,8 @@ impl Peers {
         message: Q,
         given_up: impl Future<Output = ()> + Send,
     ) -> Result<Q::Reply, CallError> {
-        let Some(member) = self.member(header.to) else {
-            let unknown = format!("node {} is not a known member", header.to);
-            return Err(CallError::NeverSent(unknown));
-        };
-        self.exchange(&member.peer_address, header, deadline, message, given_up)
+        let address = self.address_of(header.to)?;
+        self.exchange(&address, header, deadline, message, given_up)
             .await
     }
 
@@ -217,20 +214,15 @@ impl Peers {
         deadline: &Deadline,
         requests: impl Stream<Item = FetchRequest> + Send + 'static,
     ) -> Result<Streaming<FetchResponse>, CallError> {
-        let Some(member) = self.member(to) else {
-            let unknown = format!("node {to} is not a known member");
-            return Err(CallError::NeverSent(unknown));
-        };
-        let channel = self
-            .channels
-            .to(&member.peer_address, ChannelPurpose::Fetch);
+        let address = self.address_of(to)?;
+        let channel = self.channels.to(&address, ChannelPurpose::Fetch);
         let mut client = RefreshServiceClient::new(channel)
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
         match deadline.limit(client.fetch(requests)).await {
             Ok(Ok(answers)) => Ok(answers.into_inner()),
             Ok(Err(status)) => {
-                self.note_refusal(to, &member.peer_address, &status);
+                self.note_refusal(to, &address, &status);
                 Err(CallError::Refused(status))
             }
             Err(_) => Err(CallError::Timeout),
@@ -243,13 +235,8 @@ impl Peers {
         to: u64,
         calls: impl Stream<Item = RelayRequest> + Send + 'static,
     ) -> Result<Streaming<RelayResponse>, CallError> {
-        let Some(member) = self.member(to) else {
-            let unknown = format!("node {to} is not a known member");
-            return Err(CallError::NeverSent(unknown));
-        };
-        let channel = self
-            .channels
-            .to(&member.peer_address, ChannelPurpose::Fetch);
+        let address = self.address_of(to)?;
+        let channel = self.channels.to(&address, ChannelPurpose::Fetch);
         let mut client = KeyServiceClient::new(channel)
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
@@ -265,20 +252,21 @@ impl Peers {
         deadline: &Deadline,
         requests: impl Stream<Item = WatchShardsRequest> + Send + 'static,
     ) -> Result<Streaming<WatchShardsResponse>, CallError> {
-        let Some(member) = self.member(to) else {
-            let unknown = format!("node {to} is not a known member");
-            return Err(CallError::NeverSent(unknown));
-        };
+        let address = self.address_of(to)?;
         let purpose = ChannelPurpose::Watch(connection);
-        let mut client = FanoutServiceClient::new(self.channels.to(&member.peer_address, purpose))
+        let mut client = FanoutServiceClient::new(self.channels.to(&address, purpose))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
         let opened = deadline
             .limit(Box::pin(client.watch_shards(requests)))
             .await;
         let opened = opened.map_err(|_| CallError::Timeout)?;
-        let opened =
-            opened.inspect_err(|status| self.note_refusal(to, &member.peer_address, status));
+        let opened = opened.inspect_err(|status| self.note_refusal(to, &address, status));
         Ok(opened?.into_inner())
+    }
+
+    pub(super) fn address_of(&self, id: u64) -> Result<String, CallError> {
+        let unknown = || CallError::NeverSent(format!("node {id} is not a known member"));
+        Ok(self.member(id).ok_or_else(unknown)?.peer_address)
     }
 
     /// Calls a member at the address that its Raft group has, since the roster drops members first.
@@ -360,7 +348,7 @@ async fn exchange<Q: PeerRpc>(
     }
 }
 
-pub(super) fn classify_failure(error: CallError, send_state: &SendState) -> CallError {
+fn classify_failure(error: CallError, send_state: &SendState) -> CallError {
     match error {
         CallError::Refused(_) => error,
         error if send_state.withdraw() => CallError::NeverSent(error.to_string()),
@@ -388,7 +376,7 @@ impl From<Status> for CallError {
 
 /// Records whether the transport or the caller has claimed a request's body.
 #[derive(Default)]
-pub(super) struct SendState(AtomicU8);
+struct SendState(AtomicU8);
 
 impl SendState {
     const WAITING: u8 = 0;
@@ -396,7 +384,7 @@ impl SendState {
     const WITHDRAWN: u8 = 2;
 
     /// Claims the body for the transport. Returns false if it was withdrawn.
-    pub(super) fn send(&self) -> bool {
+    fn send(&self) -> bool {
         self.take(Self::SENT)
     }
 

@@ -9,6 +9,7 @@ pub(crate) mod beats;
 pub(crate) mod call;
 mod channel;
 mod dial;
+pub(crate) mod multiplex;
 pub(crate) mod pacing;
 pub(crate) mod packed;
 pub(crate) mod proposals;

@@ -1,83 +1,54 @@
-//! A follower's stream of proposals to its leader. Many messages are in flight, and responses are
-//! matched by ID in any order.
+//! A follower's stream of proposals to its leader, with one batch of commands per message.
 //!
-//! As in `call`, no wait outlives its deadline and `NeverSent` is certain: each message is claimed
-//! once, by the transport or by its caller. Nothing is ever resent.
+//! As in `call`, no wait outlives its deadline and `NeverSent` is certain.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::Arc;
 
-use futures::{Stream, StreamExt as _};
+use futures::{StreamExt as _, stream};
 use holdfast_proto::{
     ShardId,
-    peer::{Command, ProposeResponse, StreamProposeRequest},
+    peer::{Command, ProposeResponse, StreamProposeRequest, StreamProposeResponse},
 };
-use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use tonic::Status;
+use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Response;
 
 use super::{
     CallError, ChannelPurpose, Peers,
-    call::{SendState, classify_failure},
+    multiplex::{PeerStream, StreamCall},
 };
-use crate::runtime::{HashMap, clock::Deadline, task};
+use crate::runtime::{clock::Deadline, task};
 
 /// The limit on a stream's messages in flight: enough for the longest round trip between nodes.
 pub(crate) const IN_FLIGHT_MAX: usize = 64;
 
 /// A proposal stream, which ends when this is dropped.
 pub(crate) struct ProposalStream {
-    shared: Arc<Shared>,
-    queue: mpsc::Sender<Queued>,
+    stream: Arc<Proposals>,
     _reader: AbortOnDropHandle<()>,
 }
 
-/// State shared by the callers, the transport and the task that reads responses.
-struct Shared {
-    peers: Arc<Peers>,
-    shard: ShardId,
-    leader: u64,
-    is_accepted: AtomicBool,
-    ended: CancellationToken,
-    /// Keyed by message ID. An unanswered message's entry stays until the stream ends.
-    waiting: Mutex<HashMap<u64, ResultSender>>,
-}
+type Proposals = PeerStream<Proposal, oneshot::Sender<Vec<ProposeResponse>>>;
 
-type ResultSender = oneshot::Sender<Vec<ProposeResponse>>;
-
-struct Queued {
+struct Proposal {
+    id: u64,
     commands: Vec<Command>,
     deadline: Deadline,
-    send_state: Arc<SendState>,
-    waiting: ResultSender,
 }
 
 impl ProposalStream {
     /// Opens the stream in the background. [`Self::is_open`] tells when the leader has accepted it.
     pub(crate) fn open(peers: Arc<Peers>, shard: ShardId, leader: u64) -> Self {
-        let shared = Arc::new(Shared {
-            peers,
-            shard,
-            leader,
-            is_accepted: AtomicBool::new(false),
-            ended: CancellationToken::new(),
-            waiting: Mutex::default(),
-        });
-        let (queue, queued) = mpsc::channel(IN_FLIGHT_MAX);
-        let reader = task::spawn(shared.clone().run(queued));
+        let stream = Arc::<Proposals>::default();
+        let reader = task::spawn(run(stream.clone(), peers, shard, leader));
         Self {
-            shared,
-            queue,
+            stream,
             _reader: AbortOnDropHandle::new(reader),
         }
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.shared.is_accepted.load(Ordering::Relaxed) && !self.shared.ended.is_cancelled()
+        self.stream.is_open()
     }
 
     /// Sends one message and returns the results in the order of its commands. Stops waiting when
@@ -88,80 +59,68 @@ impl ProposalStream {
         deadline: &Deadline,
         given_up: impl Future<Output = ()>,
     ) -> Result<Vec<ProposeResponse>, CallError> {
-        let send_state = Arc::new(SendState::default());
-        let (waiting, results) = oneshot::channel();
-        // If the queue is full, the message is dropped with its sender, and `results` fails.
-        let _ = self.queue.try_send(Queued {
+        let proposal = Proposal {
+            id: 0,
             commands,
             deadline: deadline.clone(),
-            send_state: send_state.clone(),
-            waiting,
-        });
-        let lost = || CallError::Lost("the stream to the leader ended".into());
-        let error = tokio::select! {
-            biased;
-            results = deadline.limit(results) => match results {
-                Ok(Ok(results)) => return Ok(results),
-                Ok(Err(_)) => lost(),
-                Err(_) => CallError::Timeout,
-            },
-            () = self.shared.ended.cancelled() => lost(),
-            () = given_up => CallError::GivenUp,
         };
-        Err(classify_failure(error, &send_state))
+        let Ok((id, results)) = self.stream.call(proposal) else {
+            let why = "the stream to the leader is full or has ended";
+            return Err(CallError::NeverSent(why.into()));
+        };
+        let results = tokio::select! {
+            biased;
+            results = self.stream.reply(results, deadline) => results,
+            () = given_up => Err(CallError::GivenUp),
+        };
+        results.map_err(|error| match error {
+            error if self.stream.withdraw(id) => CallError::NeverSent(error.to_string()),
+            CallError::Lost(_) => CallError::Lost("the stream to the leader ended".into()),
+            error => error,
+        })
     }
 }
 
-impl Shared {
-    async fn run(self: Arc<Self>, queued: mpsc::Receiver<Queued>) {
-        let _ends = self.ended.clone().drop_guard();
-        let Some(member) = self.peers.member(self.leader) else {
-            return;
-        };
-        let address = &member.peer_address;
-        if let Err(status) = self.read_answers(address, queued).await {
-            tracing::debug!(leader = self.leader, %status, "the stream to the leader ended");
-            self.peers.note_refusal(self.leader, address, &status);
-        }
+impl StreamCall for Proposal {
+    const UNSENT_MAX: usize = IN_FLIGHT_MAX;
+    const MESSAGE_CALLS: usize = 1;
+    const MESSAGE_BYTES: usize = usize::MAX;
+    const IS_EAGER: bool = false;
+
+    fn set_id(&mut self, id: u64) {
+        self.id = id;
     }
 
-    async fn read_answers(
-        self: &Arc<Self>,
-        address: &str,
-        queued: mpsc::Receiver<Queued>,
-    ) -> Result<(), Status> {
-        let mut client = self.peers.replica_client(address, ChannelPurpose::Forward);
-        let accepted = client.stream_propose(self.clone().messages(queued)).await?;
-        self.is_accepted.store(true, Ordering::Relaxed);
-        let mut answers = accepted.into_inner();
-        while let Some(answer) = answers.message().await? {
-            let header = answer.header.as_ref();
-            self.peers.heard(self.shard, self.leader, header);
-            if let Some(waiting) = self.waiting.lock().remove(&answer.id) {
-                // The caller may have gone.
-                let _ = waiting.send(answer.results);
-            }
-        }
-        Ok(())
+    fn size(&self) -> usize {
+        0
     }
+}
 
-    /// Returns the outgoing messages, skipping those that were withdrawn.
-    fn messages(
-        self: Arc<Self>,
-        queued: mpsc::Receiver<Queued>,
-    ) -> impl Stream<Item = StreamProposeRequest> + Send + 'static {
-        ReceiverStream::new(queued)
-            .filter(|queued| std::future::ready(queued.send_state.send()))
-            .zip(futures::stream::iter(0..))
-            .map(move |(queued, id)| {
-                self.waiting.lock().insert(id, queued.waiting);
-                let left = queued.deadline.left();
-                StreamProposeRequest {
-                    header: Some(self.peers.header(self.leader, self.shard)),
-                    id,
-                    timeout_us: u64::try_from(left.as_micros()).unwrap_or(u64::MAX),
-                    commands: queued.commands,
-                }
-            })
+async fn run(stream: Arc<Proposals>, peers: Arc<Peers>, shard: ShardId, leader: u64) {
+    let Ok(address) = peers.address_of(leader) else {
+        return stream.end();
+    };
+    let sender = peers.clone();
+    let proposals = stream.clone().batches();
+    let messages = proposals
+        .flat_map(|batch| stream::iter(batch.calls))
+        .map(move |proposal| StreamProposeRequest {
+            header: Some(sender.header(leader, shard)),
+            id: proposal.id,
+            timeout_us: u64::try_from(proposal.deadline.left().as_micros()).unwrap_or(u64::MAX),
+            commands: proposal.commands,
+        });
+    let mut client = peers.replica_client(&address, ChannelPurpose::Forward);
+    let open = async {
+        let accepted = client.stream_propose(messages).await;
+        accepted.map(Response::into_inner)
+    };
+    let receive = |response: StreamProposeResponse| {
+        peers.heard(shard, leader, response.header.as_ref());
+        stream.deliver([(response.id, response.results)]);
+    };
+    if let Err(status) = stream.run(Box::pin(open), receive).await {
+        tracing::debug!(leader, %status, "the stream to the leader ended");
+        peers.note_refusal(leader, &address, &status);
     }
 }

@@ -12,7 +12,7 @@
 //! may already be on the way, and only the leader knows whether the flight is still running.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -20,17 +20,16 @@ use std::{
     time::Duration,
 };
 
+use futures::{StreamExt as _, TryFutureExt as _, stream};
 use holdfast_proto::{
     Key, Revision, ShardId,
     peer::{FetchQuestion, FetchRequest, FetchResponse},
 };
 use holdfast_raft::{
-    Deadline, Leader, Replica,
+    Deadline, Leader, PeerStream, Replica,
     task::{self, DUTY},
 };
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc};
-use tokio_stream::wrappers::ReceiverStream;
 use tracing::Instrument;
 
 use crate::{
@@ -45,8 +44,6 @@ use crate::{
 
 /// Maximum pending requests per stream, about as many as a leader has flights for one upstream.
 pub(crate) const PENDING_REQUESTS_MAX: usize = 10_024;
-const REQUESTS_PER_MESSAGE: usize = 500;
-const PROXY_BYTES_PER_MESSAGE: usize = 1 << 20;
 /// How long a leader may take to open a stream.
 const OPENED_WITHIN: Duration = Duration::from_secs(2);
 /// How long a refresh without waiters stays pending, so that not every reader of a slow upstream
@@ -63,22 +60,11 @@ pub(crate) type LeaderLinks = Mutex<HashMap<(ShardId, String), Arc<LeaderLink>>>
 /// A stream of fetch requests to one leader for one upstream.
 pub(crate) struct LeaderLink {
     leader: Leader,
-    /// The leader has accepted the stream, so a timeout is due to the fetch and not to the leader.
-    is_open: AtomicBool,
-    asked: Mutex<PendingRequests>,
+    stream: Arc<PeerStream<FetchQuestion, (RequestKey, StatusGuard<Duration>)>>,
+    /// The requests that wait on `stream`. Both change under this lock.
+    pending: Mutex<HashMap<RequestKey, Arc<PendingRequest>>>,
     /// Shared with the upstream's queue.
     in_flight: Arc<StatusMap<Duration>>,
-    wake: Notify,
-}
-
-#[derive(Default)]
-struct PendingRequests {
-    by_key: HashMap<RequestKey, Arc<PendingRequest>>,
-    by_id: BTreeMap<u64, (RequestKey, StatusGuard<Duration>)>,
-    last_id: u64,
-    unsent: Vec<FetchQuestion>,
-    withdrawn: Vec<u64>,
-    is_closed: bool,
 }
 
 /// Requests are coalesced only if their `Need` is equal, since a weaker one cannot serve a stronger one.
@@ -144,7 +130,8 @@ impl Refresher {
             }
             Ok(outcome) => outcome,
             Err(_) if waiter.is_called() => FetchOutcome::TimedOut,
-            Err(_) if link.is_open.load(Ordering::Relaxed) => FetchOutcome::Overloaded,
+            // The leader has accepted the stream, so the timeout is due to the fetch.
+            Err(_) if link.stream.is_open() => FetchOutcome::Overloaded,
             Err(_) => FetchOutcome::NotLeading,
         };
         // Failures of stored values arrive through the Raft log instead.
@@ -168,10 +155,9 @@ impl Refresher {
         }
         let link = Arc::new(LeaderLink {
             leader,
-            is_open: AtomicBool::new(false),
-            asked: Mutex::default(),
+            stream: Arc::default(),
+            pending: Mutex::default(),
             in_flight: self.queue(upstream).in_flight.clone(),
-            wake: Notify::new(),
         });
         links.insert(place.clone(), link.clone());
         drop(links);
@@ -189,7 +175,7 @@ impl Refresher {
         link: Arc<LeaderLink>,
     ) {
         tokio::select! {
-            _ = self.run_stream(&replica, &link) => {}
+            () = self.run_stream(&replica, &link) => {}
             // Abandon a hung leader as soon as there is another.
             () = replica.another_leader(link.leader) => {}
             () = replica.leader_lost() => {}
@@ -209,13 +195,12 @@ impl Refresher {
 
     /// Takes the unstored responses from a result, before its waiters wake.
     fn keep_proxy_responses(&self, link: &LeaderLink, answer: &FetchResponse) {
-        let asked = link.asked.lock();
         if answer.result.is_some()
-            && let Some((want, _)) = asked.by_id.get(&answer.id)
-            && let Some(call) = asked.by_key.get(want).and_then(|it| it.proxy_call.as_ref())
+            && let Some((key, request)) = link.find(answer.id)
+            && let Some(call) = &request.proxy_call
         {
             let error = Some(&answer.error_response[..]).filter(|error| !error.is_empty());
-            self.proxies.errors.set(&want.0, error);
+            self.proxies.errors.set(&key, error);
             if !answer.private_response.is_empty() {
                 call.set_private_response(answer.private_response.clone());
             }
@@ -223,43 +208,43 @@ impl Refresher {
     }
 
     /// Sends requests and receives responses until the stream ends or is idle.
-    async fn run_stream(&self, replica: &Replica, link: &LeaderLink) -> Option<()> {
-        let peers = self.replicas.peers()?;
-        let (questions, stream) = mpsc::channel(4);
+    async fn run_stream(&self, replica: &Replica, link: &LeaderLink) {
+        let Some(peers) = self.replicas.peers() else {
+            return;
+        };
+        let leader = link.leader.id;
         let first = FetchRequest {
-            header: Some(replica.header(link.leader.id)),
+            header: Some(replica.header(leader)),
             ..Default::default()
         };
-        questions.send(first).await.ok()?;
+        let rest = link.stream.clone().batches().map(|batch| FetchRequest {
+            header: None,
+            questions: batch.calls,
+            withdrawn: batch.cancelled,
+        });
         let deadline = self.clock.deadline(OPENED_WITHIN);
-        let opened = peers.open_fetch(link.leader.id, &deadline, ReceiverStream::new(stream));
-        let mut answers = match opened.await {
-            Ok(answers) => answers,
-            Err(error) => {
-                tracing::debug!(leader = link.leader.id, %error, "the leader is not accepting fetch requests");
-                return None;
+        let open = peers.open_fetch(leader, &deadline, stream::iter([first]).chain(rest));
+        let open = open.map_err(|error| {
+            tracing::debug!(leader, %error, "the leader is not accepting fetch requests");
+            error
+        });
+        let receive = |answer: FetchResponse| {
+            peers.heard(replica.shard(), leader, answer.header.as_ref());
+            self.keep_proxy_responses(link, &answer);
+            link.answered(answer);
+        };
+        let until_idle = async {
+            let (mut every, mut idle) = (task::every(SWEEP_INTERVAL), 0);
+            while idle < IDLE_SWEEPS {
+                every.tick().await;
+                let is_used = link.forget_old(self.clock.monotonic());
+                idle = if is_used { 0 } else { idle + 1 };
             }
         };
-        link.is_open.store(true, Ordering::Relaxed);
-        let mut every = task::every(SWEEP_INTERVAL);
-        let mut idle = 0;
-        while idle < IDLE_SWEEPS {
-            let has_unsent = link.has_unsent();
-            tokio::select! {
-                answer = answers.message() => {
-                    let answer = answer.ok()??;
-                    peers.heard(replica.shard(), link.leader.id, answer.header.as_ref());
-                    self.keep_proxy_responses(link, &answer);
-                    link.answered(answer);
-                }
-                place = questions.reserve(), if has_unsent => place.ok()?.send(link.unsent()),
-                () = link.wake.notified(), if !has_unsent => {}
-                _ = every.tick() => {
-                    idle = if link.forget_old(self.clock.monotonic()) { 0 } else { idle + 1 };
-                }
-            }
+        tokio::select! {
+            _ = link.stream.run(open, receive) => {}
+            () = until_idle => {}
         }
-        Some(())
     }
 }
 
@@ -273,8 +258,8 @@ impl LeaderLink {
         asked_at: Revision,
         now: Duration,
     ) -> Result<(FetchWaiter, Revision), FetchOutcome> {
-        let mut asked = self.asked.lock();
-        if asked.is_closed {
+        let mut pending = self.pending.lock();
+        if self.stream.is_closed() {
             return Err(FetchOutcome::NotLeading);
         }
         let millisecond = (need != Need::IfDue).then_some(now.as_millis());
@@ -284,20 +269,27 @@ impl LeaderLink {
             need,
             millisecond,
         );
-        let question = match asked.by_key.get(&want) {
+        let question = match pending.get(&want) {
             // Its upstream call began too early. A new request can be sent once it has ended.
             Some(question) if need == Need::Newest && question.reporter.is_called() => {
                 return Err(FetchOutcome::NotLeading);
             }
             Some(question) => question.clone(),
-            None if asked.by_key.len() >= PENDING_REQUESTS_MAX => {
+            None if pending.len() >= PENDING_REQUESTS_MAX => {
                 return Err(FetchOutcome::Overloaded);
             }
             None => {
                 let is_extra = need != Need::IfDue && self.in_flight.read(key).is_some();
-                let question = asked.add(want, asked_at, now, self.in_flight.post(key, now));
-                question.needs_waiters.store(is_extra, Ordering::Relaxed);
-                self.wake.notify_one();
+                let proxy_call = ProxyCall::current();
+                let question = Arc::new(PendingRequest {
+                    id: self.send(want.clone(), proxy_call.as_deref(), now)?,
+                    since: now,
+                    asked_at,
+                    needs_waiters: AtomicBool::new(is_extra),
+                    reporter: ProgressReporter::default(),
+                    proxy_call,
+                });
+                pending.insert(want, question.clone());
                 question
             }
         };
@@ -309,160 +301,104 @@ impl LeaderLink {
         Ok((waiter, question.asked_at))
     }
 
+    /// Queues a request in the caller's trace, and returns its ID.
+    fn send(
+        &self,
+        want: RequestKey,
+        proxy_call: Option<&ProxyCall>,
+        now: Duration,
+    ) -> Result<u64, FetchOutcome> {
+        let question = FetchQuestion {
+            id: 0,
+            key: want.0.clone().into(),
+            traceparent: trace::traceparent(),
+            anew: want.1 != Need::IfDue,
+            newest: want.1 == Need::Newest,
+            proxy_request: proxy_call
+                .map(|call| call.request.encode())
+                .unwrap_or_default(),
+        };
+        let guard = self.in_flight.post(&want.0, now);
+        let id = self.stream.push(question, (want, guard));
+        id.map_err(|_| FetchOutcome::NotLeading)
+    }
+
     /// Withdraws a request that needs waiters when the last one leaves.
     fn left(&self, question: &Arc<PendingRequest>) {
         if !question.needs_waiters.load(Ordering::Relaxed) || question.reporter.has_waiters() {
             return;
         }
-        let mut asked = self.asked.lock();
+        let mut pending = self.pending.lock();
         // Check again: another waiter may have joined before the lock was taken.
-        if !question.reporter.has_waiters() && asked.withdraw(question.id) {
-            self.wake.notify_one();
+        if !question.reporter.has_waiters()
+            && let Some((want, _)) = self.stream.cancel(question.id)
+        {
+            pending.remove(&want);
         }
     }
 
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        self.asked.lock().by_key.len()
+        self.pending.lock().len()
+    }
+
+    fn find(&self, id: u64) -> Option<(Key, Arc<PendingRequest>)> {
+        let pending = self.pending.lock();
+        let found = self.stream.with_waiter(id, |(want, _)| {
+            Some((want.0.clone(), pending.get(want)?.clone()))
+        });
+        found.flatten()
     }
 
     fn answered(&self, answer: FetchResponse) {
-        let mut asked = self.asked.lock();
-        let Some((want, _)) = asked.by_id.get(&answer.id) else {
+        let mut pending = self.pending.lock();
+        let Some(result) = answer.result else {
+            self.stream.with_waiter(answer.id, |(want, _)| {
+                if let Some(question) = pending.get(want) {
+                    question.reporter.called();
+                }
+            });
             return;
         };
-        let Some(question) = asked.by_key.get(want).cloned() else {
-            return;
-        };
-        match answer.result {
-            None => question.reporter.called(),
-            Some(result) => {
-                asked.remove(answer.id);
-                let times = FetchTimes {
-                    fetched_at: answer.fetched_at_ms,
-                    answered_at: answer.answered_at_ms,
-                };
-                question.reporter.report(FetchReport {
-                    outcome: result.into(),
-                    times: (times.answered_at != 0).then_some(times),
-                });
-            }
-        }
-    }
-
-    fn has_unsent(&self) -> bool {
-        let asked = self.asked.lock();
-        !asked.unsent.is_empty() || !asked.withdrawn.is_empty()
-    }
-
-    fn unsent(&self) -> FetchRequest {
-        let mut asked = self.asked.lock();
-        let mut bytes = 0;
-        let fits = |question: &&FetchQuestion| {
-            let has_room = bytes < PROXY_BYTES_PER_MESSAGE;
-            bytes += question.proxy_request.len();
-            has_room
-        };
-        let count = asked
-            .unsent
-            .iter()
-            .take(REQUESTS_PER_MESSAGE)
-            .take_while(fits)
-            .count();
-        FetchRequest {
-            header: None,
-            questions: asked.unsent.drain(..count).collect(),
-            // A withdrawal must not overtake a request that is still unsent.
-            withdrawn: if asked.unsent.is_empty() {
-                std::mem::take(&mut asked.withdrawn)
-            } else {
-                Vec::new()
-            },
+        // The key is no longer in flight when its waiters wake.
+        let want = self.stream.take_waiter(answer.id).map(|(want, _)| want);
+        if let Some(question) = want.and_then(|want| pending.remove(&want)) {
+            let times = FetchTimes {
+                fetched_at: answer.fetched_at_ms,
+                answered_at: answer.answered_at_ms,
+            };
+            question.reporter.report(FetchReport {
+                outcome: result.into(),
+                times: (times.answered_at != 0).then_some(times),
+            });
         }
     }
 
     /// Withdraws old refreshes without waiters. Returns whether any request is still pending.
     fn forget_old(&self, now: Duration) -> bool {
-        let mut asked = self.asked.lock();
-        let is_old = |question: &&Arc<PendingRequest>| {
-            !question.reporter.has_waiters() && now.saturating_sub(question.since) >= REFRESH_KEPT
-        };
-        let old: Vec<u64> = asked
-            .by_key
-            .values()
-            .filter(is_old)
-            .map(|question| question.id)
-            .collect();
-        for id in old {
-            asked.withdraw(id);
-        }
-        !asked.by_key.is_empty()
+        let mut pending = self.pending.lock();
+        pending.retain(|_, question| {
+            let is_old = now.saturating_sub(question.since) >= REFRESH_KEPT;
+            !is_old || question.reporter.has_waiters() || self.stream.cancel(question.id).is_none()
+        });
+        !pending.is_empty()
     }
 
     /// Ends all requests with `NotLeading`, so that their waiters retry on the next leader.
     fn close(&self) {
-        let mut asked = self.asked.lock();
-        asked.is_closed = true;
-        for question in std::mem::take(&mut asked.by_key).into_values() {
+        let mut pending = self.pending.lock();
+        self.stream.end();
+        for (_, question) in pending.drain() {
             question.reporter.report(FetchOutcome::NotLeading);
         }
-        asked.by_id.clear();
-    }
-}
-
-impl PendingRequests {
-    /// Adds a request in the caller's trace.
-    fn add(
-        &mut self,
-        want: RequestKey,
-        asked_at: Revision,
-        since: Duration,
-        guard: StatusGuard<Duration>,
-    ) -> Arc<PendingRequest> {
-        self.last_id += 1;
-        let question = Arc::new(PendingRequest {
-            id: self.last_id,
-            since,
-            asked_at,
-            needs_waiters: AtomicBool::new(false),
-            reporter: ProgressReporter::default(),
-            proxy_call: ProxyCall::current(),
-        });
-        self.unsent.push(FetchQuestion {
-            id: question.id,
-            key: want.0.clone().into(),
-            traceparent: trace::traceparent(),
-            anew: want.1 != Need::IfDue,
-            newest: want.1 == Need::Newest,
-            proxy_request: question
-                .proxy_call
-                .as_ref()
-                .map(|call| call.request.encode())
-                .unwrap_or_default(),
-        });
-        self.by_id.insert(question.id, (want.clone(), guard));
-        self.by_key.insert(want, question.clone());
-        question
-    }
-
-    fn remove(&mut self, id: u64) -> bool {
-        let Some((want, _)) = self.by_id.remove(&id) else {
-            return false;
-        };
-        self.by_key.remove(&want).is_some()
-    }
-
-    fn withdraw(&mut self, id: u64) -> bool {
-        if !self.remove(id) {
-            return false;
-        }
-        self.withdrawn.push(id);
-        true
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::{FutureExt as _, future::ready};
+    use tonic::Status;
+
     use super::*;
 
     fn link() -> Arc<LeaderLink> {
@@ -472,10 +408,9 @@ mod tests {
                 term: 1,
                 is_self: false,
             },
-            is_open: AtomicBool::new(true),
-            asked: Mutex::default(),
+            stream: Arc::default(),
+            pending: Mutex::default(),
             in_flight: Arc::default(),
-            wake: Notify::new(),
         })
     }
 
@@ -491,7 +426,7 @@ mod tests {
             let link = link();
             let mut waiters = [0, 0, 400].map(|at_ms| request(&link, need, at_ms));
             link.answered(FetchResponse {
-                id: link.unsent().questions[0].id,
+                id: 1,
                 result: Some(FetchOutcome::Committed { revision: 7 }.into()),
                 ..FetchResponse::default()
             });
@@ -506,6 +441,10 @@ mod tests {
         let waiters = [0, 1, 2].map(|at_ms| request(&link, Need::Anew, at_ms));
         assert_eq!(link.len(), 3);
         drop(waiters);
-        assert_eq!(link.unsent().withdrawn, [2, 3]);
+        let accepted = ready(Ok::<_, Status>(stream::pending::<Result<(), Status>>()));
+        let mut run = Box::pin(link.stream.run(accepted, drop));
+        assert!(run.as_mut().now_or_never().is_none());
+        let batch = link.stream.clone().batches().next().now_or_never();
+        assert_eq!(batch.flatten().unwrap().cancelled, [2, 3]);
     }
 }
