@@ -1,7 +1,8 @@
 //! A request has the same response, metrics, log lines and rate-limit charge on every route.
 //!
 //! Each row of the table runs once per route on two followers, one with `logging.requests: errors`
-//! and one with `on`. Each run has its own keys and its own rate-limited client.
+//! and one with `on`, and on a node that holds none of the keys' shards. Each run has its own keys and
+//! its own rate-limited client.
 
 mod routes;
 mod testbed;
@@ -12,7 +13,10 @@ use anyhow::{Context as _, ensure};
 use holdfast_proto::reason;
 use holdfast_tests::cluster::PATIENCE;
 
-use self::{routes::Route, testbed::Testbed};
+use self::{
+    routes::Route,
+    testbed::{Testbed, Topology},
+};
 
 #[rustfmt::skip]
 const TABLE: &[Row] = {
@@ -59,6 +63,8 @@ const TABLE: &[Row] = {
 };
 
 const NO_VALUE: &str = "no value";
+/// The prefix of the proxy's keys.
+const PROXY: &str = "api/";
 /// Log lines truncate keys to this length.
 const LOGGED_KEY_BYTES: usize = 256;
 
@@ -154,11 +160,24 @@ struct Request {
 #[tokio::test]
 async fn every_route_has_the_same_effects() -> anyhow::Result<()> {
     let (errors, on) = (runs(LogMode::Errors), runs(LogMode::On));
-    let testbed = Testbed::start(&errors).await?;
+    let testbed = Testbed::start(Topology::Followers, &errors).await?;
     let (mut differences, more) =
         tokio::try_join!(compare(&testbed, &errors), compare(&testbed, &on))?;
     differences.extend(more);
+    ensure_none(&differences)?;
+    testbed.stop().await
+}
 
+#[cfg(feature = "rocksdb")]
+#[tokio::test]
+async fn node_without_the_shard_has_the_same_effects() -> anyhow::Result<()> {
+    let runs = runs(LogMode::On);
+    let testbed = Testbed::start(Topology::NonHolder, &runs).await?;
+    ensure_none(&compare(&testbed, &runs).await?)?;
+    testbed.stop().await
+}
+
+fn ensure_none(differences: &BTreeMap<String, String>) -> anyhow::Result<()> {
     let report: Vec<String> = differences
         .iter()
         .map(|(label, difference)| format!("{label}: {difference}"))
@@ -168,7 +187,7 @@ async fn every_route_has_the_same_effects() -> anyhow::Result<()> {
         "the routes differ from the table:\n{}",
         report.join("\n")
     );
-    testbed.stop().await
+    Ok(())
 }
 
 /// Performs the runs in order, and returns the effects that differ from the table by label.
@@ -208,13 +227,22 @@ fn runs(mode: LogMode) -> Vec<Run> {
             if route == Route::Resp && matches!(requests, [(Op::Get, Key::TooLong, _)]) {
                 continue;
             }
+            // A proxy passes writes to the origin, and fetches every URL. It stores a 404 as a
+            // value, and shortens a long key.
+            let is_unlike_a_url = |(op, key, _): &(Op, Key, Outcome)| {
+                *op != Op::Get || matches!(key, Key::Absent | Key::NotAtUpstream | Key::TooLong)
+            };
+            if route == Route::Proxy && requests.iter().any(is_unlike_a_url) {
+                continue;
+            }
+            let prefix = if route == Route::Proxy { PROXY } else { "" };
             let number = runs.len();
             let requests = requests
                 .iter()
                 .enumerate()
                 .map(|(index, &(op, before, outcome))| Request {
                     op,
-                    key: before.name(&format!("{mode:?}-{number}-{index}")),
+                    key: prefix.to_owned() + &before.name(&format!("{mode:?}-{number}-{index}")),
                     before,
                     outcome,
                 });

@@ -1,5 +1,7 @@
 //! Sends requests over each protocol and formats the responses as comparable text.
 
+use std::net::SocketAddr;
+
 use anyhow::{Context as _, bail, ensure};
 use holdfast_proto::{
     reason,
@@ -17,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming, transport::Channel};
 
-use super::{NO_VALUE, Op, Outcome, Request, describe};
+use super::{NO_VALUE, Op, Outcome, PROXY, Request, describe};
 use crate::api::resp::connection::{RespConnection, RespReply};
 
 const TOUCH_SECONDS: i64 = 600;
@@ -30,6 +32,7 @@ pub(super) enum Route {
     BatchGet,
     Rest,
     Resp,
+    Proxy,
 }
 
 pub(super) enum RouteClient {
@@ -38,6 +41,7 @@ pub(super) enum RouteClient {
     BatchGet(GrpcClient),
     Rest(Web),
     Resp(RespConnection),
+    Proxy(Web),
 }
 
 /// The generated stub and a token, which is empty for an anonymous caller.
@@ -53,31 +57,34 @@ pub(super) struct ExchangeStream {
 }
 
 impl Route {
-    pub(super) const ALL: [Self; 5] = [
+    pub(super) const ALL: [Self; 6] = [
         Self::Unary,
         Self::Exchange,
         Self::BatchGet,
         Self::Rest,
         Self::Resp,
+        Self::Proxy,
     ];
 
     pub(super) async fn connect(
         self,
         cluster: &Cluster,
         node: usize,
+        proxy: SocketAddr,
         token: &str,
     ) -> anyhow::Result<RouteClient> {
         let addresses = cluster.addresses(node);
         let grpc = || GrpcClient::new(cluster, node, token);
+        let web = |address| match token {
+            "" => Web::new(address),
+            _ => Web::new(address).with("authorization", &format!("Bearer {token}")),
+        };
         Ok(match self {
             Self::Unary => RouteClient::Unary(grpc()),
             Self::Exchange => RouteClient::Exchange(Box::new(ExchangeStream::open(&grpc()).await?)),
             Self::BatchGet => RouteClient::BatchGet(grpc()),
-            Self::Rest if token.is_empty() => RouteClient::Rest(Web::new(addresses.client)),
-            Self::Rest => {
-                let web = Web::new(addresses.client);
-                RouteClient::Rest(web.with("authorization", &format!("Bearer {token}")))
-            }
+            Self::Rest => RouteClient::Rest(web(addresses.client)),
+            Self::Proxy => RouteClient::Proxy(web(proxy)),
             Self::Resp => {
                 let mut connection = RespConnection::open(addresses.resp).await?;
                 if !token.is_empty() {
@@ -96,7 +103,7 @@ impl Route {
             Self::Exchange => 2,
             // AUTH.
             Self::Resp => 1,
-            Self::Unary | Self::BatchGet | Self::Rest => 0,
+            Self::Unary | Self::BatchGet | Self::Rest | Self::Proxy => 0,
         }
     }
 
@@ -159,6 +166,11 @@ impl RouteClient {
             Self::Rest(web) => {
                 for request in requests {
                     responses.push(rest_call(web, request).await?);
+                }
+            }
+            Self::Proxy(web) => {
+                for request in requests {
+                    responses.push(proxy_call(web, request).await?);
                 }
             }
             Self::Resp(connection) => {
@@ -333,13 +345,21 @@ async fn rest_call(web: &Web, request: &Request) -> anyhow::Result<String> {
         (Op::Get, 404) => format!("{state} {NO_VALUE}"),
         (Op::Touch, 200) => existed(json(&response)?["existed"] == true),
         (_, 204) => DONE.to_owned(),
-        _ => {
-            let problem = json(&response)?;
-            let why = problem["reason"].as_str();
-            why.with_context(|| format!("no reason in {problem}"))?
-                .to_owned()
-        }
+        _ => problem_reason(&json(&response)?)?,
     })
+}
+
+async fn proxy_call(web: &Web, request: &Request) -> anyhow::Result<String> {
+    let response = web.get(&request.key.replacen(PROXY, "/", 1)).await?;
+    match header(&response, "cache-status").split_once("; detail=") {
+        Some((_, state)) => Ok(format!("{state} {}", describe(Some(response.body())))),
+        None => problem_reason(&json(&response)?),
+    }
+}
+
+fn problem_reason(problem: &serde_json::Value) -> anyhow::Result<String> {
+    let why = problem["reason"].as_str().map(str::to_owned);
+    why.with_context(|| format!("no reason in {problem}"))
 }
 
 fn resp_command(request: &Request) -> String {

@@ -1,36 +1,53 @@
 //! The cluster for the table, and the measurement of a run's effects on the node that serves it.
 
-use std::{collections::BTreeMap, fmt::Write as _, iter, time::Duration};
+use std::{
+    collections::BTreeMap, fmt::Write as _, iter, net::SocketAddr, ops::Range, time::Duration,
+};
 
 use anyhow::{Context as _, bail, ensure};
 use holdfast_proto::{
-    reason,
+    SlotRule, reason,
     v1::{self, Consistency, State},
 };
 use holdfast_tests::{
-    cluster::{Cluster, Setup, sum_of, until},
+    cluster::{Cluster, Setup, free_ports, sum_of, until},
     origin::{Answer, Behaviour, Origin},
     wire::WireError,
 };
 use serde_json::Value;
 
-use super::{Caller, Effect, Effects, Key, LogMode, Request, Run, describe, routes::GrpcClient};
-use crate::{api::security::hash, processes, users};
+use super::{
+    Caller, Effect, Effects, Key, LogMode, PROXY, Request, Run, describe, routes::GrpcClient,
+};
+use crate::{api::security::hash, processes};
 
 const LEADER: usize = 0;
+const VOTERS: usize = 3;
 const SHARDS: u32 = 3;
 /// Each client's rate-limit tokens. They refill at one per hour.
 const BURST: i64 = 12;
 const OPERATOR: &str = "operator";
+const STALE_SERVED: &str = "holdfast_stale_served_seconds_count";
 /// Other methods, such as the Exchange stream itself, can end at any time.
 const METHODS: [&str; 5] = ["Get", "BatchGet", "Set", "Delete", "Touch"];
 /// The pause after a run. It keeps the request log below its limit of 200 lines per second, and
 /// attributes anything that is recorded just after the response to the right run.
 const PAUSE: Duration = Duration::from_millis(25);
 
-/// Three processes: a leader of every shard, and one follower per log mode.
+/// The nodes that serve the runs. The first of three voters leads every shard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Topology {
+    /// The other two voters, one per log mode.
+    Followers,
+    /// A learner under placement. It holds only shard 0, which has no keys.
+    NonHolder,
+}
+
 pub(super) struct Testbed {
+    topology: Topology,
     cluster: Cluster,
+    /// Each node's proxy listener.
+    proxies: Vec<SocketAddr>,
     leader: GrpcClient,
     _origin: Origin,
 }
@@ -38,13 +55,14 @@ pub(super) struct Testbed {
 struct NodeSnapshot {
     /// `holdfast_requests_total` by labels.
     requests: BTreeMap<String, usize>,
+    /// Counted by the replica that is read.
     stale_served: f64,
     log: String,
 }
 
 impl Testbed {
     /// Starts a cluster that has the clients of `runs`.
-    pub(super) async fn start(runs: &[Run]) -> anyhow::Result<Self> {
+    pub(super) async fn start(topology: Topology, runs: &[Run]) -> anyhow::Result<Self> {
         let origin = Origin::start().await?;
         origin.respond(Behaviour::compute(|path, _| {
             if path.starts_with("/absent") {
@@ -53,18 +71,25 @@ impl Testbed {
                 Answer::text("fetched")
             }
         }));
-        let setup = Setup {
+        let mut setup = Setup {
             token: OPERATOR.into(),
             ..processes().in_memory().shards(SHARDS).resp()
         };
-        let policies = users(&origin, "", ", ttl: 1h, max_value_bytes: 1KiB");
-        let mut cluster = setup
-            .extra(format!("{policies}\n{}", auth(runs)?))
-            .configure()?;
-        for (mode, value) in [(LogMode::Errors, "errors"), (LogMode::On, "on")] {
-            let file = cluster.config_file(follower(mode));
-            let logging = format!("logging: {{requests: {value}, slow: 1min}}\n");
-            std::fs::write(file, std::fs::read_to_string(file)? + &logging)?;
+        if topology == Topology::NonHolder {
+            setup = setup.nodes(VOTERS + 1, VOTERS).learners(&[VOTERS]);
+            setup = setup.slot_rule(SlotRule::Redis).cluster_keys("replicas: 3");
+        }
+        let mut cluster = setup.extra(upstreams(&origin) + &auth(runs)?).configure()?;
+        let proxies = free_ports(cluster.len())?;
+        for (node, proxy) in proxies.iter().enumerate() {
+            let logs_all = node == topology.server(LogMode::On);
+            let requests = if logs_all { "on" } else { "errors" };
+            let own = format!(
+                "logging: {{requests: {requests}, slow: 1min}}\n\
+                 proxies: {{api: {{listen: '{proxy}', upstream: api}}}}\n"
+            );
+            let file = cluster.config_file(node);
+            std::fs::write(file, std::fs::read_to_string(file)? + &own)?;
         }
         for node in 0..cluster.len() {
             // The request log needs the default log filter.
@@ -84,9 +109,18 @@ impl Testbed {
             false
         })
         .await?;
+        if topology == Topology::NonHolder {
+            until("the learner holds only shard 0", async || {
+                let held = cluster.metric(VOTERS, "holdfast_replicas_held", &[]).await;
+                held.is_ok_and(|held| held == 1.0)
+            })
+            .await?;
+        }
         Ok(Self {
+            topology,
             leader: GrpcClient::new(&cluster, LEADER, OPERATOR),
             cluster,
+            proxies,
             _origin: origin,
         })
     }
@@ -97,11 +131,14 @@ impl Testbed {
 
     /// Performs a run and returns all of its effects except the charges.
     pub(super) async fn observe(&self, run: &Run) -> anyhow::Result<Effects> {
-        let node = follower(run.mode);
+        let node = self.topology.server(run.mode);
         for request in &run.requests {
             self.seed(node, request).await?;
         }
-        let mut client = run.route.connect(&self.cluster, node, &run.client).await?;
+        let mut client = run
+            .route
+            .connect(&self.cluster, node, self.proxies[node], &run.client)
+            .await?;
         let before = self.snapshot(node).await?;
         let responses = client.send(&run.requests).await?;
         // The node writes its log from a queue.
@@ -140,7 +177,7 @@ impl Testbed {
 
     /// Returns how many rate-limit tokens the run's client has consumed, by using up the rest.
     pub(super) async fn charges(&self, run: &Run) -> anyhow::Result<i64> {
-        let client = GrpcClient::new(&self.cluster, follower(run.mode), &run.client);
+        let client = GrpcClient::new(&self.cluster, self.topology.server(run.mode), &run.client);
         for remaining in 0..=BURST {
             let probe = client.request(v1::InspectRequest {
                 key: "public/probe".into(),
@@ -157,18 +194,25 @@ impl Testbed {
         bail!("`{}` is not rate limited", run.client)
     }
 
-    /// Stores the key's initial value, and waits until `node` serves it in the intended state.
+    /// Stores the key's initial value, and waits until `node` can read it only in the intended state.
     async fn seed(&self, node: usize, request: &Request) -> anyhow::Result<()> {
-        let (value, state) = match request.before {
+        let (mut value, state) = match request.before {
             Key::Fresh => ("old".to_owned(), State::Fresh),
             Key::Stale => ("old".to_owned(), State::Stale),
             Key::LargeFresh => ("x".repeat(5000), State::Fresh),
             Key::LargeStale => ("x".repeat(5000), State::Stale),
             _ => return Ok(()),
         };
+        let mut content_type = "";
+        if request.key.starts_with(PROXY) {
+            let target = request.key.replacen(PROXY, "/", 1);
+            value = format!("GET {target} HTTP/1.1\r\n\r\nHTTP/1.1 200\r\n\r\n{value}");
+            content_type = "application/vnd.holdfast.response";
+        }
         let mut set = v1::SetRequest {
             key: request.key.clone().into(),
             value: value.into(),
+            content_type: content_type.into(),
             ..Default::default()
         };
         if state == State::Stale {
@@ -176,12 +220,15 @@ impl Testbed {
             set.stale_while_revalidate = Some(Duration::from_secs(3600).try_into()?);
         }
         self.leader.stub().set(self.leader.request(set)).await?;
-        let follower = GrpcClient::new(&self.cluster, node, OPERATOR);
-        until("the follower has the initial value", async || {
-            let answer = cached(&follower, &request.key, Consistency::Local).await;
-            answer.is_ok_and(|answer| answer.state() == state)
-        })
-        .await
+        for holder in self.topology.holders(node) {
+            let holder = GrpcClient::new(&self.cluster, holder, OPERATOR);
+            until("the replica has the initial value", async || {
+                let answer = cached(&holder, &request.key, Consistency::Local).await;
+                answer.is_ok_and(|answer| answer.state() == state)
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     async fn snapshot(&self, node: usize) -> anyhow::Result<NodeSnapshot> {
@@ -196,19 +243,47 @@ impl Testbed {
                 requests.insert(labels.to_owned(), count.parse()?);
             }
         }
+        let mut stale_served = sum_of(&page, STALE_SERVED, &[]);
+        for holder in self.topology.holders(node).filter(|&holder| holder != node) {
+            stale_served += self.cluster.metric(holder, STALE_SERVED, &[]).await?;
+        }
         Ok(NodeSnapshot {
             requests,
-            stale_served: sum_of(&page, "holdfast_stale_served_seconds_count", &[]),
+            stale_served,
             log: self.cluster.log_of(node),
         })
     }
 }
 
-fn follower(mode: LogMode) -> usize {
-    match mode {
-        LogMode::Errors => 1,
-        LogMode::On => 2,
+impl Topology {
+    /// Returns the node that serves the runs of a log mode.
+    fn server(self, mode: LogMode) -> usize {
+        match (self, mode) {
+            (Self::Followers, LogMode::Errors) => 1,
+            (Self::Followers, LogMode::On) => 2,
+            (Self::NonHolder, _) => VOTERS,
+        }
     }
+
+    /// Returns the nodes whose replicas can answer the reads that `server` receives.
+    fn holders(self, server: usize) -> Range<usize> {
+        match self {
+            Self::Followers => server..server + 1,
+            Self::NonHolder => 0..VOTERS,
+        }
+    }
+}
+
+/// Returns the `upstreams` and `policies` sections. A seeded response is not refreshed before its run.
+fn upstreams(origin: &Origin) -> String {
+    format!(
+        "upstreams: {{users: {{http: {{url: '{}'}}}}, api: {{http: {{url: '{}'}}}}}}\n\
+         policies:\n\
+         - {{match: 'user/*', upstream: users, ttl_jitter: 0, ttl: 1h, max_value_bytes: 1KiB}}\n\
+         - {{match: 'api/*', ttl_jitter: 0, ttl: 1h, refresh: never}}\n",
+        origin.url("/{1}"),
+        origin.url("/"),
+    )
 }
 
 /// Returns the `auth` section. Its public keys let an anonymous caller open an Exchange stream.
@@ -225,7 +300,7 @@ fn auth(runs: &[Run]) -> anyhow::Result<String> {
             run.client,
             hash(&run.client),
             run.caller == Caller::Admin,
-            keys = "['plain/*', 'user/*']",
+            keys = "['plain/*', 'user/*', 'api/plain/*', 'api/user/*']",
         )?;
     }
     Ok(auth)
