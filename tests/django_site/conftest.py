@@ -14,17 +14,15 @@ import pytest
 import servers
 from django.conf import settings
 from harness import valkey
-from harness.holdfast import cluster
+from harness.holdfast import cluster, under_test
 
 
 @pytest.fixture(scope="session", autouse=True)
 def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    binaries = os.environ.get("HOLDFAST_BIN")
-    assert binaries, "set HOLDFAST_BIN to the directory that holds holdfastd"
     directory = tmp_path_factory.mktemp("servers")
     config = {"storage": {"engine": "memory"}, "policy_defaults": {"min_refresh_interval": "1ms"}}
     with (
-        cluster(str(Path(binaries, "holdfastd")), directory, config, nodes=3) as nodes,
+        cluster(under_test(), directory, config, nodes=3) as nodes,
         valkey.running("redis-server", directory) as broker,
         servers.postgres() as postgres_port,
     ):

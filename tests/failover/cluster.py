@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import json
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 import network
+from harness.holdfast import start_node
 
 CLIENT_PORT, PEER_PORT, ADMIN_PORT, REDIS_PORT = 7400, 7401, 7402, 6379
 TIMEOUT_SECONDS = 90
@@ -24,19 +24,13 @@ class Cluster:
         self.binaries = binaries
         self.hosts = network.create(3, cleanup)
         self.processes = []
-        ports = {"client": CLIENT_PORT, "peer": PEER_PORT, "admin": ADMIN_PORT, "resp": REDIS_PORT}
+        ports = [PEER_PORT, CLIENT_PORT, ADMIN_PORT, REDIS_PORT, 0]
+        cluster = {"expect": len(self.hosts), "discover": self.addresses(PEER_PORT)}
+        config = {**config, "cluster": cluster, "security": {"insecure": True}}
         for index, host in enumerate(self.hosts):
-            name = f"node-{index}"
-            own = {
-                "node": {"name": name, "data_dir": str(directory / name)},
-                "listen": {listener: f"{host.ip}:{port}" for listener, port in ports.items()},
-                "cluster": {"expect": len(self.hosts), "discover": self.addresses(PEER_PORT)},
-                "security": {"insecure": True},
-            }
-            path = directory / f"{name}.yaml"
-            path.write_text(json.dumps({**config, **own}))
-            command = [*host.enter, str(binaries / "holdfastd"), "--config", str(path)]
-            self.processes.append(start(command, directory / f"{name}.log", cleanup))
+            command = [*host.enter, str(binaries / "holdfastd")]
+            node = start_node(command, directory / f"node-{index}", ports, config, cleanup, host.ip)
+            self.processes.append(node.process)
         wait_until("the cluster is healthy", lambda: self._command_succeeds("health"))
         self.make_first_node_leader()
 
@@ -75,15 +69,6 @@ FAULTS: dict[str, Callable[[Cluster], None]] = {
     # Clients still reach the node.
     "isolated": lambda cluster: network.cut(cluster.hosts[0], cluster.hosts[1:]),
 }
-
-
-def start(command: Sequence[str], log: Path, cleanup: contextlib.ExitStack) -> subprocess.Popen[bytes]:
-    """Starts a server, which `cleanup` kills."""
-    with log.open("wb") as output:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
-    cleanup.callback(process.wait)
-    cleanup.callback(process.kill)
-    return process
 
 
 def wait_until(what: str, condition: Callable[[], bool]) -> None:

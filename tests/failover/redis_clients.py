@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import routes
-from cluster import REDIS_PORT, Cluster, start, wait_until
+from cluster import REDIS_PORT, Cluster, wait_until
 from driver import TARGET_DIR, Client
+from harness.process import spawn
 from network import CLIENTS as CLIENT_HOST
 from routes import Route
 
@@ -23,7 +24,7 @@ def _haproxy(cluster: Cluster, directory: Path, cleanup: contextlib.ExitStack) -
     config = directory / "haproxy.cfg"
     shipped = (routes.PROXY_CONFIGS / "haproxy-redis.cfg").read_text()
     config.write_text(f"global\n    stats socket {admin} level admin\n{shipped}")
-    start(["haproxy", "-db", "-f", str(config)], directory / "haproxy.log", cleanup)
+    cleanup.enter_context(spawn(["haproxy", "-db", "-f", config], directory / "haproxy.log", is_graceful=False))
     wait_until("HAProxy listens", admin.exists)
 
     def run(command: str) -> str:

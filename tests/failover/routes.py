@@ -8,8 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import CLIENT_PORT, REDIS_PORT, Cluster, start, wait_until
+from cluster import CLIENT_PORT, REDIS_PORT, Cluster, wait_until
 from driver import ROOT
+from harness.process import spawn
 from network import CLIENTS
 from service import Service
 
@@ -53,7 +54,7 @@ def _nginx(cluster: Cluster, directory: Path, cleanup: contextlib.ExitStack) -> 
 
 
 def _proxy(command: list[str], directory: Path, cleanup: contextlib.ExitStack) -> Route:
-    process = start(command, directory / "proxy.log", cleanup)
+    process = cleanup.enter_context(spawn(command, directory / "proxy.log", is_graceful=False)).process
 
     def listens() -> bool:
         assert process.poll() is None, f"{command[0]} exited"

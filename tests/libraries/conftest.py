@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 from harness import valkey
-from harness.holdfast import Node, cluster
+from harness.holdfast import Node, cluster, under_test
 
 CONTROL = os.environ.get("HOLDFAST_CONTROL")
 SUITE_TIMEOUT_SECONDS = 240
@@ -49,7 +49,7 @@ class PlacedCluster:
         self._holdfast("member", "remove", busiest.name, "--within", f"{MOVES_TIMEOUT_SECONDS}s")
 
     def _holdfast(self, *arguments: str) -> str:
-        command = [_program("holdfast"), "--endpoints", f"127.0.0.1:{self.nodes[0].client_port}", *arguments]
+        command = [under_test("holdfast"), "--endpoints", f"127.0.0.1:{self.nodes[0].client_port}", *arguments]
         return subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True)
 
 
@@ -58,7 +58,7 @@ def placed(tmp_path: Path) -> Iterator[PlacedCluster]:
     # When a master changes, a client may write through one node and read through another.
     config = {"redis": {"mode": "cluster", "consistency": "linearizable"}}
     keys = {"slot_rule": "redis", "replicas": 3}
-    with cluster(_program("holdfastd"), tmp_path, config, nodes=4, shards=5, cluster_keys=keys) as nodes:
+    with cluster(under_test(), tmp_path, config, nodes=4, shards=5, cluster_keys=keys) as nodes:
         started = PlacedCluster(nodes)
         started.wait_until_placed()
         yield started
@@ -98,14 +98,8 @@ def run_suite(port: int) -> Callable[..., None]:
     return run
 
 
-def _program(name: str) -> str:
-    binaries = os.environ.get("HOLDFAST_BIN")
-    assert binaries, "set HOLDFAST_BIN to the directory that holds holdfastd"
-    return str(Path(binaries, name))
-
-
 def _follower(directory: Path) -> Iterator[int]:
-    with cluster(_program("holdfastd"), directory, {}, nodes=3) as nodes:
+    with cluster(under_test(), directory, {}, nodes=3) as nodes:
         yield next(node for node in nodes if not node.metric("is_leader")).resp_port
 
 

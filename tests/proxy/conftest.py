@@ -1,12 +1,10 @@
 """Starts clusters whose proxy `api` is in front of a scripted origin. HOLDFAST_BIN names the directory of holdfastd."""
 
-import os
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 
 import pytest
 from api import SERVICE_KEY, Api, until
-from harness.holdfast import cluster
+from harness.holdfast import cluster, under_test
 
 # Tests provoke failures, and share a busy machine.
 UPSTREAM = {"breaker": "off", "fetch_timeout": "20s"}
@@ -17,8 +15,7 @@ def _proxied(directory, http, *, upstream=None, proxy=None, nodes=1, shards=1, *
     config["upstreams"] = {"api": {"http": http} | UPSTREAM | (upstream or {})} | config.get("upstreams", {})
     config["proxies"] = {"api": {"upstream": "api", "allow_writes": True} | (proxy or {})}
     config["policy_defaults"] = {"hard_timeout": "20s"} | config.get("policy_defaults", {})
-    holdfastd = str(Path(os.environ["HOLDFAST_BIN"], "holdfastd"))
-    with cluster(holdfastd, directory, config, nodes=nodes, shards=shards) as started:
+    with cluster(under_test(), directory, config, nodes=nodes, shards=shards) as started:
         until(lambda: all(node.metric("feature_level") > 1 for node in started))
         # A leader transfer repeats a fetch, and tests count fetches.
         until(lambda: sum(node.metric("is_leader") == 1 for node in started) == shards)

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from .process import START_SECONDS, Server, Service, free_ports, request, scratch, spawn
 from .report import BenchmarkError, progress
@@ -20,6 +21,7 @@ METRIC_SECONDS = 10
 SETTLED_BYTES = 1_000_000
 SETTLED_SECONDS = 5
 SETTLE_SECONDS_MAX = 180
+LISTENERS = ("peer", "client", "admin", "resp")
 
 
 @dataclass(frozen=True)
@@ -118,6 +120,36 @@ class Holdfast(Service):
     build: Build
 
 
+def under_test(name: str = "holdfastd") -> str:
+    """Returns the path of a program in the directory that HOLDFAST_BIN names."""
+    assert os.environ.get("HOLDFAST_BIN"), "set HOLDFAST_BIN to the directory that holds holdfast and holdfastd"
+    return str(Path(os.environ["HOLDFAST_BIN"], name))
+
+
+def start_node(
+    command: Sequence[str],
+    data_dir: Path,
+    ports: Sequence[int],
+    config: Mapping[str, Any],
+    stack: ExitStack,
+    host: str = "127.0.0.1",
+) -> Node:
+    """Runs a node until `stack` closes. `ports` are those of `LISTENERS`, and then that of a proxy."""
+    _, client, admin, resp, proxy = ports
+    sections = {
+        **config,
+        "node": {"name": data_dir.name, "data_dir": str(data_dir), **config.get("node", {})},
+        "listen": {listener: f"{host}:{port}" for listener, port in zip(LISTENERS, ports, strict=False)},
+    }
+    if proxies := config.get("proxies"):
+        sections["proxies"] = {name: it | {"listen": f"{host}:{proxy}"} for name, it in proxies.items()}
+    # JSON is valid YAML.
+    path, log = data_dir.with_suffix(".yaml"), data_dir.with_suffix(".log")
+    path.write_text(json.dumps(sections, indent=2))
+    server = stack.enter_context(spawn([*command, "--config", path], log, is_graceful=False))
+    return Node(server.process, log, data_dir, client, admin, resp, proxy)
+
+
 @contextmanager
 def cluster(
     holdfastd: str,
@@ -137,27 +169,18 @@ def cluster(
     """
     with ExitStack() as stack:
         root = stack.enter_context(scratch(directory))
-        ports = iter(free_ports(5 * nodes))
-        peers = [f"127.0.0.1:{next(ports)}" for _ in range(nodes)]
+        ports = free_ports(5 * nodes)
+        peers = [f"127.0.0.1:{port}" for port in ports[:nodes]]
         started = []
-        for number, peer in enumerate(peers, 1):
-            name = f"node{number}"
-            own = {listener: next(ports) for listener in ("client", "admin", "resp")}
+        for number in range(nodes):
+            name = f"node{number + 1}"
             sections = {
-                "node": {"name": name, "data_dir": str(root / name)} | ({"region": name} if has_regions else {}),
-                "listen": {"peer": peer} | {listener: f"127.0.0.1:{port}" for listener, port in own.items()},
+                "node": {"region": name} if has_regions else {},
                 "cluster": {"expect": nodes, "discover": peers, "shards": shards, **(cluster_keys or {})},
                 "logging": {"requests": "off"},
                 **config,
             }
-            proxy_port = next(ports)
-            if isinstance(proxies := config.get("proxies"), dict):
-                sections["proxies"] = {key: it | {"listen": f"127.0.0.1:{proxy_port}"} for key, it in proxies.items()}
-            # JSON is valid YAML.
-            path, log = root / f"{name}.yaml", root / f"{name}.log"
-            path.write_text(json.dumps(sections, indent=2))
-            server = stack.enter_context(spawn([*launcher, holdfastd, "--config", path], log, is_graceful=False))
-            started.append(Node(server.process, log, root / name, own["client"], own["admin"], own["resp"], proxy_port))
+            started.append(start_node([*launcher, holdfastd], root / name, ports[number::nodes], sections, stack))
         for node in started:
             node.wait_until_ready(node.is_writable)
         progress(f"started {nodes} node(s) with {shards} shard(s) in {root}")

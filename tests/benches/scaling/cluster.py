@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from harness.holdfast import Build, Node
-from harness.process import free_ports, scratch, spawn
+from harness.holdfast import Build, Node, start_node
+from harness.process import free_ports, scratch
 from harness.report import BenchmarkError
 from harness.resp import Connection
 
@@ -49,31 +49,25 @@ class PlacedCluster:
         self.nodes: list[Node] = []
         self._build, self._root, self._stack, self._founders = build, root, stack, founders
         self._shards = shards
-        self._ports = iter(free_ports(4 * NODES_MAX))
-        self._peers = [f"127.0.0.1:{next(self._ports)}" for _ in range(NODES_MAX)]
+        self._ports = free_ports(5 * NODES_MAX)
 
     def start(self, count: int, region: str = "near") -> list[Node]:
         """Starts further nodes, and returns them once they accept writes."""
         started = []
         for number in range(len(self.nodes), len(self.nodes) + count):
-            name = f"node{number + 1}"
-            own = {listener: next(self._ports) for listener in ("client", "admin", "resp")}
             config = {
-                "node": {"name": name, "region": region, "zone": "abc"[number % 3], "data_dir": str(self._root / name)},
-                "listen": {"peer": self._peers[number]} | {it: f"127.0.0.1:{port}" for it, port in own.items()},
+                "node": {"region": region, "zone": "abc"[number % 3]},
                 "cluster": {
                     "expect": self._founders,
-                    "discover": self._peers[: self._founders],
+                    "discover": [f"127.0.0.1:{port}" for port in self._ports[: self._founders]],
                     "shards": self._shards,
                     "slot_rule": "redis",
                     "replicas": 3,
                 },
                 "logging": {"requests": "off"},
             }
-            path, log = self._root / f"{name}.yaml", self._root / f"{name}.log"
-            path.write_text(json.dumps(config))
-            server = self._stack.enter_context(spawn([self._build.server, "--config", path], log, is_graceful=False))
-            started.append(Node(server.process, log, self._root / name, own["client"], own["admin"], own["resp"], 0))
+            data_dir, ports = self._root / f"node{number + 1}", self._ports[number::NODES_MAX]
+            started.append(start_node([self._build.server], data_dir, ports, config, self._stack))
         for node in started:
             node.wait_until_ready(node.is_writable)
         self.nodes += started
