@@ -111,7 +111,7 @@ impl Loader {
     }
 
     pub fn last_call(&self) -> anyhow::Result<Call> {
-        self.calls().pop().context("a call")
+        self.calls().pop().context("no call")
     }
 
     /// Stops the server. Blocks the thread until all its connections are closed.

@@ -127,7 +127,7 @@ impl Postgres {
             SimpleQueryMessage::Row(row) => row.get(0),
             _ => None,
         });
-        Ok(texts.next().context("a row")?.to_owned())
+        Ok(texts.next().context("no row")?.to_owned())
     }
 
     /// Stops all server processes at once, without a checkpoint, so the next start recovers from

@@ -75,7 +75,7 @@ fn every_alert_has_tests_and_annotations() -> anyhow::Result<()> {
         .iter()
         .flat_map(|test| list(&test["promql_expr_test"]))
     {
-        let asked = case["expr"].as_str().context("an expression")?;
+        let asked = case["expr"].as_str().context("no expression")?;
         let Some((alert, _)) = asked
             .strip_prefix("ALERTS{alertname=\"")
             .and_then(|rest| rest.split_once('"'))
@@ -190,7 +190,7 @@ fn prometheus_understands_every_panel() -> anyhow::Result<()> {
         let file = tempfile::NamedTempFile::new()?;
         let groups = json!({"groups": [{"name": "panels", "rules": rules}]});
         fs::write(&file, groups.to_string())?;
-        let path = file.path().to_str().context("a path")?;
+        let path = file.path().to_str().context("no path")?;
         promtool(&["check", "rules", path], "").with_context(|| dashboard.file.clone())?;
     }
     Ok(())
@@ -202,8 +202,8 @@ async fn rules_and_dashboards_use_existing_metrics() -> anyhow::Result<()> {
     let mut named: Vec<(String, String)> = Vec::new();
     for rule in &rules {
         let name = rule["alert"].as_str().or(rule["record"].as_str());
-        let expression = rule["expr"].as_str().context("an expression")?;
-        let place = name.context("a name")?;
+        let expression = rule["expr"].as_str().context("no expression")?;
+        let place = name.context("no name")?;
         named.extend(
             series(expression)
                 .into_iter()

@@ -47,10 +47,10 @@ pub(crate) fn in_its_format(page: &str) -> String {
     }
     let mut text = String::new();
     for line in page.lines() {
-        let said = ["# HELP ", "# TYPE "]
+        let comment = ["# HELP ", "# TYPE "]
             .iter()
             .find_map(|word| Some((*word, line.strip_prefix(word)?.split_once(' ')?)));
-        text += &match said {
+        text += &match comment {
             Some((word, (name, rest))) => match families.get(name).copied() {
                 Some("counter") => format!("{word}{name}_total {rest}"),
                 Some("info") => format!("{word}{name}_info {}", rest.replace("info", "gauge")),

@@ -83,10 +83,10 @@ fn refuses_image(programs: Programs, image: &str) -> anyhow::Result<()> {
     let mut restore = Command::new(programs.holdfastd);
     restore.args(["restore", "--from", image, "--config"]);
     let output = restore.arg(empty.config_file(0)).output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
-        !output.status.success() && said.contains("format"),
-        "{said}"
+        !output.status.success() && stderr.contains("format"),
+        "{stderr}"
     );
     ensure!(!empty.data_dir(0).join("state").exists(), "it left a state");
     Ok(())

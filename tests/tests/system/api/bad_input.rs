@@ -37,7 +37,7 @@ fn cache(cluster: &Cluster, node: usize) -> Cache {
     CacheServiceClient::new(cluster.channel(node)).max_encoding_message_size(usize::MAX)
 }
 
-fn told<T>(answer: Result<tonic::Response<T>, Status>) -> ErrorFields {
+fn outcome_of<T>(answer: Result<tonic::Response<T>, Status>) -> ErrorFields {
     let Err(status) = answer else {
         return (Code::Ok, String::new(), String::new());
     };
@@ -80,7 +80,7 @@ async fn get(cache: &mut Cache, change: impl FnOnce(&mut v1::GetRequest)) -> Err
         ..Default::default()
     };
     change(&mut request);
-    told(cache.get(request).await)
+    outcome_of(cache.get(request).await)
 }
 
 async fn set(cache: &mut Cache, change: impl FnOnce(&mut v1::SetRequest)) -> ErrorFields {
@@ -99,7 +99,7 @@ async fn set(cache: &mut Cache, change: impl FnOnce(&mut v1::SetRequest)) -> Err
             .map(String::as_str);
         assert_eq!(applied, Some(reason::APPLIED_NO), "{status}");
     }
-    told(answer)
+    outcome_of(answer)
 }
 
 async fn batch_get(
@@ -111,13 +111,13 @@ async fn batch_get(
         ..Default::default()
     };
     change(&mut request);
-    told(cache.batch_get(request).await)
+    outcome_of(cache.batch_get(request).await)
 }
 
 async fn scan(cache: &mut Cache, change: impl FnOnce(&mut v1::ScanRequest)) -> ErrorFields {
     let mut request = v1::ScanRequest::default();
     change(&mut request);
-    told(cache.scan(request).await)
+    outcome_of(cache.scan(request).await)
 }
 
 fn seconds(seconds: i64) -> Option<prost_types::Duration> {
@@ -163,7 +163,7 @@ async fn invalid_request_names_field_and_changes_nothing() -> anyhow::Result<()>
                 mistake("key")
             );
             assert_eq!(
-                told(
+                outcome_of(
                     cache
                         .delete(v1::DeleteRequest {
                             target: Some(deletion),
@@ -174,7 +174,7 @@ async fn invalid_request_names_field_and_changes_nothing() -> anyhow::Result<()>
                 mistake("key")
             );
             assert_eq!(
-                told(
+                outcome_of(
                     cache
                         .invalidate(v1::InvalidateRequest {
                             target: Some(invalidation),
@@ -185,7 +185,7 @@ async fn invalid_request_names_field_and_changes_nothing() -> anyhow::Result<()>
                 mistake("key")
             );
             assert_eq!(
-                told(
+                outcome_of(
                     cache
                         .inspect(v1::InspectRequest {
                             key: key.clone(),
@@ -213,11 +213,11 @@ async fn invalid_request_names_field_and_changes_nothing() -> anyhow::Result<()>
             assert_eq!(error.code, i32::from(Code::InvalidArgument));
         }
         assert_eq!(
-            told(cache.delete(v1::DeleteRequest::default()).await),
+            outcome_of(cache.delete(v1::DeleteRequest::default()).await),
             mistake("key")
         );
         assert_eq!(
-            told(cache.invalidate(v1::InvalidateRequest::default()).await),
+            outcome_of(cache.invalidate(v1::InvalidateRequest::default()).await),
             mistake("key")
         );
 
@@ -380,7 +380,7 @@ async fn a_forged_token_is_not_believed() -> anyhow::Result<()> {
     };
     let cache = &mut cache(&cluster, node);
     assert_eq!(
-        told(cache.get(forged(77, 0, 1)).await),
+        outcome_of(cache.get(forged(77, 0, 1)).await),
         (
             Code::FailedPrecondition,
             reason::TOKEN_EPOCH.into(),
@@ -391,13 +391,16 @@ async fn a_forged_token_is_not_believed() -> anyhow::Result<()> {
     for node in 0..cluster.len() {
         let cache = &mut self::cache(&cluster, node);
         assert_eq!(
-            told(cache.get(forged(epoch, 0, u64::MAX)).await),
+            outcome_of(cache.get(forged(epoch, 0, u64::MAX)).await),
             (Code::OutOfRange, reason::TOKEN_AHEAD.into(), "token".into()),
             "from the future, on node {node}"
         );
     }
     // Of a shard that this cluster does not have: it says nothing of the key's.
-    assert_eq!(told(cache.get(forged(epoch, 4000, 9)).await).0, Code::Ok);
+    assert_eq!(
+        outcome_of(cache.get(forged(epoch, 4000, 9)).await).0,
+        Code::Ok
+    );
     cluster.stop().await
 }
 
@@ -415,7 +418,7 @@ async fn unknown_method_is_unimplemented() -> anyhow::Result<()> {
     let before = position(&cluster, 0).await?;
 
     // A method of the design that this version does not have.
-    let (code, ..) = told(
+    let (code, ..) = outcome_of(
         call(
             cluster.channel(0),
             "/holdfast.v1.ClusterService/Recover",
@@ -459,7 +462,7 @@ async fn malformed_request_is_never_an_internal_error() -> anyhow::Result<()> {
             b"\x0a",
         ] {
             let (code, word, _) =
-                told(call(cluster.channel(0), method, Bytes::from_static(bytes)).await);
+                outcome_of(call(cluster.channel(0), method, Bytes::from_static(bytes)).await);
             assert_eq!(
                 (code, word.as_str()),
                 (Code::InvalidArgument, reason::INVALID_FIELD),
@@ -475,7 +478,7 @@ async fn malformed_request_is_never_an_internal_error() -> anyhow::Result<()> {
     );
     let status = tag.await.unwrap_err();
     assert!(status.message().contains("tags"), "{status}");
-    let (code, word, _) = told::<()>(Err(status));
+    let (code, word, _) = outcome_of::<()>(Err(status));
     assert_eq!(
         (code, word.as_str()),
         (Code::InvalidArgument, reason::INVALID_FIELD)
@@ -488,7 +491,8 @@ async fn malformed_request_is_never_an_internal_error() -> anyhow::Result<()> {
         let mut bytes = vec![0; random.random_range(0..40)];
         random.fill_bytes(&mut bytes);
         for method in [METHODS[0], METHODS[1], METHODS[5], METHODS[6]] {
-            let (code, ..) = told(call(cluster.channel(0), method, bytes.clone().into()).await);
+            let (code, ..) =
+                outcome_of(call(cluster.channel(0), method, bytes.clone().into()).await);
             assert!(
                 ![Code::Internal, Code::Unknown].contains(&code),
                 "seed {seed} round {round}: {method} {bytes:?}: {code:?}"
@@ -498,15 +502,15 @@ async fn malformed_request_is_never_an_internal_error() -> anyhow::Result<()> {
     info!("--- members that are none");
     let members = &mut ClusterServiceClient::new(cluster.channel(0));
     assert_eq!(
-        told(members.promote(v1::PromoteRequest::default()).await),
+        outcome_of(members.promote(v1::PromoteRequest::default()).await),
         mistake("name")
     );
     assert_eq!(
-        told(members.remove(v1::RemoveRequest::default()).await),
+        outcome_of(members.remove(v1::RemoveRequest::default()).await),
         mistake("name")
     );
     assert_eq!(
-        told(
+        outcome_of(
             members
                 .add_member(v1::AddMemberRequest {
                     name: "x".into(),
@@ -516,7 +520,7 @@ async fn malformed_request_is_never_an_internal_error() -> anyhow::Result<()> {
         ),
         mistake("peer_address")
     );
-    let (code, word, _) = told(
+    let (code, word, _) = outcome_of(
         members
             .remove(v1::RemoveRequest {
                 name: "nobody".into(),
@@ -533,7 +537,7 @@ async fn malformed_request_is_never_an_internal_error() -> anyhow::Result<()> {
             name: "x".into(),
             peer_address: peer_address.into(),
         };
-        let (code, ..) = told(members.add_member(request).await);
+        let (code, ..) = outcome_of(members.add_member(request).await);
         assert_eq!(code, Code::FailedPrecondition, "{peer_address}");
     }
     assert_eq!(position(&cluster, 0).await?, before);

@@ -40,9 +40,9 @@ fn call(answer: &Found) -> u64 {
 
 /// There is a value, and the reader would not have it.
 fn says_what_is_stored(error: &Error) -> bool {
-    let said = error.to_string();
-    said.contains("the stored value does not meet the read's freshness requirements")
-        && !said.contains("nothing is stored")
+    let text = error.to_string();
+    text.contains("the stored value does not meet the read's freshness requirements")
+        && !text.contains("nothing is stored")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

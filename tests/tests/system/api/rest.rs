@@ -200,7 +200,7 @@ async fn many_keys_are_read_listed_invalidated_and_deleted_at_once() -> anyhow::
             .collect()
     };
     assert_eq!(keys(&page), ["a/0", "a/1", "a/2"]);
-    let cursor = page["next_cursor"].as_str().context("a cursor")?;
+    let cursor = page["next_cursor"].as_str().context("no cursor")?;
     let rest = web
         .get(&format!(
             "/v1/kv?prefix=a/&limit=3&keys_only=true&cursor={cursor}"
@@ -295,40 +295,40 @@ async fn sse_watch_resumes_from_last_event_id() -> anyhow::Result<()> {
         anyhow::Ok(stream)
     };
     let until_said = async |stream: &mut tokio::net::TcpStream, wanted: &str| {
-        let mut said = String::new();
+        let mut text = String::new();
         let read = async {
-            while !said.contains(wanted) {
+            while !text.contains(wanted) {
                 let mut part = [0; 4096];
                 let read = stream.read(&mut part).await?;
-                ensure!(read > 0, "it ended: {said}");
-                said.push_str(&String::from_utf8_lossy(&part[..read]));
+                ensure!(read > 0, "it ended: {text}");
+                text.push_str(&String::from_utf8_lossy(&part[..read]));
             }
             Ok(())
         };
         tokio::time::timeout(Duration::from_secs(20), read)
             .await
             .with_context(|| wanted.to_owned())??;
-        anyhow::Ok(said)
+        anyhow::Ok(text)
     };
     let mut first = listen("").await?;
     let begins = until_said(&mut first, ": watching").await?;
     ensure!(begins.contains("text/event-stream"), "{begins}");
     web.put("/v1/kv/a/1", "one").await?;
     web.put("/v1/kv/b", "not watched").await?;
-    let said = until_said(&mut first, "\"one\"").await?;
-    let said = if said.ends_with("\n\n") {
-        said
+    let text = until_said(&mut first, "\"one\"").await?;
+    let text = if text.ends_with("\n\n") {
+        text
     } else {
-        said + &until_said(&mut first, "\n\n").await?
+        text + &until_said(&mut first, "\n\n").await?
     };
     ensure!(
-        said.contains("event: change") && said.contains("\"cause\":\"SET\""),
-        "{said}"
+        text.contains("event: change") && text.contains("\"cause\":\"SET\""),
+        "{text}"
     );
-    let id = said
+    let id = text
         .lines()
         .find_map(|line| line.strip_prefix("id: "))
-        .context("an id")?
+        .context("no id")?
         .to_owned();
     drop(first);
     web.put("/v1/kv/a/2", "two").await?;

@@ -27,7 +27,7 @@ fn files(directory: &Path) -> anyhow::Result<BTreeMap<String, String>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
-        let name = path.file_name().context("a name")?.to_string_lossy();
+        let name = path.file_name().context("no name")?.to_string_lossy();
         if path.is_dir() {
             let inside = files(&path)?.into_iter();
             found.extend(inside.map(|(file, text)| (format!("{name}/{file}"), text)));

@@ -88,7 +88,7 @@ pub(crate) fn holdfastd(dir: &Path, arguments: &[&str], variables: &[(&str, &str
     command
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -101,15 +101,15 @@ fn refused(yaml: &str, line: usize, reason: &str) -> anyhow::Result<()> {
     let file = file.to_string_lossy();
     for arguments in [["check-config", &*file], ["--config", &*file]] {
         let ended = holdfastd(fixture.dir.path(), &arguments, &[]).output()?;
-        let said = said(&ended);
-        assert_eq!(ended.status.code(), MISCONFIGURED, "{yaml}\n{said}");
+        let text = output_text(&ended);
+        assert_eq!(ended.status.code(), MISCONFIGURED, "{yaml}\n{text}");
         let expected = format!("{file}:{line}: ");
         assert!(
-            said.lines()
-                .any(|said| said.starts_with(&expected) && said.contains(reason)),
-            "{yaml}\n{said}"
+            text.lines()
+                .any(|text| text.starts_with(&expected) && text.contains(reason)),
+            "{yaml}\n{text}"
         );
-        assert!(!said.contains("hunter2"), "{said}");
+        assert!(!text.contains("hunter2"), "{text}");
         assert!(ended.stdout.is_empty());
     }
     let made: Vec<_> = std::fs::read_dir(fixture.dir.path())?
@@ -217,8 +217,8 @@ fn every_mistake_is_shown_at_once() -> anyhow::Result<()> {
         "node:\n  role: king\nlisten:\n  client: here\nreads:\n  session_wait: 5\ncolour: red\n",
     )?;
     let ended = holdfastd(fixture.dir.path(), &["check-config", "holdfastd.yaml"], &[]).output()?;
-    let said = said(&ended);
-    let places: Vec<&str> = said
+    let text = output_text(&ended);
+    let places: Vec<&str> = text
         .lines()
         .filter_map(|line| line.split(": ").next())
         .collect();
@@ -230,7 +230,7 @@ fn every_mistake_is_shown_at_once() -> anyhow::Result<()> {
             "holdfastd.yaml:6",
             "holdfastd.yaml:7"
         ],
-        "{said}"
+        "{text}"
     );
 
     fixture.write("reads: {session_wait: 5s}\n")?;
@@ -239,7 +239,7 @@ fn every_mistake_is_shown_at_once() -> anyhow::Result<()> {
         (ended.status.code(), ended.stdout.as_slice()),
         (Some(0), b"holdfastd.yaml: ok\n".as_slice()),
         "{}",
-        self::said(&ended)
+        output_text(&ended)
     );
     Ok(())
 }
@@ -257,11 +257,11 @@ fn unusable_data_directory_fails_before_binding_ports() -> anyhow::Result<()> {
             "node:\n  name: a\n  data_dir: \"{data_dir}\"\n{listen}"
         ))?;
         let ended = holdfastd(fixture.dir.path(), &["--config", "holdfastd.yaml"], &[]).output()?;
-        let said = said(&ended);
-        assert_eq!(ended.status.code(), MISCONFIGURED, "{said}");
+        let text = output_text(&ended);
+        assert_eq!(ended.status.code(), MISCONFIGURED, "{text}");
         assert!(
-            said.contains("holdfastd.yaml:3: data directory") && said.contains(reason),
-            "{said}"
+            text.contains("holdfastd.yaml:3: data directory") && text.contains(reason),
+            "{text}"
         );
         Ok(())
     };
@@ -277,9 +277,9 @@ fn unusable_data_directory_fails_before_binding_ports() -> anyhow::Result<()> {
     let ended = holdfastd(fixture.dir.path(), &["--config", "holdfastd.yaml"], &[]).output()?;
     assert_eq!(ended.status.code(), Some(1));
     assert!(
-        said(&ended).contains(&format!("cannot listen for clients on {}", ports[0])),
+        output_text(&ended).contains(&format!("cannot listen for clients on {}", ports[0])),
         "{}",
-        said(&ended)
+        output_text(&ended)
     );
     Ok(())
 }
@@ -323,13 +323,13 @@ async fn a_data_directory_of_another_node_is_refused_before_a_port_opens() -> an
             }
         }
         let ended = child.wait_with_output()?;
-        let said = said(&ended);
-        assert_eq!(ended.status.code(), MISCONFIGURED, "{said}");
+        let text = output_text(&ended);
+        assert_eq!(ended.status.code(), MISCONFIGURED, "{text}");
         assert!(
-            said.contains("second.yaml:1: ")
-                && said.contains(reason)
-                && !said.contains("listening"),
-            "{said}"
+            text.contains("second.yaml:1: ")
+                && text.contains(reason)
+                && !text.contains("listening"),
+            "{text}"
         );
         assert!(dials > 0);
         Ok(())
@@ -366,7 +366,7 @@ fn the_default_configuration_is_the_one_that_is_documented() -> anyhow::Result<(
     info!("--- it can be used as it is");
     std::fs::write(dir.path().join("f.yaml"), &printed.stdout)?;
     let checked = holdfastd(dir.path(), &["check-config", "f.yaml"], &[]).output()?;
-    assert_eq!(checked.status.code(), Some(0), "{}", said(&checked));
+    assert_eq!(checked.status.code(), Some(0), "{}", output_text(&checked));
 
     info!("--- and with every example taken at its word");
     let examples: String = String::from_utf8(printed.stdout)?
@@ -399,7 +399,7 @@ fn the_default_configuration_is_the_one_that_is_documented() -> anyhow::Result<(
         checked.status.code(),
         Some(0),
         "{}\n{examples}",
-        said(&checked)
+        output_text(&checked)
     );
     Ok(())
 }
@@ -482,13 +482,13 @@ async fn variables_go_over_the_file_and_flags_over_them() -> anyhow::Result<()> 
         ("HOLDFAST__SECRETS__TOKEN", "hunter2", "is inline"),
     ] {
         let ended = holdfastd(dir.path(), &[], &[(name, value)]).output()?;
-        let said = said(&ended);
+        let text = output_text(&ended);
         assert_eq!(ended.status.code(), MISCONFIGURED);
         assert!(
-            said.starts_with(&format!("{name}: "))
-                && said.contains(reason)
-                && !said.contains("hunter2"),
-            "{said}"
+            text.starts_with(&format!("{name}: "))
+                && text.contains(reason)
+                && !text.contains("hunter2"),
+            "{text}"
         );
     }
     Ok(())

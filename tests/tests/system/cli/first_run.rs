@@ -89,7 +89,7 @@ impl Installed {
     fn new() -> anyhow::Result<Self> {
         let built = Path::new(PROGRAMS.holdfastd)
             .parent()
-            .context("a directory")?;
+            .context("no directory")?;
         // Beside what is built, where links can be made: a copy just written can be busy when it is
         // to be run.
         let installed = Self {
@@ -187,7 +187,7 @@ impl Dev {
         let pid = i32::try_from(self.running.0.id())
             .ok()
             .and_then(Pid::from_raw)
-            .context("a pid")?;
+            .context("no pid")?;
         kill_process(pid, Signal::INT)?;
         self.running.ended().await
     }
@@ -338,7 +338,7 @@ async fn every_line_that_dev_prints_works_as_pasted_and_nothing_is_left_behind()
         banner.contains(&format!("user/* come from {}", origin.url("/users/{1}"))),
         "{banner}"
     );
-    let client = lines[0].split(" -e ").next().context("a program")?;
+    let client = lines[0].split(" -e ").next().context("no program")?;
     let term = async || metric(admin, "holdfast_term", &[]).await;
     let before = term().await?;
     for node in [2, 0, 1] {
@@ -391,7 +391,7 @@ async fn a_normal_start_logs_no_warning_and_no_debug_output() -> anyhow::Result<
         let log = fs::read_to_string(&dev.stderr)?;
         ensure!(log.contains("cluster member"), "{log}");
         // The last line may still be incomplete.
-        let (complete, _) = log.rsplit_once('\n').context("a log line")?;
+        let (complete, _) = log.rsplit_once('\n').context("no log line")?;
         for line in complete.lines() {
             let event: Value = serde_json::from_str(line)?;
             // An overloaded test machine can lose its first leader, which is a real problem.

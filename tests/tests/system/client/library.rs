@@ -132,7 +132,7 @@ async fn no_read_fails_while_each_node_in_turn_is_killed() -> anyhow::Result<()>
         p(50),
         p(95),
         p(99),
-        times.last().context("a read")?
+        times.last().context("no read")?
     );
     Ok(())
 }
@@ -198,7 +198,7 @@ async fn a_near_cache_answers_nothing_older_than_it_claims() -> anyhow::Result<(
                     unverified += 1;
                     continue;
                 };
-                let text = found.answer.value.context("a value")?;
+                let text = found.answer.value.context("no value")?;
                 let count: u64 = std::str::from_utf8(&text)?.parse()?;
                 let newest = acknowledged
                     .lock()

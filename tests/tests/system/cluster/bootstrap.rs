@@ -195,16 +195,16 @@ async fn five_nodes_partly_connected_form_one_cluster_or_none() -> anyhow::Resul
                 "every node belongs to a cluster or says why not",
                 async || {
                     count_clusters(&cluster, &mut seen).await;
-                    let mut said = 0;
+                    let mut count = 0;
                     for node in 0..5 {
                         let says = says(&cluster, node).await;
-                        said += usize::from(
+                        count += usize::from(
                             says.contains("[+]member ok")
                                 || (says.contains("[-]member failed: ")
                                     && !says.contains("starting")),
                         );
                     }
-                    said == 5
+                    count == 5
                 },
             )
             .await?;
@@ -370,8 +370,11 @@ async fn peer_of_another_cluster_is_rejected() -> anyhow::Result<()> {
             Some(b"still ours".as_slice())
         );
     }
-    let said = strangers.log_of(0).matches("a peer was refused").count();
-    assert!(said < 20, "said {said} times: once in a while is enough");
+    let refusals = strangers.log_of(0).matches("a peer was refused").count();
+    assert!(
+        refusals < 20,
+        "said {refusals} times: once in a while is enough"
+    );
     Ok(())
 }
 
@@ -396,10 +399,10 @@ async fn wiped_node_cannot_reuse_a_member_name() -> anyhow::Result<()> {
                 && (0..3).any(|node| cluster.log_of(node).contains("a node was refused"))
         })
         .await?;
-    let said = says(&cluster, lost).await;
+    let text = says(&cluster, lost).await;
     assert!(
-        said.contains(&format!("run `holdfast member replace {name}`")),
-        "what to do about it: {said}"
+        text.contains(&format!("run `holdfast member replace {name}`")),
+        "what to do about it: {text}"
     );
     assert_eq!(cluster.admin(lost, "/readyz").await?.0, 503);
 

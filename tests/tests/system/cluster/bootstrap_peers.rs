@@ -52,7 +52,7 @@ struct MockPeerState {
 /// A peer that says what a test makes it say.
 struct MockPeer {
     address: SocketAddr,
-    said: Arc<Mutex<MockPeerState>>,
+    mock: Arc<Mutex<MockPeerState>>,
     serving: JoinHandle<Result<(), tonic::transport::Error>>,
 }
 
@@ -65,21 +65,21 @@ impl MembershipService for MockPeerService {
         request: Request<HelloRequest>,
     ) -> Result<Response<HelloResponse>, Status> {
         let caller = request.into_inner().self_.unwrap_or_default();
-        let mut said = self.0.lock();
-        said.hellos += 1;
-        let others = if said.sees.is_empty() {
+        let mut mock = self.0.lock();
+        mock.hellos += 1;
+        let others = if mock.sees.is_empty() {
             vec![caller.incarnation]
         } else {
-            said.sees.clone()
+            mock.sees.clone()
         };
-        said.caller = Some(caller);
+        mock.caller = Some(caller);
         Ok(Response::new(HelloResponse {
-            self_: Some(said.member()),
-            state: said.state.into(),
-            cluster_id: said.cluster_id.clone(),
+            self_: Some(mock.member()),
+            state: mock.state.into(),
+            cluster_id: mock.cluster_id.clone(),
             expect: 2,
-            sees: [others, vec![said.incarnation]].concat(),
-            formation: said.formation.clone(),
+            sees: [others, vec![mock.incarnation]].concat(),
+            formation: mock.formation.clone(),
             ..Default::default()
         }))
     }
@@ -88,10 +88,10 @@ impl MembershipService for MockPeerService {
         &self,
         request: Request<AcceptRequest>,
     ) -> Result<Response<AcceptResponse>, Status> {
-        let mut said = self.0.lock();
-        said.proposals.extend(request.into_inner().formation);
+        let mut mock = self.0.lock();
+        mock.proposals.extend(request.into_inner().formation);
         Ok(Response::new(AcceptResponse {
-            accepted: said.accepts,
+            accepted: mock.accepts,
             refusal: "not yet".into(),
         }))
     }
@@ -133,36 +133,36 @@ impl MockPeer {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let state = NodeState::Empty;
-        let said = Arc::new(Mutex::new(MockPeerState {
+        let mock = Arc::new(Mutex::new(MockPeerState {
             incarnation,
             address: address.to_string(),
             state,
             ..Default::default()
         }));
         let server = Server::builder()
-            .add_service(MembershipServiceServer::new(MockPeerService(said.clone())));
+            .add_service(MembershipServiceServer::new(MockPeerService(mock.clone())));
         let accepted = tokio_stream::wrappers::TcpListenerStream::new(listener).boxed();
         Ok(Self {
             address,
-            said,
+            mock,
             serving: tokio::spawn(server.serve_with_incoming(accepted)),
         })
     }
 
-    fn says(&self, change: impl FnOnce(&mut MockPeerState)) {
-        change(&mut self.said.lock());
+    fn update(&self, change: impl FnOnce(&mut MockPeerState)) {
+        change(&mut self.mock.lock());
     }
 
     fn proposals(&self) -> Vec<Formation> {
-        self.said.lock().proposals.clone()
+        self.mock.lock().proposals.clone()
     }
 
     /// Until the node has met it so often again: each round of forming begins with it.
     async fn is_met(&self, cluster: &Cluster, times: usize) -> anyhow::Result<()> {
-        let before = self.said.lock().hellos;
+        let before = self.mock.lock().hellos;
         cluster
             .until("the node looks around", async || {
-                self.said.lock().hellos >= before + times
+                self.mock.lock().hellos >= before + times
             })
             .await
     }
@@ -186,7 +186,7 @@ async fn beside(
     cluster.start_node(0).await?;
     stranger.is_met(&cluster, 1).await?;
     let node = stranger
-        .said
+        .mock
         .lock()
         .caller
         .clone()
@@ -196,7 +196,7 @@ async fn beside(
     Ok((cluster, MembershipServiceClient::new(door), node))
 }
 
-async fn says(cluster: &Cluster) -> String {
+async fn readiness(cluster: &Cluster) -> String {
     cluster
         .admin(0, "/readyz")
         .await
@@ -243,7 +243,7 @@ async fn a_proposal_that_not_all_have_accepted_forms_nothing_and_is_never_change
         .await?;
     cluster
         .until("it says so", async || {
-            says(&cluster)
+            readiness(&cluster)
                 .await
                 .contains("1 of 2 nodes have accepted the bootstrap proposal")
         })
@@ -267,17 +267,17 @@ async fn a_proposal_that_not_all_have_accepted_forms_nothing_and_is_never_change
     );
 
     info!("--- nor does it join a cluster in its place");
-    stranger.says(|said| (said.state, said.cluster_id) = (NodeState::Formed, "theirs".into()));
+    stranger.update(|mock| (mock.state, mock.cluster_id) = (NodeState::Formed, "theirs".into()));
     stranger.is_met(&cluster, 4).await?;
     assert_eq!(
-        stranger.said.lock().joins,
+        stranger.mock.lock().joins,
         0,
         "it wanted to join another cluster"
     );
 
     info!("--- the other one accepts");
-    stranger.says(|said| {
-        (said.state, said.cluster_id, said.accepts) = (NodeState::Empty, String::new(), true)
+    stranger.update(|mock| {
+        (mock.state, mock.cluster_id, mock.accepts) = (NodeState::Empty, String::new(), true)
     });
     cluster
         .until("it is formed", async || {
@@ -305,7 +305,7 @@ async fn non_proposer_accepts_only_valid_proposals() -> anyhow::Result<()> {
     assert_eq!(stranger.proposals(), [], "it is not for it to propose");
 
     info!("--- what it does not accept");
-    let other = stranger.said.lock().member();
+    let other = stranger.mock.lock().member();
     let of = |members: [&Member; 2]| {
         let members = members
             .into_iter()
@@ -367,8 +367,9 @@ async fn non_proposer_accepts_only_valid_proposals() -> anyhow::Result<()> {
             "this node has accepted another bootstrap proposal"
         );
     }
-    stranger
-        .says(|said| (said.state, said.formation) = (NodeState::Accepted, Some(formation.clone())));
+    stranger.update(|mock| {
+        (mock.state, mock.formation) = (NodeState::Accepted, Some(formation.clone()))
+    });
     cluster
         .until("it is formed", async || {
             cluster_id(&cluster).await.is_ok_and(|id| id == "formed")
@@ -380,12 +381,12 @@ async fn non_proposer_accepts_only_valid_proposals() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_proposal_to_disagreeing_or_committed_peers() -> anyhow::Result<()> {
     let stranger = MockPeer::start(GREATEST).await?;
-    stranger.says(|said| said.sees = vec![UNSEEN]);
+    stranger.update(|mock| mock.sees = vec![UNSEEN]);
     let (cluster, _, me) = beside(&stranger).await?;
     let disagree = "found 2 nodes; waiting until they all see each other";
     cluster
         .until("it says so", async || {
-            says(&cluster).await.contains(disagree)
+            readiness(&cluster).await.contains(disagree)
         })
         .await?;
     stranger.is_met(&cluster, 3).await?;
@@ -403,14 +404,14 @@ async fn no_proposal_to_disagreeing_or_committed_peers() -> anyhow::Result<()> {
         epoch: 1,
         ..Default::default()
     };
-    stranger.says(|said| {
-        (said.state, said.formation, said.sees) =
+    stranger.update(|mock| {
+        (mock.state, mock.formation, mock.sees) =
             (NodeState::Accepted, Some(formation), vec![me.incarnation])
     });
     let without = "other nodes are bootstrapping without this node";
     cluster
         .until("it says so", async || {
-            says(&cluster).await.contains(without)
+            readiness(&cluster).await.contains(without)
         })
         .await?;
     stranger.is_met(&cluster, 3).await?;

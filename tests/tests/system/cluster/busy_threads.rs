@@ -30,7 +30,7 @@ async fn all_are_busy(cluster: &Cluster) -> anyhow::Result<()> {
     std::thread::sleep(BUSY * 2 / 3);
     for node in 0..cluster.len() {
         let replica = cluster.here(node)?.replicas().replica(0);
-        let replica = replica.context("a replica")?;
+        let replica = replica.context("no replica")?;
         // Not at each moment, where the machine is busy too.
         let hears_a_leader = (0..LOOKS).any(|_| {
             std::thread::sleep(BUSY / 9 / LOOKS);

@@ -68,7 +68,7 @@ async fn imported_ttl_does_not_depend_on_the_importers_clock() -> anyhow::Result
             r#"{"key":"stale","value":"v","ttl_ms":-5000,"expires_in_ms":600000}"#,
         ];
         std::fs::write(&file, lines.join("\n"))?;
-        let arguments = ["import", "jsonl", file.to_str().context("a path")?];
+        let arguments = ["import", "jsonl", file.to_str().context("no path")?];
         let output = tokio::task::block_in_place(|| cluster.holdfast(0, &arguments))?;
         ensure!(output.status.success(), "{output:?}");
         for (key, state) in [("fresh", State::Fresh), ("stale", State::Stale)] {

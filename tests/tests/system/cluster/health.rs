@@ -23,8 +23,8 @@ async fn health_says(cluster: &Cluster, ill: usize, what: &str) -> anyhow::Resul
             .until(&format!("node {asked} says {what:?}"), async || {
                 let _ = client.set("k", "v").await;
                 let health = cluster.health(asked);
-                health.is_ok_and(|(code, said)| {
-                    let mut lines = said.lines();
+                health.is_ok_and(|(code, report)| {
+                    let mut lines = report.lines();
                     code == Some(8) && lines.any(|line| line.contains(name) && line.contains(what))
                 })
             })

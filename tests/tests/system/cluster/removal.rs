@@ -99,9 +99,9 @@ async fn removed_member_refuses_reads_with_a_reason() -> anyhow::Result<()> {
         says_removed(&cluster, gone).await?;
         asks_seldom(&cluster, leader).await?;
     }
-    let (code, said) = cluster.health(leader)?;
-    assert_eq!(code, Some(8), "{said}");
-    let problems = said.lines().filter(|line| line.starts_with("degraded"));
+    let (code, report) = cluster.health(leader)?;
+    assert_eq!(code, Some(8), "{report}");
+    let problems = report.lines().filter(|line| line.starts_with("degraded"));
     assert_eq!(
         problems.collect::<Vec<_>>(),
         ["degraded: the cluster has only 2 of 3 expected voters"]

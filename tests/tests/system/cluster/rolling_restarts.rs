@@ -51,7 +51,7 @@ async fn rolling_restarts_fail_no_read_and_no_write() -> anyhow::Result<()> {
         client.see(&steady.token);
         tokio::spawn(async move {
             while !stop.load(Ordering::Relaxed) {
-                let read = client.get("steady").await.context("a read")?;
+                let read = client.get("steady").await.context("the read failed")?;
                 ensure!(read.answer.is_hit(), "{read:?}");
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }

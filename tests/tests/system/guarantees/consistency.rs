@@ -135,7 +135,7 @@ async fn session_reads_its_writes_on_resumed_node() -> anyhow::Result<()> {
     let wires = cluster.wires()?;
     for cycle in 0..20 {
         let sleeper = (cluster.leader_of(&[0, 1, 2]).await? + 1 + cycle % 2) % 3;
-        let awake = (0..3).find(|&node| node != sleeper).context("a node")?;
+        let awake = (0..3).find(|&node| node != sleeper).context("no node")?;
         wires[sleeper]
             .get("k", Consistency::Local, &Bytes::new())
             .await
@@ -174,30 +174,30 @@ async fn answers_without_a_quorum(node: &Wire, value: &str) -> anyhow::Result<()
     let read = hasty
         .get("k", Consistency::Linearizable, &Bytes::new())
         .await;
-    let told = WireError::of(
+    let error = WireError::of(
         &read
             .err()
             .context("a LINEARIZABLE read was answered without a quorum")?,
     );
     ensure!(
-        told.code == Code::Unavailable,
-        "a LINEARIZABLE read said {told:?}"
+        error.code == Code::Unavailable,
+        "a LINEARIZABLE read said {error:?}"
     );
     ensure!(
-        [reason::NO_LEADER, reason::NO_QUORUM].contains(&&*told.reason),
-        "{told:?}"
+        [reason::NO_LEADER, reason::NO_QUORUM].contains(&&*error.reason),
+        "{error:?}"
     );
 
     let written = hasty.set("k", "without a quorum", None).await;
-    let told = WireError::of(
+    let error = WireError::of(
         &written
             .err()
             .context("a write was acknowledged without a quorum")?,
     );
-    ensure!(told.code == Code::Unavailable, "a write said {told:?}");
+    ensure!(error.code == Code::Unavailable, "a write said {error:?}");
     ensure!(
-        !told.metadata(reason::APPLIED).is_empty(),
-        "a write does not say what became of it: {told:?}"
+        !error.metadata(reason::APPLIED).is_empty(),
+        "a write does not say what became of it: {error:?}"
     );
 
     let local = hasty
@@ -303,20 +303,20 @@ async fn write_to_frozen_leader_retries_exactly_once() -> anyhow::Result<()> {
         wire.set("k", "after", Some(id.clone())),
     )
     .await;
-    let told = WireError::of(
+    let error = WireError::of(
         &answered
             .context("it waited for the frozen leader")?
             .err()
             .context("nobody can have answered it")?,
     );
     ensure!(
-        (told.code, told.metadata(reason::APPLIED)) == (Code::Unavailable, "unknown"),
-        "{told:?}"
+        (error.code, error.metadata(reason::APPLIED)) == (Code::Unavailable, "unknown"),
+        "{error:?}"
     );
     // Not because the connection broke: that takes seconds more.
     ensure!(
-        told.message.contains("another leader was elected"),
-        "{told:?}"
+        error.message.contains("another leader was elected"),
+        "{error:?}"
     );
 
     info!("--- sent again it happens, and once, though the old leader has it too");

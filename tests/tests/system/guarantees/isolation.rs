@@ -108,15 +108,15 @@ async fn p6_a_lone_node_answers_with_the_last_values_and_their_age() -> anyhow::
         lone,
         &["--timeout", "1s", "set", "plain", "new", "-o", "json"],
     )?;
-    let said: serde_json::Value = serde_json::from_slice(&cli.stderr)?;
+    let json: serde_json::Value = serde_json::from_slice(&cli.stderr)?;
     ensure!(
         cli.status.code() == Some(4),
-        "exit {:?}: {said}",
+        "exit {:?}: {json}",
         cli.status.code()
     );
     ensure!(
-        said["code"] == "UNAVAILABLE" && said["applied"] == "no",
-        "the command line said {said}"
+        json["code"] == "UNAVAILABLE" && json["applied"] == "no",
+        "the command line said {json}"
     );
     ensure!(
         read(&alone, "plain", Consistency::Local)

@@ -55,9 +55,9 @@ impl TargetNode {
         for client in [&self.client, &self.cluster.client(0)] {
             for _ in 0..20 {
                 let read = timeout(MEANWHILE, client.get("k")).await;
-                ensure!(read.context("a read waits")??.answer.is_hit());
+                ensure!(read.context("a read is blocked")??.answer.is_hit());
                 let write = timeout(MEANWHILE, client.set("k", "v")).await;
-                write.context("a write waits")??;
+                write.context("a write is blocked")??;
             }
         }
         Ok(())
@@ -209,8 +209,8 @@ async fn client_that_never_reads_is_disconnected() -> anyhow::Result<()> {
     attacked.serves_others().await?;
     for frames in &mut deaf {
         let ended = timeout(SOON, frames.until_ended()).await;
-        let came = ended.context("who takes nothing stays")?;
-        ensure!(!came.contains(&Kind::Data), "it took nothing: {came:?}");
+        let result = ended.context("who takes nothing stays")?;
+        ensure!(!result.contains(&Kind::Data), "it took nothing: {result:?}");
     }
     attacked.end().await
 }

@@ -326,7 +326,7 @@ fn log_file(cluster: &Cluster, node: usize) -> anyhow::Result<PathBuf> {
         path.extension().is_some_and(|extension| extension == "log")
             && path.metadata().is_ok_and(|file| file.len() > 0)
     });
-    logs.max().context("a log")
+    logs.max().context("no log")
 }
 
 fn cut(path: &Path, bytes: u64) -> anyhow::Result<()> {
@@ -374,14 +374,14 @@ async fn a_lone_node_does_not_start_on_a_damaged_log() -> anyhow::Result<()> {
         fs::remove_file(cluster.log_file(0))?;
         cluster.start_node(0).await?;
         let ended = cluster.ended(0).await?;
-        let said = cluster.log_of(0);
+        let text = cluster.log_of(0);
         ensure!(
             ended == Some(1),
-            "byte {at}: it ended with {ended:?}: {said}"
+            "byte {at}: it ended with {ended:?}: {text}"
         );
         ensure!(
-            said.contains("is damaged at byte"),
-            "byte {at}: it said {said}"
+            text.contains("is damaged at byte"),
+            "byte {at}: it said {text}"
         );
     }
 
@@ -390,8 +390,8 @@ async fn a_lone_node_does_not_start_on_a_damaged_log() -> anyhow::Result<()> {
     cut(&log, 1)?;
     cluster.start_node(0).await?;
     ensure!(cluster.ended(0).await? == Some(1));
-    let said = cluster.log_of(0);
-    ensure!(said.contains("this disk lost its last writes"), "{said}");
+    let text = cluster.log_of(0);
+    ensure!(text.contains("this disk lost its last writes"), "{text}");
     Ok(())
 }
 
@@ -455,10 +455,10 @@ async fn another_clusters_log_or_state_is_refused() -> anyhow::Result<()> {
         let aside = here.dir().join("aside");
         fs::rename(mine.join(part), &aside)?;
         fs::rename(theirs.join(part), mine.join(part))?;
-        let said = log_of_failed_start(&mut here).await?;
+        let log = log_of_failed_start(&mut here).await?;
         ensure!(
-            said.contains(cause) && said.contains("check `node.data_dir`"),
-            "with another's {part} it said {said}"
+            log.contains(cause) && log.contains("check `node.data_dir`"),
+            "with another's {part} it said {log}"
         );
         fs::rename(mine.join(part), theirs.join(part))?;
         fs::rename(&aside, mine.join(part))?;
@@ -466,8 +466,8 @@ async fn another_clusters_log_or_state_is_refused() -> anyhow::Result<()> {
 
     info!("--- the log is gone");
     fs::remove_dir_all(mine.join("log"))?;
-    let said = log_of_failed_start(&mut here).await?;
-    ensure!(said.contains("a state but an empty log"), "{said}");
+    let log = log_of_failed_start(&mut here).await?;
+    ensure!(log.contains("a state but an empty log"), "{log}");
     Ok(())
 }
 

@@ -53,7 +53,7 @@ async fn ask(node: SocketAddr) -> anyhow::Result<JoinSet<Answer>> {
 
 /// The most that the node's process ever had in memory.
 pub(crate) fn peak_bytes(cluster: &Cluster) -> anyhow::Result<usize> {
-    let pid = cluster.pid(0).context("a process")?;
+    let pid = cluster.pid(0).context("no process")?;
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let kib = line.context("VmHWM")?.trim().trim_end_matches("kB").trim();

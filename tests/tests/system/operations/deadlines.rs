@@ -79,19 +79,19 @@ async fn within<T>(
 }
 
 /// That a write failed as one without a quorum does, in the node's own words.
-fn check_failed(what: &str, told: &WireError) -> anyhow::Result<()> {
+fn check_failed(what: &str, error: &WireError) -> anyhow::Result<()> {
     ensure!(
-        [Code::Unavailable, Code::DeadlineExceeded].contains(&told.code),
-        "{what}: {told:?}"
+        [Code::Unavailable, Code::DeadlineExceeded].contains(&error.code),
+        "{what}: {error:?}"
     );
     ensure!(
-        [reason::NO_LEADER, reason::NO_QUORUM, reason::DEADLINE].contains(&&*told.reason),
-        "{what}: {told:?}"
+        [reason::NO_LEADER, reason::NO_QUORUM, reason::DEADLINE].contains(&&*error.reason),
+        "{what}: {error:?}"
     );
-    let applied = told.metadata(reason::APPLIED);
+    let applied = error.metadata(reason::APPLIED);
     ensure!(
         [reason::APPLIED_NO, reason::APPLIED_UNKNOWN].contains(&applied),
-        "{what} does not say whether it was applied: {told:?}"
+        "{what} does not say whether it was applied: {error:?}"
     );
     Ok(())
 }
@@ -111,22 +111,22 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
     let mut refused = Vec::new();
     for round in 0..3 {
         let key = format!("without a quorum {round}");
-        let told = within(HASTY, "a Set", hasty.set(&key, "lost"))
+        let error = within(HASTY, "a Set", hasty.set(&key, "lost"))
             .await?
             .err()
             .context("a Set was acknowledged without a quorum")?;
-        check_failed("a Set", &told)?;
-        if told.metadata(reason::APPLIED) == reason::APPLIED_NO {
+        check_failed("a Set", &error)?;
+        if error.metadata(reason::APPLIED) == reason::APPLIED_NO {
             refused.push(key);
         }
         let read = within(HASTY, "a Get", hasty.get_linearizable("k")).await?;
-        let told = read
+        let error = read
             .err()
             .context("a LINEARIZABLE Get was answered without a quorum")?;
         ensure!(
-            [Code::Unavailable, Code::DeadlineExceeded].contains(&told.code)
-                && !told.reason.is_empty(),
-            "a Get: {told:?}"
+            [Code::Unavailable, Code::DeadlineExceeded].contains(&error.code)
+                && !error.reason.is_empty(),
+            "a Get: {error:?}"
         );
     }
 
@@ -136,13 +136,13 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
             matches!(cluster.admin(leader, "/readyz/write").await, Ok((503, _)))
         })
         .await?;
-    let told = within(HASTY, "a Set", hasty.set("refused", "lost"))
+    let error = within(HASTY, "a Set", hasty.set("refused", "lost"))
         .await?
         .err()
         .context("a Set was acknowledged")?;
     ensure!(
-        (told.code, told.metadata(reason::APPLIED)) == (Code::Unavailable, reason::APPLIED_NO),
-        "{told:?}"
+        (error.code, error.metadata(reason::APPLIED)) == (Code::Unavailable, reason::APPLIED_NO),
+        "{error:?}"
     );
     refused.push("refused".to_owned());
 
@@ -156,15 +156,16 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
             value: "lost".into(),
             ..Default::default()
         };
-        let told = within(DEADLINE_DEFAULT, "a Set", async {
+        let error = within(DEADLINE_DEFAULT, "a Set", async {
             cache.clone().set(request).await
         })
         .await?
         .err()
         .context("a Set")?;
         ensure!(
-            (told.code, told.metadata(reason::APPLIED)) == (Code::Unavailable, reason::APPLIED_NO),
-            "{told:?}"
+            (error.code, error.metadata(reason::APPLIED))
+                == (Code::Unavailable, reason::APPLIED_NO),
+            "{error:?}"
         );
         Ok(())
     });
@@ -175,15 +176,16 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
             target: Some(v1::delete_request::Target::Key("k".into())),
             ..Default::default()
         };
-        let told = within(DEADLINE_DEFAULT, "a Delete", async {
+        let error = within(DEADLINE_DEFAULT, "a Delete", async {
             cache.clone().delete(request).await
         })
         .await?
         .err()
         .context("a Delete")?;
         ensure!(
-            (told.code, told.metadata(reason::APPLIED)) == (Code::Unavailable, reason::APPLIED_NO),
-            "{told:?}"
+            (error.code, error.metadata(reason::APPLIED))
+                == (Code::Unavailable, reason::APPLIED_NO),
+            "{error:?}"
         );
         Ok(())
     });
@@ -194,16 +196,16 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
             consistency: Consistency::Linearizable.into(),
             ..Default::default()
         };
-        let told = within(DEADLINE_DEFAULT, "a Get", async {
+        let error = within(DEADLINE_DEFAULT, "a Get", async {
             cache.clone().get(request).await
         })
         .await?
         .err()
         .context("a Get")?;
         ensure!(
-            [Code::Unavailable, Code::DeadlineExceeded].contains(&told.code)
-                && !told.reason.is_empty(),
-            "{told:?}"
+            [Code::Unavailable, Code::DeadlineExceeded].contains(&error.code)
+                && !error.reason.is_empty(),
+            "{error:?}"
         );
         Ok(())
     });
@@ -225,10 +227,10 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
                 });
                 ensure!(errors.count() == 2, "{batch:?}");
             }
-            Err(told) => ensure!(
-                [Code::Unavailable, Code::DeadlineExceeded].contains(&told.code)
-                    && !told.reason.is_empty(),
-                "{told:?}"
+            Err(error) => ensure!(
+                [Code::Unavailable, Code::DeadlineExceeded].contains(&error.code)
+                    && !error.reason.is_empty(),
+                "{error:?}"
             ),
         }
         Ok(())
@@ -286,23 +288,23 @@ async fn a_write_forwarded_to_a_frozen_leader_ends_by_its_callers_deadline() -> 
         within(HASTY, "a forwarded Set", hasty.set("k", "perhaps")),
         within(HASTY, "a LINEARIZABLE Get", hasty.get_linearizable("k")),
     );
-    let told = written?
+    let error = written?
         .err()
         .context("a frozen leader acknowledged a Set")?;
     ensure!(
-        (told.code, &*told.reason) == (Code::DeadlineExceeded, reason::DEADLINE),
-        "{told:?}"
+        (error.code, &*error.reason) == (Code::DeadlineExceeded, reason::DEADLINE),
+        "{error:?}"
     );
     // It is on its way: whether the leader takes it when it wakes, nobody can know.
     ensure!(
-        told.metadata(reason::APPLIED) == reason::APPLIED_UNKNOWN,
-        "{told:?}"
+        error.metadata(reason::APPLIED) == reason::APPLIED_UNKNOWN,
+        "{error:?}"
     );
-    if let Err(told) = read? {
+    if let Err(error) = read? {
         ensure!(
-            [Code::Unavailable, Code::DeadlineExceeded].contains(&told.code)
-                && !told.reason.is_empty(),
-            "{told:?}"
+            [Code::Unavailable, Code::DeadlineExceeded].contains(&error.code)
+                && !error.reason.is_empty(),
+            "{error:?}"
         );
     }
 

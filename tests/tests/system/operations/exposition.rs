@@ -45,7 +45,7 @@ impl Exposition {
         let mut families = BTreeSet::new();
         for line in body.lines() {
             let read = match line.strip_prefix("# ") {
-                Some(said) => family.read(said, &mut families),
+                Some(message) => family.read(message, &mut families),
                 None => parsed.read(line, &family),
             };
             read.with_context(|| format!("`{line}`"))?;
@@ -126,7 +126,7 @@ impl Exposition {
             histograms
                 .entry(counted)
                 .or_default()
-                .push((bound.parse().context("a bound")?, count));
+                .push((bound.parse().context("invalid bucket bound")?, count));
         }
         for (counted, mut buckets) in histograms {
             buckets.sort_by(|(a, _), (b, _)| a.total_cmp(b));
@@ -149,8 +149,8 @@ impl Exposition {
 
 impl Family {
     /// `HELP name text`, `TYPE name kind` or `UNIT name unit`. All of one family stand together.
-    fn read(&mut self, said: &str, families: &mut BTreeSet<String>) -> anyhow::Result<()> {
-        let mut words = said.splitn(3, ' ');
+    fn read(&mut self, message: &str, families: &mut BTreeSet<String>) -> anyhow::Result<()> {
+        let mut words = message.splitn(3, ' ');
         let (Some(what), Some(name), Some(text)) = (words.next(), words.next(), words.next())
         else {
             bail!("words are missing")

@@ -69,7 +69,7 @@ async fn watch_health(channel: &Channel) -> anyhow::Result<JoinHandle<Vec<Servin
         .watch(HealthCheckRequest::default())
         .await?
         .into_inner();
-    let mut told = vec![
+    let mut statuses = vec![
         watch
             .message()
             .await?
@@ -77,10 +77,10 @@ async fn watch_health(channel: &Channel) -> anyhow::Result<JoinHandle<Vec<Servin
             .status(),
     ];
     Ok(tokio::spawn(async move {
-        while let Ok(Some(said)) = watch.message().await {
-            told.push(said.status());
+        while let Ok(Some(update)) = watch.message().await {
+            statuses.push(update.status());
         }
-        told
+        statuses
     }))
 }
 
@@ -126,12 +126,12 @@ async fn health_ignores_quorum_loss_but_reports_shutdown() -> anyhow::Result<()>
 
     info!("--- it stops");
     cluster.stop_node(survivor).await?;
-    let told = tokio::time::timeout(ENDED_WITHIN, watched)
+    let error = tokio::time::timeout(ENDED_WITHIN, watched)
         .await
         .context("the watch outlives the node")??;
     ensure!(
-        told == [ServingStatus::Serving, ServingStatus::NotServing],
-        "a watch was told {told:?}"
+        error == [ServingStatus::Serving, ServingStatus::NotServing],
+        "a watch was told {error:?}"
     );
     Ok(())
 }
@@ -213,12 +213,12 @@ async fn stopping_leader_turns_unready_transfers_then_closes() -> anyhow::Result
             "it was ready again: {status} {body}"
         );
     }
-    let told = tokio::time::timeout(ENDED_WITHIN, watched)
+    let error = tokio::time::timeout(ENDED_WITHIN, watched)
         .await
         .context("a health watch outlives the node")??;
     ensure!(
-        told == [ServingStatus::Serving, ServingStatus::NotServing],
-        "a health watch was told {told:?}"
+        error == [ServingStatus::Serving, ServingStatus::NotServing],
+        "a health watch was told {error:?}"
     );
     let rest = tokio::time::timeout(ENDED_WITHIN, answers.message())
         .await
@@ -251,12 +251,12 @@ async fn stopping_leader_turns_unready_transfers_then_closes() -> anyhow::Result
     }
     for (&node, watched) in others.iter().zip(watched_others) {
         cluster.stop_node(node).await?;
-        let told = tokio::time::timeout(ENDED_WITHIN, watched)
+        let error = tokio::time::timeout(ENDED_WITHIN, watched)
             .await
             .context("a health watch outlives the node")??;
         ensure!(
-            told == [ServingStatus::Serving, ServingStatus::NotServing],
-            "{} told a watch {told:?}",
+            error == [ServingStatus::Serving, ServingStatus::NotServing],
+            "{} told a watch {error:?}",
             cluster.name(node)
         );
     }

@@ -35,8 +35,8 @@ async fn asked(
     let answer = tokio::time::timeout(Duration::from_secs(5), asked)
         .await
         .with_context(|| format!("{method} {path}"))??;
-    let (head, body) = answer.split_once("\r\n\r\n").context("a head")?;
-    let status = head.split(' ').nth(1).context("a status")?.parse()?;
+    let (head, body) = answer.split_once("\r\n\r\n").context("no head")?;
+    let status = head.split(' ').nth(1).context("no status")?.parse()?;
     Ok((status, head.to_lowercase(), body.to_owned()))
 }
 
@@ -50,7 +50,7 @@ async fn probed(
 ) -> anyhow::Result<()> {
     let (answered, body) = cluster.admin(node, path).await?;
     ensure!(
-        answered == status && body.lines().any(|said| said == line),
+        answered == status && body.lines().any(|entry| entry == line),
         "{path} answered {answered}, not {status} and `{line}`:\n{body}"
     );
     Ok(())
@@ -176,8 +176,8 @@ async fn full_disks_fail_write_readiness_and_health() -> anyhow::Result<()> {
                 }
                 let health = cluster.health(node);
                 matches!(cluster.admin(node, "/readyz/write").await, Ok((503, _)))
-                    && health.is_ok_and(|(code, said)| {
-                        code == Some(8) && said.contains("its disk is full")
+                    && health.is_ok_and(|(code, report)| {
+                        code == Some(8) && report.contains("its disk is full")
                     })
             })
             .await?;

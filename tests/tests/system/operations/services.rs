@@ -191,7 +191,7 @@ async fn clients_and_peers_each_see_their_own_services_only() -> anyhow::Result<
         .into_inner()
         .message()
         .await?;
-    let answer = format!("{:?}", answer.context("an answer")?);
+    let answer = format!("{:?}", answer.context("no answer")?);
     ensure!(
         answer.contains("holdfast.v1.CacheService") && !answer.contains("holdfast.peer"),
         "{answer}"

@@ -84,9 +84,9 @@ pub(super) fn json(
 
 /// Checks that a command failed, and said `why`.
 pub(super) fn assert_refused(output: &Output, why: &str) {
-    let said = [&output.stdout[..], &output.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    assert!(!output.status.success() && said.contains(why), "{said}");
+    let text = [&output.stdout[..], &output.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
+    assert!(!output.status.success() && text.contains(why), "{text}");
 }
 
 /// Saves a snapshot that has every acknowledged write, and returns its path.

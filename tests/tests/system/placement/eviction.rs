@@ -76,7 +76,7 @@ async fn removal_is_refused_if_unevictable_entries_would_not_fit() -> anyhow::Re
     let client = cluster.client_of_all();
     let count = fill(&client).await?;
 
-    let refused = remove(&cluster, 0, 3).await.err().context("a refusal")?;
+    let refused = remove(&cluster, 0, 3).await.err().context("no refusal")?;
     ensure!(format!("{refused:#}").contains("evict"), "{refused:#}");
 
     let status = status(&cluster, 0).await?;

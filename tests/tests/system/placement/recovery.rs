@@ -268,7 +268,7 @@ async fn region_is_promoted_although_no_node_holds_every_shard() -> anyhow::Resu
     until_status(&cluster, 3, "the survivors have rejoined", has_voters).await?;
     let client = cluster.client(3);
     check_keys(&client, &kept).await?;
-    assert_unavailable(&client, missing.keys().next().context("a key")?).await;
+    assert_unavailable(&client, missing.keys().next().context("no key")?).await;
 
     let recovered = json(&cluster, 3, &["shard", "recover", "--yes"], 0)?;
     let sources = column(&recovered, "source");

@@ -49,7 +49,7 @@ async fn fill(cluster: &Cluster) -> anyhow::Result<(Entries, Bytes)> {
     let written: Vec<_> = stream::iter(sets).buffered(16).try_collect().await?;
     let mut token = Token::default();
     for response in written {
-        token.merge(&Token::decode(&response.token)?.context("a token")?);
+        token.merge(&Token::decode(&response.token)?.context("no token")?);
     }
     Ok((entries, token.encode()))
 }
@@ -123,8 +123,8 @@ async fn every_node_covers_every_shard() -> anyhow::Result<()> {
     let scanned = scan(&cluster, &all, request).await?;
     assert!(scanned.iter().map(|entry| &entry.key).eq(entries.keys()));
     for row in &scanned {
-        assert_eq!(row.answer.as_ref().context("an answer")?.value, None);
-        let stored = row.entry.as_ref().context("an entry")?;
+        assert_eq!(row.answer.as_ref().context("no answer")?.value, None);
+        let stored = row.entry.as_ref().context("no entry")?;
         assert_eq!(stored.size_bytes as usize, entries[&row.key].len());
     }
 
@@ -214,7 +214,7 @@ async fn scan_fails_only_when_a_shard_has_no_holder_left() -> anyhow::Result<()>
     let (entries, token) = fill(&cluster).await?;
     let shard = shard_of(&placement, &remote_key(&cluster, &placement, 0, "k/"));
     let holders = holders(&cluster, &placement, shard);
-    let (last, others) = holders.split_last().context("a holder")?;
+    let (last, others) = holders.split_last().context("no holder")?;
     for node in 0..NODES {
         // Every replica has all keys before its shard may lose its quorum.
         scan(&cluster, &[node], session(&token)).await?;

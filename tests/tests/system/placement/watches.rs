@@ -133,7 +133,7 @@ async fn write(cluster: &Cluster, keys: &[String]) -> anyhow::Result<Token> {
             response.map(|response| token = response.token).is_ok()
         };
         cluster.until("a key is written", is_written).await?;
-        written.merge(&Token::decode(&token)?.context("a token")?);
+        written.merge(&Token::decode(&token)?.context("no token")?);
     }
     Ok(written)
 }
@@ -163,7 +163,7 @@ async fn every_kind_of_watch_covers_remote_shards() -> anyhow::Result<()> {
         assert_eq!(keys(&events), old);
         for event in events {
             assert_eq!(event.cause(), v1::ChangeCause::Stored);
-            assert_eq!(event.answer.context("an answer")?.value(), b"value");
+            assert_eq!(event.answer.context("no answer")?.value(), b"value");
         }
         watchers.push(watcher);
     }
@@ -199,7 +199,7 @@ async fn every_kind_of_watch_covers_remote_shards() -> anyhow::Result<()> {
 
     let prefix = v1::delete_request::Target::Prefix("later/".into());
     let deleted = cluster.wire(4)?.delete_of(prefix, None).await?;
-    let deleted = Token::decode(&deleted.token)?.context("a token")?;
+    let deleted = Token::decode(&deleted.token)?.context("no token")?;
     let barriers = from_write.until(&deleted).await?;
     let shards: BTreeSet<_> = barriers.iter().map(|event| event.shard).collect();
     assert_eq!(shards, BTreeSet::from_iter(1..SHARDS));

@@ -68,13 +68,13 @@ async fn rejected_response_keeps_the_stored_value() -> anyhow::Result<()> {
     let mut stored = BTreeMap::new();
     for key in ways.keys() {
         crate::stored(&client, key).await?;
-        let entry = client.inspect(*key).await?.entry.context("an entry")?;
+        let entry = client.inspect(*key).await?.entry.context("no entry")?;
         stored.insert(*key, entry);
     }
 
     info!("--- from here on nothing that comes is wanted");
     for (key, (behaviour, _)) in &ways {
-        let (_, path) = key.split_once('/').context("a path")?;
+        let (_, path) = key.split_once('/').context("no path")?;
         origin.respond_at(&format!("/{path}"), behaviour.clone());
     }
     cluster.advance(Duration::from_secs(90)).await?;
@@ -91,12 +91,12 @@ async fn rejected_response_keeps_the_stored_value() -> anyhow::Result<()> {
                 class_seen.is_some_and(|seen| seen == *class)
             })
             .await?;
-        let answer = seen.context("an answer")?;
+        let answer = seen.context("no answer")?;
         ensure!(
             answer.value.as_deref() == Some(&br#"{"good": 1}"#[..]) && answer.state == State::Stale,
             "{key}: {answer:?}"
         );
-        let entry = client.inspect(*key).await?.entry.context("an entry")?;
+        let entry = client.inspect(*key).await?.entry.context("no entry")?;
         assert_eq!(entry, stored[key], "{key}: something stored has changed");
     }
 

@@ -44,7 +44,7 @@ fn spoil(data_dir: &Path) -> anyhow::Result<()> {
         let stored = state
             .get(Family::System, APPLIED)?
             .context("the applied record")?;
-        let (format, record) = stored.split_first().context("a format")?;
+        let (format, record) = stored.split_first().context("no format")?;
         let mut applied = AppliedRecord::decode(record)?;
         applied.hash_sum ^= 42;
         let spoiled = [&[*format], applied.encode_to_vec().as_slice()].concat();
@@ -115,10 +115,11 @@ async fn diverged_state_is_replaced_on_any_node() -> anyhow::Result<()> {
             client.cluster().transfer_leader(to).await?;
         }
         write_on(&cluster).await?;
-        let said = |what: &str| cluster.log_of(odd)[before..].contains(what);
+        let is_logged = |what: &str| cluster.log_of(odd)[before..].contains(what);
         cluster
             .until("it finds out and is given another", async || {
-                said("has diverged from the majority") && said("replaced the diverged state")
+                is_logged("has diverged from the majority")
+                    && is_logged("replaced the diverged state")
             })
             .await?;
         write_on(&cluster).await?;
@@ -150,8 +151,8 @@ async fn a_restart_does_not_make_a_diverged_state_right() -> anyhow::Result<()> 
     cluster.start_node(odd).await?;
     cluster
         .until("it says what is wrong", async || {
-            cluster.health(odd).is_ok_and(|(code, said)| {
-                code == Some(8) && said.contains("has diverged from the majority")
+            cluster.health(odd).is_ok_and(|(code, report)| {
+                code == Some(8) && report.contains("has diverged from the majority")
             })
         })
         .await?;

@@ -204,7 +204,7 @@ async fn lag(follower: &Client, writes: &Writes) -> anyhow::Result<Duration> {
             .replica;
         let took = writes.now().saturating_sub(began);
         match replica.lag {
-            Some(told) if replica.revision >= newest => return Ok(took.max(told)),
+            Some(lag) if replica.revision >= newest => return Ok(took.max(lag)),
             _ if took >= LAG_MAX => return Ok(took),
             // Behind, or it has not heard its leader for a while: that is time as well.
             _ => {}

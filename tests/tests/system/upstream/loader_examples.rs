@@ -44,7 +44,7 @@ async fn run(mut example: Command) -> anyhow::Result<()> {
     let [tea, coffee, none] = answers.try_into().ok().context("three answers")?;
     let price = |answer: Result<Answer, String>| {
         let answer = answer.map_err(anyhow::Error::msg)?;
-        let price: serde_json::Value = serde_json::from_slice(&answer.value.context("a price")?)?;
+        let price: serde_json::Value = serde_json::from_slice(&answer.value.context("no price")?)?;
         anyhow::Ok((price["cents"].as_u64(), answer.content_type))
     };
     let json = || Some("application/json".to_owned());
@@ -82,8 +82,8 @@ async fn the_example_in_python_loads_prices() -> anyhow::Result<()> {
         ])
         .arg("loader.proto")
         .output()?;
-    let said = String::from_utf8_lossy(&compiled.stderr);
-    ensure!(compiled.status.success(), "{said}");
+    let stderr = String::from_utf8_lossy(&compiled.stderr);
+    ensure!(compiled.status.success(), "{stderr}");
     let mut example = python();
     example
         .arg(root.join("deploy/examples/loader-python/loader.py"))

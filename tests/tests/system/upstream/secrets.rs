@@ -16,8 +16,8 @@ fn telling(status: u16) -> Behaviour {
     Behaviour::by_request(move |Request { headers, body, .. }| {
         let body = String::from_utf8_lossy(body);
         let sent = format!("{headers:?} {body} {OF_CLIENT} {HAWK_KEY}");
-        let said = sent.replace(['\r', '\n'], " ");
-        Answer::new(status, "text/plain", sent).header("x-sent", said)
+        let text = sent.replace(['\r', '\n'], " ");
+        Answer::new(status, "text/plain", sent).header("x-sent", text)
     })
 }
 
@@ -61,8 +61,8 @@ policies:
     let mut shown = Vec::new();
     let ask = async |key: &str, code: i32, shown: &mut Vec<Vec<u8>>| -> anyhow::Result<()> {
         let asked = cluster.holdfast(0, &["get", key, "-o", "json"])?;
-        let said = String::from_utf8_lossy(&asked.stderr).into_owned();
-        ensure!(asked.status.code() == Some(code), "{key}: {said}");
+        let stderr = String::from_utf8_lossy(&asked.stderr).into_owned();
+        ensure!(asked.status.code() == Some(code), "{key}: {stderr}");
         let inspected = cluster.holdfast(0, &["inspect", key, "-o", "json"])?;
         shown.extend([asked.stdout, asked.stderr, inspected.stdout]);
         Ok(())

@@ -51,7 +51,7 @@ async fn named_by(cluster: &Cluster, nodes: &[usize]) -> anyhow::Result<usize> {
         named.is_some()
     })
     .await?;
-    named.context("a named node")
+    named.context("no named node")
 }
 
 /// Waits until the node closes a connection that sends nothing.
@@ -168,7 +168,7 @@ async fn stale_node_fails_ping_and_closes_connections() -> anyhow::Result<()> {
     })
     .await?;
     cluster.pause(0)?;
-    until_closed(&mut served.context("a connection")?).await?;
+    until_closed(&mut served.context("no connection")?).await?;
     for command in ["PING", "GET a", "SCAN 0"] {
         until(command, async || {
             is_error(&call(&cluster, 1, command).await, "MASTERDOWN")

@@ -253,9 +253,9 @@ async fn auth_password_is_a_token_with_grants() -> anyhow::Result<()> {
     stream
         .write_all(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$5000000\r\n")
         .await?;
-    let mut said = Vec::new();
-    tokio::time::timeout(MINUTE / 2, stream.read_to_end(&mut said)).await??;
-    ensure!(said.is_empty(), "{said:?}");
+    let mut text = Vec::new();
+    tokio::time::timeout(MINUTE / 2, stream.read_to_end(&mut text)).await??;
+    ensure!(text.is_empty(), "{text:?}");
     assert_eq!(as_client("web-token", "GET user/7")?, "x");
     cluster.stop().await
 }
@@ -264,7 +264,7 @@ async fn auth_password_is_a_token_with_grants() -> anyhow::Result<()> {
 async fn protocol_error_closes_only_its_connection() -> anyhow::Result<()> {
     let cluster = node("").await?;
     let address = cluster.addresses(0).resp;
-    for (sent, said) in [
+    for (sent, expected) in [
         (&b"*2147483648\r\n"[..], "invalid multibulk length"),
         (b"*1\r\n$999999999999\r\n", "invalid bulk length"),
         (b"PING\r\n*1\r\n+PING\r\n", "expected '$', got '+'"),
@@ -275,7 +275,7 @@ async fn protocol_error_closes_only_its_connection() -> anyhow::Result<()> {
         let mut read = String::new();
         tokio::time::timeout(MINUTE / 2, stream.read_to_string(&mut read)).await??;
         ensure!(
-            read.ends_with(&format!("-ERR Protocol error: {said}\r\n")),
+            read.ends_with(&format!("-ERR Protocol error: {expected}\r\n")),
             "{read}"
         );
     }

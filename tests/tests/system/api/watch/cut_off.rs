@@ -64,7 +64,7 @@ async fn watch_on_a_cut_off_node_moves_or_fails() -> anyhow::Result<()> {
         .await?;
     assert_eq!(summaries(&events(&mut moving, 1).await?), ["SET flag"]);
     let ended = tokio::time::timeout(PATIENCE, stuck.next()).await?;
-    let error = ended.and_then(Result::err).context("an error")?;
+    let error = ended.and_then(Result::err).context("no error")?;
     assert_eq!(error.reason(), reason::BEHIND, "{error}");
     cluster
         .until("the new value is cached", async || is_cached("after").await)

@@ -98,7 +98,7 @@ async fn exit_code_reflects_the_outcome() -> anyhow::Result<()> {
     user.done("set k v --if-absent").await?;
     let version = user.json(&now("get k")).await?["version"]
         .as_u64()
-        .context("a version")?;
+        .context("no version")?;
     for line in ["set k other --if-absent", "set k other --if-version 999999"] {
         let lost = user.types(&format!("{line} -o json")).await?;
         let error = lost.error()?;
@@ -126,7 +126,7 @@ async fn exit_code_reflects_the_outcome() -> anyhow::Result<()> {
         .await?;
     let down = (0..3)
         .find(|&node| node != leader && node != asked)
-        .context("a third node")?;
+        .context("no third node")?;
     cluster.stop_node(down).await?;
     cluster
         .until("the cluster is degraded", async || {
@@ -318,8 +318,8 @@ async fn closed_pipe_succeeds_and_full_disk_fails() -> anyhow::Result<()> {
             .spawn()?,
     );
     assert_eq!(running.ended().await?, Some(1));
-    let said = std::io::read_to_string(running.0.stderr.take().context("its stderr")?)?;
-    ensure!(said.starts_with("error: No space left on device"), "{said}");
+    let text = std::io::read_to_string(running.0.stderr.take().context("its stderr")?)?;
+    ensure!(text.starts_with("error: No space left on device"), "{text}");
     cluster.stop().await
 }
 

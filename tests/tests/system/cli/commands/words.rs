@@ -208,7 +208,7 @@ async fn set_applies_ttl_and_tag_flags() -> anyhow::Result<()> {
     );
     let ttl = user.json("get k").await?["ttl_ms"]
         .as_i64()
-        .context("a ttl")?;
+        .context("no ttl")?;
     ensure!((3_500_000..=3_600_000).contains(&ttl), "{ttl}");
 
     user.done("set until v --expires-at 2090-01-31T14:00:00+02:00")
@@ -258,10 +258,10 @@ async fn invalid_argument_names_field_and_changes_nothing() -> anyhow::Result<()
         )
         .await?;
         let error = ran.error()?;
-        let told = (ran.code, error["code"].as_str(), error["field"].as_str());
+        let summary = (ran.code, error["code"].as_str(), error["field"].as_str());
         ensure!(
-            told == (Some(exit), Some(code), Some(field)),
-            "{words:?}: {told:?}: {error}"
+            summary == (Some(exit), Some(code), Some(field)),
+            "{words:?}: {summary:?}: {error}"
         );
         ensure!(
             error["message"]
@@ -306,12 +306,12 @@ async fn invalid_argument_names_field_and_changes_nothing() -> anyhow::Result<()
         usage(&["set", "k", "v", "--ttl", ttl], "ttl").await?;
         usage(&["set", "k", "v", &format!("--ttl={ttl}")], "ttl").await?;
     }
-    let said = usage(&["set", "k", "v", "--ttl", "5"], "ttl").await?;
+    let text = usage(&["set", "k", "v", "--ttl", "5"], "ttl").await?;
     ensure!(
-        said["message"]
+        text["message"]
             .as_str()
             .is_some_and(|message| message.contains("needs a unit") && message.contains("5s")),
-        "{said}"
+        "{text}"
     );
     for bare in ["stale-while-revalidate", "stale-if-error"] {
         usage(
@@ -379,7 +379,7 @@ async fn a_token_carries_a_session_from_one_command_to_the_next() -> anyhow::Res
     for round in 0..10 {
         let token = users[round % 3].json(&format!("set k {round}")).await?["token"]
             .as_str()
-            .context("a token")?
+            .context("no token")?
             .to_owned();
         let reader = &users[(round + 1) % 3];
         assert_eq!(

@@ -54,7 +54,7 @@ async fn both_protocols_export_over_mutual_tls() -> anyhow::Result<()> {
     ])
     .await?;
     http.reached(1).await?;
-    let request = http.last_request().context("an export")?;
+    let request = http.last_request().context("no export")?;
     assert_eq!(request.target, "/otlp/v1/traces");
     assert_eq!(request.headers["x-api-key"], "a b");
     let mut body = Vec::new();
@@ -63,7 +63,7 @@ async fn both_protocols_export_over_mutual_tls() -> anyhow::Result<()> {
     let resource = export.resource_spans[0]
         .resource
         .as_ref()
-        .context("a resource")?;
+        .context("no resource")?;
     assert_eq!(attribute(&resource.attributes, "service.name"), "holdfastd");
     node.stop().await
 }

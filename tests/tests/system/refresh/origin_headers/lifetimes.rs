@@ -59,7 +59,7 @@ async fn not_modified_replaces_only_the_headers_it_carries() -> anyhow::Result<(
         let key = format!("user/{name}");
         for _ in 0..2 {
             client.get(key.as_str()).no_cache().await?;
-            let request = origin.last_request().context("a request")?;
+            let request = origin.last_request().context("no request")?;
             ensure!(request.headers.contains_key("if-none-match"), "{name}");
             let answer = read(&client, &key).await?;
             ensure!(

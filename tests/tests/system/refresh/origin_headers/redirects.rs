@@ -80,7 +80,7 @@ async fn validators_go_only_to_the_url_that_sent_them() -> anyhow::Result<()> {
     // A 304 inherits the target's lifetime, within that of the present redirect.
     latest("/one", "max-age=900");
     let same = refetched(&cluster, "user/latest").await?;
-    let request = origin.last_request().context("a request")?;
+    let request = origin.last_request().context("no request")?;
     ensure!(request.headers.contains_key("if-none-match"), "{request:?}");
     ensure!(is_about(ttl(&same), 15 * MINUTE), "{same:?}");
 

@@ -35,7 +35,7 @@ const STEADY: usize = 300;
 /// `holdfastd` with these arguments, for a node that does not run.
 fn holdfastd(cluster: &Cluster, node: usize, arguments: &[&str]) -> anyhow::Result<Output> {
     let config = cluster.config_file(node).to_string_lossy();
-    let (command, rest) = arguments.split_first().context("a command")?;
+    let (command, rest) = arguments.split_first().context("no command")?;
     let arguments = [&[*command, "--config", &config], rest].concat();
     Ok(configuration::holdfastd(cluster.dir(), &arguments, &[]).output()?)
 }
@@ -56,22 +56,22 @@ fn cluster_recover(cluster: &Cluster, node: usize, arguments: &[&str]) -> anyhow
     Ok(command.output()?)
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     let both = [&output.stdout[..], &output.stderr].concat();
     String::from_utf8_lossy(&both).into_owned()
 }
 
 fn succeeded(output: &Output) -> anyhow::Result<String> {
-    let said = said(output);
-    ensure!(output.status.success(), "{said}");
-    Ok(said)
+    let text = output_text(output);
+    ensure!(output.status.success(), "{text}");
+    Ok(text)
 }
 
 fn save(cluster: &Cluster, node: usize) -> anyhow::Result<(PathBuf, Value)> {
     let file = cluster.dir().join("snapshot");
     let path = file.to_string_lossy();
     let saved = cluster.holdfast(node, &["-o", "json", "snapshot", "save", &path])?;
-    ensure!(saved.status.success(), "{}", said(&saved));
+    ensure!(saved.status.success(), "{}", output_text(&saved));
     Ok((file, serde_json::from_slice(&saved.stdout)?))
 }
 
@@ -115,7 +115,7 @@ async fn shown(client: &Client, prefix: &str) -> anyhow::Result<EntryDump> {
     let scanned: Vec<_> = scan.try_collect().await?;
     let entries = scanned.into_iter().map(async |scanned| {
         let inspected = client.inspect(&scanned.key).await?;
-        let mut entry = inspected.entry.context("an entry")?;
+        let mut entry = inspected.entry.context("no entry")?;
         entry.in_memory = true;
         let answer = scanned.answer;
         anyhow::Ok((scanned.key, (answer.value, answer.version, entry)))
@@ -158,18 +158,23 @@ async fn backup_under_load_restores_values_and_metadata() -> anyhow::Result<()> 
         &cluster.clock,
     );
     load.more(500).await?;
-    let (_, token) = load.newest().context("a write")?;
+    let (_, token) = load.newest().context("no write")?;
     let acknowledged = load.count();
     let follower = cluster.follower().await?;
-    let (snapshot, told) = save(&cluster, follower)?;
+    let (snapshot, summary) = save(&cluster, follower)?;
     load.more(500).await?;
     let written = load.stop().await;
     let status = cluster.client(0).cluster().status().await?;
-    assert_eq!(told["cluster_id"], *status.cluster_id);
-    assert_eq!(told["may_be_behind"], false);
+    assert_eq!(summary["cluster_id"], *status.cluster_id);
+    assert_eq!(summary["may_be_behind"], false);
     for shard in 0..2 {
-        let revision = told["shards"][shard]["revision"].as_u64().context("it")?;
-        ensure!(revision >= token.revision(u32::try_from(shard)?), "{told}");
+        let revision = summary["shards"][shard]["revision"]
+            .as_u64()
+            .context("it")?;
+        ensure!(
+            revision >= token.revision(u32::try_from(shard)?),
+            "{summary}"
+        );
     }
     for node in 0..cluster.len() {
         cluster.stop_node(node).await?;
@@ -212,7 +217,7 @@ async fn corrupt_snapshot_is_rejected_before_restore_writes() -> anyhow::Result<
     let cluster = processes().nodes(1, 1).start().await?;
     cluster.client(0).set("k", "v").await?;
     let piped = cluster.holdfast(0, &["snapshot", "save", "-"])?;
-    ensure!(piped.status.success(), "{}", said(&piped));
+    ensure!(piped.status.success(), "{}", output_text(&piped));
     let file = cluster.dir().join("piped");
     let path = file.to_string_lossy().into_owned();
     let status = |bytes: &[u8]| {
@@ -227,10 +232,14 @@ async fn corrupt_snapshot_is_rejected_before_restore_writes() -> anyhow::Result<
     for at in [0, 20, 100, whole.len() / 2, whole.len() - 1] {
         let mut bent = whole.clone();
         bent[at] ^= 4;
-        let (told, restored) = (status(&bent)?, restore(&empty, 0, &file)?);
-        for refused in [told, restored] {
+        let (inspected, restored) = (status(&bent)?, restore(&empty, 0, &file)?);
+        for refused in [inspected, restored] {
             assert_eq!(refused.status.code(), REFUSED, "byte {at}");
-            ensure!(said(&refused).contains("snapshot"), "{}", said(&refused));
+            ensure!(
+                output_text(&refused).contains("snapshot"),
+                "{}",
+                output_text(&refused)
+            );
         }
         ensure!(!made(), "byte {at}");
     }
@@ -238,9 +247,17 @@ async fn corrupt_snapshot_is_rejected_before_restore_writes() -> anyhow::Result<
         (&whole[..whole.len() / 2], "is truncated"),
         (b"something else", "not a Holdfast snapshot"),
     ] {
-        let (told, restored) = (status(bytes)?, restore(&empty, 0, &file)?);
-        ensure!(said(&told).contains(word), "{}", said(&told));
-        ensure!(said(&restored).contains(word), "{}", said(&restored));
+        let (inspected, restored) = (status(bytes)?, restore(&empty, 0, &file)?);
+        ensure!(
+            output_text(&inspected).contains(word),
+            "{}",
+            output_text(&inspected)
+        );
+        ensure!(
+            output_text(&restored).contains(word),
+            "{}",
+            output_text(&restored)
+        );
         ensure!(!made(), "{word}");
     }
     cluster.stop().await
@@ -268,8 +285,12 @@ async fn single_survivor_recovers_all_its_data() -> anyhow::Result<()> {
 
     info!("--- first look, then recover");
     let tried = cluster_recover(&cluster, survivor, &[])?;
-    assert_eq!(tried.status.code(), USAGE, "{}", said(&tried));
-    ensure!(said(&tried).contains("revision"), "{}", said(&tried));
+    assert_eq!(tried.status.code(), USAGE, "{}", output_text(&tried));
+    ensure!(
+        output_text(&tried).contains("revision"),
+        "{}",
+        output_text(&tried)
+    );
     let recovered = succeeded(&cluster_recover(&cluster, survivor, &["--yes"])?)?;
     ensure!(recovered.contains("may be lost"), "{recovered}");
     ensure!(recovered.contains(&old.cluster_id), "{recovered}");
@@ -316,8 +337,12 @@ async fn invalid_restore_or_recovery_reports_its_reason() -> anyhow::Result<()> 
     let cluster = processes().nodes(1, 1).start().await?;
     let (snapshot, _) = save(&cluster, 0)?;
     let refused = |output: Output, word: &str| -> anyhow::Result<()> {
-        assert_eq!(output.status.code(), REFUSED, "{}", said(&output));
-        ensure!(said(&output).contains(word), "{}", said(&output));
+        assert_eq!(output.status.code(), REFUSED, "{}", output_text(&output));
+        ensure!(
+            output_text(&output).contains(word),
+            "{}",
+            output_text(&output)
+        );
         Ok(())
     };
     info!("--- a node runs there");

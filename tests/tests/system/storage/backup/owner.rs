@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::ensure;
 
-use super::{REFUSED, USAGE, said, save, succeeded};
+use super::{REFUSED, USAGE, output_text, save, succeeded};
 use crate::{cli::configuration, processes};
 
 const OWNER: u32 = 4321;
@@ -69,7 +69,7 @@ async fn root_keeps_the_owner_of_the_data_directory() -> anyhow::Result<()> {
             (&["rejoin"][..], REFUSED),
         ] {
             let output = run(directory, arguments)?;
-            assert_eq!(output.status.code(), code, "{}", said(&output));
+            assert_eq!(output.status.code(), code, "{}", output_text(&output));
             ensure!(owned_entries(&at(owned))? > 5, "{directory}");
         }
     }
@@ -77,14 +77,14 @@ async fn root_keeps_the_owner_of_the_data_directory() -> anyhow::Result<()> {
     // A restore that fails leaves its lock file behind.
     fs::remove_file(at("empty/lock"))?;
     let refused = run("empty", &["restore", "--from", "private/snapshot"])?;
-    assert_eq!(refused.status.code(), REFUSED, "{}", said(&refused));
+    assert_eq!(refused.status.code(), REFUSED, "{}", output_text(&refused));
     assert_eq!(at("empty/lock").metadata()?.uid(), OWNER);
 
     // The owner could not create the target of this link.
     fs::remove_file(at("empty/lock"))?;
     symlink(at("private/target"), at("empty/lock"))?;
     let refused = run("empty", &["recover", "--yes"])?;
-    assert_eq!(refused.status.code(), REFUSED, "{}", said(&refused));
+    assert_eq!(refused.status.code(), REFUSED, "{}", output_text(&refused));
     ensure!(!at("private/target").exists());
     Ok(())
 }

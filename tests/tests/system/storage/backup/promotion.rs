@@ -7,7 +7,7 @@ use holdfast_client::Consistency;
 use holdfast_tests::{cluster::Cluster, web::Web};
 use tracing::info;
 
-use super::{REFUSED, USAGE, cluster_recover, holdfastd, said, succeeded};
+use super::{REFUSED, USAGE, cluster_recover, holdfastd, output_text, succeeded};
 use crate::processes;
 
 const SUPERSEDED: &str = "superseded by epoch ";
@@ -21,7 +21,7 @@ async fn until_superseded(cluster: &Cluster, node: usize) -> anyhow::Result<()> 
     cluster.until("the node is fenced", is_superseded).await?;
     for command in [&["cluster", "health"][..], &["check"][..]] {
         let output = cluster.holdfast(node, command)?;
-        let text = said(&output);
+        let text = output_text(&output);
         assert_eq!(output.status.code(), Some(8), "{text}");
         ensure!(text.contains(SUPERSEDED), "{text}");
         ensure!(text.contains("holdfastd rejoin"), "{text}");
@@ -83,8 +83,8 @@ async fn promoted_region_becomes_fault_tolerant_and_fences_the_old_voters() -> a
 
     info!("--- the dry run says what will happen");
     let tried = holdfastd(&cluster, 3, &["recover"])?;
-    assert_eq!(tried.status.code(), USAGE, "{}", said(&tried));
-    let tried = said(&tried);
+    assert_eq!(tried.status.code(), USAGE, "{}", output_text(&tried));
+    let tried = output_text(&tried);
     ensure!(tried.contains("may be lost"), "{tried}");
     for (heading, nodes) in [("by themselves", &learners[1..]), ("fenced", &voters[..])] {
         let line = tried.lines().find(|line| line.contains(heading));
@@ -114,7 +114,7 @@ async fn promoted_region_becomes_fault_tolerant_and_fences_the_old_voters() -> a
     };
     cluster.until("three voters", all_vote).await?;
     let refused = holdfastd(&cluster, 4, &["rejoin"])?;
-    assert_eq!(refused.status.code(), REFUSED, "{}", said(&refused));
+    assert_eq!(refused.status.code(), REFUSED, "{}", output_text(&refused));
 
     info!("--- the recovered node fails, and the old voters return");
     cluster.kill(3)?;
@@ -146,7 +146,7 @@ async fn promoted_region_becomes_fault_tolerant_and_fences_the_old_voters() -> a
 
     info!("--- a second recovery from its data warns about the first");
     cluster.kill(2)?;
-    let tried = said(&holdfastd(&cluster, 2, &["recover"])?);
+    let tried = output_text(&holdfastd(&cluster, 2, &["recover"])?);
     ensure!(tried.contains("there will be two clusters"), "{tried}");
     cluster.stop().await
 }

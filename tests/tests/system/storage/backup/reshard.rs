@@ -21,7 +21,7 @@ use holdfast_tests::{
     origin::{Answer, Behaviour, Origin},
 };
 
-use super::{REFUSED, STEADY, USAGE, restore, said, save, shown, succeeded, write_steady};
+use super::{REFUSED, STEADY, USAGE, output_text, restore, save, shown, succeeded, write_steady};
 use crate::{
     api::resp::connection::{RespConnection, RespReply},
     cli::configuration::holdfastd,
@@ -277,9 +277,9 @@ fn bad_input_is_refused_and_leaves_no_file() -> anyhow::Result<()> {
         ("huge out --shards 2", REFUSED, "has only"),
     ] {
         let output = reshard(dir, arguments)?;
-        let said = said(&output);
-        assert_eq!(output.status.code(), code, "{arguments}: {said}");
-        assert!(said.contains(message), "{arguments}: {said}");
+        let text = output_text(&output);
+        assert_eq!(output.status.code(), code, "{arguments}: {text}");
+        assert!(text.contains(message), "{arguments}: {text}");
         assert_eq!(fs::read_dir(dir)?.count(), files.len(), "{arguments}");
     }
     for (name, contents) in files {

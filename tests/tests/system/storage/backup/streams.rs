@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use holdfast_tests::cluster::Cluster;
 use serde_json::Value;
 
-use super::{REFUSED, said, save, start_all, succeeded};
+use super::{REFUSED, output_text, save, start_all, succeeded};
 use crate::{
     cli::{commands::holdfast, configuration},
     processes,
@@ -56,7 +56,11 @@ async fn a_piped_snapshot_is_restored_only_if_it_is_intact() -> anyhow::Result<(
         ] {
             let refused = restore(&restored, from, input)?;
             assert_eq!(refused.status.code(), REFUSED);
-            ensure!(said(&refused).contains(error), "{}", said(&refused));
+            ensure!(
+                output_text(&refused).contains(error),
+                "{}",
+                output_text(&refused)
+            );
             ensure!(!restored.data_dir(0).exists(), "{error}");
         }
         succeeded(&restore(&restored, from, &intact)?)?;

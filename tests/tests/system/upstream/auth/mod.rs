@@ -226,27 +226,27 @@ async fn issuer_failure_fails_fetch_and_backs_off() {
 pub(crate) struct Verified<'r> {
     request: &'r Request,
     key: &'r str,
-    pub(crate) said: HashMap<&'r str, &'r str>,
+    pub(crate) attributes: HashMap<&'r str, &'r str>,
 }
 
 impl<'r> Verified<'r> {
     pub(crate) fn of(request: &'r Request, key: &'r str) -> Option<Self> {
-        let said = request.headers.get("authorization")?.to_str().ok()?;
-        let said = said.strip_prefix("Hawk ")?.split(", ");
-        let said = said.filter_map(|item| {
+        let attributes = request.headers.get("authorization")?.to_str().ok()?;
+        let attributes = attributes.strip_prefix("Hawk ")?.split(", ");
+        let attributes = attributes.filter_map(|item| {
             let (name, value) = item.split_once('=')?;
             Some((name, value.trim_matches('"')))
         });
         let found = Self {
             request,
             key,
-            said: said.collect(),
+            attributes: attributes.collect(),
         };
         let content_type = request.headers.get("content-type");
         let content_type = content_type.map_or("", |value| value.to_str().unwrap());
         let hash = payload(content_type, &request.body);
-        let is_right =
-            found.said["hash"] == hash && found.said["mac"] == found.mac("header", &hash);
+        let is_right = found.attributes["hash"] == hash
+            && found.attributes["mac"] == found.mac("header", &hash);
         is_right.then_some(found)
     }
 
@@ -261,7 +261,7 @@ impl<'r> Verified<'r> {
 
     fn mac(&self, kind: &str, hash: &str) -> String {
         let Request { method, target, .. } = self.request;
-        let (ts, nonce) = (self.said["ts"], self.said["nonce"]);
+        let (ts, nonce) = (self.attributes["ts"], self.attributes["nonce"]);
         let host = self.request.headers["host"].to_str().unwrap();
         let (host, port) = host.split_once(':').unwrap();
         let signed =
@@ -345,13 +345,13 @@ async fn a_clock_that_is_off_is_corrected_once_if_the_origin_proves_its_time() {
             let Some(verified) = Verified::of(request, KEY) else {
                 return Answer::status(403);
             };
-            let (now, ts) = (theirs.wall_ms() / 1_000, verified.said["ts"]);
+            let (now, ts) = (theirs.wall_ms() / 1_000, verified.attributes["ts"]);
             if now.abs_diff(ts.parse().unwrap()) <= 60 {
                 return Answer::text("in time");
             }
             let tsm = mac(key, &format!("hawk.1.ts\n{now}\n"));
-            let said = format!("Hawk ts=\"{now}\", tsm=\"{tsm}\", error=\"Stale timestamp\"");
-            Answer::status(401).header("www-authenticate", said)
+            let attributes = format!("Hawk ts=\"{now}\", tsm=\"{tsm}\", error=\"Stale timestamp\"");
+            Answer::status(401).header("www-authenticate", attributes)
         }));
     };
     let http = build_with(signing(&origin, ResponseSigning::Any), &Shared::new(clock));

@@ -896,13 +896,13 @@ async fn cache_headers_become_directives() {
     let fetched = http
         .fetch(FetchParams::of(&key, &[], &HeaderMap::new(), None))
         .await;
-    let said = CacheDirectives {
+    let directives = CacheDirectives {
         lifetime: Some(Duration::from_secs(7)),
         age: Duration::from_secs(3),
         stale_if_error: Some(Duration::from_secs(9)),
         ..Default::default()
     };
-    assert_eq!(fetched.unwrap().said, said);
+    assert_eq!(fetched.unwrap().said, directives);
 }
 
 #[tokio::test]
