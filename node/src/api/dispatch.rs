@@ -98,12 +98,12 @@ pub(crate) struct WriteBatch {
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(cache: &'a Cache, admission: &'a Admission) -> Self {
-        Self::with_batch(cache, admission, cache.read_batch())
+        Self::with_batch(cache, admission, cache.reads().read_batch())
     }
 
     /// Returns a reader for a front end that keeps the session itself, and sends no tokens.
     pub(crate) fn for_session(cache: &'a Cache, admission: &'a Admission) -> Self {
-        Self::with_batch(cache, admission, cache.session_batch())
+        Self::with_batch(cache, admission, cache.reads().session_batch())
     }
 
     fn with_batch(cache: &'a Cache, admission: &'a Admission, batch: ReadBatch) -> Self {
@@ -138,7 +138,7 @@ impl<'a> Reader<'a> {
         trace: &Trace,
     ) -> Result<Read, Error> {
         name_lease(&mut request);
-        let lookup = trace.enter(|| self.cache.lookup_get(&mut self.batch, &request));
+        let lookup = trace.enter(|| self.cache.reads().lookup_get(&mut self.batch, &request));
         self.finish(request, lookup, trace, |_| false)
     }
 
@@ -154,7 +154,7 @@ impl<'a> Reader<'a> {
         let admission = self.admission;
         trace.enter(|| admission.accept(Method::GET, &request))?;
         name_lease(&mut request);
-        let lookup = trace.enter(|| self.cache.lookup_get(&mut self.batch, &request));
+        let lookup = trace.enter(|| self.cache.reads().lookup_get(&mut self.batch, &request));
         self.finish(request, lookup, trace, |bytes| {
             space.try_add(admission, bytes, timeout)
         })
@@ -170,10 +170,8 @@ impl<'a> Reader<'a> {
         let Continuation::Read(read) = get.next else {
             return Ok(Read::Pending(Box::new(get)));
         };
-        let lookup = trace.enter(|| {
-            self.cache
-                .lookup_confirmed(&mut self.batch, read, &get.request)
-        });
+        let reads = self.cache.reads();
+        let lookup = trace.enter(|| reads.lookup_confirmed(&mut self.batch, read, &get.request));
         self.finish(get.request, lookup, trace, |_| false)
     }
 
@@ -183,14 +181,14 @@ impl<'a> Reader<'a> {
         &mut self,
         request: v1::BatchGetRequest,
     ) -> Result<BatchRead, Error> {
-        let (cache, admission) = (self.cache, self.admission);
+        let (atomic, admission) = (self.cache.atomic(), self.admission);
         admission.accept(Method::BATCH_GET, &request)?;
         let info = || RequestInfo::of(Method::BATCH_GET, &request);
         let is_ready = |lookup: &AtomicLookup| {
-            let bytes = cache.complete_bytes(lookup, &request.keys);
+            let bytes = atomic.complete_bytes(lookup, &request.keys);
             bytes.is_some_and(|bytes| bytes <= SMALL_BATCH_BYTES)
         };
-        match cache.lookup_atomic(&mut self.batch, &request, admission.principal()) {
+        match atomic.lookup(&mut self.batch, &request, admission.principal()) {
             Ok(lookup) if is_ready(&lookup) => {
                 let results = lookup.into_results();
                 self.has_answers = true;
@@ -218,25 +216,25 @@ impl<'a> Reader<'a> {
     pub(crate) fn position(&self) -> Option<(v1::Replica, Bytes)> {
         let position = self
             .has_answers
-            .then(|| self.cache.batch_position(&self.batch));
+            .then(|| self.cache.reads().batch_position(&self.batch));
         position?.ok()
     }
 
     /// Makes `session` require what the ready answers reflect.
     pub(crate) fn extend_session(&self, session: &mut Token) {
         if self.has_answers {
-            session.merge(&self.cache.required_by(&self.batch));
+            session.merge(&self.cache.reads().required_by(&self.batch));
         }
     }
 
     /// Returns a ready answer as a response of its own.
     pub(crate) fn response(&self, answer: v1::Answer) -> Result<v1::GetResponse, Error> {
-        self.cache.get_response(&self.batch, answer)
+        self.cache.reads().get_response(&self.batch, answer)
     }
 
     fn take_batch(&mut self) -> ReadBatch {
         self.has_answers = false;
-        let mut taken = std::mem::replace(&mut self.batch, self.cache.session_batch());
+        let mut taken = std::mem::replace(&mut self.batch, self.cache.reads().session_batch());
         self.batch.preloaded = std::mem::take(&mut taken.preloaded);
         taken
     }
@@ -329,12 +327,12 @@ impl PendingGet {
             // A large value must not hold buffer space while earlier responses wait for theirs.
             Continuation::Read(PendingRead::Remote(mut get)) => {
                 let deadline = &operation.call().deadline;
-                let read = Box::pin(cache.try_holder(&mut get, &request, deadline));
+                let read = Box::pin(cache.remote().try_get(&mut get, &request, deadline));
                 let result = operation.wait(read).await.transpose();
                 result.map_or(GetProgress::Unread(get), GetProgress::Read)
             }
             Continuation::Read(read) => {
-                let resumed = Box::pin(cache.resume_get(read, &request, operation.call()));
+                let resumed = Box::pin(cache.reads().resume_get(read, &request, operation.call()));
                 GetProgress::Read(operation.wait(resumed).await)
             }
         };
@@ -368,7 +366,7 @@ impl FinishedGet {
     pub(crate) fn must_repeat(&self, cache: &Cache, seen: &Token) -> bool {
         match &self.progress {
             GetProgress::Read(Ok((response, Provenance::Cache))) if self.is_remote => {
-                cache.predates(&self.request.key, response, seen)
+                cache.tokens().predates(&self.request.key, response, seen)
             }
             GetProgress::Read(_) => false,
             GetProgress::Unread(_) => true,
@@ -393,12 +391,10 @@ impl FinishedGet {
         let read = async {
             match progress {
                 GetProgress::Read(result) => result,
-                GetProgress::Unread(get) => {
-                    Box::pin(cache.get_from_holder(get, &request, call)).await
-                }
+                GetProgress::Unread(get) => Box::pin(cache.remote().get(get, &request, call)).await,
             }
         };
-        let again = || cache.get_with_provenance(request.clone(), call);
+        let again = || cache.reads().get(request.clone(), call);
         let (response, provenance) = operation.run_read_from(read, again).await?;
         Ok((response, provenance, operation))
     }
@@ -424,8 +420,9 @@ impl PendingBatchGet {
         let mut operation = Operation::start(admission, Method::BATCH_GET, timeout)?;
         operation.add(RequestInfo::of(Method::BATCH_GET, &request), 0)?;
         let operation = Arc::new(operation);
-        let read = Box::pin(cache.resume_atomic(batch, &request.keys, lookup, operation.call()));
-        let again = || cache.atomic_batch_get(request.clone(), false, operation.call());
+        let (atomic, call) = (cache.atomic(), operation.call());
+        let read = Box::pin(atomic.resume(batch, &request.keys, lookup, call));
+        let again = || atomic.batch_get(request.clone(), false, call);
         let response = operation.run_read_from(read, again).await?;
         audit_forbidden(&operation, &request.keys, &response);
         Ok((response, operation))
@@ -491,7 +488,8 @@ impl WriteBatch {
         let Some(operation) = self.operation.map(Arc::new) else {
             return Vec::new();
         };
-        let write = cache.write_batch(self.mutations, self.order, &operation.call().deadline);
+        let (writes, deadline) = (cache.writes(), &operation.call().deadline);
+        let write = writes.write_batch(self.mutations, self.order, deadline);
         operation.run_batch(Box::pin(write)).await
     }
 
@@ -536,7 +534,8 @@ pub(crate) async fn atomic_batch_get(
     request: &v1::BatchGetRequest,
     only_if_cached: bool,
 ) -> Result<v1::BatchGetResponse, Error> {
-    let read = || cache.atomic_batch_get(request.clone(), only_if_cached, operation.call());
+    let (atomic, call) = (cache.atomic(), operation.call());
+    let read = || atomic.batch_get(request.clone(), only_if_cached, call);
     let response = operation.run_read(read).await?;
     audit_forbidden(operation, &request.keys, &response);
     Ok(response)

@@ -57,7 +57,7 @@ impl FanoutServer {
         let deadline = self.replicas.clock().deadline(timeout);
         let request = request.into_inner();
         let shard = self.check(request.header.as_ref())?;
-        let response = self.cache.query_for_peer(shard, request, &deadline).await?;
+        let response = self.cache.fanout().serve(shard, request, &deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -70,7 +70,7 @@ impl FanoutServer {
         let first = first.map_err(|_| Status::deadline_exceeded("the stream has no header"))??;
         let first = first.ok_or_else(|| Status::invalid_argument("the stream has no header"))?;
         self.check(first.header.as_ref())?;
-        let responses = self.cache.watch_for_peer(first, requests).await?;
+        let responses = self.cache.watches().serve(first, requests).await?;
         Ok(Response::new(responses.map_err(Status::from).boxed()))
     }
 

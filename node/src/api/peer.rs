@@ -168,7 +168,7 @@ impl PeerServer {
             .ok_or_else(|| Status::invalid_argument("the request contains no Set"))?;
         let asked = (Method::SET, set.subject());
         let operation = self.begin(&metadata, &extensions, asked, header)?;
-        let set = self.cache.set_for_peer(set, operation.call());
+        let set = self.cache.writes().set_for_peer(set, operation.call());
         let set = operation.run(Box::pin(set)).await?;
         Ok(Response::new(ForwardSetResponse {
             header: Some(replica.reply()),
@@ -193,7 +193,7 @@ impl PeerServer {
     ) -> Result<Response<ShareTokenResponse>, Status> {
         let request = request.into_inner();
         let replica = self.checked(request.header.as_ref())?;
-        let sealed = self.cache.share_token(&request).await;
+        let sealed = self.cache.upstreams().share_token(&request).await;
         let sealed = sealed.ok_or_else(|| Status::not_found("this node has other credentials"))?;
         Ok(Response::new(ShareTokenResponse {
             header: Some(replica.reply()),
@@ -228,9 +228,9 @@ impl PeerServer {
         } = request.into_inner();
         let replica = self.checked(header.as_ref())?;
         let turn = if pauses_writes {
-            Some(self.cache.pause_for_peer(key_hashes))
+            Some(self.cache.pauses().pause_for_peer(key_hashes))
         } else {
-            self.cache.lend_turn(&replica, key_hashes).await
+            self.cache.turns().lend(&replica, key_hashes).await
         };
         let turn = turn.ok_or_else(|| Status::aborted("earlier turns did not end in time"))?;
         Ok(Response::new(TakeTurnResponse {
@@ -246,8 +246,8 @@ impl PeerServer {
     ) -> Result<Response<EndTurnResponse>, Status> {
         let EndTurnRequest { header, turn } = request.into_inner();
         let replica = self.checked(header.as_ref())?;
-        self.cache.end_lent_turn(turn);
-        self.cache.end_peer_pause(turn);
+        self.cache.turns().end_loan(turn);
+        self.cache.pauses().end(turn);
         Ok(Response::new(EndTurnResponse {
             header: Some(replica.reply()),
         }))
@@ -268,7 +268,8 @@ impl PeerServer {
         };
         let operation = self.begin(&metadata, &extensions, asked, header)?;
         let read = async {
-            let read = pin!(self.cache.read_for_peer(&message, operation.call()));
+            let atomic = self.cache.atomic();
+            let read = pin!(atomic.read_for_peer(&message, operation.call()));
             let response = while_in_service(&replica, read).await;
             response.unwrap_or_else(|| Err(Error::no_leader()))
         };

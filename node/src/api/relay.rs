@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{
     cache::{
         Cache, ReadBatch,
-        relay::{PendingCall, Relayed, error_reply},
+        relay::{CallHandler as _, PendingCall, Relayed, error_reply},
     },
     error::Error,
     request::Operations,
@@ -107,7 +107,7 @@ impl RelayStream {
         let (mut replies, mut bytes, mut batch) = (Vec::new(), 0, None::<ReadBatch>);
         while bytes < MESSAGE_BYTES {
             let reply = if let Some(call) = self.calls.next() {
-                let batch = batch.get_or_insert_with(|| self.cache.session_batch());
+                let batch = batch.get_or_insert_with(|| self.cache.reads().session_batch());
                 match self.cache.begin_relayed(batch, call) {
                     Relayed::Ready(reply) => Some(reply),
                     Relayed::Pending(pending) => self.start(pending),

@@ -3,32 +3,41 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use holdfast_proto::ShardLeaders;
 use holdfast_raft::Route;
 use parking_lot::Mutex;
 
-use super::Cache;
+use super::router::Router;
 
 /// How long the encoded holders are reused. A client that ignores them is sent them with every read.
 const ENCODED_LIFETIME: Duration = Duration::from_millis(200);
 
-/// The last encoding of a cluster with placement, and the monotonic time at which it expires.
-#[derive(Default)]
-pub(super) struct EncodedHolders(Mutex<Option<(Duration, Arc<str>)>>);
+/// Tells clients which nodes lead and hold the shards.
+pub(crate) struct LeaderHints {
+    router: Router,
+    /// The last encoding of a cluster with placement, and the monotonic time at which it expires.
+    encoded: Mutex<Option<(Duration, Arc<str>)>>,
+}
 
-impl Cache {
+impl LeaderHints {
+    pub(super) fn new(router: &Router) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            encoded: Mutex::default(),
+        })
+    }
+
     /// Returns the leaders that this node knows, and with placement the holders. Returns `None` unless
     /// it belongs to a cluster with several shards.
-    pub(crate) fn shard_leaders(&self) -> Option<ShardLeaders> {
-        let routes = self.replicas.routes();
+    fn shard_leaders(&self) -> Option<ShardLeaders> {
+        let routes = self.router.routes();
         if routes.len() <= 1 {
             return None;
         }
-        let (rule, peers) = (self.replicas.slot_rule()?, self.replicas.peers()?);
+        let (rule, peers) = (self.router.slot_rule()?, self.router.peers()?);
         let leader_ids = routes.iter().map(|route| Some(route.leader()?.id));
         let address_of = |id| peers.member(id).map(|member| member.client_address);
-        if !self.replicas.is_placed() {
+        if !self.router.is_placed() {
             return Some(ShardLeaders::new(rule, leader_ids, address_of));
         }
         let (own_id, members) = (peers.identity().node_id, peers.members().len());
@@ -40,30 +49,17 @@ impl Cache {
 
     /// Returns [`Self::shard_leaders`] as text. With placement, calls share one allocation until the
     /// text is renewed.
-    pub(crate) fn encoded_shard_leaders(&self) -> Option<Arc<str>> {
+    pub(crate) fn encoded(&self) -> Option<Arc<str>> {
         let encode = || Some(Arc::from(self.shard_leaders()?.encode()));
-        if !self.replicas.is_placed() {
+        if !self.router.is_placed() {
             return encode();
         }
-        let now = self.replicas.clock().monotonic();
-        let mut last = self.encoded_holders.0.lock();
+        let now = self.router.clock().monotonic();
+        let mut last = self.encoded.lock();
         if last.as_ref().is_none_or(|(expiry, _)| *expiry <= now) {
             *last = encode().map(|text| (now + ENCODED_LIFETIME, text));
         }
         last.as_ref().map(|(_, text)| text.clone())
-    }
-
-    /// Returns whether all keys belong to one shard, which this node does not hold. Only then could the
-    /// client have saved a hop.
-    pub(crate) fn routes_whole(&self, keys: &[Bytes]) -> bool {
-        if !self.replicas.is_placed() {
-            return false;
-        }
-        let mut routes = keys.iter().map(|key| self.replicas.route(key));
-        let Some(first) = routes.next().flatten() else {
-            return false;
-        };
-        first.local().is_none() && routes.all(|it| it.map(Route::shard) == Some(first.shard()))
     }
 }
 

@@ -9,7 +9,7 @@
 //! No command is proposed if this replica already knows the holder. Only the log decides whether a
 //! computed value is accepted.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use holdfast_proto::{
     Key, content_hash,
@@ -26,25 +26,34 @@ use holdfast_raft::{Deadline, InMemory, Replica, Route, View};
 use tracing::Instrument as _;
 
 use super::{
-    Acknowledged, Cache,
+    Acknowledged, checked_key,
     read::{
         answer::{self, UpstreamStatus},
+        forward::ConsistencyGate,
+        freshness::Evaluator,
         options::{ConsistencyParams, FetchOptions, ReadOptions},
-        remote::RemoteGet,
         session::{furthest_read, request_token},
     },
-    relay::{unexpected_response, while_in_service},
+    relay::{Relay, unexpected_response, while_in_service},
+    router::Router,
     times::millis,
+    txn::require_hashes,
+    wait_for_feature,
+    watch::start::SessionTokens,
     write::{
-        check_request_id, rejection_error,
+        WritePath, check_request_id, rejection_error,
         set::{CheckedSet, Computation},
     },
 };
 use crate::{
     error::Error,
-    policy::{Policy, rules::Rules},
+    policy::{
+        Policy,
+        rules::{CurrentRules, Rules},
+    },
     refresh::Failure,
     request::Call,
+    telemetry::metrics::Metrics,
 };
 
 /// How long a reader that has a value waits for the log to pick a holder: enough for an election.
@@ -58,6 +67,20 @@ const ID_MAX: u64 = (1 << 53) - 1;
 const PROPOSAL_BITS: u64 = (1 << 16) - 1;
 /// The longest backoff after a failure.
 const RETRY_AFTER_MAX: Millis = 86_400_000;
+
+part! {
+    /// Grants, completes and abandons leases. The log holds their state.
+    pub(super) struct Leases {
+        router: Router,
+        tokens: Arc<SessionTokens>,
+        rules: CurrentRules,
+        gate: Arc<ConsistencyGate>,
+        evaluator: Arc<Evaluator>,
+        relay: Arc<Relay>,
+        writes: Arc<WritePath>,
+        metrics: Arc<Metrics>,
+    }
+}
 
 /// A validated Get with `lease`.
 struct LeaseRequest<'r> {
@@ -114,25 +137,21 @@ pub(super) fn reject_lease_fields(request: &v1::GetRequest) -> Result<(), Error>
 
 // ---- acquiring a lease ----
 
-impl Cache {
-    /// Reads like `get`, and may grant the caller the lease.
-    pub(super) async fn get_leased(
+impl Leases {
+    /// Reads like a Get, and may grant the caller the lease. Returns `None` if no replica of this node
+    /// serves the key.
+    pub(super) async fn get(
         &self,
         request: &v1::GetRequest,
-        call: &Call,
-    ) -> Result<v1::GetResponse, Error> {
-        let (rules, mut request) = (self.rules.load_full(), request.clone());
-        // Another replica must recognize a lease that the first one acquired.
-        name_lease(&mut request);
-        let checked = LeaseRequest::check(request.clone(), &rules)?;
-        if let Some(replica) = self.route_of(&checked.key)?.local() {
-            let read = pin!(self.read_leased(&checked, &replica, &call.deadline));
-            if let Some(response) = while_in_service(&replica, read).await {
-                return response;
-            }
-        }
-        let relayed = self.get_from_holder(RemoteGet::default(), &request, call);
-        Ok(Box::pin(relayed).await?.0)
+        deadline: &Deadline,
+    ) -> Result<Option<v1::GetResponse>, Error> {
+        let rules = self.rules.load_full();
+        let request = LeaseRequest::check(request.clone(), &rules)?;
+        let Some(replica) = self.router.route_of(&request.key)?.local() else {
+            return Ok(None);
+        };
+        let read = pin!(self.read_leased(&request, &replica, deadline));
+        while_in_service(&replica, read).await.transpose()
     }
 
     async fn read_leased(
@@ -149,14 +168,16 @@ impl Cache {
         let wait = replica.wait_until_seen(requirement, deadline.left(), deadline);
         let is_behind = match wait.await {
             Ok(()) => false,
-            Err(_) if self.serves_behind(replica, &request.options) => true,
-            Err(error) => return Err(self.with_leader_hint(replica, error.into())),
+            Err(_) if self.gate.serves_behind(replica, &request.options) => true,
+            Err(error) => return Err(self.router.with_leader_hint(replica, error.into())),
         };
-        let revisions = self.shard_revisions();
+        let revisions = self.tokens.shard_revisions();
         let read_position = replica.standing();
         let (answer, lease) = self.answer_leased(request, replica, deadline).await?;
         let read_position = read_position.showing(answer.version);
-        let (position, mut token) = self.position(&*self.peers()?, &[(replica, read_position)]);
+        let (position, mut token) = self
+            .router
+            .position(&*self.router.require_peers()?, &[(replica, read_position)]);
         let session = request_token(&request.options).revision(replica.shard());
         // The disk has a write a moment before memory does.
         let changed = replica.last_change(&request.key).max(answer.version);
@@ -191,7 +212,10 @@ impl Cache {
             if let Some(view) = &live
                 && (is_current || now < view.timeline().due_at())
             {
-                return Ok((self.stored_answer(&request.key, view, now, None), None));
+                return Ok((
+                    self.evaluator.stored_answer(&request.key, view, now, None),
+                    None,
+                ));
             }
             let lease_holder = self
                 .lease_holder(request, replica, live.as_ref(), deadline)
@@ -242,7 +266,7 @@ impl Cache {
                 Some(view) => v1::Answer {
                     refresh_due: true,
                     refreshing,
-                    ..self.stored_answer(&request.key, view, now, None)
+                    ..self.evaluator.stored_answer(&request.key, view, now, None)
                 },
                 None if request.is_async && lease.state() == LeaseState::Held => {
                     answer::placeholder(request.policy, status)
@@ -314,10 +338,7 @@ impl Cache {
         replica: &Replica,
         wait_deadline: &Deadline,
     ) -> Result<outcome::Result, Error> {
-        if !self
-            .wait_for_feature(|| replica.has_leases(), wait_deadline)
-            .await
-        {
+        if !wait_for_feature(|| replica.has_leases(), wait_deadline).await {
             let message = "a cluster member runs a version that does not support leases; upgrade every member first";
             return Err(Error::new(reason::MEMBERSHIP, message));
         }
@@ -326,10 +347,10 @@ impl Cache {
             id,
             timeout_ms: request.timeout_ms,
         });
-        let peers = self.peers()?;
-        let outcome = self.propose(
+        let peers = self.router.require_peers()?;
+        let outcome = self.writes.propose(
             &peers,
-            self.route_of(&request.key)?,
+            self.router.route_of(&request.key)?,
             op,
             None,
             wait_deadline,
@@ -352,7 +373,7 @@ impl Cache {
         live: Option<&View>,
         wait_deadline: &Deadline,
     ) {
-        let waits = self.start_wait("lease");
+        let waits = self.gate.start_wait("lease");
         let now = replica.now();
         let ended = async {
             match replica.lease(&request.key, live) {
@@ -369,9 +390,8 @@ impl Cache {
 
 // ---- completing and abandoning a lease ----
 
-impl Cache {
-    /// Stores the value computed under a lease, unless the key has changed since the grant.
-    pub async fn complete_lease(
+impl Leases {
+    pub(super) async fn complete(
         &self,
         request: v1::CompleteLeaseRequest,
         call: &Call,
@@ -414,24 +434,25 @@ impl Cache {
         };
         let (route, op, request_id) = build_command.await.map_err(Error::not_applied)?;
         if is_hash {
-            let supported = self.require_hashes(route, &call.deadline).await;
+            let supported = require_hashes(route, &call.deadline).await;
             supported.map_err(Error::not_applied)?;
         }
-        let peers = self.peers().map_err(Error::not_applied)?;
-        let revisions = self.shard_revisions();
-        let outcome = self.propose(&peers, route, op, request_id, &call.deadline);
+        let peers = self.router.require_peers().map_err(Error::not_applied)?;
+        let revisions = self.tokens.shard_revisions();
+        let outcome = self
+            .writes
+            .propose(&peers, route, op, request_id, &call.deadline);
         let outcome = outcome.await?;
         if matches!(outcome.result, Some(outcome::Result::Fenced(_))) {
             self.metrics.lease("lost");
-            return Err(lost().with_leader(self.client_address_of(route.leader())));
+            return Err(lost().with_leader(self.router.client_address_of(route.leader())));
         }
-        let written = self.acknowledger(&peers, route, &revisions)(outcome)?;
+        let written = self.writes.acknowledger(&peers, route, &revisions)(outcome)?;
         self.metrics.lease("completed");
         Ok(written.into())
     }
 
-    /// Releases a lease to the next reader; after a failure, only once a backoff has passed.
-    pub async fn abandon_lease(
+    pub(super) async fn abandon(
         &self,
         request: v1::AbandonLeaseRequest,
         call: &Call,
@@ -439,7 +460,7 @@ impl Cache {
         let rules = self.rules.load_full();
         let build_command = async {
             let request_id = check_request_id(request.request_id)?;
-            let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
+            let key = checked_key(request.key)?;
             let retry_after = request
                 .retry_after
                 .map(|retry_after| millis("retry_after", retry_after))
@@ -461,9 +482,11 @@ impl Cache {
             Ok::<_, Error>((route, op, request_id))
         };
         let (route, op, request_id) = build_command.await.map_err(Error::not_applied)?;
-        let peers = self.peers().map_err(Error::not_applied)?;
-        let revisions = self.shard_revisions();
-        let outcome = self.propose(&peers, route, op, request_id, &call.deadline);
+        let peers = self.router.require_peers().map_err(Error::not_applied)?;
+        let revisions = self.tokens.shard_revisions();
+        let outcome = self
+            .writes
+            .propose(&peers, route, op, request_id, &call.deadline);
         let mut outcome = outcome.await?;
         let ended = match outcome.result {
             Some(outcome::Result::Unchanged(at)) => Some((at.revision, true)),
@@ -473,7 +496,7 @@ impl Cache {
         if let Some((revision, existed)) = ended {
             outcome = outcome::Result::Done(peer::Done { revision, existed }).into();
         }
-        let written = self.acknowledger(&peers, route, &revisions)(outcome)?;
+        let written = self.writes.acknowledger(&peers, route, &revisions)(outcome)?;
         self.metrics.lease(if request.failed {
             "failed"
         } else {
@@ -489,12 +512,12 @@ impl Cache {
         key: &Key,
         deadline: &Deadline,
     ) -> Result<(&Route, LeaseProgress), Error> {
-        let route = self.route_of(key)?;
-        if let Some(replica) = self.permanent_replica(route) {
+        let route = self.router.route_of(key)?;
+        if let Some(replica) = self.router.permanent_replica(route) {
             return Ok((route, lease_progress(&replica, key)));
         }
         let request = Request::Lease(key.as_bytes().clone());
-        match self.relay(route, request, deadline).await? {
+        match self.relay.call(route, request, deadline).await? {
             Response::Lease(progress) => Ok((route, progress)),
             _ => Err(unexpected_response()),
         }
@@ -564,7 +587,7 @@ impl<'r> LeaseRequest<'r> {
             Some(id) => content_hash(&[&id.client[..], &id.seq.to_be_bytes()].concat()),
             None => rand::random(),
         };
-        let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
+        let key = checked_key(request.key)?;
         if let Some(policy) = rules.policy(&key) {
             let upstream = &policy.upstream;
             let message = format_args!(

@@ -9,7 +9,25 @@
 //! A request is validated once, here, before it has any effect. A read of a value inside its stale
 //! window waits for at most one disk read. Every response reports its freshness and the replica that
 //! served it. Every failed mutation reports whether it was applied.
+//!
+//! [`Cache`] consists of parts, which `facade` wires together. A part's fields name all that it uses.
 
+/// Declares a part of the cache whose fields are all collaborators. Its `new` takes them in order.
+macro_rules! part {
+    ($(#[$doc:meta])* $vis:vis struct $name:ident { $($field:ident: $type:ty,)+ }) => {
+        $(#[$doc])*
+        $vis struct $name { $($field: $type),+ }
+
+        impl $name {
+            #[allow(clippy::too_many_arguments, reason = "each has its own type")]
+            pub(in crate::cache) fn new($($field: &$type),+) -> std::sync::Arc<Self> {
+                std::sync::Arc::new(Self { $($field: Clone::clone($field)),+ })
+            }
+        }
+    };
+}
+
+mod facade;
 mod fanout;
 mod leaders;
 mod lease;
@@ -17,6 +35,7 @@ mod preview;
 pub(crate) mod read;
 mod refresh;
 pub(crate) mod relay;
+mod router;
 pub(crate) mod target;
 mod times;
 mod turns;
@@ -25,37 +44,23 @@ mod upstreams;
 mod watch;
 mod write;
 
-use std::{
-    borrow::Cow,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::time::Duration;
 
-use holdfast_proto::{Token, reason, timeline::Millis, v1};
-use holdfast_raft::{Deadline, Leader, Peers, ReadPosition, Replica, Replicas, Route};
-use tokio_util::sync::CancellationToken;
+use bytes::Bytes;
+use holdfast_proto::{Key, reason, v1};
+use holdfast_raft::{Deadline, Replica, Route};
 
-use self::{
-    fanout::position::ShardPosition,
-    watch::{dispatch::WatchDispatcher, start::AcknowledgedRevisions},
-};
-use crate::{
-    error::{Code, Error},
-    policy::rules::{CurrentRules, Rules},
-    refresh::Refresher,
-    request::Answered,
-    telemetry::metrics::Metrics,
-};
+use crate::{error::Error, request::Answered};
 
 #[cfg(test)]
 pub(crate) use self::watch::start::ConcurrentWrites;
+pub use self::{facade::Cache, read::scan::ScanStream, watch::WatchStream};
 pub(crate) use self::{
     lease::name_lease,
-    read::{Lookup, PendingRead, ReadBatch, census::NodeFigures},
-    txn::{ExpiryCondition, Speculation, Txn, TxnOp},
+    read::{Lookup, PendingRead, ReadBatch, census::NodeFigures, scan::cursor_under},
+    txn::{ExpiryCondition, Speculation, Txn, TxnMark, TxnOp},
     write::{Mutation, WriteOrder, Written, pause::WritePause},
 };
-pub use self::{read::scan::ScanStream, watch::WatchStream};
 
 /// How long a newly bootstrapped cluster may take to learn its members' feature level.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -78,156 +83,26 @@ pub struct Acknowledged<T> {
 
 impl<T> Answered for Acknowledged<T> {}
 
-/// The entry point for all protocol front ends. One per node.
-pub struct Cache {
-    this: Weak<Self>,
-    replicas: Arc<Replicas>,
-    rules: CurrentRules,
-    refresher: Arc<Refresher>,
-    settings: Settings,
-    watches: WatchDispatcher,
-    acknowledged: AcknowledgedRevisions,
-    turns: turns::Turns,
-    holder_streams: relay::HolderStreams,
-    encoded_holders: leaders::EncodedHolders,
-    lagging: write::propagation::LaggingMembers,
-    pauses: Arc<write::pause::ActivePauses>,
-    metrics: Arc<Metrics>,
+/// Polls `is_supported` for up to `FEATURE_LEVEL_TIMEOUT`, and returns whether it became true.
+async fn wait_for_feature(is_supported: impl Fn() -> bool, deadline: &Deadline) -> bool {
+    let wait_deadline = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
+    while !is_supported() {
+        if wait_deadline.has_passed() {
+            return false;
+        }
+        tokio::time::sleep(FEATURE_POLL_INTERVAL).await;
+    }
+    true
 }
 
-impl Cache {
-    pub fn new(
-        replicas: Arc<Replicas>,
-        rules: CurrentRules,
-        refresher: Arc<Refresher>,
-        settings: Settings,
-        metrics: Arc<Metrics>,
-    ) -> Arc<Self> {
-        Arc::new_cyclic(|this| Self {
-            this: this.clone(),
-            replicas,
-            rules,
-            refresher,
-            settings,
-            watches: WatchDispatcher::new(metrics.clone()),
-            acknowledged: AcknowledgedRevisions::new(),
-            lagging: Default::default(),
-            turns: turns::Turns::default(),
-            holder_streams: relay::HolderStreams::default(),
-            encoded_holders: leaders::EncodedHolders::default(),
-            pauses: Arc::default(),
-            metrics,
-        })
-    }
+#[inline]
+fn checked_key(key: Bytes) -> Result<Key, Error> {
+    Key::new(key).map_err(|invalid| Error::key("key", invalid))
+}
 
-    /// Ends every watch. Clients resume on another node.
-    pub async fn stop(&self) {
-        self.watches.stop().await;
-    }
-
-    /// Returns a token that is cancelled when [`Self::stop`] begins.
-    pub(crate) fn stopping(&self) -> &CancellationToken {
-        self.watches.stopping()
-    }
-
-    pub(crate) fn rules(&self) -> Arc<Rules> {
-        self.rules.load_full()
-    }
-
-    /// Returns a handle for work that outlives a borrow.
-    fn shared(&self) -> Result<Arc<Self>, Error> {
-        self.this.upgrade().ok_or_else(|| Error::not_ready(None))
-    }
-
-    #[inline]
-    fn route_of(&self, key: &[u8]) -> Result<&Route, Error> {
-        let route = self.replicas.route(key);
-        route.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))
-    }
-
-    /// Returns the route's replica in a cluster without placement. It is never withdrawn, so a request
-    /// can use it directly instead of through [`Self::relay`].
-    fn permanent_replica<'r>(&self, route: &'r Route) -> Option<Cow<'r, Arc<Replica>>> {
-        route.local().filter(|_| !self.replicas.is_placed())
-    }
-
-    /// Returns a shard's log time. Shard 0 supplies it for a shard that this node does not hold.
-    fn time_of(&self, route: &Route) -> Millis {
-        match route.local() {
-            Some(replica) => replica.now(),
-            None => self.replicas.first().map_or(0, |first| first.now()),
-        }
-    }
-
-    fn peers(&self) -> Result<Arc<Peers>, Error> {
-        match self.replicas.why_retired() {
-            Some(why) => Err(Error::not_ready(Some(why))),
-            None => self.replicas.peers().ok_or_else(|| Error::not_ready(None)),
-        }
-    }
-
-    /// Polls `is_supported` for up to `FEATURE_LEVEL_TIMEOUT`, and returns whether it became true.
-    async fn wait_for_feature(&self, is_supported: impl Fn() -> bool, deadline: &Deadline) -> bool {
-        let wait_deadline = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
-        while !is_supported() {
-            if wait_deadline.has_passed() {
-                return false;
-            }
-            tokio::time::sleep(FEATURE_POLL_INTERVAL).await;
-        }
-        true
-    }
-
-    /// Returns the leader's client address, if another node leads.
-    fn remote_leader_address(&self, replica: &Replica) -> Option<String> {
-        self.client_address_of(replica.leader())
-    }
-
-    fn client_address_of(&self, leader: Option<Leader>) -> Option<String> {
-        let leader = leader.filter(|leader| !leader.is_self)?;
-        self.replicas
-            .peers()?
-            .member(leader.id)
-            .map(|member| member.client_address)
-    }
-
-    /// Adds the shard's leader, or how long it has had none, to an UNAVAILABLE error.
-    fn with_leader_hint(&self, replica: &Replica, error: Error) -> Error {
-        match error.code() {
-            Code::Unavailable => {
-                let error = error.with_leader(self.remote_leader_address(replica));
-                self.with_outage(replica, error)
-            }
-            _ => error,
-        }
-    }
-
-    /// Adds `leaderless_ms` to an error that is due to a long-lost leader, so that the client can
-    /// stop retrying.
-    fn with_outage(&self, replica: &Replica, error: Error) -> Error {
-        let leaderless = match error.reason() {
-            reason::NO_LEADER | reason::NO_QUORUM => replica.cut_off_for(),
-            // Failover mode may yet serve this read.
-            reason::BEHIND => replica.leader_lost_for(),
-            _ => None,
-        };
-        with_leaderless(error, leaderless)
-    }
-
-    /// Builds a response's replica info and token. Each position must be taken before the lookups, so
-    /// that the revision is not overstated nor the lag understated. Call this after the lookups: the
-    /// token then covers all that they returned, and a watch from it starts before them.
-    fn position(
-        &self,
-        peers: &Peers,
-        replicas: &[(&Replica, ReadPosition)],
-    ) -> (v1::Replica, Token) {
-        let local = replicas.first().map(|&(replica, _)| replica);
-        let positions = replicas
-            .iter()
-            .map(|&(replica, read)| ShardPosition::of(replica, read));
-        self.merge_positions(peers, local, positions)
-    }
+fn not_caught_up() -> Error {
+    let message = "this replica has not caught up with its leader; retry on another node";
+    Error::new(reason::NOT_READY, message)
 }
 
 /// Returns whether a shard has a feature that predates placement. Only a cluster with placement has

@@ -70,20 +70,20 @@ impl Cache {
         call: &Call,
     ) -> Result<v1::PreviewResponse, Error> {
         PreviewTarget::try_from(request.target.clone())?;
-        let options = ReadOptions::parse(ConsistencyParams {
-            consistency: request.consistency,
-            token: request.token,
-            max_staleness: request.max_staleness,
-            on_behind: request.on_behind,
-        })?;
-        let peers = self.peers()?;
+        let options = ReadOptions::parse(ConsistencyParams::from(&request))?;
+        let peers = self.router().require_peers()?;
         let query = Query::Preview(v1::PreviewRequest {
             target: request.target,
             ..Default::default()
         });
-        let answers = self.query_all(&query, &options, &call.deadline).await?;
+        let answers = self
+            .fanout()
+            .query_all(&query, &options, &call.deadline)
+            .await?;
         let positions = answers.iter().map(|answer| answer.position);
-        let (replica, token) = self.merge_positions(&peers, self.first_replica(), positions);
+        let (replica, token) =
+            self.router()
+                .merge_positions(&peers, self.router().first_replica(), positions);
         let stale = answers.iter().any(|answer| answer.response.is_stale);
         let mut totals = v1::PreviewResponse {
             replica: Some(v1::Replica { stale, ..replica }),

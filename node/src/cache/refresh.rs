@@ -15,14 +15,17 @@ use holdfast_proto::{
 use holdfast_raft::{Deadline, Replica, Route, ScanContent};
 
 use super::{
-    Cache, merge_replica_info,
-    read::{answer::last_error, options::ReadOptions},
-    relay::unexpected_response,
+    merge_replica_info,
+    read::{answer::last_error, forward::ConsistencyGate, options::ReadOptions},
+    relay::{Relay, unexpected_response},
+    router::Router,
     target::Target,
+    watch::start::SessionTokens,
 };
 use crate::{
     error::Error,
-    refresh::{Failure, FetchOutcome, Need},
+    policy::rules::CurrentRules,
+    refresh::{Failure, FetchOutcome, Need, Refresher},
     request::Call,
 };
 
@@ -61,7 +64,7 @@ impl RefreshTotals {
 
 /// Scans a target's keys in chunks, so that memory use is bounded.
 struct KeyScanner {
-    cache: Arc<Cache>,
+    rules: CurrentRules,
     target: Target,
     /// The shards still to scan. The last is the current one, and continues at `from`.
     left: Vec<Arc<Replica>>,
@@ -71,7 +74,7 @@ struct KeyScanner {
 impl KeyScanner {
     /// Returns the next stored keys that have an upstream, or `None` at the end.
     async fn next(&mut self) -> Result<Option<Vec<Key>>, Error> {
-        let rules = self.cache.rules.load_full();
+        let rules = self.rules.load_full();
         while let Some(replica) = self.left.last().cloned() {
             let Some(from) = self.from.take() else {
                 self.left.pop();
@@ -93,18 +96,30 @@ impl KeyScanner {
     }
 }
 
-impl Cache {
-    pub async fn refresh(
-        self: &Arc<Self>,
+part! {
+    /// Runs Refresh requests, for clients and for other nodes.
+    pub(super) struct ManualRefresh {
+        router: Router,
+        tokens: Arc<SessionTokens>,
+        rules: CurrentRules,
+        refresher: Arc<Refresher>,
+        gate: Arc<ConsistencyGate>,
+        relay: Arc<Relay>,
+    }
+}
+
+impl ManualRefresh {
+    pub(super) async fn refresh(
+        &self,
         request: v1::RefreshRequest,
         call: &Call,
     ) -> Result<v1::RefreshResponse, Error> {
         let target = Target::try_from(request.target.clone())?;
-        self.peers()?;
-        let revisions = self.shard_revisions();
-        let mut shards: Vec<ShardId> = (0..self.replicas.shards()).collect();
-        if let (Target::Key(key), true) = (&target, self.replicas.is_placed()) {
-            shards = vec![self.route_of(key)?.shard()];
+        self.router.require_peers()?;
+        let revisions = self.tokens.shard_revisions();
+        let mut shards: Vec<ShardId> = (0..self.router.shards()).collect();
+        if let (Target::Key(key), true) = (&target, self.router.is_placed()) {
+            shards = vec![self.router.route_of(key)?.shard()];
         }
         let mut response = self
             .refresh_shards(&request, shards, &call.deadline)
@@ -124,13 +139,13 @@ impl Cache {
     ) -> Result<v1::RefreshResponse, Error> {
         let (mut total, mut token) = (v1::RefreshResponse::default(), Token::default());
         while let Some(&first) = shards.first() {
-            let route = self.replicas.route_to(first);
+            let route = self.router.route_to(first);
             let route = route.ok_or_else(|| Error::not_here(first))?;
             let relayed = Request::Refresh(RelayedRefresh {
                 request: Some(request.clone()),
                 shards: shards.clone(),
             });
-            let part = match self.relay(route, relayed, deadline).await? {
+            let part = match self.relay.call(route, relayed, deadline).await? {
                 Response::Refresh(part) if part.shards.contains(&first) => part,
                 _ => return Err(unexpected_response()),
             };
@@ -156,7 +171,7 @@ impl Cache {
         relayed: RelayedRefresh,
         deadline: &Deadline,
     ) -> Result<Response, Error> {
-        let mut replicas = self.replicas.serving().to_vec();
+        let mut replicas = self.router.serving().to_vec();
         replicas.retain(|replica| relayed.shards.contains(&replica.shard()));
         if replicas.is_empty() {
             return Ok(Response::NotHeld(true));
@@ -188,10 +203,11 @@ impl Cache {
         deadline: &Deadline,
     ) -> Result<v1::RefreshResponse, Error> {
         let target = Target::try_from(request.target.clone())?;
-        let peers = self.peers()?;
+        let peers = self.router.require_peers()?;
         let options = ReadOptions::default();
         for replica in replicas {
-            self.wait_for_local_read(replica, &options, deadline)
+            self.gate
+                .wait_for_local_read(replica, &options, deadline)
                 .await?;
         }
         let positions: Vec<_> = replicas
@@ -218,7 +234,7 @@ impl Cache {
                     .await?
             }
         };
-        let (replica, mut token) = self.position(&peers, &positions);
+        let (replica, mut token) = self.router.position(&peers, &positions);
         for (shard, revision) in count.committed {
             token.see(shard, revision);
             token.set_watch_start(shard, revision);
@@ -310,9 +326,9 @@ impl Cache {
         }
     }
 
-    fn keys(self: &Arc<Self>, target: Target, replicas: &[Arc<Replica>]) -> KeyScanner {
+    fn keys(&self, target: Target, replicas: &[Arc<Replica>]) -> KeyScanner {
         KeyScanner {
-            cache: self.clone(),
+            rules: self.rules.clone(),
             from: Some(target.prefix()),
             target,
             left: replicas.to_vec(),
@@ -343,11 +359,11 @@ impl Cache {
             }
             None => FetchOutcome::NoPolicy,
         };
-        let shard = self.replicas.route(&key).map_or(0, Route::shard);
+        let shard = self.router.route(&key).map_or(0, Route::shard);
         (shard, outcome)
     }
 
     fn long_deadline(&self) -> Deadline {
-        self.replicas.clock().deadline(FETCH_TIMEOUT_MAX)
+        self.router.clock().deadline(FETCH_TIMEOUT_MAX)
     }
 }

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Cache, read::is_replaying};
+use super::{read::is_replaying, router::Router};
 
 /// The keys that one turn covers.
 const KEYS_MAX: usize = 64;
@@ -28,14 +28,17 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 const LOAN_MAX: Duration = Duration::from_secs(1);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The queues of the keys whose shards this node leads.
-#[derive(Default)]
-pub(super) struct Turns {
-    /// By the hash of the key. A queue lives as long as someone holds or awaits its permit.
-    queues: Mutex<HashMap<u64, Weak<Semaphore>>>,
+/// Grants turns on the keys whose shards this node leads, and asks the leader for the others.
+pub(crate) struct Turns {
+    router: Router,
+    queues: TurnQueues,
     /// The turns that peers hold. Dropping the sender ends the turn.
     loans: Arc<Mutex<HashMap<u64, oneshot::Sender<()>>>>,
 }
+
+/// The queues by the hash of the key. A queue lives as long as someone holds or awaits its permit.
+#[derive(Default)]
+struct TurnQueues(Mutex<HashMap<u64, Weak<Semaphore>>>);
 
 /// A turn, which ends when it is dropped.
 pub(crate) struct Turn {
@@ -46,28 +49,36 @@ pub(crate) struct Turn {
     pub(crate) token: Token,
 }
 
-impl Cache {
+impl Turns {
+    pub(super) fn new(router: &Router) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            queues: TurnQueues::default(),
+            loans: Arc::default(),
+        })
+    }
+
     /// Waits for a turn on `keys` from the leader of the first, and until this node's replica, if it
     /// has one, has applied the writes of earlier turns.
-    pub(crate) async fn take_turn(&self, keys: &[Bytes], deadline: &Deadline) -> Option<Turn> {
-        let route = self.replicas.route(keys.first()?)?;
+    pub(crate) async fn take(&self, keys: &[Bytes], deadline: &Deadline) -> Option<Turn> {
+        let route = self.router.route(keys.first()?)?;
         let (leader, deadline) = (route.leader()?, deadline.at_most(WAIT_MAX));
         let hashes = keys.iter().take(KEYS_MAX).map(|key| xxh3_64(key)).collect();
         if leader.is_self {
-            return deadline.limit(self.turns.take(hashes)).await.ok()?;
+            return deadline.limit(self.queues.take(hashes)).await.ok()?;
         }
         if route.local().is_some_and(|replica| is_replaying(&replica)) {
             // It would hold up the other nodes while it waits for the earlier turns' writes.
             return None;
         }
-        self.borrow_turn(route, leader, hashes, &deadline).await
+        self.borrow(route, leader, hashes, &deadline).await
     }
 
     /// Waits for a turn on behalf of a peer, and returns its ID.
-    pub(crate) async fn lend_turn(&self, replica: &Replica, hashes: Vec<u64>) -> Option<u64> {
+    pub(crate) async fn lend(&self, replica: &Replica, hashes: Vec<u64>) -> Option<u64> {
         let deadline = replica.deadline(WAIT_MAX);
-        let turn = deadline.limit(self.turns.take(hashes)).await.ok()??;
-        let (id, loans) = (rand::random::<u64>(), self.turns.loans.clone());
+        let turn = deadline.limit(self.queues.take(hashes)).await.ok()??;
+        let (id, loans) = (rand::random::<u64>(), self.loans.clone());
         let (end, ended) = oneshot::channel();
         loans.lock().insert(id, end);
         task::spawn(async move {
@@ -78,18 +89,18 @@ impl Cache {
         Some(id)
     }
 
-    pub(crate) fn end_lent_turn(&self, id: u64) {
-        self.turns.loans.lock().remove(&id);
+    pub(crate) fn end_loan(&self, id: u64) {
+        self.loans.lock().remove(&id);
     }
 
-    async fn borrow_turn(
+    async fn borrow(
         &self,
         route: &Route,
         leader: Leader,
         key_hashes: Vec<u64>,
         deadline: &Deadline,
     ) -> Option<Turn> {
-        let (peers, header) = (self.replicas.peers()?, route.header(leader.id));
+        let (peers, header) = (self.router.peers()?, route.header(leader.id));
         let request = TakeTurnRequest {
             header: None,
             key_hashes,
@@ -104,7 +115,7 @@ impl Cache {
         let granted = call.await.ok()?;
         let (header, expiry) = (
             route.header(leader.id),
-            self.replicas.clock().deadline(LOAN_MAX),
+            self.router.clock().deadline(LOAN_MAX),
         );
         let request = EndTurnRequest {
             header: None,
@@ -134,7 +145,7 @@ impl Cache {
     }
 }
 
-impl Turns {
+impl TurnQueues {
     async fn take(&self, mut hashes: Vec<u64>) -> Option<Turn> {
         hashes.truncate(KEYS_MAX);
         // One order for all callers rules out a deadlock.
@@ -152,7 +163,7 @@ impl Turns {
     }
 
     fn queue(&self, hash: u64) -> Arc<Semaphore> {
-        let mut queues = self.queues.lock();
+        let mut queues = self.0.lock();
         if let Some(queue) = queues.get(&hash).and_then(Weak::upgrade) {
             return queue;
         }
@@ -177,7 +188,7 @@ mod tests {
 
     #[tokio::test]
     async fn turns_on_a_key_follow_arrival_order() {
-        let turns = Turns::default();
+        let turns = TurnQueues::default();
         let first = turns.take(vec![2, 1, 2]).await;
         let (mut second, mut third) = (pin!(turns.take(vec![2])), pin!(turns.take(vec![2])));
         assert!(second.as_mut().now_or_never().is_none());
@@ -192,10 +203,10 @@ mod tests {
 
     #[tokio::test]
     async fn idle_queues_are_forgotten() {
-        let turns = Turns::default();
+        let turns = TurnQueues::default();
         for hash in 0..10_000 {
             assert!(turns.take(vec![hash]).await.is_some());
         }
-        assert!(turns.queues.lock().len() < 100);
+        assert!(turns.0.lock().len() < 100);
     }
 }

@@ -19,8 +19,20 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Deadline, Replica, Route};
 
-use super::{Cache, fanout::query::Query, read::options::ReadOptions};
-use crate::{error::Error, refresh::GateState, request::Call};
+use super::{
+    fanout::{
+        query::{Fanout, Query},
+        require_barriers,
+    },
+    read::options::ReadOptions,
+    router::Router,
+};
+use crate::{
+    error::Error,
+    policy::rules::CurrentRules,
+    refresh::{GateState, Refresher},
+    request::Call,
+};
 
 /// A node that does not respond in time is left out.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
@@ -42,10 +54,20 @@ fn severity(gate: &GateState) -> u8 {
     }
 }
 
-impl Cache {
-    pub async fn list_upstreams(&self, call: &Call) -> Result<v1::ListResponse, Error> {
-        let first = self.replicas.first();
-        let first = first.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))?;
+part! {
+    /// Serves the requests that concern an upstream as a whole.
+    pub(crate) struct UpstreamAdmin {
+        router: Router,
+        rules: CurrentRules,
+        refresher: Arc<Refresher>,
+        fanout: Arc<Fanout>,
+    }
+}
+
+impl UpstreamAdmin {
+    pub(super) async fn list(&self, call: &Call) -> Result<v1::ListResponse, Error> {
+        let first = self.router.first();
+        let first = first.ok_or_else(|| Error::not_ready(self.router.why_retired()))?;
         let rules = self.rules.load_full();
         let mut upstreams: BTreeMap<String, v1::Upstream> = rules
             .upstreams()
@@ -65,7 +87,7 @@ impl Cache {
             self.reports_of_others(first, call)
         );
         // With placement, shard 0 has the breakers of all shards.
-        let replicas = self.replicas.serving();
+        let replicas = self.router.serving();
         for (name, listed) in &mut upstreams {
             listed.paused = paused.contains(name);
             let gates = replicas
@@ -87,7 +109,7 @@ impl Cache {
             }
         }
         let lacks_leader = !knows_all_shards
-            || self.replicas.routes().iter().any(|route| {
+            || self.router.routes().iter().any(|route| {
                 route
                     .leader()
                     .is_none_or(|leader| unreachable.contains(&leader.id))
@@ -121,8 +143,8 @@ impl Cache {
     ) -> (BTreeSet<String>, bool) {
         let query = Query::PausedUpstreams(UpstreamNames { names });
         let (options, mut queries) = (ReadOptions::default(), Vec::new());
-        for route in self.replicas.routes() {
-            queries.push(self.query(route, &query, &options, deadline));
+        for route in self.router.routes() {
+            queries.push(self.fanout.query(route, &query, &options, deadline));
         }
         let answers = join_all(queries).await;
         let is_complete = answers.iter().all(Result::is_ok);
@@ -137,7 +159,7 @@ impl Cache {
         replica: &Replica,
         call: &Call,
     ) -> Result<Vec<(u64, Option<Vec<v1::UpstreamAtNode>>)>, Error> {
-        let peers = self.peers()?;
+        let peers = self.router.require_peers()?;
         let deadline = call.deadline.at_most(REPORT_TIMEOUT);
         let me = peers.identity().node_id;
         let others = peers.members().into_iter().filter(|member| member.id != me);
@@ -164,17 +186,11 @@ impl Cache {
         Box::pin(tokens.serve(request)).await
     }
 
-    /// Pauses or resumes an upstream in every shard. Safe to retry if the outcome is unknown.
-    pub async fn pause_upstream(
-        &self,
-        name: String,
-        paused: bool,
-        call: &Call,
-    ) -> Result<(), Error> {
-        self.peers().map_err(Error::not_applied)?;
-        let routes = self.replicas.routes();
-        let Some(first) = self.replicas.first() else {
-            return Err(Error::not_ready(self.replicas.why_retired()).not_applied());
+    pub(super) async fn pause(&self, name: String, paused: bool, call: &Call) -> Result<(), Error> {
+        self.router.require_peers().map_err(Error::not_applied)?;
+        let routes = self.router.routes();
+        let Some(first) = self.router.first() else {
+            return Err(Error::not_ready(self.router.why_retired()).not_applied());
         };
         if name.len() > UPSTREAM_NAME_BYTES_MAX || !self.knows_upstream(&name, call).await {
             let message = format_args!("no upstream `{name}` is configured on this node");
@@ -185,9 +201,11 @@ impl Cache {
             None => route.cut_off_for().is_some(),
         };
         if routes.iter().all(has_lost_leader) {
-            return Err(self.with_outage(first, Error::no_leader().not_applied()));
+            return Err(self
+                .router
+                .with_outage(first, Error::no_leader().not_applied()));
         }
-        self.require_barriers(routes, &call.deadline).await?;
+        require_barriers(routes, &call.deadline).await?;
         let writes = routes.iter().map(|route| {
             let op = Op::PauseUpstream(PauseUpstream {
                 upstream: name.clone(),
@@ -209,8 +227,7 @@ impl Cache {
     /// be resumed.
     async fn knows_upstream(&self, name: &str, call: &Call) -> bool {
         let has_record = |replica: &Arc<Replica>| replica.upstream(name).is_some();
-        if self.rules.load().upstream(name).is_some() || self.replicas.held().iter().any(has_record)
-        {
+        if self.rules.load().upstream(name).is_some() || self.router.held().iter().any(has_record) {
             return true;
         }
         let paused = self.paused_upstreams(vec![name.to_owned()], &call.deadline);

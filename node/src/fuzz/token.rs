@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use holdfast_proto::{Token, fuzz::first_line};
 
-use crate::cache::Cache;
+use crate::cache::cursor_under;
 
 /// Decodes the first line and the rest as two tokens, and as a prefix and a cursor. Returns whether
 /// the first line is a token.
 pub fn token(input: &[u8]) -> bool {
     let (first, second) = first_line(input);
-    if let Some(cursor) = Cache::cursor_under(Bytes::copy_from_slice(second), first) {
+    if let Some(cursor) = cursor_under(Bytes::copy_from_slice(second), first) {
         assert!(cursor.is_empty() || cursor[1..].starts_with(first));
     }
 

@@ -50,7 +50,8 @@ impl Cache {
         call: &Call,
     ) -> Vec<Result<Acknowledged<v1::SetResponse>, Error>> {
         let mutations = requests.into_iter().map(Mutation::Set).collect();
-        let results = self.write_batch(mutations, WriteOrder::Sequential, &call.deadline);
+        let writes = self.writes();
+        let results = writes.write_batch(mutations, WriteOrder::Sequential, &call.deadline);
         let results = results.await.into_iter();
         results.map(|result| result.map(Into::into)).collect()
     }

@@ -24,7 +24,7 @@ pub(super) fn with_holders<T>(
     keys: &[Bytes],
     mut response: Response<T>,
 ) -> Response<T> {
-    if cache.routes_whole(keys) {
+    if cache.router().routes_whole(keys) {
         add_shard_leaders(cache, response.metadata_mut().as_mut());
     }
     response
@@ -32,7 +32,7 @@ pub(super) fn with_holders<T>(
 
 /// Names the leader of every shard, if there are several, and with placement the holders.
 pub(super) fn add_shard_leaders(cache: &Cache, headers: &mut HeaderMap) {
-    if let Some(leaders) = cache.encoded_shard_leaders()
+    if let Some(leaders) = cache.leaders().encoded()
         && let Ok(leaders) = HeaderValue::from_str(&leaders)
     {
         headers.insert(ShardLeaders::HEADER, leaders);

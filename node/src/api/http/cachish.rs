@@ -109,7 +109,7 @@ pub(super) async fn answer(
         return Ok(not_found());
     }
     let call = admitted.operation.call();
-    let read = || handler.cache.get_with_provenance(request.clone(), call);
+    let read = || handler.cache.reads().get(request.clone(), call);
     let (response, provenance) = admitted.operation.run_read(read).await?;
     let answer = response.answer.unwrap_or_default();
     let is_fresh = match provenance {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use holdfast_proto::{Revision, ShardId, Token, v1};
 use holdfast_raft::{Peers, ReadPosition, Replica};
 
-use crate::cache::Cache;
+use crate::cache::router::Router;
 
 /// The revisions of one shard that bound the data in a response.
 #[derive(Debug, Clone, Copy)]
@@ -42,7 +42,22 @@ impl ShardPosition {
     }
 }
 
-impl Cache {
+impl Router {
+    /// Builds a response's replica info and token. Each position must be taken before the lookups, so
+    /// that the revision is not overstated nor the lag understated. Call this after the lookups: the
+    /// token then covers all that they returned, and a watch from it starts before them.
+    pub(in crate::cache) fn position(
+        &self,
+        peers: &Peers,
+        replicas: &[(&Replica, ReadPosition)],
+    ) -> (v1::Replica, Token) {
+        let local = replicas.first().map(|&(replica, _)| replica);
+        let positions = replicas
+            .iter()
+            .map(|&(replica, read)| ShardPosition::of(replica, read));
+        self.merge_positions(peers, local, positions)
+    }
+
     /// Builds a response's replica info and token. `local` is any replica of this node: it supplies
     /// the role and the clock.
     #[inline]
@@ -64,7 +79,7 @@ impl Cache {
         }
         let replica = v1::Replica {
             node_id: identity.node_id,
-            region: self.replicas.options().region.clone(),
+            region: self.options().region.clone(),
             role: local
                 .map_or(v1::Role::Unspecified, Replica::noted_role)
                 .into(),
@@ -79,7 +94,7 @@ impl Cache {
 
     /// Returns the replica of shard 0, for [`Self::merge_positions`].
     pub(in crate::cache) fn first_replica(&self) -> Option<&Replica> {
-        self.replicas.first().map(|first| &**first)
+        self.first().map(|first| &**first)
     }
 }
 

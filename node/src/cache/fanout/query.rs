@@ -1,7 +1,7 @@
 //! Runs a query on one shard: on the local replica if it serves, and otherwise on a holder. A query
 //! changes nothing, so it is repeated elsewhere if its replica fails or is withdrawn.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 pub(in crate::cache) use holdfast_proto::peer::query_shard_request::Query;
@@ -17,13 +17,16 @@ use super::{
 };
 use crate::{
     cache::{
-        Cache, preview,
+        preview,
         read::{
             census,
+            forward::ConsistencyGate,
+            inspect::Inspector,
             options::{ConsistencyParams, ReadOptions},
             rows,
         },
         relay::{no_holder, while_in_service},
+        router::Router,
     },
     error::{Code, Error},
 };
@@ -39,7 +42,16 @@ pub(in crate::cache) struct ShardAnswer {
     pub(in crate::cache) response: QueryShardResponse,
 }
 
-impl Cache {
+part! {
+    /// Runs queries on any shard, and answers those of other nodes.
+    pub(crate) struct Fanout {
+        router: Router,
+        gate: Arc<ConsistencyGate>,
+        inspector: Arc<Inspector>,
+    }
+}
+
+impl Fanout {
     /// Runs a query on every shard that stores keys, and returns the answers in shard order.
     pub(in crate::cache) async fn query_all(
         &self,
@@ -59,7 +71,7 @@ impl Cache {
         deadline: &Deadline,
     ) -> Result<Vec<ShardAnswer>, Error> {
         let mut queries = Vec::new();
-        for route in self.routes_to(shards)? {
+        for route in self.router.routes_to(shards)? {
             queries.push(self.query(route, query, options, deadline));
         }
         let answers = stream::iter(queries).buffer_unordered(CONCURRENT_QUERIES);
@@ -97,22 +109,18 @@ impl Cache {
     }
 
     /// Answers the query of a node that does not hold the shard.
-    pub(crate) async fn query_for_peer(
+    pub(crate) async fn serve(
         &self,
         shard: ShardId,
         request: QueryShardRequest,
         deadline: &Deadline,
     ) -> Result<QueryShardResponse, Error> {
+        let consistency = ConsistencyParams::from(&request);
         let query = request.query;
         let query = query.ok_or_else(|| Error::field("query", "missing or unknown"))?;
-        let options = ReadOptions::parse(ConsistencyParams {
-            consistency: request.consistency,
-            token: request.token,
-            max_staleness: request.max_staleness,
-            on_behind: request.on_behind,
-        })?;
-        self.peers()?;
-        let replica = self.replicas.route_to(shard).and_then(Route::local);
+        let options = ReadOptions::parse(consistency)?;
+        self.router.require_peers()?;
+        let replica = self.router.route_to(shard).and_then(Route::local);
         let replica = replica.ok_or_else(|| Error::not_here(shard))?;
         let answer = self.answer_in_service(&replica, &query, &options, deadline);
         let ShardAnswer { position, response } =
@@ -149,7 +157,7 @@ impl Cache {
         options: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<Result<ShardAnswer, Error>, CallError> {
-        let peers = match self.peers() {
+        let peers = match self.router.require_peers() {
             Ok(peers) => peers,
             Err(error) => return Ok(Err(error)),
         };
@@ -161,7 +169,7 @@ impl Cache {
             on_behind: options.params.on_behind,
             query: Some(query.clone()),
         };
-        let sent_at = self.replicas.clock().monotonic();
+        let sent_at = self.router.clock().monotonic();
         let response = match peers.call(route.header(holder), deadline, request).await {
             Ok(response) => response,
             Err(failed) => {
@@ -204,10 +212,14 @@ impl Cache {
             Query::PausedUpstreams(_) => true,
             Query::CountKeys(count) if count.is_best_effort => {
                 let deadline = deadline.at_most(BEST_EFFORT_WAIT);
-                let wait = self.wait_for_local_read(replica, options, &deadline);
+                let wait = self.gate.wait_for_local_read(replica, options, &deadline);
                 wait.await.unwrap_or(false)
             }
-            _ => self.wait_for_local_read(replica, options, deadline).await?,
+            _ => {
+                self.gate
+                    .wait_for_local_read(replica, options, deadline)
+                    .await?
+            }
         };
         let read_position = replica.standing();
         let mut response = QueryShardResponse {
@@ -223,7 +235,9 @@ impl Cache {
                 response.preview = Some(preview::count_matches(replica, request, deadline).await?);
             }
             Query::Inspect(key) => {
-                let inspected = self.inspect_replica(replica, key.clone(), options, !is_current);
+                let inspected = self
+                    .inspector
+                    .inspect(replica, key.clone(), options, !is_current);
                 response.inspected = Some(inspected.await?);
             }
             Query::CountKeys(_) => response.key_counts = census::read_counters(replica),

@@ -4,26 +4,30 @@
 //! overlapped with that. Such a read is repeated, and finally runs as a read-only transaction. Only the
 //! first attempt may call an upstream. A holder does all this for the keys of its shard.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
     Token,
     limits::BATCH_BYTES_MAX,
-    peer::TxnError,
+    peer::{ReadRequest, RelayedBatchGet, TxnError, key_reply::Response},
     reason,
     v1::{self, batch_get_result::Result as KeyResult},
 };
 use holdfast_raft::{ReadRequirement, Replica, Route};
 
 use super::{
-    ReadBatch,
-    batch_get::{check, limit_size, slot},
+    ReadBatch, ReadPath,
+    batch_get::{check, limit_size, response_is_full, slot},
     forward::Hop,
+    freshness::Evaluator,
     options::{ConsistencyParams, FetchOptions, ReadOptions},
 };
 use crate::{
-    cache::{Cache, Mutation, Txn, TxnOp, WriteOrder, supports, txn::cross_slot},
+    cache::{
+        Mutation, Txn, TxnOp, WriteOrder, router::Router, supports, txn::cross_slot,
+        write::WritePath,
+    },
     error::Error,
     request::{Call, auth::Principal},
 };
@@ -52,24 +56,28 @@ enum Isolation {
     Forwarded,
 }
 
-impl Cache {
-    /// Reads stored values of one slot, and shows each transaction entirely or not at all.
-    pub async fn atomic_get(
+part! {
+    /// Repeats the reads of the read path until they are atomic.
+    pub(crate) struct AtomicReads {
+        router: Router,
+        evaluator: Arc<Evaluator>,
+        reads: Arc<ReadPath>,
+        writes: Arc<WritePath>,
+    }
+}
+
+impl AtomicReads {
+    pub(crate) async fn get(
         &self,
         request: v1::AtomicGetRequest,
         call: &Call,
     ) -> Result<v1::AtomicGetResponse, Error> {
-        let consistency = ConsistencyParams {
-            consistency: request.consistency,
-            token: request.token,
-            max_staleness: request.max_staleness,
-            on_behind: request.on_behind,
-        };
+        let consistency = ConsistencyParams::from(&request);
         let options = check(&request.keys, consistency)?.with(FetchOptions {
             only_if_cached: true,
             ..FetchOptions::default()
         })?;
-        if !self.can_combine(&request.keys) {
+        if !self.router.can_combine_keys(&request.keys) {
             return Err(cross_slot());
         }
         let response = self
@@ -89,29 +97,29 @@ impl Cache {
         })
     }
 
-    /// Reads like [`Self::batch_get`], but shows each transaction entirely or not at all. The keys may
+    /// Reads like [`ReadPath::batch_get`], but shows each transaction entirely or not at all. The keys may
     /// belong to different slots, which are then read at different times.
-    pub(crate) async fn atomic_batch_get(
+    pub(crate) async fn batch_get(
         &self,
         request: v1::BatchGetRequest,
         only_if_cached: bool,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
-        let mut options = check(&request.keys, ConsistencyParams::of_batch(&request))?;
+        let mut options = check(&request.keys, ConsistencyParams::from(&request))?;
         options.fetch.only_if_cached = only_if_cached;
         self.read_atomically(&request.keys, options, Hop::Allowed, call)
             .await
     }
 
-    /// Runs the first stage of [`Self::atomic_batch_get`]. `batch` may have answered earlier reads,
+    /// Runs the first stage of [`Self::batch_get`]. `batch` may have answered earlier reads,
     /// but has no pending keys, and reports only this read afterwards.
-    pub(crate) fn lookup_atomic(
+    pub(crate) fn lookup(
         &self,
         batch: &mut ReadBatch,
         request: &v1::BatchGetRequest,
         principal: &Principal,
     ) -> Result<AtomicLookup, Error> {
-        let options = check(&request.keys, ConsistencyParams::of_batch(request))?;
+        let options = check(&request.keys, ConsistencyParams::from(request))?;
         for shard in &mut batch.shards {
             shard.local_keys = 0;
         }
@@ -131,7 +139,7 @@ impl Cache {
     }
 
     /// Completes an atomic read after its lookup.
-    pub(crate) async fn resume_atomic(
+    pub(crate) async fn resume(
         &self,
         mut batch: ReadBatch,
         keys: &[Bytes],
@@ -142,7 +150,7 @@ impl Cache {
         let (response, isolation) = self.finish_attempt(&mut batch, keys, lookup, call).await?;
         // Only the keys' own shards count: on a joining node, others may not have caught up yet.
         let can_txn = |key: &Bytes| {
-            self.replicas
+            self.router
                 .route(key)
                 .is_some_and(|route| supports(route, Replica::can_txn))
         };
@@ -157,16 +165,16 @@ impl Cache {
         Box::pin(self.read_again(keys, response, isolation, batch.options, hop, call)).await
     }
 
-    pub(super) async fn read_atomically(
+    async fn read_atomically(
         &self,
         keys: &[Bytes],
         options: ReadOptions,
         hop: Hop,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
-        let mut batch = self.read_batch();
+        let mut batch = self.reads.read_batch();
         let lookup = self.begin_attempt(&mut batch, keys, options, hop, call.principal())?;
-        self.resume_atomic(batch, keys, lookup, call).await
+        self.resume(batch, keys, lookup, call).await
     }
 
     /// Replaces the results of the keys that one transaction may have written together.
@@ -194,7 +202,7 @@ impl Cache {
         }
         options.fetch.only_if_cached = true;
         // The first attempt's ReadIndex round covers the later ones, if they use the same replicas.
-        if options.requirement == ReadRequirement::Everything && !self.replicas.is_placed() {
+        if options.requirement == ReadRequirement::Everything && !self.router.is_placed() {
             options.requirement = ReadRequirement::Anything;
         }
         let repeated: Vec<Bytes> = indexes.iter().map(|&index| keys[index].clone()).collect();
@@ -205,7 +213,7 @@ impl Cache {
             if self.sequence_sum(&repeated).is_none() {
                 tokio::time::sleep(PUBLISH_PAUSE).await;
             }
-            let mut batch = self.read_batch();
+            let mut batch = self.reads.read_batch();
             let lookup = self.begin_attempt(
                 &mut batch,
                 &repeated,
@@ -225,7 +233,7 @@ impl Cache {
         replace(response, &indexes, logged)
     }
 
-    pub(super) fn begin_attempt(
+    fn begin_attempt(
         &self,
         batch: &mut ReadBatch,
         keys: &[Bytes],
@@ -236,7 +244,7 @@ impl Cache {
         let sequence = self.sequence_sum(keys);
         batch.set_options(options);
         batch.is_atomic = true;
-        let results = self.lookup_keys(batch, keys, principal)?;
+        let results = self.reads.lookup_keys(batch, keys, principal)?;
         Ok(AtomicLookup {
             results,
             sequence,
@@ -256,7 +264,10 @@ impl Cache {
             sequence,
             hop,
         } = lookup;
-        let response = self.resume_keys(batch, keys, results, hop, call).await?;
+        let response = self
+            .reads
+            .resume_keys(batch, keys, results, hop, call)
+            .await?;
         let isolation = if batch.shards.iter().any(|shard| !shard.forwarded.is_empty()) {
             Isolation::Forwarded
         } else if self.is_undisturbed(keys, sequence) && !batch.has_moved() {
@@ -275,10 +286,10 @@ impl Cache {
     /// Adds the sequence counters of the keys' local replicas, or returns `None` if one is odd. The counters
     /// only grow, so an equal sum means that none has moved.
     fn sequence_sum(&self, keys: &[Bytes]) -> Option<u64> {
-        let has_one_shard = self.replicas.shards() == 1;
+        let has_one_shard = self.router.shards() == 1;
         let count = if has_one_shard { 1 } else { keys.len() };
         keys.iter().take(count).try_fold(0_u64, |sum, key| {
-            let replica = self.replicas.route(key).and_then(Route::local);
+            let replica = self.router.route(key).and_then(Route::local);
             let sequence = replica.map_or(0, |replica| replica.txn_sequence());
             sequence
                 .is_multiple_of(2)
@@ -288,11 +299,11 @@ impl Cache {
 
     /// Groups the indexes of the answered keys by slot, and omits keys that are alone in theirs.
     fn combinable_groups(&self, keys: &[Bytes], results: &[v1::BatchGetResult]) -> Vec<Vec<usize>> {
-        let is_one_group = self.can_combine(keys);
+        let is_one_group = self.router.can_combine_keys(keys);
         let mut groups: HashMap<_, Vec<usize>> = HashMap::new();
         for (index, (key, result)) in keys.iter().zip(results).enumerate() {
             if matches!(result.result, Some(KeyResult::Answer(_))) {
-                let slot = self.replicas.slot_of(key).filter(|_| !is_one_group);
+                let slot = self.router.slot_of(key).filter(|_| !is_one_group);
                 groups.entry(slot).or_default().push(index);
             }
         }
@@ -319,7 +330,9 @@ impl Cache {
                 ..Txn::default()
             })));
         }
-        let committed = self.write_batch(txns, WriteOrder::Any, &call.deadline);
+        let committed = self
+            .writes
+            .write_batch(txns, WriteOrder::Any, &call.deadline);
         let committed = Box::pin(committed).await;
         let (mut response, mut token) = (v1::BatchGetResponse::default(), Token::default());
         for (group, written) in groups.iter().zip(committed) {
@@ -329,7 +342,9 @@ impl Cache {
                 return Err(too_large());
             }
             for (&index, result) in group.iter().zip(outcome.results) {
-                let answer = self.txn_answer(keys[index].clone(), result, outcome.at_ms)?;
+                let answer =
+                    self.evaluator
+                        .txn_answer(keys[index].clone(), result, outcome.at_ms)?;
                 response.results.push(slot(KeyResult::Answer(answer)));
             }
             token.merge(&written.token);
@@ -337,6 +352,57 @@ impl Cache {
         }
         response.token = token.encode();
         Ok(response)
+    }
+
+    /// Answers a read that another node forwarded, and does not forward it again. The read is atomic,
+    /// because a joining node cannot repeat it as a transaction before it knows the feature level.
+    pub(crate) async fn read_for_peer(
+        &self,
+        read: &ReadRequest,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        // The sender expects a leader's answer, which never comes from the overlay.
+        let options = ReadOptions::of_peer(read, false)?;
+        self.read_atomically(&read.keys, options, Hop::Forwarded, call)
+            .await
+    }
+
+    pub(in crate::cache) async fn serve_batch_get(
+        &self,
+        relayed: RelayedBatchGet,
+        call: &Call,
+    ) -> Result<Response, Error> {
+        let read = relayed.read.unwrap_or_default();
+        let options = ReadOptions::of_peer(&read, relayed.allows_overlay)?;
+        let (mut batch, keys) = (self.reads.session_batch(), &read.keys);
+        let mut response = if relayed.is_atomic {
+            let principal = call.principal();
+            let lookup = self.begin_attempt(&mut batch, keys, options, Hop::Allowed, principal)?;
+            self.resume(batch, keys, lookup, call).await?
+        } else {
+            self.reads
+                .read_keys(&mut batch, keys, options, call)
+                .await?
+        };
+        let (mut bytes, mut is_repeatable) = (0, true);
+        for result in &mut response.results {
+            let Some(KeyResult::Answer(answer)) = &result.result else {
+                continue;
+            };
+            let size = answer.value.as_ref().map_or(0, Bytes::len) as u64;
+            is_repeatable &= answer.stored || size == 0;
+            if relayed.is_reserved && size > 0 && bytes > relayed.value_bytes_max {
+                *result = slot(KeyResult::Error(response_is_full().into()));
+            }
+            bytes += size;
+        }
+        Ok(
+            if bytes > relayed.value_bytes_max && is_repeatable && !relayed.is_reserved {
+                Response::ValueBytes(bytes)
+            } else {
+                Response::BatchGet(response)
+            },
+        )
     }
 }
 

@@ -5,30 +5,28 @@ use futures::future::join;
 use holdfast_proto::{
     Key,
     limits::{BATCH_BYTES_MAX, BATCH_KEYS_MAX},
-    peer::ReadRequest,
     v1::{self, batch_get_result::Result as KeyResult},
 };
 
 use super::{
-    PendingKey, ReadBatch, Stage,
+    PendingKey, ReadBatch, ReadPath, Stage,
     forward::Hop,
     hits::STAGED_KEYS,
     options::{ConsistencyParams, ReadOptions},
     storage::UNRESERVED_BYTES,
 };
 use crate::{
-    cache::Cache,
     error::Error,
     request::{Call, auth::Principal},
 };
 
-impl Cache {
-    pub async fn batch_get(
+impl ReadPath {
+    pub(crate) async fn batch_get(
         &self,
         request: v1::BatchGetRequest,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
-        let options = check(&request.keys, ConsistencyParams::of_batch(&request))?;
+        let options = check(&request.keys, ConsistencyParams::from(&request))?;
         let mut batch = self.read_batch();
         self.read_keys(&mut batch, &request.keys, options, call)
             .await
@@ -47,19 +45,6 @@ impl Cache {
             .await
     }
 
-    /// Answers a read that another node forwarded, and does not forward it again. The read is atomic,
-    /// because a joining node cannot repeat it as a transaction before it knows the feature level.
-    pub(crate) async fn read_for_peer(
-        &self,
-        read: &ReadRequest,
-        call: &Call,
-    ) -> Result<v1::BatchGetResponse, Error> {
-        // The sender expects a leader's answer, which never comes from the overlay.
-        let options = ReadOptions::of_peer(read, false)?;
-        self.read_atomically(&read.keys, options, Hop::Forwarded, call)
-            .await
-    }
-
     /// Looks up keys in memory. A pending key has no result yet.
     pub(super) fn lookup_keys(
         &self,
@@ -70,14 +55,15 @@ impl Cache {
         let mut results = Vec::with_capacity(keys.len());
         for (index, key) in keys.iter().enumerate() {
             if index.is_multiple_of(STAGED_KEYS) && index + 1 < keys.len() {
-                self.prefetch(keys[index..].iter().take(STAGED_KEYS).map(|key| &key[..]));
+                self.hits
+                    .prefetch(keys[index..].iter().take(STAGED_KEYS).map(|key| &key[..]));
             }
             let key = principal.check_read(key).and_then(|()| {
                 Key::new(key.clone()).map_err(|invalid| Error::key("keys", invalid))
             });
             let result = match key {
                 Ok(key) => {
-                    let route = self.route_of(&key)?;
+                    let route = self.router.route_of(&key)?;
                     if let Some(replica) = route.local() {
                         self.lookup(batch, &replica, index, key, false)
                             .map(KeyResult::Answer)
@@ -109,9 +95,12 @@ impl Cache {
             let local = Box::pin(self.resume(batch, keys, hop, is_large, call));
             let resumed = match &shared {
                 Some(shared) => {
-                    join(local, Box::pin(self.ask_holders(&mut remote, shared)))
-                        .await
-                        .0
+                    join(
+                        local,
+                        Box::pin(self.remote.ask_holders(&mut remote, shared)),
+                    )
+                    .await
+                    .0
                 }
                 None => local.await,
             };
@@ -119,7 +108,11 @@ impl Cache {
             remote.append(&mut batch.remote);
             if !remote.is_empty() {
                 let shared = shared.unwrap_or_else(|| batch.for_holders(keys, hop, call));
-                Box::pin(self.finish_remote(&mut remote, &shared, &mut results)).await;
+                Box::pin(
+                    self.remote
+                        .finish_remote(&mut remote, &shared, &mut results),
+                )
+                .await;
                 batch.remote = remote;
             }
             for (index, result) in resumed {
@@ -168,7 +161,7 @@ impl Cache {
             }
             let key =
                 Key::new(keys[index].clone()).map_err(|invalid| Error::key("keys", invalid))?;
-            let id = self.route_of(&key)?.shard();
+            let id = self.router.route_of(&key)?.shard();
             if let Some(shard) = batch
                 .shards
                 .iter_mut()

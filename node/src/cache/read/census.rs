@@ -69,9 +69,10 @@ impl Cache {
             token,
             ..Default::default()
         })?;
-        self.peers()?;
+        self.router().require_peers()?;
         let counting = Query::CountKeys(CountKeys::default());
         let counters = self
+            .fanout()
             .query_shards(shards, &counting, &options, deadline)
             .await?;
         let total = total_count(&counters, database);
@@ -79,6 +80,7 @@ impl Cache {
         if total.is_none_or(|total| total.keys <= SCANNED_KEYS_MAX) {
             let scanning = Query::CountLiveKeys(database.number().into());
             scans = self
+                .fanout()
                 .query_shards(shards, &scanning, &options, deadline)
                 .await?;
         }
@@ -103,11 +105,11 @@ impl Cache {
             ..Default::default()
         };
         let options = ReadOptions::parse(params).unwrap_or_default();
-        let deadline = self.replicas.clock().deadline(STATISTICS_TIMEOUT);
+        let deadline = self.router().clock().deadline(STATISTICS_TIMEOUT);
         let query = Query::CountKeys(CountKeys {
             is_best_effort: true,
         });
-        let counters = self.query_all(&query, &options, &deadline).await;
+        let counters = self.fanout().query_all(&query, &options, &deadline).await;
         let counters = counters.unwrap_or_default();
         databases()
             .filter_map(|database| Some((database, total_count(&counters, database)?)))
@@ -116,15 +118,20 @@ impl Cache {
     }
 
     pub(crate) fn node_figures(&self, database: Database) -> NodeFigures {
-        let (first, held) = (self.replicas.first(), self.replicas.held());
-        let voters = self.data_routes().unwrap_or_default().iter().map(voters);
+        let (first, held) = (self.router().first(), self.router().held());
+        let voters = self
+            .router()
+            .data_routes()
+            .unwrap_or_default()
+            .iter()
+            .map(voters);
         NodeFigures {
-            now: first.map_or_else(|| self.replicas.clock().wall_ms(), |first| first.now()),
+            now: first.map_or_else(|| self.router().clock().wall_ms(), |first| first.now()),
             is_loading: first.is_none(),
-            is_durable: self.replicas.is_durable(),
+            is_durable: self.router().is_durable(),
             acknowledging_followers: voters.min().unwrap_or(0) / 2,
-            memory_limit: self.replicas.memory_budget().limit,
-            evicts_all_keys: self.rules.load().policy_set().evicts_all_keys(database),
+            memory_limit: self.router().memory_budget().limit,
+            evicts_all_keys: self.rules().policy_set().evicts_all_keys(database),
             expired_entries: held.iter().map(|replica| replica.expired_entries()).sum(),
             evicted_entries: held.iter().map(|replica| replica.evicted_entries()).sum(),
         }

@@ -2,18 +2,24 @@
 //! one hop. If neither can serve it, the read fails, or is served stale if the request or
 //! failover mode allows that.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, Token, reason, v1};
-use holdfast_raft::{CallError, Deadline, Leader, ReadError, ReadRequirement, Replica, Route};
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, join_all},
+};
+use holdfast_proto::{Key, reason, v1};
+use holdfast_raft::{CallError, Deadline, Leader, ReadError, ReadRequirement, Replica};
 use tracing::{Instrument as _, Span};
 
 use super::options::ReadOptions;
 use crate::{
-    cache::Cache,
+    cache::{Settings, not_caught_up, relay::while_in_service, router::Router},
     error::{Error, error_of},
     policy::millis,
-    request::Waiting,
+    refresh::Refresher,
+    request::{Waiting, waiting_for},
+    telemetry::metrics::Metrics,
 };
 
 /// How long a read that needs the leader waits for one: enough for an election.
@@ -47,10 +53,20 @@ pub(crate) enum ReadRoute {
     Leader(v1::BatchGetResponse),
 }
 
-impl Cache {
+part! {
+    /// Holds a read until a replica meets its consistency requirement.
+    pub(crate) struct ConsistencyGate {
+        router: Router,
+        refresher: Arc<Refresher>,
+        settings: Settings,
+        metrics: Arc<Metrics>,
+    }
+}
+
+impl ConsistencyGate {
     /// Waits until this replica may serve the read, or forwards `keys` to the leader. Does nothing for
     /// a read without a consistency requirement.
-    pub(crate) async fn route_read(
+    pub(super) async fn route_read(
         &self,
         replica: &Arc<Replica>,
         keys: &[Key],
@@ -60,10 +76,7 @@ impl Cache {
     ) -> Result<ReadRoute, Error> {
         if replica.must_catch_up() {
             if hop == Hop::Forwarded {
-                return Err(Error::new(
-                    reason::NOT_READY,
-                    "this replica has not caught up with its leader; retry on another node",
-                ));
+                return Err(not_caught_up());
             }
             let route = self.route_to_leader(replica, keys, options, LEADER_TIMEOUT, deadline);
             return Box::pin(route).await;
@@ -87,14 +100,14 @@ impl Cache {
                 let leader_timeout = deadline.at_most(LEADER_TIMEOUT);
                 match replica.wait_until_level(wanted, &leader_timeout).await {
                     Ok(()) => Ok(ReadRoute::Local),
-                    Err(error) => Err(self.with_leader_hint(replica, error.into())),
+                    Err(error) => Err(self.router.with_leader_hint(replica, error.into())),
                 }
             }
             ReadError::Behind { .. } if hop == Hop::Allowed => {
                 let route = self.route_to_leader(replica, keys, options, leader_timeout, deadline);
                 Box::pin(route).await
             }
-            _ => Err(self.with_leader_hint(replica, behind.clone().into())),
+            _ => Err(self.router.with_leader_hint(replica, behind.clone().into())),
         };
         route.or_else(|error| {
             // Failover mode may have begun during the wait.
@@ -109,34 +122,13 @@ impl Cache {
             return false;
         };
         let is_own_epoch = || {
-            let peers = self.replicas.peers();
+            let peers = self.router.peers();
             peers.is_some_and(|peers| peers.identity().epoch == token.epoch())
         };
         self.refresher.is_failing_over(replica)
             && options.params.on_behind != i32::from(v1::OnBehind::Error)
             && !replica.has_seen(&options.requirement)
             && is_own_epoch()
-    }
-
-    /// Returns whether the replica of `key` lacks what `token` requires, and is not worth waiting for.
-    pub(crate) fn is_far_behind(&self, key: &[u8], token: &[u8]) -> bool {
-        let replica = self.replicas.route(key).and_then(Route::local);
-        replica.is_some_and(|replica| {
-            let lacks = |token: Token| token.revision(replica.shard()) > replica.applied().revision;
-            is_replaying(&replica) && Token::decode(token).ok().flatten().is_some_and(lacks)
-        })
-    }
-
-    /// Returns the part of `token` for the shards whose replicas are worth waiting for.
-    pub(crate) fn without_replaying_shards(&self, token: &Token) -> Token {
-        let mut rest = Token::new(token.epoch());
-        for (shard, revision) in token.seen() {
-            let replica = self.replicas.route_to(shard).and_then(Route::local);
-            if replica.is_none_or(|replica| !is_replaying(&replica)) {
-                rest.see(shard, revision);
-            }
-        }
-        rest
     }
 
     /// Handles a read for which this replica is behind and forwarding failed.
@@ -155,7 +147,7 @@ impl Cache {
             Ok(ReadRoute::LocalStale)
         } else {
             // Another node may be far enough, even without a leader.
-            Err(self.with_leader_hint(replica, behind.into()))
+            Err(self.router.with_leader_hint(replica, behind.into()))
         }
     }
 
@@ -216,7 +208,7 @@ impl Cache {
                 None => Error::no_leader(),
             };
             if election_deadline.has_passed() || replica.cut_off_for().is_some() {
-                return Err(self.with_leader_hint(replica, failed));
+                return Err(self.router.with_leader_hint(replica, failed));
             }
             tokio::select! {
                 () = self.caught_up(replica, options, deadline) => return Ok(ReadRoute::Local),
@@ -239,7 +231,7 @@ impl Cache {
     }
 
     /// Sends a read to the leader.
-    pub(crate) async fn forward_read(
+    pub(super) async fn forward_read(
         &self,
         replica: &Replica,
         leader: Leader,
@@ -247,11 +239,11 @@ impl Cache {
         options: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<v1::BatchGetResponse, Error> {
-        let peers = self.peers()?;
+        let peers = self.router.require_peers()?;
         let header = replica.header(leader.id);
         let request = options.peer_request(keys.iter().map(|key| key.as_bytes().clone()).collect());
         let may_be_ignored = replica.feature_level() < READ_OPTIONS_SINCE_LEVEL;
-        let sent = self.replicas.clock().monotonic();
+        let sent = self.router.clock().monotonic();
         let waits = self.start_wait("forwarded");
         let response = peers
             .call(header, deadline, request)
@@ -262,7 +254,7 @@ impl Cache {
                 CallError::Refused(status) => error_of(&status).unwrap_or_else(Error::no_leader),
                 _ => Error::no_leader(),
             })?;
-        let waited = self.replicas.clock().monotonic().saturating_sub(sent);
+        let waited = self.router.clock().monotonic().saturating_sub(sent);
         let is_too_old = |result: &v1::BatchGetResult| {
             // Rounded up, so that the read's own fetch never seems to precede it.
             let waited = millis(waited).saturating_add(1);
@@ -280,6 +272,66 @@ impl Cache {
                 "results are missing",
             )),
         }
+    }
+
+    /// Waits for the consistency requirement of a read that is not forwarded. Returns false if the
+    /// replica is behind and the request or failover mode allows that. Errors carry a leader hint.
+    pub(crate) async fn wait_for_local_read(
+        &self,
+        replica: &Replica,
+        options: &ReadOptions,
+        deadline: &Deadline,
+    ) -> Result<bool, Error> {
+        self.router.check_caught_up(replica)?;
+        let timeout = self.settings.session_wait;
+        let result = replica.wait_until_seen(&options.requirement, timeout, deadline);
+        let result = match result.await {
+            // The read is not forwarded, so it may wait until its deadline.
+            Err(ReadError::Behind { wanted, .. }) if !options.allows_stale => {
+                replica.wait_until_level(wanted, deadline).await
+            }
+            result => result,
+        };
+        match result {
+            Ok(()) => Ok(true),
+            Err(_) if self.serves_behind(replica, options) => Ok(false),
+            Err(ReadError::Behind { .. } | ReadError::TooOld { .. }) if options.allows_stale => {
+                Ok(false)
+            }
+            Err(error) => Err(self.router.with_leader_hint(replica, error.into())),
+        }
+    }
+
+    /// Starts a ReadIndex round on each replica for a number of reads, and returns whether all succeed.
+    pub(super) fn read_index(
+        &self,
+        replicas: Vec<Arc<Replica>>,
+        reads: usize,
+        deadline: Deadline,
+    ) -> BoxFuture<'static, bool> {
+        self.metrics.reads_waited("read_index", reads as u64);
+        let rounds = replicas.into_iter().map(|replica| {
+            let deadline = deadline.clone();
+            async move {
+                let (all, timeout) = (ReadRequirement::Everything, deadline.left());
+                let round = pin!(replica.wait_until_seen(&all, timeout, &deadline));
+                // A replica that has not caught up since it joined forwards its reads.
+                !replica.must_catch_up()
+                    && matches!(while_in_service(&replica, round).await, Some(Ok(())))
+            }
+        });
+        let rounds = join_all(rounds);
+        async { !rounds.await.contains(&false) }.boxed()
+    }
+
+    /// Counts a wait, and times it until the guard is dropped.
+    pub(crate) fn start_wait(&self, why: &'static str) -> Waiting {
+        self.metrics.read_waited(why);
+        waiting_for(why)
+    }
+
+    pub(super) fn session_wait(&self) -> Duration {
+        self.settings.session_wait
     }
 }
 

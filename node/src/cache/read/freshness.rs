@@ -11,40 +11,80 @@
 //! In failover mode, the overlay's entry takes the place of the stored one if the read allows that.
 //! An entry from a source that this node has given up counts as invalidated.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use holdfast_proto::{
     Key,
+    peer::TxnOpResult,
     timeline::{Millis, Phase},
     v1,
 };
-use holdfast_raft::{Replica, View};
+use holdfast_raft::View;
 
 use super::{
     ShardRead, Stage,
     answer::{self, UpstreamStatus},
+    hits::plain_hit,
     options::FetchOptions,
-    provenance::{FetchStatus, ForwardReason, Provenance},
-    wait::{KeyRead, Wait, WaitOutcome},
+    provenance::ForwardReason,
+    session::{last_change, reflects_replica},
+    wait::Wait,
 };
 use crate::{
-    cache::Cache,
+    cache::checked_key,
     error::Error,
-    policy::{Policy, Read, directives, millis, rules::Rules},
-    refresh::is_due,
+    policy::{
+        Policy, Read, directives, millis,
+        rules::{CurrentRules, Rules},
+    },
+    refresh::{Refresher, is_due},
+    telemetry::metrics::Metrics,
 };
 
-/// The result of a read that waited for an upstream.
-pub(super) enum Resolved {
-    Local(v1::Answer),
-    /// The leader answered, because this replica lags or has other policies.
-    Leader(v1::BatchGetResponse),
+part! {
+    /// Turns stored entries into answers, and reports the reads to the refresher.
+    pub(in crate::cache) struct Evaluator {
+        rules: CurrentRules,
+        refresher: Arc<Refresher>,
+        metrics: Arc<Metrics>,
+    }
 }
 
-impl Cache {
+impl Evaluator {
+    /// Evaluates an entry like [`Self::evaluate`], and records the change that the answer reflects.
+    #[inline]
+    pub(super) fn evaluate_in_session(
+        &self,
+        shard: &mut ShardRead,
+        rules: &Rules,
+        fetch: &FetchOptions,
+        key: &Key,
+        view: Option<View>,
+    ) -> Result<v1::Answer, Stage> {
+        let changed = last_change(&shard.replica, key, view.as_ref());
+        let (replica, now) = (&*shard.replica, shard.now);
+        if fetch.takes_any_fresh_value()
+            && let Some(view) = &view
+            && let Some(policy) = plain_hit(&self.refresher, replica, rules, key, view, now)
+        {
+            self.refresher
+                .note_hit(replica, key, view, policy.is_some(), now);
+            shard.local_keys += 1;
+            shard.require(changed);
+            let status = self.upstream_status(key, false, policy);
+            return Ok(answer::stored(view, now, status));
+        }
+        let evaluated = self.evaluate(shard, rules, fetch, key, view);
+        if evaluated.as_ref().is_ok_and(reflects_replica) {
+            shard.require(changed);
+        }
+        evaluated
+    }
+
     /// Returns the answer for an entry, or the stage in which the read waits for the upstream.
     #[inline]
-    pub(super) fn evaluate(
+    fn evaluate(
         &self,
         shard: &mut ShardRead,
         rules: &Rules,
@@ -110,7 +150,7 @@ impl Cache {
             }
             (_, Some(_)) => Wait::Miss,
             (_, None) => {
-                let compare = || self.leader_policies_differ(&shard.replica, rules);
+                let compare = || self.refresher.judged_by(&shard.replica, rules).is_some();
                 // The leader's policies may give the key an upstream.
                 if !*shard.leader_policies_differ.get_or_insert_with(compare) {
                     return Ok(answer::miss(UpstreamStatus::default()));
@@ -125,77 +165,6 @@ impl Cache {
             (Some(_), _) => ForwardReason::Stale,
         };
         Err(Stage::Upstream(Box::new(wait), reason))
-    }
-
-    /// Waits as [`Self::evaluate`] decided, and builds the answer.
-    pub(super) async fn resolve(
-        &self,
-        read: KeyRead<'_>,
-        wait: Wait,
-        reason: ForwardReason,
-    ) -> Result<(Resolved, Provenance), Error> {
-        let (key, policy) = (read.key, read.rules.policy(read.key));
-        let mut outcome = Box::pin(self.wait(read, wait, policy)).await?;
-        // If the overlay has kept the value, its entry has the age and the lifetime.
-        if let WaitOutcome::Unstored { value, .. } = &outcome
-            && let Some(view) = self.read_overlay(read)
-            && view.value().as_ref() == Some(value)
-        {
-            outcome = WaitOutcome::Stored(view, FetchStatus::Succeeded);
-        }
-        // A reload during the wait counts too.
-        if let WaitOutcome::Stored(view, _) = &mut outcome {
-            *view = self
-                .rules
-                .load()
-                .judge(key, view.clone(), read.replica.now());
-        }
-        let provenance = match &outcome {
-            WaitOutcome::Stored(_, status) => Provenance::Upstream(reason, *status),
-            WaitOutcome::Leader(_) if policy.is_none() => Provenance::Unknown,
-            WaitOutcome::Unstored { .. } | WaitOutcome::Leader(_) | WaitOutcome::Absent => {
-                Provenance::Upstream(reason, FetchStatus::Succeeded)
-            }
-            WaitOutcome::NoUpstream => Provenance::Cache,
-        };
-        let answer = match outcome {
-            WaitOutcome::Stored(view, FetchStatus::Succeeded) => {
-                // A value can be stale on arrival. That is no error, and no reason to fetch it again.
-                self.refresher.note_read(key, false);
-                let mut answer = self.stored_answer(key, &view, read.replica.now(), policy);
-                if answer.state() == v1::State::StaleOnError {
-                    answer.set_state(v1::State::Stale);
-                }
-                answer
-            }
-            WaitOutcome::Stored(view, _) => {
-                let uses_overlay = self.uses_overlay(read);
-                self.serve(key, &view, read.replica.now(), policy, uses_overlay)
-            }
-            WaitOutcome::Unstored {
-                value,
-                content_type,
-                times,
-            } => {
-                self.refresher.note_read(key, false);
-                let upstream = policy.map_or("", |policy| &*policy.upstream);
-                let age_ms = times.map_or(0, |times| times.age_at(read.replica.now()));
-                answer::unstored(value, content_type, age_ms, upstream)
-            }
-            WaitOutcome::Absent => answer::miss(self.absent_upstream_status(key, policy)),
-            WaitOutcome::NoUpstream => answer::miss(UpstreamStatus::default()),
-            WaitOutcome::Leader(response) => return Ok((Resolved::Leader(response), provenance)),
-        };
-        Ok((Resolved::Local(answer), provenance))
-    }
-
-    /// Returns whether another node leads the shard and is known to have other policies.
-    pub(in crate::cache) fn leader_policies_differ(
-        &self,
-        replica: &Replica,
-        rules: &Rules,
-    ) -> bool {
-        self.refresher.judged_by(replica, rules).is_some()
     }
 
     /// Returns whether the origin forbids serving this stale value and is not known to be failing.
@@ -243,7 +212,7 @@ impl Cache {
 
     /// Builds the answer for a stored entry, and reports the read to the refresher.
     #[inline]
-    fn serve(
+    pub(super) fn serve(
         &self,
         key: &Key,
         view: &View,
@@ -296,6 +265,25 @@ impl Cache {
             refresh_due: due,
             ..answer::stored(view, now, self.upstream_status(key, due, policy))
         }
+    }
+
+    /// Builds the answer for a Get that a transaction ran at the log time `at`.
+    pub(in crate::cache) fn txn_answer(
+        &self,
+        key: Bytes,
+        result: TxnOpResult,
+        at: Millis,
+    ) -> Result<v1::Answer, Error> {
+        let key = checked_key(key)?;
+        let rules = self.rules.load_full();
+        let policy = rules.policy(&key);
+        Ok(match result.entry {
+            Some(entry) => v1::Answer {
+                value: result.value,
+                ..self.stored_answer(&key, &rules.judge(&key, View::from(*entry), at), at, policy)
+            },
+            None => answer::miss(self.absent_upstream_status(&key, policy)),
+        })
     }
 }
 

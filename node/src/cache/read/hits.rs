@@ -15,9 +15,12 @@ use holdfast_raft::{InMemory, MemoryProbe, MemoryReader, ReadRequirement, Replic
 use smallvec::SmallVec;
 
 use crate::{
-    cache::Cache,
-    policy::{Policy, Read, rules::Rules},
-    refresh::is_due,
+    cache::router::Router,
+    policy::{
+        Policy, Read,
+        rules::{CurrentRules, Rules},
+    },
+    refresh::{Refresher, is_due},
 };
 
 /// The keys whose cache misses overlap.
@@ -25,7 +28,7 @@ pub(crate) const STAGED_KEYS: usize = 16;
 
 /// Lookups of one session that share a set of policies, and a consistency check in each shard.
 pub(crate) struct HitBatch<'a> {
-    cache: &'a Cache,
+    reader: &'a HitReader,
     rules: Guard<Arc<Rules>>,
     requirement: ReadRequirement,
     shards: SmallVec<[ShardHits<'a>; 1]>,
@@ -57,12 +60,21 @@ struct ShardHits<'a> {
     required: Cell<Option<Revision>>,
 }
 
-impl Cache {
+part! {
+    /// Looks up borrowed keys in the memory of this node.
+    pub(crate) struct HitReader {
+        router: Router,
+        rules: CurrentRules,
+        refresher: Arc<Refresher>,
+    }
+}
+
+impl HitReader {
     /// Returns a batch for reads that must be at least as new as `session`.
     #[inline]
-    pub(crate) fn hit_batch(&self, session: &Token) -> HitBatch<'_> {
+    pub(crate) fn batch(&self, session: &Token) -> HitBatch<'_> {
         HitBatch {
-            cache: self,
+            reader: self,
             rules: self.rules.load(),
             requirement: if session.is_empty() {
                 ReadRequirement::Anything
@@ -75,45 +87,45 @@ impl Cache {
 
     /// Loads the entries of keys into the CPU's cache together, ahead of their lookups.
     pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        let mut batch = self.hit_batch(&Token::default());
+        let mut batch = self.batch(&Token::default());
         let staged: SmallVec<[_; STAGED_KEYS]> = keys.filter_map(|key| batch.stage(key)).collect();
         batch.prefetch(&staged);
     }
 
     /// Returns whether a key has an upstream, and is not a plain hit now.
     pub(crate) fn may_wait_for_upstream(&self, key: &[u8]) -> bool {
-        let mut batch = self.hit_batch(&Token::default());
+        let mut batch = self.batch(&Token::default());
         batch.rules.policy_set().sourced(key).0.is_some()
             && batch
                 .stage(key)
                 .is_none_or(|staged| batch.look_up(&staged).is_none())
     }
+}
 
-    /// Returns the key's policy, if it has one, provided that the entry is a plain hit.
-    #[inline]
-    pub(super) fn plain_hit<'r>(
-        &self,
-        replica: &Replica,
-        rules: &'r Rules,
-        key: &[u8],
-        view: &View,
-        now: Millis,
-    ) -> Option<Option<&'r Policy>> {
-        if view.phase(now) != Phase::Fresh || view.is_negative() || self.refresher.has_outage() {
-            return None;
-        }
-        let (policy, source) = rules.policy_set().sourced(key);
-        let is_plain = match policy {
-            None => !view.is_due(now),
-            Some(policy) => {
-                policy.read != Read::NetworkFirst
-                    && !is_due(view, policy, now)
-                    && !source.differs_from(view)
-                    && !self.refresher.is_failing_over(replica)
-            }
-        };
-        is_plain.then_some(policy)
+/// Returns the key's policy, if it has one, provided that the entry is a plain hit.
+#[inline]
+pub(super) fn plain_hit<'r>(
+    refresher: &Refresher,
+    replica: &Replica,
+    rules: &'r Rules,
+    key: &[u8],
+    view: &View,
+    now: Millis,
+) -> Option<Option<&'r Policy>> {
+    if view.phase(now) != Phase::Fresh || view.is_negative() || refresher.has_outage() {
+        return None;
     }
+    let (policy, source) = rules.policy_set().sourced(key);
+    let is_plain = match policy {
+        None => !view.is_due(now),
+        Some(policy) => {
+            policy.read != Read::NetworkFirst
+                && !is_due(view, policy, now)
+                && !source.differs_from(view)
+                && !refresher.is_failing_over(replica)
+        }
+    };
+    is_plain.then_some(policy)
 }
 
 impl PlainAnswer {
@@ -132,7 +144,7 @@ impl HitBatch<'_> {
     /// another node.
     #[inline]
     pub(crate) fn stage<'k>(&mut self, key: &'k [u8]) -> Option<StagedKey<'k>> {
-        let route = self.cache.replicas.route(key)?;
+        let route = self.reader.router.route(key)?;
         let known = self
             .shards
             .iter()
@@ -169,19 +181,20 @@ impl HitBatch<'_> {
     /// Returns a key's answer if it is plain. Has no effect until [`Self::accept`].
     #[inline]
     pub(crate) fn look_up(&self, staged: &StagedKey<'_>) -> Option<PlainAnswer> {
-        let (cache, shard, key) = (self.cache, &self.shards[staged.shard], staged.key);
+        let (shard, key) = (&self.shards[staged.shard], staged.key);
+        let (refresher, rules) = (&*self.reader.refresher, &**self.rules);
         match shard.memory.peek(&staged.probe, key) {
             // A newer entry may belong to a batch of writes that is only partly in memory.
             InMemory::Found(view) if view.version() <= shard.revision => {
-                let policy = cache.plain_hit(&shard.replica, &self.rules, key, &view, shard.now)?;
+                let policy = plain_hit(refresher, &shard.replica, rules, key, &view, shard.now)?;
                 Some(PlainAnswer {
                     view: Some(view),
                     has_upstream: policy.is_some(),
                 })
             }
             InMemory::Absent => {
-                let has_upstream = self.rules.policy_set().sourced(key).0.is_some()
-                    || cache.leader_policies_differ(&shard.replica, &self.rules);
+                let has_upstream = rules.policy_set().sourced(key).0.is_some()
+                    || refresher.judged_by(&shard.replica, rules).is_some();
                 (!has_upstream).then_some(PlainAnswer {
                     view: None,
                     has_upstream,
@@ -206,7 +219,7 @@ impl HitBatch<'_> {
         let changed = match &answer.view {
             Some(view) => {
                 shard.memory.count_hit(&staged.probe, key);
-                let refresher = &self.cache.refresher;
+                let refresher = &self.reader.refresher;
                 refresher.note_hit(&shard.replica, key, view, answer.has_upstream, shard.now);
                 view.changed()
             }
@@ -223,7 +236,7 @@ impl HitBatch<'_> {
         {
             if let Some(required) = required.get()
                 && (session.is_empty() || required > session.revision(replica.shard()))
-                && let Some(peers) = self.cache.replicas.peers()
+                && let Some(peers) = self.reader.router.peers()
             {
                 let mut token = Token::new(peers.identity().epoch);
                 token.see(replica.shard(), required.min(replica.visible()));

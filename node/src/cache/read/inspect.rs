@@ -1,11 +1,10 @@
 //! Inspect: reports and explains the state of a key. It has no side effects: it does not count as a
 //! read, send a refresh hint or start a fetch.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key,
     peer::{TombstoneRecord, UpstreamRecord},
     timeline::{FOREVER, Millis, Phase, timestamp},
     v1::{self, FailureClass, Origin},
@@ -14,14 +13,17 @@ use holdfast_raft::{Inspected, KeyLease, Replica, View};
 
 use super::{
     answer::{self, UpstreamStatus},
+    freshness::Evaluator,
     options::{ConsistencyParams, ReadOptions},
     session::{furthest_read, last_change, request_token},
 };
 use crate::{
-    cache::{Cache, fanout::query::Query},
+    cache::{
+        Cache, checked_key, fanout::query::Query, router::Router, watch::start::SessionTokens,
+    },
     error::Error,
-    policy::{Eviction, Policies, Policy, Refresh, Retention},
-    refresh::Failure,
+    policy::{Eviction, Policies, Policy, Refresh, Retention, rules::CurrentRules},
+    refresh::{Failure, Refresher},
     request::Call,
 };
 
@@ -46,30 +48,41 @@ impl Cache {
         request: v1::InspectRequest,
         call: &Call,
     ) -> Result<v1::InspectResponse, Error> {
-        let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
-        let options = ReadOptions::parse(ConsistencyParams {
-            consistency: request.consistency,
-            token: request.token,
-            max_staleness: request.max_staleness,
-            on_behind: request.on_behind,
-        })?;
-        let route = self.route_of(&key)?;
+        let key = checked_key(request.key.clone())?;
+        let options = ReadOptions::parse(ConsistencyParams::from(&request))?;
+        let route = self.router().route_of(&key)?;
         let query = Query::Inspect(key.into());
-        let answer = self.query(route, &query, &options, &call.deadline).await?;
+        let answer = self
+            .fanout()
+            .query(route, &query, &options, &call.deadline)
+            .await?;
         let incomplete = || Error::internal("a holder returned no inspection", "it is missing");
         answer.response.inspected.ok_or_else(incomplete)
     }
+}
 
+part! {
+    /// Explains the state of a key on a replica of this node.
+    pub(in crate::cache) struct Inspector {
+        router: Router,
+        tokens: Arc<SessionTokens>,
+        rules: CurrentRules,
+        refresher: Arc<Refresher>,
+        evaluator: Arc<Evaluator>,
+    }
+}
+
+impl Inspector {
     /// Inspects a key on a replica that the caller has waited for.
-    pub(in crate::cache) async fn inspect_replica(
+    pub(in crate::cache) async fn inspect(
         &self,
         replica: &Replica,
         key: Bytes,
         options: &ReadOptions,
         stale: bool,
     ) -> Result<v1::InspectResponse, Error> {
-        let key = Key::new(key).map_err(|invalid| Error::key("key", invalid))?;
-        let revisions = self.shard_revisions();
+        let key = checked_key(key)?;
+        let revisions = self.tokens.shard_revisions();
         let read_position = replica.standing();
         let inspected = replica.inspect(&key).await;
         let Inspected {
@@ -86,9 +99,9 @@ impl Cache {
         let policy = matched.as_ref().map(|matched| matched.policy);
         let live = view.as_ref().filter(|view| view.is_live(now));
         let status = match live {
-            None => self.absent_upstream_status(&key, policy),
+            None => self.evaluator.absent_upstream_status(&key, policy),
             Some(view) => {
-                let status = self.upstream_status(&key, true, policy);
+                let status = self.evaluator.upstream_status(&key, true, policy);
                 let failure = status.failure.filter(|_| view.is_due(now));
                 UpstreamStatus { failure, ..status }
             }
@@ -132,7 +145,9 @@ impl Cache {
             .chain(outdated)
             .chain(eviction)
             .chain(lease);
-        let (position, mut token) = self.position(&*self.peers()?, &[(replica, read_position)]);
+        let (position, mut token) = self
+            .router
+            .position(&*self.router.require_peers()?, &[(replica, read_position)]);
         let session = request_token(options).revision(replica.shard());
         let changed = last_change(replica, &key, view.as_ref());
         token.narrow(replica.shard(), changed.max(session));
@@ -144,7 +159,7 @@ impl Cache {
             token: token.with_other_shards(&revisions).encode(),
             why: why.collect(),
             shard: replica.shard(),
-            slot: self.replicas.slot_of(&key).map_or(0, |slot| slot.0.into()),
+            slot: self.router.slot_of(&key).map_or(0, |slot| slot.0.into()),
             now: timestamp(now),
             entry: view.as_ref().map(|view| stored_entry(view, in_memory)),
             tombstone_revision: tombstone.map(|tombstone| tombstone.revision),

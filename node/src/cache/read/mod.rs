@@ -14,10 +14,10 @@ pub(super) mod answer;
 pub(crate) mod atomic;
 mod batch_get;
 pub(super) mod census;
-mod forward;
-mod freshness;
+pub(super) mod forward;
+pub(super) mod freshness;
 pub(crate) mod hits;
-mod inspect;
+pub(super) mod inspect;
 pub(super) mod options;
 pub(crate) mod provenance;
 pub(crate) mod remote;
@@ -37,14 +37,28 @@ use holdfast_raft::{InMemory, ReadPosition, ReadRequirement, Replica};
 
 pub(super) use self::forward::is_replaying;
 use self::{
+    forward::ConsistencyGate,
+    freshness::Evaluator,
+    hits::HitReader,
     options::{ConsistencyParams, FetchOptions, ReadOptions},
     provenance::{ForwardReason, Provenance},
-    remote::{RemoteGet, RemoteRead},
+    remote::{RemoteGet, RemoteRead, RemoteReads},
     storage::PreloadedKeys,
     wait::Wait,
 };
-use super::{Cache, lease, merge_replica_info};
-use crate::{error::Error, policy::rules::Rules, request::Call};
+use super::{
+    checked_key,
+    lease::{self, Leases},
+    merge_replica_info,
+    router::Router,
+    watch::start::SessionTokens,
+};
+use crate::{
+    error::Error,
+    policy::rules::{CurrentRules, Rules},
+    refresh::Refresher,
+    request::Call,
+};
 
 /// Reads that arrive together. They share one set of policies, and one position in each shard.
 pub(crate) struct ReadBatch {
@@ -70,7 +84,7 @@ pub(crate) enum Lookup {
     Pending(PendingRead),
 }
 
-/// A Get that memory cannot answer. [`Cache::resume_get`] continues it.
+/// A Get that memory cannot answer. [`ReadPath::resume_get`] continues it.
 pub(crate) enum PendingRead {
     /// A batch of one.
     Key(Box<ReadBatch>),
@@ -121,17 +135,24 @@ enum Stage {
     Upstream(Box<Wait>, ForwardReason),
 }
 
-impl Cache {
-    pub async fn get(
-        &self,
-        request: v1::GetRequest,
-        call: &Call,
-    ) -> Result<v1::GetResponse, Error> {
-        Ok(self.get_with_provenance(request, call).await?.0)
+part! {
+    /// Runs both stages for Gets and BatchGets.
+    pub(crate) struct ReadPath {
+        router: Router,
+        tokens: Arc<SessionTokens>,
+        rules: CurrentRules,
+        refresher: Arc<Refresher>,
+        gate: Arc<ConsistencyGate>,
+        evaluator: Arc<Evaluator>,
+        hits: Arc<HitReader>,
+        remote: Arc<RemoteReads>,
+        leases: Arc<Leases>,
     }
+}
 
-    /// Reads like [`Self::get`], and also reports whether the read went to the upstream.
-    pub(crate) async fn get_with_provenance(
+impl ReadPath {
+    /// Reads one key, and also reports whether the read went to the upstream.
+    pub(crate) async fn get(
         &self,
         request: v1::GetRequest,
         call: &Call,
@@ -145,7 +166,7 @@ impl Cache {
 
     pub(crate) fn read_batch(&self) -> ReadBatch {
         ReadBatch {
-            revisions: self.shard_revisions(),
+            revisions: self.tokens.shard_revisions(),
             ..self.session_batch()
         }
     }
@@ -153,17 +174,7 @@ impl Cache {
     /// Returns a batch whose token no watch starts from. It does not visit the shards that it does not
     /// read.
     pub(crate) fn session_batch(&self) -> ReadBatch {
-        ReadBatch {
-            rules: self.rules.load_full(),
-            options: ReadOptions::default(),
-            session: Token::default(),
-            omits_watch_hints: false,
-            revisions: Vec::new(),
-            shards: Vec::new(),
-            remote: Vec::new(),
-            is_atomic: false,
-            preloaded: PreloadedKeys::default(),
-        }
+        ReadBatch::new(self.rules.load_full())
     }
 
     /// Validates a Get and looks it up in memory.
@@ -177,7 +188,7 @@ impl Cache {
             return Ok(Lookup::Pending(PendingRead::Lease));
         }
         let key = batch.validate(request)?;
-        let Some(replica) = self.route_of(&key)?.local() else {
+        let Some(replica) = self.router.route_of(&key)?.local() else {
             return Ok(Lookup::Pending(batch.remote_get()));
         };
         if batch.options.requirement == ReadRequirement::Everything {
@@ -213,10 +224,12 @@ impl Cache {
         let evaluated = if shard.meets(required) {
             match batch.preloaded.read(replica, &key) {
                 // Raising the shared position for a newer entry would skip changes to other keys.
-                InMemory::Found(view) if view.version() <= shard.read_position.revision => {
-                    self.evaluate_in_session(shard, rules, fetch, &key, Some(view))
-                }
-                InMemory::Absent => self.evaluate_in_session(shard, rules, fetch, &key, None),
+                InMemory::Found(view) if view.version() <= shard.read_position.revision => self
+                    .evaluator
+                    .evaluate_in_session(shard, rules, fetch, &key, Some(view)),
+                InMemory::Absent => self
+                    .evaluator
+                    .evaluate_in_session(shard, rules, fetch, &key, None),
                 InMemory::Found(_) | InMemory::Unknown => Err(Stage::Storage),
             }
         } else {
@@ -270,10 +283,11 @@ impl Cache {
             if let Some(error) = failures.flatten().next() {
                 return Err(error.clone());
             }
-            let first = self.replicas.first();
+            let first = self.router.first();
             local.extend(first.map(|first| (&**first, first.standing())));
         }
-        let (mut position, mut token) = self.position(&*self.peers()?, &local);
+        let (mut position, mut token) =
+            self.router.position(&*self.router.require_peers()?, &local);
         if !batch.omits_watch_hints {
             for shard in shards() {
                 token.narrow(shard.replica.shard(), shard.required);
@@ -310,9 +324,37 @@ impl Cache {
         }
         Ok((position, token.with_other_shards(&batch.revisions).encode()))
     }
+
+    /// Returns the revisions that a batch's local answers require, without a watch position.
+    pub(crate) fn required_by(&self, batch: &ReadBatch) -> Token {
+        let Some(peers) = self.router.peers() else {
+            return Token::default();
+        };
+        let mut token = Token::new(peers.identity().epoch);
+        for shard in batch.shards.iter().filter(|shard| shard.local_keys > 0) {
+            let replica = &shard.replica;
+            token.see(replica.shard(), shard.required.min(replica.visible()));
+        }
+        token
+    }
 }
 
 impl ReadBatch {
+    #[inline]
+    fn new(rules: Arc<Rules>) -> Self {
+        Self {
+            rules,
+            options: ReadOptions::default(),
+            session: Token::default(),
+            omits_watch_hints: false,
+            revisions: Vec::new(),
+            shards: Vec::new(),
+            remote: Vec::new(),
+            is_atomic: false,
+            preloaded: PreloadedKeys::default(),
+        }
+    }
+
     /// Prepares the batch for a Get whose response covers no earlier one. The parsed options stay.
     pub(in crate::cache) fn forget_reads(&mut self) {
         self.shards.clear();
@@ -337,7 +379,7 @@ impl ReadBatch {
     fn validate(&mut self, request: &v1::GetRequest) -> Result<Key, Error> {
         lease::reject_lease_fields(request)?;
         let fetch = FetchOptions::of(request)?;
-        let key = Key::new(request.key.clone()).map_err(|invalid| Error::key("key", invalid))?;
+        let key = checked_key(request.key.clone())?;
         self.use_options(request, fetch)?;
         Ok(key)
     }
@@ -345,7 +387,7 @@ impl ReadBatch {
     #[inline]
     fn use_options(&mut self, request: &v1::GetRequest, fetch: FetchOptions) -> Result<(), Error> {
         if !self.options.params.is_of(request) {
-            self.set_options(ReadOptions::parse(ConsistencyParams::of(request))?);
+            self.set_options(ReadOptions::parse(ConsistencyParams::from(request))?);
         }
         self.options.fetch = fetch.check()?;
         Ok(())
@@ -484,18 +526,7 @@ mod tests {
     use crate::error::Code;
 
     fn check(request: GetRequest) -> Result<Key, Error> {
-        let mut batch = ReadBatch {
-            rules: Arc::default(),
-            options: ReadOptions::default(),
-            session: Token::default(),
-            omits_watch_hints: false,
-            revisions: Vec::new(),
-            shards: Vec::new(),
-            remote: Vec::new(),
-            is_atomic: false,
-            preloaded: PreloadedKeys::default(),
-        };
-        batch.validate(&request)
+        ReadBatch::new(Arc::default()).validate(&request)
     }
 
     fn wrong(change: impl FnOnce(&mut GetRequest)) -> (Code, String) {

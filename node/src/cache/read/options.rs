@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_proto::{
     Token,
-    peer::ReadRequest,
+    peer::{QueryShardRequest, ReadRequest},
     timeline::Millis,
     v1::{self, Consistency, FetchOnMiss, OnBehind},
 };
@@ -63,25 +63,25 @@ impl Default for ReadOptions {
     }
 }
 
+macro_rules! consistency_from {
+    ($($request:ty),+) => {$(
+        impl From<&$request> for ConsistencyParams {
+            fn from(request: &$request) -> Self {
+                Self {
+                    consistency: request.consistency,
+                    token: request.token.clone(),
+                    max_staleness: request.max_staleness,
+                    on_behind: request.on_behind,
+                }
+            }
+        }
+    )+};
+}
+
+consistency_from! { v1::GetRequest, v1::BatchGetRequest, v1::AtomicGetRequest, v1::ScanRequest }
+consistency_from! { v1::InspectRequest, v1::PreviewRequest, QueryShardRequest, ReadRequest }
+
 impl ConsistencyParams {
-    pub(super) fn of(request: &v1::GetRequest) -> Self {
-        Self {
-            consistency: request.consistency,
-            token: request.token.clone(),
-            max_staleness: request.max_staleness,
-            on_behind: request.on_behind,
-        }
-    }
-
-    pub(super) fn of_batch(request: &v1::BatchGetRequest) -> Self {
-        Self {
-            consistency: request.consistency,
-            token: request.token.clone(),
-            max_staleness: request.max_staleness,
-            on_behind: request.on_behind,
-        }
-    }
-
     /// Returns whether `request` has these parameters.
     #[inline]
     pub(super) fn is_of(&self, request: &v1::GetRequest) -> bool {
@@ -216,13 +216,7 @@ impl ReadOptions {
 
     /// Validates a read that another node has sent.
     pub(super) fn of_peer(read: &ReadRequest, allows_overlay: bool) -> Result<Self, Error> {
-        let params = ConsistencyParams {
-            consistency: read.consistency,
-            token: read.token.clone(),
-            max_staleness: read.max_staleness,
-            on_behind: read.on_behind,
-        };
-        super::batch_get::check(&read.keys, params)?.with(FetchOptions {
+        super::batch_get::check(&read.keys, read.into())?.with(FetchOptions {
             max_age: read.max_age_ms,
             only_if_cached: read.only_if_cached,
             no_cache: read.no_cache,

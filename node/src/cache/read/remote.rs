@@ -4,6 +4,8 @@
 //! tracking, and its response describes its replica. It returns large values only once the receiving
 //! node has reserved memory for them, which takes a second round trip.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_proto::{
@@ -22,7 +24,7 @@ use holdfast_raft::Deadline;
 
 use super::{
     ReadBatch,
-    batch_get::{response_is_full, slot},
+    batch_get::slot,
     forward::Hop,
     options::ReadOptions,
     provenance::{FetchStatus, ForwardReason, Provenance},
@@ -30,12 +32,13 @@ use super::{
 };
 use crate::{
     cache::{
-        Cache,
-        relay::{response_of, unexpected_response},
+        relay::{Relay, response_of, unexpected_response},
+        router::Router,
     },
     error::Error,
-    refresh::ProxyCall,
+    refresh::{ProxyCall, Refresher},
     request::Call,
+    telemetry::metrics::Metrics,
 };
 
 /// The values that all holders together may return to a batch without a reservation.
@@ -73,8 +76,18 @@ pub(super) struct RemoteBatch<'a> {
 
 // ---- the receiving node ----
 
-impl Cache {
-    pub(crate) async fn get_from_holder(
+part! {
+    /// Has holders answer the reads of shards that this node does not hold.
+    pub(crate) struct RemoteReads {
+        router: Router,
+        refresher: Arc<Refresher>,
+        relay: Arc<Relay>,
+        metrics: Arc<Metrics>,
+    }
+}
+
+impl RemoteReads {
+    pub(crate) async fn get(
         &self,
         mut get: RemoteGet,
         request: &v1::GetRequest,
@@ -85,7 +98,7 @@ impl Cache {
             if get.value_bytes > 0 {
                 call.reserve_response(get.value_bytes).await?;
             }
-            if let Some(answer) = self.try_holder(&mut get, request, &call.deadline).await? {
+            if let Some(answer) = self.try_get(&mut get, request, &call.deadline).await? {
                 return Ok(answer);
             }
             if call.deadline.has_passed() {
@@ -94,14 +107,14 @@ impl Cache {
         }
     }
 
-    /// Returns `None` if the value needs a reservation. [`Self::get_from_holder`] continues that Get.
-    pub(crate) async fn try_holder(
+    /// Returns `None` if the value needs a reservation. [`Self::get`] continues that Get.
+    pub(crate) async fn try_get(
         &self,
         get: &mut RemoteGet,
         request: &v1::GetRequest,
         deadline: &Deadline,
     ) -> Result<Option<(v1::GetResponse, Provenance)>, Error> {
-        let (route, proxy) = (self.route_of(&request.key)?, ProxyCall::current());
+        let (route, proxy) = (self.router.route_of(&request.key)?, ProxyCall::current());
         let proxy_request = proxy.as_ref().map(|proxy| proxy.request.encode());
         let relayed = Request::Get(RelayedGet {
             request: Some(request.clone()),
@@ -112,7 +125,7 @@ impl Cache {
         if get.value_bytes == 0 {
             self.metrics.reads_routed.inc();
         }
-        let reply = self.relay_for_reply(route, relayed, deadline).await?;
+        let reply = self.relay.call_for_reply(route, relayed, deadline).await?;
         if let Some(proxy) = proxy {
             if matches!(reply.response, Some(Response::Error(_))) {
                 let error = Some(&reply.error_response[..]).filter(|error| !error.is_empty());
@@ -140,14 +153,6 @@ impl Cache {
             response.token = token.with_other_shards(&get.revisions).encode();
         }
         Ok(Some((response, provenance)))
-    }
-
-    /// Returns whether a holder read a key before its replica had what `seen` requires.
-    pub(crate) fn predates(&self, key: &[u8], response: &v1::GetResponse, seen: &Token) -> bool {
-        let (route, replica) = (self.replicas.route(key), response.replica.as_ref());
-        route.zip(replica).is_some_and(|(route, replica)| {
-            !replica.stale && replica.revision < seen.revision(route.shard())
-        })
     }
 
     /// Asks for the parts that have no response yet, all at once.
@@ -206,7 +211,7 @@ impl Cache {
         bytes_max: usize,
         is_reserved: bool,
     ) {
-        let route = self.replicas.route_to(part.shard);
+        let route = self.router.route_to(part.shard);
         let Some(route) = route.filter(|_| batch.hop == Hop::Allowed) else {
             part.response = Some(Err(Error::not_here(part.shard)));
             return;
@@ -222,7 +227,17 @@ impl Cache {
             value_bytes_max: bytes_max as u64,
             is_reserved,
         });
-        part.response = Some(self.relay(route, request, &batch.call.deadline).await);
+        part.response = Some(self.relay.call(route, request, &batch.call.deadline).await);
+    }
+
+    /// Counts answers that holders gave as served.
+    pub(crate) fn count_routed(&self, keys: usize) {
+        self.metrics.reads_routed.inc_by(keys as u64);
+    }
+
+    /// Returns the origin's last error response to a proxied request for the key.
+    pub(in crate::cache) fn proxy_error(&self, key: &[u8]) -> Option<Bytes> {
+        self.refresher.proxies.errors.get(key)
     }
 }
 
@@ -328,44 +343,6 @@ fn provenance_of(answer: &RelayedAnswer) -> Provenance {
 }
 
 // ---- the holder ----
-
-impl Cache {
-    pub(in crate::cache) async fn serve_batch_get(
-        &self,
-        relayed: RelayedBatchGet,
-        call: &Call,
-    ) -> Result<Response, Error> {
-        let read = relayed.read.unwrap_or_default();
-        let options = ReadOptions::of_peer(&read, relayed.allows_overlay)?;
-        let (mut batch, keys) = (self.session_batch(), &read.keys);
-        let mut response = if relayed.is_atomic {
-            let principal = call.principal();
-            let lookup = self.begin_attempt(&mut batch, keys, options, Hop::Allowed, principal)?;
-            self.resume_atomic(batch, keys, lookup, call).await?
-        } else {
-            self.read_keys(&mut batch, keys, options, call).await?
-        };
-        let (mut bytes, mut is_repeatable) = (0, true);
-        for result in &mut response.results {
-            let Some(KeyResult::Answer(answer)) = &result.result else {
-                continue;
-            };
-            let size = answer.value.as_ref().map_or(0, Bytes::len) as u64;
-            is_repeatable &= answer.stored || size == 0;
-            if relayed.is_reserved && size > 0 && bytes > relayed.value_bytes_max {
-                *result = slot(KeyResult::Error(response_is_full().into()));
-            }
-            bytes += size;
-        }
-        Ok(
-            if bytes > relayed.value_bytes_max && is_repeatable && !relayed.is_reserved {
-                Response::ValueBytes(bytes)
-            } else {
-                Response::BatchGet(response)
-            },
-        )
-    }
-}
 
 /// Builds a holder's response to a Get. A large value is held back only if reading it again has no effect.
 pub(in crate::cache) fn relayed_answer(

@@ -8,12 +8,15 @@ use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_proto::{
     ShardId, Token,
-    peer::{KeyCall, PlainAnswers, RelayedHits, key_call::Request, key_reply::Response},
+    peer::{PlainAnswers, RelayedHits, key_call::Request, key_reply::Response},
 };
-use holdfast_raft::{CallError, Deadline, Route};
+use holdfast_raft::{Deadline, Route};
 
-use super::hits::STAGED_KEYS;
-use crate::{cache::Cache, error::Error};
+use super::hits::{HitReader, STAGED_KEYS};
+use crate::{
+    cache::{relay::Relay, router::Router},
+    error::Error,
+};
 
 /// The length that stands for a miss.
 const MISS: i32 = -1;
@@ -41,6 +44,58 @@ struct HolderCall {
 }
 
 impl RemoteHits {
+    /// Assigns keys to this node or to their shard's best holder, until one has neither.
+    pub(crate) fn plan(router: &Router, keys: &[Bytes]) -> Self {
+        let mut hits = Self {
+            sources: Vec::with_capacity(keys.len()),
+            calls: Vec::new(),
+        };
+        let mut by_shard = vec![None; router.routes().len()];
+        for key in keys {
+            let Some(route) = router.route(key) else {
+                break;
+            };
+            let known = &mut by_shard[route.shard() as usize];
+            if known.is_none() {
+                *known = match route.local() {
+                    Some(_) => Some(None),
+                    None => hits.call_for(route).map(Some),
+                };
+            }
+            let Some(source) = *known else { break };
+            if let Some(call) = source {
+                hits.calls[call].keys.push(key.clone());
+            }
+            hits.sources.push(source);
+        }
+        hits
+    }
+
+    /// Asks all holders at once. They share `request.total_bytes_max`.
+    pub(crate) async fn ask(
+        &mut self,
+        relay: &Relay,
+        mut request: RelayedHits,
+        deadline: &Deadline,
+    ) {
+        request.total_bytes_max /= self.calls.len().max(1) as u64;
+        let mut calls = Vec::with_capacity(self.calls.len());
+        for call in &mut self.calls {
+            let keys = std::mem::take(&mut call.keys);
+            let request = Request::Hits(RelayedHits {
+                keys,
+                ..request.clone()
+            });
+            calls.push(async move {
+                let response = relay.try_call(call.holder, &call.shards, request, deadline);
+                if let Some(Response::Hits(answers)) = response.await {
+                    call.answers = answers;
+                }
+            });
+        }
+        join_all(calls).await;
+    }
+
     /// Returns how many keys go to other nodes.
     pub(crate) fn remote_keys(&self) -> usize {
         self.sources.iter().flatten().count()
@@ -86,94 +141,11 @@ impl RemoteHits {
     }
 }
 
-impl Cache {
-    pub(crate) fn is_remote(&self, key: &[u8]) -> bool {
-        let route = self.replicas.route(key);
-        route.is_some_and(|route| route.local().is_none())
-    }
-
-    /// Assigns keys to this node or to their shard's best holder, until one has neither.
-    pub(crate) fn plan_hits(&self, keys: &[Bytes]) -> RemoteHits {
-        let mut hits = RemoteHits {
-            sources: Vec::with_capacity(keys.len()),
-            calls: Vec::new(),
-        };
-        let mut by_shard = vec![None; self.replicas.routes().len()];
-        for key in keys {
-            let Some(route) = self.replicas.route(key) else {
-                break;
-            };
-            let known = &mut by_shard[route.shard() as usize];
-            if known.is_none() {
-                *known = match route.local() {
-                    Some(_) => Some(None),
-                    None => hits.call_for(route).map(Some),
-                };
-            }
-            let Some(source) = *known else { break };
-            if let Some(call) = source {
-                hits.calls[call].keys.push(key.clone());
-            }
-            hits.sources.push(source);
-        }
-        hits
-    }
-
-    /// Asks all holders at once. They share `request.total_bytes_max`.
-    pub(crate) async fn ask_for_hits(
-        &self,
-        hits: &mut RemoteHits,
-        mut request: RelayedHits,
-        deadline: &Deadline,
-    ) {
-        request.total_bytes_max /= hits.calls.len().max(1) as u64;
-        let mut asked = Vec::with_capacity(hits.calls.len());
-        for call in &mut hits.calls {
-            asked.push(self.ask_holder_for_hits(call, request.clone(), deadline));
-        }
-        join_all(asked).await;
-    }
-
-    /// Counts answers that holders gave as served.
-    pub(crate) fn count_routed(&self, keys: usize) {
-        self.metrics.reads_routed.inc_by(keys as u64);
-    }
-
-    async fn ask_holder_for_hits(
-        &self,
-        call: &mut HolderCall,
-        request: RelayedHits,
-        deadline: &Deadline,
-    ) {
-        let (holder, keys) = (call.holder, std::mem::take(&mut call.keys));
-        let route = |shard: &ShardId| self.replicas.route_to(*shard);
-        let Some(first) = call.shards.first().and_then(route) else {
-            return;
-        };
-        let request = KeyCall {
-            request: Some(Request::Hits(RelayedHits { keys, ..request })),
-            ..KeyCall::default()
-        };
-        let reply = tokio::select! {
-            biased;
-            reply = self.holder_streams.call(&self.replicas, holder, request, deadline) => reply,
-            () = first.holder_is_lost(holder) => Err(CallError::GivenUp),
-        };
-        match reply.map(|reply| reply.response) {
-            Ok(Some(Response::Hits(answers))) => call.answers = answers,
-            Ok(_) => {}
-            Err(_) => {
-                for route in call.shards.iter().filter_map(route) {
-                    route.holder_failed(holder);
-                }
-            }
-        }
-    }
-
+impl HitReader {
     /// Answers the leading keys that are plain strings or misses on this node.
     pub(in crate::cache) fn serve_hits(&self, request: &RelayedHits) -> Result<Response, Error> {
         let mut token = Token::decode(&request.token)?.unwrap_or_default();
-        let mut batch = self.hit_batch(&token);
+        let mut batch = self.batch(&token);
         let staged: Vec<_> = request
             .keys
             .iter()

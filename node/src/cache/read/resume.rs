@@ -9,23 +9,22 @@ use futures::{
     future::{BoxFuture, join_all},
 };
 use holdfast_proto::{Key, Token, reason, v1};
-use holdfast_raft::{Deadline, ReadRequirement, Replica, Route};
+use holdfast_raft::{Deadline, Replica, Route};
 use smallvec::SmallVec;
 
 use super::{
-    Lookup, PendingKey, PendingRead, ReadBatch, ShardRead, Stage,
+    Lookup, PendingKey, PendingRead, ReadBatch, ReadPath, ShardRead, Stage,
     forward::{Hop, ReadRoute},
-    freshness::Resolved,
     omit_known_value,
     options::{FetchOptions, ReadOptions},
     provenance::Provenance,
     remote::RemoteGet,
     session::reflects_replica,
     storage::StorageRead,
-    wait::KeyRead,
+    wait::{KeyRead, Resolved},
 };
 use crate::{
-    cache::{Cache, relay::while_in_service, watch::start::ConcurrentWrites},
+    cache::{name_lease, relay::while_in_service, watch::start::ConcurrentWrites},
     error::Error,
     policy::rules::Rules,
     request::Call,
@@ -44,7 +43,7 @@ struct ReadContext<'a> {
     storage: &'a StorageRead<'a>,
 }
 
-impl Cache {
+impl ReadPath {
     /// Continues a Get that [`Self::lookup_get`] left pending.
     pub(crate) async fn resume_get(
         &self,
@@ -53,14 +52,14 @@ impl Cache {
         call: &Call,
     ) -> Result<(v1::GetResponse, Provenance), Error> {
         let (mut response, provenance) = match read {
-            PendingRead::Lease => {
-                let leased = Box::pin(self.get_leased(request, call));
-                (leased.await?, Provenance::Cache)
-            }
+            PendingRead::Lease => (
+                Box::pin(self.get_leased(request, call)).await?,
+                Provenance::Cache,
+            ),
             PendingRead::ReadIndex(key) => {
                 let mut batch = self.read_batch();
                 batch.use_options(request, FetchOptions::of(request)?)?;
-                let route = self.route_of(&key)?;
+                let route = self.router.route_of(&key)?;
                 if let Some(replica) = route.local() {
                     let shard = batch.shards.push_mut(ShardRead::new(replica.into_owned()));
                     shard.pending.push(PendingKey {
@@ -74,12 +73,27 @@ impl Cache {
                 self.resume_key(&mut batch, request, call).await?
             }
             PendingRead::Key(mut batch) => self.resume_key(&mut batch, request, call).await?,
-            PendingRead::Remote(get) => Box::pin(self.get_from_holder(get, request, call)).await?,
+            PendingRead::Remote(get) => Box::pin(self.remote.get(get, request, call)).await?,
         };
         if let Some(answer) = &mut response.answer {
             omit_known_value(answer, request);
         }
         Ok((response, provenance))
+    }
+
+    async fn get_leased(
+        &self,
+        request: &v1::GetRequest,
+        call: &Call,
+    ) -> Result<v1::GetResponse, Error> {
+        let mut request = request.clone();
+        // Another replica must recognize a lease that the first one acquired.
+        name_lease(&mut request);
+        if let Some(response) = self.leases.get(&request, &call.deadline).await? {
+            return Ok(response);
+        }
+        let relayed = self.remote.get(RemoteGet::default(), &request, call);
+        Ok(Box::pin(relayed).await?.0)
     }
 
     async fn resume_key(
@@ -92,7 +106,7 @@ impl Cache {
         let mut results = self.resume(batch, keys, Hop::Allowed, false, call).await;
         if !batch.remote.is_empty() {
             let get = RemoteGet::after(std::mem::take(&mut batch.revisions));
-            return Box::pin(self.get_from_holder(get, request, call)).await;
+            return Box::pin(self.remote.get(get, request, call)).await;
         }
         let (answer, provenance) = results.pop().ok_or_else(missing_result)?.1?;
         Ok((self.get_response(batch, answer)?, provenance))
@@ -108,7 +122,7 @@ impl Cache {
         let mut replicas: Vec<Arc<Replica>> = Vec::new();
         for read in reads {
             let replica = match read {
-                PendingRead::ReadIndex(key) => self.replicas.route(key).and_then(Route::local),
+                PendingRead::ReadIndex(key) => self.router.route(key).and_then(Route::local),
                 PendingRead::Key(_) | PendingRead::Lease | PendingRead::Remote(_) => None,
             };
             let Some(replica) = replica else {
@@ -118,22 +132,7 @@ impl Cache {
                 replicas.push(replica.into_owned());
             }
         }
-        self.metrics.reads_waited("read_index", reads.len() as u64);
-        let rounds = replicas.into_iter().map(|replica| {
-            let deadline = deadline.clone();
-            async move {
-                let round = pin!(replica.wait_until_seen(
-                    &ReadRequirement::Everything,
-                    deadline.left(),
-                    &deadline,
-                ));
-                // A replica that has not caught up since it joined forwards its reads.
-                !replica.must_catch_up()
-                    && matches!(while_in_service(&replica, round).await, Some(Ok(())))
-            }
-        });
-        let rounds = join_all(rounds);
-        async { !rounds.await.contains(&false) }.boxed()
+        self.gate.read_index(replicas, reads.len(), deadline)
     }
 
     /// Continues a Get after [`Self::read_index`], in a batch that was created after the round.
@@ -147,7 +146,7 @@ impl Cache {
             return Ok(Lookup::Pending(read));
         };
         batch.use_options(request, FetchOptions::of(request)?)?;
-        let Some(replica) = self.route_of(&key)?.local() else {
+        let Some(replica) = self.router.route_of(&key)?.local() else {
             return Ok(Lookup::Pending(batch.remote_get()));
         };
         let answer = self.lookup(batch, &replica, 0, key, true);
@@ -254,6 +253,7 @@ impl Cache {
             ..
         } = context;
         let error = match self
+            .gate
             .route_read(&shard.replica, &keys, options, hop, deadline)
             .await
         {
@@ -298,7 +298,10 @@ impl Cache {
         shard.now = context.options.now(&shard.replica);
         let (rules, fetch) = (context.rules, &context.options.fetch);
         for ((index, key), view) in indexes.into_iter().zip(keys).zip(views) {
-            match view.map(|view| self.evaluate_in_session(shard, rules, fetch, &key, view)) {
+            match view.map(|view| {
+                self.evaluator
+                    .evaluate_in_session(shard, rules, fetch, &key, view)
+            }) {
                 Ok(Ok(answer)) => results.push((index, Ok((answer, Provenance::Cache)))),
                 Ok(Err(stage)) => shard.pending.push(PendingKey { index, key, stage }),
                 Err(error) => results.push((index, Err(error))),
@@ -321,6 +324,11 @@ impl Cache {
             };
             waits.push(async move {
                 let read = KeyRead {
+                    router: &self.router,
+                    gate: &self.gate,
+                    evaluator: &self.evaluator,
+                    refresher: &self.refresher,
+                    current_rules: &self.rules,
                     key: &key,
                     replica,
                     options: context.options,
@@ -328,7 +336,7 @@ impl Cache {
                     hop: context.hop,
                     deadline: context.deadline,
                 };
-                let resolved = self.resolve(read, *wait, reason).await;
+                let resolved = read.resolve(*wait, reason).await;
                 (index, replica.last_change(&key), resolved)
             });
         }

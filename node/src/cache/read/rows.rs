@@ -23,15 +23,18 @@ use holdfast_raft::{
 };
 use prost::Message as _;
 
-use super::options::{ConsistencyParams, ReadOptions};
+use super::{
+    forward::ConsistencyGate,
+    options::{ConsistencyParams, ReadOptions},
+};
 use crate::{
     cache::{
-        Cache,
         fanout::{
             position::ShardPosition,
-            query::{Query, ShardAnswer},
+            query::{Fanout, Query, ShardAnswer},
         },
         relay::while_in_service,
+        router::Router,
         watch::start::ConcurrentWrites,
     },
     error::Error,
@@ -47,8 +50,11 @@ const RANGE_BYTES: usize = 64 << 10;
 /// The storage reads after which a holder's chunk ends, as it may among deleted entries.
 const RANGE_READS_MAX: usize = 32;
 
-/// What a page reads from each shard.
+/// What a page reads from each shard, and the parts that read it.
 pub(super) struct RowQuery {
+    pub(super) router: Router,
+    pub(super) gate: Arc<ConsistencyGate>,
+    pub(super) fanout: Arc<Fanout>,
     pub(super) prefix: Bytes,
     pub(super) content: ScanContent,
     /// The page's limit.
@@ -93,15 +99,10 @@ enum RowSource {
 
 impl ShardRows {
     /// Waits until a replica of the shard meets the consistency requirement.
-    pub(super) async fn open(
-        cache: &Cache,
-        route: &Route,
-        query: &RowQuery,
-        from: Bytes,
-    ) -> Result<Self, Error> {
+    pub(super) async fn open(route: &Route, query: &RowQuery, from: Bytes) -> Result<Self, Error> {
         let (options, deadline) = (&query.options, &query.deadline);
         if let Some(replica) = route.local() {
-            let wait = pin!(cache.wait_for_local_read(&replica, options, deadline));
+            let wait = pin!(query.gate.wait_for_local_read(&replica, options, deadline));
             if let Some(is_current) = while_in_service(&replica, wait).await {
                 return Ok(Self {
                     rows: RowBuffer::new(from),
@@ -115,16 +116,12 @@ impl ShardRows {
             }
         }
         let range = query.range(from);
-        let answer = cache.query(route, &range, options, deadline).await?;
-        Self::of_answer(cache, answer)
+        let answer = query.fanout.query(route, &range, options, deadline).await?;
+        Self::of_answer(query, answer)
     }
 
     /// Reads one chunk, which may be empty. Call this only if the buffer needs a read.
-    pub(super) async fn read_ahead(
-        &mut self,
-        cache: &Cache,
-        query: &RowQuery,
-    ) -> Result<(), Error> {
+    pub(super) async fn read_ahead(&mut self, query: &RowQuery) -> Result<(), Error> {
         if let RowSource::Local { replica, .. } = &self.source
             && replica.is_in_service()
         {
@@ -134,16 +131,16 @@ impl ShardRows {
                 return result;
             }
         }
-        Box::pin(self.read_through_route(cache, query)).await
+        Box::pin(self.read_through_route(query)).await
     }
 
     /// Returns the time at which the rows' expiry is evaluated.
-    pub(super) fn now(&self, cache: &Cache, options: &ReadOptions) -> Millis {
+    pub(super) fn now(&self, query: &RowQuery) -> Millis {
         match &self.source {
-            RowSource::Local { replica, .. } => options.now(replica),
+            RowSource::Local { replica, .. } => query.options.now(replica),
             RowSource::Routed { read_at, .. } => {
                 let (time, arrived_at) = *read_at;
-                let monotonic = cache.replicas.clock().monotonic();
+                let monotonic = query.router.clock().monotonic();
                 time.saturating_add(millis(monotonic.saturating_sub(arrived_at)))
             }
         }
@@ -188,27 +185,27 @@ impl ShardRows {
         }
     }
 
-    async fn read_through_route(&mut self, cache: &Cache, query: &RowQuery) -> Result<(), Error> {
+    async fn read_through_route(&mut self, query: &RowQuery) -> Result<(), Error> {
         let Some(from) = self.rows.from.clone() else {
             return Ok(());
         };
         let earlier = self.position(&query.prefix);
-        let route = cache.replicas.route_to(earlier.shard);
-        let route = route.ok_or_else(|| Error::not_ready(cache.replicas.why_retired()))?;
-        let (range, options) = (query.range(from), query.options_after(cache, earlier)?);
-        let answer = cache.query(route, &range, &options, &query.deadline);
+        let route = query.router.route_to(earlier.shard);
+        let route = route.ok_or_else(|| Error::not_ready(query.router.why_retired()))?;
+        let (range, options) = (query.range(from), query.options_after(earlier)?);
+        let answer = query.fanout.query(route, &range, &options, &query.deadline);
         let mut answer = answer.await?;
         answer.position = answer.position.and(earlier);
         answer.response.is_stale |= self.is_stale;
         if query.options.requirement == ReadRequirement::Everything {
-            let confirmed = self.now(cache, &query.options);
+            let confirmed = self.now(query);
             answer.response.now_ms = answer.response.now_ms.max(confirmed);
         }
-        *self = Self::of_answer(cache, answer)?;
+        *self = Self::of_answer(query, answer)?;
         Ok(())
     }
 
-    fn of_answer(cache: &Cache, answer: ShardAnswer) -> Result<Self, Error> {
+    fn of_answer(query: &RowQuery, answer: ShardAnswer) -> Result<Self, Error> {
         let ShardAnswer { position, response } = answer;
         let mut rows = RowBuffer::at(response.next_row);
         let mut in_memory = HashSet::new();
@@ -230,7 +227,7 @@ impl ShardRows {
             is_stale: response.is_stale,
             source: RowSource::Routed {
                 position,
-                read_at: (response.now_ms, cache.replicas.clock().monotonic()),
+                read_at: (response.now_ms, query.router.clock().monotonic()),
                 in_memory,
             },
         })
@@ -250,11 +247,11 @@ impl RowQuery {
 
     /// Returns the options for the chunks after the first. A linearizable page needs only one ReadIndex
     /// round, whose revision the later chunks require.
-    fn options_after(&self, cache: &Cache, earlier: ShardPosition) -> Result<ReadOptions, Error> {
+    fn options_after(&self, earlier: ShardPosition) -> Result<ReadOptions, Error> {
         if self.options.requirement != ReadRequirement::Everything {
             return Ok(self.options.clone());
         }
-        let mut token = Token::new(cache.peers()?.identity().epoch);
+        let mut token = Token::new(self.router.require_peers()?.identity().epoch);
         token.see(earlier.shard, earlier.read.revision);
         ReadOptions::parse(ConsistencyParams {
             token: token.encode(),

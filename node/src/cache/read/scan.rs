@@ -15,10 +15,11 @@ use holdfast_proto::{
     timeline::Millis,
     v1,
 };
-use holdfast_raft::{Deadline, ReadError, Replica, ScanContent, View};
+use holdfast_raft::{Deadline, ScanContent, View};
 
 use super::{
     answer,
+    freshness::Evaluator,
     inspect::stored_entry,
     options::{ConsistencyParams, ReadOptions},
     rows::{RowQuery, ShardRows},
@@ -56,7 +57,7 @@ struct ScanParams {
 
 /// The state of a page while it is streamed.
 struct ScanPage {
-    cache: Arc<Cache>,
+    evaluator: Arc<Evaluator>,
     rules: Arc<Rules>,
     query: RowQuery,
     with_entries: bool,
@@ -84,14 +85,17 @@ impl Cache {
 
     /// Like [`Self::scan`], but only in `shards` if they are given.
     pub(crate) async fn scan_shards(
-        self: &Arc<Self>,
+        &self,
         shards: Option<&[ShardId]>,
         request: v1::ScanRequest,
         call: &Call,
     ) -> Result<ScanStream, Error> {
         let params = check(request)?;
-        self.peers()?;
+        self.router().require_peers()?;
         let query = RowQuery {
+            router: self.router().clone(),
+            gate: self.gate().clone(),
+            fanout: self.fanout().clone(),
             prefix: params.prefix,
             content: params.content,
             limit: params.limit,
@@ -99,13 +103,13 @@ impl Cache {
             deadline: call.deadline.clone(),
         };
         let mut opening = Vec::new();
-        for route in self.routes_to(shards)? {
-            opening.push(ShardRows::open(self, route, &query, params.from.clone()));
+        for route in self.router().routes_to(shards)? {
+            opening.push(ShardRows::open(route, &query, params.from.clone()));
         }
         let shards = try_join_all(opening).await?;
         let page = ScanPage {
-            cache: self.clone(),
-            rules: self.rules.load_full(),
+            evaluator: self.evaluator().clone(),
+            rules: self.rules(),
             query,
             with_entries: params.with_entries,
             ends_at: call.deadline.at_most(call.deadline.left() * 3 / 4),
@@ -125,59 +129,6 @@ impl Cache {
             Some((message, page))
         });
         Ok(messages.boxed())
-    }
-
-    /// Adapts the cursor of any scan to a scan of `prefix`. Returns `None` if it is past that prefix.
-    pub(crate) fn cursor_under(cursor: Bytes, prefix: &[u8]) -> Option<Bytes> {
-        if cursor.is_empty() {
-            return Some(cursor);
-        }
-        let position = decode_cursor(cursor.clone())?;
-        if position.starts_with(prefix) {
-            Some(cursor)
-        } else {
-            (position[..] < *prefix).then(Bytes::new)
-        }
-    }
-
-    /// Fails if the replica has not caught up since it joined. For requests that are not forwarded.
-    pub(crate) fn check_caught_up(&self, replica: &Replica) -> Result<(), Error> {
-        if !replica.must_catch_up() {
-            return Ok(());
-        }
-        let error = Error::new(
-            holdfast_proto::reason::NOT_READY,
-            "this replica has not caught up with its leader; retry on another node",
-        );
-        Err(self.with_leader_hint(replica, error))
-    }
-
-    /// Waits for the consistency requirement of a read that is not forwarded. Returns false if the
-    /// replica is behind and the request or failover mode allows that. Errors carry a leader hint.
-    pub(crate) async fn wait_for_local_read(
-        &self,
-        replica: &Replica,
-        options: &ReadOptions,
-        deadline: &Deadline,
-    ) -> Result<bool, Error> {
-        self.check_caught_up(replica)?;
-        let timeout = self.settings.session_wait;
-        let result = replica.wait_until_seen(&options.requirement, timeout, deadline);
-        let result = match result.await {
-            // The read is not forwarded, so it may wait until its deadline.
-            Err(ReadError::Behind { wanted, .. }) if !options.allows_stale => {
-                replica.wait_until_level(wanted, deadline).await
-            }
-            result => result,
-        };
-        match result {
-            Ok(()) => Ok(true),
-            Err(_) if self.serves_behind(replica, options) => Ok(false),
-            Err(ReadError::Behind { .. } | ReadError::TooOld { .. }) if options.allows_stale => {
-                Ok(false)
-            }
-            Err(error) => Err(self.with_leader_hint(replica, error.into())),
-        }
     }
 }
 
@@ -217,7 +168,7 @@ impl ScanPage {
             let mut reads = Vec::new();
             for shard in &mut self.shards {
                 if shard.rows.needs_read() {
-                    reads.push(shard.read_ahead(&self.cache, &self.query));
+                    reads.push(shard.read_ahead(&self.query));
                 }
             }
             try_join_all(reads).await?;
@@ -229,7 +180,7 @@ impl ScanPage {
             let Some(first) = least(heads.map(|head| head.map(|key| &key[..]))) else {
                 return Ok(None);
             };
-            let now = self.shards[first].now(&self.cache, &self.query.options);
+            let now = self.shards[first].now(&self.query);
             let rows = &mut self.shards[first].rows;
             let Some((key, view)) = rows.ahead.front() else {
                 continue;
@@ -249,7 +200,9 @@ impl ScanPage {
     fn row(&self, shard: usize, key: &Key, view: &View, now: Millis) -> v1::ScanEntry {
         let (policy, source) = self.rules.policy_set().sourced(key);
         let view = &self.rules.judge_against(source, view.clone(), now);
-        let status = self.cache.upstream_status(key, view.is_due(now), policy);
+        let status = self
+            .evaluator
+            .upstream_status(key, view.is_due(now), policy);
         let entry = || stored_entry(view, self.shards[shard].is_in_memory(key));
         v1::ScanEntry {
             key: key.as_bytes().clone(),
@@ -271,11 +224,11 @@ impl ScanPage {
     /// Finishes the page. The next one starts at the first row that was neither sent nor skipped.
     fn end(&mut self, mut message: v1::ScanResponse) -> Result<v1::ScanResponse, Error> {
         self.ended = true;
-        let (cache, query) = (&self.cache, &self.query);
+        let (router, query) = (&self.query.router, &self.query);
         let shards = self.shards.iter();
         let positions = shards.map(|shard| shard.position(&query.prefix));
         let (replica, mut token) =
-            cache.merge_positions(&*cache.peers()?, cache.first_replica(), positions);
+            router.merge_positions(&*router.require_peers()?, router.first_replica(), positions);
         for shard in self.shards.iter().map(ShardRows::shard) {
             token.note_lag(shard, furthest_read(&query.options.requirement, shard));
         }
@@ -306,18 +259,22 @@ impl ScanPage {
     }
 }
 
+/// Adapts the cursor of any scan to a scan of `prefix`. Returns `None` if it is past that prefix.
+pub(crate) fn cursor_under(cursor: Bytes, prefix: &[u8]) -> Option<Bytes> {
+    if cursor.is_empty() {
+        return Some(cursor);
+    }
+    let position = decode_cursor(cursor.clone())?;
+    if position.starts_with(prefix) {
+        Some(cursor)
+    } else {
+        (position[..] < *prefix).then(Bytes::new)
+    }
+}
+
 fn check(request: v1::ScanRequest) -> Result<ScanParams, Error> {
-    let v1::ScanRequest {
-        prefix,
-        limit,
-        cursor,
-        keys_only,
-        consistency,
-        token,
-        max_staleness,
-        on_behind,
-        with_entries,
-    } = request;
+    let consistency = ConsistencyParams::from(&request);
+    let (prefix, cursor) = (request.prefix, request.cursor);
     if prefix.len() > KEY_BYTES_MAX {
         return Err(Error::field(
             "prefix",
@@ -327,7 +284,7 @@ fn check(request: v1::ScanRequest) -> Result<ScanParams, Error> {
             ),
         ));
     }
-    let limit = match limit {
+    let limit = match request.limit {
         0 => SCAN_LIMIT_DEFAULT,
         limit if limit > SCAN_LIMIT_MAX => {
             return Err(Error::field(
@@ -353,18 +310,13 @@ fn check(request: v1::ScanRequest) -> Result<ScanParams, Error> {
         prefix,
         from,
         limit,
-        content: if keys_only {
+        content: if request.keys_only {
             ScanContent::Records
         } else {
             ScanContent::Values
         },
-        with_entries,
-        options: ReadOptions::parse(ConsistencyParams {
-            consistency,
-            token,
-            max_staleness,
-            on_behind,
-        })?,
+        with_entries: request.with_entries,
+        options: ReadOptions::parse(consistency)?,
     })
 }
 

@@ -7,73 +7,7 @@
 use holdfast_proto::{Key, Revision, ShardId, Token, v1};
 use holdfast_raft::{ReadRequirement, Replica, View};
 
-use super::{
-    ReadBatch, ShardRead, Stage, answer,
-    options::{FetchOptions, ReadOptions},
-};
-use crate::{cache::Cache, policy::rules::Rules};
-
-impl Cache {
-    /// Returns whether this node can serve a session with this token without waiting. For a shard
-    /// that it does not hold, the holders' reports decide.
-    pub(crate) fn has_applied(&self, token: &Token) -> bool {
-        let required = ReadRequirement::Token(token.clone());
-        token.seen().all(|(shard, _)| {
-            self.replicas
-                .route_to(shard)
-                .is_some_and(|route| match route.local() {
-                    Some(replica) => replica.has_seen(&required),
-                    None => route.revision() >= Some(token.revision(shard)),
-                })
-        })
-    }
-
-    /// Returns the revisions that a batch's local answers require, without a watch position.
-    pub(crate) fn required_by(&self, batch: &ReadBatch) -> Token {
-        let Some(peers) = self.replicas.peers() else {
-            return Token::default();
-        };
-        let mut token = Token::new(peers.identity().epoch);
-        for shard in batch.shards.iter().filter(|shard| shard.local_keys > 0) {
-            let replica = &shard.replica;
-            token.see(replica.shard(), shard.required.min(replica.visible()));
-        }
-        token
-    }
-
-    /// Evaluates an entry like [`Self::evaluate`], and records the change that the answer reflects.
-    #[inline]
-    pub(super) fn evaluate_in_session(
-        &self,
-        shard: &mut ShardRead,
-        rules: &Rules,
-        fetch: &FetchOptions,
-        key: &Key,
-        view: Option<View>,
-    ) -> Result<v1::Answer, Stage> {
-        let changed = last_change(&shard.replica, key, view.as_ref());
-        let (replica, now) = (&*shard.replica, shard.now);
-        if fetch.takes_any_fresh_value()
-            && let Some(view) = &view
-            && let Some(policy) = self.plain_hit(replica, rules, key, view, now)
-        {
-            self.refresher
-                .note_hit(replica, key, view, policy.is_some(), now);
-            shard.local_keys += 1;
-            shard.require(changed);
-            return Ok(answer::stored(
-                view,
-                now,
-                self.upstream_status(key, false, policy),
-            ));
-        }
-        let evaluated = self.evaluate(shard, rules, fetch, key, view);
-        if evaluated.as_ref().is_ok_and(reflects_replica) {
-            shard.require(changed);
-        }
-        evaluated
-    }
-}
+use super::{ShardRead, options::ReadOptions};
 
 impl ShardRead {
     /// Makes the response's token require a revision of this shard.

@@ -8,11 +8,11 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_proto::{Key, limits::BATCH_BYTES_MAX};
-use holdfast_raft::{InMemory, Preloaded, ReadManyError, Replica, Route, View};
+use holdfast_raft::{InMemory, Preloaded, ReadManyError, Replica, View};
 use tokio::sync::OnceCell;
 
 use super::{ShardRead, Stage, batch_get::response_is_full};
-use crate::{cache::Cache, error::Error, request::Call};
+use crate::{cache::router::Router, error::Error, request::Call};
 
 /// The values that a batch may hold without a reservation. Small reads then take one trip to the disk.
 pub(super) const UNRESERVED_BYTES: usize = 64 << 10;
@@ -22,30 +22,18 @@ pub(super) const UNRESERVED_BYTES: usize = 64 << 10;
 #[derive(Default)]
 pub(crate) struct PreloadedKeys(VecDeque<Preloaded>);
 
-impl Cache {
-    /// Returns whether a lookup of the key would have to wait for the disk.
-    pub(crate) fn needs_disk(&self, key: &[u8]) -> bool {
-        self.replicas
-            .route(key)
-            .and_then(Route::local)
-            .is_some_and(|replica| replica.needs_disk(key))
-    }
-
-    /// Reads as many of the first keys from disk as need no reservation.
-    pub(crate) async fn preload(&self, keys: Vec<Bytes>) -> PreloadedKeys {
-        let located = |key: Bytes| {
-            Some((
-                self.replicas.route(&key)?.local()?.into_owned(),
-                Key::new(key).ok()?,
-            ))
-        };
-        let (replicas, keys): (Vec<_>, Vec<_>) = keys.into_iter().filter_map(located).unzip();
-        let keys = replicas.iter().map(Arc::as_ref).zip(keys).collect();
-        PreloadedKeys(Replica::preload(keys, UNRESERVED_BYTES).await.into())
-    }
-}
-
 impl PreloadedKeys {
+    /// Reads as many of the first keys from disk as need no reservation.
+    pub(crate) async fn load(router: &Router, keys: Vec<Bytes>) -> Self {
+        let locate = |key: Bytes| {
+            let replica = router.route(&key)?.local()?.into_owned();
+            Some((replica, Key::new(key).ok()?))
+        };
+        let (replicas, keys): (Vec<_>, Vec<_>) = keys.into_iter().filter_map(locate).unzip();
+        let keys = replicas.iter().map(Arc::as_ref).zip(keys).collect();
+        Self(Replica::preload(keys, UNRESERVED_BYTES).await.into())
+    }
+
     /// Looks up a key among these entries, and otherwise in memory.
     #[inline]
     pub(super) fn read(&mut self, replica: &Replica, key: &Key) -> InMemory {

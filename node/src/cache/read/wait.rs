@@ -15,16 +15,20 @@ use holdfast_raft::{Deadline, Leader, ReadError, Replica, View};
 use tracing::Instrument as _;
 
 use super::{
-    forward::Hop,
+    answer::{self, UpstreamStatus},
+    forward::{ConsistencyGate, Hop},
+    freshness::Evaluator,
     options::{FetchOptions, ReadOptions},
-    provenance::FetchStatus,
+    provenance::{FetchStatus, ForwardReason, Provenance},
 };
 use crate::{
-    cache::Cache,
+    cache::router::Router,
     error::{Error, UpstreamFailure},
-    policy::{Policy, millis, rules::Rules},
-    refresh::{FetchOutcome, FetchReport, FetchTimes, Need, SoftWait},
-    request::{Waiting, waiting_for},
+    policy::{
+        Policy, millis,
+        rules::{CurrentRules, Rules},
+    },
+    refresh::{FetchOutcome, FetchReport, FetchTimes, Need, Refresher, SoftWait},
 };
 
 /// How many fetches a read waits for, if each result is deleted or expires before it can be read.
@@ -34,17 +38,28 @@ const FETCHES_MAX: usize = 3;
 const SHARED_CALL_MS: Millis = 20;
 
 /// A read of one key, on a replica that meets its consistency requirement.
-#[derive(Clone, Copy)]
-pub(crate) struct KeyRead<'a> {
-    pub(crate) key: &'a Key,
-    pub(crate) replica: &'a Arc<Replica>,
-    pub(crate) options: &'a ReadOptions,
-    pub(crate) rules: &'a Rules,
-    pub(crate) hop: Hop,
-    pub(crate) deadline: &'a Deadline,
+pub(super) struct KeyRead<'a> {
+    pub(super) router: &'a Router,
+    pub(super) gate: &'a ConsistencyGate,
+    pub(super) evaluator: &'a Evaluator,
+    pub(super) refresher: &'a Arc<Refresher>,
+    pub(super) current_rules: &'a CurrentRules,
+    pub(super) key: &'a Key,
+    pub(super) replica: &'a Arc<Replica>,
+    pub(super) options: &'a ReadOptions,
+    pub(super) rules: &'a Rules,
+    pub(super) hop: Hop,
+    pub(super) deadline: &'a Deadline,
 }
 
-pub(crate) enum WaitOutcome {
+/// The result of a read that waited for an upstream.
+pub(super) enum Resolved {
+    Local(v1::Answer),
+    /// The leader answered, because this replica lags or has other policies.
+    Leader(v1::BatchGetResponse),
+}
+
+enum WaitOutcome {
     /// The entry is on this replica or in the overlay, and is served whatever its phase is by now.
     Stored(View, FetchStatus),
     /// Fetched and not stored.
@@ -91,73 +106,121 @@ struct WaitStart {
     monotonic: Duration,
 }
 
-impl Cache {
-    /// Counts a wait, and times it until the guard is dropped.
-    pub(crate) fn start_wait(&self, why: &'static str) -> Waiting {
-        self.metrics.read_waited(why);
-        waiting_for(why)
+impl KeyRead<'_> {
+    /// Waits as the [`Evaluator`] decided, and builds the answer.
+    pub(super) async fn resolve(
+        &self,
+        wait: Wait,
+        reason: ForwardReason,
+    ) -> Result<(Resolved, Provenance), Error> {
+        let (key, policy) = (self.key, self.rules.policy(self.key));
+        let mut outcome = Box::pin(self.wait(wait, policy)).await?;
+        // If the overlay has kept the value, its entry has the age and the lifetime.
+        if let WaitOutcome::Unstored { value, .. } = &outcome
+            && let Some(view) = self.read_overlay()
+            && view.value().as_ref() == Some(value)
+        {
+            outcome = WaitOutcome::Stored(view, FetchStatus::Succeeded);
+        }
+        // A reload during the wait counts too.
+        if let WaitOutcome::Stored(view, _) = &mut outcome {
+            *view = self
+                .current_rules
+                .load()
+                .judge(key, view.clone(), self.replica.now());
+        }
+        let provenance = match &outcome {
+            WaitOutcome::Stored(_, status) => Provenance::Upstream(reason, *status),
+            WaitOutcome::Leader(_) if policy.is_none() => Provenance::Unknown,
+            WaitOutcome::Unstored { .. } | WaitOutcome::Leader(_) | WaitOutcome::Absent => {
+                Provenance::Upstream(reason, FetchStatus::Succeeded)
+            }
+            WaitOutcome::NoUpstream => Provenance::Cache,
+        };
+        let answer = match outcome {
+            WaitOutcome::Stored(view, FetchStatus::Succeeded) => {
+                // A value can be stale on arrival. That is no error, and no reason to fetch it again.
+                self.refresher.note_read(key, false);
+                let mut answer =
+                    self.evaluator
+                        .stored_answer(key, &view, self.replica.now(), policy);
+                if answer.state() == v1::State::StaleOnError {
+                    answer.set_state(v1::State::Stale);
+                }
+                answer
+            }
+            WaitOutcome::Stored(view, _) => {
+                let uses_overlay = self.uses_overlay();
+                self.evaluator
+                    .serve(key, &view, self.replica.now(), policy, uses_overlay)
+            }
+            WaitOutcome::Unstored {
+                value,
+                content_type,
+                times,
+            } => {
+                self.refresher.note_read(key, false);
+                let upstream = policy.map_or("", |policy| &*policy.upstream);
+                let age_ms = times.map_or(0, |times| times.age_at(self.replica.now()));
+                answer::unstored(value, content_type, age_ms, upstream)
+            }
+            WaitOutcome::Absent => answer::miss(self.evaluator.absent_upstream_status(key, policy)),
+            WaitOutcome::NoUpstream => answer::miss(UpstreamStatus::default()),
+            WaitOutcome::Leader(response) => return Ok((Resolved::Leader(response), provenance)),
+        };
+        Ok((Resolved::Local(answer), provenance))
     }
 
-    pub(super) async fn wait(
-        &self,
-        read: KeyRead<'_>,
-        wait: Wait,
-        policy: Option<&Policy>,
-    ) -> Result<WaitOutcome, Error> {
+    async fn wait(&self, wait: Wait, policy: Option<&Policy>) -> Result<WaitOutcome, Error> {
         let Some(policy) = policy else {
-            return self.read_by_leader_policies(read).await;
+            return self.read_by_leader_policies().await;
         };
         match wait {
-            Wait::Miss => self.wait_for_value(read, policy).await,
-            Wait::SoftTimeout(live, permit) => {
-                self.wait_soft_timeout(read, live, policy, permit).await
-            }
+            Wait::Miss => self.wait_for_value(policy).await,
+            Wait::SoftTimeout(live, permit) => self.wait_soft_timeout(live, policy, permit).await,
             Wait::Refetch(live) => {
                 let required = FetchRequirement {
                     need: Need::Anew,
                     known: live,
                     falls_back: false,
                 };
-                self.wait_for_fetch(read, policy, &required).await
+                self.wait_for_fetch(policy, &required).await
             }
-            Wait::NetworkFirst(live) => self.fetch_or_fall_back(read, live, policy).await,
-            Wait::Revalidation(live)
-                if !self.uses_overlay(read) && read.replica.leader().is_none() =>
-            {
+            Wait::NetworkFirst(live) => self.fetch_or_fall_back(live, policy).await,
+            Wait::Revalidation(live) if !self.uses_overlay() && self.replica.leader().is_none() => {
                 Ok(WaitOutcome::Stored(live, FetchStatus::Skipped))
             }
-            Wait::Revalidation(live) => self.fetch_or_fall_back(read, Some(live), policy).await,
+            Wait::Revalidation(live) => self.fetch_or_fall_back(Some(live), policy).await,
         }
     }
 
     /// Returns whether the read is served in failover mode, and may see the overlay.
-    pub(super) fn uses_overlay(&self, read: KeyRead<'_>) -> bool {
-        read.options.fetch.allows_overlay && self.refresher.is_failing_over(read.replica)
+    fn uses_overlay(&self) -> bool {
+        self.options.fetch.allows_overlay && self.refresher.is_failing_over(self.replica)
     }
 
     /// Returns the overlay's entry for the key, if the read may see it.
-    pub(super) fn read_overlay(&self, read: KeyRead<'_>) -> Option<View> {
-        let view = self.refresher.overlaid(read.replica, read.key);
-        view.filter(|_| read.options.fetch.allows_overlay)
+    fn read_overlay(&self) -> Option<View> {
+        let view = self.refresher.overlaid(self.replica, self.key);
+        view.filter(|_| self.options.fetch.allows_overlay)
     }
 
     /// Reads the key from the overlay or this replica.
-    async fn read_local(&self, read: KeyRead<'_>) -> Result<Option<View>, Error> {
-        if let Some(view) = self.read_overlay(read) {
+    async fn read_local(&self) -> Result<Option<View>, Error> {
+        if let Some(view) = self.read_overlay() {
             return Ok(Some(view));
         }
-        let result = read.replica.read(read.key).await;
+        let result = self.replica.read(self.key).await;
         let stored = result.map_err(|error| Error::disk(&error))?;
         Ok(stored.map(|view| {
             self.refresher
-                .with_known_changes(read.replica, read.key, view)
+                .with_known_changes(self.replica, self.key, view)
         }))
     }
 
     /// Waits for the upstream, and serves the stored value if that fails.
     async fn fetch_or_fall_back(
         &self,
-        read: KeyRead<'_>,
         live: Option<View>,
         policy: &Policy,
     ) -> Result<WaitOutcome, Error> {
@@ -166,11 +229,11 @@ impl Cache {
             falls_back: live.is_some(),
             known: live,
         };
-        let outcome = self.wait_for_fetch(read, policy, &required).await;
+        let outcome = self.wait_for_fetch(policy, &required).await;
         // Read again: the value may have changed or expired during the wait.
         if required.falls_back && matches!(outcome, Err(_) | Ok(WaitOutcome::NoUpstream)) {
-            match self.read_local(read).await? {
-                Some(view) if view.is_live(read.replica.now()) => {
+            match self.read_local().await? {
+                Some(view) if view.is_live(self.replica.now()) => {
                     return Ok(WaitOutcome::Stored(view, FetchStatus::Skipped));
                 }
                 Some(_) => {}
@@ -181,13 +244,15 @@ impl Cache {
     }
 
     /// Handles a miss for which this node has no policy. If the leader's policies differ, they decide.
-    async fn read_by_leader_policies(&self, read: KeyRead<'_>) -> Result<WaitOutcome, Error> {
-        let deciding_leader = self.refresher.judged_by(read.replica, read.rules);
-        let Some(leader) = deciding_leader.filter(|_| read.hop == Hop::Allowed) else {
+    async fn read_by_leader_policies(&self) -> Result<WaitOutcome, Error> {
+        let deciding_leader = self.refresher.judged_by(self.replica, self.rules);
+        let Some(leader) = deciding_leader.filter(|_| self.hop == Hop::Allowed) else {
             return Ok(WaitOutcome::NoUpstream);
         };
-        let key = std::slice::from_ref(read.key);
-        let forwarded = self.forward_read(read.replica, leader, key, read.options, read.deadline);
+        let key = std::slice::from_ref(self.key);
+        let forwarded =
+            self.gate
+                .forward_read(self.replica, leader, key, self.options, self.deadline);
         match forwarded.await {
             Ok(response) => Ok(WaitOutcome::Leader(response)),
             Err(error) if error.metadata(reason::UPSTREAM).is_some() => Err(error),
@@ -200,7 +265,6 @@ impl Cache {
     /// the stored value.
     async fn wait_soft_timeout(
         &self,
-        read: KeyRead<'_>,
         old: View,
         policy: &Policy,
         permit: SoftWait,
@@ -208,13 +272,13 @@ impl Cache {
         if !permit.begin(policy.soft_timeout) {
             return Ok(WaitOutcome::Stored(old, FetchStatus::Skipped));
         }
-        let began = read.replica.now();
-        let waits = self.start_wait("soft_timeout");
-        let wait_deadline = read.deadline.at_most(policy.soft_timeout);
-        let (timeout, allows_overlay) = (wait_deadline.left(), read.options.fetch.allows_overlay);
+        let began = self.replica.now();
+        let waits = self.gate.start_wait("soft_timeout");
+        let wait_deadline = self.deadline.at_most(policy.soft_timeout);
+        let (timeout, allows_overlay) = (wait_deadline.left(), self.options.fetch.allows_overlay);
         let FetchReport { outcome, times } = self
             .refresher
-            .fetch_for_read(read.key, policy, timeout, Need::IfDue, allows_overlay)
+            .fetch_for_read(self.key, policy, timeout, Need::IfDue, allows_overlay)
             .instrument(waits.span())
             .await;
         let failure = FetchStatus::of_fallback(&outcome, began);
@@ -239,15 +303,15 @@ impl Cache {
             }
             FetchOutcome::Committed { revision } => {
                 // If this replica applies it too late, the old value is still within its window.
-                let _ = read
+                let _ = self
                     .replica
                     .wait_for_revision(revision, &wait_deadline)
                     .await;
             }
             _ => {}
         }
-        match self.read_local(read).await? {
-            Some(view) if view.is_live(read.replica.now()) => {
+        match self.read_local().await? {
+            Some(view) if view.is_live(self.replica.now()) => {
                 let is_refreshed = is_committed && view.changed() != old.changed();
                 let status = if is_refreshed {
                     FetchStatus::Succeeded
@@ -258,45 +322,40 @@ impl Cache {
             }
             // The value expired during the wait, but was servable when the read arrived.
             Some(view) if view.changed() == old.changed() => Ok(WaitOutcome::Stored(old, failure)),
-            _ => self.wait_for_value(read, policy).await,
+            _ => self.wait_for_value(policy).await,
         }
     }
 
     /// Waits for the cluster-wide fetch of a missing key. Once the upstream is called, the fetch
     /// completes and is stored even if no reader is left.
-    async fn wait_for_value(
-        &self,
-        read: KeyRead<'_>,
-        policy: &Policy,
-    ) -> Result<WaitOutcome, Error> {
+    async fn wait_for_value(&self, policy: &Policy) -> Result<WaitOutcome, Error> {
         let required = FetchRequirement {
             need: Need::IfDue,
             known: None,
             falls_back: false,
         };
-        self.wait_for_fetch(read, policy, &required).await
+        self.wait_for_fetch(policy, &required).await
     }
 
     async fn wait_for_fetch(
         &self,
-        read: KeyRead<'_>,
         policy: &Policy,
         required: &FetchRequirement,
     ) -> Result<WaitOutcome, Error> {
-        let waits = self.start_wait("miss");
+        let waits = self.gate.start_wait("miss");
         let start = WaitStart {
-            time: read.replica.now(),
-            monotonic: self.replicas.clock().monotonic(),
+            time: self.replica.now(),
+            monotonic: self.router.clock().monotonic(),
         };
-        let mut wait_deadline = read.deadline.at_most(policy.hard_timeout);
+        let mut wait_deadline = self.deadline.at_most(policy.hard_timeout);
         if required.falls_back {
             // The fallback has to reach the client before its deadline.
-            wait_deadline = wait_deadline.at_most(read.deadline.left() / 10 * 9);
+            wait_deadline = wait_deadline.at_most(self.deadline.left() / 10 * 9);
         }
         let mut need = required.need;
         for _ in 0..FETCHES_MAX {
             let FetchReport { outcome, times } = self
-                .fetch_recent(read, policy, need, start, &wait_deadline)
+                .fetch_recent(policy, need, start, &wait_deadline)
                 .instrument(waits.span())
                 .await;
             let revision = match outcome {
@@ -312,43 +371,36 @@ impl Cache {
                         times,
                     });
                 }
-                FetchOutcome::NoPolicy => return self.wait_by_new_rules(read, required).await,
+                FetchOutcome::NoPolicy => return self.wait_by_new_rules(required).await,
                 failed => {
                     // Whether a timeout is due to the request's deadline rather than the policy's.
-                    let is_client_deadline = !wait_deadline.is_before(read.deadline);
-                    let began = self.wait_began(read, start);
+                    let is_client_deadline = !wait_deadline.is_before(self.deadline);
+                    let began = self.wait_began(start);
                     return self
-                        .handle_failed_fetch(
-                            read,
-                            policy,
-                            required,
-                            failed,
-                            is_client_deadline,
-                            began,
-                        )
+                        .handle_failed_fetch(policy, required, failed, is_client_deadline, began)
                         .await;
                 }
             };
             // `fetch_recent` has checked a response. Without one, the entry may be of any age.
             let is_checked = times.is_some();
-            let caught_up = self.catch_up_with(read, revision, is_checked, &wait_deadline);
+            let caught_up = self.catch_up_with(revision, is_checked, &wait_deadline);
             if let Some(forwarded) = caught_up.await? {
                 return Ok(forwarded);
             }
-            let view = self.read_local(read).await?;
-            let now = read.replica.now();
+            let view = self.read_local().await?;
+            let now = self.replica.now();
             let Some(view) = view.filter(|view| is_fetched(view, revision, now)) else {
                 continue;
             };
-            let began = self.wait_began(read, start);
-            let fetch = &read.options.fetch;
+            let began = self.wait_began(start);
+            let fetch = &self.options.fetch;
             if !is_too_old(&view, fetch, need, revision, is_checked, began) {
                 return Ok(WaitOutcome::Stored(view, FetchStatus::Succeeded));
             }
             if need != Need::IfDue {
                 let fenced = FetchOutcome::Overloaded;
                 return self
-                    .handle_failed_fetch(read, policy, required, fenced, false, began)
+                    .handle_failed_fetch(policy, required, fenced, false, began)
                     .await;
             }
             need = Need::Anew;
@@ -357,26 +409,25 @@ impl Cache {
     }
 
     /// Returns the log time at which a wait began, as far as this replica knows by now.
-    fn wait_began(&self, read: KeyRead<'_>, start: WaitStart) -> Millis {
-        start.revised(read.replica.now(), self.replicas.clock().monotonic())
+    fn wait_began(&self, start: WaitStart) -> Millis {
+        start.revised(self.replica.now(), self.router.clock().monotonic())
     }
 
     /// Waits for a fetch whose result the read accepts. A flight lasts until its commit ends, so the
     /// first one may hold a response from well before the read began.
     async fn fetch_recent(
         &self,
-        read: KeyRead<'_>,
         policy: &Policy,
         mut need: Need,
         start: WaitStart,
         deadline: &Deadline,
     ) -> FetchReport {
-        let (fetch, mut is_retry) = (&read.options.fetch, false);
+        let (fetch, mut is_retry) = (&self.options.fetch, false);
         loop {
             let report = self
                 .refresher
                 .fetch_for_read(
-                    read.key,
+                    self.key,
                     policy,
                     deadline.left(),
                     need,
@@ -388,7 +439,7 @@ impl Cache {
                 FetchOutcome::Unstored { class, .. } => *class == FailureClass::Unspecified,
                 _ => return report,
             };
-            let began = self.wait_began(read, start);
+            let began = self.wait_began(start);
             let is_outdated = |times| is_outdated(times, fetch, began);
             if need == Need::Newest || !report.times.is_some_and(is_outdated) {
                 return report;
@@ -404,19 +455,15 @@ impl Cache {
     }
 
     /// Waits again under the new policies, if they were reloaded during the wait.
-    async fn wait_by_new_rules(
-        &self,
-        read: KeyRead<'_>,
-        required: &FetchRequirement,
-    ) -> Result<WaitOutcome, Error> {
-        let rules = self.rules.load_full();
-        match rules.policy(read.key) {
-            Some(policy) if rules.hash() != read.rules.hash() => {
+    async fn wait_by_new_rules(&self, required: &FetchRequirement) -> Result<WaitOutcome, Error> {
+        let rules = self.current_rules.load_full();
+        match rules.policy(self.key) {
+            Some(policy) if rules.hash() != self.rules.hash() => {
                 let read = KeyRead {
                     rules: &rules,
-                    ..read
+                    ..*self
                 };
-                Box::pin(self.wait_for_fetch(read, policy, required)).await
+                Box::pin(read.wait_for_fetch(policy, required)).await
             }
             _ => Ok(WaitOutcome::NoUpstream),
         }
@@ -425,13 +472,12 @@ impl Cache {
     /// Waits for this replica to apply a committed fetch. If it lags, the leader serves the read.
     async fn catch_up_with(
         &self,
-        read: KeyRead<'_>,
         revision: Revision,
         is_checked: bool,
         wait_deadline: &Deadline,
     ) -> Result<Option<WaitOutcome>, Error> {
-        let short_deadline = &wait_deadline.at_most(self.settings.session_wait);
-        if read
+        let short_deadline = &wait_deadline.at_most(self.gate.session_wait());
+        if self
             .replica
             .wait_for_revision(revision, short_deadline)
             .await
@@ -439,17 +485,17 @@ impl Cache {
         {
             return Ok(None);
         }
-        let rest = read.replica.wait_for_revision(revision, read.deadline);
-        let leader = read
+        let rest = self.replica.wait_for_revision(revision, self.deadline);
+        let leader = self
             .replica
             .leader()
-            .filter(|leader| !leader.is_self && read.hop == Hop::Allowed);
+            .filter(|leader| !leader.is_self && self.hop == Hop::Allowed);
         let applied = match leader {
             None => rest.await,
             Some(leader) => {
                 tokio::pin!(rest);
                 tokio::select! {
-                    Some(response) = self.forward_after_fetch(read, leader, revision, is_checked) => {
+                    Some(response) = self.forward_after_fetch(leader, revision, is_checked) => {
                         return Ok(Some(WaitOutcome::Leader(response)));
                     }
                     applied = &mut rest => applied,
@@ -459,7 +505,7 @@ impl Cache {
         };
         match applied {
             Ok(()) => Ok(None),
-            Err(error) => Err(self.with_leader_hint(read.replica, error.into())),
+            Err(error) => Err(self.router.with_leader_hint(self.replica, error.into())),
         }
     }
 
@@ -467,12 +513,11 @@ impl Cache {
     /// read accepts the response stored there. Returns `None` if the leader has no usable answer.
     async fn forward_after_fetch(
         &self,
-        read: KeyRead<'_>,
         leader: Leader,
         revision: Revision,
         is_checked: bool,
     ) -> Option<v1::BatchGetResponse> {
-        let mut options = read.options.clone();
+        let mut options = self.options.clone();
         // The read waits for a value, so the leader must not answer with a placeholder.
         options.fetch.fetch_on_miss = v1::FetchOnMiss::Sync;
         let mut required = 0;
@@ -483,8 +528,10 @@ impl Cache {
             options.fetch.no_cache = false;
             required = revision;
         }
-        let key = std::slice::from_ref(read.key);
-        let forwarded = self.forward_read(read.replica, leader, key, &options, read.deadline);
+        let key = std::slice::from_ref(self.key);
+        let forwarded = self
+            .gate
+            .forward_read(self.replica, leader, key, &options, self.deadline);
         let response = forwarded.await.ok()?;
         let reached = response.replica.as_ref().map_or(0, |at| at.revision);
         (reached >= required).then_some(response)
@@ -493,27 +540,23 @@ impl Cache {
     /// Handles a failed fetch. Serves the fallback or a value that was Set meanwhile, or else fails.
     async fn handle_failed_fetch(
         &self,
-        read: KeyRead<'_>,
         policy: &Policy,
         required: &FetchRequirement,
         outcome: FetchOutcome,
         is_client_deadline: bool,
         began: Millis,
     ) -> Result<WaitOutcome, Error> {
-        let now = read.replica.now();
-        let live = self
-            .read_local(read)
-            .await?
-            .filter(|view| view.is_live(now));
+        let now = self.replica.now();
+        let live = self.read_local().await?.filter(|view| view.is_live(now));
         let why = FailedRead {
             upstream: &policy.upstream,
-            now: read.replica.now(),
+            now: self.replica.now(),
             is_client_deadline,
             has_value: live.is_some(),
         };
         // An entry can change without getting a recent value: it may be invalidated or touched, or
         // this replica may only now have applied an old write.
-        let fetch = &read.options.fetch;
+        let fetch = &self.options.fetch;
         let is_recent = |view: &View| {
             view.timeline().fetched_at >= began || !fetch.no_cache && fetch.accepts_age(view, now)
         };
@@ -521,7 +564,9 @@ impl Cache {
             Some(view) if required.falls_back || required.is_new(&view) && is_recent(&view) => Ok(
                 WaitOutcome::Stored(view, FetchStatus::of_fallback(&outcome, began)),
             ),
-            _ => Err(self.with_leader_hint(read.replica, why.error(outcome))),
+            _ => Err(self
+                .router
+                .with_leader_hint(self.replica, why.error(outcome))),
         }
     }
 }

@@ -10,9 +10,15 @@
 mod serve;
 mod stream;
 
-use std::{pin::Pin, time::Duration};
+use std::{
+    pin::Pin,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
+use futures::future::BoxFuture;
 use holdfast_proto::{
+    ShardId,
     peer::{KeyCall, KeyReply, key_call::Request, key_reply::Response},
     reason,
 };
@@ -20,8 +26,8 @@ use holdfast_raft::{CallError, Deadline, Replica, Route, Routed};
 use tonic::Status;
 
 pub(crate) use self::serve::{PendingCall, Relayed, error_reply};
-pub(super) use self::stream::HolderStreams;
-use super::Cache;
+use self::stream::HolderStreams;
+use super::router::Router;
 use crate::{
     error::Error,
     request::{Call, note_upstream_waits},
@@ -30,19 +36,45 @@ use crate::{
 /// The pause before a call starts again because the local replica was withdrawn.
 const RESTART_PAUSE: Duration = Duration::from_millis(5);
 
-impl Cache {
+/// Sends calls to the replicas of any shard.
+pub(crate) struct Relay {
+    router: Router,
+    streams: HolderStreams,
+    /// Weak, because the handler owns the parts that use the relay.
+    local: Weak<dyn CallHandler>,
+}
+
+/// Serves calls from this node's replicas.
+pub(crate) trait CallHandler: Send + Sync {
+    /// Boxed, because a handler relays its own request if its replica is withdrawn.
+    fn finish_relayed(
+        self: Arc<Self>,
+        pending: PendingCall,
+        call: Call,
+    ) -> BoxFuture<'static, KeyReply>;
+}
+
+impl Relay {
+    pub(super) fn new(router: &Router, local: Weak<dyn CallHandler>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            streams: HolderStreams::default(),
+            local,
+        })
+    }
+
     /// Returns a replica's response. Fails with UNAVAILABLE if no holder can be reached.
-    pub(super) async fn relay(
+    pub(super) async fn call(
         &self,
         route: &Route,
         request: Request,
         deadline: &Deadline,
     ) -> Result<Response, Error> {
-        response_of(Box::pin(self.relay_for_reply(route, request, deadline)).await?)
+        response_of(Box::pin(self.call_for_reply(route, request, deadline)).await?)
     }
 
-    /// Like [`Self::relay`], but leaves the replica's error in its reply.
-    pub(super) async fn relay_for_reply(
+    /// Like [`Self::call`], but leaves the replica's error in its reply.
+    pub(super) async fn call_for_reply(
         &self,
         route: &Route,
         request: Request,
@@ -67,7 +99,8 @@ impl Cache {
                 }
             }
             let (pending, own) = (PendingCall::from(call.clone()), Call::unmetered(deadline));
-            let reply = self.shared()?.finish_relayed(pending, own).await;
+            let local = self.local.upgrade().ok_or_else(|| Error::not_ready(None))?;
+            let reply = local.finish_relayed(pending, own).await;
             if !matches!(reply.response, Some(Response::NotHeld(_))) {
                 return Ok(reply);
             }
@@ -78,6 +111,33 @@ impl Cache {
         }
     }
 
+    /// Makes one attempt at a holder of `shards`. If that fails, the holder comes last in their routes.
+    pub(super) async fn try_call(
+        &self,
+        holder: u64,
+        shards: &[ShardId],
+        request: Request,
+        deadline: &Deadline,
+    ) -> Option<Response> {
+        let route = |shard: &ShardId| self.router.route_to(*shard);
+        let first = shards.first().and_then(route)?;
+        let call = KeyCall {
+            request: Some(request),
+            ..KeyCall::default()
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = self.streams.call(&self.router, holder, call, deadline) => reply,
+            () = first.holder_is_lost(holder) => Err(CallError::GivenUp),
+        };
+        if reply.is_err() {
+            for route in shards.iter().filter_map(route) {
+                route.holder_failed(holder);
+            }
+        }
+        reply.ok()?.response
+    }
+
     /// Fails if another holder should be asked.
     async fn ask_holder(
         &self,
@@ -86,8 +146,9 @@ impl Cache {
         has_alternative: bool,
         deadline: &Deadline,
     ) -> Result<KeyReply, CallError> {
-        let streams = &self.holder_streams;
-        let reply = streams.call(&self.replicas, holder, call.clone(), deadline);
+        let reply = self
+            .streams
+            .call(&self.router, holder, call.clone(), deadline);
         let reply = reply.await?;
         let why = match &reply.response {
             Some(Response::NotHeld(_)) => "it no longer serves the shard",

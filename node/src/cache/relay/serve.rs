@@ -2,18 +2,14 @@
 
 use std::{pin::pin, sync::Arc};
 
-use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
-use holdfast_proto::{
-    Key,
-    peer::{KeyCall, KeyReply, RelayedGet, key_call::Request, key_reply::Response},
-};
+use holdfast_proto::peer::{KeyCall, KeyReply, RelayedGet, key_call::Request, key_reply::Response};
 use holdfast_raft::{ReadRequirement, Replica};
 
-use super::while_in_service;
+use super::{CallHandler, while_in_service};
 use crate::{
     cache::{
-        Cache, Lookup, PendingRead, ReadBatch,
+        Cache, Lookup, PendingRead, ReadBatch, checked_key,
         lease::lease_progress,
         read::{provenance::Provenance, remote::relayed_answer},
         txn::load::{load_entries, measure_values},
@@ -34,7 +30,7 @@ pub(crate) enum Relayed {
     Pending(Box<PendingCall>),
 }
 
-/// A call that [`Cache::finish_relayed`] continues.
+/// A call that [`CallHandler::finish_relayed`] continues.
 pub(crate) struct PendingCall {
     pub(crate) call: KeyCall,
     /// The state of a Get that has been looked up.
@@ -52,8 +48,9 @@ impl Cache {
                 },
             )) => {
                 batch.forget_reads();
-                match self.lookup_get(batch, request) {
+                match self.reads().lookup_get(batch, request) {
                     Ok(Lookup::Ready(answer)) => self
+                        .reads()
                         .get_response(batch, answer)
                         .map(|response| relayed_answer(get, response, Provenance::Cache)),
                     Ok(Lookup::Pending(PendingRead::Remote(_))) => Ok(Response::NotHeld(true)),
@@ -64,9 +61,10 @@ impl Cache {
                     Err(error) => Err(error),
                 }
             }
-            Some(Request::Hits(hits)) => self.serve_hits(hits),
+            Some(Request::Hits(hits)) => self.hits().serve_hits(hits),
             Some(Request::Load(load))
-                if (load.keys.first()).is_some_and(|key| self.is_far_behind(key, &load.token)) =>
+                if (load.keys.first())
+                    .is_some_and(|key| self.tokens().is_far_behind(key, &load.token)) =>
             {
                 let why = "this replica has not caught up with its leader";
                 Err(Error::not_ready(Some(why.to_owned())))
@@ -76,39 +74,16 @@ impl Cache {
         Relayed::Ready(reply(call.id, response))
     }
 
-    /// Boxed, because a handler relays its own request if its replica is withdrawn.
-    pub(crate) fn finish_relayed(
-        self: Arc<Self>,
-        pending: PendingCall,
-        call: Call,
-    ) -> BoxFuture<'static, KeyReply> {
-        async move {
-            let (id, shard) = (pending.call.id, pending.call.shard);
-            let not_held = || reply(id, Ok(Response::NotHeld(true)));
-            let route = self.replicas.route_to(shard);
-            let Some(replica) = route.and_then(|route| route.local()) else {
-                return not_held();
-            };
-            let served = pin!(self.serve_call(&replica, pending, &call));
-            let served = while_in_service(&replica, served).await;
-            served.map_or_else(not_held, |reply| KeyReply { id, ..reply })
-        }
-        .boxed()
-    }
-
-    async fn serve_call(
-        self: &Arc<Self>,
-        replica: &Replica,
-        pending: PendingCall,
-        call: &Call,
-    ) -> KeyReply {
+    async fn serve_call(&self, replica: &Replica, pending: PendingCall, call: &Call) -> KeyReply {
         let deadline = &call.deadline;
         let response = match pending.call.request {
             Some(Request::Get(get)) => {
                 return Box::pin(self.serve_get(get, pending.read, call)).await;
             }
-            Some(Request::BatchGet(read)) => Box::pin(self.serve_batch_get(read, call)).await,
-            Some(Request::Hits(hits)) => self.serve_hits(&hits),
+            Some(Request::BatchGet(read)) => {
+                Box::pin(self.atomic().serve_batch_get(read, call)).await
+            }
+            Some(Request::Hits(hits)) => self.hits().serve_hits(&hits),
             Some(Request::Load(load)) => {
                 let loaded = load_entries(replica, load, deadline).await;
                 loaded.map(Response::Load)
@@ -118,10 +93,10 @@ impl Cache {
                 measured.map(Response::Measure)
             }
             Some(Request::Lease(key)) => {
-                checked(key).map(|key| Response::Lease(lease_progress(replica, &key)))
+                checked_key(key).map(|key| Response::Lease(lease_progress(replica, &key)))
             }
             Some(Request::Refresh(refresh)) => {
-                Box::pin(self.serve_refresh(refresh, deadline)).await
+                Box::pin(self.refreshes().serve_refresh(refresh, deadline)).await
             }
             Some(Request::CatchUp(_)) => replica
                 .wait_until_seen(&ReadRequirement::Everything, deadline.left(), deadline)
@@ -140,21 +115,42 @@ impl Cache {
         let proxy = ProxyRequest::decode(&get.proxy_request).map(ProxyCall::new);
         let read = async {
             match read {
-                Some(read) => self.resume_get(read, request, call).await,
-                None => self.get_with_provenance(request.clone(), call).await,
+                Some(read) => self.reads().resume_get(read, request, call).await,
+                None => self.reads().get(request.clone(), call).await,
             }
         };
         let result = ProxyCall::scope(proxy.clone(), Box::pin(read)).await;
-        let errors = &self.refresher.proxies.errors;
+
         let has_failed = proxy.is_some() && result.is_err();
-        let error_response = has_failed.then(|| errors.get(&request.key)).flatten();
+        let error_response = has_failed.then(|| self.remote().proxy_error(&request.key));
         let private_response = proxy.and_then(|proxy| proxy.take_private_response());
         let answer = |(response, provenance)| relayed_answer(&get, response, provenance);
         KeyReply {
             private_response: private_response.unwrap_or_default(),
-            error_response: error_response.unwrap_or_default(),
+            error_response: error_response.flatten().unwrap_or_default(),
             ..reply(0, result.map(answer))
         }
+    }
+}
+
+impl CallHandler for Cache {
+    fn finish_relayed(
+        self: Arc<Self>,
+        pending: PendingCall,
+        call: Call,
+    ) -> BoxFuture<'static, KeyReply> {
+        async move {
+            let (id, shard) = (pending.call.id, pending.call.shard);
+            let not_held = || reply(id, Ok(Response::NotHeld(true)));
+            let route = self.router().route_to(shard);
+            let Some(replica) = route.and_then(|route| route.local()) else {
+                return not_held();
+            };
+            let served = pin!(self.serve_call(&replica, pending, &call));
+            let served = while_in_service(&replica, served).await;
+            served.map_or_else(not_held, |reply| KeyReply { id, ..reply })
+        }
+        .boxed()
     }
 }
 
@@ -174,8 +170,4 @@ fn reply(id: u64, response: Result<Response, Error>) -> KeyReply {
         response: Some(response.unwrap_or_else(|error| Response::Error(error.into()))),
         ..KeyReply::default()
     }
-}
-
-fn checked(key: Bytes) -> Result<Key, Error> {
-    Key::new(key).map_err(|invalid| Error::key("key", invalid))
 }

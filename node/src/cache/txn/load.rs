@@ -3,15 +3,17 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use holdfast_proto::{
-    Key, Token,
+    Token,
     peer::{LoadEntries, LoadedEntries, LoadedEntry, MeasureValues, MeasuredValues},
     reason,
 };
 use holdfast_raft::{Deadline, ReadManyError, ReadRequirement, Replica};
 
-use crate::error::Error;
+use crate::{
+    cache::{checked_key, not_caught_up},
+    error::Error,
+};
 
 /// How long a load waits for a replica that has not caught up since it joined.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -22,7 +24,7 @@ pub(in crate::cache) async fn load_entries(
     load: LoadEntries,
     deadline: &Deadline,
 ) -> Result<LoadedEntries, Error> {
-    let keys: Result<Vec<_>, _> = load.keys.into_iter().map(checked).collect();
+    let keys: Result<Vec<_>, _> = load.keys.into_iter().map(checked_key).collect();
     let keys = keys?;
     wait_for_session(replica, &load.token, deadline).await?;
     // Each shard has its own log time.
@@ -67,7 +69,7 @@ pub(in crate::cache) async fn measure_values(
     }
     let mut measured = MeasuredValues::default();
     for key in measure.keys {
-        let view = replica.peek(&checked(key)?).await;
+        let view = replica.peek(&checked_key(key)?).await;
         if let Some(view) = view.map_err(|error| Error::disk(&error))? {
             measured.bytes = measured.bytes.saturating_add(view.size_bytes());
             measured.has_value |= view.is_live(replica.now()) && !view.is_negative();
@@ -81,10 +83,6 @@ pub(super) fn too_much_data() -> Error {
     Error::new(reason::TOO_LARGE, message)
 }
 
-fn checked(key: Bytes) -> Result<Key, Error> {
-    Key::new(key).map_err(|invalid| Error::key("key", invalid))
-}
-
 /// Waits until the replica may serve reads, and has applied what the session has seen.
 async fn wait_for_session(
     replica: &Replica,
@@ -94,8 +92,7 @@ async fn wait_for_session(
     let caught_up_by = deadline.at_most(CATCH_UP_TIMEOUT);
     while replica.must_catch_up() {
         if caught_up_by.has_passed() {
-            let message = "this replica has not caught up with its leader; retry on another node";
-            return Err(Error::new(reason::NOT_READY, message));
+            return Err(not_caught_up());
         }
         tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
     }

@@ -9,12 +9,12 @@ pub(super) mod resolve;
 mod service;
 mod speculation;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
     Revision, Token,
-    limits::DEADLINE_DEFAULT,
+    limits::{DEADLINE_DEFAULT, TXN_BYTES_MAX},
     peer::{
         LoadEntries, LoadedEntries, MeasureValues, MeasuredValues, key_call::Request,
         key_reply::Response, txn_modify::Change,
@@ -25,8 +25,15 @@ use holdfast_raft::{Deadline, Replica, Route};
 use prost::Message as _;
 
 pub(crate) use self::speculation::Speculation;
-use super::{Cache, relay::unexpected_response, supports};
-use crate::error::Error;
+use super::{
+    relay::{Relay, unexpected_response},
+    router::Router,
+    supports, wait_for_feature,
+};
+use crate::{error::Error, policy::rules::CurrentRules};
+
+/// How long a request waits for a holder to measure values.
+const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A transaction before validation.
 #[derive(Debug, Clone, Default)]
@@ -91,64 +98,21 @@ pub(crate) struct TxnMark {
     sequence: u64,
 }
 
-impl Cache {
-    /// Returns whether one transaction may use all of `keys`.
-    pub(crate) fn can_combine<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
-        self.replicas
-            .can_combine(keys.into_iter().map(|key| &key[..]))
+part! {
+    /// Reads stored entries for transactions and scripts, from any shard. It never calls an upstream.
+    pub(crate) struct EntryLoader {
+        router: Router,
+        rules: CurrentRules,
+        relay: Arc<Relay>,
     }
+}
 
-    /// Returns whether every member of every shard supports transactions.
-    pub(crate) fn supports_txn(&self) -> bool {
-        let routes = self.replicas.routes();
-        !routes.is_empty() && routes.iter().all(|route| supports(route, Replica::can_txn))
-    }
-
-    /// Waits for [`Self::supports_txn`], which takes a moment after a start or an upgrade.
-    pub(crate) async fn wait_for_txn_support(&self, deadline: &Deadline) -> Result<(), Error> {
-        self.peers().map_err(Error::not_applied)?;
-        let is_supported = || self.supports_txn();
-        if self.wait_for_feature(is_supported, deadline).await {
-            Ok(())
-        } else {
-            Err(unsupported())
-        }
-    }
-
-    /// Waits until every member of a shard supports hashes, which takes a moment after a start or an
-    /// upgrade.
-    pub(super) async fn require_hashes(
-        &self,
-        route: &Route,
-        deadline: &Deadline,
-    ) -> Result<(), Error> {
-        let is_supported = || {
-            supports(route, |replica| {
-                replica.feature_level() >= redis_hash::SINCE_LEVEL
-            })
-        };
-        if self.wait_for_feature(is_supported, deadline).await {
-            return Ok(());
-        }
-        let message = format!(
-            "hashes need feature level {}, but the cluster is at level {}; upgrade every member first",
-            redis_hash::SINCE_LEVEL,
-            route.feature_level()
-        );
-        Err(Error::new(reason::MEMBERSHIP, message))
-    }
-
-    /// Returns whether this node knows a leader for every shard.
-    pub(crate) fn knows_all_leaders(&self) -> bool {
-        let mut routes = self.replicas.routes().iter();
-        routes.all(|route| route.leader().is_some())
-    }
-
+impl EntryLoader {
     /// Waits until a replica of every shard has all writes that were acknowledged so far, and returns a
     /// token that covers them. Needs a quorum.
     pub(crate) async fn catch_up_all(&self, deadline: &Deadline) -> Result<Token, Error> {
-        let mut token = Token::new(self.peers()?.identity().epoch);
-        let routes = self.replicas.routes();
+        let mut token = Token::new(self.router.require_peers()?.identity().epoch);
+        let routes = self.router.routes();
         if routes.is_empty() {
             return Err(Error::not_ready(None));
         }
@@ -169,7 +133,11 @@ impl Cache {
         route: &Route,
         deadline: &Deadline,
     ) -> Result<Revision, Error> {
-        match self.relay(route, Request::CatchUp(true), deadline).await? {
+        match self
+            .relay
+            .call(route, Request::CatchUp(true), deadline)
+            .await?
+        {
             Response::Revision(revision) => Ok(revision),
             _ => Err(unexpected_response()),
         }
@@ -178,7 +146,7 @@ impl Cache {
     /// Returns whether a key has a value, on a replica that has applied what `token` requires. Neither
     /// reads the value nor counts an access.
     pub(crate) async fn has_value(&self, key: Bytes, token: Bytes) -> Result<bool, Error> {
-        let deadline = self.replicas.clock().deadline(DEADLINE_DEFAULT);
+        let deadline = self.router.clock().deadline(DEADLINE_DEFAULT);
         Ok(self.measure(vec![key], token, &deadline).await?.has_value)
     }
 
@@ -189,11 +157,15 @@ impl Cache {
         load: LoadEntries,
         deadline: &Deadline,
     ) -> Result<LoadedEntries, Error> {
-        if let Some(replica) = self.permanent_replica(route) {
+        if let Some(replica) = self.router.permanent_replica(route) {
             return load::load_entries(&replica, load, deadline).await;
         }
         let keys = load.keys.len();
-        match self.relay(route, Request::Load(load), deadline).await? {
+        match self
+            .relay
+            .call(route, Request::Load(load), deadline)
+            .await?
+        {
             Response::Load(loaded) if loaded.entries.len() == keys => Ok(loaded),
             _ => Err(unexpected_response()),
         }
@@ -209,13 +181,14 @@ impl Cache {
         let Some(first) = keys.first() else {
             return Ok(MeasuredValues::default());
         };
-        let route = self.route_of(first)?;
+        let route = self.router.route_of(first)?;
         let measure = MeasureValues { keys, token };
-        if let Some(replica) = self.permanent_replica(route) {
+        if let Some(replica) = self.router.permanent_replica(route) {
             return load::measure_values(&replica, measure, deadline).await;
         }
         match self
-            .relay(route, Request::Measure(measure), deadline)
+            .relay
+            .call(route, Request::Measure(measure), deadline)
             .await?
         {
             Response::Measure(measured) => Ok(measured),
@@ -223,16 +196,24 @@ impl Cache {
         }
     }
 
-    /// Marks the start of reads of the key's shard. Returns `None` if this node does not hold the shard,
-    /// and so cannot tell whether they observe part of a transaction.
-    pub(crate) fn txn_mark(&self, key: &[u8]) -> Option<TxnMark> {
-        let replica = self.replicas.route(key)?.local()?.into_owned();
-        let sequence = replica.txn_sequence();
-        Some(TxnMark { replica, sequence })
+    /// Returns the size of the values of keys that share a shard, without reading the values. Returns 0
+    /// if the shard cannot be read, which the write itself reports.
+    pub(crate) async fn stored_bytes(&self, keys: Vec<Bytes>) -> usize {
+        let deadline = self.router.clock().deadline(MEASURE_TIMEOUT);
+        let measured = self.measure(keys, Bytes::new(), &deadline).await;
+        usize::try_from(measured.unwrap_or_default().bytes).unwrap_or(TXN_BYTES_MAX)
     }
 }
 
 impl TxnMark {
+    /// Marks the start of reads of the key's shard. Returns `None` if this node does not hold the shard,
+    /// and so cannot tell whether they observe part of a transaction.
+    pub(crate) fn new(router: &Router, key: &[u8]) -> Option<Self> {
+        let replica = router.route(key)?.local()?.into_owned();
+        let sequence = replica.txn_sequence();
+        Some(Self { replica, sequence })
+    }
+
     /// Returns whether the reads since the mark have observed no partial transaction.
     pub(crate) fn is_undisturbed(&self) -> bool {
         self.sequence.is_multiple_of(2)
@@ -312,7 +293,7 @@ impl TxnOp {
     }
 }
 
-/// Returns the error for keys that [`Cache::can_combine`] refuses.
+/// Returns the error for keys that [`Router::can_combine_keys`] refuses.
 pub(crate) fn cross_slot() -> Error {
     Error::new(
         reason::CROSS_SLOT,
@@ -324,4 +305,23 @@ pub(crate) fn cross_slot() -> Error {
 pub(super) fn unsupported() -> Error {
     let message = "a cluster member runs a version that does not support transactions; upgrade every member first";
     Error::new(reason::MEMBERSHIP, message).not_applied()
+}
+
+/// Waits until every member of a shard supports hashes, which takes a moment after a start or an
+/// upgrade.
+pub(super) async fn require_hashes(route: &Route, deadline: &Deadline) -> Result<(), Error> {
+    let is_supported = || {
+        supports(route, |replica| {
+            replica.feature_level() >= redis_hash::SINCE_LEVEL
+        })
+    };
+    if wait_for_feature(is_supported, deadline).await {
+        return Ok(());
+    }
+    let message = format!(
+        "hashes need feature level {}, but the cluster is at level {}; upgrade every member first",
+        redis_hash::SINCE_LEVEL,
+        route.feature_level()
+    );
+    Err(Error::new(reason::MEMBERSHIP, message))
 }

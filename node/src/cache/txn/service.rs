@@ -1,23 +1,18 @@
 //! The Txn and Incr methods of the public API: converts their requests to mutations, and the outcomes
 //! to responses.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use holdfast_proto::{
-    Key,
     limits::{CLIENT_MESSAGE_BYTES_MAX, TXN_BYTES_MAX, TXN_ITEMS_MAX},
-    peer::{TxnError, TxnOpResult, TxnOutcome, txn_modify::Change},
+    peer::{TxnError, TxnOutcome, txn_modify::Change},
     reason,
-    timeline::Millis,
     v1::{self, txn_op::Op},
 };
-use holdfast_raft::View;
 use prost::Message as _;
 
 use super::{ExpiryCondition, Txn, TxnOp, resolve::check_items};
 use crate::{
-    cache::{Acknowledged, Cache, Mutation, Written, read::answer},
+    cache::{Acknowledged, Cache, Mutation, Written},
     error::Error,
     request::Call,
 };
@@ -26,8 +21,6 @@ use crate::{
 const RESPONSE_BYTES: usize = 1 << 10;
 const RESULT_BYTES: usize = 32;
 const ANSWER_BYTES: usize = 512;
-/// How long a request waits for a holder to measure values.
-const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Cache {
     /// Evaluates comparisons and runs one of two lists of operations, atomically.
@@ -62,7 +55,7 @@ impl Cache {
                 written: result.written,
                 number: result.number,
                 answer: read
-                    .map(|key| self.txn_answer(key, result, outcome.at_ms))
+                    .map(|key| self.evaluator().txn_answer(key, result, outcome.at_ms))
                     .transpose()?,
             });
         }
@@ -118,43 +111,19 @@ impl Cache {
         })
     }
 
-    /// Builds the answer for a Get that a transaction ran at the log time `at`.
-    pub(in crate::cache) fn txn_answer(
-        &self,
-        key: Bytes,
-        result: TxnOpResult,
-        at: Millis,
-    ) -> Result<v1::Answer, Error> {
-        let key = Key::new(key).map_err(|invalid| Error::key("key", invalid))?;
-        let rules = self.rules.load_full();
-        let policy = rules.policy(&key);
-        Ok(match result.entry {
-            Some(entry) => v1::Answer {
-                value: result.value,
-                ..self.stored_answer(&key, &rules.judge(&key, View::from(*entry), at), at, policy)
-            },
-            None => answer::miss(self.absent_upstream_status(&key, policy)),
-        })
-    }
-
     /// Estimates the size of a branch's response from the entries that are stored now.
     async fn expected_response_bytes(&self, reads: &[Option<Bytes>]) -> usize {
         let keys: Vec<Bytes> = reads.iter().flatten().cloned().collect();
         let framing = RESPONSE_BYTES + RESULT_BYTES * reads.len() + ANSWER_BYTES * keys.len();
-        let values = self.stored_bytes(keys).await;
+        let values = self.loader().stored_bytes(keys).await;
         framing.saturating_add(values).min(CLIENT_MESSAGE_BYTES_MAX)
     }
 
-    /// Returns the size of the values of keys that share a shard, without reading the values. Returns 0
-    /// if the shard cannot be read, which the write itself reports.
-    pub(crate) async fn stored_bytes(&self, keys: Vec<Bytes>) -> usize {
-        let deadline = self.replicas.clock().deadline(MEASURE_TIMEOUT);
-        let measured = self.measure(keys, Bytes::new(), &deadline).await;
-        usize::try_from(measured.unwrap_or_default().bytes).unwrap_or(TXN_BYTES_MAX)
-    }
-
     async fn commit_txn(&self, txn: Txn, call: &Call) -> Result<(TxnOutcome, Written), Error> {
-        let mut written: Written = self.write_one(Mutation::Txn(Box::new(txn)), call).await?;
+        let mut written: Written = self
+            .writes()
+            .write_one(Mutation::Txn(Box::new(txn)), call)
+            .await?;
         let outcome = written.txn.take().ok_or_else(reused_request_id)?;
         Ok((outcome, written))
     }

@@ -18,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, Revision,
+    Revision,
     limits::{REDIS_TXN_ITEMS_MAX, TXN_BYTES_MAX},
     peer::{self, LoadEntries, LoadedEntry, TxnError, TxnOpResult},
     reason,
@@ -27,10 +27,11 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Deadline, txn::Overlay};
 
-use super::{ExpiryCondition, Txn, TxnOp, cross_slot, load::too_much_data, resolve};
+use super::{EntryLoader, ExpiryCondition, Txn, TxnOp, cross_slot, load::too_much_data, resolve};
 use crate::{
     cache::{
-        Cache,
+        checked_key,
+        router::Router,
         times::{INSTANT_MAX, duration},
     },
     error::Error,
@@ -44,7 +45,7 @@ const ITEM_OVERHEAD_BYTES: usize = 96;
 
 /// Operations that have run locally, and the stored entries that they ran on.
 pub(crate) struct Speculation {
-    cache: Weak<Cache>,
+    loader: Weak<EntryLoader>,
     rules: Arc<Rules>,
     /// The session token that loads must satisfy.
     token: Bytes,
@@ -101,13 +102,13 @@ struct CommandSize {
     bytes: usize,
 }
 
-impl Cache {
+impl EntryLoader {
     /// Starts a speculation whose reads reflect the session `token`, which may be empty.
-    pub(crate) fn speculate(&self, token: Bytes) -> Speculation {
-        let first = self.replicas.first();
+    pub(crate) fn speculate(self: &Arc<Self>, token: Bytes) -> Speculation {
+        let first = self.router.first();
         let now = first.map_or(0, |replica| replica.now());
         Speculation {
-            cache: self.this.clone(),
+            loader: Arc::downgrade(self),
             rules: self.rules.load_full(),
             token,
             now,
@@ -126,8 +127,9 @@ impl Cache {
 impl Speculation {
     /// Reads the stored entries of the keys that are not loaded yet. Never calls an upstream.
     pub(crate) async fn load(&mut self, keys: &[Bytes], deadline: &Deadline) -> Result<(), Error> {
-        let cache = self.cache.upgrade().ok_or_else(|| Error::not_ready(None))?;
-        let keys = self.missing_keys(&cache, keys)?;
+        let loader = self.loader.upgrade();
+        let loader = loader.ok_or_else(|| Error::not_ready(None))?;
+        let keys = self.missing_keys(&loader.router, keys)?;
         let Some(first) = keys.first() else {
             return Ok(());
         };
@@ -138,8 +140,8 @@ impl Speculation {
             at_ms: (!is_first).then_some(self.now),
             value_bytes_max: LOADED_BYTES_MAX.saturating_sub(self.loaded_bytes) as u64,
         };
-        let route = cache.route_of(first)?;
-        let loaded = cache.load_entries(route, load, deadline).await?;
+        let route = loader.router.route_of(first)?;
+        let loaded = loader.load_entries(route, load, deadline).await?;
         if is_first {
             self.now = loaded.at_ms;
             self.overlay = Overlay::new(self.now);
@@ -280,18 +282,16 @@ impl Speculation {
     }
 
     /// Validates the keys that are not loaded, and returns each once.
-    fn missing_keys(&self, cache: &Cache, keys: &[Bytes]) -> Result<Vec<Bytes>, Error> {
+    fn missing_keys(&self, router: &Router, keys: &[Bytes]) -> Result<Vec<Bytes>, Error> {
         let mut missing = Vec::new();
         for key in keys.iter().filter(|key| !self.is_loaded(key)) {
-            missing.push(Bytes::from(
-                Key::new(key.clone()).map_err(|invalid| Error::key("key", invalid))?,
-            ));
+            missing.push(Bytes::from(checked_key(key.clone())?));
         }
         missing.sort_unstable();
         missing.dedup();
         check_items(self.keys.len() + missing.len())?;
         let all = self.keys.keys().take(1).chain(keys);
-        if !cache.can_combine(all) {
+        if !router.can_combine_keys(all) {
             return Err(cross_slot());
         }
         Ok(missing)

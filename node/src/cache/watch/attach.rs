@@ -13,7 +13,7 @@ use holdfast_raft::{Deadline, Route};
 use super::{
     Source, Watch,
     local::{Refusal, ShardWatch},
-    relay::Relay,
+    relay::RelayedShards,
 };
 use crate::error::{Code, Error};
 
@@ -65,7 +65,7 @@ impl Watch {
         // A source that fails as soon as it is attached must not make the watch spin.
         tokio::time::sleep(RESUME_PAUSE).await;
         let cursors = self.detached.drain(..).map(|shard| shard.cursor).collect();
-        let deadline = self.cache.replicas.clock().deadline(RESUME_TIMEOUT);
+        let deadline = self.watches.router.clock().deadline(RESUME_TIMEOUT);
         self.attach(cursors, RESUME_TIMEOUT, &deadline).await
     }
 
@@ -137,7 +137,7 @@ impl Watch {
     ) -> BTreeMap<Holder, Vec<WatchCursor>> {
         let mut requests: BTreeMap<Holder, Vec<WatchCursor>> = BTreeMap::new();
         for (&shard, search) in searches.iter_mut() {
-            let route = self.cache.replicas.route_to(shard);
+            let route = self.watches.router.route_to(shard);
             if let Some(holder) = route.and_then(|route| search.next_holder(route)) {
                 let cursor = search.cursor.clone();
                 requests.entry(holder).or_default().push(cursor);
@@ -165,11 +165,11 @@ impl Watch {
     async fn open(&self, holder: Holder, cursors: &[WatchCursor], deadline: &Deadline) -> Opened {
         let attempt = deadline.at_most(OPEN_TIMEOUT);
         match holder {
-            Holder::Local if self.cache.replicas.is_placed() => {
+            Holder::Local if self.watches.router.is_placed() => {
                 self.open_local(cursors, &attempt).await
             }
             Holder::Local => self.open_local(cursors, deadline).await,
-            Holder::Peer(id) => Box::pin(Relay::open(self, id, cursors, &attempt)).await,
+            Holder::Peer(id) => Box::pin(RelayedShards::open(self, id, cursors, &attempt)).await,
         }
     }
 
@@ -192,7 +192,7 @@ impl Watch {
                     search.oldest = Some(oldest.min(search.oldest.unwrap_or(oldest)));
                 }
                 Refusal::Failed(error)
-                    if self.cache.replicas.is_placed()
+                    if self.watches.router.is_placed()
                         && matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) =>
                 {
                     search.error = Some(error);
@@ -205,14 +205,14 @@ impl Watch {
 
     /// Returns the error for a history that is too short, with the oldest token that a watch can start at.
     fn compacted(&self, searches: &BTreeMap<ShardId, Search>) -> Result<Error, Error> {
-        let mut oldest = Token::new(self.cache.peers()?.identity().epoch);
+        let mut oldest = Token::new(self.watches.router.require_peers()?.identity().epoch);
         for progress in self.progress() {
             oldest.see(progress.cursor.shard, progress.cursor.after());
         }
         for (&shard, search) in searches {
             oldest.see(shard, search.oldest.unwrap_or(search.cursor.after()));
         }
-        let who = if self.cache.replicas.is_placed() {
+        let who = if self.watches.router.is_placed() {
             "no holder still retains"
         } else {
             "this node no longer retains"

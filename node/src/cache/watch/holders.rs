@@ -3,11 +3,11 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use holdfast_raft::Replicas;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::dispatch::WatchDispatcher;
+use crate::cache::router::Router;
 
 /// A peer accepts 2,048 streams per connection, and a node many more watches. Some room is left for the
 /// streams that are being closed.
@@ -34,15 +34,15 @@ struct HolderState {
 
 impl WatchDispatcher {
     /// Reserves a stream to a holder. One task per holder polls its liveness for all watches.
-    pub(super) fn link_to(&self, replicas: &Arc<Replicas>, holder: u64) -> HolderLink {
+    pub(super) fn link_to(&self, router: &Router, holder: u64) -> HolderLink {
         let mut holders = self.holders.0.lock();
         let state = holders.entry(holder).or_default();
         state.lost.take_if(|lost| lost.is_cancelled());
         let lost = state.lost.get_or_insert_with(|| {
-            let (lost, replicas) = (CancellationToken::new(), replicas.clone());
+            let (lost, router) = (CancellationToken::new(), router.clone());
             let cancel_at_end = lost.clone().drop_guard();
             self.spawn_relay(async move {
-                if let Some(route) = replicas.route_to(0) {
+                if let Some(route) = router.route_to(0) {
                     route.holder_is_lost(holder).await;
                 }
                 drop(cancel_at_end);

@@ -19,9 +19,9 @@ use super::{
 };
 use crate::{
     cache::{
-        Cache,
         read::rows::{RowBuffer, check_in_service},
         relay::while_in_service,
+        router::Router,
         target::Target,
     },
     error::Error,
@@ -68,8 +68,8 @@ impl ShardWatch {
         cursor: &WatchCursor,
         deadline: &Deadline,
     ) -> Result<Self, Refusal> {
-        let (cache, shard) = (&watch.cache, cursor.shard);
-        let replica = cache.replicas.route_to(shard).and_then(Route::local);
+        let (watches, shard) = (&watch.watches, cursor.shard);
+        let replica = watches.router.route_to(shard).and_then(Route::local);
         let replica = replica.ok_or_else(|| Error::not_here(shard))?.into_owned();
         // A first state is a read, which a node without a leader still serves.
         if !cursor.in_first_state {
@@ -81,12 +81,16 @@ impl ShardWatch {
         if let Some(revision) = cursor.after {
             let mut token = match required.requirement {
                 ReadRequirement::Token(token) => token,
-                _ => Token::new(cache.peers()?.identity().epoch),
+                _ => Token::new(watches.router.require_peers()?.identity().epoch),
             };
             token.see(shard, revision);
             required.requirement = ReadRequirement::Token(token);
         }
-        let wait = pin!(cache.wait_for_local_read(&replica, &required, deadline));
+        let wait = pin!(
+            watches
+                .gate
+                .wait_for_local_read(&replica, &required, deadline)
+        );
         let waited = while_in_service(&replica, wait).await;
         waited.ok_or_else(|| Error::not_here(shard))??;
 
@@ -94,7 +98,9 @@ impl ShardWatch {
             .after
             .map_or(StartPosition::Now, StartPosition::After);
         let target = watch.filter.target.clone();
-        let changes = cache.watches.watch(&replica, target, start, &watch.wake);
+        let changes = watches
+            .dispatcher
+            .watch(&replica, target, start, &watch.wake);
         let first_state = || RowBuffer::at(cursor.first_state_from.clone());
         Ok(Self {
             changes: changes.map_err(|compacted| Refusal::Compacted(compacted.oldest))?,
@@ -126,8 +132,8 @@ impl ShardWatch {
     }
 
     /// Takes the position for the next message. Fails if the replica has no usable state.
-    pub(super) fn begin_message(&mut self, cache: &Cache) -> Result<(), Error> {
-        cache.check_caught_up(&self.replica)?;
+    pub(super) fn begin_message(&mut self, router: &Router) -> Result<(), Error> {
+        router.check_caught_up(&self.replica)?;
         self.read_position = self.replica.standing();
         Ok(())
     }

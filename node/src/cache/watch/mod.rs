@@ -11,7 +11,7 @@
 //! node. A watch that cannot continue ends with the reason.
 
 mod attach;
-pub(crate) mod dispatch;
+mod dispatch;
 mod events;
 mod holders;
 mod interests;
@@ -33,19 +33,25 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::{
+    dispatch::WatchDispatcher,
     events::{EventBatch, EventFilter},
     local::{ShardProgress, ShardWatch},
-    relay::Relay,
+    relay::RelayedShards,
 };
 use super::{
-    Cache,
     fanout::position::ShardPosition,
-    read::options::{ConsistencyParams, ReadOptions},
+    read::{
+        forward::ConsistencyGate,
+        options::{ConsistencyParams, ReadOptions},
+    },
+    router::Router,
     target::Target,
 };
 use crate::{
     error::{Code, Error},
+    policy::rules::CurrentRules,
     request::{Call, Permit},
+    telemetry::metrics::Metrics,
 };
 
 pub type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Error>>;
@@ -68,7 +74,7 @@ struct WatchParams {
 
 /// The state of a running watch.
 struct Watch {
-    cache: Arc<Cache>,
+    watches: Arc<Watches>,
     params: WatchParams,
     filter: EventFilter,
     consumer: Consumer,
@@ -98,21 +104,52 @@ enum Consumer {
 /// Where the events of some shards come from.
 enum Source {
     Local(ShardWatch),
-    Relayed(Relay),
+    Relayed(RelayedShards),
 }
 
-impl Cache {
-    pub async fn watch(
+/// The watches of this node's clients, and those that it runs for other nodes.
+pub(crate) struct Watches {
+    router: Router,
+    rules: CurrentRules,
+    gate: Arc<ConsistencyGate>,
+    dispatcher: WatchDispatcher,
+}
+
+impl Watches {
+    pub(super) fn new(
+        router: &Router,
+        rules: &CurrentRules,
+        gate: &Arc<ConsistencyGate>,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            rules: rules.clone(),
+            gate: gate.clone(),
+            dispatcher: WatchDispatcher::new(metrics),
+        })
+    }
+
+    pub(super) async fn stop(&self) {
+        self.dispatcher.stop().await;
+    }
+
+    /// Returns a token that is cancelled when [`Self::stop`] begins.
+    pub(super) fn stopping(&self) -> &CancellationToken {
+        self.dispatcher.stopping()
+    }
+
+    pub(super) async fn watch(
         self: &Arc<Self>,
         request: v1::WatchRequest,
         call: &Call,
     ) -> Result<WatchStream, Error> {
         let params = check(request)?;
         self.check_running()?;
-        self.peers()?;
+        self.router.require_peers()?;
         let routes = match &params.target {
-            Target::Key(key) => std::slice::from_ref(self.route_of(key)?),
-            Target::Many(_) => self.data_routes()?,
+            Target::Key(key) => std::slice::from_ref(self.router.route_of(key)?),
+            Target::Many(_) => self.router.data_routes()?,
         };
         let cursors = routes.iter().map(|route| params.start(route.shard()));
         let cursors = cursors.collect();
@@ -130,10 +167,10 @@ impl Cache {
 
     /// Fails if the node is out of service or shutting down.
     fn check_running(&self) -> Result<(), Error> {
-        if let Some(why) = self.replicas.why_retired() {
+        if let Some(why) = self.router.why_retired() {
             return Err(Error::not_ready(Some(why)));
         }
-        if self.watches.stopping().is_cancelled() {
+        if self.stopping().is_cancelled() {
             Err(Error::new(
                 reason::NOT_READY,
                 "the node is shutting down; resume the watch on another node from its last token",
@@ -163,7 +200,7 @@ impl WatchParams {
 
 impl Watch {
     /// Creates a watch that has no sources yet.
-    fn new(cache: Arc<Cache>, params: WatchParams, consumer: Consumer) -> Self {
+    fn new(watches: Arc<Watches>, params: WatchParams, consumer: Consumer) -> Self {
         let (principal, until_access_changes) = match &consumer {
             Consumer::Client(call) => (call.principal().clone(), call.until_access_changes()),
             // The default principal may read everything.
@@ -174,9 +211,9 @@ impl Watch {
                 target: params.target.clone(),
                 content: params.content,
                 principal,
-                rules: cache.rules.load_full(),
+                rules: watches.rules.load_full(),
             },
-            cache,
+            watches,
             params,
             consumer,
             sources: Vec::new(),
@@ -197,12 +234,12 @@ impl Watch {
                 Box::pin(self.resume()).await?;
             }
             self.check_can_continue()?;
-            self.filter.rules = self.cache.rules.load_full();
+            self.filter.rules = self.watches.rules.load_full();
             self.check_local(ShardWatch::begin_message)?;
             let batch = self.collect_events().await?;
             // With placement, a shard that has lost its leader moves even while others are busy.
             let is_idle = batch.events.is_empty();
-            let needs_leader = self.has_begun && (is_idle || self.cache.replicas.is_placed());
+            let needs_leader = self.has_begun && (is_idle || self.watches.router.is_placed());
             self.check_local(|shard, _| shard.check_receives_changes(needs_leader))?;
             let begins = !self.has_begun && self.progress().all(|it| !it.cursor.in_first_state);
             self.has_begun |= begins;
@@ -212,7 +249,10 @@ impl Watch {
             if !self.detached.is_empty() {
                 continue;
             }
-            let (stopping, access) = (self.cache.watches.stopping(), &self.until_access_changes);
+            let (stopping, access) = (
+                self.watches.dispatcher.stopping(),
+                &self.until_access_changes,
+            );
             tokio::select! {
                 () = self.wake.notified() => {}
                 () = &mut progress => return Ok(batch),
@@ -246,7 +286,7 @@ impl Watch {
     }
 
     fn check_can_continue(&self) -> Result<(), Error> {
-        self.cache.check_running()?;
+        self.watches.check_running()?;
         let access = self.until_access_changes.as_ref();
         if access.is_some_and(CancellationToken::is_cancelled) {
             let message = "access rules changed; resume the watch from its last token";
@@ -258,12 +298,12 @@ impl Watch {
     /// Detaches the local shards that fail a check.
     fn check_local(
         &mut self,
-        check: impl Fn(&mut ShardWatch, &Cache) -> Result<(), Error>,
+        check: impl Fn(&mut ShardWatch, &Router) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut index = 0;
         while let Some(source) = self.sources.get_mut(index) {
             if let Source::Local(shard) = source
-                && let Err(error) = check(shard, &self.cache)
+                && let Err(error) = check(shard, &self.watches.router)
             {
                 self.detach(index, error)?;
             } else {
@@ -276,7 +316,7 @@ impl Watch {
     /// Removes a source that has failed. Returns its error if no other holder can take its place.
     fn detach(&mut self, index: usize, error: Error) -> Result<(), Error> {
         let can_resume = matches!(self.consumer, Consumer::Client(_))
-            && self.cache.replicas.is_placed()
+            && self.watches.router.is_placed()
             && error.code() == Code::Unavailable;
         if !can_resume {
             return Err(error);
@@ -297,7 +337,7 @@ impl Watch {
     fn reporting_replica(&self) -> Option<&Replica> {
         match self.sources.first() {
             Some(Source::Local(shard)) => Some(shard.replica()),
-            Some(Source::Relayed(_)) | None => self.cache.first_replica(),
+            Some(Source::Relayed(_)) | None => self.watches.router.first_replica(),
         }
     }
 
@@ -311,12 +351,13 @@ impl Watch {
             },
             visible: progress.cursor.after(),
         });
-        let (cache, local) = (&self.cache, self.reporting_replica());
-        let (replica, mut token) = cache.merge_positions(&*cache.peers()?, local, positions);
+        let (router, local) = (&self.watches.router, self.reporting_replica());
+        let (replica, mut token) =
+            router.merge_positions(&*router.require_peers()?, local, positions);
         // Near caches wait until the position covers their session, which may name a shard 0 without keys.
         if matches!(self.params.target, Target::Many(_))
-            && cache.data_routes()?.len() < cache.replicas.routes().len()
-            && let Some(first) = cache.first_replica()
+            && router.data_routes()?.len() < router.routes().len()
+            && let Some(first) = router.first_replica()
         {
             token.see(first.shard(), first.applied().revision);
         }

@@ -28,11 +28,11 @@ use super::{
 };
 use crate::{
     cache::{
-        Cache,
         fanout::{
             holder_error,
             position::{current_at, micros},
         },
+        router::Router,
     },
     error::Error,
 };
@@ -42,7 +42,7 @@ use crate::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The shards of a watch that one holder serves.
-pub(super) struct Relay {
+pub(super) struct RelayedShards {
     holder: u64,
     /// The progress after the messages that the watch has taken.
     shards: Vec<ShardProgress>,
@@ -65,13 +65,13 @@ struct HolderStream {
 
 /// A holder, and the shards for which it is asked.
 struct StreamOrigin {
-    cache: Arc<Cache>,
+    router: Router,
     holder: u64,
     shards: Vec<ShardId>,
     link: HolderLink,
 }
 
-impl Relay {
+impl RelayedShards {
     /// Asks a holder to continue from the cursors. It may accept only some of the shards.
     pub(super) async fn open(
         watch: &Watch,
@@ -79,8 +79,8 @@ impl Relay {
         cursors: &[WatchCursor],
         deadline: &Deadline,
     ) -> Opened {
-        let cache = &watch.cache;
-        let sent_at = cache.replicas.clock().monotonic();
+        let watches = &watch.watches;
+        let sent_at = watches.router.clock().monotonic();
         let (stream, mut first) = match HolderStream::open(watch, holder, cursors, deadline).await {
             Ok(opened) => opened,
             Err(error) => {
@@ -103,7 +103,7 @@ impl Relay {
         if !shards.is_empty() {
             let (sender, messages) = mpsc::channel(1);
             let task = stream.relay(sender, watch.wake.clone(), watch.consumer.clone());
-            cache.watches.spawn_relay(task);
+            watches.dispatcher.spawn_relay(task);
             opened.sources.push(Source::Relayed(Self {
                 holder,
                 shards,
@@ -177,12 +177,12 @@ impl HolderStream {
         cursors: &[WatchCursor],
         deadline: &Deadline,
     ) -> Result<(Self, WatchShardsResponse), Error> {
-        let (cache, peers) = (&watch.cache, watch.cache.peers()?);
+        let (watches, peers) = (&watch.watches, watch.watches.router.require_peers()?);
         let origin = StreamOrigin {
-            cache: cache.clone(),
+            router: watches.router.clone(),
             holder,
             shards: cursors.iter().map(|cursor| cursor.shard).collect(),
-            link: cache.watches.link_to(&cache.replicas, holder),
+            link: watches.dispatcher.link_to(&watches.router, holder),
         };
         let (requests, sent) = mpsc::channel(1);
         let opening = WatchShardsRequest {
@@ -219,7 +219,7 @@ impl HolderStream {
         consumer: Consumer,
     ) {
         while let Ok(room) = messages.reserve().await {
-            let sent_at = self.origin.cache.replicas.clock().monotonic();
+            let sent_at = self.origin.router.clock().monotonic();
             // The previous request was answered, so this fails only if the stream has ended. The
             // response then tells why.
             let _ = self.requests.try_send(WatchShardsRequest {
@@ -260,7 +260,7 @@ impl StreamOrigin {
         result.unwrap_or(Err(CallError::GivenUp)).map_err(|error| {
             holder_error(&error).unwrap_or_else(|| {
                 let routes = self.shards.iter();
-                for route in routes.filter_map(|&shard| self.cache.replicas.route_to(shard)) {
+                for route in routes.filter_map(|&shard| self.router.route_to(shard)) {
                     route.holder_failed(self.holder);
                 }
                 interrupted(error)

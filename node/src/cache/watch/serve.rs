@@ -12,12 +12,9 @@ use futures::{
 use holdfast_proto::peer::{WatchProgress, WatchRefusal, WatchShardsRequest, WatchShardsResponse};
 use tonic::Streaming;
 
-use super::{Consumer, Watch, check, local::Refusal};
+use super::{Consumer, Watch, Watches, check, local::Refusal};
 use crate::{
-    cache::{
-        Cache,
-        fanout::position::{lag_us, micros},
-    },
+    cache::fanout::position::{lag_us, micros},
     error::Error,
 };
 
@@ -25,14 +22,14 @@ use crate::{
 /// that other holders retain.
 const PROGRESS_MAX: Duration = Duration::from_secs(1);
 
-impl Cache {
+impl Watches {
     /// Opens the shards that `first` names, and answers it and each later request with one message.
-    pub(crate) async fn watch_for_peer(
+    pub(crate) async fn serve(
         self: &Arc<Self>,
         first: WatchShardsRequest,
         requests: Streaming<WatchShardsRequest>,
     ) -> Result<BoxStream<'static, Result<WatchShardsResponse, Error>>, Error> {
-        let clock = self.replicas.clock();
+        let clock = self.router.clock();
         let arrived_at = clock.monotonic();
         let deadline = clock.deadline(Duration::from_micros(first.timeout_us));
         let mut params = check(first.watch.unwrap_or_default())?;
@@ -56,7 +53,7 @@ impl Cache {
         }
         let later = stream::unfold(Some((watch, requests)), |state| async {
             let (mut watch, mut requests) = state?;
-            let stopping = watch.cache.stopping().clone();
+            let stopping = watch.watches.stopping().clone();
             let request = stopping.run_until_cancelled(requests.message()).await;
             let response = watch.answer_peer(request?.ok()??.is_busy).await;
             let is_ok = response.is_ok();
@@ -68,7 +65,7 @@ impl Cache {
 
 impl Watch {
     async fn answer_peer(&mut self, is_busy: bool) -> Result<WatchShardsResponse, Error> {
-        let arrived_at = self.cache.replicas.clock().monotonic();
+        let arrived_at = self.watches.router.clock().monotonic();
         self.consumer = Consumer::Peer { is_busy };
         let events = self.next_batch().await?.events;
         Ok(WatchShardsResponse {
@@ -80,7 +77,7 @@ impl Watch {
     /// Builds a response without events, to a request that arrived at the monotonic time `arrived_at`.
     fn peer_response(&self, arrived_at: Duration) -> WatchShardsResponse {
         // Taken before the lags, so that the other node does not date them too late.
-        let now = self.cache.replicas.clock().monotonic();
+        let now = self.watches.router.clock().monotonic();
         let local = self.reporting_replica();
         let shards = self.progress().map(|progress| WatchProgress {
             lag_us: local.and_then(|local| lag_us(local, progress.current_at)),

@@ -5,17 +5,24 @@
 
 use std::{
     collections::HashMap,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
-use holdfast_proto::{Revision, ShardId, Token};
-use holdfast_raft::{Change, ChangeKind, Replica};
+use holdfast_proto::{Revision, ShardId, Token, v1};
+use holdfast_raft::{Change, ChangeKind, ReadRequirement, Replica, Route};
 
-use crate::cache::Cache;
+use crate::cache::{read::is_replaying, router::Router};
 
-/// The newest write per shard that this node acknowledged. A follower applies it a little later.
-pub(crate) struct AcknowledgedRevisions(Box<[AtomicU64]>);
+/// Issues session tokens, and compares them with this node's replicas.
+pub(crate) struct SessionTokens {
+    router: Router,
+    /// The newest write per shard that this node acknowledged. A follower applies it a little later.
+    acknowledged: Box<[AtomicU64]>,
+}
 
 /// The entries of one shard in a multi-key response that were written while it was being read.
 pub(crate) struct ConcurrentWrites {
@@ -24,51 +31,91 @@ pub(crate) struct ConcurrentWrites {
     versions: HashMap<Bytes, Revision>,
 }
 
-impl Cache {
+impl SessionTokens {
+    pub(in crate::cache) fn new(router: &Router) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            acknowledged: (0..Token::SHARDS_MAX).map(|_| AtomicU64::new(0)).collect(),
+        })
+    }
+
     /// Returns the newest revision known to be committed in each shard, for
     /// [`Token::with_other_shards`]. Empty with one shard, where there is no other.
     pub(crate) fn shard_revisions(&self) -> Vec<(ShardId, Revision)> {
-        if self.replicas.shards() == 1 {
+        if self.router.shards() == 1 {
             return Vec::new();
         }
-        let revisions = self.replicas.routes().iter().map(|route| {
+        let revisions = self.router.routes().iter().map(|route| {
             // A holder's report is about a second old, so a watch may repeat that many changes.
             let known = match route.local() {
                 Some(replica) => replica.visible(),
                 None => route.revision().unwrap_or(0),
             };
-            let shard = route.shard();
-            (shard, known.max(self.acknowledged.get(shard)))
+            let newest = self.acknowledged.get(route.shard() as usize);
+            let newest = newest.map_or(0, |newest| newest.load(Ordering::Relaxed));
+            (route.shard(), known.max(newest))
         });
         revisions.collect()
     }
 
     /// Returns a token that requires `version` of `key`.
     pub(crate) fn version_token(&self, key: &[u8], version: Revision) -> Option<Token> {
-        let mut token = Token::new(self.replicas.peers()?.identity().epoch);
-        token.see(self.replicas.route(key)?.shard(), version);
+        let mut token = Token::new(self.router.peers()?.identity().epoch);
+        token.see(self.router.route(key)?.shard(), version);
         Some(token)
     }
 
     /// Records a committed write and returns its token, which requires that write and nothing later.
     pub(crate) fn write_token(&self, epoch: u64, shard: ShardId, revision: Revision) -> Token {
-        if let Some(newest) = self.acknowledged.0.get(shard as usize) {
+        if let Some(newest) = self.acknowledged.get(shard as usize) {
             newest.fetch_max(revision, Ordering::Relaxed);
         }
         let mut token = Token::new(epoch);
         token.see(shard, revision);
         token
     }
-}
 
-impl AcknowledgedRevisions {
-    pub(crate) fn new() -> Self {
-        Self((0..Token::SHARDS_MAX).map(|_| AtomicU64::new(0)).collect())
+    /// Returns whether this node can serve a session with this token without waiting. For a shard
+    /// that it does not hold, the holders' reports decide.
+    pub(crate) fn has_applied(&self, token: &Token) -> bool {
+        let required = ReadRequirement::Token(token.clone());
+        token.seen().all(|(shard, _)| {
+            self.router
+                .route_to(shard)
+                .is_some_and(|route| match route.local() {
+                    Some(replica) => replica.has_seen(&required),
+                    None => route.revision() >= Some(token.revision(shard)),
+                })
+        })
     }
 
-    fn get(&self, shard: ShardId) -> Revision {
-        let newest = self.0.get(shard as usize);
-        newest.map_or(0, |newest| newest.load(Ordering::Relaxed))
+    /// Returns whether the replica of `key` lacks what `token` requires, and is not worth waiting for.
+    pub(crate) fn is_far_behind(&self, key: &[u8], token: &[u8]) -> bool {
+        let replica = self.router.route(key).and_then(Route::local);
+        replica.is_some_and(|replica| {
+            let lacks = |token: Token| token.revision(replica.shard()) > replica.applied().revision;
+            is_replaying(&replica) && Token::decode(token).ok().flatten().is_some_and(lacks)
+        })
+    }
+
+    /// Returns the part of `token` for the shards whose replicas are worth waiting for.
+    pub(crate) fn without_replaying_shards(&self, token: &Token) -> Token {
+        let mut rest = Token::new(token.epoch());
+        for (shard, revision) in token.seen() {
+            let replica = self.router.route_to(shard).and_then(Route::local);
+            if replica.is_none_or(|replica| !is_replaying(&replica)) {
+                rest.see(shard, revision);
+            }
+        }
+        rest
+    }
+
+    /// Returns whether a holder read a key before its replica had what `seen` requires.
+    pub(crate) fn predates(&self, key: &[u8], response: &v1::GetResponse, seen: &Token) -> bool {
+        let (route, replica) = (self.router.route(key), response.replica.as_ref());
+        route.zip(replica).is_some_and(|(route, replica)| {
+            !replica.stale && replica.revision < seen.revision(route.shard())
+        })
     }
 }
 

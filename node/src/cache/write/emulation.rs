@@ -12,9 +12,9 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Deadline, ReadRequirement, Replica};
 
-use super::{Mutation, Written, only};
+use super::{Mutation, WritePath, Written, only};
 use crate::{
-    cache::{Cache, Speculation, Txn, TxnOp, supports},
+    cache::{Speculation, Txn, TxnOp, supports},
     error::Error,
     policy::rules::Rules,
 };
@@ -22,14 +22,14 @@ use crate::{
 /// The longest pause after a conflict.
 const BACKOFF_MAX: Duration = Duration::from_millis(64);
 
-impl Cache {
+impl WritePath {
     /// Returns whether the shard lacks transactions and one conditional write can replace this one. A
     /// request ID rules that out, because each attempt would need its own.
     pub(super) fn needs_emulation(&self, mutation: &Mutation) -> bool {
         let (Mutation::Txn(txn), Some(key)) = (mutation, mutation.key()) else {
             return false;
         };
-        let route = self.replicas.route(key);
+        let route = self.router.route(key);
         route.is_some_and(|route| !supports(route, Replica::can_txn))
             && txn.request_id.is_none()
             && !txn.writes_hash()
@@ -90,8 +90,8 @@ impl Cache {
             written.txn = Some(evaluation);
             return Ok(written);
         }
-        let (peers, route) = (self.peers()?, self.route_of(&key)?);
-        let revisions = self.shard_revisions();
+        let (peers, route) = (self.router.require_peers()?, self.router.route_of(&key)?);
+        let revisions = self.tokens.shard_revisions();
         let acknowledge = self.acknowledger(&peers, route, &revisions);
         acknowledge(outcome::Result::Txn(evaluation).into())
     }
@@ -104,15 +104,15 @@ impl Cache {
         key: &Key,
         deadline: &Deadline,
     ) -> Result<(TxnOutcome, Option<Mutation>), Error> {
-        let route = self.route_of(key)?;
+        let route = self.router.route_of(key)?;
         let replica = route
             .local()
             .ok_or_else(|| Error::not_here(route.shard()))?;
         replica
             .wait_until_seen(&ReadRequirement::Everything, deadline.left(), deadline)
             .await
-            .map_err(|error| self.with_leader_hint(&replica, error.into()))?;
-        let mut speculation = self.speculate(Bytes::new());
+            .map_err(|error| self.router.with_leader_hint(&replica, error.into()))?;
+        let mut speculation = self.loader.speculate(Bytes::new());
         let keys = slice::from_ref(key.as_bytes());
         speculation.load(keys, deadline).await?;
         let results = speculation.run(txn.then.clone())?;

@@ -5,22 +5,22 @@ use futures::future::join_all;
 use holdfast_proto::{Token, peer::ForwardSetRequest, reason, v1};
 use holdfast_raft::{CallError, Deadline, Leader, Route};
 
-use super::{Mutation, WriteOrder, Written, only};
+use super::{Mutation, WriteOrder, WritePath, Written, only};
 use crate::{
-    cache::{Acknowledged, Cache},
+    cache::Acknowledged,
     error::{Error, error_of},
     policy::rules::Rules,
     request::Call,
 };
 
-impl Cache {
+impl WritePath {
     /// Commits a Set that another node forwarded. It is not forwarded again.
     pub(crate) async fn set_for_peer(
         &self,
         request: v1::SetRequest,
         call: &Call,
     ) -> Result<v1::SetResponse, Error> {
-        let replica = self.replicas.route(&request.key).and_then(Route::local);
+        let replica = self.router.route(&request.key).and_then(Route::local);
         if replica.is_none_or(|replica| replica.leads().is_none()) {
             return Err(Error::no_leader().not_applied());
         }
@@ -36,7 +36,7 @@ impl Cache {
             let Mutation::Set(set) = mutation else {
                 return false;
             };
-            let route = self.replicas.route(&set.key);
+            let route = self.router.route(&set.key);
             let Some(route) = route.filter(|route| !checked.contains(&route.shard())) else {
                 return false;
             };
@@ -86,7 +86,7 @@ impl Cache {
             return Box::pin(self.emulate(mutation, rules, deadline)).await;
         }
         while let Mutation::Set(request) = &mutation
-            && let Some(route) = self.replicas.route(&request.key)
+            && let Some(route) = self.router.route(&request.key)
             && let Some(leader) = self.leader_with_other_policies(route, rules)
         {
             match self.forward_set(route, leader, request, deadline).await {
@@ -110,7 +110,7 @@ impl Cache {
         request: &v1::SetRequest,
         deadline: &Deadline,
     ) -> Result<Written, Error> {
-        let peers = self.peers().map_err(Error::not_applied)?;
+        let peers = self.router.require_peers().map_err(Error::not_applied)?;
         let forwarded = ForwardSetRequest {
             header: None,
             set: Some(request.clone()),
@@ -141,7 +141,7 @@ impl Cache {
             token: token
                 .map_err(|invalid| Error::from(invalid).maybe_applied())?
                 .unwrap_or_default(),
-            leader: self.client_address_of(route.leader()),
+            leader: self.router.client_address_of(route.leader()),
             txn: None,
         })
     }

@@ -8,6 +8,8 @@ pub(super) mod pause;
 pub(super) mod propagation;
 pub(super) mod set;
 
+use std::sync::Arc;
+
 use futures::future::join_all;
 use holdfast_proto::{
     Key, Revision, ShardId,
@@ -19,16 +21,26 @@ use holdfast_raft::{Deadline, Peers, Replica, Route, WriteError};
 use tracing::Instrument as _;
 
 pub(crate) use self::mutation::{Mutation, Written};
-use self::set::{CheckedSet, CheckedTouch};
+use self::{
+    pause::WritePauses,
+    set::{CheckedSet, CheckedTouch},
+};
 use super::{
-    Acknowledged, Cache, FEATURE_LEVEL_TIMEOUT, Txn, TxnOp, merge_replica_info, supports,
+    FEATURE_LEVEL_TIMEOUT, Txn, TxnOp,
+    fanout::require_barriers,
+    merge_replica_info,
+    router::Router,
+    supports,
     target::Target,
-    txn::{cross_slot, resolve, unsupported},
+    txn::{EntryLoader, cross_slot, require_hashes, resolve, unsupported},
+    wait_for_feature,
+    watch::start::SessionTokens,
     with_leaderless,
 };
 use crate::{
     error::Error,
-    policy::rules::Rules,
+    policy::rules::{CurrentRules, Rules},
+    refresh::Refresher,
     request::{Call, waiting_for},
 };
 
@@ -64,44 +76,19 @@ struct ShardWrites<'a> {
     commands: Vec<(Op, Option<v1::RequestId>)>,
 }
 
-impl Cache {
-    /// Replaces a key's value, times and tags, by the policies of the key's leader.
-    pub async fn set(
-        &self,
-        request: v1::SetRequest,
-        call: &Call,
-    ) -> Result<Acknowledged<v1::SetResponse>, Error> {
-        self.write_one(Mutation::Set(request), call).await
+part! {
+    /// Validates and commits mutations.
+    pub(crate) struct WritePath {
+        router: Router,
+        tokens: Arc<SessionTokens>,
+        rules: CurrentRules,
+        refresher: Arc<Refresher>,
+        pauses: Arc<WritePauses>,
+        loader: Arc<EntryLoader>,
     }
+}
 
-    /// Gives a key's value new times. This node's policies apply, because a Touch carries no value
-    /// that the leader's could refuse.
-    pub async fn touch(
-        &self,
-        request: v1::TouchRequest,
-        call: &Call,
-    ) -> Result<Acknowledged<v1::TouchResponse>, Error> {
-        self.write_one(Mutation::Touch(request), call).await
-    }
-
-    /// Removes a key, or all keys in a scope. A fetch that began earlier cannot undo this.
-    pub async fn delete(
-        &self,
-        request: v1::DeleteRequest,
-        call: &Call,
-    ) -> Result<Acknowledged<v1::DeleteResponse>, Error> {
-        self.write_one(Mutation::Delete(request), call).await
-    }
-
-    /// Marks a key, or all keys in a scope, as stale. They are refreshed, and served meanwhile.
-    pub async fn invalidate(
-        &self,
-        request: v1::InvalidateRequest,
-        call: &Call,
-    ) -> Result<Acknowledged<v1::InvalidateResponse>, Error> {
-        self.write_one(Mutation::Invalidate(request), call).await
-    }
-
+impl WritePath {
     /// Commits at most `ENTRY_COMMANDS_MAX` mutations, and returns their results in order.
     pub(crate) async fn write_batch(
         &self,
@@ -125,7 +112,7 @@ impl Cache {
     /// Returns the shard of a mutation that can join a batch without delaying it. Other mutations span
     /// all shards, or wait for a cluster's older members.
     pub(crate) fn batching_shard(&self, mutation: &Mutation) -> Option<ShardId> {
-        let route = self.replicas.route(mutation.key()?)?;
+        let route = self.router.route(mutation.key()?)?;
         // Batched forwarding came with the same feature level as Touch.
         supports(route, Replica::can_touch).then(|| route.shard())
     }
@@ -171,14 +158,14 @@ impl Cache {
                 results[index] = Some(Err(error.not_applied()));
             }
         }
-        let peers = match self.peers().map_err(Error::not_applied) {
+        let peers = match self.router.require_peers().map_err(Error::not_applied) {
             Ok(peers) => peers,
             Err(error) => {
                 let refuse = |result: Option<_>| result.unwrap_or_else(|| Err(error.clone()));
                 return results.into_iter().map(refuse).collect();
             }
         };
-        let revisions = self.shard_revisions();
+        let revisions = self.tokens.shard_revisions();
         let mut commits = Vec::with_capacity(plan.shards.len());
         for shard in plan.shards {
             commits.push(self.commit_shard(shard, &revisions, &peers, deadline));
@@ -218,7 +205,7 @@ impl Cache {
                 let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
                 let (route, op, request_id) = self.set_command(request, keeps_ttl, rules)?;
                 if is_hash {
-                    Box::pin(self.require_hashes(route, upgraded_by)).await?;
+                    Box::pin(require_hashes(route, upgraded_by)).await?;
                 }
                 plan.push(route, index, op, request_id);
                 return Ok(());
@@ -226,15 +213,15 @@ impl Cache {
             Mutation::Touch(mut request) => {
                 let request_id = check_request_id(request.request_id.take())?;
                 let touch = CheckedTouch::check(request)?;
-                let (route, policy) = (self.route_of(touch.key())?, rules.policy(touch.key()));
-                if !self
-                    .wait_for_feature(|| supports(route, Replica::can_touch), upgraded_by)
-                    .await
-                {
+                let (route, policy) = (
+                    self.router.route_of(touch.key())?,
+                    rules.policy(touch.key()),
+                );
+                if !wait_for_feature(|| supports(route, Replica::can_touch), upgraded_by).await {
                     let message = "a cluster member runs a version that does not support Touch; upgrade every member first";
                     return Err(Error::new(reason::MEMBERSHIP, message));
                 }
-                let op = touch.into_op(policy, self.time_of(route), rand::random());
+                let op = touch.into_op(policy, self.router.time_of(route), rand::random());
                 plan.push(route, index, op, request_id);
                 return Ok(());
             }
@@ -249,12 +236,12 @@ impl Cache {
         let request_id = check_request_id(request_id)?;
         match target {
             Target::Key(key) if deletes => {
-                let route = self.route_of(&key)?;
+                let route = self.router.route_of(&key)?;
                 let op = Op::Delete(Delete { key: key.into() });
                 plan.push(route, index, op, request_id);
             }
             Target::Key(key) => {
-                let route = self.route_of(&key)?;
+                let route = self.router.route_of(&key)?;
                 if rules.policy(&key).is_some() {
                     plan.refreshes.push(Invalidation {
                         index,
@@ -266,8 +253,8 @@ impl Cache {
                 plan.push(route, index, op, request_id);
             }
             Target::Many(scope) => {
-                let routes = self.data_routes()?;
-                self.require_barriers(routes, upgraded_by).await?;
+                let routes = self.router.data_routes()?;
+                require_barriers(routes, upgraded_by).await?;
                 let scope = Some(scope.into());
                 let op = Op::AddBarrier(AddBarrier { scope, deletes });
                 for route in routes {
@@ -288,10 +275,11 @@ impl Cache {
     ) -> Result<(&Route, Op, Option<v1::RequestId>), Error> {
         let request_id = check_request_id(request.request_id.take())?;
         let set = CheckedSet::check(request)?;
-        let (route, rules) = (self.route_of(set.key())?, rules.for_write(set.key()));
+        let (route, rules) = (self.router.route_of(set.key())?, rules.for_write(set.key()));
         // Only a policy's times depend on the clock and on jitter.
         let policy = rules.timing();
-        let (now, random) = policy.map_or((0, 0.0), |_| (self.time_of(route), rand::random()));
+        let (now, random) =
+            policy.map_or((0, 0.0), |_| (self.router.time_of(route), rand::random()));
         let mut set = set.into_set(rules, now, random)?;
         set.keep_ttl = keeps_ttl;
         Ok((route, Op::Set(set), request_id))
@@ -309,21 +297,20 @@ impl Cache {
         let first = txn.keys().next().ok_or_else(|| {
             Error::field("then", "at least one comparison or operation is required")
         })?;
-        let route = self.route_of(first)?;
-        let (is_one_slot, writes_hash) = (self.can_combine(txn.keys()), txn.writes_hash());
+        let route = self.router.route_of(first)?;
+        let (is_one_slot, writes_hash) =
+            (self.router.can_combine_keys(txn.keys()), txn.writes_hash());
         plan.note_invalidations(index, &txn, rules);
         // An invalid key is reported as such, although it has a slot of its own.
-        let mut command = resolve::command(txn, rules, self.time_of(route))?;
+        let mut command = resolve::command(txn, rules, self.router.time_of(route))?;
         if !is_one_slot {
             return Err(cross_slot());
         }
         if writes_hash {
-            self.require_hashes(route, upgraded_by).await?;
+            require_hashes(route, upgraded_by).await?;
         }
         if !supports(route, Replica::can_txn)
-            && !self
-                .wait_for_feature(|| supports(route, Replica::can_txn), upgraded_by)
-                .await
+            && !wait_for_feature(|| supports(route, Replica::can_txn), upgraded_by).await
         {
             return Err(unsupported());
         }
@@ -382,14 +369,18 @@ impl Cache {
         route: &Route,
         revisions: &'a [(ShardId, Revision)],
     ) -> impl Fn(Outcome) -> Result<Written, Error> + use<'a> {
-        let leader = self.client_address_of(route.leader());
+        let leader = self.router.client_address_of(route.leader());
         let local = route.local();
         let position = match &local {
-            Some(replica) => self.position(peers, &[(replica, replica.standing())]).0,
+            Some(replica) => {
+                self.router
+                    .position(peers, &[(replica, replica.standing())])
+                    .0
+            }
             // This node has no role in the shard, and no lag that could be known.
             None => v1::Replica {
                 replica_lag_ms: None,
-                ..self.position(peers, &[]).0
+                ..self.router.position(peers, &[]).0
             },
         };
         let (epoch, shard, is_held) = (peers.identity().epoch, route.shard(), local.is_some());
@@ -417,6 +408,7 @@ impl Cache {
                 replica,
                 txn,
                 token: self
+                    .tokens
                     .write_token(epoch, shard, revision)
                     .with_other_shards(revisions),
                 leader: leader.clone(),
@@ -427,7 +419,7 @@ impl Cache {
     fn write_error(&self, peers: &Peers, route: &Route, failed: WriteError) -> Error {
         let named = failed.leader().and_then(|id| peers.member(id));
         let named = named.map(|member| member.client_address);
-        let leader = named.or_else(|| self.client_address_of(route.leader()));
+        let leader = named.or_else(|| self.router.client_address_of(route.leader()));
         let error = Error::from(failed).with_leader(leader);
         let is_outage = matches!(error.reason(), reason::NO_LEADER | reason::NO_QUORUM);
         with_leaderless(error, route.cut_off_for().filter(|_| is_outage))

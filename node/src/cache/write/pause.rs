@@ -21,7 +21,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Mutation;
-use crate::cache::{Cache, TxnOp};
+use crate::cache::{TxnOp, router::Router};
 
 /// The keys that one pause covers.
 const KEYS_MAX: usize = 64;
@@ -36,20 +36,28 @@ pub(crate) struct WritePause {
 }
 
 /// The pauses that are in effect on this node.
-#[derive(Default)]
-pub(in crate::cache) struct ActivePauses {
+pub(crate) struct WritePauses {
+    router: Router,
     /// The length of `by_id`, so that a write takes no lock while there is no pause.
     count: AtomicUsize,
     /// The hashes of each pause's keys, and the token that ends it.
     by_id: Mutex<HashMap<u64, (Vec<u64>, CancellationToken)>>,
 }
 
-impl Cache {
+impl WritePauses {
+    pub(in crate::cache) fn new(router: &Router) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            count: AtomicUsize::new(0),
+            by_id: Mutex::default(),
+        })
+    }
+
     /// Asks every node to pause the writes to `keys`, without waiting for the responses.
-    pub(crate) fn pause_writes(&self, keys: &[Bytes]) -> Option<WritePause> {
+    pub(crate) fn pause(self: &Arc<Self>, keys: &[Bytes]) -> Option<WritePause> {
         // Every node holds shard 0, and so accepts its header.
-        let replica = self.replicas.first().filter(|_| !keys.is_empty())?;
-        let peers = self.replicas.peers()?;
+        let replica = self.router.first().filter(|_| !keys.is_empty())?;
+        let peers = self.router.peers()?;
         let hashes: Vec<u64> = keys.iter().take(KEYS_MAX).map(|key| xxh3_64(key)).collect();
         let (end, expiry) = (CancellationToken::new(), replica.deadline(PAUSE_MAX));
         for member in peers.members() {
@@ -78,7 +86,7 @@ impl Cache {
                 }
             });
         }
-        self.pauses.start(hashes, end.clone());
+        self.start(hashes, end.clone());
         Some(WritePause {
             _end: end.drop_guard(),
             expiry,
@@ -86,23 +94,11 @@ impl Cache {
     }
 
     /// Pauses this node's writes on behalf of a peer, and returns the ID of the pause.
-    pub(crate) fn pause_for_peer(&self, mut hashes: Vec<u64>) -> u64 {
+    pub(crate) fn pause_for_peer(self: &Arc<Self>, mut hashes: Vec<u64>) -> u64 {
         hashes.truncate(KEYS_MAX);
-        self.pauses.start(hashes, CancellationToken::new())
+        self.start(hashes, CancellationToken::new())
     }
 
-    pub(crate) fn end_peer_pause(&self, id: u64) {
-        self.pauses.end(id);
-    }
-}
-
-impl WritePause {
-    pub(crate) fn has_expired(&self) -> bool {
-        self.expiry.has_passed()
-    }
-}
-
-impl ActivePauses {
     /// Returns the pauses that a batch must wait for.
     pub(super) fn covering(&self, mutations: &[Mutation]) -> Vec<CancellationToken> {
         if self.count.load(Ordering::Relaxed) == 0 {
@@ -145,12 +141,18 @@ impl ActivePauses {
         id
     }
 
-    fn end(&self, id: u64) {
+    pub(crate) fn end(&self, id: u64) {
         let mut by_id = self.by_id.lock();
         if let Some((_, end)) = by_id.remove(&id) {
             self.count.store(by_id.len(), Ordering::Relaxed);
             end.cancel();
         }
+    }
+}
+
+impl WritePause {
+    pub(crate) fn has_expired(&self) -> bool {
+        self.expiry.has_passed()
     }
 }
 

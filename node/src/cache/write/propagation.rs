@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,7 +20,7 @@ use holdfast_proto::{
 use holdfast_raft::CallError;
 use parking_lot::Mutex;
 
-use crate::cache::Cache;
+use crate::cache::router::Router;
 
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 const SKIPPED_FOR: Duration = Duration::from_secs(5);
@@ -27,17 +28,27 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Far more keys than it takes to hit each of 256 shards.
 const PROBE_KEYS_MAX: u32 = 1 << 16;
 
-/// The members that are not waited for, and until when on the monotonic clock.
-#[derive(Default)]
-pub(in crate::cache) struct LaggingMembers(Mutex<HashMap<u64, Duration>>);
+/// Asks the members whether they have applied a write.
+pub(crate) struct Propagation {
+    router: Router,
+    /// The members that are not waited for, and until when on the monotonic clock.
+    lagging: Mutex<HashMap<u64, Duration>>,
+}
 
-impl Cache {
+impl Propagation {
+    pub(in crate::cache) fn new(router: &Router) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            lagging: Mutex::default(),
+        })
+    }
+
     /// Returns whether the replicas that serve this node have applied what `token` requires.
-    pub(crate) async fn wait_until_applied_everywhere(&self, token: &Token) -> bool {
-        let Ok(peers) = self.peers() else {
+    pub(crate) async fn wait_for(&self, token: &Token) -> bool {
+        let Ok(peers) = self.router.require_peers() else {
             return false;
         };
-        let clock = self.replicas.clock();
+        let clock = self.router.clock();
         let deadline = clock.deadline(CONFIRM_TIMEOUT);
         // A member answers a session read only once it has reached the token.
         let read = ReadRequest {
@@ -49,7 +60,7 @@ impl Cache {
         };
         let mut others: Vec<u64> = peers.members().iter().map(|member| member.id).collect();
         {
-            let mut lagging = self.lagging.0.lock();
+            let mut lagging = self.lagging.lock();
             lagging.retain(|_, until| clock.monotonic() < *until);
             others.retain(|id| *id != peers.identity().node_id && !lagging.contains_key(id));
         }
@@ -75,18 +86,16 @@ impl Cache {
                     Ok(_) | Err(_) => break,
                 }
             }
-            self.lagging
-                .0
-                .lock()
-                .insert(id, clock.monotonic() + SKIPPED_FOR);
+            let until = clock.monotonic() + SKIPPED_FOR;
+            self.lagging.lock().insert(id, until);
         });
         join_all(confirmations).await;
-        for route in self.replicas.routes() {
+        for route in self.router.routes() {
             let revision = token.revision(route.shard());
             let is_applied = match route.local() {
                 Some(replica) => replica.wait_for_revision(revision, deadline).await.is_ok(),
                 None => {
-                    let has_confirmed = |id: &u64| !self.lagging.0.lock().contains_key(id);
+                    let has_confirmed = |id: &u64| !self.lagging.lock().contains_key(id);
                     revision == 0 || route.holders().first().is_some_and(has_confirmed)
                 }
             };
@@ -100,8 +109,8 @@ impl Cache {
     /// Returns the keys of the shards that a member serves.
     fn probes_for(&self, member: u64, probes: &BTreeMap<ShardId, Bytes>) -> Vec<Bytes> {
         let serves = |shard| {
-            let route = self.replicas.route_to(shard);
-            !self.replicas.is_placed() || route.is_some_and(|it| it.holders().contains(&member))
+            let route = self.router.route_to(shard);
+            !self.router.is_placed() || route.is_some_and(|it| it.holders().contains(&member))
         };
         let served = probes.iter().filter(|(shard, _)| serves(**shard));
         served.map(|(_, key)| key.clone()).collect()
@@ -111,8 +120,8 @@ impl Cache {
         let mut keys = BTreeMap::new();
         for number in 0..PROBE_KEYS_MAX {
             let key = Bytes::from(format!("holdfast-probe-{number}"));
-            keys.extend(self.replicas.route(&key).map(|route| (route.shard(), key)));
-            if keys.len() == self.replicas.data_shards().len() {
+            keys.extend(self.router.route(&key).map(|route| (route.shard(), key)));
+            if keys.len() == self.router.data_shards().len() {
                 break;
             }
         }

@@ -14,7 +14,10 @@ use holdfast_proto::{
 use holdfast_raft::txn::policy_tags_first;
 
 use crate::{
-    cache::times::{instant, millis},
+    cache::{
+        checked_key,
+        times::{instant, millis},
+    },
     error::Error,
     policy::{Policy, rules::Rules, write::WriteRules},
     upstream::CacheDirectives,
@@ -64,8 +67,7 @@ enum Freshness {
 impl CheckedSet {
     /// Validates everything except the value's size, whose limit depends on the policy.
     pub(crate) fn check(mut request: v1::SetRequest) -> Result<Self, Error> {
-        let key = Key::new(std::mem::take(&mut request.key))
-            .map_err(|invalid| Error::key("key", invalid))?;
+        let key = checked_key(std::mem::take(&mut request.key))?;
         let times = RequestedLifetime::check(
             (request.ttl, request.expires_at),
             request.stale_while_revalidate,
@@ -155,7 +157,7 @@ impl CheckedSet {
 
 impl CheckedTouch {
     pub(crate) fn check(request: v1::TouchRequest) -> Result<Self, Error> {
-        let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
+        let key = checked_key(request.key)?;
         let times = RequestedLifetime::check(
             (request.ttl, request.expires_at),
             request.stale_while_revalidate,

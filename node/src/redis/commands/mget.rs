@@ -11,7 +11,7 @@ use holdfast_proto::{
 
 use crate::{
     api::dispatch::PendingBatchGet,
-    cache::{Txn, TxnOp},
+    cache::{Txn, TxnMark, TxnOp},
     error::{Code, Error},
     redis::{plan::stored_key, reply::Reply, session::Session, table::Spec},
 };
@@ -74,14 +74,14 @@ pub(super) async fn read(
     let slot = session.deadline.limit(resp.long_mget_slots.acquire()).await;
     let message = "too many long MGETs are in flight; retry later";
     let _slot = slot.map_err(|_| Error::new(reason::OVERLOADED, message))?;
-    let mark = resp.cache.txn_mark(&keys[0]);
+    let mark = TxnMark::new(resp.cache.router(), &keys[0]);
     let results = read_batches(session, &keys, with_values).await?;
     // Each batch is atomic, but a transaction may have been applied between two of them.
     let is_atomic = mark.is_some_and(|mark| mark.is_undisturbed());
     let fits_one_txn = || {
         keys.len() <= REDIS_TXN_ITEMS_MAX
-            && resp.cache.supports_txn()
-            && resp.cache.can_combine(&keys)
+            && resp.cache.router().supports_txn()
+            && resp.cache.router().can_combine_keys(&keys)
     };
     if is_atomic || !fits_one_txn() {
         return Ok(results);

@@ -10,7 +10,7 @@ use holdfast_proto::{
 
 use super::Pattern;
 use crate::{
-    cache::Cache,
+    cache::cursor_under,
     error::Error,
     redis::{
         cursors::{self, ScanPosition},
@@ -160,7 +160,7 @@ impl KeyPages {
         let has_shards = shards.as_ref().is_none_or(|shards| !shards.is_empty());
         let can_match = has_shards && !leaves_database && prefix.len() <= KEY_BYTES_MAX;
         Self {
-            cursor: Cache::cursor_under(cursor, &prefix).filter(|_| can_match),
+            cursor: cursor_under(cursor, &prefix).filter(|_| can_match),
             pattern,
             prefix,
             only_type: None,

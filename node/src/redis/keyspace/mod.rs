@@ -47,7 +47,7 @@ pub(super) async fn select(session: &mut Session, index: &[u8]) -> Result<Databa
     let database = numbers::database(index)?;
     if database != Database::DEFAULT {
         let cache = &session.resp.cache;
-        let supported = cache.wait_for_txn_support(&session.deadline).await;
+        let supported = cache.router().wait_for_txn_support(&session.deadline).await;
         // Some libraries ignore this error, and would go on to write to the wrong database.
         session.is_closing |= supported.is_err();
         supported?;

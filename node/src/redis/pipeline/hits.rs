@@ -66,7 +66,7 @@ impl Pipeline {
             return false;
         };
         self.output.reserve();
-        let batch = self.resp.cache.hit_batch(token);
+        let batch = self.resp.cache.hits().batch(token);
         let mut writer = HitWriter::new(batch, &self.admission, space, &mut self.output, protocol);
         let bytes = writer.answer_all(input);
         if bytes == 0 {

@@ -72,7 +72,7 @@ impl Pipeline {
     /// Returns whether a read needs the disk, and the entries of the previous trip are used up.
     fn needs_preload(&self, read: &Command, preloaded: &PreloadedKeys) -> bool {
         let mut keys = read.batch_keys().unwrap_or_default().iter();
-        preloaded.is_empty() && keys.any(|key| self.resp.cache.needs_disk(key))
+        preloaded.is_empty() && keys.any(|key| self.resp.cache.router().needs_disk(key))
     }
 
     /// Reads what `first` and the reads behind it need from disk, in one trip. If that fails, each read
@@ -89,7 +89,8 @@ impl Pipeline {
                 Operation::try_start(self.session.admission(), Method::GET, Some(timeout))
         {
             let (operation, cache) = (Arc::new(operation), &self.resp.cache);
-            let preload = operation.wait(async { Ok(cache.preload(keys).await) });
+            let preload =
+                operation.wait(async { Ok(PreloadedKeys::load(cache.router(), keys).await) });
             let (loaded, started) = self.input.run(preload, is_authenticated).await;
             match loaded {
                 Ok(loaded) => self.preloaded = loaded,
@@ -105,7 +106,8 @@ impl Pipeline {
     /// client is not entitled to cost no disk access.
     fn keys_on_disk(&mut self, first: &Command, admission: &Admission) -> Option<Vec<Bytes>> {
         let resp = self.resp.clone();
-        let is_wanted = |key: &&Bytes| admission.may_read(key) && resp.cache.needs_disk(key);
+        let is_wanted =
+            |key: &&Bytes| admission.may_read(key) && resp.cache.router().needs_disk(key);
         let named = first.batch_keys()?;
         let mut keys: Vec<Bytes> = named.iter().filter(is_wanted).cloned().collect();
         let (own, mut examined) = (keys.len(), named.len());

@@ -38,14 +38,14 @@ impl Pipeline {
             && self.redirector.is_none()
             && self.session.is_readable()
             && next_get(&mut self.input.unparsed(), &self.admission)
-                .is_some_and(|key| self.resp.cache.is_remote(key))
+                .is_some_and(|key| self.resp.cache.router().is_remote(key))
     }
 
     /// Returns false if the next command must take the full read path.
     pub(super) async fn answer_remote_hits(&mut self) -> io::Result<bool> {
         let admission = self.session.admission();
         let gets = LeadingGets::of(self.input.unparsed(), &admission);
-        let mut hits = self.resp.cache.plan_hits(&gets.keys);
+        let mut hits = RemoteHits::plan(self.resp.cache.router(), &gets.keys);
         if hits.remote_keys() < REMOTE_KEYS_MIN {
             return Ok(false);
         }
@@ -79,7 +79,7 @@ impl Pipeline {
             let (operation, cache) = (Arc::new(operation), &self.resp.cache);
             let asked = operation.wait(async {
                 let deadline = &operation.call().deadline;
-                cache.ask_for_hits(hits, request, deadline).await;
+                hits.ask(cache.relay(), request, deadline).await;
                 Ok(())
             });
             let (_, started) = self.input.run(asked, is_authenticated).await;
@@ -99,7 +99,7 @@ impl Pipeline {
     ) -> usize {
         let mut token = Token::decode(token).ok().flatten().unwrap_or_default();
         self.output.reserve();
-        let batch = self.resp.cache.hit_batch(&token);
+        let batch = self.resp.cache.hits().batch(&token);
         let mut writer = HitWriter::new(
             batch,
             admission,
@@ -125,7 +125,7 @@ impl Pipeline {
         if let Some(&bytes) = gets.ends[..answered].last() {
             self.session.saw(&token.encode());
             hits.tokens().for_each(|token| self.session.saw(token));
-            self.resp.cache.count_routed(routed);
+            self.resp.cache.remote().count_routed(routed);
             self.consume_hits(bytes);
         }
         answered

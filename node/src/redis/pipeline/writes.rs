@@ -95,7 +95,7 @@ impl Pipeline {
         self.restriction.is_none()
             && self.resp.settings.consistency != RedisConsistency::Linearizable
             // The reply to a committed write must not wait for a fetch.
-            && !keys.any(|key| self.resp.cache.may_wait_for_upstream(key))
+            && !keys.any(|key| self.resp.cache.hits().may_wait_for_upstream(key))
     }
 
     async fn run_between_writes(&mut self, run: VecDeque<Command>) -> io::Result<()> {

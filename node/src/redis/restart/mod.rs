@@ -194,7 +194,7 @@ impl RestartGuard {
                     .route_to(shard)
                     .filter(|it| may_have_leader(it))
             {
-                if let Ok(revision) = cache.catch_up(route, &deadline).await {
+                if let Ok(revision) = cache.loader().catch_up(route, &deadline).await {
                     required.store(revision, Ordering::Release);
                     loaded();
                     return Some((shard, revision));

@@ -48,10 +48,10 @@ pub(super) async fn run(resp: &Arc<Resp>, jobs: Vec<Job>, token: &mut Token) -> 
     let floor = if jobs.iter().any(|job| job.conflicts > 0) {
         token.clone()
     } else {
-        resp.cache.without_replaying_shards(token)
+        resp.cache.tokens().without_replaying_shards(token)
     };
     let floor = (!floor.is_empty()).then(|| floor.encode());
-    let speculation = resp.cache.speculate(floor.unwrap_or_default());
+    let speculation = resp.cache.loader().speculate(floor.unwrap_or_default());
     let (shared, runtime) = (resp.clone(), Handle::current());
     let work = move || speculate(&shared, &runtime, speculation, jobs);
     // A panic drops the jobs, which their connections notice.

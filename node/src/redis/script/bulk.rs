@@ -145,7 +145,7 @@ fn collect(
         bytes_max: memory_bytes,
         listed: HashSet::new(),
         token,
-        now: resp.cache.speculate(Bytes::new()).now(),
+        now: resp.cache.loader().speculate(Bytes::new()).now(),
         refusal,
     };
     let _running = resp.scripts.running.enter(job);
@@ -194,7 +194,7 @@ async fn delete_all(session: &mut Session, keys: DeletedKeys) -> Result<(), Erro
 /// Returns those that failed.
 async fn delete_batch<'a>(session: &mut Session, keys: &'a [Bytes]) -> Vec<(&'a [Bytes], Error)> {
     let resp = session.resp.clone();
-    let keys_per_txn = if resp.cache.can_combine(keys) {
+    let keys_per_txn = if resp.cache.router().can_combine_keys(keys) {
         keys.len()
     } else {
         1
@@ -267,7 +267,7 @@ impl DeleteCollector<'_> {
         if self.listed.contains(&xxh3_64(&key)) {
             return Ok(true);
         }
-        let has_value = self.cache.has_value(key, self.token.clone());
+        let has_value = self.cache.loader().has_value(key, self.token.clone());
         self.runtime.block_on(has_value)
     }
 }

@@ -173,8 +173,10 @@ impl KeyAccess for SpeculativeAccess<'_> {
             CatchUp::Untried => {}
         }
         let (cache, deadline) = (self.cache, self.deadline.at_most(CATCH_UP_TIME_MAX));
-        if cache.knows_all_leaders()
-            && let Ok(token) = self.runtime.block_on(cache.catch_up_all(&deadline))
+        if cache.router().knows_all_leaders()
+            && let Ok(token) = self
+                .runtime
+                .block_on(cache.loader().catch_up_all(&deadline))
         {
             self.catch_up = CatchUp::Done;
             return token;

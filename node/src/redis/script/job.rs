@@ -139,7 +139,7 @@ pub(super) async fn run(
     steps: Vec<JobStep>,
 ) -> JobResult {
     let (resp, mut deadline) = (session.resp.clone(), session.deadline.clone());
-    resp.cache.wait_for_txn_support(&deadline).await?;
+    resp.cache.router().wait_for_txn_support(&deadline).await?;
     let (job, mut events) = Job::new(session, watches, steps);
     let control = job.control.clone();
     let place = queue::submit(&resp, job)?;
@@ -297,7 +297,7 @@ impl Job {
     /// Waits for the replicas if an earlier run could not, until the deadline.
     pub(super) async fn wait_for_replicas(&mut self, cache: &Cache) -> Result<(), Error> {
         if self.catch_up == CatchUp::Pending {
-            let caught_up = Box::pin(cache.catch_up_all(&self.deadline)).await;
+            let caught_up = Box::pin(cache.loader().catch_up_all(&self.deadline)).await;
             self.token.merge(&caught_up.map_err(Error::not_applied)?);
             self.catch_up = CatchUp::Done;
         }

@@ -78,12 +78,12 @@ async fn drain(resp: Arc<Resp>, queue: Arc<Queue>) {
         }
         let _slot = resp.scripts.batches.acquire().await;
         let keys = distinct_keys(&jobs);
-        let turn = Box::pin(resp.cache.take_turn(&keys, &jobs[0].deadline)).await;
+        let turn = Box::pin(resp.cache.turns().take(&keys, &jobs[0].deadline)).await;
         if let Some(turn) = turn.as_ref().filter(|turn| !turn.token.is_empty()) {
             token.merge(&turn.token);
         }
         if is_starving && pause.is_none() {
-            pause = resp.cache.pause_writes(&keys);
+            pause = resp.cache.pauses().pause(&keys);
         }
         queue.fill(&mut jobs);
         for job in &jobs {

@@ -237,7 +237,7 @@ impl<'a> ValueEstimator<'a> {
         if !self.lookups_by.has_passed() {
             let lookup = self
                 .lookups_by
-                .limit(self.cache.stored_bytes(vec![key.clone()]));
+                .limit(self.cache.loader().stored_bytes(vec![key.clone()]));
             stored = lookup.await.unwrap_or(stored);
         }
         stored.max(self.written.get(key).copied().unwrap_or(0))

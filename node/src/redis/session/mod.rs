@@ -197,7 +197,7 @@ impl Session {
         self.token.merge(&session_part(&token));
     }
 
-    /// Makes later reads at least as new as a token from `Cache::catch_up_all`.
+    /// Makes later reads at least as new as a token from `EntryLoader::catch_up_all`.
     pub(super) fn caught_up_with(&mut self, token: &Token) {
         self.token.merge(token);
     }
@@ -264,8 +264,8 @@ impl Session {
     pub(super) async fn until_readable(&mut self) -> Result<(), Error> {
         self.until_loaded().await?;
         if self.needs_read_index && self.is_authenticated() {
-            let _waiting = self.resp.cache.start_wait("read_index");
-            let token = Box::pin(self.resp.cache.catch_up_all(&self.deadline)).await?;
+            let _waiting = self.resp.cache.gate().start_wait("read_index");
+            let token = Box::pin(self.resp.cache.loader().catch_up_all(&self.deadline)).await?;
             // A read may still be forwarded, to a new leader that has applied less than this node.
             self.token.merge(&token);
             self.needs_read_index = false;
@@ -289,7 +289,7 @@ impl Session {
             return true;
         }
         let (token, count) = self.resp.acknowledged.snapshot();
-        let has_applied = self.resp.cache.has_applied(&token);
+        let has_applied = self.resp.cache.tokens().has_applied(&token);
         if has_applied {
             self.token.merge(&token);
             self.covered_writes = count;

@@ -288,12 +288,12 @@ async fn read_locally(
     token: Bytes,
     deadline: &Deadline,
 ) -> Result<Option<(TxnOutcome, Token)>, Error> {
-    let is_far_behind = |key: &Bytes| cache.is_far_behind(key, &token);
-    if keys.first().is_some_and(is_far_behind) && cache.supports_txn() {
+    let is_far_behind = |key: &Bytes| cache.tokens().is_far_behind(key, &token);
+    if keys.first().is_some_and(is_far_behind) && cache.router().supports_txn() {
         return Ok(None);
     }
     for _ in 0..LOCAL_ATTEMPTS {
-        let mut speculation = cache.speculate(token.clone());
+        let mut speculation = cache.loader().speculate(token.clone());
         match speculation.load(keys, deadline).await {
             // This loads every value, whereas the state machine loads only those that it returns.
             Err(error) if error.reason() == reason::TOO_LARGE => break,
@@ -306,8 +306,9 @@ async fn read_locally(
                 at_ms: speculation.now(),
                 ..TxnOutcome::default()
             };
-            let remote = keys.first().filter(|key| cache.is_remote(key));
-            let seen = remote.and_then(|key| cache.version_token(key, speculation.read_at(key)?));
+            let remote = keys.first().filter(|key| cache.router().is_remote(key));
+            let seen =
+                remote.and_then(|key| cache.tokens().version_token(key, speculation.read_at(key)?));
             return Ok(Some((outcome, seen.unwrap_or_default())));
         }
         tokio::task::yield_now().await;

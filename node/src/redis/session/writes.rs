@@ -158,7 +158,7 @@ impl Session {
             (WrittenKeys::All, Ok(written)) => self.wrote_all(&written.token),
             (WrittenKeys::One(key), Err(error)) if error.reason() == reason::VERSION_CONFLICT => {
                 if let Some(Ok(version)) = error.metadata(reason::VERSION).map(str::parse)
-                    && let Some(token) = self.resp.cache.version_token(key, version)
+                    && let Some(token) = self.resp.cache.tokens().version_token(key, version)
                 {
                     self.wrote(key, &token);
                 }
@@ -237,8 +237,8 @@ fn fits_one_txn(cache: &Cache, ops: &[TxnOp]) -> bool {
     });
     ops.len() <= REDIS_TXN_ITEMS_MAX
         && keys().map(Bytes::len).chain(values).sum::<usize>() <= TXN_BYTES_MAX
-        && cache.supports_txn()
-        && cache.can_combine(keys())
+        && cache.router().supports_txn()
+        && cache.router().can_combine_keys(keys())
 }
 
 fn mutation_of(op: TxnOp) -> Mutation {
@@ -266,7 +266,7 @@ fn txn_of(ops: Vec<TxnOp>) -> Mutation {
 fn batch_length(cache: &Cache, queue: &VecDeque<(usize, Mutation)>) -> usize {
     let mut mutations = queue.iter().take(BATCH_WRITES_MAX);
     match mutations.position(|(_, mutation)| matches!(mutation, Mutation::Txn(_))) {
-        Some(first) if !cache.supports_txn() => first.max(1),
+        Some(first) if !cache.router().supports_txn() => first.max(1),
         _ => queue.len().min(BATCH_WRITES_MAX),
     }
 }

@@ -80,6 +80,7 @@ async fn write(node: &Node, mutation: Mutation) -> Written {
     let results = node
         .parts
         .cache
+        .writes()
         .write_batch(vec![mutation], WriteOrder::Any, &deadline);
     Box::pin(results).await.remove(0).unwrap()
 }
@@ -91,7 +92,7 @@ async fn commit(node: &Node, txn: Txn) -> TxnOutcome {
 async fn speculate(node: &Node, ops: Vec<TxnOp>) -> Speculation {
     let deadline = node.replicas().clock().deadline(PATIENCE);
     let keys: Vec<Bytes> = ops.iter().flat_map(TxnOp::keys).cloned().collect();
-    let mut speculation = node.parts.cache.speculate(Bytes::new());
+    let mut speculation = node.parts.cache.loader().speculate(Bytes::new());
     Box::pin(speculation.load(&keys, &deadline)).await.unwrap();
     speculation.run(ops).unwrap();
     speculation

@@ -225,6 +225,7 @@ impl Exchange {
             self.prefetched = self.calls.len().min(STAGED_KEYS);
             let calls = self.calls.as_slice()[..self.prefetched].iter();
             self.cache
+                .hits()
                 .prefetch(calls.filter_map(|call| match &call.call {
                     Some(Call::Get(get)) => Some(&get.key[..]),
                     _ => None,
@@ -378,7 +379,7 @@ impl Exchange {
             return;
         }
         self.has_routed = false;
-        if let Some(text) = self.cache.encoded_shard_leaders()
+        if let Some(text) = self.cache.leaders().encoded()
             && !self.announced.iter().any(|it| Arc::ptr_eq(it, &text))
         {
             message.shard_leaders = text.to_string();
@@ -398,6 +399,7 @@ impl Exchange {
         // A batch runs in one span, so a write with a recorded trace is a batch of one.
         let shard = self
             .cache
+            .writes()
             .batching_shard(&mutation)
             .filter(|_| trace.span().is_none());
         let Some(shard) = shard else {

@@ -48,7 +48,7 @@ impl ReadIndexRounds {
         let timeouts = gets.iter().filter_map(|(header, _)| header.timeout);
         let timeout = timeouts.fold(ROUND_TIMEOUT, |shortest, timeout| shortest.min(timeout / 2));
         let reads: Vec<_> = gets.iter().filter_map(|(_, get)| get.read()).collect();
-        let confirmed = cache.read_index(&reads, clock.deadline(timeout));
+        let confirmed = cache.reads().read_index(&reads, clock.deadline(timeout));
         let traces = gets.iter().filter_map(|(header, _)| header.trace.span());
         let spans: Vec<_> = traces
             .map(|span| span.in_scope(|| waiting_for("read_index")))

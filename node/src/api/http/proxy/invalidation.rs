@@ -103,7 +103,7 @@ let result = stop.run_until_cancelled(called).await.unwrap_or_else(|| Err(stoppi
             }
         }
         let is_applied = match &urls.committed {
-            Some(token) => Box::pin(self.cache.wait_until_applied_everywhere(token)).await,
+            Some(token) => Box::pin(self.cache.propagation().wait_for(token)).await,
             None => false,
         };
         let outdated = &self.node.refresher.proxies.outdated;
@@ -121,12 +121,8 @@ let result = stop.run_until_cancelled(called).await.unwrap_or_else(|| Err(stoppi
             .collect();
         let deadline = self.node.replicas.clock().deadline(COMMIT_TIMEOUT);
         let mut all: Option<Token> = None;
-        for written in Box::pin(
-            self.cache
-                .write_batch(mutations, WriteOrder::Any, &deadline),
-        )
-        .await
-        {
+        let writes = self.cache.writes();
+        for written in Box::pin(writes.write_batch(mutations, WriteOrder::Any, &deadline)).await {
             let token = written?.token;
             all.get_or_insert_with(|| token.clone()).merge(&token);
         }

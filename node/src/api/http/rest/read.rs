@@ -146,11 +146,11 @@ async fn read(
     if asked.max_age.is_none() {
         asked.max_age = max_age.and_then(|seconds| Duration::from_secs(seconds).try_into().ok());
     }
-    let (mut found, mut provenance) = cache.get_with_provenance(asked.clone(), call).await?;
+    let (mut found, mut provenance) = cache.reads().get(asked.clone(), call).await?;
     // Without an upstream no newer value exists: the cache is the origin, so `max-age` is dropped.
     if !request.only_if_cached && max_age.is_some() && is_miss_without_upstream(&found) {
         asked = request.clone();
-        (found, provenance) = cache.get_with_provenance(asked.clone(), call).await?;
+        (found, provenance) = cache.reads().get(asked.clone(), call).await?;
     }
     let stale_for = found
         .answer
@@ -169,7 +169,7 @@ async fn read(
         return Ok((found, provenance));
     }
     asked.no_cache = true;
-    cache.get_with_provenance(asked, call).await
+    cache.reads().get(asked, call).await
 }
 
 fn is_miss_without_upstream(found: &v1::GetResponse) -> bool {
