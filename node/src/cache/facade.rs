@@ -17,7 +17,7 @@ use super::{
         hits::HitReader, inspect::Inspector, remote::RemoteReads,
     },
     refresh::ManualRefresh,
-    relay::Relay,
+    relay::{CallHandler, Relay},
     router::Router,
     turns::Turns,
     txn::EntryLoader,
@@ -78,7 +78,7 @@ impl Cache {
         Arc::new_cyclic(|this: &Weak<Self>| {
             let router = Router::new(replicas);
             let tokens = SessionTokens::new(&router);
-            let relay = Relay::new(&router, this.clone());
+            let relay = Relay::new(&router, &(this.clone() as Weak<dyn CallHandler>));
             let gate = ConsistencyGate::new(&router, &refresher, &settings, &metrics);
             let evaluator = Evaluator::new(&rules, &refresher, &metrics);
             let loader = EntryLoader::new(&router, &rules, &relay);

@@ -12,21 +12,16 @@ use super::router::Router;
 /// How long the encoded holders are reused. A client that ignores them is sent them with every read.
 const ENCODED_LIFETIME: Duration = Duration::from_millis(200);
 
-/// Tells clients which nodes lead and hold the shards.
-pub(crate) struct LeaderHints {
-    router: Router,
-    /// The last encoding of a cluster with placement, and the monotonic time at which it expires.
-    encoded: Mutex<Option<(Duration, Arc<str>)>>,
+part! {
+    /// Tells clients which nodes lead and hold the shards.
+    pub(crate) struct LeaderHints {
+        router: Router,
+        /// The last encoding of a cluster with placement, and the monotonic time at which it expires.
+        encoded: Mutex<Option<(Duration, Arc<str>)>> = Mutex::default(),
+    }
 }
 
 impl LeaderHints {
-    pub(super) fn new(router: &Router) -> Arc<Self> {
-        Arc::new(Self {
-            router: router.clone(),
-            encoded: Mutex::default(),
-        })
-    }
-
     /// Returns the leaders that this node knows, and with placement the holders. Returns `None` unless
     /// it belongs to a cluster with several shards.
     fn shard_leaders(&self) -> Option<ShardLeaders> {

@@ -32,7 +32,7 @@ use super::{
         forward::ConsistencyGate,
         freshness::Evaluator,
         options::{ConsistencyParams, FetchOptions, ReadOptions},
-        session::{furthest_read, request_token},
+        session::key_position,
     },
     relay::{Relay, unexpected_response, while_in_service},
     router::Router,
@@ -174,15 +174,10 @@ impl Leases {
         let revisions = self.tokens.shard_revisions();
         let read_position = replica.standing();
         let (answer, lease) = self.answer_leased(request, replica, deadline).await?;
-        let read_position = read_position.showing(answer.version);
-        let (position, mut token) = self
-            .router
-            .position(&*self.router.require_peers()?, &[(replica, read_position)]);
-        let session = request_token(&request.options).revision(replica.shard());
+        let (read, options) = (read_position.showing(answer.version), &request.options);
         // The disk has a write a moment before memory does.
         let changed = replica.last_change(&request.key).max(answer.version);
-        token.narrow(replica.shard(), changed.max(session));
-        token.note_lag(replica.shard(), furthest_read(requirement, replica.shard()));
+        let (position, token) = key_position(&self.router, replica, read, changed, options)?;
         Ok(v1::GetResponse {
             answer: Some(answer),
             replica: Some(v1::Replica {
@@ -212,14 +207,11 @@ impl Leases {
             if let Some(view) = &live
                 && (is_current || now < view.timeline().due_at())
             {
-                return Ok((
-                    self.evaluator.stored_answer(&request.key, view, now, None),
-                    None,
-                ));
+                let answer = self.evaluator.stored_answer(&request.key, view, now, None);
+                return Ok((answer, None));
             }
-            let lease_holder = self
-                .lease_holder(request, replica, live.as_ref(), deadline)
-                .await;
+            let lease_holder = self.lease_holder(request, replica, live.as_ref(), deadline);
+            let lease_holder = lease_holder.await;
             let lease = |state: LeaseState, id, until: Millis| v1::Lease {
                 state: state.into(),
                 id,
@@ -256,24 +248,34 @@ impl Leases {
                     (lease(LeaseState::Held, 0, until), failure)
                 }
             };
-            let refreshing = lease.state() == LeaseState::Held && failure.is_none();
-            let status = UpstreamStatus {
-                refreshing,
-                failure,
-                ..UpstreamStatus::default()
-            };
-            let answer = match &live {
-                Some(view) => v1::Answer {
-                    refresh_due: true,
-                    refreshing,
-                    ..self.evaluator.stored_answer(&request.key, view, now, None)
-                },
-                None if request.is_async && lease.state() == LeaseState::Held => {
-                    answer::placeholder(request.policy, status)
-                }
-                None => answer::miss(status),
-            };
+            let answer = self.due_answer(request, live.as_ref(), lease.state(), failure, now);
             return Ok((answer, Some(lease)));
+        }
+    }
+
+    /// Builds the answer for a key that is absent or due.
+    fn due_answer(
+        &self,
+        request: &LeaseRequest<'_>,
+        live: Option<&View>,
+        state: LeaseState,
+        failure: Option<Failure>,
+        now: Millis,
+    ) -> v1::Answer {
+        let is_held = state == LeaseState::Held;
+        let status = UpstreamStatus {
+            upstream: "",
+            refreshing: is_held && failure.is_none(),
+            failure,
+        };
+        match live {
+            Some(view) => v1::Answer {
+                refresh_due: true,
+                refreshing: status.refreshing,
+                ..self.evaluator.stored_answer(&request.key, view, now, None)
+            },
+            None if request.is_async && is_held => answer::placeholder(request.policy, status),
+            None => answer::miss(status),
         }
     }
 
@@ -348,13 +350,8 @@ impl Leases {
             timeout_ms: request.timeout_ms,
         });
         let peers = self.router.require_peers()?;
-        let outcome = self.writes.propose(
-            &peers,
-            self.router.route_of(&request.key)?,
-            op,
-            None,
-            wait_deadline,
-        );
+        let route = self.router.route_of(&request.key)?;
+        let outcome = self.writes.propose(&peers, route, op, None, wait_deadline);
         match outcome.await?.result {
             Some(outcome::Result::Rejected(rejected)) => Err(rejection_error(rejected)),
             Some(result) => Ok(result),
@@ -397,30 +394,19 @@ impl Leases {
         call: &Call,
     ) -> Result<Acknowledged<v1::CompleteLeaseResponse>, Error> {
         let rules = self.rules.load_full();
+        let lease_id = request.lease_id;
         let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
         let build_command = async {
-            let v1::CompleteLeaseRequest {
-                key,
-                lease_id,
-                value,
-                ttl,
-                expires_at,
-                stale_while_revalidate,
-                stale_if_error,
-                tags,
-                content_type,
-                request_id,
-            } = request;
-            let request_id = check_request_id(request_id)?;
+            let request_id = check_request_id(request.request_id)?;
             let set = CheckedSet::check(v1::SetRequest {
-                key,
-                value,
-                ttl,
-                expires_at,
-                stale_while_revalidate,
-                stale_if_error,
-                tags,
-                content_type,
+                key: request.key,
+                value: request.value,
+                ttl: request.ttl,
+                expires_at: request.expires_at,
+                stale_while_revalidate: request.stale_while_revalidate,
+                stale_if_error: request.stale_if_error,
+                tags: request.tags,
+                content_type: request.content_type,
                 ..Default::default()
             })?;
             let (route, progress) = self.ending_lease(set.key(), &call.deadline).await?;
@@ -438,16 +424,14 @@ impl Leases {
             supported.map_err(Error::not_applied)?;
         }
         let peers = self.router.require_peers().map_err(Error::not_applied)?;
-        let revisions = self.tokens.shard_revisions();
-        let outcome = self
-            .writes
-            .propose(&peers, route, op, request_id, &call.deadline);
+        let (writes, revisions) = (&self.writes, self.tokens.shard_revisions());
+        let outcome = writes.propose(&peers, route, op, request_id, &call.deadline);
         let outcome = outcome.await?;
         if matches!(outcome.result, Some(outcome::Result::Fenced(_))) {
             self.metrics.lease("lost");
             return Err(lost().with_leader(self.router.client_address_of(route.leader())));
         }
-        let written = self.writes.acknowledger(&peers, route, &revisions)(outcome)?;
+        let written = writes.acknowledger(&peers, route, &revisions)(outcome)?;
         self.metrics.lease("completed");
         Ok(written.into())
     }
@@ -463,8 +447,8 @@ impl Leases {
             let key = checked_key(request.key)?;
             let retry_after = request
                 .retry_after
-                .map(|retry_after| millis("retry_after", retry_after))
-                .transpose()?;
+                .map(|delay| millis("retry_after", delay));
+            let retry_after = retry_after.transpose()?;
             if retry_after.is_some() && !request.failed {
                 let message = "only valid together with `failed`";
                 return Err(Error::field("retry_after", message));
@@ -483,20 +467,16 @@ impl Leases {
         };
         let (route, op, request_id) = build_command.await.map_err(Error::not_applied)?;
         let peers = self.router.require_peers().map_err(Error::not_applied)?;
-        let revisions = self.tokens.shard_revisions();
-        let outcome = self
-            .writes
-            .propose(&peers, route, op, request_id, &call.deadline);
+        let (writes, revisions) = (&self.writes, self.tokens.shard_revisions());
+        let outcome = writes.propose(&peers, route, op, request_id, &call.deadline);
         let mut outcome = outcome.await?;
-        let ended = match outcome.result {
-            Some(outcome::Result::Unchanged(at)) => Some((at.revision, true)),
-            Some(outcome::Result::Fenced(at)) => Some((at.revision, false)),
-            _ => None,
-        };
-        if let Some((revision, existed)) = ended {
-            outcome = outcome::Result::Done(peer::Done { revision, existed }).into();
-        }
-        let written = self.writes.acknowledger(&peers, route, &revisions)(outcome)?;
+        let done = |revision, existed| outcome::Result::Done(peer::Done { revision, existed });
+        outcome.result = outcome.result.map(|result| match result {
+            outcome::Result::Unchanged(at) => done(at.revision, true),
+            outcome::Result::Fenced(at) => done(at.revision, false),
+            other => other,
+        });
+        let written = writes.acknowledger(&peers, route, &revisions)(outcome)?;
         self.metrics.lease(if request.failed {
             "failed"
         } else {

@@ -12,16 +12,20 @@
 //!
 //! [`Cache`] consists of parts, which `facade` wires together. A part's fields name all that it uses.
 
-/// Declares a part of the cache whose fields are all collaborators. Its `new` takes them in order.
+/// Declares a part of the cache, with a `new` that takes its collaborators in order. The part's own
+/// state follows them, each field with a doc comment and an initial value.
 macro_rules! part {
-    ($(#[$doc:meta])* $vis:vis struct $name:ident { $($field:ident: $type:ty,)+ }) => {
+    ($(#[$doc:meta])* $vis:vis struct $name:ident {
+        $($field:ident: $type:ty,)+
+        $(#[$state_doc:meta] $state:ident: $state_type:ty = $initial:expr,)*
+    }) => {
         $(#[$doc])*
-        $vis struct $name { $($field: $type),+ }
+        $vis struct $name { $($field: $type,)+ $(#[$state_doc] $state: $state_type,)* }
 
         impl $name {
             #[allow(clippy::too_many_arguments, reason = "each has its own type")]
             pub(in crate::cache) fn new($($field: &$type),+) -> std::sync::Arc<Self> {
-                std::sync::Arc::new(Self { $($field: Clone::clone($field)),+ })
+                std::sync::Arc::new(Self { $($field: Clone::clone($field),)+ $($state: $initial,)* })
             }
         }
     };

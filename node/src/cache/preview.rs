@@ -71,19 +71,16 @@ impl Cache {
     ) -> Result<v1::PreviewResponse, Error> {
         PreviewTarget::try_from(request.target.clone())?;
         let options = ReadOptions::parse(ConsistencyParams::from(&request))?;
-        let peers = self.router().require_peers()?;
+        let (router, fanout) = (self.router(), self.fanout());
+        let peers = router.require_peers()?;
         let query = Query::Preview(v1::PreviewRequest {
             target: request.target,
             ..Default::default()
         });
-        let answers = self
-            .fanout()
-            .query_all(&query, &options, &call.deadline)
-            .await?;
+        let answers = fanout.query_all(None, &query, &options, &call.deadline);
+        let answers = answers.await?;
         let positions = answers.iter().map(|answer| answer.position);
-        let (replica, token) =
-            self.router()
-                .merge_positions(&peers, self.router().first_replica(), positions);
+        let (replica, token) = router.merge_positions(&peers, router.first_replica(), positions);
         let stale = answers.iter().any(|answer| answer.response.is_stale);
         let mut totals = v1::PreviewResponse {
             replica: Some(v1::Replica { stale, ..replica }),

@@ -121,9 +121,8 @@ impl ManualRefresh {
         if let (Target::Key(key), true) = (&target, self.router.is_placed()) {
             shards = vec![self.router.route_of(key)?.shard()];
         }
-        let mut response = self
-            .refresh_shards(&request, shards, &call.deadline)
-            .await?;
+        let response = self.refresh_shards(&request, shards, &call.deadline);
+        let mut response = response.await?;
         let token = Token::decode(&response.token)?.unwrap_or_default();
         response.token = token.with_other_shards(&revisions).encode();
         Ok(response)
@@ -210,10 +209,8 @@ impl ManualRefresh {
                 .wait_for_local_read(replica, &options, deadline)
                 .await?;
         }
-        let positions: Vec<_> = replicas
-            .iter()
-            .map(|replica| (&**replica, replica.standing()))
-            .collect();
+        let positions = replicas.iter().map(|it| (&**it, it.standing()));
+        let positions: Vec<_> = positions.collect();
         let count = match target {
             Target::Key(key) => self.refresh_one(key, request.wait, deadline).await?,
             target if request.wait => {
@@ -317,13 +314,10 @@ impl ManualRefresh {
         work: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), Error> {
         if self.refresher.run_behind(work) {
-            Ok(())
-        } else {
-            Err(Error::new(
-                reason::OVERLOADED,
-                "too many background refreshes are in flight; retry later",
-            ))
+            return Ok(());
         }
+        let message = "too many background refreshes are in flight; retry later";
+        Err(Error::new(reason::OVERLOADED, message))
     }
 
     fn keys(&self, target: Target, replicas: &[Arc<Replica>]) -> KeyScanner {

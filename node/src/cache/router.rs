@@ -56,10 +56,7 @@ impl Router {
 
     pub(super) fn client_address_of(&self, leader: Option<Leader>) -> Option<String> {
         let leader = leader.filter(|leader| !leader.is_self)?;
-        self.0
-            .peers()?
-            .member(leader.id)
-            .map(|member| member.client_address)
+        Some(self.0.peers()?.member(leader.id)?.client_address)
     }
 
     /// Adds the shard's leader, or how long it has had none, to an UNAVAILABLE error.
@@ -127,10 +124,8 @@ impl Router {
 
     /// Returns whether a lookup of the key would have to wait for the disk.
     pub(crate) fn needs_disk(&self, key: &[u8]) -> bool {
-        self.0
-            .route(key)
-            .and_then(Route::local)
-            .is_some_and(|replica| replica.needs_disk(key))
+        let replica = self.0.route(key).and_then(Route::local);
+        replica.is_some_and(|replica| replica.needs_disk(key))
     }
 
     /// Returns whether this node knows a leader for every shard.

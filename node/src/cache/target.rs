@@ -6,6 +6,7 @@ use holdfast_proto::{
     v1::{delete_request, invalidate_request, preview_request, refresh_request, watch_request},
 };
 
+use super::checked_key;
 use crate::{
     error::Error,
     policy::glob::{Glob, GlobError},
@@ -40,9 +41,7 @@ impl Target {
                 .map_err(|invalid| Error::field(field, invalid))
         };
         match raw {
-            RawTarget::Key(key) => Key::new(key)
-                .map(Self::Key)
-                .map_err(|invalid| Error::key("key", invalid)),
+            RawTarget::Key(key) => checked_key(key).map(Self::Key),
             RawTarget::Tag(tag) => many("tag", Scope::tag(tag)),
             RawTarget::Prefix(prefix) => many("prefix", Scope::prefix(prefix)),
             RawTarget::All(true) => Ok(Self::Many(Scope::All)),

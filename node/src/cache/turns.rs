@@ -28,12 +28,15 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 const LOAN_MAX: Duration = Duration::from_secs(1);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Grants turns on the keys whose shards this node leads, and asks the leader for the others.
-pub(crate) struct Turns {
-    router: Router,
-    queues: TurnQueues,
-    /// The turns that peers hold. Dropping the sender ends the turn.
-    loans: Arc<Mutex<HashMap<u64, oneshot::Sender<()>>>>,
+part! {
+    /// Grants turns on the keys whose shards this node leads, and asks the leader for the others.
+    pub(crate) struct Turns {
+        router: Router,
+        /// The callers that hold or await each key.
+        queues: TurnQueues = TurnQueues::default(),
+        /// The turns that peers hold. Dropping the sender ends the turn.
+        loans: Arc<Mutex<HashMap<u64, oneshot::Sender<()>>>> = Arc::default(),
+    }
 }
 
 /// The queues by the hash of the key. A queue lives as long as someone holds or awaits its permit.
@@ -50,14 +53,6 @@ pub(crate) struct Turn {
 }
 
 impl Turns {
-    pub(super) fn new(router: &Router) -> Arc<Self> {
-        Arc::new(Self {
-            router: router.clone(),
-            queues: TurnQueues::default(),
-            loans: Arc::default(),
-        })
-    }
-
     /// Waits for a turn on `keys` from the leader of the first, and until this node's replica, if it
     /// has one, has applied the writes of earlier turns.
     pub(crate) async fn take(&self, keys: &[Bytes], deadline: &Deadline) -> Option<Turn> {

@@ -108,12 +108,9 @@ impl UpstreamAdmin {
                 None => unreachable.push(node),
             }
         }
+        let mut leaders = self.router.routes().iter().map(Route::leader);
         let lacks_leader = !knows_all_shards
-            || self.router.routes().iter().any(|route| {
-                route
-                    .leader()
-                    .is_none_or(|leader| unreachable.contains(&leader.id))
-            });
+            || leaders.any(|leader| leader.is_none_or(|it| unreachable.contains(&it.id)));
         for report in reports {
             if let Some(listed) = upstreams.get_mut(&report.upstream) {
                 listed.nodes.push(report);
@@ -177,12 +174,9 @@ impl UpstreamAdmin {
 
     /// Answers a peer's request for an OAuth 2 token. Returns `None` if this node has other credentials.
     pub(crate) async fn share_token(&self, request: &ShareTokenRequest) -> Option<Bytes> {
-        let tokens = self
-            .rules
-            .load()
-            .upstream(&request.upstream)?
-            .tokens
-            .clone();
+        let rules = self.rules.load_full();
+        let tokens = rules.upstream(&request.upstream)?.tokens.clone();
+        drop(rules);
         Box::pin(tokens.serve(request)).await
     }
 

@@ -52,18 +52,8 @@ part! {
 }
 
 impl Fanout {
-    /// Runs a query on every shard that stores keys, and returns the answers in shard order.
+    /// Runs a query on `shards`, or on all that store keys, and returns the answers in shard order.
     pub(in crate::cache) async fn query_all(
-        &self,
-        query: &Query,
-        options: &ReadOptions,
-        deadline: &Deadline,
-    ) -> Result<Vec<ShardAnswer>, Error> {
-        self.query_shards(None, query, options, deadline).await
-    }
-
-    /// Like [`Self::query_all`], but only on `shards` if they are given.
-    pub(in crate::cache) async fn query_shards(
         &self,
         shards: Option<&[ShardId]>,
         query: &Query,
@@ -98,8 +88,8 @@ impl Fanout {
                     }
                 }
             };
-            let answer = self.answer_in_service(&replica, query, options, deadline);
-            if let Some(answer) = answer.await {
+            let mut answer = Box::pin(self.answer(&replica, query, options, deadline));
+            if let Some(answer) = while_in_service(&replica, answer.as_mut()).await {
                 return answer;
             }
             if deadline.has_passed() {
@@ -122,9 +112,9 @@ impl Fanout {
         self.router.require_peers()?;
         let replica = self.router.route_to(shard).and_then(Route::local);
         let replica = replica.ok_or_else(|| Error::not_here(shard))?;
-        let answer = self.answer_in_service(&replica, &query, &options, deadline);
-        let ShardAnswer { position, response } =
-            answer.await.ok_or_else(|| Error::not_here(shard))??;
+        let mut answer = Box::pin(self.answer(&replica, &query, &options, deadline));
+        let answer = while_in_service(&replica, answer.as_mut()).await;
+        let ShardAnswer { position, response } = answer.ok_or_else(|| Error::not_here(shard))??;
         Ok(QueryShardResponse {
             revision: position.read.revision,
             visible_revision: position.visible,
@@ -188,38 +178,23 @@ impl Fanout {
         Ok(Ok(ShardAnswer { position, response }))
     }
 
-    /// Answers a query from a replica. Returns `None` if the replica is withdrawn first.
-    async fn answer_in_service(
-        &self,
-        replica: &Replica,
-        query: &Query,
-        options: &ReadOptions,
-        deadline: &Deadline,
-    ) -> Option<Result<ShardAnswer, Error>> {
-        let mut answer = Box::pin(self.answer_query(replica, query, options, deadline));
-        while_in_service(replica, answer.as_mut()).await
-    }
-
-    async fn answer_query(
+    async fn answer(
         &self,
         replica: &Replica,
         query: &Query,
         options: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<ShardAnswer, Error> {
+        let (gate, inspector) = (&self.gate, &self.inspector);
         let is_current = match query {
             // Pauses are shown as far as the replica knows them.
             Query::PausedUpstreams(_) => true,
             Query::CountKeys(count) if count.is_best_effort => {
                 let deadline = deadline.at_most(BEST_EFFORT_WAIT);
-                let wait = self.gate.wait_for_local_read(replica, options, &deadline);
+                let wait = gate.wait_for_local_read(replica, options, &deadline);
                 wait.await.unwrap_or(false)
             }
-            _ => {
-                self.gate
-                    .wait_for_local_read(replica, options, deadline)
-                    .await?
-            }
+            _ => gate.wait_for_local_read(replica, options, deadline).await?,
         };
         let read_position = replica.standing();
         let mut response = QueryShardResponse {
@@ -235,9 +210,7 @@ impl Fanout {
                 response.preview = Some(preview::count_matches(replica, request, deadline).await?);
             }
             Query::Inspect(key) => {
-                let inspected = self
-                    .inspector
-                    .inspect(replica, key.clone(), options, !is_current);
+                let inspected = inspector.inspect(replica, key.clone(), options, !is_current);
                 response.inspected = Some(inspected.await?);
             }
             Query::CountKeys(_) => response.key_counts = census::read_counters(replica),

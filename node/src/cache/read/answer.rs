@@ -156,32 +156,13 @@ mod tests {
 
     #[test]
     fn answer_reflects_each_lifetime_phase() {
-        assert_eq!(
-            at(1_500),
-            (v1::State::Fresh, 500, Some(500), Some(3_500), false)
-        );
-        assert_eq!(
-            at(1_800),
-            (v1::State::Fresh, 800, Some(200), Some(3_200), true)
-        );
-        assert_eq!(
-            at(2_000),
-            (v1::State::Stale, 1_000, Some(0), Some(3_000), true)
-        );
-        assert_eq!(
-            at(3_500),
-            (
-                v1::State::StaleOnError,
-                2_500,
-                Some(-1_500),
-                Some(1_500),
-                true
-            )
-        );
-        assert_eq!(
-            at(6_000),
-            (v1::State::Stale, 5_000, Some(-4_000), Some(0), true)
-        );
+        use v1::State::{Fresh, Stale, StaleOnError};
+        assert_eq!(at(1_500), (Fresh, 500, Some(500), Some(3_500), false));
+        assert_eq!(at(1_800), (Fresh, 800, Some(200), Some(3_200), true));
+        assert_eq!(at(2_000), (Stale, 1_000, Some(0), Some(3_000), true));
+        let on_error = (StaleOnError, 2_500, Some(-1_500), Some(1_500), true);
+        assert_eq!(at(3_500), on_error);
+        assert_eq!(at(6_000), (Stale, 5_000, Some(-4_000), Some(0), true));
     }
 
     #[test]
@@ -228,7 +209,7 @@ mod tests {
             (None, None, false)
         );
 
-        // Invalidated, with nobody who could refresh it.
+        // A key without an upstream is never due.
         let answer = stored(&view(), 1_900, UpstreamStatus::default());
         assert!(!answer.refresh_due);
     }
@@ -253,20 +234,9 @@ mod tests {
             (error.class(), error.status, error.count),
             (FailureClass::Status, 503, 4)
         );
-        assert_eq!(
-            error.at,
-            Some(Timestamp {
-                seconds: 2,
-                nanos: 500_000_000
-            })
-        );
-        assert_eq!(
-            error.next_attempt,
-            Some(Timestamp {
-                seconds: 61,
-                nanos: 250_000_000
-            })
-        );
+        let time = |seconds, nanos| Some(Timestamp { seconds, nanos });
+        assert_eq!(error.at, time(2, 500_000_000));
+        assert_eq!(error.next_attempt, time(61, 250_000_000));
     }
 
     #[test]

@@ -80,9 +80,8 @@ impl AtomicReads {
         if !self.router.can_combine_keys(&request.keys) {
             return Err(cross_slot());
         }
-        let response = self
-            .read_atomically(&request.keys, options, Hop::Allowed, call)
-            .await?;
+        let response = self.read_atomically(&request.keys, options, Hop::Allowed, call);
+        let response = response.await?;
         let answer = |result: v1::BatchGetResult| match result.result {
             Some(KeyResult::Answer(answer)) => Ok(answer),
             Some(KeyResult::Error(error)) if error.reason == reason::TOO_LARGE => Err(too_large()),
@@ -150,9 +149,8 @@ impl AtomicReads {
         let (response, isolation) = self.finish_attempt(&mut batch, keys, lookup, call).await?;
         // Only the keys' own shards count: on a joining node, others may not have caught up yet.
         let can_txn = |key: &Bytes| {
-            self.router
-                .route(key)
-                .is_some_and(|route| supports(route, Replica::can_txn))
+            let route = self.router.route(key);
+            route.is_some_and(|route| supports(route, Replica::can_txn))
         };
         let is_final = match isolation {
             Isolation::Atomic => true,
@@ -206,6 +204,7 @@ impl AtomicReads {
             options.requirement = ReadRequirement::Anything;
         }
         let repeated: Vec<Bytes> = indexes.iter().map(|&index| keys[index].clone()).collect();
+        let principal = call.principal();
         for _ in 1..LOCAL_ATTEMPTS {
             if isolation == Isolation::Forwarded {
                 break;
@@ -213,20 +212,13 @@ impl AtomicReads {
             if self.sequence_sum(&repeated).is_none() {
                 tokio::time::sleep(PUBLISH_PAUSE).await;
             }
-            let mut batch = self.reads.read_batch();
-            let lookup = self.begin_attempt(
-                &mut batch,
-                &repeated,
-                options.clone(),
-                hop,
-                call.principal(),
-            )?;
-            let attempt = self
-                .finish_attempt(&mut batch, &repeated, lookup, call)
-                .await?;
-            isolation = attempt.1;
+            let (mut batch, options) = (self.reads.read_batch(), options.clone());
+            let lookup = self.begin_attempt(&mut batch, &repeated, options, hop, principal)?;
+            let attempt = self.finish_attempt(&mut batch, &repeated, lookup, call);
+            let later;
+            (later, isolation) = attempt.await?;
             if isolation == Isolation::Atomic {
-                return replace(response, &indexes, attempt.0);
+                return replace(response, &indexes, later);
             }
         }
         let logged = self.read_through_log(keys, &groups, call).await?;
@@ -264,10 +256,8 @@ impl AtomicReads {
             sequence,
             hop,
         } = lookup;
-        let response = self
-            .reads
-            .resume_keys(batch, keys, results, hop, call)
-            .await?;
+        let response = self.reads.resume_keys(batch, keys, results, hop, call);
+        let response = response.await?;
         let isolation = if batch.shards.iter().any(|shard| !shard.forwarded.is_empty()) {
             Isolation::Forwarded
         } else if self.is_undisturbed(keys, sequence) && !batch.has_moved() {
@@ -330,10 +320,8 @@ impl AtomicReads {
                 ..Txn::default()
             })));
         }
-        let committed = self
-            .writes
-            .write_batch(txns, WriteOrder::Any, &call.deadline);
-        let committed = Box::pin(committed).await;
+        let (writes, deadline) = (&self.writes, &call.deadline);
+        let committed = Box::pin(writes.write_batch(txns, WriteOrder::Any, deadline)).await;
         let (mut response, mut token) = (v1::BatchGetResponse::default(), Token::default());
         for (group, written) in groups.iter().zip(committed) {
             let written = written?;
@@ -396,13 +384,10 @@ impl AtomicReads {
             }
             bytes += size;
         }
-        Ok(
-            if bytes > relayed.value_bytes_max && is_repeatable && !relayed.is_reserved {
-                Response::ValueBytes(bytes)
-            } else {
-                Response::BatchGet(response)
-            },
-        )
+        if bytes > relayed.value_bytes_max && is_repeatable && !relayed.is_reserved {
+            return Ok(Response::ValueBytes(bytes));
+        }
+        Ok(Response::BatchGet(response))
     }
 }
 

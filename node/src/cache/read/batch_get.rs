@@ -95,12 +95,8 @@ impl ReadPath {
             let local = Box::pin(self.resume(batch, keys, hop, is_large, call));
             let resumed = match &shared {
                 Some(shared) => {
-                    join(
-                        local,
-                        Box::pin(self.remote.ask_holders(&mut remote, shared)),
-                    )
-                    .await
-                    .0
+                    let holders = Box::pin(self.remote.ask_holders(&mut remote, shared));
+                    join(local, holders).await.0
                 }
                 None => local.await,
             };
@@ -139,12 +135,7 @@ impl ReadPath {
         keys: &[Bytes],
         results: &mut [v1::BatchGetResult],
     ) -> Result<bool, Error> {
-        let needs_disk = |key: &PendingKey| matches!(key.stage, Stage::Storage);
-        if !batch
-            .shards
-            .iter()
-            .any(|shard| shard.pending.iter().any(needs_disk))
-        {
+        if !batch.pending().any(PendingKey::needs_storage) {
             return Ok(false);
         }
         let (mut kept, mut is_large) = (0, false);
@@ -162,11 +153,8 @@ impl ReadPath {
             let key =
                 Key::new(keys[index].clone()).map_err(|invalid| Error::key("keys", invalid))?;
             let id = self.router.route_of(&key)?.shard();
-            if let Some(shard) = batch
-                .shards
-                .iter_mut()
-                .find(|shard| shard.replica.shard() == id)
-            {
+            let mut shards = batch.shards.iter_mut();
+            if let Some(shard) = shards.find(|shard| shard.replica.shard() == id) {
                 shard.local_keys -= 1;
                 shard.pending.push(PendingKey {
                     index,
@@ -181,12 +169,10 @@ impl ReadPath {
 }
 
 pub(super) fn response_is_full() -> Error {
-    Error::too_large(
-        "keys",
-        format_args!(
-            "the response reached its limit of {BATCH_BYTES_MAX} bytes before this key; request the key again"
-        ),
-    )
+    let message = format_args!(
+        "the response reached its limit of {BATCH_BYTES_MAX} bytes before this key; request the key again"
+    );
+    Error::too_large("keys", message)
 }
 
 pub(super) fn check(keys: &[Bytes], params: ConsistencyParams) -> Result<ReadOptions, Error> {

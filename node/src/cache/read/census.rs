@@ -70,19 +70,15 @@ impl Cache {
             ..Default::default()
         })?;
         self.router().require_peers()?;
-        let counting = Query::CountKeys(CountKeys::default());
-        let counters = self
-            .fanout()
-            .query_shards(shards, &counting, &options, deadline)
-            .await?;
+        let (fanout, counting) = (self.fanout(), Query::CountKeys(CountKeys::default()));
+        let counters = fanout.query_all(shards, &counting, &options, deadline);
+        let counters = counters.await?;
         let total = total_count(&counters, database);
         let mut scans = Vec::new();
         if total.is_none_or(|total| total.keys <= SCANNED_KEYS_MAX) {
             let scanning = Query::CountLiveKeys(database.number().into());
-            scans = self
-                .fanout()
-                .query_shards(shards, &scanning, &options, deadline)
-                .await?;
+            let counts = fanout.query_all(shards, &scanning, &options, deadline);
+            scans = counts.await?;
         }
         let mut size = 0;
         for (index, shard) in counters.iter().enumerate() {
@@ -109,8 +105,8 @@ impl Cache {
         let query = Query::CountKeys(CountKeys {
             is_best_effort: true,
         });
-        let counters = self.fanout().query_all(&query, &options, &deadline).await;
-        let counters = counters.unwrap_or_default();
+        let counters = self.fanout().query_all(None, &query, &options, &deadline);
+        let counters = counters.await.unwrap_or_default();
         databases()
             .filter_map(|database| Some((database, total_count(&counters, database)?)))
             .filter(|(_, count)| count.keys > 0)
@@ -118,19 +114,15 @@ impl Cache {
     }
 
     pub(crate) fn node_figures(&self, database: Database) -> NodeFigures {
-        let (first, held) = (self.router().first(), self.router().held());
-        let voters = self
-            .router()
-            .data_routes()
-            .unwrap_or_default()
-            .iter()
-            .map(voters);
+        let router = self.router();
+        let (first, held) = (router.first(), router.held());
+        let voters = router.data_routes().unwrap_or_default().iter().map(voters);
         NodeFigures {
-            now: first.map_or_else(|| self.router().clock().wall_ms(), |first| first.now()),
+            now: first.map_or_else(|| router.clock().wall_ms(), |first| first.now()),
             is_loading: first.is_none(),
-            is_durable: self.router().is_durable(),
+            is_durable: router.is_durable(),
             acknowledging_followers: voters.min().unwrap_or(0) / 2,
-            memory_limit: self.router().memory_budget().limit,
+            memory_limit: router.memory_budget().limit,
             evicts_all_keys: self.rules().policy_set().evicts_all_keys(database),
             expired_entries: held.iter().map(|replica| replica.expired_entries()).sum(),
             evicted_entries: held.iter().map(|replica| replica.evicted_entries()).sum(),

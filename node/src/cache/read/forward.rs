@@ -220,12 +220,8 @@ impl ConsistencyGate {
     /// Resolves when this replica meets the requirement. Never resolves if that takes too long, or if
     /// the replica has not caught up since it joined.
     async fn caught_up(&self, replica: &Replica, options: &ReadOptions, deadline: &Deadline) {
-        if replica.must_catch_up()
-            || replica
-                .wait_until_seen(&options.requirement, deadline.left(), deadline)
-                .await
-                .is_err()
-        {
+        let seen = || replica.wait_until_seen(&options.requirement, deadline.left(), deadline);
+        if replica.must_catch_up() || seen().await.is_err() {
             std::future::pending::<()>().await;
         }
     }

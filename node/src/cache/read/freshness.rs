@@ -20,14 +20,13 @@ use holdfast_proto::{
     timeline::{Millis, Phase},
     v1,
 };
-use holdfast_raft::View;
+use holdfast_raft::{Replica, View};
 
 use super::{
     ShardRead, Stage,
     answer::{self, UpstreamStatus},
     hits::plain_hit,
     options::FetchOptions,
-    provenance::ForwardReason,
     session::{last_change, reflects_replica},
     wait::Wait,
 };
@@ -97,12 +96,7 @@ impl Evaluator {
         let is_failing_over = policy.is_some() && self.refresher.is_failing_over(&shard.replica);
         let uses_overlay = is_failing_over && fetch.allows_overlay;
         let may_fetch = uses_overlay || !is_failing_over;
-        let view = view.map(|view| self.refresher.with_known_changes(&shard.replica, key, view));
-        let view = if uses_overlay {
-            self.refresher.overlaid(&shard.replica, key).or(view)
-        } else {
-            view
-        };
+        let view = self.current_view(&shard.replica, key, view, uses_overlay);
         let view = view.map(|view| rules.judge_against(source, view, now));
         let phase = view.as_ref().map(|view| view.phase(now));
         let live = view.filter(|view| view.is_live(now));
@@ -158,13 +152,22 @@ impl Evaluator {
                 Wait::Miss
             }
         };
-        let reason = match (phase, &wait) {
-            (None, _) => ForwardReason::Miss,
-            (Some(Phase::Fresh), Wait::NetworkFirst(_)) => ForwardReason::Policy,
-            (Some(Phase::Fresh), _) => ForwardReason::Request,
-            (Some(_), _) => ForwardReason::Stale,
-        };
+        let reason = wait.reason(phase);
         Err(Stage::Upstream(Box::new(wait), reason))
+    }
+
+    /// Applies the changes that the refresher knows to a stored entry, or replaces it with the overlay's.
+    #[inline]
+    fn current_view(
+        &self,
+        replica: &Replica,
+        key: &Key,
+        view: Option<View>,
+        uses_overlay: bool,
+    ) -> Option<View> {
+        let view = view.map(|view| self.refresher.with_known_changes(replica, key, view));
+        let overlaid = uses_overlay.then(|| self.refresher.overlaid(replica, key));
+        overlaid.flatten().or(view)
     }
 
     /// Returns whether the origin forbids serving this stale value and is not known to be failing.

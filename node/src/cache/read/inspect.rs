@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
+    Key,
     peer::{TombstoneRecord, UpstreamRecord},
     timeline::{FOREVER, Millis, Phase, timestamp},
     v1::{self, FailureClass, Origin},
@@ -12,17 +13,17 @@ use holdfast_proto::{
 use holdfast_raft::{Inspected, KeyLease, Replica, View};
 
 use super::{
-    answer::{self, UpstreamStatus},
+    answer,
     freshness::Evaluator,
     options::{ConsistencyParams, ReadOptions},
-    session::{furthest_read, last_change, request_token},
+    session::{key_position, last_change},
 };
 use crate::{
     cache::{
         Cache, checked_key, fanout::query::Query, router::Router, watch::start::SessionTokens,
     },
     error::Error,
-    policy::{Eviction, Policies, Policy, Refresh, Retention, rules::CurrentRules},
+    policy::{Eviction, Matched, Policies, Policy, Refresh, Retention, rules::CurrentRules},
     refresh::{Failure, Refresher},
     request::Call,
 };
@@ -52,12 +53,9 @@ impl Cache {
         let options = ReadOptions::parse(ConsistencyParams::from(&request))?;
         let route = self.router().route_of(&key)?;
         let query = Query::Inspect(key.into());
-        let answer = self
-            .fanout()
-            .query(route, &query, &options, &call.deadline)
-            .await?;
+        let answer = self.fanout().query(route, &query, &options, &call.deadline);
         let incomplete = || Error::internal("a holder returned no inspection", "it is missing");
-        answer.response.inspected.ok_or_else(incomplete)
+        answer.await?.response.inspected.ok_or_else(incomplete)
     }
 }
 
@@ -90,7 +88,7 @@ impl Inspector {
             in_memory,
             tombstone,
         } = inspected.map_err(|error| Error::disk(&error))?;
-        let read_position = read_position.showing(view.as_ref().map_or(0, View::version));
+        let read = read_position.showing(view.as_ref().map_or(0, View::version));
         let now = options.now(replica);
         let rules = self.rules.load_full();
         let is_outdated = view.as_ref().is_some_and(|view| rules.outdates(&key, view));
@@ -98,30 +96,7 @@ impl Inspector {
         let matched = rules.matched(&key);
         let policy = matched.as_ref().map(|matched| matched.policy);
         let live = view.as_ref().filter(|view| view.is_live(now));
-        let status = match live {
-            None => self.evaluator.absent_upstream_status(&key, policy),
-            Some(view) => {
-                let status = self.evaluator.upstream_status(&key, true, policy);
-                let failure = status.failure.filter(|_| view.is_due(now));
-                UpstreamStatus { failure, ..status }
-            }
-        };
-        let own_failure = match live {
-            // An expired entry may still record why it was not refreshed.
-            None => {
-                let of_absent = status.failure.filter(|failure| failure.count > 0);
-                let logged = || view.as_ref().and_then(View::failure).map(Failure::from);
-                of_absent.or_else(logged)
-            }
-            Some(view) => view.failure().map(Failure::from),
-        };
-        let answer = live.map_or_else(
-            || answer::miss(status),
-            |view| v1::Answer {
-                value: None,
-                ..answer::stored(view, now, status)
-            },
-        );
+        let (answer, failure) = self.answer(&key, view.as_ref(), policy, now);
         let upstream =
             policy.and_then(|policy| self.refresher.upstream_record(replica, &policy.upstream));
         let facts = KeyFacts {
@@ -129,9 +104,9 @@ impl Inspector {
             tombstone: tombstone.as_ref(),
             policy,
             upstream: upstream.as_ref(),
-            failure: own_failure,
+            failure,
             read_at: self.refresher.read_at(&key),
-            refreshing: status.refreshing,
+            refreshing: answer.refreshing,
             now,
         };
         let lease = replica.lease(&key, live);
@@ -140,40 +115,54 @@ impl Inspector {
         let outdated = is_outdated.then(|| {
             "the value was fetched with another definition of its upstream or policy than this node has".to_owned()
         });
-        let why = explain(&facts)
-            .into_iter()
-            .chain(outdated)
-            .chain(eviction)
-            .chain(lease);
-        let (position, mut token) = self
-            .router
-            .position(&*self.router.require_peers()?, &[(replica, read_position)]);
-        let session = request_token(options).revision(replica.shard());
+        let mut why = explain(&facts);
+        why.extend([outdated, eviction, lease].into_iter().flatten());
         let changed = last_change(replica, &key, view.as_ref());
-        token.narrow(replica.shard(), changed.max(session));
-        let furthest = furthest_read(&options.requirement, replica.shard());
-        token.note_lag(replica.shard(), furthest);
+        let (position, token) = key_position(&self.router, replica, read, changed, options)?;
         Ok(v1::InspectResponse {
             answer: Some(answer),
             replica: Some(v1::Replica { stale, ..position }),
             token: token.with_other_shards(&revisions).encode(),
-            why: why.collect(),
+            why,
             shard: replica.shard(),
             slot: self.router.slot_of(&key).map_or(0, |slot| slot.0.into()),
             now: timestamp(now),
             entry: view.as_ref().map(|view| stored_entry(view, in_memory)),
             tombstone_revision: tombstone.map(|tombstone| tombstone.revision),
-            policy: matched.as_ref().map(|matched| v1::MatchedPolicy {
-                r#match: matched.policy.pattern.as_str().to_owned(),
-                captures: matched
-                    .captures
-                    .as_slice()
-                    .iter()
-                    .map(|capture| String::from_utf8_lossy(capture).into_owned())
-                    .collect(),
-                upstream: matched.policy.upstream.to_string(),
-            }),
+            policy: matched.as_ref().map(matched_policy),
         })
+    }
+
+    /// Returns the key's answer without its value, and the key's own failure.
+    fn answer(
+        &self,
+        key: &Key,
+        view: Option<&View>,
+        policy: Option<&Policy>,
+        now: Millis,
+    ) -> (v1::Answer, Option<Failure>) {
+        // An expired entry may still record why it was not refreshed.
+        let logged = view.and_then(View::failure).map(Failure::from);
+        let Some(view) = view.filter(|view| view.is_live(now)) else {
+            let status = self.evaluator.absent_upstream_status(key, policy);
+            let failure = status.failure.filter(|failure| failure.count > 0);
+            return (answer::miss(status), failure.or(logged));
+        };
+        let mut status = self.evaluator.upstream_status(key, true, policy);
+        status.failure = status.failure.filter(|_| view.is_due(now));
+        let mut answer = answer::stored(view, now, status);
+        answer.value = None;
+        (answer, logged)
+    }
+}
+
+fn matched_policy(matched: &Matched<'_>) -> v1::MatchedPolicy {
+    let captures = matched.captures.as_slice().iter();
+    let captures = captures.map(|capture| String::from_utf8_lossy(capture).into_owned());
+    v1::MatchedPolicy {
+        r#match: matched.policy.pattern.as_str().to_owned(),
+        captures: captures.collect(),
+        upstream: matched.policy.upstream.to_string(),
     }
 }
 

@@ -221,15 +221,14 @@ impl ReadPath {
             &batch.options.requirement
         };
         let (rules, fetch) = (&*batch.rules, &batch.options.fetch);
+        let evaluator = &self.evaluator;
         let evaluated = if shard.meets(required) {
             match batch.preloaded.read(replica, &key) {
                 // Raising the shared position for a newer entry would skip changes to other keys.
-                InMemory::Found(view) if view.version() <= shard.read_position.revision => self
-                    .evaluator
-                    .evaluate_in_session(shard, rules, fetch, &key, Some(view)),
-                InMemory::Absent => self
-                    .evaluator
-                    .evaluate_in_session(shard, rules, fetch, &key, None),
+                InMemory::Found(view) if view.version() <= shard.read_position.revision => {
+                    evaluator.evaluate_in_session(shard, rules, fetch, &key, Some(view))
+                }
+                InMemory::Absent => evaluator.evaluate_in_session(shard, rules, fetch, &key, None),
                 InMemory::Found(_) | InMemory::Unknown => Err(Stage::Storage),
             }
         } else {
@@ -269,14 +268,9 @@ impl ReadPath {
         let mut local: Vec<_> = local
             .map(|shard| (&*shard.replica, shard.read_position))
             .collect();
-        let relayed = || {
-            batch
-                .remote
-                .iter()
-                .filter_map(|part| part.position.as_ref())
-        };
+        let relayed = batch.remote.iter().flat_map(|part| &part.position);
         let forwarded = shards().flat_map(|shard| &shard.forwarded);
-        let mut forwarded = forwarded.chain(relayed()).peekable();
+        let mut forwarded = forwarded.chain(relayed).peekable();
         if local.is_empty() && forwarded.peek().is_none() {
             let failures = shards().map(|shard| &shard.failure);
             let failures = failures.chain(batch.remote.iter().map(|part| &part.failure));
@@ -426,6 +420,10 @@ impl ReadBatch {
             preloaded: PreloadedKeys::default(),
         })))
     }
+
+    fn pending(&self) -> impl Iterator<Item = &PendingKey> {
+        self.shards.iter().flat_map(|shard| &shard.pending)
+    }
 }
 
 impl PendingRead {
@@ -441,14 +439,12 @@ impl PendingRead {
 
     /// Returns whether the read waits only for a fetch.
     pub(crate) fn needs_upstream(&self) -> bool {
-        self.pending()
-            .any(|key| matches!(key.stage, Stage::Upstream(..)))
+        self.pending().any(PendingKey::needs_upstream)
     }
 
     /// Returns whether the read waits for the disk next.
     pub(crate) fn needs_storage(&self) -> bool {
-        self.pending()
-            .any(|key| matches!(key.stage, Stage::Storage))
+        self.pending().any(PendingKey::needs_storage)
     }
 
     fn pending(&self) -> impl Iterator<Item = &PendingKey> {
@@ -457,6 +453,16 @@ impl PendingRead {
             Self::ReadIndex(_) | Self::Lease | Self::Remote(_) => &[],
         };
         shards.iter().flat_map(|shard| &shard.pending)
+    }
+}
+
+impl PendingKey {
+    fn needs_storage(&self) -> bool {
+        matches!(self.stage, Stage::Storage)
+    }
+
+    fn needs_upstream(&self) -> bool {
+        matches!(self.stage, Stage::Upstream(..))
     }
 }
 
@@ -494,8 +500,7 @@ impl ShardRead {
 
     /// Returns the number of pending keys that `local_keys` already counts.
     fn awaiting_upstream(&self) -> usize {
-        let is_evaluated = |key: &&PendingKey| matches!(key.stage, Stage::Upstream(..));
-        self.pending.iter().filter(is_evaluated).count()
+        self.pending.iter().filter(|it| it.needs_upstream()).count()
     }
 
     /// Moves the pending keys into a new part at the same position.
@@ -529,58 +534,42 @@ mod tests {
         ReadBatch::new(Arc::default()).validate(&request)
     }
 
-    fn wrong(change: impl FnOnce(&mut GetRequest)) -> (Code, String) {
+    fn invalid_field(change: fn(&mut GetRequest)) -> String {
         let mut request = GetRequest {
             key: "k".into(),
             ..Default::default()
         };
         change(&mut request);
         let error = check(request).err().unwrap();
-        (error.code(), error.metadata("field").unwrap().to_owned())
+        assert_eq!(error.code(), Code::InvalidArgument);
+        error.metadata("field").unwrap().to_owned()
     }
 
     #[test]
     fn invalid_get_names_its_field() {
-        assert_eq!(
-            wrong(|get| get.key.clear()),
-            (Code::InvalidArgument, "key".into())
-        );
-        assert_eq!(
-            wrong(|get| get.key = vec![b'k'; 1025].into()),
-            (Code::InvalidArgument, "key".into())
-        );
-        assert_eq!(
-            wrong(|get| get.consistency = 17),
-            (Code::InvalidArgument, "consistency".into())
-        );
-        assert_eq!(
-            wrong(|get| get.consistency = Consistency::Bounded.into()),
-            (Code::InvalidArgument, "max_staleness".into())
-        );
-        assert_eq!(
-            wrong(|get| get.on_behind = 3),
-            (Code::InvalidArgument, "on_behind".into())
-        );
-        assert_eq!(
-            wrong(|get| get.token = "?".into()),
-            (Code::InvalidArgument, "token".into())
-        );
-        assert_eq!(
-            wrong(|get| (get.only_if_cached, get.no_cache) = (true, true)),
-            (Code::InvalidArgument, "no_cache".into())
-        );
-        let negative = prost_types::Duration {
+        const NEGATIVE: prost_types::Duration = prost_types::Duration {
             seconds: -1,
             nanos: 0,
         };
-        assert_eq!(
-            wrong(|get| get.max_age = Some(negative)),
-            (Code::InvalidArgument, "max_age".into())
-        );
-        assert_eq!(
-            wrong(|get| get.fetch_on_miss = 7),
-            (Code::InvalidArgument, "fetch_on_miss".into())
-        );
+        type Change = fn(&mut GetRequest);
+        let cases: [(&str, Change); 9] = [
+            ("key", |get| get.key.clear()),
+            ("key", |get| get.key = vec![b'k'; 1025].into()),
+            ("consistency", |get| get.consistency = 17),
+            ("max_staleness", |get| {
+                get.set_consistency(Consistency::Bounded)
+            }),
+            ("on_behind", |get| get.on_behind = 3),
+            ("token", |get| get.token = "?".into()),
+            ("no_cache", |get| {
+                (get.only_if_cached, get.no_cache) = (true, true)
+            }),
+            ("max_age", |get| get.max_age = Some(NEGATIVE)),
+            ("fetch_on_miss", |get| get.fetch_on_miss = 7),
+        ];
+        for (field, change) in cases {
+            assert_eq!(invalid_field(change), field);
+        }
     }
 
     #[test]

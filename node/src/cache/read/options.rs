@@ -185,10 +185,8 @@ impl ReadOptions {
             Error::field("on_behind", format_args!("unknown enum value {on_behind}"))
         })?;
         if max_staleness.is_some() && mode != Consistency::Bounded {
-            return Err(Error::field(
-                "max_staleness",
-                "only valid with BOUNDED consistency",
-            ));
+            let message = "only valid with BOUNDED consistency";
+            return Err(Error::field("max_staleness", message));
         }
         let session = Token::decode(token)?;
         let requirement = match mode {
@@ -298,31 +296,20 @@ mod tests {
 
     #[test]
     fn read_requirement_follows_consistency_and_token() {
-        assert_eq!(
-            parse(0, b"").unwrap().requirement,
-            ReadRequirement::Anything
-        );
-        let token = {
-            let mut token = Token::new(7);
-            token.see(0, 12);
-            token
-        };
-        for consistency in [Consistency::Unspecified, Consistency::Session] {
-            let options = parse(consistency.into(), &token.encode()).unwrap();
-            assert_eq!(options.requirement, ReadRequirement::Token(token.clone()));
+        let required =
+            |consistency: i32, token: &[u8]| parse(consistency, token).unwrap().requirement;
+        assert_eq!(required(0, b""), ReadRequirement::Anything);
+        let mut token = Token::new(7);
+        token.see(0, 12);
+        let session = ReadRequirement::Token(token.clone());
+        for (consistency, expected) in [
+            (Consistency::Unspecified, session.clone()),
+            (Consistency::Session, session),
+            (Consistency::Local, ReadRequirement::Anything),
+            (Consistency::Linearizable, ReadRequirement::Everything),
+        ] {
+            assert_eq!(required(consistency.into(), &token.encode()), expected);
         }
-        assert_eq!(
-            parse(Consistency::Local.into(), &token.encode())
-                .unwrap()
-                .requirement,
-            ReadRequirement::Anything
-        );
-        assert_eq!(
-            parse(Consistency::Linearizable.into(), &token.encode())
-                .unwrap()
-                .requirement,
-            ReadRequirement::Everything
-        );
     }
 
     #[test]
@@ -352,14 +339,10 @@ mod tests {
     #[test]
     fn invalid_option_names_its_field() {
         let field = |name: &str| Some(name.to_owned());
-        assert_eq!(
-            parse(9, b"").unwrap_err(),
-            (Code::InvalidArgument, field("consistency"))
-        );
-        assert_eq!(
-            parse(-1, b"").unwrap_err(),
-            (Code::InvalidArgument, field("consistency"))
-        );
+        for unknown in [9, -1] {
+            let error = parse(unknown, b"").unwrap_err();
+            assert_eq!(error, (Code::InvalidArgument, field("consistency")));
+        }
         for consistency in [
             Consistency::Session,
             Consistency::Local,

@@ -314,11 +314,8 @@ fn response_bytes(reported: u64) -> usize {
 /// Copies a small value, so that a client that does not read cannot keep a whole message of other
 /// clients' replies in memory.
 fn detach_value(answer: &mut v1::Answer) {
-    if let Some(value) = answer
-        .value
-        .as_mut()
-        .filter(|value| value.len() <= UNRESERVED_BYTES)
-    {
+    let value = answer.value.as_mut();
+    if let Some(value) = value.filter(|value| value.len() <= UNRESERVED_BYTES) {
         *value = Bytes::copy_from_slice(value);
     }
 }

@@ -146,11 +146,8 @@ impl HitReader {
     pub(in crate::cache) fn serve_hits(&self, request: &RelayedHits) -> Result<Response, Error> {
         let mut token = Token::decode(&request.token)?.unwrap_or_default();
         let mut batch = self.batch(&token);
-        let staged: Vec<_> = request
-            .keys
-            .iter()
-            .map_while(|key| batch.stage(key))
-            .collect();
+        let keys = request.keys.iter();
+        let staged: Vec<_> = keys.map_while(|key| batch.stage(key)).collect();
         let (mut views, mut bytes) = (Vec::with_capacity(staged.len()), 0);
         let mut lengths = Vec::with_capacity(staged.len());
         for (index, key) in staged.iter().enumerate() {

@@ -173,20 +173,11 @@ impl ReadPath {
             storage: &storage,
         };
         // A batch that queues here holds no state for each of its shards yet.
-        let needs_storage = |key: &PendingKey| matches!(key.stage, Stage::Storage);
-        if batch
-            .shards
-            .iter()
-            .all(|shard| shard.pending.iter().all(needs_storage))
-        {
+        if batch.pending().all(PendingKey::needs_storage) {
             storage.reserve_early().await;
         }
         let mut shards = Vec::new();
-        for shard in batch
-            .shards
-            .iter_mut()
-            .filter(|shard| !shard.pending.is_empty())
-        {
+        for shard in batch.shards.iter_mut().filter(|it| !it.pending.is_empty()) {
             shard.inherit(&batch.session, &batch.options.requirement);
             shards.push(Box::pin(async move {
                 let replica = shard.replica.clone();
@@ -246,17 +237,15 @@ impl ReadPath {
         results: &mut Vec<KeyResult>,
     ) {
         let (indexes, keys) = shard.take_pending(|stage| matches!(stage, Stage::Consistency));
-        let ReadContext {
+        let (gate, options) = (&self.gate, context.options);
+        let route = gate.route_read(
+            &shard.replica,
+            &keys,
             options,
-            hop,
-            deadline,
-            ..
-        } = context;
-        let error = match self
-            .gate
-            .route_read(&shard.replica, &keys, options, hop, deadline)
-            .await
-        {
+            context.hop,
+            context.deadline,
+        );
+        let error = match route.await {
             Ok(ReadRoute::Leader(response)) => {
                 let answers = shard.take_forwarded(response, Provenance::Unknown);
                 return results.extend(indexes.into_iter().zip(answers));

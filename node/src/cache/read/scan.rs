@@ -287,10 +287,8 @@ fn check(request: v1::ScanRequest) -> Result<ScanParams, Error> {
     let limit = match request.limit {
         0 => SCAN_LIMIT_DEFAULT,
         limit if limit > SCAN_LIMIT_MAX => {
-            return Err(Error::field(
-                "limit",
-                format_args!("{limit} exceeds the maximum of {SCAN_LIMIT_MAX}"),
-            ));
+            let message = format_args!("{limit} exceeds the maximum of {SCAN_LIMIT_MAX}");
+            return Err(Error::field("limit", message));
         }
         limit => limit,
     };

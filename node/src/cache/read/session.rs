@@ -5,9 +5,10 @@
 //! a library may keep only its latest token. It never requires more than this replica has.
 
 use holdfast_proto::{Key, Revision, ShardId, Token, v1};
-use holdfast_raft::{ReadRequirement, Replica, View};
+use holdfast_raft::{ReadPosition, ReadRequirement, Replica, View};
 
 use super::{ShardRead, options::ReadOptions};
+use crate::{cache::router::Router, error::Error};
 
 impl ShardRead {
     /// Makes the response's token require a revision of this shard.
@@ -53,4 +54,19 @@ pub(super) fn last_change(replica: &Replica, key: &Key, view: Option<&View>) -> 
 #[inline]
 pub(super) fn reflects_replica(answer: &v1::Answer) -> bool {
     answer.stored || matches!(answer.state(), v1::State::Miss | v1::State::Placeholder)
+}
+
+/// Builds the replica info and token of a response for one key, whose last change is `changed`.
+pub(in crate::cache) fn key_position(
+    router: &Router,
+    replica: &Replica,
+    read: ReadPosition,
+    changed: Revision,
+    options: &ReadOptions,
+) -> Result<(v1::Replica, Token), Error> {
+    let (position, mut token) = router.position(&*router.require_peers()?, &[(replica, read)]);
+    let shard = replica.shard();
+    token.narrow(shard, changed.max(request_token(options).revision(shard)));
+    token.note_lag(shard, furthest_read(&options.requirement, shard));
+    Ok((position, token))
 }

@@ -11,7 +11,7 @@ use holdfast_proto::{Key, limits::BATCH_BYTES_MAX};
 use holdfast_raft::{InMemory, Preloaded, ReadManyError, Replica, View};
 use tokio::sync::OnceCell;
 
-use super::{ShardRead, Stage, batch_get::response_is_full};
+use super::{ShardRead, batch_get::response_is_full};
 use crate::{cache::router::Router, error::Error, request::Call};
 
 /// The values that a batch may hold without a reservation. Small reads then take one trip to the disk.
@@ -64,7 +64,7 @@ impl<'a> StorageRead<'a> {
     pub(super) fn new(shards: &[ShardRead], is_large: bool, call: &'a Call) -> Self {
         let unread = |shard: &ShardRead| {
             let pending = shard.pending.iter();
-            let keys = pending.filter(|key| !matches!(key.stage, Stage::Upstream(..)));
+            let keys = pending.filter(|key| !key.needs_upstream());
             let keys: Vec<Key> = keys.map(|pending| pending.key.clone()).collect();
             (!keys.is_empty()).then(|| (shard.replica.clone(), keys))
         };
@@ -118,14 +118,13 @@ impl<'a> StorageRead<'a> {
         let sizes = reserved.as_ref().map_err(Error::clone)?;
         let total: usize = sizes.iter().sum();
         let mut shards = self.shards.iter();
-        Ok(
-            match shards.position(|(of, _)| of.shard() == replica.shard()) {
-                Some(own) if total > BATCH_BYTES_MAX => {
-                    sizes[own].saturating_mul(BATCH_BYTES_MAX) / total
-                }
-                _ => BATCH_BYTES_MAX,
-            },
-        )
+        let own = shards.position(|(of, _)| of.shard() == replica.shard());
+        Ok(match own {
+            Some(own) if total > BATCH_BYTES_MAX => {
+                sizes[own].saturating_mul(BATCH_BYTES_MAX) / total
+            }
+            _ => BATCH_BYTES_MAX,
+        })
     }
 
     async fn reserve(&self) -> Result<Vec<usize>, Error> {

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use holdfast_proto::{
     Key, Revision, reason,
-    timeline::Millis,
+    timeline::{Millis, Phase},
     v1::{self, FailureClass},
 };
 use holdfast_raft::{Deadline, Leader, ReadError, Replica, View};
@@ -62,12 +62,8 @@ pub(super) enum Resolved {
 enum WaitOutcome {
     /// The entry is on this replica or in the overlay, and is served whatever its phase is by now.
     Stored(View, FetchStatus),
-    /// Fetched and not stored.
-    Unstored {
-        value: Bytes,
-        content_type: String,
-        times: Option<FetchTimes>,
-    },
+    /// Fetched and not stored: the value, its content type and its times.
+    Unstored(Bytes, String, Option<FetchTimes>),
     /// The leader served the read, because this replica lags or has other policies.
     Leader(v1::BatchGetResponse),
     /// No value, although no fetch failed.
@@ -116,7 +112,7 @@ impl KeyRead<'_> {
         let (key, policy) = (self.key, self.rules.policy(self.key));
         let mut outcome = Box::pin(self.wait(wait, policy)).await?;
         // If the overlay has kept the value, its entry has the age and the lifetime.
-        if let WaitOutcome::Unstored { value, .. } = &outcome
+        if let WaitOutcome::Unstored(value, ..) = &outcome
             && let Some(view) = self.read_overlay()
             && view.value().as_ref() == Some(value)
         {
@@ -124,26 +120,23 @@ impl KeyRead<'_> {
         }
         // A reload during the wait counts too.
         if let WaitOutcome::Stored(view, _) = &mut outcome {
-            *view = self
-                .current_rules
-                .load()
-                .judge(key, view.clone(), self.replica.now());
+            let rules = self.current_rules.load();
+            *view = rules.judge(key, view.clone(), self.replica.now());
         }
         let provenance = match &outcome {
             WaitOutcome::Stored(_, status) => Provenance::Upstream(reason, *status),
             WaitOutcome::Leader(_) if policy.is_none() => Provenance::Unknown,
-            WaitOutcome::Unstored { .. } | WaitOutcome::Leader(_) | WaitOutcome::Absent => {
+            WaitOutcome::Unstored(..) | WaitOutcome::Leader(_) | WaitOutcome::Absent => {
                 Provenance::Upstream(reason, FetchStatus::Succeeded)
             }
             WaitOutcome::NoUpstream => Provenance::Cache,
         };
+        let now = self.replica.now();
         let answer = match outcome {
             WaitOutcome::Stored(view, FetchStatus::Succeeded) => {
                 // A value can be stale on arrival. That is no error, and no reason to fetch it again.
                 self.refresher.note_read(key, false);
-                let mut answer =
-                    self.evaluator
-                        .stored_answer(key, &view, self.replica.now(), policy);
+                let mut answer = self.evaluator.stored_answer(key, &view, now, policy);
                 if answer.state() == v1::State::StaleOnError {
                     answer.set_state(v1::State::Stale);
                 }
@@ -151,17 +144,12 @@ impl KeyRead<'_> {
             }
             WaitOutcome::Stored(view, _) => {
                 let uses_overlay = self.uses_overlay();
-                self.evaluator
-                    .serve(key, &view, self.replica.now(), policy, uses_overlay)
+                self.evaluator.serve(key, &view, now, policy, uses_overlay)
             }
-            WaitOutcome::Unstored {
-                value,
-                content_type,
-                times,
-            } => {
+            WaitOutcome::Unstored(value, content_type, times) => {
                 self.refresher.note_read(key, false);
                 let upstream = policy.map_or("", |policy| &*policy.upstream);
-                let age_ms = times.map_or(0, |times| times.age_at(self.replica.now()));
+                let age_ms = times.map_or(0, |times| times.age_at(now));
                 answer::unstored(value, content_type, age_ms, upstream)
             }
             WaitOutcome::Absent => answer::miss(self.evaluator.absent_upstream_status(key, policy)),
@@ -210,12 +198,10 @@ impl KeyRead<'_> {
         if let Some(view) = self.read_overlay() {
             return Ok(Some(view));
         }
-        let result = self.replica.read(self.key).await;
+        let (replica, key) = (self.replica, self.key);
+        let result = replica.read(key).await;
         let stored = result.map_err(|error| Error::disk(&error))?;
-        Ok(stored.map(|view| {
-            self.refresher
-                .with_known_changes(self.replica, self.key, view)
-        }))
+        Ok(stored.map(|view| self.refresher.with_known_changes(replica, key, view)))
     }
 
     /// Waits for the upstream, and serves the stored value if that fails.
@@ -249,16 +235,28 @@ impl KeyRead<'_> {
         let Some(leader) = deciding_leader.filter(|_| self.hop == Hop::Allowed) else {
             return Ok(WaitOutcome::NoUpstream);
         };
-        let key = std::slice::from_ref(self.key);
-        let forwarded =
-            self.gate
-                .forward_read(self.replica, leader, key, self.options, self.deadline);
-        match forwarded.await {
+        match self.forward(leader, self.options).await {
             Ok(response) => Ok(WaitOutcome::Leader(response)),
             Err(error) if error.metadata(reason::UPSTREAM).is_some() => Err(error),
             // Without the leader, this node's policies decide.
             Err(_) => Ok(WaitOutcome::NoUpstream),
         }
+    }
+
+    async fn forward(
+        &self,
+        leader: Leader,
+        options: &ReadOptions,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        let (gate, key) = (self.gate, std::slice::from_ref(self.key));
+        let forwarded = gate.forward_read(self.replica, leader, key, options, self.deadline);
+        forwarded.await
+    }
+
+    async fn fetch(&self, policy: &Policy, need: Need, deadline: &Deadline) -> FetchReport {
+        let (refresher, overlay) = (self.refresher, self.options.fetch.allows_overlay);
+        let fetch = refresher.fetch_for_read(self.key, policy, deadline.left(), need, overlay);
+        fetch.await
     }
 
     /// Waits up to `soft_timeout` for a refresh of a value past `stale_while_revalidate`, then serves
@@ -275,12 +273,8 @@ impl KeyRead<'_> {
         let began = self.replica.now();
         let waits = self.gate.start_wait("soft_timeout");
         let wait_deadline = self.deadline.at_most(policy.soft_timeout);
-        let (timeout, allows_overlay) = (wait_deadline.left(), self.options.fetch.allows_overlay);
-        let FetchReport { outcome, times } = self
-            .refresher
-            .fetch_for_read(self.key, policy, timeout, Need::IfDue, allows_overlay)
-            .instrument(waits.span())
-            .await;
+        let fetch = self.fetch(policy, Need::IfDue, &wait_deadline);
+        let FetchReport { outcome, times } = fetch.instrument(waits.span()).await;
         let failure = FetchStatus::of_fallback(&outcome, began);
         let is_committed = matches!(outcome, FetchOutcome::Committed { .. });
         permit.ended(matches!(
@@ -294,19 +288,11 @@ impl KeyRead<'_> {
                 value,
                 content_type,
                 ..
-            } => {
-                return Ok(WaitOutcome::Unstored {
-                    value,
-                    content_type,
-                    times,
-                });
-            }
+            } => return Ok(WaitOutcome::Unstored(value, content_type, times)),
             FetchOutcome::Committed { revision } => {
                 // If this replica applies it too late, the old value is still within its window.
-                let _ = self
-                    .replica
-                    .wait_for_revision(revision, &wait_deadline)
-                    .await;
+                let applied = self.replica.wait_for_revision(revision, &wait_deadline);
+                let _ = applied.await;
             }
             _ => {}
         }
@@ -354,31 +340,23 @@ impl KeyRead<'_> {
         }
         let mut need = required.need;
         for _ in 0..FETCHES_MAX {
-            let FetchReport { outcome, times } = self
-                .fetch_recent(policy, need, start, &wait_deadline)
-                .instrument(waits.span())
-                .await;
+            let fetch = self.fetch_recent(policy, need, start, &wait_deadline);
+            let FetchReport { outcome, times } = fetch.instrument(waits.span()).await;
             let revision = match outcome {
                 FetchOutcome::Committed { revision } => revision,
                 FetchOutcome::Unstored {
                     value,
                     content_type,
                     ..
-                } => {
-                    return Ok(WaitOutcome::Unstored {
-                        value,
-                        content_type,
-                        times,
-                    });
-                }
+                } => return Ok(WaitOutcome::Unstored(value, content_type, times)),
                 FetchOutcome::NoPolicy => return self.wait_by_new_rules(required).await,
                 failed => {
                     // Whether a timeout is due to the request's deadline rather than the policy's.
                     let is_client_deadline = !wait_deadline.is_before(self.deadline);
                     let began = self.wait_began(start);
-                    return self
-                        .handle_failed_fetch(policy, required, failed, is_client_deadline, began)
-                        .await;
+                    let fallback =
+                        self.on_failure(policy, required, failed, is_client_deadline, began);
+                    return fallback.await;
                 }
             };
             // `fetch_recent` has checked a response. Without one, the entry may be of any age.
@@ -399,9 +377,8 @@ impl KeyRead<'_> {
             }
             if need != Need::IfDue {
                 let fenced = FetchOutcome::Overloaded;
-                return self
-                    .handle_failed_fetch(policy, required, fenced, false, began)
-                    .await;
+                let fallback = self.on_failure(policy, required, fenced, false, began);
+                return fallback.await;
             }
             need = Need::Anew;
         }
@@ -424,16 +401,7 @@ impl KeyRead<'_> {
     ) -> FetchReport {
         let (fetch, mut is_retry) = (&self.options.fetch, false);
         loop {
-            let report = self
-                .refresher
-                .fetch_for_read(
-                    self.key,
-                    policy,
-                    deadline.left(),
-                    need,
-                    fetch.allows_overlay,
-                )
-                .await;
+            let report = self.fetch(policy, need, deadline).await;
             let is_committing = match &report.outcome {
                 FetchOutcome::Committed { .. } => false,
                 FetchOutcome::Unstored { class, .. } => *class == FailureClass::Unspecified,
@@ -477,20 +445,13 @@ impl KeyRead<'_> {
         wait_deadline: &Deadline,
     ) -> Result<Option<WaitOutcome>, Error> {
         let short_deadline = &wait_deadline.at_most(self.gate.session_wait());
-        if self
-            .replica
-            .wait_for_revision(revision, short_deadline)
-            .await
-            .is_ok()
-        {
+        let applied = self.replica.wait_for_revision(revision, short_deadline);
+        if applied.await.is_ok() {
             return Ok(None);
         }
         let rest = self.replica.wait_for_revision(revision, self.deadline);
-        let leader = self
-            .replica
-            .leader()
-            .filter(|leader| !leader.is_self && self.hop == Hop::Allowed);
-        let applied = match leader {
+        let leader = self.replica.leader().filter(|leader| !leader.is_self);
+        let applied = match leader.filter(|_| self.hop == Hop::Allowed) {
             None => rest.await,
             Some(leader) => {
                 tokio::pin!(rest);
@@ -528,17 +489,13 @@ impl KeyRead<'_> {
             options.fetch.no_cache = false;
             required = revision;
         }
-        let key = std::slice::from_ref(self.key);
-        let forwarded = self
-            .gate
-            .forward_read(self.replica, leader, key, &options, self.deadline);
-        let response = forwarded.await.ok()?;
+        let response = self.forward(leader, &options).await.ok()?;
         let reached = response.replica.as_ref().map_or(0, |at| at.revision);
         (reached >= required).then_some(response)
     }
 
     /// Handles a failed fetch. Serves the fallback or a value that was Set meanwhile, or else fails.
-    async fn handle_failed_fetch(
+    async fn on_failure(
         &self,
         policy: &Policy,
         required: &FetchRequirement,
@@ -548,7 +505,7 @@ impl KeyRead<'_> {
     ) -> Result<WaitOutcome, Error> {
         let now = self.replica.now();
         let live = self.read_local().await?.filter(|view| view.is_live(now));
-        let why = FailedRead {
+        let failed = FailedRead {
             upstream: &policy.upstream,
             now: self.replica.now(),
             is_client_deadline,
@@ -566,7 +523,19 @@ impl KeyRead<'_> {
             ),
             _ => Err(self
                 .router
-                .with_leader_hint(self.replica, why.error(outcome))),
+                .with_leader_hint(self.replica, failed.error(outcome))),
+        }
+    }
+}
+
+impl Wait {
+    /// Returns why the read asks for a fetch, given the phase of the stored entry.
+    pub(super) fn reason(&self, phase: Option<Phase>) -> ForwardReason {
+        match (phase, self) {
+            (None, _) => ForwardReason::Miss,
+            (Some(Phase::Fresh), Self::NetworkFirst(_)) => ForwardReason::Policy,
+            (Some(Phase::Fresh), _) => ForwardReason::Request,
+            (Some(_), _) => ForwardReason::Stale,
         }
     }
 }

@@ -36,12 +36,14 @@ use crate::{
 /// The pause before a call starts again because the local replica was withdrawn.
 const RESTART_PAUSE: Duration = Duration::from_millis(5);
 
-/// Sends calls to the replicas of any shard.
-pub(crate) struct Relay {
-    router: Router,
-    streams: HolderStreams,
-    /// Weak, because the handler owns the parts that use the relay.
-    local: Weak<dyn CallHandler>,
+part! {
+    /// Sends calls to the replicas of any shard. It holds the local handler weakly, because that owns it.
+    pub(crate) struct Relay {
+        router: Router,
+        local: Weak<dyn CallHandler>,
+        /// One for each holder.
+        streams: HolderStreams = HolderStreams::default(),
+    }
 }
 
 /// Serves calls from this node's replicas.
@@ -55,14 +57,6 @@ pub(crate) trait CallHandler: Send + Sync {
 }
 
 impl Relay {
-    pub(super) fn new(router: &Router, local: Weak<dyn CallHandler>) -> Arc<Self> {
-        Arc::new(Self {
-            router: router.clone(),
-            streams: HolderStreams::default(),
-            local,
-        })
-    }
-
     /// Returns a replica's response. Fails with UNAVAILABLE if no holder can be reached.
     pub(super) async fn call(
         &self,

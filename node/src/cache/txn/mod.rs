@@ -133,11 +133,8 @@ impl EntryLoader {
         route: &Route,
         deadline: &Deadline,
     ) -> Result<Revision, Error> {
-        match self
-            .relay
-            .call(route, Request::CatchUp(true), deadline)
-            .await?
-        {
+        let response = self.relay.call(route, Request::CatchUp(true), deadline);
+        match response.await? {
             Response::Revision(revision) => Ok(revision),
             _ => Err(unexpected_response()),
         }
@@ -161,11 +158,8 @@ impl EntryLoader {
             return load::load_entries(&replica, load, deadline).await;
         }
         let keys = load.keys.len();
-        match self
-            .relay
-            .call(route, Request::Load(load), deadline)
-            .await?
-        {
+        let response = self.relay.call(route, Request::Load(load), deadline);
+        match response.await? {
             Response::Load(loaded) if loaded.entries.len() == keys => Ok(loaded),
             _ => Err(unexpected_response()),
         }
@@ -186,11 +180,8 @@ impl EntryLoader {
         if let Some(replica) = self.router.permanent_replica(route) {
             return load::measure_values(&replica, measure, deadline).await;
         }
-        match self
-            .relay
-            .call(route, Request::Measure(measure), deadline)
-            .await?
-        {
+        let response = self.relay.call(route, Request::Measure(measure), deadline);
+        match response.await? {
             Response::Measure(measured) => Ok(measured),
             _ => Err(unexpected_response()),
         }

@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key,
     limits::{REDIS_TXN_ITEMS_MAX, TXN_BYTES_MAX},
     peer::{self, txn_modify::Change, txn_op::Op},
     reason,
@@ -102,24 +101,7 @@ pub(super) fn operation(op: TxnOp, rules: &Rules, now: Millis) -> Result<peer::T
                 if_earlier: when.if_earlier,
             })
         }
-        TxnOp::Modify { key, change, ttl } => {
-            let rules = rules.for_write(&key);
-            let policy = rules.timing();
-            let times = CheckedTouch::check(v1::TouchRequest {
-                key,
-                ttl,
-                ..Default::default()
-            })?;
-            let peer::Touch { key, lifetime, .. } = times.into_touch(policy, now, jitter(policy));
-            Op::Modify(peer::TxnModify {
-                tags: rules.tags(&key),
-                key,
-                change: Some(change),
-                lifetime,
-                origin: origin(policy).into(),
-                max_value_bytes: rules.max_value_bytes,
-            })
-        }
+        TxnOp::Modify { key, change, ttl } => Op::Modify(modify(key, change, ttl, rules, now)?),
         TxnOp::Copy {
             from,
             to,
@@ -196,9 +178,33 @@ fn set(request: v1::SetRequest, rules: &Rules, now: Millis) -> Result<peer::Set,
     CheckedSet::check(request)?.into_set(rules, now, jitter(rules.timing()))
 }
 
+fn modify(
+    key: Bytes,
+    change: Change,
+    ttl: Option<prost_types::Duration>,
+    rules: &Rules,
+    now: Millis,
+) -> Result<peer::TxnModify, Error> {
+    let rules = rules.for_write(&key);
+    let policy = rules.timing();
+    let times = CheckedTouch::check(v1::TouchRequest {
+        key,
+        ttl,
+        ..Default::default()
+    })?;
+    let peer::Touch { key, lifetime, .. } = times.into_touch(policy, now, jitter(policy));
+    Ok(peer::TxnModify {
+        tags: rules.tags(&key),
+        key,
+        change: Some(change),
+        lifetime,
+        origin: origin(policy).into(),
+        max_value_bytes: rules.max_value_bytes,
+    })
+}
+
 fn checked_key(key: Bytes) -> Result<Bytes, Error> {
-    let key = Key::new(key).map_err(|invalid| Error::key("key", invalid))?;
-    Ok(key.into())
+    crate::cache::checked_key(key).map(Bytes::from)
 }
 
 /// Returns a random number in [0, 1). Only a policy's times depend on it.

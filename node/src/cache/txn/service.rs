@@ -120,10 +120,8 @@ impl Cache {
     }
 
     async fn commit_txn(&self, txn: Txn, call: &Call) -> Result<(TxnOutcome, Written), Error> {
-        let mut written: Written = self
-            .writes()
-            .write_one(Mutation::Txn(Box::new(txn)), call)
-            .await?;
+        let txn = Mutation::Txn(Box::new(txn));
+        let mut written: Written = self.writes().write_one(txn, call).await?;
         let outcome = written.txn.take().ok_or_else(reused_request_id)?;
         Ok((outcome, written))
     }

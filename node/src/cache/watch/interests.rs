@@ -304,7 +304,7 @@ mod tests {
         let level = interests.add(all, 10, Arc::default());
         assert_eq!(interests.take_pending(behind).first, Some(8));
         assert_eq!(interests.take_pending(level).first, None);
-        // What this side was too slow for is for each to find out.
+        // Each watcher reads the changes that the dispatcher skipped.
         assert_eq!(interests.skip_to(50).len(), 2);
         assert_eq!(interests.take_pending(level).first, Some(11));
         interests.mark_replaced(60);

@@ -68,7 +68,7 @@ impl ShardWatch {
         cursor: &WatchCursor,
         deadline: &Deadline,
     ) -> Result<Self, Refusal> {
-        let (watches, shard) = (&watch.watches, cursor.shard);
+        let (watches, gate, shard) = (&watch.watches, &watch.watches.gate, cursor.shard);
         let replica = watches.router.route_to(shard).and_then(Route::local);
         let replica = replica.ok_or_else(|| Error::not_here(shard))?.into_owned();
         // A first state is a read, which a node without a leader still serves.
@@ -86,11 +86,7 @@ impl ShardWatch {
             token.see(shard, revision);
             required.requirement = ReadRequirement::Token(token);
         }
-        let wait = pin!(
-            watches
-                .gate
-                .wait_for_local_read(&replica, &required, deadline)
-        );
+        let wait = pin!(gate.wait_for_local_read(&replica, &required, deadline));
         let waited = while_in_service(&replica, wait).await;
         waited.ok_or_else(|| Error::not_here(shard))??;
 
@@ -206,10 +202,8 @@ impl ShardWatch {
         filter: &EventFilter,
         message: &mut EventBatch,
     ) -> Result<bool, Error> {
-        let scanned = self
-            .first_state
-            .as_ref()
-            .and_then(|first| first.from.as_ref());
+        let first_state = self.first_state.as_ref();
+        let scanned = first_state.and_then(|first| first.from.as_ref());
         let (replica, keys_sent) = (&self.replica, &mut self.keys_sent);
         let read = self.changes.read(|change| {
             match &change.what {

@@ -415,10 +415,8 @@ fn check(request: v1::WatchRequest) -> Result<WatchParams, Error> {
         None => PROGRESS_DEFAULT,
         Some(Ok(progress)) if (PROGRESS_MIN..=PROGRESS_MAX).contains(&progress) => progress,
         Some(_) => {
-            return Err(Error::field(
-                "progress_interval",
-                "must be between 100 ms and 1 min",
-            ));
+            let message = "must be between 100 ms and 1 min";
+            return Err(Error::field("progress_interval", message));
         }
     };
     let target = target.try_into()?;

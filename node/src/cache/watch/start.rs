@@ -5,10 +5,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
 };
 
 use bytes::Bytes;
@@ -17,11 +14,13 @@ use holdfast_raft::{Change, ChangeKind, ReadRequirement, Replica, Route};
 
 use crate::cache::{read::is_replaying, router::Router};
 
-/// Issues session tokens, and compares them with this node's replicas.
-pub(crate) struct SessionTokens {
-    router: Router,
-    /// The newest write per shard that this node acknowledged. A follower applies it a little later.
-    acknowledged: Box<[AtomicU64]>,
+part! {
+    /// Issues session tokens, and compares them with this node's replicas.
+    pub(crate) struct SessionTokens {
+        router: Router,
+        /// The newest write per shard that this node acknowledged. A follower applies it a little later.
+        acknowledged: Box<[AtomicU64]> = (0..Token::SHARDS_MAX).map(|_| 0.into()).collect(),
+    }
 }
 
 /// The entries of one shard in a multi-key response that were written while it was being read.
@@ -32,13 +31,6 @@ pub(crate) struct ConcurrentWrites {
 }
 
 impl SessionTokens {
-    pub(in crate::cache) fn new(router: &Router) -> Arc<Self> {
-        Arc::new(Self {
-            router: router.clone(),
-            acknowledged: (0..Token::SHARDS_MAX).map(|_| AtomicU64::new(0)).collect(),
-        })
-    }
-
     /// Returns the newest revision known to be committed in each shard, for
     /// [`Token::with_other_shards`]. Empty with one shard, where there is no other.
     pub(crate) fn shard_revisions(&self) -> Vec<(ShardId, Revision)> {
@@ -80,12 +72,11 @@ impl SessionTokens {
     pub(crate) fn has_applied(&self, token: &Token) -> bool {
         let required = ReadRequirement::Token(token.clone());
         token.seen().all(|(shard, _)| {
-            self.router
-                .route_to(shard)
-                .is_some_and(|route| match route.local() {
-                    Some(replica) => replica.has_seen(&required),
-                    None => route.revision() >= Some(token.revision(shard)),
-                })
+            let route = self.router.route_to(shard);
+            route.is_some_and(|route| match route.local() {
+                Some(replica) => replica.has_seen(&required),
+                None => route.revision() >= Some(token.revision(shard)),
+            })
         })
     }
 

@@ -14,7 +14,7 @@ use holdfast_raft::{Deadline, ReadRequirement, Replica};
 
 use super::{Mutation, WritePath, Written, only};
 use crate::{
-    cache::{Speculation, Txn, TxnOp, supports},
+    cache::{Speculation, Txn, TxnOp, checked_key, supports},
     error::Error,
     policy::rules::Rules,
 };
@@ -71,7 +71,7 @@ impl WritePath {
         deadline: &Deadline,
     ) -> Result<Written, Error> {
         let key = txn.keys().next().cloned().unwrap_or_default();
-        let key = Key::new(key).map_err(|invalid| Error::key("key", invalid).not_applied())?;
+        let key = checked_key(key).map_err(Error::not_applied)?;
         let evaluated = self.evaluate_locally(txn, &key, deadline).await;
         let (mut evaluation, write) = evaluated.map_err(Error::not_applied)?;
         if let Some(write) = write {

@@ -10,6 +10,7 @@ pub(super) mod set;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_proto::{
     Key, Revision, ShardId,
@@ -213,16 +214,14 @@ impl WritePath {
             Mutation::Touch(mut request) => {
                 let request_id = check_request_id(request.request_id.take())?;
                 let touch = CheckedTouch::check(request)?;
-                let (route, policy) = (
-                    self.router.route_of(touch.key())?,
-                    rules.policy(touch.key()),
-                );
+                let route = self.router.route_of(touch.key())?;
+                let policy = rules.policy(touch.key());
                 if !wait_for_feature(|| supports(route, Replica::can_touch), upgraded_by).await {
                     let message = "a cluster member runs a version that does not support Touch; upgrade every member first";
                     return Err(Error::new(reason::MEMBERSHIP, message));
                 }
-                let op = touch.into_op(policy, self.router.time_of(route), rand::random());
-                plan.push(route, index, op, request_id);
+                let touch = touch.into_touch(policy, self.router.time_of(route), rand::random());
+                plan.push(route, index, Op::Touch(touch), request_id);
                 return Ok(());
             }
             Mutation::Txn(txn) => {
@@ -235,21 +234,14 @@ impl WritePath {
         };
         let request_id = check_request_id(request_id)?;
         match target {
-            Target::Key(key) if deletes => {
-                let route = self.router.route_of(&key)?;
-                let op = Op::Delete(Delete { key: key.into() });
-                plan.push(route, index, op, request_id);
-            }
             Target::Key(key) => {
                 let route = self.router.route_of(&key)?;
-                if rules.policy(&key).is_some() {
-                    plan.refreshes.push(Invalidation {
-                        index,
-                        key: key.clone(),
-                        operation: None,
-                    });
-                }
-                let op = Op::Invalidate(Invalidate { key: key.into() });
+                let op = if deletes {
+                    Op::Delete(Delete { key: key.into() })
+                } else {
+                    plan.note_invalidation(index, key.as_bytes(), None, rules);
+                    Op::Invalidate(Invalidate { key: key.into() })
+                };
                 plan.push(route, index, op, request_id);
             }
             Target::Many(scope) => {
@@ -309,9 +301,8 @@ impl WritePath {
         if writes_hash {
             require_hashes(route, upgraded_by).await?;
         }
-        if !supports(route, Replica::can_txn)
-            && !wait_for_feature(|| supports(route, Replica::can_txn), upgraded_by).await
-        {
+        let can_txn = || supports(route, Replica::can_txn);
+        if !can_txn() && !wait_for_feature(can_txn, upgraded_by).await {
             return Err(unsupported());
         }
         if let Some(replica) = route.local() {
@@ -353,12 +344,9 @@ impl WritePath {
         deadline: &Deadline,
     ) -> Result<Outcome, Error> {
         let waiting = waiting_for("commit");
-        let outcome = route
-            .write(op, request_id, deadline)
-            .instrument(waiting.span());
-        outcome
-            .await
-            .map_err(|failed| self.write_error(peers, route, failed))
+        let write = route.write(op, request_id, deadline);
+        let outcome = write.instrument(waiting.span()).await;
+        outcome.map_err(|failed| self.write_error(peers, route, failed))
     }
 
     /// Returns a function that turns the outcomes of one log entry into results. `revisions` are those
@@ -369,18 +357,14 @@ impl WritePath {
         route: &Route,
         revisions: &'a [(ShardId, Revision)],
     ) -> impl Fn(Outcome) -> Result<Written, Error> + use<'a> {
-        let leader = self.router.client_address_of(route.leader());
-        let local = route.local();
+        let (router, local) = (&self.router, route.local());
+        let leader = router.client_address_of(route.leader());
         let position = match &local {
-            Some(replica) => {
-                self.router
-                    .position(peers, &[(replica, replica.standing())])
-                    .0
-            }
+            Some(replica) => router.position(peers, &[(replica, replica.standing())]).0,
             // This node has no role in the shard, and no lag that could be known.
             None => v1::Replica {
                 replica_lag_ms: None,
-                ..self.router.position(peers, &[]).0
+                ..router.position(peers, &[]).0
             },
         };
         let (epoch, shard, is_held) = (peers.identity().epoch, route.shard(), local.is_some());
@@ -402,15 +386,13 @@ impl WritePath {
             if !is_held {
                 replica.revision = revision;
             }
+            let token = self.tokens.write_token(epoch, shard, revision);
             Ok(Written {
                 revision,
                 existed,
                 replica,
                 txn,
-                token: self
-                    .tokens
-                    .write_token(epoch, shard, revision)
-                    .with_other_shards(revisions),
+                token: token.with_other_shards(revisions),
                 leader: leader.clone(),
             })
         }
@@ -444,18 +426,28 @@ impl<'a> WritePlan<'a> {
     fn note_invalidations(&mut self, index: usize, txn: &Txn, rules: &Rules) {
         for (is_then, ops) in [(true, &txn.then), (false, &txn.otherwise)] {
             for (position, op) in ops.iter().enumerate() {
-                if let TxnOp::Invalidate(key) = op
-                    && rules.policy(key).is_some()
-                    && let Ok(key) = Key::new(key.clone())
-                {
-                    let operation = Some((is_then, position));
-                    self.refreshes.push(Invalidation {
-                        index,
-                        key,
-                        operation,
-                    });
+                if let TxnOp::Invalidate(key) = op {
+                    self.note_invalidation(index, key, Some((is_then, position)), rules);
                 }
             }
+        }
+    }
+
+    fn note_invalidation(
+        &mut self,
+        index: usize,
+        key: &Bytes,
+        operation: Option<(bool, usize)>,
+        rules: &Rules,
+    ) {
+        if rules.policy(key).is_some()
+            && let Ok(key) = Key::new(key.clone())
+        {
+            self.refreshes.push(Invalidation {
+                index,
+                key,
+                operation,
+            });
         }
     }
 }
@@ -538,10 +530,8 @@ pub(super) fn check_request_id(
         return Err(Error::field("request_id.seq", "must be at least 1"));
     }
     if id.done_below > id.seq {
-        return Err(Error::field(
-            "request_id.done_below",
-            "must not exceed `seq`, because the outcome of this request is not known yet",
-        ));
+        let message = "must not exceed `seq`, because the outcome of this request is not known yet";
+        return Err(Error::field("request_id.done_below", message));
     }
     Ok(Some(id))
 }
@@ -582,26 +572,17 @@ mod tests {
 
     #[test]
     fn outcome_reports_whether_the_write_applied() {
-        let ok = outcome::Result::Done(Done {
+        let ok = Done {
             revision: 9,
             existed: true,
-        });
-        assert_eq!(
-            done(ok.into()).unwrap(),
-            Done {
-                revision: 9,
-                existed: true
-            }
-        );
+        };
+        assert_eq!(done(outcome::Result::Done(ok).into()).unwrap(), ok);
 
-        let conflict = done(
-            outcome::Result::Conflict(Conflict {
-                version: 4,
-                revision: 9,
-            })
-            .into(),
-        )
-        .unwrap_err();
+        let conflict = Conflict {
+            version: 4,
+            revision: 9,
+        };
+        let conflict = done(outcome::Result::Conflict(conflict).into()).unwrap_err();
         assert_eq!(
             (conflict.code(), conflict.reason()),
             (Code::FailedPrecondition, reason::VERSION_CONFLICT)

@@ -35,24 +35,18 @@ pub(crate) struct WritePause {
     expiry: Deadline,
 }
 
-/// The pauses that are in effect on this node.
-pub(crate) struct WritePauses {
-    router: Router,
-    /// The length of `by_id`, so that a write takes no lock while there is no pause.
-    count: AtomicUsize,
-    /// The hashes of each pause's keys, and the token that ends it.
-    by_id: Mutex<HashMap<u64, (Vec<u64>, CancellationToken)>>,
+part! {
+    /// The pauses that are in effect on this node.
+    pub(crate) struct WritePauses {
+        router: Router,
+        /// The length of `by_id`, so that a write takes no lock while there is no pause.
+        count: AtomicUsize = AtomicUsize::new(0),
+        /// The hashes of each pause's keys, and the token that ends it.
+        by_id: Mutex<HashMap<u64, (Vec<u64>, CancellationToken)>> = Mutex::default(),
+    }
 }
 
 impl WritePauses {
-    pub(in crate::cache) fn new(router: &Router) -> Arc<Self> {
-        Arc::new(Self {
-            router: router.clone(),
-            count: AtomicUsize::new(0),
-            by_id: Mutex::default(),
-        })
-    }
-
     /// Asks every node to pause the writes to `keys`, without waiting for the responses.
     pub(crate) fn pause(self: &Arc<Self>, keys: &[Bytes]) -> Option<WritePause> {
         // Every node holds shard 0, and so accepts its header.

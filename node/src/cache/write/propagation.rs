@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::Arc,
     time::Duration,
 };
 
@@ -28,21 +27,16 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Far more keys than it takes to hit each of 256 shards.
 const PROBE_KEYS_MAX: u32 = 1 << 16;
 
-/// Asks the members whether they have applied a write.
-pub(crate) struct Propagation {
-    router: Router,
-    /// The members that are not waited for, and until when on the monotonic clock.
-    lagging: Mutex<HashMap<u64, Duration>>,
+part! {
+    /// Asks the members whether they have applied a write.
+    pub(crate) struct Propagation {
+        router: Router,
+        /// The members that are not waited for, and until when on the monotonic clock.
+        lagging: Mutex<HashMap<u64, Duration>> = Mutex::default(),
+    }
 }
 
 impl Propagation {
-    pub(in crate::cache) fn new(router: &Router) -> Arc<Self> {
-        Arc::new(Self {
-            router: router.clone(),
-            lagging: Mutex::default(),
-        })
-    }
-
     /// Returns whether the replicas that serve this node have applied what `token` requires.
     pub(crate) async fn wait_for(&self, token: &Token) -> bool {
         let Ok(peers) = self.router.require_peers() else {
@@ -75,10 +69,8 @@ impl Propagation {
                 return;
             }
             loop {
-                match peers
-                    .call(peers.header(id, 0), deadline, read.clone())
-                    .await
-                {
+                let response = peers.call(peers.header(id, 0), deadline, read.clone());
+                match response.await {
                     Ok(response) if !is_behind(&response) => return,
                     Ok(_) | Err(CallError::Refused(_)) if !deadline.has_passed() => {
                         tokio::time::sleep(RETRY_PAUSE).await

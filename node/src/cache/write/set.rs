@@ -77,16 +77,12 @@ impl CheckedSet {
         check_content_type(&request.content_type)?;
         if request.content_type == redis_hash::CONTENT_TYPE && !redis_hash::is_valid(&request.value)
         {
-            return Err(Error::field(
-                "value",
-                "the content type is that of a Redis hash; give one or more distinct fields as netstrings, such as `4:user,3:Ada,`, or use another content type",
-            ));
+            let message = "the content type is that of a Redis hash; give one or more distinct fields as netstrings, such as `4:user,3:Ada,`, or use another content type";
+            return Err(Error::field("value", message));
         }
         if request.if_version.is_some() && request.if_absent {
-            return Err(Error::field(
-                "if_absent",
-                "set at most one of `if_version` and `if_absent`",
-            ));
+            let message = "set at most one of `if_version` and `if_absent`";
+            return Err(Error::field("if_absent", message));
         }
         Ok(Self {
             key,
@@ -174,12 +170,7 @@ impl CheckedTouch {
         &self.key
     }
 
-    /// Builds the command, like `CheckedSet::into_set`.
-    pub(crate) fn into_op(self, policy: Option<&Policy>, now: Millis, random: f64) -> Op {
-        Op::Touch(self.into_touch(policy, now, random))
-    }
-
-    /// Builds the record that [`Self::into_op`] wraps.
+    /// Builds the record, like [`CheckedSet::into_set`].
     pub(crate) fn into_touch(
         self,
         policy: Option<&Policy>,
@@ -206,10 +197,8 @@ impl RequestedLifetime {
     ) -> Result<Self, Error> {
         let freshness = match freshness {
             (Some(_), Some(_)) => {
-                return Err(Error::field(
-                    "expires_at",
-                    "set at most one of `ttl` and `expires_at`",
-                ));
+                let message = "set at most one of `ttl` and `expires_at`";
+                return Err(Error::field("expires_at", message));
             }
             (Some(ttl), None) => match millis("ttl", ttl)? {
                 0 => return Err(Error::field("ttl", "must be greater than 0")),
@@ -284,16 +273,11 @@ fn check_size(size: usize, rules: WriteRules<'_>) -> Result<(), Error> {
 
 fn check_tags(tags: &[String]) -> Result<(), Error> {
     if tags.len() > TAGS_MAX {
-        return Err(Error::field(
-            "tags",
-            format_args!("a value cannot have more than {TAGS_MAX} tags"),
-        ));
+        let message = format_args!("a value cannot have more than {TAGS_MAX} tags");
+        return Err(Error::field("tags", message));
     }
-    match tags
-        .iter()
-        .map(String::len)
-        .find(|length| !(1..=TAG_BYTES_MAX).contains(length))
-    {
+    let mut lengths = tags.iter().map(String::len);
+    match lengths.find(|length| !(1..=TAG_BYTES_MAX).contains(length)) {
         Some(length) => Err(Error::field(
             "tags",
             format_args!("a tag has {length} bytes; each tag must have 1 to {TAG_BYTES_MAX} bytes"),
@@ -306,22 +290,16 @@ fn check_tags(tags: &[String]) -> Result<(), Error> {
 fn check_content_type(content_type: &str) -> Result<(), Error> {
     if content_type.len() > CONTENT_TYPE_BYTES_MAX {
         let length = content_type.len();
-        return Err(Error::field(
-            "content_type",
-            format_args!("{length} bytes exceeds the limit of {CONTENT_TYPE_BYTES_MAX} bytes"),
-        ));
+        let message =
+            format_args!("{length} bytes exceeds the limit of {CONTENT_TYPE_BYTES_MAX} bytes");
+        return Err(Error::field("content_type", message));
     }
-    if content_type
-        .bytes()
-        .all(|byte| (b' '..=b'~').contains(&byte))
-    {
-        Ok(())
-    } else {
-        Err(Error::field(
-            "content_type",
-            "must contain only printable ASCII characters",
-        ))
+    let is_printable = |byte| (b' '..=b'~').contains(&byte);
+    if content_type.bytes().all(is_printable) {
+        return Ok(());
     }
+    let message = "must contain only printable ASCII characters";
+    Err(Error::field("content_type", message))
 }
 
 impl Freshness {
@@ -371,7 +349,15 @@ mod tests {
     };
 
     fn seconds(seconds: i64) -> Option<Proto> {
-        Some(Proto { seconds, nanos: 0 })
+        duration(seconds, 0)
+    }
+
+    fn duration(seconds: i64, nanos: i32) -> Option<Proto> {
+        Some(Proto { seconds, nanos })
+    }
+
+    fn at(seconds: i64, nanos: i32) -> Option<Timestamp> {
+        Some(Timestamp { seconds, nanos })
     }
 
     fn checked(change: impl FnOnce(&mut v1::SetRequest)) -> Result<CheckedSet, (Code, String)> {
@@ -392,34 +378,14 @@ mod tests {
             ("key", |set| set.key = vec![0; 1025].into()),
             ("ttl", |set| set.ttl = seconds(0)),
             ("ttl", |set| set.ttl = seconds(-1)),
-            ("ttl", |set| {
-                set.ttl = Some(Proto {
-                    seconds: 0,
-                    nanos: -1,
-                })
-            }),
-            ("ttl", |set| {
-                set.ttl = Some(Proto {
-                    seconds: 1,
-                    nanos: 1_000_000_000,
-                })
-            }),
+            ("ttl", |set| set.ttl = duration(0, -1)),
+            ("ttl", |set| set.ttl = duration(1, 1_000_000_000)),
             ("ttl", |set| set.ttl = seconds(FOREVER_SECONDS + 1)),
             ("expires_at", |set| {
                 (set.ttl, set.expires_at) = (seconds(1), Some(Timestamp::default()))
             }),
-            ("expires_at", |set| {
-                set.expires_at = Some(Timestamp {
-                    seconds: -1,
-                    nanos: 0,
-                })
-            }),
-            ("expires_at", |set| {
-                set.expires_at = Some(Timestamp {
-                    seconds: i64::MAX,
-                    nanos: 0,
-                })
-            }),
+            ("expires_at", |set| set.expires_at = at(-1, 0)),
+            ("expires_at", |set| set.expires_at = at(i64::MAX, 0)),
             ("stale_while_revalidate", |set| {
                 set.stale_while_revalidate = seconds(-1)
             }),
@@ -447,37 +413,20 @@ mod tests {
     fn the_bounds_themselves_are_allowed() {
         let freshness = |change: fn(&mut v1::SetRequest)| checked(change).unwrap().times.freshness;
         assert_eq!(freshness(|_| ()), Freshness::Unspecified);
-        assert_eq!(
-            freshness(|set| set.ttl = Some(Proto {
-                seconds: 0,
-                nanos: 1
-            })),
-            Freshness::Ttl(1)
-        );
+        assert_eq!(freshness(|set| set.ttl = duration(0, 1)), Freshness::Ttl(1));
         assert_eq!(
             freshness(|set| set.ttl = seconds(FOREVER_SECONDS)),
             Freshness::Ttl(FOREVER)
         );
         assert_eq!(
-            freshness(|set| set.expires_at = Some(Timestamp {
-                seconds: 2,
-                nanos: 999_999
-            })),
+            freshness(|set| set.expires_at = at(2, 999_999)),
             Freshness::Until(2_000)
         );
         assert!(checked(|set| set.tags = vec!["t".repeat(256); 64]).is_ok());
+        let window = |given| checked(|set| set.stale_if_error = given).unwrap().times;
+        assert_eq!(window(seconds(0)).stale_if_error, Some(0));
         assert_eq!(
-            checked(|set| set.stale_if_error = seconds(0))
-                .unwrap()
-                .times
-                .stale_if_error,
-            Some(0)
-        );
-        assert_eq!(
-            checked(|set| set.stale_if_error = seconds(FOREVER_SECONDS))
-                .unwrap()
-                .times
-                .stale_if_error,
+            window(seconds(FOREVER_SECONDS)).stale_if_error,
             Some(FOREVER)
         );
     }
@@ -553,14 +502,7 @@ mod tests {
         );
         // Until 110 s, judged at 100 s: the refresh comes before that.
         assert_eq!(
-            freshness(
-                |set| set.expires_at = Some(Timestamp {
-                    seconds: 110,
-                    nanos: 0
-                }),
-                Some(&policy)
-            )
-            .refresh_after_ms,
+            freshness(|set| set.expires_at = at(110, 0), Some(&policy)).refresh_after_ms,
             8_000
         );
         let forever = freshness(|set| set.ttl = seconds(FOREVER_SECONDS), Some(&policy));
