@@ -9,20 +9,18 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Acknowledged, Mutation, Settings, WatchStream,
-    fanout::query::Fanout,
-    leaders::LeaderHints,
+    fanout::{inspect::Inspector, query::Fanout},
     lease::Leases,
     read::{
         ReadPath, atomic::AtomicReads, forward::ConsistencyGate, freshness::Evaluator,
-        hits::HitReader, inspect::Inspector, remote::RemoteReads,
+        hits::HitReader, remote::RemoteReads,
     },
     refresh::ManualRefresh,
     relay::{CallHandler, Relay},
-    router::Router,
-    turns::Turns,
-    txn::EntryLoader,
+    router::{Router, leaders::LeaderHints, tokens::SessionTokens},
+    txn::{EntryLoader, turns::Turns},
     upstreams::UpstreamAdmin,
-    watch::{Watches, start::SessionTokens},
+    watch::Watches,
     write::{WritePath, pause::WritePauses, propagation::Propagation},
 };
 use crate::{

@@ -35,11 +35,10 @@ use super::{
         session::key_position,
     },
     relay::{Relay, unexpected_response, while_in_service},
-    router::Router,
+    router::{Router, tokens::SessionTokens},
     times::millis,
     txn::require_hashes,
     wait_for_feature,
-    watch::start::SessionTokens,
     write::{
         WritePath, check_request_id, rejection_error,
         set::{CheckedSet, Computation},

@@ -33,16 +33,13 @@ macro_rules! part {
 
 mod facade;
 mod fanout;
-mod leaders;
 mod lease;
-mod preview;
 pub(crate) mod read;
 mod refresh;
 pub(crate) mod relay;
 mod router;
 pub(crate) mod target;
 mod times;
-mod turns;
 mod txn;
 mod upstreams;
 mod watch;
@@ -57,11 +54,12 @@ use holdfast_raft::{Deadline, Replica, Route};
 use crate::{error::Error, request::Answered};
 
 #[cfg(test)]
-pub(crate) use self::watch::start::ConcurrentWrites;
-pub use self::{facade::Cache, read::scan::ScanStream, watch::WatchStream};
+pub(crate) use self::router::tokens::ConcurrentWrites;
+pub use self::{facade::Cache, fanout::scan::ScanStream, watch::WatchStream};
 pub(crate) use self::{
+    fanout::{scan::cursor_under, stats::NodeFigures},
     lease::name_lease,
-    read::{Lookup, PendingRead, ReadBatch, census::NodeFigures, scan::cursor_under},
+    read::{Lookup, PendingRead, ReadBatch},
     txn::{ExpiryCondition, Speculation, Txn, TxnMark, TxnOp},
     write::{Mutation, WriteOrder, Written, pause::WritePause},
 };

@@ -18,9 +18,8 @@ use super::{
     merge_replica_info,
     read::{answer::last_error, forward::ConsistencyGate, options::ReadOptions},
     relay::{Relay, unexpected_response},
-    router::Router,
+    router::{Router, tokens::SessionTokens},
     target::Target,
-    watch::start::SessionTokens,
 };
 use crate::{
     error::Error,

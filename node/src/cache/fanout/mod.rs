@@ -7,8 +7,12 @@
 //! Such a request covers each shard that stores keys exactly once, or fails. A holder does not know
 //! the client: the node that received the request authorizes it and filters the results.
 
-pub(super) mod position;
+pub(super) mod inspect;
+mod preview;
 pub(super) mod query;
+pub(super) mod rows;
+pub(super) mod scan;
+pub(super) mod stats;
 
 use holdfast_raft::{CallError, Deadline, Replica, Route};
 

@@ -11,22 +11,18 @@ use holdfast_proto::{
 };
 use holdfast_raft::{CallError, Deadline, ReadPosition, Replica, Route, Routed};
 
-use super::{
-    holder_error,
-    position::{ShardPosition, current_at, lag_us},
-};
+use super::{holder_error, inspect::Inspector, preview, rows, stats};
 use crate::{
     cache::{
-        preview,
         read::{
-            census,
             forward::ConsistencyGate,
-            inspect::Inspector,
             options::{ConsistencyParams, ReadOptions},
-            rows,
         },
         relay::{no_holder, while_in_service},
-        router::Router,
+        router::{
+            Router,
+            position::{ShardPosition, current_at, lag_us},
+        },
     },
     error::{Code, Error},
 };
@@ -213,9 +209,9 @@ impl Fanout {
                 let inspected = inspector.inspect(replica, key.clone(), options, !is_current);
                 response.inspected = Some(inspected.await?);
             }
-            Query::CountKeys(_) => response.key_counts = census::read_counters(replica),
+            Query::CountKeys(_) => response.key_counts = stats::read_counters(replica),
             Query::CountLiveKeys(database) => {
-                response.live_keys = census::count_live_keys(replica, *database).await?;
+                response.live_keys = stats::count_live_keys(replica, *database).await?;
             }
             Query::PausedUpstreams(upstreams) => {
                 let is_paused = |name: &&String| replica.upstream(name).is_some_and(|it| it.paused);

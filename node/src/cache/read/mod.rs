@@ -13,18 +13,14 @@
 pub(super) mod answer;
 pub(crate) mod atomic;
 mod batch_get;
-pub(super) mod census;
 pub(super) mod forward;
 pub(super) mod freshness;
 pub(crate) mod hits;
-pub(super) mod inspect;
 pub(super) mod options;
 pub(crate) mod provenance;
 pub(crate) mod remote;
 pub(crate) mod remote_hits;
 mod resume;
-pub(super) mod rows;
-pub(super) mod scan;
 pub(super) mod session;
 pub(crate) mod storage;
 mod wait;
@@ -50,8 +46,7 @@ use super::{
     checked_key,
     lease::{self, Leases},
     merge_replica_info,
-    router::Router,
-    watch::start::SessionTokens,
+    router::{Router, tokens::SessionTokens},
 };
 use crate::{
     error::Error,

@@ -24,7 +24,7 @@ use super::{
     wait::{KeyRead, Resolved},
 };
 use crate::{
-    cache::{name_lease, relay::while_in_service, watch::start::ConcurrentWrites},
+    cache::{name_lease, relay::while_in_service, router::tokens::ConcurrentWrites},
     error::Error,
     policy::rules::Rules,
     request::Call,

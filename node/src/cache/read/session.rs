@@ -46,7 +46,7 @@ pub(in crate::cache) fn furthest_read(requirement: &ReadRequirement, shard: Shar
 
 /// Returns the revision of the last change that a lookup reflects, given the entry that it found.
 #[inline]
-pub(super) fn last_change(replica: &Replica, key: &Key, view: Option<&View>) -> Revision {
+pub(in crate::cache) fn last_change(replica: &Replica, key: &Key, view: Option<&View>) -> Revision {
     view.map_or_else(|| replica.last_removal(key), View::changed)
 }
 

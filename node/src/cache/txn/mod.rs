@@ -8,6 +8,7 @@ mod permission;
 pub(super) mod resolve;
 mod service;
 mod speculation;
+pub(super) mod turns;
 
 use std::{sync::Arc, time::Duration};
 

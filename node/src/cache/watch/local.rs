@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     cache::{
-        read::rows::{RowBuffer, check_in_service},
+        fanout::rows::{RowBuffer, check_in_service},
         relay::while_in_service,
         router::Router,
         target::Target,

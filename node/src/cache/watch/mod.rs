@@ -18,7 +18,6 @@ mod interests;
 mod local;
 mod relay;
 mod serve;
-pub(crate) mod start;
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,12 +38,11 @@ use self::{
     relay::RelayedShards,
 };
 use super::{
-    fanout::position::ShardPosition,
     read::{
         forward::ConsistencyGate,
         options::{ConsistencyParams, ReadOptions},
     },
-    router::Router,
+    router::{Router, position::ShardPosition},
     target::Target,
 };
 use crate::{

@@ -28,11 +28,11 @@ use super::{
 };
 use crate::{
     cache::{
-        fanout::{
-            holder_error,
+        fanout::holder_error,
+        router::{
+            Router,
             position::{current_at, micros},
         },
-        router::Router,
     },
     error::Error,
 };

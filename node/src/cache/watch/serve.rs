@@ -14,7 +14,7 @@ use tonic::Streaming;
 
 use super::{Consumer, Watch, Watches, check, local::Refusal};
 use crate::{
-    cache::fanout::position::{lag_us, micros},
+    cache::router::position::{lag_us, micros},
     error::Error,
 };
 

@@ -30,13 +30,11 @@ use super::{
     FEATURE_LEVEL_TIMEOUT, Txn, TxnOp,
     fanout::require_barriers,
     merge_replica_info,
-    router::Router,
+    router::{Router, tokens::SessionTokens},
     supports,
     target::Target,
     txn::{EntryLoader, cross_slot, require_hashes, resolve, unsupported},
-    wait_for_feature,
-    watch::start::SessionTokens,
-    with_leaderless,
+    wait_for_feature, with_leaderless,
 };
 use crate::{
     error::Error,

@@ -18,15 +18,19 @@ use holdfast_proto::{
 use holdfast_raft::{Deadline, ScanContent, View};
 
 use super::{
-    answer,
-    freshness::Evaluator,
     inspect::stored_entry,
-    options::{ConsistencyParams, ReadOptions},
     rows::{RowQuery, ShardRows},
-    session::furthest_read,
 };
 use crate::{
-    cache::Cache,
+    cache::{
+        Cache,
+        read::{
+            answer,
+            freshness::Evaluator,
+            options::{ConsistencyParams, ReadOptions},
+            session::furthest_read,
+        },
+    },
     error::Error,
     policy::rules::Rules,
     request::{Call, auth::Principal},

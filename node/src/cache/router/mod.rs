@@ -1,5 +1,9 @@
 //! Finds the shard of a request, and explains why a request cannot reach it.
 
+pub(super) mod leaders;
+pub(super) mod position;
+pub(super) mod tokens;
+
 use std::{borrow::Cow, ops::Deref, sync::Arc};
 
 use bytes::Bytes;

@@ -23,19 +23,15 @@ use holdfast_raft::{
 };
 use prost::Message as _;
 
-use super::{
-    forward::ConsistencyGate,
-    options::{ConsistencyParams, ReadOptions},
-};
+use super::query::{Fanout, Query, ShardAnswer};
 use crate::{
     cache::{
-        fanout::{
-            position::ShardPosition,
-            query::{Fanout, Query, ShardAnswer},
+        read::{
+            forward::ConsistencyGate,
+            options::{ConsistencyParams, ReadOptions},
         },
         relay::while_in_service,
-        router::Router,
-        watch::start::ConcurrentWrites,
+        router::{Router, position::ShardPosition, tokens::ConcurrentWrites},
     },
     error::Error,
     policy::millis,
@@ -333,7 +329,7 @@ impl RowBuffer {
 }
 
 /// Reads a chunk for another node, and returns its rows and the start of the next one.
-pub(in crate::cache) async fn read_range(
+pub(super) async fn read_range(
     replica: &Replica,
     range: &RowRange,
 ) -> Result<(Vec<StoredRow>, Option<Bytes>), Error> {

@@ -1,4 +1,4 @@
-//! Decides where a watch begins when it is given the token of a read or write.
+//! Issues session tokens, and decides where a watch begins that is given one.
 //!
 //! Every start is a lower bound taken before the operation, and is raised only over changes that the
 //! response is known to reflect. A watch may repeat a concurrent change, but never misses one.
@@ -12,7 +12,8 @@ use bytes::Bytes;
 use holdfast_proto::{Revision, ShardId, Token, v1};
 use holdfast_raft::{Change, ChangeKind, ReadRequirement, Replica, Route};
 
-use crate::cache::{read::is_replaying, router::Router};
+use super::Router;
+use crate::cache::read::is_replaying;
 
 part! {
     /// Issues session tokens, and compares them with this node's replicas.

@@ -12,15 +12,17 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Inspected, KeyLease, Replica, View};
 
-use super::{
-    answer,
-    freshness::Evaluator,
-    options::{ConsistencyParams, ReadOptions},
-    session::{key_position, last_change},
-};
+use super::query::Query;
 use crate::{
     cache::{
-        Cache, checked_key, fanout::query::Query, router::Router, watch::start::SessionTokens,
+        Cache, checked_key,
+        read::{
+            answer,
+            freshness::Evaluator,
+            options::{ConsistencyParams, ReadOptions},
+            session::{key_position, last_change},
+        },
+        router::{Router, tokens::SessionTokens},
     },
     error::Error,
     policy::{Eviction, Matched, Policies, Policy, Refresh, Retention, rules::CurrentRules},
@@ -166,7 +168,7 @@ fn matched_policy(matched: &Matched<'_>) -> v1::MatchedPolicy {
     }
 }
 
-pub(crate) fn stored_entry(view: &View, in_memory: bool) -> v1::StoredEntry {
+pub(super) fn stored_entry(view: &View, in_memory: bool) -> v1::StoredEntry {
     let timeline = view.timeline();
     let (etag, last_modified) = view
         .validators()

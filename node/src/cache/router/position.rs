@@ -5,7 +5,7 @@ use std::time::Duration;
 use holdfast_proto::{Revision, ShardId, Token, v1};
 use holdfast_raft::{Peers, ReadPosition, Replica};
 
-use crate::cache::router::Router;
+use super::Router;
 
 /// The revisions of one shard that bound the data in a response.
 #[derive(Debug, Clone, Copy)]

@@ -14,11 +14,11 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Deadline, Replica, Route, ScanContent};
 
-use super::options::{ConsistencyParams, ReadOptions};
+use super::query::{Query, ShardAnswer};
 use crate::{
     cache::{
         Cache,
-        fanout::query::{Query, ShardAnswer},
+        read::options::{ConsistencyParams, ReadOptions},
     },
     error::Error,
     request::Answered,
@@ -131,7 +131,7 @@ impl Cache {
 }
 
 /// Returns one shard's counters by database number, or nothing while it is still counting.
-pub(in crate::cache) fn read_counters(replica: &Replica) -> Vec<DatabaseCount> {
+pub(super) fn read_counters(replica: &Replica) -> Vec<DatabaseCount> {
     let counters = databases().map(|database| {
         let count = replica.key_count(database)?;
         Some(DatabaseCount {
@@ -144,7 +144,7 @@ pub(in crate::cache) fn read_counters(replica: &Replica) -> Vec<DatabaseCount> {
 }
 
 /// Counts the servable values of a database in one shard. Returns `None` if there are too many rows.
-pub(in crate::cache) async fn count_live_keys(
+pub(super) async fn count_live_keys(
     replica: &Replica,
     database: u32,
 ) -> Result<Option<u64>, Error> {

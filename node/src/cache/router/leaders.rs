@@ -7,7 +7,7 @@ use holdfast_proto::ShardLeaders;
 use holdfast_raft::Route;
 use parking_lot::Mutex;
 
-use super::router::Router;
+use super::Router;
 
 /// How long the encoded holders are reused. A client that ignores them is sent them with every read.
 const ENCODED_LIFETIME: Duration = Duration::from_millis(200);

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{read::is_replaying, router::Router};
+use crate::cache::{read::is_replaying, router::Router};
 
 /// The keys that one turn covers.
 const KEYS_MAX: usize = 64;

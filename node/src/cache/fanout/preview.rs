@@ -7,13 +7,16 @@ use bytes::Bytes;
 use holdfast_proto::{Key, timeline::Phase, v1};
 use holdfast_raft::{Deadline, Replica, ScanContent, Scanned, View};
 
-use super::{
-    Cache,
-    fanout::query::Query,
-    read::options::{ConsistencyParams, ReadOptions},
-    target::{PreviewTarget, Target},
+use super::query::Query;
+use crate::{
+    cache::{
+        Cache,
+        read::options::{ConsistencyParams, ReadOptions},
+        target::{PreviewTarget, Target},
+    },
+    error::Error,
+    request::Call,
 };
-use crate::{error::Error, request::Call};
 
 /// The maximum number of example keys in a response.
 const EXAMPLES_MAX: usize = 10;
