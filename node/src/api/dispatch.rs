@@ -14,7 +14,7 @@ use prost::Message as _;
 
 use crate::{
     cache::{
-        Cache, Lookup, Mutation, PendingRead, ReadBatch, WriteOrder, Written, name_lease,
+        Cache, Lookup, Mutation, PendingRead, ReadBatch, WriteOrder, WriteResult, assign_lease_id,
         read::{
             atomic::AtomicLookup, provenance::Provenance, remote::RemoteGet, storage::PreloadedKeys,
         },
@@ -137,7 +137,7 @@ impl<'a> Reader<'a> {
         mut request: v1::GetRequest,
         trace: &Trace,
     ) -> Result<Read, Error> {
-        name_lease(&mut request);
+        assign_lease_id(&mut request);
         let lookup = trace.enter(|| self.cache.reads().lookup_get(&mut self.batch, &request));
         self.finish(request, lookup, trace, |_| false)
     }
@@ -153,7 +153,7 @@ impl<'a> Reader<'a> {
     ) -> Result<Read, Error> {
         let admission = self.admission;
         trace.enter(|| admission.accept(Method::GET, &request))?;
-        name_lease(&mut request);
+        assign_lease_id(&mut request);
         let lookup = trace.enter(|| self.cache.reads().lookup_get(&mut self.batch, &request));
         self.finish(request, lookup, trace, |bytes| {
             space.try_add(admission, bytes, timeout)
@@ -484,7 +484,7 @@ impl WriteBatch {
     }
 
     /// Commits the writes, records them, and returns their results in order.
-    pub(crate) async fn commit(self, cache: &Cache) -> Vec<Result<Written, Error>> {
+    pub(crate) async fn commit(self, cache: &Cache) -> Vec<Result<WriteResult, Error>> {
         let Some(operation) = self.operation.map(Arc::new) else {
             return Vec::new();
         };

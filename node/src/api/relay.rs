@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{
     cache::{
         Cache, ReadBatch,
-        relay::{CallHandler as _, PendingCall, Relayed, error_reply},
+        relay::{CallHandler as _, CallProgress, PendingCall, error_reply},
     },
     error::Error,
     request::Operations,
@@ -109,8 +109,8 @@ impl RelayStream {
             let reply = if let Some(call) = self.calls.next() {
                 let batch = batch.get_or_insert_with(|| self.cache.reads().session_batch());
                 match self.cache.begin_relayed(batch, call) {
-                    Relayed::Ready(reply) => Some(reply),
-                    Relayed::Pending(pending) => self.start(pending),
+                    CallProgress::Ready(reply) => Some(reply),
+                    CallProgress::Pending(pending) => self.start(pending),
                 }
             } else if let Poll::Ready(Some(ended)) = self.running.poll_next_unpin(context) {
                 Some(ended.map_err(|_| Status::internal("a relayed call failed"))?)

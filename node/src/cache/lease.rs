@@ -26,7 +26,7 @@ use holdfast_raft::{Deadline, InMemory, Replica, Route, View};
 use tracing::Instrument as _;
 
 use super::{
-    Acknowledged, checked_key,
+    Acknowledged, checked_key, not_caught_up,
     read::{
         answer::{self, UpstreamStatus},
         forward::ConsistencyGate,
@@ -41,7 +41,7 @@ use super::{
     wait_for_feature,
     write::{
         WritePath, check_request_id, rejection_error,
-        set::{CheckedSet, Computation},
+        set::{CheckedSet, LeaseComputation},
     },
 };
 use crate::{
@@ -95,7 +95,7 @@ struct LeaseRequest<'r> {
 /// The client that computes the next value of a key that is absent or due.
 enum LeaseHolder {
     /// Another client has already stored a value that is not due.
-    Nobody,
+    NotNeeded,
     Caller {
         id: u64,
         until: Millis,
@@ -111,7 +111,7 @@ enum LeaseHolder {
 
 /// Gives a lease request an id if it has none. A response may take two reads, which must share a lease.
 #[inline]
-pub(crate) fn name_lease(request: &mut v1::GetRequest) {
+pub(crate) fn assign_lease_id(request: &mut v1::GetRequest) {
     if request.lease && request.request_id.is_none() {
         request.request_id = Some(v1::RequestId {
             client: rand::random::<[u8; CLIENT_ID_BYTES]>().to_vec().into(),
@@ -133,8 +133,6 @@ pub(super) fn reject_lease_fields(request: &v1::GetRequest) -> Result<(), Error>
         None => Ok(()),
     }
 }
-
-// ---- acquiring a lease ----
 
 impl Leases {
     /// Reads like a Get, and may grant the caller the lease. Returns `None` if no replica of this node
@@ -160,8 +158,7 @@ impl Leases {
         deadline: &Deadline,
     ) -> Result<v1::GetResponse, Error> {
         if replica.must_catch_up() {
-            let why = "this replica has not caught up with its leader; retry on another node";
-            return Err(Error::not_ready(Some(why.to_owned())));
+            return Err(not_caught_up());
         }
         let requirement = &request.options.requirement;
         let wait = replica.wait_until_seen(requirement, deadline.left(), deadline);
@@ -217,8 +214,10 @@ impl Leases {
                 expires_in_ms: until.saturating_sub(now),
             };
             let (lease, failure) = match (lease_holder, &live) {
-                (LeaseHolder::Nobody, _) if deadline.has_passed() => return Err(Error::deadline()),
-                (LeaseHolder::Nobody, _) => {
+                (LeaseHolder::NotNeeded, _) if deadline.has_passed() => {
+                    return Err(Error::deadline());
+                }
+                (LeaseHolder::NotNeeded, _) => {
                     is_current = true;
                     continue;
                 }
@@ -322,7 +321,7 @@ impl Leases {
             Ok(outcome::Result::Unchanged(at)) => {
                 // The value is committed, and about to be applied here.
                 let _ = replica.wait_for_revision(at.revision, &wait_deadline).await;
-                LeaseHolder::Nobody
+                LeaseHolder::NotNeeded
             }
             Ok(other) => LeaseHolder::Unavailable(Error::internal(
                 "a lease request produced an unexpected outcome",
@@ -369,7 +368,7 @@ impl Leases {
         live: Option<&View>,
         wait_deadline: &Deadline,
     ) {
-        let waits = self.gate.start_wait("lease");
+        let wait_timer = self.gate.start_wait("lease");
         let now = replica.now();
         let ended = async {
             match replica.lease(&request.key, live) {
@@ -380,20 +379,15 @@ impl Leases {
                 _ => tokio::time::sleep(EXPIRY_POLL_INTERVAL.min(wait_deadline.left())).await,
             }
         };
-        ended.instrument(waits.span()).await;
+        ended.instrument(wait_timer.span()).await;
     }
-}
 
-// ---- completing and abandoning a lease ----
-
-impl Leases {
     pub(super) async fn complete(
         &self,
         request: v1::CompleteLeaseRequest,
         call: &Call,
     ) -> Result<Acknowledged<v1::CompleteLeaseResponse>, Error> {
         let rules = self.rules.load_full();
-        let lease_id = request.lease_id;
         let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
         let build_command = async {
             let request_id = check_request_id(request.request_id)?;
@@ -409,8 +403,8 @@ impl Leases {
                 ..Default::default()
             })?;
             let (route, progress) = self.ending_lease(set.key(), &call.deadline).await?;
-            let now = progress.now_ms;
-            let computation = Computation {
+            let (lease_id, now) = (request.lease_id, progress.now_ms);
+            let computation = LeaseComputation {
                 took: Duration::from_millis(progress.held_ms),
                 after_miss: progress.failures.is_none(),
             };
@@ -428,7 +422,7 @@ impl Leases {
         let outcome = outcome.await?;
         if matches!(outcome.result, Some(outcome::Result::Fenced(_))) {
             self.metrics.lease("lost");
-            return Err(lost().with_leader(self.router.client_address_of(route.leader())));
+            return Err(lease_lost().with_leader(self.router.client_address_of(route.leader())));
         }
         let written = writes.acknowledger(&peers, route, &revisions)(outcome)?;
         self.metrics.lease("completed");
@@ -444,9 +438,7 @@ impl Leases {
         let build_command = async {
             let request_id = check_request_id(request.request_id)?;
             let key = checked_key(request.key)?;
-            let retry_after = request
-                .retry_after
-                .map(|delay| millis("retry_after", delay));
+            let retry_after = request.retry_after.map(|it| millis("retry_after", it));
             let retry_after = retry_after.transpose()?;
             if retry_after.is_some() && !request.failed {
                 let message = "only valid together with `failed`";
@@ -456,7 +448,7 @@ impl Leases {
                 return Err(Error::field("retry_after", "must be at most 1 day"));
             }
             let (route, progress) = self.ending_lease(&key, &call.deadline).await?;
-            let failed = || failure(progress.failures, rules.leased(&key), retry_after);
+            let failed = || next_failure(progress.failures, rules.leased(&key), retry_after);
             let op = Op::AbandonLease(AbandonLease {
                 id: request.lease_id,
                 failed: request.failed.then(failed),
@@ -516,14 +508,14 @@ pub(super) fn lease_progress(replica: &Replica, key: &Key) -> LeaseProgress {
     }
 }
 
-fn lost() -> Error {
+fn lease_lost() -> Error {
     let message =
         "the lease is no longer valid: it expired, or the key changed after it was granted";
     Error::new(reason::LEASE_LOST, message).not_applied()
 }
 
 /// Builds the next failure record, with the same backoff as a failed fetch.
-fn failure(before: Option<u32>, policy: &Policy, retry_after: Option<Millis>) -> FetchFailed {
+fn next_failure(before: Option<u32>, policy: &Policy, retry_after: Option<Millis>) -> FetchFailed {
     let count = before.unwrap_or(0).saturating_add(1);
     let delay = match before {
         Some(_) => policy.retry_delay(count, rand::random()),
@@ -596,7 +588,7 @@ mod tests {
     use super::*;
     use crate::error::Code;
 
-    fn wrong(change: impl FnOnce(&mut v1::GetRequest)) -> String {
+    fn invalid_field(change: impl FnOnce(&mut v1::GetRequest)) -> String {
         let mut request = v1::GetRequest {
             key: "k".into(),
             lease: true,
@@ -616,13 +608,22 @@ mod tests {
 
     #[test]
     fn invalid_lease_request_names_its_field() {
-        assert_eq!(wrong(|get| get.max_age = seconds(1)), "max_age");
-        assert_eq!(wrong(|get| get.only_if_cached = true), "only_if_cached");
-        assert_eq!(wrong(|get| get.no_cache = true), "no_cache");
-        assert_eq!(wrong(|get| get.lease_timeout = seconds(0)), "lease_timeout");
+        assert_eq!(invalid_field(|get| get.max_age = seconds(1)), "max_age");
+        assert_eq!(
+            invalid_field(|get| get.only_if_cached = true),
+            "only_if_cached"
+        );
+        assert_eq!(invalid_field(|get| get.no_cache = true), "no_cache");
+        assert_eq!(
+            invalid_field(|get| get.lease_timeout = seconds(0)),
+            "lease_timeout"
+        );
         let too_long = seconds(301);
-        assert_eq!(wrong(|get| get.lease_timeout = too_long), "lease_timeout");
-        assert_eq!(wrong(|get| get.key.clear()), "key");
+        assert_eq!(
+            invalid_field(|get| get.lease_timeout = too_long),
+            "lease_timeout"
+        );
+        assert_eq!(invalid_field(|get| get.key.clear()), "key");
     }
 
     #[test]
@@ -652,8 +653,8 @@ mod tests {
             ..Default::default()
         };
         let mut other = request.clone();
-        name_lease(&mut request);
-        name_lease(&mut other);
+        assign_lease_id(&mut request);
+        assign_lease_id(&mut other);
         assert_eq!(id(&request), id(&request));
         assert_ne!(id(&request), id(&other));
         assert!((1..=ID_MAX).contains(&id(&request)));

@@ -57,11 +57,11 @@ use crate::{error::Error, request::Answered};
 pub(crate) use self::router::tokens::ConcurrentWrites;
 pub use self::{facade::Cache, fanout::scan::ScanStream, watch::WatchStream};
 pub(crate) use self::{
-    fanout::{scan::cursor_under, stats::NodeFigures},
-    lease::name_lease,
+    fanout::{scan::cursor_under, stats::NodeStats},
+    lease::assign_lease_id,
     read::{Lookup, PendingRead, ReadBatch},
     txn::{ExpiryCondition, Speculation, Txn, TxnMark, TxnOp},
-    write::{Mutation, WriteOrder, Written, pause::WritePause},
+    write::{Mutation, WriteOrder, WriteResult, pause::WritePause},
 };
 
 /// How long a newly bootstrapped cluster may take to learn its members' feature level.

@@ -279,8 +279,8 @@ impl ManualRefresh {
         deadline: &Deadline,
     ) -> Result<RefreshTotals, Error> {
         let mut count = RefreshTotals::default();
-        let mut counted = self.keys(target.clone(), replicas);
-        while let Some(chunk) = counted.next().await? {
+        let mut keys = self.keys(target.clone(), replicas);
+        while let Some(chunk) = keys.next().await? {
             if deadline.has_passed() {
                 return Err(Error::deadline());
             }
@@ -333,12 +333,12 @@ impl ManualRefresh {
         self: &Arc<Self>,
         keys: Vec<Key>,
         deadline: &Deadline,
-        mut ended: impl FnMut((ShardId, FetchOutcome)),
+        mut on_outcome: impl FnMut((ShardId, FetchOutcome)),
     ) {
         let fetches = stream::iter(keys).map(|key| self.clone().refetch(key, deadline.clone()));
         let mut outcomes = fetches.buffer_unordered(FETCH_CONCURRENCY);
         while let Some(outcome) = outcomes.next().await {
-            ended(outcome);
+            on_outcome(outcome);
         }
     }
 

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{authorized, exchange::Exchange, routing, session::SessionTokens};
 use crate::{
     api::{authorization_of, dispatch::batch_get},
-    cache::{Cache, name_lease},
+    cache::{Cache, assign_lease_id},
     net::Caller,
     request::{ClientSession, Operations},
 };
@@ -69,7 +69,7 @@ impl CacheServer {
         let mut session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, mut request) = authorized(request)?;
         session.merge_into(&mut request.token);
-        name_lease(&mut request);
+        assign_lease_id(&mut request);
         let read = || self.cache.get(request.clone(), operation.call());
         let response = session.response(operation.run_read(read).await?);
         let keys = std::slice::from_ref(&request.key);

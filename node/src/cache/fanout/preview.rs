@@ -107,19 +107,19 @@ pub(super) async fn count_matches(
     request: &v1::PreviewRequest,
     deadline: &Deadline,
 ) -> Result<v1::PreviewResponse, Error> {
-    let previewed = PreviewTarget::try_from(request.target.clone())?;
+    let target = PreviewTarget::try_from(request.target.clone())?;
     let mut totals = v1::PreviewResponse::default();
     let now = replica.now();
-    let mut from = Some(previewed.prefix());
+    let mut from = Some(target.prefix());
     while let Some(next) = from {
         if deadline.has_passed() {
             return Err(Error::deadline());
         }
-        let chunk = previewed.chunk(replica, next).await;
+        let chunk = target.chunk(replica, next).await;
         let chunk = chunk.map_err(|error| Error::disk(&error))?;
         for (key, view) in &chunk.entries {
             let phase = view.phase(now);
-            if phase != Phase::Expired && previewed.has(key, view) {
+            if phase != Phase::Expired && target.has(key, view) {
                 count(&mut totals, key, view, phase);
             }
         }

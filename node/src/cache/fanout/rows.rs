@@ -191,7 +191,7 @@ impl ShardRows {
         let (range, options) = (query.range(from), query.options_after(earlier)?);
         let answer = query.fanout.query(route, &range, &options, &query.deadline);
         let mut answer = answer.await?;
-        answer.position = answer.position.and(earlier);
+        answer.position = answer.position.merge(earlier);
         answer.response.is_stale |= self.is_stale;
         if query.options.requirement == ReadRequirement::Everything {
             let confirmed = self.now(query);

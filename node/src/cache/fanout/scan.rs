@@ -181,7 +181,7 @@ impl ScanPage {
                 continue;
             }
             let heads = self.shards.iter().map(|shard| shard.rows.next());
-            let Some(first) = least(heads.map(|head| head.map(|key| &key[..]))) else {
+            let Some(first) = smallest_head(heads.map(|head| head.map(|key| &key[..]))) else {
                 return Ok(None);
             };
             let now = self.shards[first].now(&self.query);
@@ -338,7 +338,7 @@ fn decode_cursor(mut cursor: Bytes) -> Option<Bytes> {
 }
 
 /// Returns the index of the smallest key.
-fn least<'a>(heads: impl Iterator<Item = Option<&'a [u8]>>) -> Option<usize> {
+fn smallest_head<'a>(heads: impl Iterator<Item = Option<&'a [u8]>>) -> Option<usize> {
     heads
         .enumerate()
         .filter_map(|(shard, key)| Some((key?, shard)))
@@ -359,7 +359,7 @@ mod tests {
         check(request).map_err(|error| (error.code(), error.metadata("field").unwrap().to_owned()))
     }
 
-    fn mistake(field: &str) -> (Code, String) {
+    fn invalid_field(field: &str) -> (Code, String) {
         (Code::InvalidArgument, field.into())
     }
 
@@ -369,15 +369,15 @@ mod tests {
         assert_eq!(checked(|scan| scan.limit = 1000).unwrap().limit, 1000);
         assert_eq!(
             checked(|scan| scan.limit = 1001).unwrap_err(),
-            mistake("limit")
+            invalid_field("limit")
         );
         assert_eq!(
             checked(|scan| scan.consistency = 99).unwrap_err(),
-            mistake("consistency")
+            invalid_field("consistency")
         );
         assert_eq!(
             checked(|scan| scan.prefix = vec![0; 1025].into()).unwrap_err(),
-            mistake("prefix")
+            invalid_field("prefix")
         );
     }
 
@@ -396,9 +396,9 @@ mod tests {
             Bytes::from_static(b"\x01"),
             vec![1; 1027].into(),
         ] {
-            assert_eq!(from("", cursor).unwrap_err(), mistake("cursor"));
+            assert_eq!(from("", cursor).unwrap_err(), invalid_field("cursor"));
         }
-        assert_eq!(from("group/", ours).unwrap_err(), mistake("cursor"));
+        assert_eq!(from("group/", ours).unwrap_err(), invalid_field("cursor"));
     }
 
     #[test]
@@ -421,7 +421,7 @@ mod tests {
             let mut merged = Vec::new();
             loop {
                 let heads: Vec<Option<[u8; 2]>> = shards.iter().map(|shard| shard.first().map(|key| key.to_be_bytes())).collect();
-                let Some(shard) = least(heads.iter().map(|head| head.as_ref().map(|key| key.as_slice()))) else { break };
+                let Some(shard) = smallest_head(heads.iter().map(|head| head.as_ref().map(|key| key.as_slice()))) else { break };
                 merged.extend(shards[shard].pop_first());
             }
             prop_assert_eq!(merged, all);

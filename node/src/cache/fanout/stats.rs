@@ -1,4 +1,4 @@
-//! Counts the keys of a database, and collects the node's figures for Redis's INFO. Nothing here
+//! Counts the keys of a database, and collects the node's statistics for Redis's INFO. Nothing here
 //! needs a quorum, counts as a read or starts a fetch.
 
 use std::time::Duration;
@@ -38,8 +38,8 @@ pub(crate) struct DatabaseSize(pub(crate) u64);
 
 impl Answered for DatabaseSize {}
 
-/// Figures that a node knows without reading its storage.
-pub(crate) struct NodeFigures {
+/// Statistics that a node knows without reading its storage.
+pub(crate) struct NodeStats {
     /// The cluster time, or the wall clock before the shards are open.
     pub(crate) now: Millis,
     /// Whether the shards are not open yet. A replica that is catching up forwards its reads.
@@ -70,14 +70,14 @@ impl Cache {
             ..Default::default()
         })?;
         self.router().require_peers()?;
-        let (fanout, counting) = (self.fanout(), Query::CountKeys(CountKeys::default()));
-        let counters = fanout.query_all(shards, &counting, &options, deadline);
+        let (fanout, query) = (self.fanout(), Query::CountKeys(CountKeys::default()));
+        let counters = fanout.query_all(shards, &query, &options, deadline);
         let counters = counters.await?;
         let total = total_count(&counters, database);
         let mut scans = Vec::new();
         if total.is_none_or(|total| total.keys <= SCANNED_KEYS_MAX) {
-            let scanning = Query::CountLiveKeys(database.number().into());
-            let counts = fanout.query_all(shards, &scanning, &options, deadline);
+            let query = Query::CountLiveKeys(database.number().into());
+            let counts = fanout.query_all(shards, &query, &options, deadline);
             scans = counts.await?;
         }
         let mut size = 0;
@@ -113,11 +113,11 @@ impl Cache {
             .collect()
     }
 
-    pub(crate) fn node_figures(&self, database: Database) -> NodeFigures {
+    pub(crate) fn node_stats(&self, database: Database) -> NodeStats {
         let router = self.router();
         let (first, held) = (router.first(), router.held());
         let voters = router.data_routes().unwrap_or_default().iter().map(voters);
-        NodeFigures {
+        NodeStats {
             now: first.map_or_else(|| router.clock().wall_ms(), |first| first.now()),
             is_loading: first.is_none(),
             is_durable: router.is_durable(),

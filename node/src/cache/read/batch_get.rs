@@ -223,11 +223,11 @@ mod tests {
                 .err()
                 .map(|error| (error.code(), error.metadata("field").map(str::to_owned)))
         };
-        let mistake = Some((Code::InvalidArgument, Some("keys".to_owned())));
-        assert_eq!(checked(0), mistake);
+        let invalid = Some((Code::InvalidArgument, Some("keys".to_owned())));
+        assert_eq!(checked(0), invalid);
         assert_eq!(checked(1), None);
         assert_eq!(checked(1000), None);
-        assert_eq!(checked(1001), mistake);
+        assert_eq!(checked(1001), invalid);
     }
 
     #[test]

@@ -157,14 +157,14 @@ impl ConsistencyGate {
         options: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
-        let mut patience = self.settings.session_wait;
-        let waits = match &options.requirement {
+        let mut timeout = self.settings.session_wait;
+        let wait_timer = match &options.requirement {
             ReadRequirement::Anything => return Ok(()),
             ReadRequirement::Token(token)
                 if token.revision(replica.shard()) > replica.applied().revision =>
             {
                 if is_replaying(replica) {
-                    patience = Duration::ZERO;
+                    timeout = Duration::ZERO;
                 }
                 Some(self.start_wait("token"))
             }
@@ -175,8 +175,8 @@ impl ConsistencyGate {
             }
         };
         replica
-            .wait_until_seen(&options.requirement, patience, deadline)
-            .instrument(waits.as_ref().map_or_else(Span::none, Waiting::span))
+            .wait_until_seen(&options.requirement, timeout, deadline)
+            .instrument(wait_timer.as_ref().map_or_else(Span::none, Waiting::span))
             .await
     }
 
@@ -240,10 +240,10 @@ impl ConsistencyGate {
         let request = options.peer_request(keys.iter().map(|key| key.as_bytes().clone()).collect());
         let may_be_ignored = replica.feature_level() < READ_OPTIONS_SINCE_LEVEL;
         let sent = self.router.clock().monotonic();
-        let waits = self.start_wait("forwarded");
+        let wait_timer = self.start_wait("forwarded");
         let response = peers
             .call(header, deadline, request)
-            .instrument(waits.span())
+            .instrument(wait_timer.span())
             .await
             .map_err(|error| match error {
                 CallError::Timeout => Error::deadline(),

@@ -263,7 +263,7 @@ fn bound(max_staleness: Option<prost_types::Duration>) -> Result<Duration, Error
             "max_staleness",
             "must be greater than 0; use LINEARIZABLE consistency to see every write",
         )),
-        most => Ok(Duration::from_millis(most)),
+        limit => Ok(Duration::from_millis(limit)),
     }
 }
 
@@ -366,7 +366,7 @@ mod tests {
             requirement(bounded(0, 1)),
             ReadRequirement::Within(Duration::from_millis(1))
         );
-        let wrong = (Code::InvalidArgument, Some("max_staleness".to_owned()));
+        let expected = (Code::InvalidArgument, Some("max_staleness".to_owned()));
         let unbounded = ConsistencyParams {
             max_staleness: None,
             ..bounded(1, 0)
@@ -376,7 +376,7 @@ mod tests {
             ..bounded(1, 0)
         };
         for params in [bounded(0, 0), bounded(-1, 0), unbounded, of_session] {
-            assert_eq!(checked(params.clone()).unwrap_err(), wrong, "{params:?}");
+            assert_eq!(checked(params.clone()).unwrap_err(), expected, "{params:?}");
         }
     }
 
@@ -391,7 +391,7 @@ mod tests {
             checked(params).map(|options| options.allows_stale)
         };
         assert_eq!(serve(Consistency::Session), Ok(true));
-        let wrong = (Code::InvalidArgument, Some("on_behind".to_owned()));
-        assert_eq!(serve(Consistency::Linearizable), Err(wrong));
+        let expected = (Code::InvalidArgument, Some("on_behind".to_owned()));
+        assert_eq!(serve(Consistency::Linearizable), Err(expected));
     }
 }

@@ -74,8 +74,6 @@ pub(super) struct RemoteBatch<'a> {
     call: &'a Call,
 }
 
-// ---- the receiving node ----
-
 part! {
     /// Has holders answer the reads of shards that this node does not hold.
     pub(crate) struct RemoteReads {
@@ -338,8 +336,6 @@ fn provenance_of(answer: &RelayedAnswer) -> Provenance {
     };
     Provenance::Upstream(reason, status)
 }
-
-// ---- the holder ----
 
 /// Builds a holder's response to a Get. A large value is held back only if reading it again has no effect.
 pub(in crate::cache) fn relayed_answer(

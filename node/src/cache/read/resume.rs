@@ -21,10 +21,10 @@ use super::{
     remote::RemoteGet,
     session::reflects_replica,
     storage::StorageRead,
-    wait::{KeyRead, Resolved},
+    wait::{KeyRead, WaitResult},
 };
 use crate::{
-    cache::{name_lease, relay::while_in_service, router::tokens::ConcurrentWrites},
+    cache::{assign_lease_id, relay::while_in_service, router::tokens::ConcurrentWrites},
     error::Error,
     policy::rules::Rules,
     request::Call,
@@ -88,7 +88,7 @@ impl ReadPath {
     ) -> Result<v1::GetResponse, Error> {
         let mut request = request.clone();
         // Another replica must recognize a lease that the first one acquired.
-        name_lease(&mut request);
+        assign_lease_id(&mut request);
         if let Some(response) = self.leases.get(&request, &call.deadline).await? {
             return Ok(response);
         }
@@ -332,14 +332,14 @@ impl ReadPath {
         let resolved = join_all(waits).await;
         for (index, changed, resolved) in resolved {
             let result = resolved.and_then(|(resolved, provenance)| match resolved {
-                Resolved::Local(answer) => {
+                WaitResult::Local(answer) => {
                     if reflects_replica(&answer) {
                         // The disk has a write a moment before memory does.
                         shard.require(changed.max(answer.version));
                     }
                     Ok((answer, provenance))
                 }
-                Resolved::Leader(response) => {
+                WaitResult::Leader(response) => {
                     shard.local_keys -= 1;
                     let mut answers = shard.take_forwarded(response, provenance);
                     answers.pop().ok_or_else(missing_result)?

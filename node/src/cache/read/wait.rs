@@ -53,7 +53,7 @@ pub(super) struct KeyRead<'a> {
 }
 
 /// The result of a read that waited for an upstream.
-pub(super) enum Resolved {
+pub(super) enum WaitResult {
     Local(v1::Answer),
     /// The leader answered, because this replica lags or has other policies.
     Leader(v1::BatchGetResponse),
@@ -108,7 +108,7 @@ impl KeyRead<'_> {
         &self,
         wait: Wait,
         reason: ForwardReason,
-    ) -> Result<(Resolved, Provenance), Error> {
+    ) -> Result<(WaitResult, Provenance), Error> {
         let (key, policy) = (self.key, self.rules.policy(self.key));
         let mut outcome = Box::pin(self.wait(wait, policy)).await?;
         // If the overlay has kept the value, its entry has the age and the lifetime.
@@ -154,9 +154,9 @@ impl KeyRead<'_> {
             }
             WaitOutcome::Absent => answer::miss(self.evaluator.absent_upstream_status(key, policy)),
             WaitOutcome::NoUpstream => answer::miss(UpstreamStatus::default()),
-            WaitOutcome::Leader(response) => return Ok((Resolved::Leader(response), provenance)),
+            WaitOutcome::Leader(response) => return Ok((WaitResult::Leader(response), provenance)),
         };
-        Ok((Resolved::Local(answer), provenance))
+        Ok((WaitResult::Local(answer), provenance))
     }
 
     async fn wait(&self, wait: Wait, policy: Option<&Policy>) -> Result<WaitOutcome, Error> {
@@ -271,10 +271,10 @@ impl KeyRead<'_> {
             return Ok(WaitOutcome::Stored(old, FetchStatus::Skipped));
         }
         let began = self.replica.now();
-        let waits = self.gate.start_wait("soft_timeout");
+        let wait_timer = self.gate.start_wait("soft_timeout");
         let wait_deadline = self.deadline.at_most(policy.soft_timeout);
         let fetch = self.fetch(policy, Need::IfDue, &wait_deadline);
-        let FetchReport { outcome, times } = fetch.instrument(waits.span()).await;
+        let FetchReport { outcome, times } = fetch.instrument(wait_timer.span()).await;
         let failure = FetchStatus::of_fallback(&outcome, began);
         let is_committed = matches!(outcome, FetchOutcome::Committed { .. });
         permit.ended(matches!(
@@ -328,7 +328,7 @@ impl KeyRead<'_> {
         policy: &Policy,
         required: &FetchRequirement,
     ) -> Result<WaitOutcome, Error> {
-        let waits = self.gate.start_wait("miss");
+        let wait_timer = self.gate.start_wait("miss");
         let start = WaitStart {
             time: self.replica.now(),
             monotonic: self.router.clock().monotonic(),
@@ -341,7 +341,7 @@ impl KeyRead<'_> {
         let mut need = required.need;
         for _ in 0..FETCHES_MAX {
             let fetch = self.fetch_recent(policy, need, start, &wait_deadline);
-            let FetchReport { outcome, times } = fetch.instrument(waits.span()).await;
+            let FetchReport { outcome, times } = fetch.instrument(wait_timer.span()).await;
             let revision = match outcome {
                 FetchOutcome::Committed { revision } => revision,
                 FetchOutcome::Unstored {

@@ -25,7 +25,7 @@ use holdfast_proto::{
 use holdfast_raft::{CallError, Deadline, Replica, Route, Routed};
 use tonic::Status;
 
-pub(crate) use self::serve::{PendingCall, Relayed, error_reply};
+pub(crate) use self::serve::{CallProgress, PendingCall, error_reply};
 use self::stream::HolderStreams;
 use super::router::Router;
 use crate::{
@@ -83,11 +83,13 @@ impl Relay {
             // A local replica serves from memory even after the deadline.
             if route.local().is_none() {
                 let mut untried = route.holders().len();
-                let asked = route.ask(deadline, |holder| {
+                let routed = route.ask(deadline, |holder| {
                     untried = untried.saturating_sub(1);
                     self.ask_holder(holder, &call, untried > 0, deadline)
                 });
-                if let Routed::Remote(reply) = asked.await.map_err(|why| no_holder(route, why))? {
+                if let Routed::Remote(reply) =
+                    routed.await.map_err(|cause| no_holder(route, cause))?
+                {
                     note_upstream_waits(reply.upstream_waits);
                     return Ok(reply);
                 }
@@ -144,7 +146,7 @@ impl Relay {
             .streams
             .call(&self.router, holder, call.clone(), deadline);
         let reply = reply.await?;
-        let why = match &reply.response {
+        let cause = match &reply.response {
             Some(Response::NotHeld(_)) => "it no longer serves the shard",
             Some(Response::Error(error)) if error.reason == reason::NOT_READY => &error.message,
             // Another replica may be far enough, even without a leader.
@@ -153,7 +155,7 @@ impl Relay {
             }
             _ => return Ok(reply),
         };
-        Err(CallError::Refused(Status::unavailable(why)))
+        Err(CallError::Refused(Status::unavailable(cause)))
     }
 }
 
@@ -165,7 +167,7 @@ pub(crate) async fn while_in_service<T>(
 ) -> Option<T> {
     tokio::select! {
         biased;
-        done = work => replica.is_in_service().then_some(done),
+        output = work => replica.is_in_service().then_some(output),
         () = replica.withdrawn() => None,
     }
 }
@@ -178,15 +180,15 @@ pub(super) fn response_of(reply: KeyReply) -> Result<Response, Error> {
 }
 
 pub(super) fn unexpected_response() -> Error {
-    let what = "a holder of the key's shard returned an unexpected response";
-    Error::internal(what, "it does not match the request")
+    let message = "a holder of the key's shard returned an unexpected response";
+    Error::internal(message, "it does not match the request")
 }
 
-pub(super) fn no_holder(route: &Route, why: CallError) -> Error {
-    if matches!(why, CallError::Timeout) {
+pub(super) fn no_holder(route: &Route, cause: CallError) -> Error {
+    if matches!(cause, CallError::Timeout) {
         return Error::deadline();
     }
     let shard = route.shard();
-    let message = format!("no node that holds shard {shard} can serve it; retry later ({why})");
+    let message = format!("no node that holds shard {shard} can serve it; retry later ({cause})");
     super::with_leaderless(Error::new(reason::NO_LEADER, message), route.cut_off_for())
 }

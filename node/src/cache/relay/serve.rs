@@ -25,7 +25,7 @@ use crate::{
     clippy::large_enum_variant,
     reason = "a box would cost every hit an allocation"
 )]
-pub(crate) enum Relayed {
+pub(crate) enum CallProgress {
     Ready(KeyReply),
     Pending(Box<PendingCall>),
 }
@@ -39,7 +39,7 @@ pub(crate) struct PendingCall {
 
 impl Cache {
     /// Answers a call from another node, unless it has to wait. The calls of a message share `batch`.
-    pub(crate) fn begin_relayed(&self, batch: &mut ReadBatch, call: KeyCall) -> Relayed {
+    pub(crate) fn begin_relayed(&self, batch: &mut ReadBatch, call: KeyCall) -> CallProgress {
         let response = match &call.request {
             Some(Request::Get(
                 get @ RelayedGet {
@@ -56,7 +56,7 @@ impl Cache {
                     Ok(Lookup::Pending(PendingRead::Remote(_))) => Ok(Response::NotHeld(true)),
                     Ok(Lookup::Pending(read)) => {
                         let read = Some(read);
-                        return Relayed::Pending(Box::new(PendingCall { call, read }));
+                        return CallProgress::Pending(Box::new(PendingCall { call, read }));
                     }
                     Err(error) => Err(error),
                 }
@@ -69,9 +69,9 @@ impl Cache {
                 let why = "this replica has not caught up with its leader";
                 Err(Error::not_ready(Some(why.to_owned())))
             }
-            _ => return Relayed::Pending(Box::new(call.into())),
+            _ => return CallProgress::Pending(Box::new(call.into())),
         };
-        Relayed::Ready(reply(call.id, response))
+        CallProgress::Ready(reply(call.id, response))
     }
 
     async fn serve_call(&self, replica: &Replica, pending: PendingCall, call: &Call) -> KeyReply {
@@ -120,7 +120,6 @@ impl Cache {
             }
         };
         let result = ProxyCall::scope(proxy.clone(), Box::pin(read)).await;
-
         let has_failed = proxy.is_some() && result.is_err();
         let error_response = has_failed.then(|| self.remote().proxy_error(&request.key));
         let private_response = proxy.and_then(|proxy| proxy.take_private_response());

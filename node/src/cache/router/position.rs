@@ -29,7 +29,7 @@ impl ShardPosition {
     }
 
     /// Returns the position of two reads of a shard together. They may come from different replicas.
-    pub(in crate::cache) fn and(self, other: Self) -> Self {
+    pub(in crate::cache) fn merge(self, other: Self) -> Self {
         let times = self.read.current_at.zip(other.read.current_at);
         Self {
             shard: self.shard,
@@ -130,10 +130,10 @@ mod tests {
             },
             visible,
         };
-        let both = position(10, Some(5), 12).and(position(8, Some(7), 9));
+        let both = position(10, Some(5), 12).merge(position(8, Some(7), 9));
         assert_eq!((both.read.revision, both.visible), (8, 12));
         assert_eq!(both.read.current_at, Some(Duration::from_secs(5)));
-        assert_eq!(both.and(position(20, None, 20)).read.current_at, None);
+        assert_eq!(both.merge(position(20, None, 20)).read.current_at, None);
     }
 
     #[test]

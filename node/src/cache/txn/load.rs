@@ -89,9 +89,9 @@ async fn wait_for_session(
     token: &[u8],
     deadline: &Deadline,
 ) -> Result<(), Error> {
-    let caught_up_by = deadline.at_most(CATCH_UP_TIMEOUT);
+    let catch_up_deadline = deadline.at_most(CATCH_UP_TIMEOUT);
     while replica.must_catch_up() {
-        if caught_up_by.has_passed() {
+        if catch_up_deadline.has_passed() {
             return Err(not_caught_up());
         }
         tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;

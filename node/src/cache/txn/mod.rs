@@ -257,8 +257,8 @@ impl TxnOp {
                 (None, None)
             }
         };
-        let named = first.into_iter().chain(second);
-        named.chain(sets.iter().map(|set| &set.key))
+        let own_keys = first.into_iter().chain(second);
+        own_keys.chain(sets.iter().map(|set| &set.key))
     }
 
     pub(crate) fn is_write(&self) -> bool {

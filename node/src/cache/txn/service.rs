@@ -12,7 +12,7 @@ use prost::Message as _;
 
 use super::{ExpiryCondition, Txn, TxnOp, resolve::check_items};
 use crate::{
-    cache::{Acknowledged, Cache, Mutation, Written},
+    cache::{Acknowledged, Cache, Mutation, WriteResult},
     error::Error,
     request::Call,
 };
@@ -119,9 +119,9 @@ impl Cache {
         framing.saturating_add(values).min(CLIENT_MESSAGE_BYTES_MAX)
     }
 
-    async fn commit_txn(&self, txn: Txn, call: &Call) -> Result<(TxnOutcome, Written), Error> {
+    async fn commit_txn(&self, txn: Txn, call: &Call) -> Result<(TxnOutcome, WriteResult), Error> {
         let txn = Mutation::Txn(Box::new(txn));
-        let mut written: Written = self.writes().write_one(txn, call).await?;
+        let mut written: WriteResult = self.writes().write_one(txn, call).await?;
         let outcome = written.txn.take().ok_or_else(reused_request_id)?;
         Ok((outcome, written))
     }

@@ -174,8 +174,8 @@ impl Speculation {
         for op in &ops {
             records.push(resolve::operation(op.clone(), &self.rules, self.now)?);
             if !op.keys().all(|key| self.is_loaded(key)) {
-                let what = "an operation ran before its key was loaded";
-                return Err(Error::internal(what, "the key is missing"));
+                let message = "an operation ran before its key was loaded";
+                return Err(Error::internal(message, "the key is missing"));
             }
         }
         let start = self.savepoint();

@@ -11,8 +11,8 @@ use holdfast_proto::{Revision, ShardId, Token, peer::WatchCursor, reason};
 use holdfast_raft::{Deadline, Route};
 
 use super::{
-    Source, Watch,
-    local::{Refusal, ShardWatch},
+    EventSource, Watch,
+    local::{ResumeError, ShardWatch},
     relay::RelayedShards,
 };
 use crate::error::{Code, Error};
@@ -28,9 +28,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The outcome of asking one node for some shards.
 #[derive(Default)]
-pub(super) struct Opened {
-    pub(super) sources: Vec<Source>,
-    pub(super) refusals: Vec<(ShardId, Refusal)>,
+pub(super) struct OpenResult {
+    pub(super) sources: Vec<EventSource>,
+    pub(super) refusals: Vec<(ShardId, ResumeError)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,7 +41,7 @@ enum Holder {
 
 /// One round of the search for a shard's source.
 #[derive(Default)]
-struct Search {
+struct SourceSearch {
     cursor: WatchCursor,
     asked: Vec<Holder>,
     /// The start of the longest history among the holders whose history is too short.
@@ -70,31 +70,35 @@ impl Watch {
     }
 
     /// Opens the shards on this node's replicas.
-    pub(super) async fn open_local(&self, cursors: &[WatchCursor], deadline: &Deadline) -> Opened {
+    pub(super) async fn open_local(
+        &self,
+        cursors: &[WatchCursor],
+        deadline: &Deadline,
+    ) -> OpenResult {
         let mut opening = Vec::with_capacity(cursors.len());
         for cursor in cursors {
             opening.push(ShardWatch::open(self, cursor, deadline));
         }
-        let mut opened = Opened::default();
+        let mut opened = OpenResult::default();
         for (result, cursor) in join_all(opening).await.into_iter().zip(cursors) {
             match result {
-                Ok(shard) => opened.sources.push(Source::Local(shard)),
+                Ok(shard) => opened.sources.push(EventSource::Local(shard)),
                 Err(refusal) => opened.refusals.push((cursor.shard, refusal)),
             }
         }
         opened
     }
 
-    /// Gives every shard a source. Asks the holders again and again for up to `patience`.
+    /// Gives every shard a source. Asks the holders again and again for up to `timeout`.
     async fn attach(
         &mut self,
         cursors: Vec<WatchCursor>,
-        patience: Duration,
+        timeout: Duration,
         deadline: &Deadline,
     ) -> Result<(), Error> {
         let (retries, history_retries) =
-            (deadline.at_most(patience), deadline.at_most(SEARCH_TIMEOUT));
-        let mut searches: BTreeMap<_, _> = cursors.into_iter().map(Search::entry).collect();
+            (deadline.at_most(timeout), deadline.at_most(SEARCH_TIMEOUT));
+        let mut searches: BTreeMap<_, _> = cursors.into_iter().map(SourceSearch::entry).collect();
         loop {
             self.check_can_continue()?;
             let requests = self.next_requests(&mut searches);
@@ -112,7 +116,7 @@ impl Watch {
             if !is_last_round && !deadline.has_passed() {
                 continue;
             }
-            let is_compacted = |search: &Search| {
+            let is_compacted = |search: &SourceSearch| {
                 search.oldest.is_some() && (search.error.is_none() || history_retries.has_passed())
             };
             if is_last_round && searches.values().any(is_compacted) {
@@ -125,7 +129,7 @@ impl Watch {
             }
             tokio::time::sleep(RETRY_PAUSE).await;
             let cursors = searches.into_values().map(|search| search.cursor);
-            searches = cursors.map(Search::entry).collect();
+            searches = cursors.map(SourceSearch::entry).collect();
         }
     }
 
@@ -133,7 +137,7 @@ impl Watch {
     /// new stream for all of them.
     fn next_requests(
         &mut self,
-        searches: &mut BTreeMap<ShardId, Search>,
+        searches: &mut BTreeMap<ShardId, SourceSearch>,
     ) -> BTreeMap<Holder, Vec<WatchCursor>> {
         let mut requests: BTreeMap<Holder, Vec<WatchCursor>> = BTreeMap::new();
         for (&shard, search) in searches.iter_mut() {
@@ -144,7 +148,7 @@ impl Watch {
             }
         }
         self.sources.retain(|source| {
-            let Source::Relayed(relay) = source else {
+            let EventSource::Relayed(relay) = source else {
                 return true;
             };
             let holder = Holder::Peer(relay.holder());
@@ -153,7 +157,7 @@ impl Watch {
             };
             for progress in source.progress() {
                 cursors.push(progress.cursor.clone());
-                let (shard, mut search) = Search::entry(progress.cursor);
+                let (shard, mut search) = SourceSearch::entry(progress.cursor);
                 search.asked.push(holder);
                 searches.insert(shard, search);
             }
@@ -162,7 +166,12 @@ impl Watch {
         requests
     }
 
-    async fn open(&self, holder: Holder, cursors: &[WatchCursor], deadline: &Deadline) -> Opened {
+    async fn open(
+        &self,
+        holder: Holder,
+        cursors: &[WatchCursor],
+        deadline: &Deadline,
+    ) -> OpenResult {
         let attempt = deadline.at_most(OPEN_TIMEOUT);
         match holder {
             Holder::Local if self.watches.router.is_placed() => {
@@ -176,10 +185,10 @@ impl Watch {
     /// Adds a node's sources to the watch. Fails on a refusal that every holder would repeat.
     fn record(
         &mut self,
-        opened: Opened,
-        searches: &mut BTreeMap<ShardId, Search>,
+        opened: OpenResult,
+        searches: &mut BTreeMap<ShardId, SourceSearch>,
     ) -> Result<(), Error> {
-        for progress in opened.sources.iter().flat_map(Source::progress) {
+        for progress in opened.sources.iter().flat_map(EventSource::progress) {
             searches.remove(&progress.cursor.shard);
         }
         self.sources.extend(opened.sources);
@@ -188,23 +197,23 @@ impl Watch {
                 continue;
             };
             match refusal {
-                Refusal::Compacted(oldest) => {
+                ResumeError::Compacted(oldest) => {
                     search.oldest = Some(oldest.min(search.oldest.unwrap_or(oldest)));
                 }
-                Refusal::Failed(error)
+                ResumeError::Failed(error)
                     if self.watches.router.is_placed()
                         && matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) =>
                 {
                     search.error = Some(error);
                 }
-                Refusal::Failed(error) => return Err(error),
+                ResumeError::Failed(error) => return Err(error),
             }
         }
         Ok(())
     }
 
     /// Returns the error for a history that is too short, with the oldest token that a watch can start at.
-    fn compacted(&self, searches: &BTreeMap<ShardId, Search>) -> Result<Error, Error> {
+    fn compacted(&self, searches: &BTreeMap<ShardId, SourceSearch>) -> Result<Error, Error> {
         let mut oldest = Token::new(self.watches.router.require_peers()?.identity().epoch);
         for progress in self.progress() {
             oldest.see(progress.cursor.shard, progress.cursor.after());
@@ -212,19 +221,20 @@ impl Watch {
         for (&shard, search) in searches {
             oldest.see(shard, search.oldest.unwrap_or(search.cursor.after()));
         }
-        let who = if self.watches.router.is_placed() {
+        let subject = if self.watches.router.is_placed() {
             "no holder still retains"
         } else {
             "this node no longer retains"
         };
-        let message = format!("{who} all changes after the token; start a new watch without it");
+        let message =
+            format!("{subject} all changes after the token; start a new watch without it");
         Ok(Error::new(reason::COMPACTED, message)
             .with(reason::FIELD, "token")
             .with(reason::OLDEST, URL_SAFE_NO_PAD.encode(oldest.encode())))
     }
 }
 
-impl Search {
+impl SourceSearch {
     fn entry(cursor: WatchCursor) -> (ShardId, Self) {
         let search = Self {
             cursor,

@@ -225,17 +225,17 @@ impl Watcher {
 
 /// Removes `id`, and returns whether it was the last watcher of that entry.
 fn remove_from<T: Hash + Eq>(
-    by: &mut HashMap<T, HashSet<WatcherId>>,
-    what: &T,
+    index: &mut HashMap<T, HashSet<WatcherId>>,
+    name: &T,
     id: WatcherId,
 ) -> bool {
-    let Some(ids) = by.get_mut(what) else {
+    let Some(ids) = index.get_mut(name) else {
         return false;
     };
     ids.remove(&id);
     let is_last = ids.is_empty();
     if is_last {
-        by.remove(what);
+        index.remove(name);
     }
     is_last
 }
@@ -280,14 +280,14 @@ mod tests {
             interests.mark_affected(&barrier(revision), is_key, &mut woken);
         }
         assert_eq!(woken.len(), 1);
-        let news = |first| PendingChanges {
+        let pending = |first| PendingChanges {
             first,
             dispatched: 2,
             is_replaced: false,
         };
-        assert_eq!(interests.take_pending(prefix), news(None));
-        assert_eq!(interests.take_pending(key), news(Some(1)));
-        assert_eq!(interests.take_pending(key), news(None));
+        assert_eq!(interests.take_pending(prefix), pending(None));
+        assert_eq!(interests.take_pending(key), pending(Some(1)));
+        assert_eq!(interests.take_pending(key), pending(None));
         interests.mark_affected(&barrier(3), is_key, &mut woken);
         assert_eq!(
             (woken.len(), interests.take_pending(key).first),

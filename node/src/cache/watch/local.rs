@@ -49,13 +49,13 @@ pub(super) struct ShardProgress {
 
 /// Why a replica cannot continue from a cursor.
 #[derive(Clone)]
-pub(super) enum Refusal {
+pub(super) enum ResumeError {
     /// It retains only the changes after this revision.
     Compacted(Revision),
     Failed(Error),
 }
 
-impl From<Error> for Refusal {
+impl From<Error> for ResumeError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
@@ -67,7 +67,7 @@ impl ShardWatch {
         watch: &Watch,
         cursor: &WatchCursor,
         deadline: &Deadline,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, ResumeError> {
         let (watches, gate, shard) = (&watch.watches, &watch.watches.gate, cursor.shard);
         let replica = watches.router.route_to(shard).and_then(Route::local);
         let replica = replica.ok_or_else(|| Error::not_here(shard))?.into_owned();
@@ -94,12 +94,11 @@ impl ShardWatch {
             .after
             .map_or(StartPosition::Now, StartPosition::After);
         let target = watch.filter.target.clone();
-        let changes = watches
-            .dispatcher
-            .watch(&replica, target, start, &watch.wake);
+        let (dispatcher, wake) = (&watches.dispatcher, &watch.wake);
+        let changes = dispatcher.watch(&replica, target, start, wake);
         let first_state = || RowBuffer::at(cursor.first_state_from.clone());
         Ok(Self {
-            changes: changes.map_err(|compacted| Refusal::Compacted(compacted.oldest))?,
+            changes: changes.map_err(|compacted| ResumeError::Compacted(compacted.oldest))?,
             first_state: cursor.in_first_state.then(first_state),
             keys_sent: usize::try_from(cursor.keys_sent).unwrap_or(usize::MAX),
             read_position: replica.standing(),

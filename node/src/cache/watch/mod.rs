@@ -75,8 +75,8 @@ struct Watch {
     watches: Arc<Watches>,
     params: WatchParams,
     filter: EventFilter,
-    consumer: Consumer,
-    sources: Vec<Source>,
+    consumer: WatchConsumer,
+    sources: Vec<EventSource>,
     /// The shards whose source has failed.
     detached: Vec<ShardProgress>,
     /// The source that goes first in the next message, so that a busy one cannot starve the others.
@@ -91,7 +91,7 @@ struct Watch {
 
 /// Who receives the messages of a watch.
 #[derive(Clone)]
-enum Consumer {
+enum WatchConsumer {
     Client(Call),
     /// The client's node, which filters the events, and replaces this node if it fails.
     Peer {
@@ -100,7 +100,7 @@ enum Consumer {
 }
 
 /// Where the events of some shards come from.
-enum Source {
+enum EventSource {
     Local(ShardWatch),
     Relayed(RelayedShards),
 }
@@ -151,7 +151,7 @@ impl Watches {
         };
         let cursors = routes.iter().map(|route| params.start(route.shard()));
         let cursors = cursors.collect();
-        let mut watch = Watch::new(self.clone(), params, Consumer::Client(call.clone()));
+        let mut watch = Watch::new(self.clone(), params, WatchConsumer::Client(call.clone()));
         watch.begin(cursors, &call.deadline).await?;
         let messages = stream::unfold(Some(watch), |watch| async {
             let mut watch = watch?;
@@ -198,11 +198,11 @@ impl WatchParams {
 
 impl Watch {
     /// Creates a watch that has no sources yet.
-    fn new(watches: Arc<Watches>, params: WatchParams, consumer: Consumer) -> Self {
+    fn new(watches: Arc<Watches>, params: WatchParams, consumer: WatchConsumer) -> Self {
         let (principal, until_access_changes) = match &consumer {
-            Consumer::Client(call) => (call.principal().clone(), call.until_access_changes()),
+            WatchConsumer::Client(call) => (call.principal().clone(), call.until_access_changes()),
             // The default principal may read everything.
-            Consumer::Peer { .. } => (Arc::default(), None),
+            WatchConsumer::Peer { .. } => (Arc::default(), None),
         };
         Self {
             filter: EventFilter {
@@ -247,10 +247,7 @@ impl Watch {
             if !self.detached.is_empty() {
                 continue;
             }
-            let (stopping, access) = (
-                self.watches.dispatcher.stopping(),
-                &self.until_access_changes,
-            );
+            let (stopping, access) = (self.watches.stopping(), &self.until_access_changes);
             tokio::select! {
                 () = self.wake.notified() => {}
                 () = &mut progress => return Ok(batch),
@@ -266,11 +263,11 @@ impl Watch {
         for n in 0..self.sources.len() {
             let turn = (self.turn + n) % self.sources.len();
             let has_room = match &mut self.sources[turn] {
-                Source::Local(shard) => {
+                EventSource::Local(shard) => {
                     let collected = shard.collect_events(&self.filter, &mut batch).await;
                     collected.map(|()| true)
                 }
-                Source::Relayed(relay) => relay.collect_events(&self.filter, &mut batch),
+                EventSource::Relayed(relay) => relay.collect_events(&self.filter, &mut batch),
             };
             match has_room {
                 Ok(true) if !batch.is_full() => continue,
@@ -300,7 +297,7 @@ impl Watch {
     ) -> Result<(), Error> {
         let mut index = 0;
         while let Some(source) = self.sources.get_mut(index) {
-            if let Source::Local(shard) = source
+            if let EventSource::Local(shard) = source
                 && let Err(error) = check(shard, &self.watches.router)
             {
                 self.detach(index, error)?;
@@ -313,7 +310,7 @@ impl Watch {
 
     /// Removes a source that has failed. Returns its error if no other holder can take its place.
     fn detach(&mut self, index: usize, error: Error) -> Result<(), Error> {
-        let can_resume = matches!(self.consumer, Consumer::Client(_))
+        let can_resume = matches!(self.consumer, WatchConsumer::Client(_))
             && self.watches.router.is_placed()
             && error.code() == Code::Unavailable;
         if !can_resume {
@@ -327,15 +324,15 @@ impl Watch {
 
     /// Returns the progress in every shard, after the events that have been collected.
     fn progress(&self) -> impl Iterator<Item = ShardProgress> {
-        let attached = self.sources.iter().flat_map(Source::progress);
+        let attached = self.sources.iter().flat_map(EventSource::progress);
         attached.chain(self.detached.iter().cloned())
     }
 
     /// Returns the replica whose role and clock the messages report.
     fn reporting_replica(&self) -> Option<&Replica> {
         match self.sources.first() {
-            Some(Source::Local(shard)) => Some(shard.replica()),
-            Some(Source::Relayed(_)) | None => self.watches.router.first_replica(),
+            Some(EventSource::Local(shard)) => Some(shard.replica()),
+            Some(EventSource::Relayed(_)) | None => self.watches.router.first_replica(),
         }
     }
 
@@ -373,7 +370,7 @@ impl Watch {
     }
 }
 
-impl Consumer {
+impl WatchConsumer {
     /// Returns whether the watch buffers of the client's node are busy.
     fn is_busy(&self) -> bool {
         match self {
@@ -383,7 +380,7 @@ impl Consumer {
     }
 }
 
-impl Source {
+impl EventSource {
     fn progress(&self) -> impl Iterator<Item = ShardProgress> {
         let (local, relayed) = match self {
             Self::Local(shard) => (Some(shard.progress()), &[][..]),

@@ -20,11 +20,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::{
-    Consumer, Source, Watch,
-    attach::Opened,
+    EventSource, Watch, WatchConsumer,
+    attach::OpenResult,
     events::{EventBatch, EventFilter},
     holders::HolderLink,
-    local::{Refusal, ShardProgress},
+    local::{ResumeError, ShardProgress},
 };
 use crate::{
     cache::{
@@ -78,33 +78,34 @@ impl RelayedShards {
         holder: u64,
         cursors: &[WatchCursor],
         deadline: &Deadline,
-    ) -> Opened {
+    ) -> OpenResult {
         let watches = &watch.watches;
         let sent_at = watches.router.clock().monotonic();
         let (stream, mut first) = match HolderStream::open(watch, holder, cursors, deadline).await {
             Ok(opened) => opened,
             Err(error) => {
-                let refuse = |cursor: &WatchCursor| (cursor.shard, Refusal::Failed(error.clone()));
-                return Opened {
+                let refuse =
+                    |cursor: &WatchCursor| (cursor.shard, ResumeError::Failed(error.clone()));
+                return OpenResult {
                     sources: Vec::new(),
                     refusals: cursors.iter().map(refuse).collect(),
                 };
             }
         };
-        let mut opened = Opened::default();
+        let mut opened = OpenResult::default();
         for refusal in std::mem::take(&mut first.refusals) {
-            let why = match refusal.error {
-                Some(error) => Refusal::Failed(Error::from_key_error(error)),
-                None => Refusal::Compacted(refusal.oldest),
+            let cause = match refusal.error {
+                Some(error) => ResumeError::Failed(Error::from_key_error(error)),
+                None => ResumeError::Compacted(refusal.oldest),
             };
-            opened.refusals.push((refusal.shard, why));
+            opened.refusals.push((refusal.shard, cause));
         }
         let shards = RelayedMessage::of(first, sent_at).shards;
         if !shards.is_empty() {
             let (sender, messages) = mpsc::channel(1);
             let task = stream.relay(sender, watch.wake.clone(), watch.consumer.clone());
             watches.dispatcher.spawn_relay(task);
-            opened.sources.push(Source::Relayed(Self {
+            opened.sources.push(EventSource::Relayed(Self {
                 holder,
                 shards,
                 messages,
@@ -216,7 +217,7 @@ impl HolderStream {
         mut self,
         messages: mpsc::Sender<Result<RelayedMessage, Error>>,
         wake: Arc<Notify>,
-        consumer: Consumer,
+        consumer: WatchConsumer,
     ) {
         while let Ok(room) = messages.reserve().await {
             let sent_at = self.origin.router.clock().monotonic();
@@ -269,9 +270,9 @@ impl StreamOrigin {
     }
 }
 
-fn interrupted(why: impl std::fmt::Display) -> Error {
+fn interrupted(cause: impl std::fmt::Display) -> Error {
     let message = format!(
-        "a node that holds a watched shard does not respond ({why}); resume the watch from its last token"
+        "a node that holds a watched shard does not respond ({cause}); resume the watch from its last token"
     );
     Error::new(reason::NOT_READY, message)
 }

@@ -12,7 +12,7 @@ use futures::{
 use holdfast_proto::peer::{WatchProgress, WatchRefusal, WatchShardsRequest, WatchShardsResponse};
 use tonic::Streaming;
 
-use super::{Consumer, Watch, Watches, check, local::Refusal};
+use super::{Watch, WatchConsumer, Watches, check, local::ResumeError};
 use crate::{
     cache::router::position::{lag_us, micros},
     error::Error,
@@ -36,14 +36,14 @@ impl Watches {
         // A position ages for up to one interval here, and for another on the client's node.
         params.progress = (params.progress / 2).min(PROGRESS_MAX);
         self.check_running()?;
-        let mut watch = Watch::new(self.clone(), params, Consumer::Peer { is_busy: false });
+        let mut watch = Watch::new(self.clone(), params, WatchConsumer::Peer { is_busy: false });
         let opened = watch.open_local(&first.cursors, &deadline).await;
         watch.sources = opened.sources;
         let mut response = watch.peer_response(arrived_at);
         for (shard, refusal) in opened.refusals {
             let (error, oldest) = match refusal {
-                Refusal::Compacted(oldest) => (None, oldest),
-                Refusal::Failed(error) => (Some(error.into()), 0),
+                ResumeError::Compacted(oldest) => (None, oldest),
+                ResumeError::Failed(error) => (Some(error.into()), 0),
             };
             response.refusals.push(WatchRefusal {
                 shard,
@@ -66,7 +66,7 @@ impl Watches {
 impl Watch {
     async fn answer_peer(&mut self, is_busy: bool) -> Result<WatchShardsResponse, Error> {
         let arrived_at = self.watches.router.clock().monotonic();
-        self.consumer = Consumer::Peer { is_busy };
+        self.consumer = WatchConsumer::Peer { is_busy };
         let events = self.next_batch().await?.events;
         Ok(WatchShardsResponse {
             events,

@@ -12,7 +12,7 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Deadline, ReadRequirement, Replica};
 
-use super::{Mutation, WritePath, Written, only};
+use super::{Mutation, WritePath, WriteResult, single_result};
 use crate::{
     cache::{Speculation, Txn, TxnOp, checked_key, supports},
     error::Error,
@@ -45,7 +45,7 @@ impl WritePath {
         mutation: Mutation,
         rules: &Rules,
         deadline: &Deadline,
-    ) -> Result<Written, Error> {
+    ) -> Result<WriteResult, Error> {
         let mut backoff = Duration::from_millis(1);
         while self.needs_emulation(&mutation)
             && let Mutation::Txn(txn) = &mutation
@@ -61,7 +61,7 @@ impl WritePath {
             tokio::time::sleep(backoff.mul_f64(rand::random())).await;
             backoff = BACKOFF_MAX.min(backoff * 2);
         }
-        only(self.commit(vec![mutation], rules, deadline).await)
+        single_result(self.commit(vec![mutation], rules, deadline).await)
     }
 
     async fn emulate_once(
@@ -69,13 +69,13 @@ impl WritePath {
         txn: &Txn,
         rules: &Rules,
         deadline: &Deadline,
-    ) -> Result<Written, Error> {
+    ) -> Result<WriteResult, Error> {
         let key = txn.keys().next().cloned().unwrap_or_default();
         let key = checked_key(key).map_err(Error::not_applied)?;
         let evaluated = self.evaluate_locally(txn, &key, deadline).await;
         let (mut evaluation, write) = evaluated.map_err(Error::not_applied)?;
         if let Some(write) = write {
-            let mut written = only(self.commit(vec![write], rules, deadline).await)?;
+            let mut written = single_result(self.commit(vec![write], rules, deadline).await)?;
             evaluation.revision = written.revision;
             written.replica.revision = written.revision;
             // A Get after a write saw a placeholder, because the revision was not known yet.
@@ -122,16 +122,16 @@ impl WritePath {
             at_ms: speculation.now(),
             ..TxnOutcome::default()
         };
-        let failed = results
+        let failed_at = results
             .iter()
             .position(|result| result.error() != TxnError::Unspecified);
-        if let Some(index) = failed.filter(|_| !txn.continue_on_error) {
+        if let Some(index) = failed_at.filter(|_| !txn.continue_on_error) {
             evaluation.aborted = results[index].error;
             evaluation.aborted_at = u32::try_from(index).unwrap_or(u32::MAX);
             return Ok((evaluation, None));
         }
-        let ran = txn.then.iter().zip(&results);
-        let writes: Vec<_> = ran
+        let executed_ops = txn.then.iter().zip(&results);
+        let writes: Vec<_> = executed_ops
             .filter_map(|(op, result)| result.written.then_some(op))
             .collect();
         let write = conditional_write(&mut speculation, key, &writes)?;

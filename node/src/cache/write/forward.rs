@@ -5,7 +5,7 @@ use futures::future::join_all;
 use holdfast_proto::{Token, peer::ForwardSetRequest, reason, v1};
 use holdfast_raft::{CallError, Deadline, Leader, Route};
 
-use super::{Mutation, WriteOrder, WritePath, Written, only};
+use super::{Mutation, WriteOrder, WritePath, WriteResult, single_result};
 use crate::{
     cache::Acknowledged,
     error::{Error, error_of},
@@ -26,7 +26,8 @@ impl WritePath {
         }
         let rules = self.rules.load_full();
         let results = self.commit(vec![Mutation::Set(request)], &rules, &call.deadline);
-        only(results.await).map(|written| Acknowledged::<v1::SetResponse>::from(written).response)
+        single_result(results.await)
+            .map(|written| Acknowledged::<v1::SetResponse>::from(written).response)
     }
 
     /// Returns whether one of the mutations is a Set that must be forwarded.
@@ -61,7 +62,7 @@ impl WritePath {
         order: WriteOrder,
         rules: &Rules,
         deadline: &Deadline,
-    ) -> Vec<Result<Written, Error>> {
+    ) -> Vec<Result<WriteResult, Error>> {
         let mut writes = Vec::with_capacity(mutations.len());
         for mutation in mutations {
             writes.push(Box::pin(self.write_or_forward(mutation, rules, deadline)));
@@ -81,7 +82,7 @@ impl WritePath {
         mutation: Mutation,
         rules: &Rules,
         deadline: &Deadline,
-    ) -> Result<Written, Error> {
+    ) -> Result<WriteResult, Error> {
         if self.needs_emulation(&mutation) {
             return Box::pin(self.emulate(mutation, rules, deadline)).await;
         }
@@ -100,7 +101,7 @@ impl WritePath {
                 result => return result,
             }
         }
-        only(self.commit(vec![mutation], rules, deadline).await)
+        single_result(self.commit(vec![mutation], rules, deadline).await)
     }
 
     async fn forward_set(
@@ -109,15 +110,15 @@ impl WritePath {
         leader: Leader,
         request: &v1::SetRequest,
         deadline: &Deadline,
-    ) -> Result<Written, Error> {
+    ) -> Result<WriteResult, Error> {
         let peers = self.router.require_peers().map_err(Error::not_applied)?;
-        let forwarded = ForwardSetRequest {
+        let message = ForwardSetRequest {
             header: None,
             set: Some(request.clone()),
         };
         let header = route.header(leader.id);
-        let answered = peers.call(header, deadline, forwarded).await;
-        let response = answered.map_err(|error| match error {
+        let result = peers.call(header, deadline, message).await;
+        let response = result.map_err(|error| match error {
             CallError::NeverSent(_) => Error::no_leader().not_applied(),
             CallError::Refused(status) => {
                 error_of(&status).unwrap_or_else(|| Error::no_leader().maybe_applied())
@@ -133,7 +134,7 @@ impl WritePath {
             .maybe_applied()
         })?;
         let token = Token::decode(&response.token);
-        Ok(Written {
+        Ok(WriteResult {
             revision: response.version,
             // A Set's response does not report it.
             existed: false,

@@ -21,7 +21,7 @@ use holdfast_proto::{
 use holdfast_raft::{Deadline, Peers, Replica, Route, WriteError};
 use tracing::Instrument as _;
 
-pub(crate) use self::mutation::{Mutation, Written};
+pub(crate) use self::mutation::{Mutation, WriteResult};
 use self::{
     pause::WritePauses,
     set::{CheckedSet, CheckedTouch},
@@ -94,7 +94,7 @@ impl WritePath {
         mutations: Vec<Mutation>,
         order: WriteOrder,
         deadline: &Deadline,
-    ) -> Vec<Result<Written, Error>> {
+    ) -> Vec<Result<WriteResult, Error>> {
         let pauses = self.pauses.covering(&mutations);
         if !pauses.is_empty() {
             Box::pin(pause::wait(pauses, deadline)).await;
@@ -116,13 +116,13 @@ impl WritePath {
         supports(route, Replica::can_touch).then(|| route.shard())
     }
 
-    pub(super) async fn write_one<T: From<Written>>(
+    pub(super) async fn write_one<T: From<WriteResult>>(
         &self,
         mutation: Mutation,
         call: &Call,
     ) -> Result<T, Error> {
         let results = self.write_batch(vec![mutation], WriteOrder::Any, &call.deadline);
-        only(results.await).map(T::from)
+        single_result(results.await).map(T::from)
     }
 
     /// Commits mutations by this node's policies.
@@ -131,16 +131,16 @@ impl WritePath {
         mutations: Vec<Mutation>,
         rules: &Rules,
         deadline: &Deadline,
-    ) -> Vec<Result<Written, Error>> {
+    ) -> Vec<Result<WriteResult, Error>> {
         let mut results: Vec<_> = mutations.iter().map(|_| None).collect();
         let mut plan = WritePlan {
             shard_capacity: mutations.len(),
             ..WritePlan::default()
         };
-        let upgraded_by = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
+        let upgrade_deadline = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
         for (index, mutation) in mutations.into_iter().enumerate() {
             let keeps_ttl = matches!(mutation, Mutation::SetKeepingTtl(_));
-            let planned = match mutation {
+            let result = match mutation {
                 // Building the general future costs more than checking a Set.
                 Mutation::Set(set) | Mutation::SetKeepingTtl(set)
                     if set.content_type != redis_hash::CONTENT_TYPE =>
@@ -149,11 +149,11 @@ impl WritePath {
                     set.map(|(route, op, request_id)| plan.push(route, index, op, request_id))
                 }
                 other => {
-                    self.plan(&mut plan, index, other, rules, &upgraded_by)
+                    self.plan(&mut plan, index, other, rules, &upgrade_deadline)
                         .await
                 }
             };
-            if let Err(error) = planned {
+            if let Err(error) = result {
                 results[index] = Some(Err(error.not_applied()));
             }
         }
@@ -185,7 +185,7 @@ impl WritePath {
                 self.refresher.refresh_invalidated(&invalidation.key);
             }
         }
-        results.into_iter().map(only).collect()
+        results.into_iter().map(single_result).collect()
     }
 
     /// Validates a mutation and adds its commands to the plan. Waits only if the cluster's feature level
@@ -196,7 +196,7 @@ impl WritePath {
         index: usize,
         mutation: Mutation,
         rules: &Rules,
-        upgraded_by: &Deadline,
+        upgrade_deadline: &Deadline,
     ) -> Result<(), Error> {
         let keeps_ttl = matches!(mutation, Mutation::SetKeepingTtl(_));
         let (target, request_id, deletes) = match mutation {
@@ -204,7 +204,7 @@ impl WritePath {
                 let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
                 let (route, op, request_id) = self.set_command(request, keeps_ttl, rules)?;
                 if is_hash {
-                    Box::pin(require_hashes(route, upgraded_by)).await?;
+                    Box::pin(require_hashes(route, upgrade_deadline)).await?;
                 }
                 plan.push(route, index, op, request_id);
                 return Ok(());
@@ -214,7 +214,8 @@ impl WritePath {
                 let touch = CheckedTouch::check(request)?;
                 let route = self.router.route_of(touch.key())?;
                 let policy = rules.policy(touch.key());
-                if !wait_for_feature(|| supports(route, Replica::can_touch), upgraded_by).await {
+                if !wait_for_feature(|| supports(route, Replica::can_touch), upgrade_deadline).await
+                {
                     let message = "a cluster member runs a version that does not support Touch; upgrade every member first";
                     return Err(Error::new(reason::MEMBERSHIP, message));
                 }
@@ -223,7 +224,9 @@ impl WritePath {
                 return Ok(());
             }
             Mutation::Txn(txn) => {
-                return self.plan_txn(plan, index, *txn, rules, upgraded_by).await;
+                return self
+                    .plan_txn(plan, index, *txn, rules, upgrade_deadline)
+                    .await;
             }
             Mutation::Delete(delete) => (Target::try_from(delete.target)?, delete.request_id, true),
             Mutation::Invalidate(request) => {
@@ -244,7 +247,7 @@ impl WritePath {
             }
             Target::Many(scope) => {
                 let routes = self.router.data_routes()?;
-                require_barriers(routes, upgraded_by).await?;
+                require_barriers(routes, upgrade_deadline).await?;
                 let scope = Some(scope.into());
                 let op = Op::AddBarrier(AddBarrier { scope, deletes });
                 for route in routes {
@@ -281,7 +284,7 @@ impl WritePath {
         index: usize,
         mut txn: Txn,
         rules: &Rules,
-        upgraded_by: &Deadline,
+        upgrade_deadline: &Deadline,
     ) -> Result<(), Error> {
         let request_id = check_request_id(txn.request_id.take())?;
         let first = txn.keys().next().ok_or_else(|| {
@@ -297,10 +300,10 @@ impl WritePath {
             return Err(cross_slot());
         }
         if writes_hash {
-            require_hashes(route, upgraded_by).await?;
+            require_hashes(route, upgrade_deadline).await?;
         }
         let can_txn = || supports(route, Replica::can_txn);
-        if !can_txn() && !wait_for_feature(can_txn, upgraded_by).await {
+        if !can_txn() && !wait_for_feature(can_txn, upgrade_deadline).await {
             return Err(unsupported());
         }
         if let Some(replica) = route.local() {
@@ -319,7 +322,7 @@ impl WritePath {
         deadline: &Deadline,
     ) -> (
         Vec<usize>,
-        impl Iterator<Item = Result<Written, Error>> + use<'a>,
+        impl Iterator<Item = Result<WriteResult, Error>> + use<'a>,
     ) {
         let (route, waiting) = (shard.route, waiting_for("commit"));
         let outcomes = route.write_batch(shard.commands, deadline);
@@ -354,7 +357,7 @@ impl WritePath {
         peers: &Peers,
         route: &Route,
         revisions: &'a [(ShardId, Revision)],
-    ) -> impl Fn(Outcome) -> Result<Written, Error> + use<'a> {
+    ) -> impl Fn(Outcome) -> Result<WriteResult, Error> + use<'a> {
         let (router, local) = (&self.router, route.local());
         let leader = router.client_address_of(route.leader());
         let position = match &local {
@@ -376,7 +379,7 @@ impl WritePath {
                     (txn.revision, existed, Some(txn))
                 }
                 result => {
-                    let Done { revision, existed } = done(Outcome { result })
+                    let Done { revision, existed } = mutation_outcome(Outcome { result })
                         .map_err(|error| error.with_leader(leader.clone()))?;
                     (revision, existed, None)
                 }
@@ -385,7 +388,7 @@ impl WritePath {
                 replica.revision = revision;
             }
             let token = self.tokens.write_token(epoch, shard, revision);
-            Ok(Written {
+            Ok(WriteResult {
                 revision,
                 existed,
                 replica,
@@ -397,9 +400,9 @@ impl WritePath {
     }
 
     fn write_error(&self, peers: &Peers, route: &Route, failed: WriteError) -> Error {
-        let named = failed.leader().and_then(|id| peers.member(id));
-        let named = named.map(|member| member.client_address);
-        let leader = named.or_else(|| self.router.client_address_of(route.leader()));
+        let hint = failed.leader().and_then(|id| peers.member(id));
+        let hint = hint.map(|member| member.client_address);
+        let leader = hint.or_else(|| self.router.client_address_of(route.leader()));
         let error = Error::from(failed).with_leader(leader);
         let is_outage = matches!(error.reason(), reason::NO_LEADER | reason::NO_QUORUM);
         with_leaderless(error, route.cut_off_for().filter(|_| is_outage))
@@ -452,7 +455,7 @@ impl<'a> WritePlan<'a> {
 
 impl Invalidation {
     /// Returns whether the invalidation ran and found a value.
-    fn found_value(&self, written: &Written) -> bool {
+    fn found_value(&self, written: &WriteResult) -> bool {
         match (self.operation, &written.txn) {
             (Some((is_then, position)), Some(txn)) => {
                 let result = txn.results.get(position);
@@ -466,7 +469,10 @@ impl Invalidation {
 
 /// Combines the results of one mutation in two shards. It is reported as not applied only if it was
 /// applied in neither.
-fn combine(one: Result<Written, Error>, other: Result<Written, Error>) -> Result<Written, Error> {
+fn combine(
+    one: Result<WriteResult, Error>,
+    other: Result<WriteResult, Error>,
+) -> Result<WriteResult, Error> {
     match (one, other) {
         (Ok(mut one), Ok(other)) => {
             one.token.merge(&other.token);
@@ -480,12 +486,14 @@ fn combine(one: Result<Written, Error>, other: Result<Written, Error>) -> Result
 }
 
 /// Returns the result of a single mutation. It has none if the node has no shards yet.
-fn only(results: impl IntoIterator<Item = Result<Written, Error>>) -> Result<Written, Error> {
+fn single_result(
+    results: impl IntoIterator<Item = Result<WriteResult, Error>>,
+) -> Result<WriteResult, Error> {
     let result = results.into_iter().next();
     result.unwrap_or_else(|| Err(Error::not_ready(None).not_applied()))
 }
 
-fn done(outcome: Outcome) -> Result<Done, Error> {
+fn mutation_outcome(outcome: Outcome) -> Result<Done, Error> {
     match outcome.result {
         Some(outcome::Result::Done(done)) => Ok(done),
         Some(outcome::Result::Conflict(conflict)) => Err(Error::conflict(conflict.version)),
@@ -574,13 +582,16 @@ mod tests {
             revision: 9,
             existed: true,
         };
-        assert_eq!(done(outcome::Result::Done(ok).into()).unwrap(), ok);
+        assert_eq!(
+            mutation_outcome(outcome::Result::Done(ok).into()).unwrap(),
+            ok
+        );
 
         let conflict = Conflict {
             version: 4,
             revision: 9,
         };
-        let conflict = done(outcome::Result::Conflict(conflict).into()).unwrap_err();
+        let conflict = mutation_outcome(outcome::Result::Conflict(conflict).into()).unwrap_err();
         assert_eq!(
             (conflict.code(), conflict.reason()),
             (Code::FailedPrecondition, reason::VERSION_CONFLICT)
@@ -594,7 +605,7 @@ mod tests {
             reason: reason::INVALID_FIELD.into(),
             message: "request_id: forgotten".into(),
         };
-        let forgotten = done(outcome::Result::Rejected(forgotten).into()).unwrap_err();
+        let forgotten = mutation_outcome(outcome::Result::Rejected(forgotten).into()).unwrap_err();
         assert_eq!(
             (forgotten.code(), forgotten.metadata("applied")),
             (Code::InvalidArgument, Some("unknown"))
@@ -604,13 +615,14 @@ mod tests {
             reason: reason::OVERLOADED.into(),
             message: "too many".into(),
         };
-        let too_many = done(outcome::Result::Rejected(too_many).into()).unwrap_err();
+        let too_many = mutation_outcome(outcome::Result::Rejected(too_many).into()).unwrap_err();
         assert_eq!(
             (too_many.code(), too_many.metadata("applied")),
             (Code::ResourceExhausted, Some("no"))
         );
 
-        let odd = done(outcome::Result::Fenced(Fenced { revision: 9 }).into()).unwrap_err();
+        let odd =
+            mutation_outcome(outcome::Result::Fenced(Fenced { revision: 9 }).into()).unwrap_err();
         assert_eq!(
             (odd.code(), odd.metadata("applied")),
             (Code::Internal, Some("unknown"))

@@ -23,7 +23,7 @@ pub(crate) enum Mutation {
 }
 
 /// A committed mutation.
-pub(crate) struct Written {
+pub(crate) struct WriteResult {
     pub(crate) revision: Revision,
     pub(crate) existed: bool,
     pub(crate) replica: v1::Replica,
@@ -109,8 +109,8 @@ impl ClientRequest for Mutation {
 /// Converts a result into a response whose first field is `$field`.
 macro_rules! response {
     ($($response:ident: $field:ident = $source:ident;)+) => {$(
-        impl From<Written> for Acknowledged<v1::$response> {
-            fn from(written: Written) -> Self {
+        impl From<WriteResult> for Acknowledged<v1::$response> {
+            fn from(written: WriteResult) -> Self {
                 Self {
                     response: v1::$response {
                         $field: written.$source,

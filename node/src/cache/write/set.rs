@@ -49,7 +49,7 @@ struct RequestedLifetime {
 
 /// How a value was computed under a lease.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Computation {
+pub(crate) struct LeaseComputation {
     pub(crate) took: Duration,
     /// Nothing was stored before.
     pub(crate) after_miss: bool,
@@ -128,7 +128,7 @@ impl CheckedSet {
         rules: &Rules,
         now: Millis,
         random: f64,
-        computation: Computation,
+        computation: LeaseComputation,
     ) -> Result<Op, Error> {
         let (policy, rules) = (rules.leased(&self.key), rules.for_write(&self.key));
         check_size(self.request.value.len(), rules)?;
@@ -222,7 +222,7 @@ impl RequestedLifetime {
     fn of_write(&self, policy: Option<&Policy>, now: Millis, random: f64) -> Lifetime {
         let is_expiry = self.stale_while_revalidate == Some(0) && self.stale_if_error == Some(0);
         let random = if is_expiry { 0.0 } else { random };
-        self.lifetime(policy, now, random, Computation::default())
+        self.lifetime(policy, now, random, LeaseComputation::default())
     }
 
     /// Returns the lifetime that the request specifies. For a key with a policy, the policy supplies
@@ -232,7 +232,7 @@ impl RequestedLifetime {
         policy: Option<&Policy>,
         now: Millis,
         random: f64,
-        computation: Computation,
+        computation: LeaseComputation,
     ) -> Lifetime {
         let mut lifetime = match policy {
             None => Lifetime {
@@ -261,11 +261,11 @@ pub(crate) fn origin(policy: Option<&Policy>) -> Origin {
 }
 
 fn check_size(size: usize, rules: WriteRules<'_>) -> Result<(), Error> {
-    let most = rules.max_value_bytes;
+    let limit = rules.max_value_bytes;
     match size as u64 {
-        size if size > most => Err(Error::too_large(
+        size if size > limit => Err(Error::too_large(
             "value",
-            format_args!("{size} bytes exceeds the limit of {most} bytes"),
+            format_args!("{size} bytes exceeds the limit of {limit} bytes"),
         )),
         _ => Ok(()),
     }
@@ -316,10 +316,10 @@ fn policy_lifetime(
     policy: &Policy,
     now: Millis,
     random: f64,
-    computation: Computation,
+    computation: LeaseComputation,
 ) -> Lifetime {
     let no_directives = CacheDirectives::default();
-    let Computation { took, after_miss } = computation;
+    let LeaseComputation { took, after_miss } = computation;
     let ttl = match freshness {
         // A value that never goes stale is refreshed as often as the policy's own.
         Freshness::Unspecified | Freshness::Ttl(FOREVER) => {
@@ -373,7 +373,7 @@ mod tests {
     #[test]
     fn invalid_set_names_its_field() {
         type Change = fn(&mut v1::SetRequest);
-        let mistakes: [(&str, Change); 18] = [
+        let cases: [(&str, Change); 18] = [
             ("key", |set| set.key.clear()),
             ("key", |set| set.key = vec![0; 1025].into()),
             ("ttl", |set| set.ttl = seconds(0)),
@@ -401,7 +401,7 @@ mod tests {
                 (set.if_version, set.if_absent) = (Some(1), true)
             }),
         ];
-        for (field, change) in mistakes {
+        for (field, change) in cases {
             assert_eq!(
                 checked(change).unwrap_err(),
                 (Code::InvalidArgument, field.to_owned())
@@ -458,7 +458,7 @@ mod tests {
     fn freshness(change: fn(&mut v1::SetRequest), policy: Option<&Policy>) -> Lifetime {
         let set = checked(change).unwrap();
         set.times
-            .lifetime(policy, 100_000, 0.0, Computation::default())
+            .lifetime(policy, 100_000, 0.0, LeaseComputation::default())
     }
 
     #[test]

@@ -5,13 +5,13 @@ use bytes::Bytes;
 use holdfast_proto::database::DATABASES;
 
 use crate::{
-    cache::NodeFigures,
+    cache::NodeStats,
     policy::redis::RedisMode,
     redis::{keyspace::Pattern, reply::Reply},
 };
 
 /// `CONFIG GET pattern [pattern ...]`
-pub(super) fn get(node: &NodeFigures, mode: RedisMode, patterns: &[Bytes]) -> Reply {
+pub(super) fn get(node: &NodeStats, mode: RedisMode, patterns: &[Bytes]) -> Reply {
     let (databases, memory_limit) = (DATABASES.to_string(), node.memory_limit.to_string());
     let durable = |yes: &'static str| if node.is_durable { yes } else { "no" };
     let is_cluster = mode == RedisMode::Cluster;
@@ -46,7 +46,7 @@ pub(super) fn get(node: &NodeFigures, mode: RedisMode, patterns: &[Bytes]) -> Re
 
 /// Returns the Redis policy for the client's database. `noeviction` means that some writes may be
 /// refused when storage is full.
-pub(super) fn eviction_policy(node: &NodeFigures) -> &'static str {
+pub(super) fn eviction_policy(node: &NodeStats) -> &'static str {
     if node.evicts_all_keys {
         "allkeys-lru"
     } else {

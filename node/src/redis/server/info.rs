@@ -23,10 +23,7 @@ struct InfoText<'a> {
 /// `INFO [section ...]`. Figures about data and traffic are only for clients that may read all keys.
 pub(super) async fn info(session: &mut Session, sections: &[Bytes]) -> Reply {
     let (resp, sees_all) = (session.resp.clone(), session.admission().may_read_all());
-    let (node, totals) = (
-        resp.cache.node_figures(session.database),
-        resp.stats.totals(),
-    );
+    let (node, totals) = (resp.cache.node_stats(session.database), resp.stats.totals());
     let mut info = InfoText {
         requested: sections,
         text: String::new(),

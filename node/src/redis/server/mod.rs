@@ -43,7 +43,7 @@ pub(super) async fn answer(
         b"CONFIG" => {}
         _ => session.require_authentication()?,
     }
-    let node = session.resp.cache.node_figures(session.database);
+    let node = session.resp.cache.node_stats(session.database);
     match (name, arguments) {
         (b"SENTINEL", [subcommand, rest @ ..]) => {
             Box::pin(sentinel::answer(session, subcommand, rest)).await

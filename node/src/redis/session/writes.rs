@@ -12,7 +12,7 @@ use holdfast_proto::{
 use super::{Session, WriteQueue};
 use crate::{
     api::dispatch::{self, WriteBatch},
-    cache::{Cache, ExpiryCondition, Mutation, Txn, TxnOp, WriteOrder, Written},
+    cache::{Cache, ExpiryCondition, Mutation, Txn, TxnOp, WriteOrder, WriteResult},
     error::Error,
     redis::{
         WRITES_IN_FLIGHT_MAX,
@@ -28,7 +28,7 @@ const OP_OVERHEAD_BYTES: usize = 128;
 
 /// The combined result of the writes of one command: all their results, or the first error.
 struct CommandWrites {
-    result: Result<Vec<Written>, Error>,
+    result: Result<Vec<WriteResult>, Error>,
     may_be_applied: bool,
 }
 
@@ -62,7 +62,10 @@ impl Session {
             .collect()
     }
 
-    pub(in crate::redis) async fn write(&mut self, mutation: Mutation) -> Result<Written, Error> {
+    pub(in crate::redis) async fn write(
+        &mut self,
+        mutation: Mutation,
+    ) -> Result<WriteResult, Error> {
         let result = self.write_all(vec![vec![mutation]]).await.pop();
         let written = result.transpose()?.and_then(|mut written| written.pop());
         written.ok_or_else(missing_result)
@@ -78,7 +81,7 @@ impl Session {
     async fn write_all(
         &mut self,
         commands: Vec<Vec<Mutation>>,
-    ) -> Vec<Result<Vec<Written>, Error>> {
+    ) -> Vec<Result<Vec<WriteResult>, Error>> {
         let admission = self.admission();
         let mut queue = VecDeque::with_capacity(commands.iter().map(Vec::len).sum());
         let mut results = Vec::with_capacity(commands.len());
@@ -149,7 +152,7 @@ impl Session {
 
     /// Updates the tokens of the session and the node. A refused `SET NX` does so too, because
     /// clients expect to read the value that defeated it.
-    fn note_result(&mut self, keys: &WrittenKeys, result: &Result<Written, Error>) {
+    fn note_result(&mut self, keys: &WrittenKeys, result: &Result<WriteResult, Error>) {
         match (keys, result) {
             (WrittenKeys::One(key), Ok(written)) => self.wrote(key, &written.token),
             (WrittenKeys::Many(keys), Ok(written)) => {
@@ -169,7 +172,7 @@ impl Session {
 }
 
 impl CommandWrites {
-    fn add(&mut self, result: Result<Written, Error>) {
+    fn add(&mut self, result: Result<WriteResult, Error>) {
         self.may_be_applied |= !result.as_ref().is_err_and(Error::is_not_applied);
         match (&mut self.result, result) {
             (Ok(all), Ok(written)) => all.push(written),
@@ -179,7 +182,7 @@ impl CommandWrites {
     }
 
     /// A command that failed in part must not be reported as not applied.
-    fn finish(self) -> Result<Vec<Written>, Error> {
+    fn finish(self) -> Result<Vec<WriteResult>, Error> {
         match self.result {
             Err(error) if self.may_be_applied => Err(error.maybe_applied()),
             result => result,
@@ -275,7 +278,7 @@ fn batch_length(cache: &Cache, queue: &VecDeque<(usize, Mutation)>) -> usize {
 fn format_writes(
     reply: &PlanReply,
     is_touch: bool,
-    result: Result<Vec<Written>, Error>,
+    result: Result<Vec<WriteResult>, Error>,
 ) -> Result<Reply, Error> {
     let mut written = match result {
         Err(error) if error.reason() == reason::VERSION_CONFLICT => {

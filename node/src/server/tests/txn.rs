@@ -17,7 +17,7 @@ use tonic::Streaming;
 
 use super::{Node, alone, channel};
 use crate::cache::{
-    ConcurrentWrites, ExpiryCondition, Mutation, Speculation, Txn, TxnOp, WriteOrder, Written,
+    ConcurrentWrites, ExpiryCondition, Mutation, Speculation, Txn, TxnOp, WriteOrder, WriteResult,
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -75,7 +75,7 @@ fn transaction(then: Vec<TxnOp>) -> Txn {
     }
 }
 
-async fn write(node: &Node, mutation: Mutation) -> Written {
+async fn write(node: &Node, mutation: Mutation) -> WriteResult {
     let deadline = node.replicas().clock().deadline(PATIENCE);
     let results = node
         .parts

@@ -33,7 +33,8 @@ use super::{adapter::with_codec_reason, session::SessionTokens};
 use crate::{
     api::dispatch::{PendingGet, Read, Reader, SMALL_VALUE_BYTES, WriteBatch, value_len},
     cache::{
-        Acknowledged, Cache, Mutation, PendingRead, WriteOrder, Written, read::hits::STAGED_KEYS,
+        Acknowledged, Cache, Mutation, PendingRead, WriteOrder, WriteResult,
+        read::hits::STAGED_KEYS,
     },
     error::{Code, Error},
     net::Caller,
@@ -115,7 +116,7 @@ struct Writes {
     replies: Vec<(u64, WriteReply)>,
 }
 
-type WriteReply = fn(Written) -> Reply;
+type WriteReply = fn(WriteResult) -> Reply;
 
 impl Exchange {
     pub(super) fn new(
@@ -552,7 +553,7 @@ impl Done {
         }
     }
 
-    fn of_write(id: u64, mut result: Result<Written, Error>, reply: WriteReply) -> Self {
+    fn of_write(id: u64, mut result: Result<WriteResult, Error>, reply: WriteReply) -> Self {
         let leader = result
             .as_mut()
             .ok()
@@ -563,9 +564,9 @@ impl Done {
     }
 }
 
-fn response<T>(written: Written) -> T
+fn response<T>(written: WriteResult) -> T
 where
-    Acknowledged<T>: From<Written>,
+    Acknowledged<T>: From<WriteResult>,
 {
     Acknowledged::from(written).response
 }
