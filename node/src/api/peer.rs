@@ -121,8 +121,8 @@ impl PeerServer {
         let first = first.map_err(|_| Status::deadline_exceeded("the stream has no header"))??;
         let first = first.ok_or_else(|| Status::invalid_argument("the stream has no header"))?;
         let replica = self.checked(first.header.as_ref())?;
-        let answers = self.refresher.answer_peer(replica, first, questions);
-        Ok(Response::new(answers))
+        let server = self.refresher.fetch_server();
+        Ok(Response::new(server.serve(replica, first, questions)))
     }
 
     async fn report_reads(
@@ -147,12 +147,12 @@ impl PeerServer {
         if !report.is_empty() && replica.leads().is_none() {
             return Err(Status::unavailable("this node is not the shard's leader"));
         }
-        self.refresher
-            .hear_marks(replica.shard(), &read_before, &read_before_at_ms);
-        self.refresher.reads_reported(report);
+        let reads = self.refresher.reads();
+        reads.hear_marks(replica.shard(), &read_before, &read_before_at_ms);
+        reads.reads_reported(report);
         Ok(Response::new(ReportReadsResponse {
             header: Some(replica.reply()),
-            policy_hash: self.refresher.policy_hash(),
+            policy_hash: self.refresher.context().current_rules().hash(),
         }))
     }
 
@@ -183,7 +183,7 @@ impl PeerServer {
         let replica = self.checked(request.into_inner().header.as_ref())?;
         Ok(Response::new(ReportUpstreamsResponse {
             header: Some(replica.reply()),
-            upstreams: self.refresher.upstreams_here(),
+            upstreams: self.refresher.stats().statuses(),
         }))
     }
 

@@ -26,8 +26,8 @@ impl UsageSources {
     /// Returns this node's usage.
     pub(super) fn local(&self) -> NodeUsage {
         let (hits, misses) = self.operations.hits_and_misses();
-        let now = self.refresher.now();
-        let backlogs = self.refresher.upstream_backlogs().into_iter();
+        let now = self.refresher.context().now();
+        let backlogs = self.refresher.stats().backlogs().into_iter();
         let runways = backlogs.filter_map(|backlog| {
             let end = backlog.first_end.filter(|&end| end != FOREVER)?;
             Some((backlog.upstream, end.saturating_sub(now)))

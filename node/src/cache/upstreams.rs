@@ -92,7 +92,7 @@ impl UpstreamAdmin {
             listed.paused = paused.contains(name);
             let gates = replicas
                 .iter()
-                .map(|replica| self.refresher.breaker(name, replica));
+                .map(|replica| self.refresher.breakers().state(name, replica));
             let Some(worst) = gates.max_by_key(severity) else {
                 continue;
             };
@@ -100,7 +100,7 @@ impl UpstreamAdmin {
             listed.breaker = breaker.into();
             listed.probe_at = probe_at.and_then(timestamp);
         }
-        let mut reports = self.refresher.upstreams_here();
+        let mut reports = self.refresher.stats().statuses();
         let mut unreachable = Vec::new();
         for (node, response) in others? {
             match response {

@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{Key, timeline::Millis};
+use holdfast_raft::View;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
@@ -253,8 +254,16 @@ impl AccessTimes {
     }
 
     /// Returns the key's last known read time.
-    pub(crate) fn read_at(&self, key: KeyHash) -> Option<Millis> {
-        self.access(key).map(|access| access.at)
+    pub(crate) fn read_at(&self, key: &[u8]) -> Option<Millis> {
+        self.access(KeyHash::of(key)).map(|access| access.at)
+    }
+
+    /// Returns whether the key was read since this value was fetched.
+    pub(crate) fn was_read_since(&self, key: &Key, view: &View) -> bool {
+        // Count a read in the same millisecond as the fetch: missing it would cause a stale
+        // response, while an extra refresh is cheap.
+        self.read_at(key)
+            .is_some_and(|read_at| read_at >= view.timeline().fetched_at)
     }
 
     pub(crate) fn access(&self, key: KeyHash) -> Option<Access> {
@@ -395,10 +404,10 @@ mod tests {
     #[test]
     fn latest_read_wins_in_any_order() {
         let marks = AccessTimes::new(BYTES_MAX);
-        assert_eq!(marks.read_at(hashed(1)), None);
+        assert_eq!(marks.read_at(&1usize.to_be_bytes()), None);
         marks.try_mark(hashed(1), 2_000);
         marks.mark(hashed(1), 1_000);
-        assert_eq!(marks.read_at(hashed(1)), Some(2_000));
+        assert_eq!(marks.read_at(&1usize.to_be_bytes()), Some(2_000));
         marks.try_report(hashed(2), &2usize.to_be_bytes(), false, 3_000);
         let mut all: Vec<_> = marks.all().flatten().map(|(_, at)| at).collect();
         all.sort_unstable();
@@ -455,8 +464,8 @@ mod tests {
         let many = BYTES_MAX / 4;
         (0..many).for_each(|n| marks.mark(hashed(n), 1));
         assert!((BYTES_MAX / 4..=BYTES_MAX).contains(&marks.bytes()));
-        assert!((many - 1000..many).all(|n| marks.read_at(hashed(n)).is_some()));
-        assert!(marks.read_at(hashed(0)).is_none());
+        assert!((many - 1000..many).all(|n| marks.read_at(&n.to_be_bytes()).is_some()));
+        assert!(marks.read_at(&0usize.to_be_bytes()).is_none());
     }
 
     #[test]

@@ -257,7 +257,7 @@ impl Node {
 
     /// Other rules from here on, as another configuration would have.
     pub(super) fn obeys(&self, rules: Rules) {
-        self.refresher.rules.store(Arc::new(rules));
+        self.refresher.context().rules.store(Arc::new(rules));
         self.refresher.rules_changed();
     }
 

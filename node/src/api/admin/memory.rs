@@ -35,7 +35,7 @@ pub(super) fn register(add: &mut Registrar, sources: ScrapeSources<'_>) {
         ("requests", sources.load.request_bytes_used()),
         ("responses", sources.load.answer_bytes()),
         ("disk_reads", sources.load.disk_read_bytes()),
-        ("read_tracking", sources.refresher.read_tracking_bytes()),
+        ("read_tracking", sources.refresher.access_times().bytes()),
     ];
     for (budget, bytes) in sources.replicas.memory_used().into_iter().chain(of_node) {
         let label = BudgetLabel { budget };

@@ -16,7 +16,7 @@ use prometheus_client::{
 
 use crate::{
     net::{Listeners, resources},
-    refresh::Refresher,
+    refresh::{Refresher, eviction},
     request::Load,
     telemetry::{
         methods::KINDS,
@@ -284,8 +284,8 @@ fn register_refresh(add: &mut Registrar, refresher: &Refresher) {
         "flight_readers",
         "Requests waiting for a fetch on this node or the leader",
     );
-    let now = refresher.now();
-    for backlog in refresher.upstream_backlogs() {
+    let now = refresher.context().now();
+    for backlog in refresher.stats().backlogs() {
         let label = UpstreamLabel::of(&backlog.upstream);
         let set = |gauges: &Family<UpstreamLabel, Gauge>, count: usize| {
             gauges.get_or_create(&label).set(signed(count));
@@ -303,8 +303,9 @@ fn register_refresh(add: &mut Registrar, refresher: &Refresher) {
         "reads_unmarked",
         "Reads that will not trigger a refresh because the table of recent reads was full",
     );
-    dropped.inc_by(refresher.marks_dropped());
-    let policies = Info::new([("hash", refresher.policy_hash().to_string())]);
+    dropped.inc_by(refresher.access_times().dropped());
+    let hash = refresher.context().current_rules().hash();
+    let policies = Info::new([("hash", hash.to_string())]);
     add.0.register(
         "policies",
         "Hash of this node's policies; nodes with different hashes apply different policies",
@@ -336,7 +337,7 @@ fn register_conditions(add: &mut Registrar, replicas: &Replicas, refresher: &Ref
         "upstream_notifications_lost",
         "1 if the upstream's change notifications cannot reach this node",
     );
-    for health in refresher.upstream_health() {
+    for health in refresher.stats().health() {
         let label = UpstreamLabel::of(&health.name);
         let set = |gauges: &Family<UpstreamLabel, Gauge>, holds: bool| {
             gauges.get_or_create(&label).set(holds.into());
@@ -402,15 +403,15 @@ fn register_capacity(add: &mut Registrar, replicas: &Replicas, refresher: &Refre
                 .set(signed(usage.total_bytes));
         }
     }
-    if let Some(bytes) = refresher.disk_capacity() {
+    if let Some(bytes) = eviction::disk_capacity(replicas) {
         let capacity: Gauge = add.bytes(
             "capacity",
             "Logical size of the entries of this node's replicas at which eviction starts",
         );
         capacity.set(signed(bytes));
     }
-    let rules = refresher.current_rules();
-    let usage = refresher.policy_usage(&rules);
+    let rules = refresher.context().current_rules();
+    let usage = eviction::policy_usage(replicas, &rules);
     // A policy from the command line may shadow one with the same pattern.
     let mut patterns = HashSet::new();
     for (class, (policy, quota)) in rules
@@ -552,15 +553,15 @@ impl ReplicaGauges {
             .set(replica.log_time_ahead_ms() as f64 / 1000.0);
         set(&self.proposals_waiting, signed(replica.proposals_waiting()));
         // Only for shards that this node leads.
-        if let Some(backlog) = refresher.due_backlog(replica.shard()) {
+        if let Some(backlog) = refresher.scheduler().backlog(replica.shard()) {
             set(&self.refresh_overdue, signed(backlog.overdue));
             self.refresh_behind
                 .get_or_create(&shard)
                 .set(backlog.behind_ms as f64 / 1000.0);
         }
         set(&self.feature_level, replica.feature_level().into());
-        for upstream in refresher.upstream_names() {
-            let record = refresher.upstream_record(replica, &upstream);
+        for upstream in refresher.context().upstream_names() {
+            let record = refresher.breakers().upstream_record(replica, &upstream);
             let shard = replica.shard();
             let label = ShardUpstreamLabel { shard, upstream };
             let is_open = record

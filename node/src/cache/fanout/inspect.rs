@@ -99,15 +99,15 @@ impl Inspector {
         let policy = matched.as_ref().map(|matched| matched.policy);
         let live = view.as_ref().filter(|view| view.is_live(now));
         let (answer, failure) = self.answer(&key, view.as_ref(), policy, now);
-        let upstream =
-            policy.and_then(|policy| self.refresher.upstream_record(replica, &policy.upstream));
+        let breakers = self.refresher.breakers();
+        let upstream = policy.and_then(|it| breakers.upstream_record(replica, &it.upstream));
         let facts = KeyFacts {
             view: view.as_ref(),
             tombstone: tombstone.as_ref(),
             policy,
             upstream: upstream.as_ref(),
             failure,
-            read_at: self.refresher.read_at(&key),
+            read_at: self.refresher.access_times().read_at(&key),
             refreshing: answer.refreshing,
             now,
         };

@@ -125,7 +125,7 @@ impl ConsistencyGate {
             let peers = self.router.peers();
             peers.is_some_and(|peers| peers.identity().epoch == token.epoch())
         };
-        self.refresher.is_failing_over(replica)
+        self.refresher.context().is_failing_over(replica)
             && options.params.on_behind != i32::from(v1::OnBehind::Error)
             && !replica.has_seen(&options.requirement)
             && is_own_epoch()

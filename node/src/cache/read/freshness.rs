@@ -67,8 +67,8 @@ impl Evaluator {
             && let Some(view) = &view
             && let Some(policy) = plain_hit(&self.refresher, replica, rules, key, view, now)
         {
-            self.refresher
-                .note_hit(replica, key, view, policy.is_some(), now);
+            let reads = self.refresher.reads();
+            reads.note_hit(replica, key, view, policy.is_some(), now);
             shard.local_keys += 1;
             shard.require(changed);
             let status = self.upstream_status(key, false, policy);
@@ -93,7 +93,8 @@ impl Evaluator {
     ) -> Result<v1::Answer, Stage> {
         shard.local_keys += 1;
         let (now, (policy, source)) = (shard.now, rules.policy_set().sourced(key));
-        let is_failing_over = policy.is_some() && self.refresher.is_failing_over(&shard.replica);
+        let is_failing_over =
+            policy.is_some() && self.refresher.context().is_failing_over(&shard.replica);
         let uses_overlay = is_failing_over && fetch.allows_overlay;
         let may_fetch = uses_overlay || !is_failing_over;
         let view = self.current_view(&shard.replica, key, view, uses_overlay);
@@ -165,8 +166,9 @@ impl Evaluator {
         view: Option<View>,
         uses_overlay: bool,
     ) -> Option<View> {
-        let view = view.map(|view| self.refresher.with_known_changes(replica, key, view));
-        let overlaid = uses_overlay.then(|| self.refresher.overlaid(replica, key));
+        let failover = self.refresher.failover();
+        let view = view.map(|view| failover.with_known_changes(replica, key, view));
+        let overlaid = uses_overlay.then(|| failover.overlaid(replica, key));
         overlaid.flatten().or(view)
     }
 
@@ -175,7 +177,7 @@ impl Evaluator {
         view.directives()
             .is_some_and(|stored| directives::must_revalidate(&stored, policy))
             && view.failure().is_none()
-            && self.refresher.left_alone(key, policy).is_none()
+            && self.refresher.breakers().left_alone(key, policy).is_none()
     }
 
     /// Returns the upstream status of a key that has a value. `due` means past its refresh point.
@@ -190,7 +192,7 @@ impl Evaluator {
                 upstream: &policy.upstream,
                 refreshing: due && self.refresher.is_refreshing(key, policy),
                 failure: due
-                    .then(|| self.refresher.left_alone(key, policy))
+                    .then(|| self.refresher.breakers().left_alone(key, policy))
                     .flatten(),
             },
             None => UpstreamStatus::default(),
@@ -207,7 +209,7 @@ impl Evaluator {
             Some(policy) => UpstreamStatus {
                 upstream: &policy.upstream,
                 refreshing: self.refresher.is_refreshing(key, policy),
-                failure: self.refresher.why_absent(key, policy),
+                failure: self.refresher.breakers().why_absent(key, policy),
             },
             None => UpstreamStatus::default(),
         }
@@ -231,7 +233,8 @@ impl Evaluator {
             self.refresher.note_read(key, due && !is_held_back);
             if due && uses_overlay {
                 // Failures in failover mode are not recorded in the entry.
-                let failure = self.refresher.refresh_into_overlay(key, view, policy);
+                let flights = self.refresher.flights();
+                let failure = flights.refresh_into_overlay(key, view, policy);
                 let mut served = self.stored_answer(key, view, now, Some(policy));
                 if let Some(failure) = failure {
                     served.last_error = Some(Box::new(answer::last_error(failure)));
@@ -252,7 +255,7 @@ impl Evaluator {
         policy: Option<&Policy>,
     ) -> v1::Answer {
         if policy.is_none() {
-            self.refresher.note_use(key, view);
+            self.refresher.reads().note_use(key, view);
         }
         let due = policy.map_or_else(
             // Readers of a value computed under a lease need to know when it is due.

@@ -112,7 +112,7 @@ pub(super) fn plain_hit<'r>(
     view: &View,
     now: Millis,
 ) -> Option<Option<&'r Policy>> {
-    if view.phase(now) != Phase::Fresh || view.is_negative() || refresher.has_outage() {
+    if view.phase(now) != Phase::Fresh || view.is_negative() || refresher.failover().has_outage() {
         return None;
     }
     let (policy, source) = rules.policy_set().sourced(key);
@@ -122,7 +122,7 @@ pub(super) fn plain_hit<'r>(
             policy.read != Read::NetworkFirst
                 && !is_due(view, policy, now)
                 && !source.differs_from(view)
-                && !refresher.is_failing_over(replica)
+                && !refresher.context().is_failing_over(replica)
         }
     };
     is_plain.then_some(policy)
@@ -219,8 +219,8 @@ impl HitBatch<'_> {
         let changed = match &answer.view {
             Some(view) => {
                 shard.memory.count_hit(&staged.probe, key);
-                let refresher = &self.reader.refresher;
-                refresher.note_hit(&shard.replica, key, view, answer.has_upstream, shard.now);
+                let reads = self.reader.refresher.reads();
+                reads.note_hit(&shard.replica, key, view, answer.has_upstream, shard.now);
                 view.changed()
             }
             None => shard.memory.last_removal(key),

@@ -127,7 +127,8 @@ impl RemoteReads {
         if let Some(proxy) = proxy {
             if matches!(reply.response, Some(Response::Error(_))) {
                 let error = Some(&reply.error_response[..]).filter(|error| !error.is_empty());
-                self.refresher.proxies.errors.set(&request.key, error);
+                let proxies = self.refresher.proxies();
+                proxies.set_error_response(&request.key, error);
             }
             if !reply.private_response.is_empty() {
                 proxy.set_private_response(reply.private_response.clone());
@@ -235,7 +236,7 @@ impl RemoteReads {
 
     /// Returns the origin's last error response to a proxied request for the key.
     pub(in crate::cache) fn proxy_error(&self, key: &[u8]) -> Option<Bytes> {
-        self.refresher.proxies.errors.get(key)
+        self.refresher.proxies().error_response(key)
     }
 }
 

@@ -184,12 +184,12 @@ impl KeyRead<'_> {
 
     /// Returns whether the read is served in failover mode, and may see the overlay.
     fn uses_overlay(&self) -> bool {
-        self.options.fetch.allows_overlay && self.refresher.is_failing_over(self.replica)
+        self.options.fetch.allows_overlay && self.refresher.context().is_failing_over(self.replica)
     }
 
     /// Returns the overlay's entry for the key, if the read may see it.
     fn read_overlay(&self) -> Option<View> {
-        let view = self.refresher.overlaid(self.replica, self.key);
+        let view = self.refresher.failover().overlaid(self.replica, self.key);
         view.filter(|_| self.options.fetch.allows_overlay)
     }
 
@@ -201,7 +201,8 @@ impl KeyRead<'_> {
         let (replica, key) = (self.replica, self.key);
         let result = replica.read(key).await;
         let stored = result.map_err(|error| Error::disk(&error))?;
-        Ok(stored.map(|view| self.refresher.with_known_changes(replica, key, view)))
+        let failover = self.refresher.failover();
+        Ok(stored.map(|view| failover.with_known_changes(replica, key, view)))
     }
 
     /// Waits for the upstream, and serves the stored value if that fails.

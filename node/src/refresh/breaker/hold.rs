@@ -18,71 +18,68 @@ use tokio::sync::oneshot;
 
 use super::later;
 use crate::{
-    refresh::{Refresher, fetch::queue::FetchQueue},
+    refresh::{COMMIT_TIMEOUT, FetchQueue, FetchQueues, NodeContext},
     upstream::FetchFailed,
 };
 
 const HOLDS_SINCE_LEVEL: u32 = 13;
 /// Long enough for a daily quota.
 const HOLD_MAX: Duration = Duration::from_secs(24 * 3600);
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a flight delays its failure for the commit, so that its readers' next requests are held
 /// back on other nodes too.
 const COMMIT_WAIT: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-impl Refresher {
-    /// Returns the end of an upstream's hold, if it has one now.
-    pub(crate) fn held_until(&self, upstream: &str) -> Option<Millis> {
-        // The local hold is cleared after the replicated one is applied, so it is read first.
-        let queues = self.queues.load();
-        let queue = queues.get(upstream);
-        let local = queue.map_or(0, |queue| queue.gate.held_until.load(Ordering::Acquire));
-        let first = self.replicas.first()?;
-        let record = first.upstream(upstream);
-        let until = local.max(record.map_or(0, |record| record.held_until_ms));
-        (until != 0 && first.now() < until).then_some(until)
-    }
+/// Returns the end of an upstream's hold, if it has one now.
+pub(crate) fn held_until(
+    node: &NodeContext,
+    queues: &FetchQueues,
+    upstream: &str,
+) -> Option<Millis> {
+    // The local hold is cleared after the replicated one is applied, so it is read first.
+    let queues = queues.all();
+    let queue = queues.get(upstream);
+    let local = queue.map_or(0, |queue| queue.gate.held_until.load(Ordering::Acquire));
+    let first = node.replicas.first()?;
+    let record = first.upstream(upstream);
+    let until = local.max(record.map_or(0, |record| record.held_until_ms));
+    (until != 0 && first.now() < until).then_some(until)
+}
 
-    /// Holds back the queue's upstream if `failed` asks for that.
-    pub(crate) async fn hold_if_requested(
-        self: &Arc<Self>,
-        queue: &Arc<FetchQueue>,
-        failed: &FetchFailed,
-    ) {
-        let delay = failed.retry_after.unwrap_or_default().min(HOLD_MAX);
-        let is_throttled =
-            failed.class == FailureClass::Status && matches!(failed.status, 403 | 429);
-        if !is_throttled || delay.is_zero() {
-            return;
-        }
-        let Some(first) = self.replicas.first().cloned() else {
-            return;
-        };
-        let until = later(first.now(), delay);
-        if queue.gate.held_until.fetch_max(until, Ordering::AcqRel) != 0 {
-            // The task that replicates the earlier hold also replicates this one.
-            return;
-        }
-        tracing::warn!(
-            upstream = &**queue.upstream(),
-            status = failed.status,
-            ?delay,
-            "holding back all calls: the upstream sent Retry-After"
-        );
-        let commits_soon = can_commit(&first);
-        let (done, replicated) = oneshot::channel();
-        let (queue, stop) = (queue.clone(), self.stop.clone());
-        self.tasks.spawn_apart("hold upstream", async move {
-            tokio::select! {
-                () = Box::pin(replicate(&first, &queue)) => {}
-                () = stop.cancelled() => {}
-            }
-            let _ = done.send(());
-        });
-        if commits_soon {
-            let _ = tokio::time::timeout(COMMIT_WAIT, replicated).await;
-        }
+/// Holds back the queue's upstream if `failed` asks for that.
+pub(crate) async fn hold_if_requested(
+    node: &NodeContext,
+    queue: &Arc<FetchQueue>,
+    failed: &FetchFailed,
+) {
+    let delay = failed.retry_after.unwrap_or_default().min(HOLD_MAX);
+    let is_throttled = failed.class == FailureClass::Status && matches!(failed.status, 403 | 429);
+    if !is_throttled || delay.is_zero() {
+        return;
+    }
+    let Some(first) = node.replicas.first().cloned() else {
+        return;
+    };
+    let until = later(first.now(), delay);
+    if queue.gate.held_until.fetch_max(until, Ordering::AcqRel) != 0 {
+        // The task that replicates the earlier hold also replicates this one.
+        return;
+    }
+    tracing::warn!(
+        upstream = &**queue.upstream(),
+        status = failed.status,
+        ?delay,
+        "holding back all calls: the upstream sent Retry-After"
+    );
+    let commits_soon = can_commit(&first);
+    let (done, replicated) = oneshot::channel();
+    let queue = queue.clone();
+    node.spawn("hold upstream", async move {
+        replicate(&first, &queue).await;
+        let _ = done.send(());
+    });
+    if commits_soon {
+        let _ = tokio::time::timeout(COMMIT_WAIT, replicated).await;
     }
 }
 

@@ -15,8 +15,8 @@
 
 pub(crate) mod failures;
 pub(crate) mod gate;
-mod hold;
-mod replication;
+pub(crate) mod hold;
+pub(crate) mod replication;
 pub(crate) mod window;
 
 use std::{

@@ -5,29 +5,43 @@
 //! replicate its verdicts keeps them in memory. A pause is written to every shard, so that all leaders
 //! have applied it by the time it is acknowledged.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{
+    Key,
     peer::{SetBreaker, UpstreamRecord, command::Op},
     timeline::Millis,
 };
-use holdfast_raft::Replica;
+use holdfast_raft::{Replica, View};
+use parking_lot::Mutex;
 
-use super::{BreakerVerdict, GateState, open_for};
+use super::{BreakerVerdict, GateState, hold, later, open_for};
 use crate::{
-    policy::millis,
-    refresh::{Refresher, fetch::queue::FetchQueue},
+    policy::{Policy, millis},
+    refresh::{COMMIT_TIMEOUT, Failure, FetchQueue, FetchQueues, NodeContext},
 };
 
 const CLUSTER_BREAKERS_SINCE_LEVEL: u32 = 11;
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Refresher {
+/// The state of the upstreams' breakers, pauses and holds, as the cluster and this node know it.
+pub(crate) struct Breakers {
+    node: Arc<NodeContext>,
+    queues: Arc<FetchQueues>,
+    /// This node's verdicts that could not be replicated, by upstream.
+    kept: Mutex<HashMap<String, UpstreamRecord>>,
+}
+
+impl Breakers {
+    pub(crate) fn new(node: Arc<NodeContext>, queues: Arc<FetchQueues>) -> Self {
+        let kept = Mutex::default();
+        Self { node, queues, kept }
+    }
+
     /// Returns an upstream's pause, hold and breaker state for a shard, or `None` if nothing restricts
     /// calls.
     pub(crate) fn upstream_record(&self, replica: &Replica, name: &str) -> Option<UpstreamRecord> {
         let own = replica.upstream(name);
-        let breaker = if self.is_failing_over(replica) {
+        let breaker = if self.node.is_failing_over(replica) {
             // The lost leader may have failed with other endpoints, so its verdict does not count.
             self.kept_verdict(name)
         } else if let Some(first) = self.breaker_replica() {
@@ -38,7 +52,7 @@ impl Refresher {
         };
         let paused = own.is_some_and(|record| record.paused);
         let breaker = breaker.unwrap_or_default();
-        let held_until = self.held_until(name);
+        let held_until = hold::held_until(&self.node, &self.queues, name);
         (paused || breaker.probe_at_ms != 0 || held_until.is_some()).then(|| UpstreamRecord {
             name: name.to_owned(),
             paused,
@@ -54,12 +68,55 @@ impl Refresher {
         matches!(state, GateState::Paused | GateState::Open { .. })
     }
 
+    /// Returns the state of an upstream's breaker, as it applies to a shard.
+    pub(crate) fn state(&self, upstream: &str, replica: &Replica) -> GateState {
+        let record = self.upstream_record(replica, upstream);
+        let gate = &self.queues.get(upstream).gate;
+        gate.breaker_state(record.as_ref(), replica.now())
+    }
+
+    /// Returns a failure if the key's upstream is paused, or its breaker is open or half open.
+    pub(crate) fn left_alone(&self, key: &Key, policy: &Policy) -> Option<Failure> {
+        let replica = &self.node.replica_or_first(key)?;
+        let record = self.upstream_record(replica, &policy.upstream)?;
+        self.queues
+            .get(&policy.upstream)
+            .gate
+            .left_alone(&record, replica.now())
+    }
+
+    /// Returns why a key has no value, as far as this node knows: its last fetch failed, or its
+    /// upstream is suspended, whichever lasts longer.
+    pub(crate) fn why_absent(&self, key: &Key, policy: &Policy) -> Option<Failure> {
+        let now = self.node.replica_or_first(key)?.now();
+        let queues = self.queues.all();
+        let queue = queues.get(&*policy.upstream);
+        let own = queue.and_then(|queue| queue.gate.failures.absent(key, now));
+        let failures = own.into_iter().chain(self.left_alone(key, policy));
+        failures.max_by_key(|failure| failure.next_attempt_ms)
+    }
+
+    /// Whether a fetch of the key would be refused now, as far as this node knows.
+    pub(crate) fn is_failing(
+        &self,
+        replica: &Replica,
+        key: &Key,
+        view: Option<&View>,
+        policy: &Policy,
+    ) -> bool {
+        let record = self.upstream_record(replica, &policy.upstream);
+        let now = replica.now();
+        let (record, queue) = (record.as_ref(), self.queues.get(&policy.upstream));
+        queue.gate.closed_by(key, view, record, now).is_some() || !queue.gate.has_probe(record, now)
+    }
+
     /// Returns the replica of shard 0 if it holds the breakers of other shards too.
     pub(crate) fn breaker_replica(&self) -> Option<&Arc<Replica>> {
-        if self.replicas.shards() <= 1 {
+        if self.node.replicas.shards() <= 1 {
             return None;
         }
-        self.replicas
+        self.node
+            .replicas
             .first()
             .filter(|first| first.feature_level() >= CLUSTER_BREAKERS_SINCE_LEVEL)
     }
@@ -76,10 +133,12 @@ impl Refresher {
                 "circuit breaker closed: the upstream has recovered"
             ),
         }
-        let replicas = self.replicas.serving();
+        let replicas = self.node.replicas.serving();
         let first = self.breaker_replica();
         if first.is_some_and(|first| first.leaderless_for().is_some())
-            || replicas.iter().any(|replica| self.is_failing_over(replica))
+            || replicas
+                .iter()
+                .any(|replica| self.node.is_failing_over(replica))
         {
             self.keep_verdict(queue, verdict);
         }
@@ -107,6 +166,37 @@ impl Refresher {
         }
     }
 
+    /// Drops the verdicts that were kept in memory, unless shard 0 should hold them and has no leader.
+    pub(crate) fn clear_kept_verdicts(&self) {
+        let first = self.breaker_replica();
+        if first.is_none_or(|first| first.leaderless_for().is_none()) {
+            self.kept.lock().clear();
+        }
+    }
+
+    /// Returns this node's last verdict on an upstream, if it could not be replicated.
+    fn kept_verdict(&self, name: &str) -> Option<UpstreamRecord> {
+        self.kept.lock().get(name).cloned()
+    }
+
+    /// Records a breaker's verdict in memory, while the shard that should hold it has no leader.
+    fn keep_verdict(&self, queue: &FetchQueue, verdict: BreakerVerdict) {
+        let (name, now) = (queue.upstream().to_string(), self.node.now());
+        let mut breakers = self.kept.lock();
+        let record = breakers.entry(name).or_default();
+        match (verdict, queue.gate.breaker()) {
+            (BreakerVerdict::Opens, Some(settings)) => {
+                if record.probe_at_ms == 0 {
+                    record.failing_since_ms = now;
+                }
+                let failing_ms = now.saturating_sub(record.failing_since_ms);
+                let open = open_for(&settings, Duration::from_millis(failing_ms));
+                record.probe_at_ms = later(now, open);
+            }
+            _ => *record = UpstreamRecord::default(),
+        }
+    }
+
     fn write_verdict(&self, queue: &FetchQueue, replica: &Arc<Replica>, verdict: BreakerVerdict) {
         let open_ms = match (verdict, queue.gate.breaker()) {
             _ if !replica.has_barriers() => return,
@@ -124,9 +214,9 @@ impl Refresher {
         };
         let upstream = queue.upstream().to_string();
         let op = Op::SetBreaker(SetBreaker { upstream, open_ms });
-        let (replica, deadline) = (replica.clone(), self.clock.deadline(COMMIT_TIMEOUT));
-        let stop = self.stop.clone();
-        self.tasks.spawn("tell breaker", async move {
+        let (replica, deadline) = (replica.clone(), self.node.clock.deadline(COMMIT_TIMEOUT));
+        let stop = self.node.tasks.stopping().clone();
+        self.node.tasks.spawn("tell breaker", async move {
             tokio::select! {
                 biased;
                 written = replica.write(op, None, &deadline) => if let Err(error) = written {

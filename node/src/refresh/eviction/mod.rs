@@ -14,13 +14,21 @@ use std::{collections::HashMap, slice, sync::Arc, time::Duration};
 
 use futures::FutureExt as _;
 use holdfast_proto::{Revision, ShardId};
-use holdfast_raft::{Quotas, Replica, Usage, task};
+use holdfast_raft::{Clock, Quotas, Replica, Replicas, Usage, task};
+use tokio::sync::{Notify, watch};
 
-use self::round::EvictionRound;
-use super::Refresher;
-use crate::policy::rules::Rules;
+pub(crate) use self::usage::{disk_capacity, policy_usage};
+use self::{
+    round::EvictionRound,
+    usage::{hurry_usage_reports, maintain_quotas},
+};
+use crate::{
+    policy::rules::{CurrentRules, Rules},
+    refresh::access_times::AccessTimes,
+    telemetry::metrics::Metrics,
+};
 
-/// The limits are checked this often while there are writes.
+/// The limits are checked this often while there are writes, and a shard signals those at most this often.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Without writes, the disk capacity can still shrink, a count can finish, or a rest can end.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,6 +46,25 @@ const REST_MIN: Duration = Duration::from_secs(1);
 const REST_GROWTH_PERCENT: u64 = 2;
 /// With placement, the time until the reports show what the other leaders have evicted.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
+
+/// The state of this node's fetches, on which eviction depends.
+pub(crate) trait FetchStatus: Sync {
+    /// Returns whether the upstream is paused or held, or its breaker is not closed.
+    fn is_restricted(&self, replica: &Replica, upstream: &str) -> bool;
+
+    /// Returns the revision at which the oldest running fetch of a shard started.
+    fn oldest_fetch(&self, shard: ShardId) -> Option<Revision>;
+}
+
+pub(crate) struct Evictor {
+    replicas: Arc<Replicas>,
+    rules: CurrentRules,
+    access_times: Arc<AccessTimes>,
+    metrics: Arc<Metrics>,
+    clock: Clock,
+    /// Signals a write to any shard.
+    written: Notify,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Limit {
@@ -72,7 +99,9 @@ struct Rest {
 }
 
 /// The state of the eviction task, for one set of rules.
-struct Evictor {
+struct LimitEnforcer<'a> {
+    evictor: &'a Evictor,
+    fetches: &'a dyn FetchStatus,
     rules: Arc<Rules>,
     quotas: Option<Arc<Quotas>>,
     rests: HashMap<LimitScope, Rest>,
@@ -80,48 +109,82 @@ struct Evictor {
     outdated_until: HashMap<Limit, Duration>,
 }
 
-impl Refresher {
-    pub(super) async fn evict(self: Arc<Self>) {
-        if !self.wait_for_membership().await {
-            return;
-        }
-        loop {
-            let evictor = Evictor::new(&self);
-            let (rules, quotas) = (evictor.rules.clone(), evictor.quotas.clone());
-            tokio::select! {
-                biased;
-                () = self.maintain_quotas(&rules, quotas.as_ref()).boxed() => {}
-                () = evictor.run(&self) => {}
-            }
+impl Evictor {
+    pub(crate) fn new(
+        replicas: &Arc<Replicas>,
+        rules: &CurrentRules,
+        access_times: &Arc<AccessTimes>,
+        metrics: &Arc<Metrics>,
+        clock: &Clock,
+    ) -> Self {
+        Self {
+            replicas: replicas.clone(),
+            rules: rules.clone(),
+            access_times: access_times.clone(),
+            metrics: metrics.clone(),
+            clock: clock.clone(),
+            written: Notify::new(),
         }
     }
 
     /// Tells the replicas which entries may be evicted, so that they can refuse to remove a member
     /// whose other entries would not fit elsewhere.
-    pub(super) fn set_eviction_rule(self: &Arc<Self>) {
-        let this = Arc::downgrade(self);
+    pub(crate) fn set_rule(&self) {
+        let rules = Arc::downgrade(&self.rules);
         self.replicas.set_eviction_rule(move |entry| {
-            this.upgrade().is_some_and(|this| {
-                let retention = this.rules.load().policy_set().retention(&entry.key);
+            rules.upgrade().is_some_and(|rules| {
+                let retention = rules.load().policy_set().retention(&entry.key);
                 rank::is_evictable(entry, retention.eviction, false)
             })
         });
     }
+
+    /// Enforces the limits on a member. `reconfigured` signals new rules and changes of leadership.
+    pub(crate) async fn run(
+        &self,
+        fetches: &dyn FetchStatus,
+        mut reconfigured: watch::Receiver<()>,
+    ) {
+        loop {
+            let enforcer = LimitEnforcer::new(self, fetches);
+            let (rules, quotas) = (enforcer.rules.clone(), enforcer.quotas.clone());
+            tokio::select! {
+                biased;
+                () = maintain_quotas(&self.replicas, &rules, quotas.as_ref()).boxed() => {}
+                () = enforcer.run(&mut reconfigured) => {}
+            }
+        }
+    }
+
+    /// Wakes [`Self::run`] after the replica's writes, so that it need not poll idle shards.
+    pub(crate) async fn follow_writes(&self, replica: &Replica) {
+        let mut applied = replica.watch_applied();
+        let mut revision = replica.applied().revision;
+        while applied.changed().await.is_ok() {
+            let latest = replica.applied().revision;
+            if std::mem::replace(&mut revision, latest) != latest {
+                self.written.notify_one();
+                task::until_next(POLL_INTERVAL).await;
+            }
+        }
+    }
 }
 
-impl Evictor {
+impl<'a> LimitEnforcer<'a> {
     /// Takes the current rules, and gives their quotas to the replicas.
-    fn new(refresher: &Refresher) -> Self {
-        let rules = refresher.rules.load_full();
+    fn new(evictor: &'a Evictor, fetches: &'a dyn FetchStatus) -> Self {
+        let rules = evictor.rules.load_full();
         let max_bytes = || rules.policy_set().quotas();
         let quotas = max_bytes().any(|quota| quota.is_some()).then(|| {
             let policies = rules.policy_set().clone();
             Arc::new(Quotas::new(max_bytes(), move |key| policies.position(key)))
         });
-        for replica in refresher.replicas.held().iter() {
+        for replica in evictor.replicas.held().iter() {
             replica.set_quotas(quotas.clone());
         }
         Self {
+            evictor,
+            fetches,
             rules,
             quotas,
             rests: HashMap::new(),
@@ -130,14 +193,14 @@ impl Evictor {
     }
 
     /// Enforces the limits until the policies change.
-    async fn run(mut self, refresher: &Refresher) {
-        let mut reconfigured = refresher.reconfigured.subscribe();
-        while refresher.rules.load().hash() == self.rules.hash() {
-            self.enforce_limits(refresher).await;
+    async fn run(mut self, reconfigured: &mut watch::Receiver<()>) {
+        reconfigured.mark_unchanged();
+        while self.evictor.rules.load().hash() == self.rules.hash() {
+            self.enforce_limits().await;
             let poll = async {
                 tokio::select! {
                     () = task::until_next(IDLE_INTERVAL) => return,
-                    () = refresher.written.notified() => {}
+                    () = self.evictor.written.notified() => {}
                     _ = reconfigured.changed() => {}
                 }
                 task::until_next(POLL_INTERVAL).await;
@@ -145,53 +208,47 @@ impl Evictor {
             match &self.quotas {
                 Some(quotas) => tokio::select! {
                     () = poll => {}
-                    () = quotas.pressure() => refresher.hurry_usage_reports(),
+                    () = quotas.pressure() => hurry_usage_reports(&self.evictor.replicas),
                 },
                 None => poll.await,
             }
         }
     }
 
-    async fn enforce_limits(&mut self, refresher: &Refresher) {
-        let mut led = refresher.data_replicas();
+    async fn enforce_limits(&mut self) {
+        let (rules, replicas) = (self.rules.clone(), &self.evictor.replicas);
+        let (shards, mut led) = (replicas.data_shards(), replicas.serving().to_vec());
+        led.retain(|replica| shards.contains(&replica.shard()));
         led.retain(|replica| replica.leads().is_some() && replica.can_evict());
         let Some(first) = led.first() else {
             return;
         };
-        let (rules, replicas) = (self.rules.clone(), &refresher.replicas);
-        let shards = replicas.data_shards().len();
+        let shards = shards.len();
         let quotas: Vec<_> = rules.policy_set().quotas().collect();
         for (index, quota) in quotas.into_iter().enumerate() {
             let Some(quota) = quota else { continue };
             // Another node's shard may stay unknown, so a lower bound has to do.
-            let usage = refresher.policy_usage(&rules);
+            let usage = policy_usage(replicas, &rules);
             let used = (usage.is_complete || replicas.is_placed()).then(|| usage.bytes[index]);
             let (limit, start) = (Limit::Policy(index), percent(quota, QUOTA_START_PERCENT));
             let fill = limit.fill(Some(start), used, shards, &led);
-            self.enforce(refresher, (limit, None), fill, &led).await;
+            self.enforce((limit, None), fill, &led).await;
         }
         let disk = Limit::Disk;
         if !replicas.is_placed() {
             let used = disk.used(&replicas.held());
             let fill = disk.fill(first.disk_capacity(), used, shards, &led);
-            return self.enforce(refresher, (disk, None), fill, &led).await;
+            return self.enforce((disk, None), fill, &led).await;
         }
         for replica in &led {
             let (shard, led) = (replica.shard(), slice::from_ref(replica));
             let fill = disk.fill(replicas.shard_capacity(shard), disk.used(led), 1, led);
-            self.enforce(refresher, (disk, Some(shard)), fill, led)
-                .await;
+            self.enforce((disk, Some(shard)), fill, led).await;
         }
     }
 
     /// Runs a round if `fill` is known and above its limit.
-    async fn enforce(
-        &mut self,
-        refresher: &Refresher,
-        scope: LimitScope,
-        fill: Option<Fill>,
-        led: &[Arc<Replica>],
-    ) {
+    async fn enforce(&mut self, scope: LimitScope, fill: Option<Fill>, led: &[Arc<Replica>]) {
         let (Some(fill), (limit, _)) = (fill, scope) else {
             return;
         };
@@ -199,7 +256,7 @@ impl Evictor {
             self.rests.remove(&scope);
             return;
         }
-        let began = refresher.clock.monotonic();
+        let began = self.evictor.clock.monotonic();
         let revisions = led.iter().map(|replica| replica.applied().revision).sum();
         if let Some(rest) = self.rests.get_mut(&scope) {
             rest.used = rest.used.min(fill.used);
@@ -223,14 +280,14 @@ impl Evictor {
         if is_outdated && bytes == 0 {
             return;
         }
-        if limit != Limit::Disk && refresher.replicas.is_placed() {
+        if limit != Limit::Disk && self.evictor.replicas.is_placed() {
             self.outdated_until.insert(limit, began + REPORT_DELAY);
         }
-        let round = EvictionRound::new(refresher, &self.rules, limit, led);
+        let round = EvictionRound::new(self.evictor, self.fetches, &self.rules, limit, led);
         match round.run(bytes, kept_bytes).await {
             Ok(true) => _ = self.rests.remove(&scope),
             Ok(false) => {
-                let now = refresher.clock.monotonic();
+                let now = self.evictor.clock.monotonic();
                 let rest = Rest {
                     until: now + REST_MIN.max(now.saturating_sub(began) * REST_FACTOR),
                     used: fill.used,

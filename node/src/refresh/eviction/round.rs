@@ -13,12 +13,12 @@ use holdfast_proto::{Key, timeline::Millis, v1::Origin};
 use holdfast_raft::{EntryInfo, Replica};
 
 use super::{
-    Limit,
+    Evictor, FetchStatus, Limit,
     rank::{Rank, RankHistogram},
 };
 use crate::{
     policy::{Policy, rules::Rules},
-    refresh::{Refresher, access_times::KeyHash},
+    refresh::access_times::KeyHash,
 };
 
 /// The keys per commit. Each one that is not in memory is read from disk while other writes wait.
@@ -27,7 +27,8 @@ const KEYS_PER_COMMIT: usize = 256;
 const NEGATIVE_SHARE: u64 = 4;
 
 pub(super) struct EvictionRound<'a> {
-    refresher: &'a Refresher,
+    evictor: &'a Evictor,
+    fetches: &'a dyn FetchStatus,
     rules: &'a Rules,
     limit: Limit,
     /// Disjoint prefixes that cover the limit's keys.
@@ -46,7 +47,8 @@ struct LedShard<'a> {
 
 impl<'a> EvictionRound<'a> {
     pub(super) fn new(
-        refresher: &'a Refresher,
+        evictor: &'a Evictor,
+        fetches: &'a dyn FetchStatus,
         rules: &'a Rules,
         limit: Limit,
         led: &'a [Arc<Replica>],
@@ -61,12 +63,13 @@ impl<'a> EvictionRound<'a> {
                 replica,
                 now: replica.now(),
                 failing: upstreams
-                    .filter(|name| refresher.upstream_record(replica, name).is_some())
+                    .filter(|name| fetches.is_restricted(replica, name))
                     .collect(),
             }
         };
         Self {
-            refresher,
+            evictor,
+            fetches,
             rules,
             limit,
             prefixes,
@@ -148,7 +151,7 @@ impl<'a> EvictionRound<'a> {
         let is_failing = entry.has_failure || shard.failing.contains(&&*policy.upstream);
         let is_fetched_value = entry.origin == Origin::Fetched && !entry.is_negative;
         let is_protected = is_fetched_value && is_failing || self.warm.contains(&entry.key);
-        let access = || self.refresher.marks.access(KeyHash::of(&entry.key));
+        let access = || self.evictor.access_times.access(KeyHash::of(&entry.key));
         let eviction = self.rules.policy_set().retention(&entry.key).eviction;
         Rank::of(
             entry,
@@ -161,7 +164,7 @@ impl<'a> EvictionRound<'a> {
     }
 
     async fn commit(&self, shard: &LedShard<'_>, chosen: Vec<EntryInfo>) -> io::Result<()> {
-        let oldest_fetch = self.refresher.oldest_fetch(shard.replica.shard());
+        let oldest_fetch = self.fetches.oldest_fetch(shard.replica.shard());
         let evicted = shard.replica.evict(chosen, oldest_fetch).await;
         let mut by_policy: HashMap<Option<usize>, (u64, u64)> = HashMap::new();
         for entry in evicted.map_err(io::Error::other)? {
@@ -173,7 +176,7 @@ impl<'a> EvictionRound<'a> {
         for (position, (entries, bytes)) in by_policy {
             let policy = position.and_then(|index| self.rules.policies().nth(index));
             let pattern = policy.map_or_else(String::new, |policy| policy.pattern.to_string());
-            let metrics = &self.refresher.metrics;
+            let metrics = &self.evictor.metrics;
             metrics.evicted(&pattern, self.limit.name(), entries, bytes);
         }
         Ok(())

@@ -8,10 +8,7 @@
 //! which began at the overlay entry's revision, so apply discards it after any later write or delete.
 //! Leaders of every release accept these commands.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use holdfast_proto::{
@@ -20,26 +17,34 @@ use holdfast_proto::{
     timeline::{FOREVER, Millis, Phase},
     v1::{TxnCompare, txn_compare::Condition},
 };
-use holdfast_raft::{ReadRequirement, Replica, ScanContent, View};
+use holdfast_raft::{Replica, ScanContent, View};
 
-use super::{CHECK_INTERVAL, outdated::Observation};
-use crate::refresh::{Refresher, covering_prefixes, fetch::DIRECTIVES_SINCE_LEVEL};
+use super::{CHECK_INTERVAL, Failover, outdated::Observation};
+use crate::refresh::{
+    COMMIT_TIMEOUT, ReadTracker, commit, covering_prefixes, fetch::DIRECTIVES_SINCE_LEVEL,
+};
 
 /// Maximum concurrent commands, which are batched into shared commits.
 const CONCURRENT_COMMANDS: usize = 256;
 const PAGE_ROWS: usize = 4_096;
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a handback that failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-impl Refresher {
+pub(crate) struct Handback<'a> {
+    pub(crate) failover: &'a Failover,
+    /// Requests the refreshes of the entries that become stale.
+    pub(crate) reads: &'a ReadTracker,
+}
+
+impl Handback<'_> {
     /// Hands back each shard that has left failover mode.
-    pub(in crate::refresh) async fn hand_back_outages(self: Arc<Self>) {
+    pub(crate) async fn run(&self) {
+        let Failover { node, overlay, .. } = self.failover;
         loop {
-            if !self.has_outage() {
+            if !self.failover.has_outage() {
                 self.failover.outage_noted.notified().await;
             }
-            let (held, mut handbacks) = (self.replicas.held(), Vec::new());
+            let (held, mut handbacks) = (node.replicas.held(), Vec::new());
             self.abandon_outages_except(&held);
             for replica in held.iter() {
                 let shard = replica.shard();
@@ -49,8 +54,7 @@ impl Refresher {
                 }
             }
             let has_failed = join_all(handbacks).await.contains(&None);
-            self.metrics
-                .failover_overlay_bytes(self.failover.overlay.bytes());
+            node.metrics.failover_overlay_bytes(overlay.bytes());
             let pause = if has_failed {
                 RETRY_PAUSE
             } else {
@@ -67,10 +71,7 @@ impl Refresher {
         let outages = outdated.outages.len();
         outdated.outages.retain(|&shard, _| is_held(shard));
         if outdated.outages.len() < outages {
-            let has_outage = !outdated.outages.is_empty();
-            self.failover
-                .has_outage
-                .store(has_outage, Ordering::Release);
+            self.failover.publish_outages(&outdated);
             drop(outdated);
             self.failover.overlay.retain_shards(is_held);
         }
@@ -78,11 +79,7 @@ impl Refresher {
 
     /// Hands back one overlay entry ahead of its turn, for a reader that would otherwise depend on the
     /// upstream. Returns the revision of the stale value.
-    pub(in crate::refresh) async fn hand_back_key(
-        self: &Arc<Self>,
-        replica: &Replica,
-        key: &Key,
-    ) -> Option<Revision> {
+    pub(crate) async fn hand_back_key(&self, replica: &Replica, key: &Key) -> Option<Revision> {
         let fetched_in = self.failover.overlay.get(key)?.changed();
         let term = replica.leader()?.term;
         self.return_entry(replica, key, term).await;
@@ -93,16 +90,12 @@ impl Refresher {
     }
 
     /// Returns `None` if something is left to do. Every step may be repeated.
-    async fn hand_back(self: &Arc<Self>, replica: &Replica) -> Option<()> {
+    async fn hand_back(&self, replica: &Replica) -> Option<()> {
         let shard = replica.shard();
         catch_up(replica).await?;
         let leader = replica.leader()?;
-        for keys in self
-            .failover
-            .overlay
-            .keys_of(shard)
-            .chunks(CONCURRENT_COMMANDS)
-        {
+        let keys = self.failover.overlay.keys_of(shard);
+        for keys in keys.chunks(CONCURRENT_COMMANDS) {
             let mut commits = Vec::with_capacity(keys.len());
             for key in keys {
                 commits.push(self.return_entry(replica, key, leader.term));
@@ -127,16 +120,13 @@ impl Refresher {
             return None;
         }
         outdated.outages.remove(&shard);
-        let has_outage = !outdated.outages.is_empty();
-        self.failover
-            .has_outage
-            .store(has_outage, Ordering::Release);
+        self.failover.publish_outages(&outdated);
         Some(())
     }
 
     /// Commits an overlay entry. If it is refused, the entry that it differs from counts as superseded.
-    async fn return_entry(self: &Arc<Self>, replica: &Replica, key: &Key, term: u64) {
-        let has_policy = self.rules.load().policy(key).is_some();
+    async fn return_entry(&self, replica: &Replica, key: &Key, term: u64) {
+        let has_policy = self.failover.node.rules.load().policy(key).is_some();
         let Some(own) = self.failover.overlay.get(key).filter(|_| has_policy) else {
             return;
         };
@@ -158,18 +148,19 @@ impl Refresher {
             });
             if matches!(write(replica, op).await, Some(outcome::Result::Done(_))) {
                 if stored.is_some() {
-                    self.refresh_invalidated(key);
+                    self.reads.refresh_on_leader(key);
                 }
                 return;
             }
         }
         if stored.is_some_and(|stored| !has_same_content(&stored, &own)) {
             let at = own.timeline().fetched_at;
-            self.add_superseded(replica, key, Observation { revision, at });
+            self.failover
+                .add_superseded(replica, key, Observation { revision, at });
         }
     }
 
-    async fn invalidate_superseded(self: &Arc<Self>, replica: &Replica) -> Option<()> {
+    async fn invalidate_superseded(&self, replica: &Replica) -> Option<()> {
         let superseded = {
             let outdated = self.failover.outdated.read();
             Vec::from_iter(outdated.outages.get(&replica.shard())?.superseded.clone())
@@ -193,7 +184,7 @@ impl Refresher {
     }
 
     /// Scans for the outdated entries whose keys are not recorded, if there may be any.
-    async fn invalidate_outdated(self: &Arc<Self>, replica: &Replica) -> Option<()> {
+    async fn invalidate_outdated(&self, replica: &Replica) -> Option<()> {
         {
             let outdated = self.failover.outdated.read();
             let outage = outdated.outages.get(&replica.shard())?;
@@ -202,7 +193,7 @@ impl Refresher {
                 return Some(());
             }
         }
-        let prefixes = covering_prefixes(self.rules.load().policies());
+        let prefixes = covering_prefixes(self.failover.node.rules.load().policies());
         for prefix in prefixes {
             let mut next = Some(prefix.clone());
             while let Some(from) = next {
@@ -212,7 +203,7 @@ impl Refresher {
                 for batch in page.entries.chunks(CONCURRENT_COMMANDS) {
                     let mut invalidations = Vec::new();
                     for (key, entry) in batch {
-                        if self.outdated_since(replica, key, entry).is_some() {
+                        if self.failover.outdated_since(replica, key, entry).is_some() {
                             invalidations.push(self.invalidate_if_outdated(replica, key, None));
                         }
                     }
@@ -228,7 +219,7 @@ impl Refresher {
     /// Invalidates a stored entry that `seen` supersedes, or that is otherwise known to be outdated.
     /// Returns `None` if that must be tried again.
     async fn invalidate_if_outdated(
-        self: &Arc<Self>,
+        &self,
         replica: &Replica,
         key: &Key,
         seen: Option<Observation>,
@@ -239,7 +230,10 @@ impl Refresher {
         };
         let is_outdated = match seen {
             Some(seen) => seen.supersedes(&stored),
-            None => self.outdated_since(replica, key, &stored).is_some(),
+            None => self
+                .failover
+                .outdated_since(replica, key, &stored)
+                .is_some(),
         };
         if !is_outdated || stored.is_invalidated() {
             return Some(());
@@ -267,7 +261,7 @@ impl Refresher {
         };
         // The keys of a scan may have no readers, and wait for their next one.
         if is_applied && seen.is_some() {
-            self.refresh_invalidated(key);
+            self.reads.refresh_on_leader(key);
         }
         is_applied.then_some(())
     }
@@ -275,15 +269,14 @@ impl Refresher {
 
 /// Waits until the replica has every acknowledged write.
 async fn catch_up(replica: &Replica) -> Option<()> {
-    let (everything, deadline) = (ReadRequirement::Everything, replica.deadline(TIMEOUT));
-    let caught_up = Box::pin(replica.wait_until_seen(&everything, TIMEOUT, &deadline));
-    caught_up.await.ok()
+    Box::pin(crate::refresh::catch_up(replica, COMMIT_TIMEOUT))
+        .await
+        .ok()
 }
 
 async fn write(replica: &Replica, op: Op) -> Option<outcome::Result> {
-    let deadline = replica.deadline(TIMEOUT);
-    match Box::pin(replica.write(op, None, &deadline)).await {
-        Ok(outcome) => outcome.result,
+    match Box::pin(commit(replica, op)).await {
+        Ok(result) => result,
         Err(error) => {
             tracing::debug!(%error, "cannot hand back a result of failover mode");
             None

@@ -4,11 +4,7 @@
 //!
 //! Both records are bounded. Beyond the bound, more entries count as outdated, never fewer.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::atomic::Ordering};
 
 use holdfast_proto::{
     Key, Revision, ShardId,
@@ -17,12 +13,11 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Replica, View};
 
-use super::notices::{NoticeTable, Subject};
-use crate::{
-    policy::millis,
-    refresh::{ROUNDING_MS, Refresher},
-    upstream::UpstreamEvent,
+use super::{
+    Failover,
+    notices::{NoticeTable, Subject},
 };
+use crate::{policy::millis, refresh::ROUNDING_MS, upstream::UpstreamEvent};
 
 /// A leader may have failed to apply the notifications of this long before its loss.
 const UNAPPLIED_MS: Millis = 5_000;
@@ -86,7 +81,7 @@ impl Outage {
     }
 }
 
-impl Refresher {
+impl Failover {
     /// Returns `view` as invalidated if this node knows that it is outdated.
     #[inline]
     pub(crate) fn with_known_changes(&self, replica: &Replica, key: &Key, view: View) -> View {
@@ -100,7 +95,7 @@ impl Refresher {
     }
 
     /// Returns whether the stored entry is outdated, and the leader may not know that yet.
-    pub(in crate::refresh) async fn awaits_handback(&self, replica: &Replica, key: &Key) -> bool {
+    pub(crate) async fn awaits_handback(&self, replica: &Replica, key: &Key) -> bool {
         if !self.has_outage() {
             return false;
         }
@@ -108,30 +103,8 @@ impl Refresher {
         stored.is_some_and(|stored| self.outdated_since(replica, key, &stored).is_some())
     }
 
-    /// Records a notification for one shard. In failover mode, a changed key is also refetched.
-    pub(in crate::refresh) async fn note_event(
-        self: &Arc<Self>,
-        upstream: &str,
-        replica: &Arc<Replica>,
-        event: &UpstreamEvent,
-    ) {
-        let Some(key) = self.add_notice(upstream, replica, event) else {
-            return;
-        };
-        if self.is_failing_over(replica) {
-            // The new value must count as fetched after the notification.
-            tokio::time::sleep(Duration::from_millis(2 * ROUNDING_MS)).await;
-            self.refetch_changed(key);
-        }
-    }
-
     /// Records that the upstream no longer has the value that is stored for `key`.
-    pub(in crate::refresh) fn note_superseded(
-        &self,
-        replica: &Replica,
-        key: &Key,
-        revision: Revision,
-    ) {
+    pub(crate) fn note_superseded(&self, replica: &Replica, key: &Key, revision: Revision) {
         self.note_outage(replica, revision);
         let at = replica.now();
         self.add_superseded(replica, key, Observation { revision, at });
@@ -139,7 +112,7 @@ impl Refresher {
 
     pub(super) fn add_superseded(&self, replica: &Replica, key: &Key, seen: Observation) {
         let bytes_max = self.overlay_bytes_max() / SUPERSEDED_SHARE;
-        let mut outdated = self.failover.outdated.write();
+        let mut outdated = self.outdated.write();
         let outages = &mut outdated.outages;
         let bytes: usize = outages.values().map(|outage| outage.superseded_bytes).sum();
         let Some(outage) = outages.get_mut(&replica.shard()) else {
@@ -160,7 +133,7 @@ impl Refresher {
     pub(super) fn note_outage(&self, replica: &Replica, revision: Revision) {
         let unheard = replica.leaderless_for().max(replica.lag());
         let now = replica.now();
-        let mut outdated = self.failover.outdated.write();
+        let mut outdated = self.outdated.write();
         let outage = outdated.outages.entry(replica.shard());
         let outage = outage.or_insert_with(|| Outage {
             since: now.saturating_sub(after(unheard.map_or(0, millis), UNAPPLIED_MS)),
@@ -171,8 +144,14 @@ impl Refresher {
             began_at: now,
         });
         outage.revision = outage.revision.max(revision);
-        self.failover.has_outage.store(true, Ordering::Release);
-        self.failover.outage_noted.notify_one();
+        self.publish_outages(&outdated);
+        self.outage_noted.notify_one();
+    }
+
+    /// Updates `has_outage`, while the caller holds the write lock.
+    pub(super) fn publish_outages(&self, outdated: &OutdatedEntries) {
+        let has_outage = !outdated.outages.is_empty();
+        self.has_outage.store(has_outage, Ordering::Release);
     }
 
     /// Returns the time from which an entry, stored or overlaid, is known to be outdated.
@@ -182,10 +161,10 @@ impl Refresher {
         key: &Key,
         view: &View,
     ) -> Option<Millis> {
-        let rules = self.rules.load();
+        let rules = self.node.rules.load();
         let upstream = rules.upstream(&rules.policy(key)?.upstream)?;
-        let (shard, is_failing_over) = (replica.shard(), self.is_failing_over(replica));
-        let outdated = self.failover.outdated.read();
+        let (shard, is_failing_over) = (replica.shard(), self.node.is_failing_over(replica));
+        let outdated = self.outdated.read();
         let (notices, outage) = (&outdated.notices, outdated.outages.get(&shard)?);
         if view.changed() > outage.revision {
             return None;
@@ -215,21 +194,21 @@ impl Refresher {
     /// Returns whether any shard is in failover mode, or not handed back yet.
     #[inline]
     pub(crate) fn has_outage(&self) -> bool {
-        self.failover.has_outage.load(Ordering::Acquire)
+        self.has_outage.load(Ordering::Acquire)
     }
 
-    /// Returns the event's key, if it has one that belongs to `upstream`.
-    fn add_notice<'e>(
+    /// Records a notification for one shard. Returns its key, if it has one that belongs to `upstream`.
+    pub(crate) fn add_notice<'e>(
         &self,
         upstream: &str,
         replica: &Replica,
         event: &'e UpstreamEvent,
     ) -> Option<&'e Key> {
-        let rules = self.rules.load();
+        let rules = self.node.rules.load();
         // A reload that turns the mode on subscribes again, which covers the time before it.
         rules.policy_set().node.failover.after?;
         let (shard, now) = (replica.shard(), replica.now());
-        let mut outdated = self.failover.outdated.write();
+        let mut outdated = self.outdated.write();
         match event {
             UpstreamEvent::Subscribed => outdated.notices.add_subscription(shard, upstream, now),
             UpstreamEvent::TagChanged(tag) => outdated.notices.add(shard, Subject::Tag(tag), now),

@@ -1,12 +1,11 @@
 //! Runs at most one fetch per key on the leader, and commits its result. In failover mode the
 //! same flights run on any node.
 
-mod flight;
-pub(crate) mod join;
+pub(super) mod flight;
 pub(crate) mod outcome;
 pub(crate) mod queue;
-mod shares;
+pub(super) mod queues;
 mod tags;
 pub(crate) mod waiter;
 
-pub(super) use self::flight::{CommitGroups, DIRECTIVES_SINCE_LEVEL};
+pub(super) use self::flight::DIRECTIVES_SINCE_LEVEL;

@@ -8,7 +8,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     error::{Error, UpstreamFailure},
-    refresh::{PACE_EVERY, Refresher, fetch::queue::FetchQueue},
+    refresh::{
+        Breakers, FetchQueue, FetchQueues, Flights, NodeContext, breaker::hold::hold_if_requested,
+        fetch::flight::PACE_EVERY,
+    },
     telemetry::metrics::upstream::CallOutcome,
     upstream::{
         FetchFailed, cause,
@@ -22,30 +25,28 @@ use crate::{
 /// How long a call waits for its turn under the limits.
 const TURN_TIMEOUT: Duration = Duration::from_secs(4);
 
-impl Refresher {
+pub(crate) struct DirectCalls<'a> {
+    pub(in crate::refresh) node: &'a NodeContext,
+    pub(in crate::refresh) queues: &'a FetchQueues,
+    pub(in crate::refresh) breakers: &'a Breakers,
+    pub(in crate::refresh) flights: &'a Arc<Flights>,
+}
+
+impl DirectCalls<'_> {
     /// Passes a request through. An error says whether the origin can have received it.
-    pub(crate) async fn call_directly(
-        self: &Arc<Self>,
+    pub(crate) async fn call(
+        &self,
         upstream: &str,
         http: &Http,
         call: &DirectCall,
         deadline: &Deadline,
     ) -> Result<DirectResponse, Error> {
-        let queue = self.queue(upstream);
-        let error = |class, next_attempt| {
-            Error::upstream_failed(UpstreamFailure {
-                upstream,
-                class,
-                status: 0,
-                next_attempt,
-                has_value: false,
-            })
-        };
-        if let Some(first) = self.replicas.replica(0) {
-            let (record, now) = (self.upstream_record(&first, upstream), first.now());
+        let queue = self.queues.get(upstream);
+        if let Some(first) = self.node.replicas.replica(0) {
+            let (record, now) = (self.breakers.upstream_record(&first, upstream), first.now());
             if let Some(failure) = queue.gate.suspended(record.as_ref(), now) {
                 let wait = Duration::from_millis(failure.next_attempt_ms.saturating_sub(now));
-                return Err(error(failure.class, Some(wait)).not_applied());
+                return Err(error(upstream, failure.class, Some(wait)).not_applied());
             }
         }
         let turn = async {
@@ -53,25 +54,21 @@ impl Refresher {
             self.wait_for_rate(&queue).await;
             slot
         };
-        let _slot = deadline
-            .at_most(TURN_TIMEOUT)
-            .limit(turn)
-            .await
-            .map_err(|_| {
-                let message = format!(
-                    "upstream `{upstream}` is at its `rate_limit` or `max_concurrent`; retry later"
-                );
-                Error::new(reason::OVERLOADED, message).not_applied()
-            })?;
-        let began = self.clock.monotonic();
+        let Ok(_slot) = deadline.at_most(TURN_TIMEOUT).limit(turn).await else {
+            let message = format!(
+                "upstream `{upstream}` is at its `rate_limit` or `max_concurrent`; retry later"
+            );
+            return Err(Error::new(reason::OVERLOADED, message).not_applied());
+        };
+        let began = self.node.clock.monotonic();
         let (called, causes) =
             cause::capture(deadline.limit(Box::pin(http.call_directly(call)))).await;
-        let took = self.clock.monotonic().saturating_sub(began);
+        let took = self.node.clock.monotonic().saturating_sub(began);
         let response = called
             .unwrap_or(Err(FailureClass::Timeout.into()))
             .map_err(|failed| {
                 queue.metrics.called(CallOutcome::Failed(&failed), took);
-                if queue.gate.may_warn(self.now()).is_some() {
+                if queue.gate.may_warn(self.node.now()).is_some() {
                     tracing::warn!(
                         upstream,
                         cause = causes.of(&failed),
@@ -81,9 +78,9 @@ impl Refresher {
                 match failed.class {
                     // A status can only be a token issuer's.
                     FailureClass::Connect | FailureClass::Refused | FailureClass::Status => {
-                        error(failed.class, None).not_applied()
+                        error(upstream, failed.class, None).not_applied()
                     }
-                    class => error(class, None).maybe_applied(),
+                    class => error(upstream, class, None).maybe_applied(),
                 }
             })?;
         let failed =
@@ -96,7 +93,7 @@ impl Refresher {
         queue.metrics.called(outcome, took);
         // A caller who has used up a quota of their own must not stop the others.
         if call.identity == Identity::Upstream {
-            self.hold_if_requested(&queue, &failed).await;
+            hold_if_requested(self.node, &queue, &failed).await;
         }
         Ok(response)
     }
@@ -106,11 +103,11 @@ impl Refresher {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.tasks
-            .spawn("proxied write", Box::pin(work(self.stop.clone())));
+        let work = Box::pin(work(self.node.tasks.stopping().clone()));
+        self.node.tasks.spawn("proxied write", work);
     }
 
-    async fn wait_for_rate(self: &Arc<Self>, queue: &Arc<FetchQueue>) {
+    async fn wait_for_rate(&self, queue: &Arc<FetchQueue>) {
         let mut every = task::every(PACE_EVERY);
         while !queue.try_pace() {
             every.tick().await;
@@ -118,7 +115,7 @@ impl Refresher {
         // The pacing task reserves calls only while there are flights.
         let reserve = async {
             loop {
-                self.reserve_calls(queue);
+                self.flights.reserve_calls(queue);
                 every.tick().await;
             }
         };
@@ -128,4 +125,14 @@ impl Refresher {
             () = reserve => {}
         }
     }
+}
+
+fn error(upstream: &str, class: FailureClass, next_attempt: Option<Duration>) -> Error {
+    Error::upstream_failed(UpstreamFailure {
+        upstream,
+        class,
+        status: 0,
+        next_attempt,
+        has_value: false,
+    })
 }

@@ -4,7 +4,7 @@
 //! which follows its wait to the leader's flight. A response that is not stored returns the same way
 //! and is never part of an outcome, so no other reader of the key can see a private one.
 
-mod direct;
+pub(super) mod direct;
 mod recent;
 
 use std::{
@@ -35,11 +35,11 @@ pub(crate) struct ProxyState {
     /// The calls that wait for each key's flight on this node, oldest first.
     waiting: Mutex<HashMap<Key, BTreeMap<u64, Arc<ProxyCall>>>>,
     /// The origin's error response, for keys whose last fetch ended with one.
-    pub(crate) errors: RecentKeys,
+    errors: RecentKeys,
     /// Keys whose reads pass through, because they are too large to store.
-    pub(crate) bypassed: RecentKeys,
+    bypassed: RecentKeys,
     /// URLs that a write has changed, and whose invalidation this node has not applied.
-    pub(crate) outdated: RecentKeys,
+    outdated: RecentKeys,
 }
 
 /// Offers a call to its key's flight until it is dropped.
@@ -86,6 +86,28 @@ impl ProxyState {
             outdated: RecentKeys::new(clock.clone()),
             bypassed: RecentKeys::new(clock.clone()),
         }
+    }
+
+    pub(crate) fn error_response(&self, key: &[u8]) -> Option<Bytes> {
+        self.errors.get(key)
+    }
+
+    /// Records the origin's error response to a key's last fetch, or that there was none.
+    pub(crate) fn set_error_response(&self, key: &[u8], response: Option<&[u8]>) {
+        self.errors.set(key, response);
+    }
+
+    /// Returns whether a read of `key`, which is `url` or one of its variants, must go to the origin.
+    pub(crate) fn must_pass_through(&self, key: &[u8], url: &[u8]) -> bool {
+        self.bypassed.get(key).is_some() || self.outdated.get(url).is_some()
+    }
+
+    pub(crate) fn set_too_large(&self, key: &[u8]) {
+        self.bypassed.set(key, Some(b""));
+    }
+
+    pub(crate) fn set_outdated(&self, url: &[u8], is_outdated: bool) {
+        self.outdated.set(url, is_outdated.then_some(b""));
     }
 
     /// Offers the current task's call, if it has one.

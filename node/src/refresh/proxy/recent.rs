@@ -15,7 +15,7 @@ const BYTES_MAX: usize = 2 << 20;
 const VALUE_BYTES_MAX: usize = BYTES_MAX / 8;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-pub(crate) struct RecentKeys {
+pub(super) struct RecentKeys {
     /// Spares readers the lock while the map is empty.
     is_used: AtomicBool,
     table: Mutex<RecentTable>,
@@ -40,7 +40,7 @@ impl RecentKeys {
         }
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> Option<Bytes> {
+    pub(super) fn get(&self, key: &[u8]) -> Option<Bytes> {
         if !self.is_used.load(Ordering::Acquire) {
             return None;
         }
@@ -54,7 +54,7 @@ impl RecentKeys {
     }
 
     /// Replaces or removes a key's value. It is copied, so that it keeps no message alive.
-    pub(crate) fn set(&self, key: &[u8], value: Option<&[u8]>) {
+    pub(super) fn set(&self, key: &[u8], value: Option<&[u8]>) {
         let size = |value: &[u8]| key.len() + value.len() + ENTRY_OVERHEAD_BYTES;
         let mut table = self.table.lock();
         if let Some((old, _)) = table.entries.remove(key) {

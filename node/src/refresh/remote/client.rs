@@ -34,7 +34,8 @@ use tracing::Instrument;
 
 use crate::{
     refresh::{
-        FetchOutcome, FetchReport, FetchTimes, Need, ProxyCall, Refresher,
+        FetchOutcome, FetchQueues, FetchReport, FetchTimes, Need, NodeContext, ProxyCall,
+        ProxyState,
         access_times::own_key,
         fetch::waiter::{FetchWaiter, ProgressReporter},
         status_map::{StatusGuard, StatusMap},
@@ -55,7 +56,12 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_SWEEPS: u32 = 30;
 
 /// The streams of this node, by shard and upstream.
-pub(crate) type LeaderLinks = Mutex<HashMap<(ShardId, String), Arc<LeaderLink>>>;
+pub(crate) struct LeaderLinks {
+    node: Arc<NodeContext>,
+    queues: Arc<FetchQueues>,
+    proxies: Arc<ProxyState>,
+    links: Mutex<HashMap<(ShardId, String), Arc<LeaderLink>>>,
+}
 
 /// A stream of fetch requests to one leader for one upstream.
 pub(crate) struct LeaderLink {
@@ -85,7 +91,31 @@ struct PendingRequest {
     proxy_call: Option<Arc<ProxyCall>>,
 }
 
-impl Refresher {
+impl LeaderLinks {
+    pub(crate) fn new(
+        node: &Arc<NodeContext>,
+        queues: &Arc<FetchQueues>,
+        proxies: &Arc<ProxyState>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node: node.clone(),
+            queues: queues.clone(),
+            proxies: proxies.clone(),
+            links: Mutex::default(),
+        })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn locked(&self) -> impl Sized {
+        self.links.lock()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn pending_requests(&self) -> usize {
+        let links = self.links.lock();
+        links.values().map(|link| link.pending.lock().len()).sum()
+    }
+
     /// Requests a fetch from the leader, coalesced with other local requests for the key.
     pub(crate) async fn forward_fetch(
         self: &Arc<Self>,
@@ -101,11 +131,11 @@ impl Refresher {
         let stored = replica.peek(key).await.ok().flatten();
         let is_missed = !stored.is_some_and(|view| view.is_live(now));
         let asked_at = replica.applied().revision;
-        let since = self.clock.monotonic();
+        let since = self.node.clock.monotonic();
         let (mut waiter, asked_at) = match link.request(key, need, is_missed, asked_at, since) {
             Ok(asked) => asked,
             Err(refused) => {
-                self.queue(upstream).metrics.flight_refused();
+                self.queues.get(upstream).metrics.flight_refused();
                 return refused.into();
             }
         };
@@ -136,7 +166,7 @@ impl Refresher {
         };
         // Failures of stored values arrive through the Raft log instead.
         if is_missed {
-            let gate = &self.queue(upstream).gate;
+            let gate = &self.queues.get(upstream).gate;
             gate.heard(key, &outcome, replica.now());
         }
         FetchReport { outcome, times }
@@ -157,14 +187,15 @@ impl Refresher {
             leader,
             stream: Arc::default(),
             pending: Mutex::default(),
-            in_flight: self.queue(upstream).in_flight.clone(),
+            in_flight: self.queues.get(upstream).in_flight.clone(),
         });
         links.insert(place.clone(), link.clone());
         drop(links);
         let run = self.clone().run_link(place, replica.clone(), link.clone());
         // The stream is shared and outlives the first request, so it gets its own span.
         let span = tracing::info_span!(target: DUTY, parent: None, "refresh.ask");
-        self.tasks.spawn_apart("ask leader", run.instrument(span));
+        let run = run.instrument(span);
+        self.node.tasks.spawn_apart("ask leader", run);
         link
     }
 
@@ -180,7 +211,7 @@ impl Refresher {
             () = replica.another_leader(link.leader) => {}
             () = replica.leader_lost() => {}
             () = replica.closed() => {}
-            () = self.stop.cancelled() => {}
+            () = self.node.tasks.stopping().cancelled() => {}
         }
         let mut links = self.links.lock();
         if links
@@ -200,7 +231,7 @@ impl Refresher {
             && let Some(call) = &request.proxy_call
         {
             let error = Some(&answer.error_response[..]).filter(|error| !error.is_empty());
-            self.proxies.errors.set(&key, error);
+            self.proxies.set_error_response(&key, error);
             if !answer.private_response.is_empty() {
                 call.set_private_response(answer.private_response.clone());
             }
@@ -209,7 +240,7 @@ impl Refresher {
 
     /// Sends requests and receives responses until the stream ends or is idle.
     async fn run_stream(&self, replica: &Replica, link: &LeaderLink) {
-        let Some(peers) = self.replicas.peers() else {
+        let Some(peers) = self.node.replicas.peers() else {
             return;
         };
         let leader = link.leader.id;
@@ -222,7 +253,7 @@ impl Refresher {
             questions: batch.calls,
             withdrawn: batch.cancelled,
         });
-        let deadline = self.clock.deadline(OPENED_WITHIN);
+        let deadline = self.node.clock.deadline(OPENED_WITHIN);
         let open = peers.open_fetch(leader, &deadline, stream::iter([first]).chain(rest));
         let open = open.map_err(|error| {
             tracing::debug!(leader, %error, "the leader is not accepting fetch requests");
@@ -237,7 +268,7 @@ impl Refresher {
             let (mut every, mut idle) = (task::every(SWEEP_INTERVAL), 0);
             while idle < IDLE_SWEEPS {
                 every.tick().await;
-                let is_used = link.forget_old(self.clock.monotonic());
+                let is_used = link.forget_old(self.node.clock.monotonic());
                 idle = if is_used { 0 } else { idle + 1 };
             }
         };
@@ -337,11 +368,6 @@ impl LeaderLink {
         }
     }
 
-    #[cfg(test)]
-    pub(crate) fn len(&self) -> usize {
-        self.pending.lock().len()
-    }
-
     fn find(&self, id: u64) -> Option<(Key, Arc<PendingRequest>)> {
         let pending = self.pending.lock();
         let found = self.stream.with_waiter(id, |(want, _)| {
@@ -439,7 +465,7 @@ mod tests {
     fn only_the_first_request_outlives_its_waiters() {
         let link = link();
         let waiters = [0, 1, 2].map(|at_ms| request(&link, Need::Anew, at_ms));
-        assert_eq!(link.len(), 3);
+        assert_eq!(link.pending.lock().len(), 3);
         drop(waiters);
         let accepted = ready(Ok::<_, Status>(stream::pending::<Result<(), Status>>()));
         let mut run = Box::pin(link.stream.run(accepted, drop));

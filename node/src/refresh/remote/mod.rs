@@ -1,5 +1,4 @@
-//! Carries fetch requests and read reports from followers to the leader.
+//! Carries fetch requests from followers to the leader.
 
 pub(crate) mod client;
-mod reports;
 pub(crate) mod server;

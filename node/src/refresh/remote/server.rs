@@ -22,7 +22,10 @@ use tonic::{Status, Streaming};
 
 use super::client::PENDING_REQUESTS_MAX;
 use crate::{
-    refresh::{FetchOutcome, FetchReport, Need, ProxyCall, Refresher, fetch::join::JoinRequest},
+    refresh::{
+        FetchOutcome, FetchReport, Flights, Need, NodeContext, ProxyCall, ProxyState,
+        fetch::flight::JoinRequest,
+    },
     telemetry::trace,
     upstream::http::reverse::ProxyRequest,
 };
@@ -34,7 +37,7 @@ pub(crate) type FetchResponseStream = ReceiverStream<Result<FetchResponse, Statu
 
 /// The leader's end of one follower's stream.
 struct FollowerStream {
-    refresher: Arc<Refresher>,
+    server: Arc<FetchServer>,
     replica: Arc<Replica>,
     answers: mpsc::Sender<Result<FetchResponse, Status>>,
     /// Each task returns its request's ID.
@@ -42,24 +45,32 @@ struct FollowerStream {
     by_id: HashMap<u64, AbortHandle>,
 }
 
-impl Refresher {
+/// Serves followers' streams from this node's flights.
+pub(crate) struct FetchServer {
+    pub(in crate::refresh) node: Arc<NodeContext>,
+    pub(in crate::refresh) flights: Arc<Flights>,
+    pub(in crate::refresh) proxies: Arc<ProxyState>,
+}
+
+impl FetchServer {
     /// Serves a follower's fetch requests for this replica's shard until it closes the stream.
-    pub(crate) fn answer_peer(
-        self: &Arc<Self>,
+    pub(crate) fn serve(
+        self,
         replica: Arc<Replica>,
         first: FetchRequest,
         questions: Streaming<FetchRequest>,
     ) -> FetchResponseStream {
         let (answers, stream) = mpsc::channel(RESPONSE_BUFFER);
+        let tasks = self.node.tasks.clone();
         let follower = FollowerStream {
-            refresher: self.clone(),
+            server: Arc::new(self),
             replica: replica.clone(),
             answers,
             running: JoinSet::new(),
             by_id: HashMap::new(),
         };
-        let stop = self.stop.clone();
-        self.tasks.spawn("answer peers", async move {
+        let stop = tasks.stopping().clone();
+        tasks.spawn("answer peers", async move {
             tokio::select! {
                 () = follower.answer(first, questions) => {}
                 () = replica.closed() => {}
@@ -70,13 +81,13 @@ impl Refresher {
     }
 
     async fn serve_request(
-        self: &Arc<Self>,
+        &self,
         key: &Key,
         need: Need,
         replica: &Arc<Replica>,
         called: &CancellationToken,
     ) -> FetchReport {
-        let rules = self.rules.load_full();
+        let rules = self.node.rules.load_full();
         let Some(term) = replica.leads() else {
             return FetchOutcome::NotLeading.into();
         };
@@ -84,14 +95,14 @@ impl Refresher {
             return FetchOutcome::NoPolicy.into();
         };
         // The follower withdraws the request when its readers stop waiting.
-        let deadline = self.clock.deadline(FETCH_TIMEOUT_MAX);
+        let deadline = self.node.clock.deadline(FETCH_TIMEOUT_MAX);
         let question = JoinRequest {
             key,
             replica,
             term,
             need,
         };
-        self.join(question, policy, &deadline, called).await
+        self.flights.join(question, policy, &deadline, called).await
     }
 }
 
@@ -136,9 +147,9 @@ impl FollowerStream {
         question: FetchQuestion,
         is_refused: bool,
     ) -> impl Future<Output = u64> + Send + 'static {
-        let (refresher, replica) = (self.refresher.clone(), self.replica.clone());
+        let (server, replica) = (self.server.clone(), self.replica.clone());
         let (answers, id) = (self.answers.clone(), question.id);
-        let owner = refresher.replicas.route(&question.key);
+        let owner = server.node.replicas.route(&question.key);
         let is_ours = owner.is_some_and(|owner| owner.shard() == replica.shard());
         let key = Key::new(question.key).ok().filter(|_| is_ours);
         let need = if !question.anew {
@@ -155,7 +166,7 @@ impl FollowerStream {
                 let call = call.as_ref().filter(|_| report.is_some());
                 let error = call
                     .and(key.as_ref())
-                    .and_then(|key| refresher.proxies.errors.get(key));
+                    .and_then(|key| server.proxies.error_response(key));
                 Ok(FetchResponse {
                     header: Some(replica.reply()),
                     id,
@@ -173,7 +184,7 @@ impl FollowerStream {
                 Some(_) if is_refused => FetchOutcome::Overloaded.into(),
                 None => FetchOutcome::NotLeading.into(),
                 Some(key) => {
-                    let fetch = refresher.serve_request(key, need, &replica, &called);
+                    let fetch = server.serve_request(key, need, &replica, &called);
                     let mut fetch = Box::pin(ProxyCall::scope(call.clone(), fetch));
                     tokio::select! {
                         report = &mut fetch => report,

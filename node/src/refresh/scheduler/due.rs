@@ -13,19 +13,24 @@
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, timeline::Millis};
-use holdfast_raft::{InMemory, Replica, View, task};
+use holdfast_proto::{Key, ShardId, timeline::Millis};
+use holdfast_raft::{InMemory, Replica, task};
+use parking_lot::Mutex;
 
 use super::{
     cursor::DueCursor,
-    overdue::{IndexScan, OverdueQueue, REPORTS_MS},
+    overdue::{IndexScan, OverdueQueue, RELEASED_PER_POLL, REPORTS_MS},
+    wakeups::Wakeups,
 };
 use crate::{
     policy::{Policy, Refresh, rules::Rules},
-    refresh::{GateState, Need, Refresher, backlog::DueBacklog, fetch::queue::FetchCause},
+    refresh::{
+        AccessTimes, Breakers, FetchQueues, Flights, GateState, Need, NodeContext,
+        fetch::queue::FetchCause,
+    },
 };
 
-pub(super) const SCAN_EVERY: Duration = Duration::from_millis(50);
+const SCAN_EVERY: Duration = Duration::from_millis(50);
 /// A shard is polled for this long after a write, so that frequent writes do not each cost a search
 /// for the next deadline.
 const AWAKE_AFTER_WRITE: Duration = Duration::from_secs(1);
@@ -43,6 +48,36 @@ const FULL_RESCAN_MS: Millis = 600_000;
 const PROBES_AGAIN_MS: Millis = 2_000;
 /// The delay doubles with each rescan up to this limit, because the upstream may have no keys at all.
 const PROBES_AGAIN_MAX_MS: Millis = 120_000;
+/// Failed keys retried per poll while the breaker is half open.
+const PROBES_PER_POLL: usize = 3;
+
+pub(crate) struct Scheduler {
+    node: Arc<NodeContext>,
+    queues: Arc<FetchQueues>,
+    breakers: Arc<Breakers>,
+    flights: Arc<Flights>,
+    access_times: Arc<AccessTimes>,
+    wakeups: Wakeups,
+    /// One for each shard that this node leads.
+    backlogs: Mutex<HashMap<ShardId, DueBacklog>>,
+}
+
+/// The scheduler's backlog in a shard that this node leads.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct DueBacklog {
+    /// Overdue keys that are scheduled but not yet requested.
+    pub(crate) overdue: usize,
+    /// How far the scan of the due index lags.
+    pub(crate) behind_ms: Millis,
+}
+
+/// An upstream's state at the last poll.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ObservedGate {
+    state: GateState,
+    /// Changes with each replicated verdict.
+    probe_at_ms: Millis,
+}
 
 /// The scheduler's state for one shard and term.
 struct SchedulerState {
@@ -115,11 +150,42 @@ impl SchedulerState {
     }
 }
 
-impl Refresher {
-    pub(crate) async fn refresh_due(self: Arc<Self>, replica: Arc<Replica>) {
+impl Scheduler {
+    pub(crate) fn new(
+        node: &Arc<NodeContext>,
+        queues: &Arc<FetchQueues>,
+        breakers: &Arc<Breakers>,
+        flights: &Arc<Flights>,
+        access_times: &Arc<AccessTimes>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node: node.clone(),
+            queues: queues.clone(),
+            breakers: breakers.clone(),
+            flights: flights.clone(),
+            access_times: access_times.clone(),
+            wakeups: Wakeups::default(),
+            backlogs: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn backlog(&self, shard: ShardId) -> Option<DueBacklog> {
+        self.backlogs.lock().get(&shard).copied()
+    }
+
+    pub(crate) fn clear_backlog(&self, shard: ShardId) {
+        self.backlogs.lock().remove(&shard);
+    }
+
+    /// Asks a shard's task to scan all overdue keys again.
+    pub(crate) fn request_rescan(&self, shard: ShardId) {
+        self.wakeups.request_rescan(shard);
+    }
+
+    pub(crate) async fn run(&self, replica: &Arc<Replica>) {
         let shard = replica.shard();
         let (mut leads, mut applied) = (replica.watch_leads(), replica.watch_applied());
-        let mut reloaded = self.reloaded.subscribe();
+        let mut reloaded = self.node.reloaded.subscribe();
         let mut every = task::every(SCAN_EVERY);
         let mut state: Option<SchedulerState> = None;
         let (mut revision, mut awake_until) = (0, Duration::ZERO);
@@ -131,17 +197,21 @@ impl Refresher {
             let Some(term) = replica.leads() else {
                 // Keep the state: a leader whose lease lapses briefly resumes in the same term, and
                 // no other node has led meanwhile.
-                self.set_due_backlog(shard, None);
+                self.clear_backlog(shard);
                 let _ = leads.changed().await;
                 continue;
             };
             let now = replica.now();
             if state.as_ref().is_none_or(|state| state.term != term) {
-                state = Some(SchedulerState::new(term, now, self.policy_hash()));
+                state = Some(SchedulerState::new(
+                    term,
+                    now,
+                    self.node.rules.load().hash(),
+                ));
             }
             let Some(watch) = &mut state else { continue };
-            if !self.has_upstreams() {
-                self.set_due_backlog(shard, Some(DueBacklog::default()));
+            if !self.node.has_upstreams() {
+                self.backlogs.lock().insert(shard, DueBacklog::default());
                 tokio::select! {
                     _ = leads.changed() => {}
                     _ = reloaded.changed() => {}
@@ -154,18 +224,18 @@ impl Refresher {
             }
             let latest = replica.applied().revision;
             if std::mem::replace(&mut revision, latest) != latest {
-                awake_until = self.clock.monotonic() + AWAKE_AFTER_WRITE;
+                awake_until = self.node.clock.monotonic() + AWAKE_AFTER_WRITE;
             }
-            let polled = self.poll_due(&replica, watch, now).await;
-            self.set_due_backlog(shard, Some(watch.backlog(now)));
+            let polled = self.poll_due(replica, watch, now).await;
+            self.backlogs.lock().insert(shard, watch.backlog(now));
             if let Err(error) = polled {
                 tracing::warn!(%error, shard, "cannot read the refresh index");
                 continue;
             }
-            if self.clock.monotonic() < awake_until {
+            if self.node.clock.monotonic() < awake_until {
                 continue;
             }
-            let Some(deadline) = watch.next_deadline(&replica, now).await else {
+            let Some(deadline) = watch.next_deadline(replica, now).await else {
                 continue;
             };
             tokio::select! {
@@ -177,8 +247,76 @@ impl Refresher {
         }
     }
 
+    /// Wakes the sleeping shards at their deadlines, and when an upstream changes state or has room
+    /// again. Also retries failed keys. Sleeps unless this node has upstreams and leads a shard.
+    pub(crate) async fn wake_shards(&self) {
+        let mut reconfigured = self.node.reconfigured.subscribe();
+        let mut every = task::every(SCAN_EVERY);
+        let mut observed = HashMap::new();
+        loop {
+            reconfigured.mark_unchanged();
+            let mut led = self.node.replicas.held().to_vec();
+            led.retain(|replica| replica.leads().is_some());
+            if led.is_empty() || !self.node.has_upstreams() {
+                let _ = reconfigured.changed().await;
+                continue;
+            }
+            while matches!(reconfigured.has_changed(), Ok(false)) {
+                every.tick().await;
+                self.observe_upstreams(&led, &mut observed);
+                self.wakeups.wake_due(&led);
+            }
+        }
+    }
+
+    fn observe_upstreams(
+        &self,
+        led: &[Arc<Replica>],
+        observed: &mut HashMap<Arc<str>, ObservedGate>,
+    ) {
+        // Any shard will do. One whose own record differs is woken by the write that changes it.
+        let Some(replica) = led.first() else {
+            return;
+        };
+        let (rules, now) = (self.node.rules.load_full(), replica.now());
+        for upstream in rules.upstreams() {
+            let queue = self.queues.get(upstream.name());
+            let record = self.breakers.upstream_record(replica, upstream.name());
+            let gate = ObservedGate {
+                state: queue.gate.local_state(record.as_ref(), now),
+                probe_at_ms: record.map_or(0, |record| record.probe_at_ms),
+            };
+            let before = observed.insert(queue.upstream().clone(), gate);
+            if before.is_some_and(|before| before.probe_at_ms != gate.probe_at_ms)
+                && self.breakers.breaker_replica().is_some()
+            {
+                queue.gate.restart_breaker();
+            }
+            if before != Some(gate) {
+                for replica in led {
+                    self.wakeups.wake(replica.shard());
+                }
+            }
+            let retries = match gate.state {
+                GateState::Paused | GateState::Open { .. } => continue,
+                GateState::HalfOpen => PROBES_PER_POLL,
+                GateState::Closed => {
+                    for shard in queue.passed_over_shards() {
+                        self.wakeups.wake(shard);
+                    }
+                    RELEASED_PER_POLL
+                }
+            };
+            for key in queue.gate.failures.retries(now, retries) {
+                if let Some(own) = &self.node.replica_of(&key) {
+                    self.refresh_if_due(&rules, own, &key);
+                }
+            }
+        }
+    }
+
     async fn poll_due(
-        self: &Arc<Self>,
+        &self,
         replica: &Arc<Replica>,
         watch: &mut SchedulerState,
         now: Millis,
@@ -191,7 +329,7 @@ impl Refresher {
         if has_heard {
             watch.overdue.rescan(0, now);
         }
-        let rules = self.rules.load_full();
+        let rules = self.node.rules.load_full();
         // The clock was set back. Rewind, so that rows that come due again are read again.
         if !watch.due.is_before(now.saturating_add(2)) {
             watch.due = DueCursor::at(now.saturating_add(1));
@@ -247,9 +385,9 @@ impl Refresher {
     ) {
         watch.recheck_at = now + SLEEP_MAX_MS;
         for upstream in rules.upstreams() {
-            let queue = self.queue(upstream.name());
+            let queue = self.queues.get(upstream.name());
             let name = queue.upstream();
-            let record = self.upstream_record(replica, name);
+            let record = self.breakers.upstream_record(replica, name);
             match queue.gate.local_state(record.as_ref(), now) {
                 state @ (GateState::Paused | GateState::Open { .. }) => {
                     watch
@@ -274,7 +412,8 @@ impl Refresher {
                     if let Some(since) = queue.take_passed_over(replica.shard()) {
                         watch.overdue.rescan(since, now);
                     }
-                    self.forget_breaker(replica, &queue, record.as_ref());
+                    self.breakers
+                        .forget_breaker(replica, &queue, record.as_ref());
                 }
             }
         }
@@ -298,7 +437,9 @@ impl Refresher {
             // Keys of a suspended upstream are rescanned when it resumes, and must not delay
             // others.
             if let Some((policy, _)) = self.why_due(rules, replica, key)
-                && !self.is_suspended(&self.queue(&policy.upstream), replica, now)
+                && !self
+                    .breakers
+                    .is_suspended(&self.queues.get(&policy.upstream), replica, now)
             {
                 watch.overdue.found(key.clone(), now);
             }
@@ -310,14 +451,10 @@ impl Refresher {
         Ok(())
     }
 
-    pub(super) fn refresh_if_due(
-        self: &Arc<Self>,
-        rules: &Rules,
-        replica: &Arc<Replica>,
-        key: &Key,
-    ) {
+    fn refresh_if_due(&self, rules: &Rules, replica: &Arc<Replica>, key: &Key) {
         if let Some((policy, cause)) = self.why_due(rules, replica, key) {
-            self.request_refresh_with(policy, replica, key, cause, Need::IfDue);
+            self.flights
+                .request_refresh_with(policy, replica, key, cause, Need::IfDue);
         }
     }
 
@@ -340,18 +477,10 @@ impl Refresher {
     /// Returns whether the key was read since its last refresh, using only in-memory state.
     fn is_read(&self, replica: &Replica, key: &Key) -> bool {
         match replica.in_memory(key) {
-            InMemory::Found(view) => self.was_read_since(key, &view),
+            InMemory::Found(view) => self.access_times.was_read_since(key, &view),
             InMemory::Absent => false,
             // The flight checks the entry on disk.
-            InMemory::Unknown => self.read_at(key).is_some(),
+            InMemory::Unknown => self.access_times.read_at(key).is_some(),
         }
-    }
-
-    /// Returns whether the key was read since this value was fetched.
-    pub(crate) fn was_read_since(&self, key: &Key, view: &View) -> bool {
-        // Count a read in the same millisecond as the fetch: missing it would cause a stale
-        // response, while an extra refresh is cheap.
-        self.read_at(key)
-            .is_some_and(|read_at| read_at >= view.timeline().fetched_at)
     }
 }

@@ -6,7 +6,6 @@
 use std::{
     collections::{HashSet, VecDeque},
     io,
-    sync::Arc,
     time::Duration,
 };
 
@@ -19,16 +18,16 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Replica, ScanContent, View, task};
 
+use super::outdated::invalidate_other_sources;
 use crate::{
     policy::{Policies, rules::Rules},
-    refresh::Refresher,
+    refresh::{FetchQueues, NodeContext, commit},
     upstream::directives::interpret,
 };
 
 const EXTENDS_SINCE_LEVEL: u32 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const PAGE_ENTRIES: usize = 512;
 /// An entry that changes between the scan and the commit is skipped, so its page is read again.
 const PAGE_ATTEMPTS: usize = 3;
@@ -43,142 +42,135 @@ struct PolicyHistory {
     previous: VecDeque<Policies>,
 }
 
-impl Refresher {
-    /// Scans the shards that this node leads, and again whenever the policies change.
-    pub(crate) async fn extend_stale_windows(self: Arc<Self>) {
-        let mut history = PolicyHistory::new(&self.rules.load());
-        let mut scanned = HashSet::new();
-        let mut reconfigured = self.reconfigured.subscribe();
-        loop {
-            task::until_next(POLL_INTERVAL).await;
-            reconfigured.mark_unchanged();
-            if history.update(&self.rules.load()) {
-                scanned.clear();
+/// Scans the shards that this node leads, and again whenever the policies change.
+pub(crate) async fn extend_stale_windows(node: &NodeContext, queues: &FetchQueues) {
+    let mut history = PolicyHistory::new(&node.rules.load());
+    let mut scanned = HashSet::new();
+    let mut reconfigured = node.reconfigured.subscribe();
+    loop {
+        task::until_next(POLL_INTERVAL).await;
+        reconfigured.mark_unchanged();
+        if history.update(&node.rules.load()) {
+            scanned.clear();
+        }
+        let mut pending = node.replicas.held().to_vec();
+        pending.retain(|replica| !scanned.contains(&replica.shard()) && replica.leads().is_some());
+        if pending.is_empty() {
+            let _ = reconfigured.changed().await;
+        }
+        for replica in pending {
+            if !can_extend(&replica) {
+                continue;
             }
-            let pending: Vec<Arc<Replica>> = self
-                .replicas
-                .held()
-                .iter()
-                .filter(|replica| !scanned.contains(&replica.shard()) && replica.leads().is_some())
-                .cloned()
-                .collect();
-            if pending.is_empty() {
-                let _ = reconfigured.changed().await;
-            }
-            for replica in pending {
-                if !can_extend(&replica) {
-                    continue;
-                }
-                let shard = replica.shard();
-                match self.extend_shard(&replica, &history).await {
-                    Ok(true) => _ = scanned.insert(shard),
-                    Ok(false) => {}
-                    Err(error) => {
-                        tracing::warn!(shard, %error, "cannot apply stale_if_error to stored values; retrying");
-                        tokio::time::sleep(RETRY_DELAY).await;
-                    }
+            let shard = replica.shard();
+            match extend_shard(node, queues, &replica, &history).await {
+                Ok(true) => _ = scanned.insert(shard),
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::warn!(shard, %error, "cannot apply stale_if_error to stored values; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
+}
 
-    /// Extends a value whose fetch began before a reload, and may have ended after the scan.
-    pub(crate) async fn extend_if_reloaded(&self, replica: &Replica, key: &Key, used: &Rules) {
-        if self.rules.load().sources_hash() == used.sources_hash() || !can_extend(replica) {
-            return;
-        }
-        let history = PolicyHistory::new(&self.rules.load());
-        let Ok(Some(view)) = replica.peek(key).await else {
-            return;
-        };
-        let entries = [(key.clone(), view)];
-        let extended = self.extend(replica, &entries, &history).await;
-        let invalidated = self.invalidate_other_sources(replica, &entries).await;
-        if let Err(error) = extended.and(invalidated) {
-            tracing::warn!(%error, "cannot apply the reloaded policy to a fetched value");
-        }
+/// Extends a value whose fetch began before a reload, and may have ended after the scan.
+pub(crate) async fn extend_if_reloaded(
+    node: &NodeContext,
+    queues: &FetchQueues,
+    replica: &Replica,
+    key: &Key,
+    used: &Rules,
+) {
+    if node.rules.load().sources_hash() == used.sources_hash() || !can_extend(replica) {
+        return;
     }
+    let history = PolicyHistory::new(&node.rules.load());
+    let Ok(Some(view)) = replica.peek(key).await else {
+        return;
+    };
+    let entries = [(key.clone(), view)];
+    let extended = extend(queues, replica, &entries, &history).await;
+    let invalidated = invalidate_other_sources(node, replica, &entries).await;
+    if let Err(error) = extended.and(invalidated) {
+        tracing::warn!(%error, "cannot apply the reloaded policy to a fetched value");
+    }
+}
 
-    /// Returns `false` if a change of leader or policies interrupted the scan.
-    async fn extend_shard(&self, replica: &Replica, history: &PolicyHistory) -> io::Result<bool> {
-        let mut values = 0;
-        for prefix in history.prefixes() {
-            let mut next = Some(Bytes::new());
-            while let Some(from) = next.take() {
-                if !can_extend(replica) || self.rules.load().hash() != history.hash {
-                    return Ok(false);
-                }
-                for _ in 0..PAGE_ATTEMPTS {
-                    let page = replica
-                        .scan(
-                            prefix.clone(),
-                            from.clone(),
-                            PAGE_ENTRIES,
-                            ScanContent::Records,
-                        )
-                        .await?;
-                    next = page.next;
-                    match self.extend(replica, &page.entries, history).await? {
-                        0 => break,
-                        count => values += count,
-                    }
-                }
-                if next.is_some() {
-                    tokio::time::sleep(PAGE_PAUSE).await;
+/// Returns `false` if a change of leader or policies interrupted the scan.
+async fn extend_shard(
+    node: &NodeContext,
+    queues: &FetchQueues,
+    replica: &Replica,
+    history: &PolicyHistory,
+) -> io::Result<bool> {
+    let mut values = 0;
+    for prefix in history.prefixes() {
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next.take() {
+            if !can_extend(replica) || node.rules.load().hash() != history.hash {
+                return Ok(false);
+            }
+            for _ in 0..PAGE_ATTEMPTS {
+                let (prefix, from) = (prefix.clone(), from.clone());
+                let page = replica.scan(prefix, from, PAGE_ENTRIES, ScanContent::Records);
+                let page = page.await?;
+                next = page.next;
+                match extend(queues, replica, &page.entries, history).await? {
+                    0 => break,
+                    count => values += count,
                 }
             }
-        }
-        if values > 0 {
-            tracing::info!(
-                shard = replica.shard(),
-                values,
-                "extended stale_if_error of stored values"
-            );
-        }
-        Ok(true)
-    }
-
-    /// Commits a longer window for each entry that is due one, and returns their number.
-    async fn extend(
-        &self,
-        replica: &Replica,
-        entries: &[(Key, View)],
-        history: &PolicyHistory,
-    ) -> io::Result<usize> {
-        let now = replica.now();
-        let longer: Vec<(&Key, &View, Millis)> = entries
-            .iter()
-            .filter_map(|(key, view)| Some((key, view, history.longer_window(key, view, now)?)))
-            .collect();
-        if longer.is_empty() {
-            return Ok(0);
-        }
-        let entries = longer
-            .iter()
-            .map(|&(key, view, window)| StaleExtension {
-                key: key.as_bytes().clone(),
-                changed: view.changed(),
-                stale_if_error_ms: window,
-            })
-            .collect();
-        let op = Op::ExtendStaleIfError(ExtendStaleIfError { entries });
-        let deadline = self.clock.deadline(COMMIT_TIMEOUT);
-        replica
-            .write(op, None, &deadline)
-            .await
-            .map_err(io::Error::other)?;
-        for &(key, view, window) in &longer {
-            if let Some(policy) = history.current.of(key) {
-                let mut timeline = *view.timeline();
-                timeline.stale_if_error = window;
-                self.queue(&policy.upstream)
-                    .gate
-                    .failures
-                    .extended(key, timeline.expires_at());
+            if next.is_some() {
+                tokio::time::sleep(PAGE_PAUSE).await;
             }
         }
-        Ok(longer.len())
     }
+    if values > 0 {
+        tracing::info!(
+            shard = replica.shard(),
+            values,
+            "extended stale_if_error of stored values"
+        );
+    }
+    Ok(true)
+}
+
+/// Commits a longer window for each entry that is due one, and returns their number.
+async fn extend(
+    queues: &FetchQueues,
+    replica: &Replica,
+    entries: &[(Key, View)],
+    history: &PolicyHistory,
+) -> io::Result<usize> {
+    let now = replica.now();
+    let longer: Vec<(&Key, &View, Millis)> = entries
+        .iter()
+        .filter_map(|(key, view)| Some((key, view, history.longer_window(key, view, now)?)))
+        .collect();
+    if longer.is_empty() {
+        return Ok(0);
+    }
+    let entries = longer
+        .iter()
+        .map(|&(key, view, window)| StaleExtension {
+            key: key.as_bytes().clone(),
+            changed: view.changed(),
+            stale_if_error_ms: window,
+        })
+        .collect();
+    let op = Op::ExtendStaleIfError(ExtendStaleIfError { entries });
+    commit(replica, op).await.map_err(io::Error::other)?;
+    for &(key, view, window) in &longer {
+        if let Some(policy) = history.current.of(key) {
+            let mut timeline = *view.timeline();
+            timeline.stale_if_error = window;
+            let queue = queues.get(&policy.upstream);
+            queue.gate.failures.extended(key, timeline.expires_at());
+        }
+    }
+    Ok(longer.len())
 }
 
 fn can_extend(replica: &Replica) -> bool {

@@ -1,12 +1,10 @@
 //! Decides which keys the leader refreshes, and when.
 
-mod changes;
+pub(super) mod changes;
 mod cursor;
-mod due;
-mod extend;
-mod outdated;
+pub(super) mod due;
+pub(super) mod extend;
+pub(super) mod outdated;
 mod overdue;
 mod wakeups;
-mod warm;
-
-pub(super) use self::wakeups::Wakeups;
+pub(super) mod warm;

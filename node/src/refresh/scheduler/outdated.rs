@@ -8,7 +8,6 @@ use std::{
     collections::HashMap,
     io,
     sync::{Arc, Weak},
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -19,125 +18,106 @@ use holdfast_proto::{
     timeline::Phase,
     v1::{TxnCompare, txn_compare::Condition},
 };
-use holdfast_raft::{ReadRequirement, Replica, ScanContent, View};
+use holdfast_raft::{Replica, ScanContent, View};
 
 use super::extend::{PAGE_ENTRIES, PAGE_PAUSE, RETRY_DELAY};
-use crate::{
-    policy::{Policy, source::SourceHash},
-    refresh::Refresher,
-};
+use crate::refresh::{COMMIT_TIMEOUT, NodeContext, catch_up};
 
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-
-impl Refresher {
-    /// Scans each replica once it serves, and again whenever the sources change.
-    pub(crate) async fn follow_sources(self: Arc<Self>) {
-        if !self.wait_for_membership().await {
-            return;
-        }
-        let mut reconfigured = self.reconfigured.subscribe();
-        let mut hash = None;
-        let mut scanned: HashMap<ShardId, Weak<Replica>> = HashMap::new();
-        loop {
-            reconfigured.mark_unchanged();
-            let current = self.rules.load().sources_hash();
-            if hash.replace(current) != Some(current) {
-                scanned.clear();
-            }
-            let mut is_complete = true;
-            for replica in self.replicas.held().iter() {
-                let (shard, this) = (replica.shard(), Arc::downgrade(replica));
-                if scanned.get(&shard).is_some_and(|known| known.ptr_eq(&this)) {
-                    continue;
-                }
-                if !replica.is_in_service() {
-                    is_complete = false;
-                } else if let Err(error) = self.invalidate_in_shard(replica).await {
-                    tracing::debug!(shard, %error, "cannot invalidate outdated values; retrying");
-                    is_complete = false;
-                } else {
-                    scanned.insert(shard, this);
-                }
-            }
-            if !is_complete {
-                tokio::time::sleep(RETRY_DELAY).await;
-            } else if reconfigured.changed().await.is_err() {
-                return;
-            }
-        }
+/// Scans each replica once it serves, and again whenever the sources change.
+pub(crate) async fn follow_sources(node: &NodeContext) {
+    if !node.wait_for_membership().await {
+        return;
     }
-
-    async fn invalidate_in_shard(&self, replica: &Replica) -> io::Result<()> {
-        let prefixes = self.rules.load().policy_set().fetched_prefixes();
-        if prefixes.is_empty() {
-            return Ok(());
+    let mut reconfigured = node.reconfigured.subscribe();
+    let mut hash = None;
+    let mut scanned: HashMap<ShardId, Weak<Replica>> = HashMap::new();
+    loop {
+        reconfigured.mark_unchanged();
+        let current = node.rules.load().sources_hash();
+        if hash.replace(current) != Some(current) {
+            scanned.clear();
         }
-        let deadline = self.clock.deadline(COMMIT_TIMEOUT);
-        replica
-            .wait_until_seen(&ReadRequirement::Everything, COMMIT_TIMEOUT, &deadline)
-            .await
-            .map_err(io::Error::other)?;
-        for prefix in prefixes {
-            let mut next = Some(Bytes::new());
-            while let Some(from) = next.take() {
-                let page = replica
-                    .scan(prefix.clone(), from, PAGE_ENTRIES, ScanContent::Records)
-                    .await?;
-                self.invalidate_other_sources(replica, &page.entries)
-                    .await?;
-                next = page.next;
-                if next.is_some() {
-                    tokio::time::sleep(PAGE_PAUSE).await;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns whether the node that fetched the entry has left the cluster or the shard, and so
-    /// cannot vouch for its source.
-    fn has_lost_fetcher(&self, replica: &Replica, view: &View) -> bool {
-        let holds = |node| replica.voters().contains(&node) || replica.learners().contains(&node);
-        let known = view.fetched_by().zip(self.replicas.peers());
-        known.is_some_and(|(fetcher, peers)| {
-            peers.member(fetcher).is_none() || self.replicas.is_placed() && !holds(fetcher)
-        })
-    }
-
-    /// Returns whether a reload has changed what the same upstream fetches for a key.
-    pub(crate) fn is_redefined(&self, key: &Key, policy: &Policy, used: SourceHash) -> bool {
-        let rules = self.rules.load();
-        let (current, source) = rules.policy_set().sourced(key);
-        source != used && current.is_some_and(|current| current.upstream == policy.upstream)
-    }
-
-    /// Invalidates those of `entries` that are outdated and still fresh.
-    pub(super) async fn invalidate_other_sources(
-        &self,
-        replica: &Replica,
-        entries: &[(Key, View)],
-    ) -> io::Result<()> {
-        let (rules, now) = (self.rules.load_full(), replica.now());
-        for chunk in entries.chunks(ENTRY_COMMANDS_MAX) {
-            let mut commands = Vec::new();
-            for (key, view) in chunk {
-                if view.phase(now) == Phase::Fresh
-                    && rules.source(key).differs_from(view)
-                    && (rules.outdates(key, view) || self.has_lost_fetcher(replica, view))
-                {
-                    commands.push((invalidation(key, view), None));
-                }
-            }
-            if commands.is_empty() {
+        let mut is_complete = true;
+        for replica in node.replicas.held().iter() {
+            let (shard, this) = (replica.shard(), Arc::downgrade(replica));
+            if scanned.get(&shard).is_some_and(|known| known.ptr_eq(&this)) {
                 continue;
             }
-            let deadline = self.clock.deadline(COMMIT_TIMEOUT);
-            for outcome in replica.write_batch(commands, &deadline).await {
-                outcome.map_err(io::Error::other)?;
+            if !replica.is_in_service() {
+                is_complete = false;
+            } else if let Err(error) = invalidate_in_shard(node, replica).await {
+                tracing::debug!(shard, %error, "cannot invalidate outdated values; retrying");
+                is_complete = false;
+            } else {
+                scanned.insert(shard, this);
             }
         }
-        Ok(())
+        if !is_complete {
+            tokio::time::sleep(RETRY_DELAY).await;
+        } else if reconfigured.changed().await.is_err() {
+            return;
+        }
     }
+}
+
+async fn invalidate_in_shard(node: &NodeContext, replica: &Replica) -> io::Result<()> {
+    let prefixes = node.rules.load().policy_set().fetched_prefixes();
+    if prefixes.is_empty() {
+        return Ok(());
+    }
+    catch_up(replica, COMMIT_TIMEOUT).await?;
+    for prefix in prefixes {
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next.take() {
+            let page = replica
+                .scan(prefix.clone(), from, PAGE_ENTRIES, ScanContent::Records)
+                .await?;
+            invalidate_other_sources(node, replica, &page.entries).await?;
+            next = page.next;
+            if next.is_some() {
+                tokio::time::sleep(PAGE_PAUSE).await;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the node that fetched the entry has left the cluster or the shard, and so
+/// cannot vouch for its source.
+fn has_lost_fetcher(node: &NodeContext, replica: &Replica, view: &View) -> bool {
+    let holds = |node| replica.voters().contains(&node) || replica.learners().contains(&node);
+    let known = view.fetched_by().zip(node.replicas.peers());
+    known.is_some_and(|(fetcher, peers)| {
+        peers.member(fetcher).is_none() || node.replicas.is_placed() && !holds(fetcher)
+    })
+}
+
+/// Invalidates those of `entries` that are outdated and still fresh.
+pub(super) async fn invalidate_other_sources(
+    node: &NodeContext,
+    replica: &Replica,
+    entries: &[(Key, View)],
+) -> io::Result<()> {
+    let (rules, now) = (node.rules.load_full(), replica.now());
+    for chunk in entries.chunks(ENTRY_COMMANDS_MAX) {
+        let mut commands = Vec::new();
+        for (key, view) in chunk {
+            if view.phase(now) == Phase::Fresh
+                && rules.source(key).differs_from(view)
+                && (rules.outdates(key, view) || has_lost_fetcher(node, replica, view))
+            {
+                commands.push((invalidation(key, view), None));
+            }
+        }
+        if commands.is_empty() {
+            continue;
+        }
+        let deadline = node.clock.deadline(COMMIT_TIMEOUT);
+        for outcome in replica.write_batch(commands, &deadline).await {
+            outcome.map_err(io::Error::other)?;
+        }
+    }
+    Ok(())
 }
 
 /// Builds an invalidation that spares a value written since `view` was read.

@@ -9,10 +9,7 @@ use holdfast_proto::Key;
 use holdfast_raft::{Replica, task};
 use parking_lot::Mutex;
 
-use crate::refresh::{
-    FetchOutcome, Need, Refresher,
-    fetch::queue::{FetchCause, FlightRequest},
-};
+use crate::refresh::{FetchOutcome, Flights, NodeContext, fetch::waiter::FetchWaiter};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Keys requested per poll.
@@ -50,110 +47,80 @@ impl WarmUpState {
     }
 }
 
-impl Refresher {
-    pub(crate) async fn warm_up(self: Arc<Self>, replica: Arc<Replica>) {
-        let mut every = task::every(POLL_INTERVAL);
-        let mut known: Option<WarmUpState> = None;
-        let (mut leads, mut reloaded) = (replica.watch_leads(), self.reloaded.subscribe());
-        loop {
-            leads.mark_unchanged();
-            reloaded.mark_unchanged();
-            let Some(term) = replica.leads() else {
-                known = None;
-                let _ = leads.changed().await;
-                continue;
-            };
-            let policy_hash = self.rules.load().hash();
-            let missing = match known.take() {
-                Some(missing) if missing.is_of(term, policy_hash) => missing,
-                _ => WarmUpState {
-                    term,
-                    policy_hash,
-                    keys: self.warm_keys(&replica),
-                    round: Vec::new(),
-                    rounds: 0,
-                    next_round: Duration::ZERO,
-                    fetched: Arc::default(),
-                },
-            };
-            let missing = known.insert(missing);
-            let now = self.clock.monotonic();
-            if missing.round.is_empty() && !missing.keys.is_empty() && now >= missing.next_round {
-                let fetched = std::mem::take(&mut *missing.fetched.lock());
-                missing.keys.retain(|key| !fetched.contains(key));
-                missing.keys = still_missing(&replica, &missing.keys).await;
-                missing.begin_round(now);
-            }
-            let rest = missing.round.len().saturating_sub(KEYS_PER_POLL);
-            for key in missing.round.split_off(rest) {
-                self.request_warm(&key, &replica, term, &missing.fetched);
-            }
-            if missing.keys.is_empty() {
-                tokio::select! {
-                    _ = leads.changed() => {}
-                    _ = reloaded.changed() => {}
-                }
-            }
-            every.tick().await;
-        }
-    }
-
-    /// Returns the shard's warm keys, except those that an earlier policy matches.
-    fn warm_keys(&self, replica: &Replica) -> Vec<Key> {
-        let rules = self.rules.load();
-        let named = rules
-            .policies()
-            .flat_map(|policy| policy.warm.iter().map(move |key| (policy, key)));
-        named
-            .filter(|(policy, key)| {
-                let holds = rules.policy(key);
-                holds.is_some_and(|holds| std::ptr::eq(holds, *policy))
-            })
-            .filter(|(_, key)| {
-                let own = self.replicas.route(key);
-                own.is_some_and(|own| own.shard() == replica.shard())
-            })
-            .map(|(_, key)| key.clone())
-            .collect()
-    }
-
-    fn request_warm(
-        self: &Arc<Self>,
-        key: &Key,
-        replica: &Arc<Replica>,
-        term: u64,
-        fetched: &Arc<Mutex<HashSet<Key>>>,
-    ) {
-        let rules = self.rules.load();
-        let Some(policy) = rules.policy(key) else {
-            return;
+pub(crate) async fn warm_up(node: &NodeContext, flights: &Arc<Flights>, replica: &Arc<Replica>) {
+    let mut every = task::every(POLL_INTERVAL);
+    let mut known: Option<WarmUpState> = None;
+    let (mut leads, mut reloaded) = (replica.watch_leads(), node.reloaded.subscribe());
+    loop {
+        leads.mark_unchanged();
+        reloaded.mark_unchanged();
+        let Some(term) = replica.leads() else {
+            known = None;
+            let _ = leads.changed().await;
+            continue;
         };
-        let queue = self.queue(&policy.upstream);
-        let record = self.upstream_record(replica, &policy.upstream);
-        let failing = queue
-            .gate
-            .closed_by(key, None, record.as_ref(), replica.now());
-        if failing.is_none() && queue.in_flight.read(key).is_none() {
-            let request = FlightRequest {
-                key,
-                replica,
+        let policy_hash = node.rules.load().hash();
+        let missing = match known.take() {
+            Some(missing) if missing.is_of(term, policy_hash) => missing,
+            _ => WarmUpState {
                 term,
-                rank: policy.rank(FetchCause::Warm),
-                need: Need::IfDue,
-                due_since: None,
-            };
-            let Some(mut waiter) = self.join_queue(&queue, request) else {
-                return;
-            };
-            let (key, fetched) = (key.clone(), fetched.clone());
-            self.tasks.spawn("warm up", async move {
-                while waiter.another().await {
-                    if let Some(FetchOutcome::Committed { .. }) = waiter.reported() {
-                        fetched.lock().insert(key);
-                        return;
-                    }
-                }
-            });
+                policy_hash,
+                keys: warm_keys(node, replica),
+                round: Vec::new(),
+                rounds: 0,
+                next_round: Duration::ZERO,
+                fetched: Arc::default(),
+            },
+        };
+        let missing = known.insert(missing);
+        let now = node.clock.monotonic();
+        if missing.round.is_empty() && !missing.keys.is_empty() && now >= missing.next_round {
+            let fetched = std::mem::take(&mut *missing.fetched.lock());
+            missing.keys.retain(|key| !fetched.contains(key));
+            missing.keys = still_missing(replica, &missing.keys).await;
+            missing.begin_round(now);
+        }
+        let rest = missing.round.len().saturating_sub(KEYS_PER_POLL);
+        for key in missing.round.split_off(rest) {
+            if let Some(waiter) = flights.request_warm(&key, replica, term) {
+                let record = record_if_stored(waiter, key, missing.fetched.clone());
+                node.tasks.spawn("warm up", record);
+            }
+        }
+        if missing.keys.is_empty() {
+            tokio::select! {
+                _ = leads.changed() => {}
+                _ = reloaded.changed() => {}
+            }
+        }
+        every.tick().await;
+    }
+}
+
+/// Returns the shard's warm keys, except those that an earlier policy matches.
+fn warm_keys(node: &NodeContext, replica: &Replica) -> Vec<Key> {
+    let rules = node.rules.load();
+    let named = rules
+        .policies()
+        .flat_map(|policy| policy.warm.iter().map(move |key| (policy, key)));
+    named
+        .filter(|(policy, key)| {
+            let holds = rules.policy(key);
+            holds.is_some_and(|holds| std::ptr::eq(holds, *policy))
+        })
+        .filter(|(_, key)| {
+            let own = node.replicas.route(key);
+            own.is_some_and(|own| own.shard() == replica.shard())
+        })
+        .map(|(_, key)| key.clone())
+        .collect()
+}
+
+async fn record_if_stored(mut waiter: FetchWaiter, key: Key, fetched: Arc<Mutex<HashSet<Key>>>) {
+    while waiter.another().await {
+        if let Some(FetchOutcome::Committed { .. }) = waiter.reported() {
+            fetched.lock().insert(key);
+            return;
         }
     }
 }

@@ -86,7 +86,7 @@ impl ConditionMonitor {
         self.check_shards(&mut problems);
         self.check_routes(&mut problems);
         self.check_certificates(&mut problems);
-        let rules = self.node.refresher.current_rules();
+        let rules = self.node.refresher.context().current_rules();
         let first = self.node.replicas.replica(0);
         for (class, policy) in rules.policies().enumerate() {
             if first.as_ref().is_some_and(|it| it.quota_refuses(class)) {
@@ -107,7 +107,7 @@ impl ConditionMonitor {
 
     fn check_upstreams(&self, problems: &mut Problems) {
         let node = &self.node.replicas.options().name;
-        for health in self.node.refresher.upstream_health() {
+        for health in self.node.refresher.stats().health() {
             let mut add = |condition: Condition, text: String| {
                 problems.push((condition, format!("upstream {}: {text}", health.name)));
             };
@@ -140,7 +140,8 @@ impl ConditionMonitor {
             let text = "its clock differs from the other voters'";
             problems.push((Condition::ClockSkewed, text.to_owned()));
         }
-        let backlogs = (0..node.replicas.shards()).filter_map(|it| node.refresher.due_backlog(it));
+        let backlogs =
+            (0..node.replicas.shards()).filter_map(|it| node.refresher.scheduler().backlog(it));
         let behind_ms = backlogs.map(|backlog| backlog.behind_ms).max();
         if let Some(ms) = behind_ms.filter(|&ms| ms > REFRESH_LATE_MS) {
             let text = format!("it starts refreshes {} late", span(ms / 1000));
@@ -201,7 +202,7 @@ impl ConditionMonitor {
         let pools = pools.chain([load.waiting(), load.request_bytes()]);
         let shed = pools.map(|pool| pool.refused()).sum::<u64>() + load.answers_refused();
         let (nearly_full, changes) = (self.nearly_full_disk(), self.leader_changes());
-        let backlogs = self.node.refresher.upstream_backlogs();
+        let backlogs = self.node.refresher.stats().backlogs();
 
         let mut history = self.history.lock();
         if history.leader_changes.len() == LEADER_CHANGE_SAMPLES {
@@ -240,7 +241,7 @@ impl ConditionMonitor {
         let replicas = self.node.replicas.held();
         let usages = replicas.iter().filter_map(|replica| replica.usage());
         let stored: u64 = usages.map(|usage| usage.total_bytes).sum();
-        let capacity = self.node.refresher.disk_capacity();
+        let capacity = crate::refresh::eviction::disk_capacity(&self.node.replicas);
         let percent = permille / 10;
         capacity
             .is_none_or(|capacity| stored > capacity)

@@ -81,7 +81,8 @@ impl Proxy {
 
 impl CachedRead<'_> {
     async fn run(&self, control: &CacheControl) -> Result<Option<ProxiedResponse>, Error> {
-        let (url, state) = (&self.request.access.key, &self.proxy.node.refresher.proxies);
+        let url = &self.request.access.key;
+        let state = self.proxy.node.refresher.proxies();
         let mut first = self.peek(url);
         let variant = first
             .as_ref()
@@ -102,7 +103,7 @@ impl CachedRead<'_> {
             max_age.and_then(|seconds| Duration::from_secs(seconds.min(1 << 31)).try_into().ok());
         let mut failed = None;
         for _ in 0..READS_MAX {
-            if state.bypassed.get(&key).is_some() || state.outdated.get(url).is_some() {
+            if state.must_pass_through(&key, url) {
                 break;
             }
             let found = match self.get(&key, &get).await {
@@ -122,7 +123,7 @@ impl CachedRead<'_> {
             };
             if found.answer.content_type == UNSHARED_TYPE {
                 if value == UNSHARED_STREAM && !found.answer.stored {
-                    state.bypassed.set(&key, Some(b""));
+                    state.set_too_large(&key);
                 }
                 return Ok(self.unstored(self.call().take_private_response()));
             }
@@ -239,13 +240,8 @@ impl CachedRead<'_> {
             return Err(error);
         };
         let shared = || {
-            self.proxy
-                .node
-                .refresher
-                .proxies
-                .errors
-                .get(key)
-                .filter(|_| class != "TIMEOUT")
+            let state = self.proxy.node.refresher.proxies();
+            state.error_response(key).filter(|_| class != "TIMEOUT")
         };
         let response = self.unstored(self.call().take_private_response().or_else(shared));
         // The origin has responded, but to another caller, or the leader did not have the request.

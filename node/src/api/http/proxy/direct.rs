@@ -122,10 +122,9 @@ impl Proxy {
             parked.map_err(|_| overloaded("too many requests are waiting").not_applied())?;
         let deadline = &operation.call().deadline;
         if call.method.is_safe() {
-            let (refresher, upstream) = (&self.node.refresher, &request.settings.upstream);
-            refresher
-                .call_directly(upstream, &request.http, &call, deadline)
-                .await
+            let calls = self.node.refresher.direct_calls();
+            let upstream = &request.settings.upstream;
+            calls.call(upstream, &request.http, &call, deadline).await
         } else {
             self.write(request, call, operation.clone()).await
         }

@@ -45,9 +45,11 @@ impl Proxy {
         let (proxy, url) = (self.clone(), request.access.key.clone());
         let (settings, http) = (request.settings.clone(), request.http.clone());
         let (respond, response) = oneshot::channel();
-        self.node.refresher.run_detached(|stop| async move {
-            let (refresher, deadline) = (&proxy.node.refresher, &operation.call().deadline);
-            let called = refresher.call_directly(&settings.upstream, &http, &call, deadline);
+        let calls = self.node.refresher.direct_calls();
+        calls.run_detached(|stop| async move {
+            let calls = proxy.node.refresher.direct_calls();
+            let deadline = &operation.call().deadline;
+            let called = calls.call(&settings.upstream, &http, &call, deadline);
 let result = stop.run_until_cancelled(called).await.unwrap_or_else(|| Err(stopping()));
             let mut urls = OutdatedUrls {
                 keys: vec![url],
@@ -106,9 +108,9 @@ let result = stop.run_until_cancelled(called).await.unwrap_or_else(|| Err(stoppi
             Some(token) => Box::pin(self.cache.propagation().wait_for(token)).await,
             None => false,
         };
-        let outdated = &self.node.refresher.proxies.outdated;
+        let state = self.node.refresher.proxies();
         for key in urls.keys.iter().filter(|_| urls.is_certain) {
-            outdated.set(key, (!is_applied).then_some(b""));
+            state.set_outdated(key, !is_applied);
         }
         is_applied
     }

@@ -11,19 +11,23 @@ use holdfast_proto::{
 };
 use holdfast_raft::View;
 
-use super::{CallResult, DIRECTIVES_SINCE_LEVEL, FetchedBody, FlightResult};
+use super::{
+    DIRECTIVES_SINCE_LEVEL,
+    call::{CallResult, FetchedBody},
+};
 use crate::{
     policy::{
         ExplicitSettings, Policy, directives, millis, proxy::ProxySettings, source::SourceHash,
     },
     refresh::{
+        NodeContext,
         failover::NO_TERM,
         fetch::{
-            outcome::{FetchOutcome, Need},
+            outcome::{FetchOutcome, FetchReport, Need},
             queue::{FetchQueue, Flight},
         },
     },
-    upstream::FetchFailed,
+    upstream::{FetchFailed, Upstream, cause},
 };
 
 /// How soon a value from a lagging replica is due for another fetch.
@@ -31,8 +35,10 @@ const LAGGING_REFRESH_MS: Millis = 5_000;
 
 /// One attempt of a flight.
 pub(super) struct FetchAttempt<'a> {
+    pub(super) node: &'a NodeContext,
     pub(super) flight: &'a Flight,
     pub(super) queue: &'a FetchQueue,
+    pub(super) upstream: &'a Upstream,
     pub(super) policy: &'a Policy,
     pub(super) explicit: ExplicitSettings,
     pub(super) source: SourceHash,
@@ -45,7 +51,29 @@ pub(super) struct FetchAttempt<'a> {
     pub(super) live: Option<&'a View>,
 }
 
+pub(super) struct FlightResult {
+    pub(super) report: FetchReport,
+    /// A failure to replicate.
+    pub(super) to_log: Option<CommitFetch>,
+}
+
+impl<T: Into<FetchReport>> From<T> for FlightResult {
+    fn from(report: T) -> Self {
+        Self {
+            report: report.into(),
+            to_log: None,
+        }
+    }
+}
+
 impl FetchAttempt<'_> {
+    /// Returns whether a reload has changed what the same upstream fetches for the key.
+    pub(super) fn is_redefined(&self) -> bool {
+        let rules = self.node.rules.load();
+        let (current, source) = rules.policy_set().sourced(&self.flight.key);
+        source != self.source && current.is_some_and(|it| it.upstream == self.policy.upstream)
+    }
+
     pub(super) fn has_directives(&self) -> bool {
         self.flight.replica.feature_level() >= DIRECTIVES_SINCE_LEVEL
     }
@@ -87,24 +115,11 @@ impl FetchAttempt<'_> {
         waited: Duration,
     ) -> (commit_fetch::Result, &'static str) {
         let usual = self.queue.usual_fetch();
-        let mut lifetime =
-            self.policy
-                .lifetime(&came.said, rand::random(), usual, self.live.is_none());
-        if let Some(pause) = came.pause {
-            directives::pace(&mut lifetime, came.said.age, pause, self.policy);
-        }
-        if came.may_lag {
-            lifetime.fresh_ms = 0;
-            lifetime.refresh_after_ms = lifetime.refresh_after_ms.min(LAGGING_REFRESH_MS);
-        }
         let known = match &came.body {
             FetchedBody::Same(stored) => stored.validators(),
             FetchedBody::New(_) | FetchedBody::Nothing => None,
         };
-        // Without validators there is no point in keeping the value for revalidation.
-        if came.validators.is_none() && known.is_none() {
-            lifetime.keep_ms = 0;
-        }
+        let lifetime = self.lifetime(came, usual, came.validators.is_some() || known.is_some());
         let took_ms = millis(came.took.saturating_add(waited));
         let age_ms = millis(came.said.age);
         let source = self.source.stored(self.flight.replica.feature_level());
@@ -156,6 +171,54 @@ impl FetchAttempt<'_> {
                 (commit_fetch::Result::NotFound(not_found), "negative")
             }
         }
+    }
+
+    fn lifetime(&self, came: &CallResult, usual: Duration, has_validators: bool) -> peer::Lifetime {
+        let (policy, is_first) = (self.policy, self.live.is_none());
+        let mut lifetime = policy.lifetime(&came.said, rand::random(), usual, is_first);
+        if let Some(pause) = came.pause {
+            directives::pace(&mut lifetime, came.said.age, pause, self.policy);
+        }
+        if came.may_lag {
+            lifetime.fresh_ms = 0;
+            lifetime.refresh_after_ms = lifetime.refresh_after_ms.min(LAGGING_REFRESH_MS);
+        }
+        // Without validators there is no point in keeping the value for revalidation.
+        if !has_validators {
+            lifetime.keep_ms = 0;
+        }
+        lifetime
+    }
+
+    /// Gives the waiters a value that is not stored. Returns `None` if the key changed during the fetch.
+    pub(super) async fn hand_over(
+        &self,
+        came: &CallResult,
+        class: FailureClass,
+    ) -> Option<FlightResult> {
+        let (key, replica) = (&self.flight.key, &self.flight.replica);
+        if replica.changed_since(key, &came.tags, self.started).await {
+            return None;
+        }
+        let to_log = self.note_unstored(came, class);
+        let outcome = self.unstored(came, class).await;
+        let report = came.report(outcome.unwrap_or(FetchOutcome::Overloaded));
+        Some(FlightResult { report, to_log })
+    }
+
+    /// Records that a value was not stored, and returns the failure to replicate. The key backs off only
+    /// if it has an entry. Without one, the next reader may fetch again.
+    pub(super) fn note_unstored(
+        &self,
+        came: &CallResult,
+        class: FailureClass,
+    ) -> Option<CommitFetch> {
+        if self.live.is_none() {
+            self.first_is_unstored(class, came.bytes());
+            return None;
+        }
+        let failed = class.into();
+        self.failed(failed, &cause::describe(&failed)).to_log
     }
 
     /// Returns the outcome for waiters when the value is not stored, or not in time.

@@ -13,11 +13,11 @@ use holdfast_proto::{
 use holdfast_raft::View;
 use tracing::Instrument as _;
 
-use super::FetchAttempt;
+use super::attempt::FetchAttempt;
 use crate::{
     policy::{Matched, OnNotFound, Window, accept::PreviousValue, directives, millis},
     refresh::{
-        Refresher,
+        ProxyState,
         fetch::{
             outcome::{FetchOutcome, FetchReport, FetchTimes, Need},
             tags,
@@ -25,7 +25,7 @@ use crate::{
     },
     telemetry::trace,
     upstream::{
-        CacheDirectives, Content, FetchFailed, FetchParams, Upstream, Value,
+        CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Value,
         http::reverse::{UNSHARED_NO_STORE, UNSHARED_TYPE},
     },
 };
@@ -91,193 +91,212 @@ impl CallResult {
     }
 }
 
-impl Refresher {
+impl FetchAttempt<'_> {
     pub(super) async fn call(
         &self,
-        upstream: &Upstream,
-        round: &FetchAttempt<'_>,
         matched: &Matched<'_>,
+        proxies: &ProxyState,
     ) -> Result<CallResult, FetchFailed> {
-        let key = &round.flight.key;
+        let (flight, upstream, clock) = (self.flight, self.upstream, &self.node.clock);
         // A key with invalid tags is refused without a call, like one that yields no valid URL.
-        let of_policy = matched.tags(key).ok_or(FailureClass::Refused)?;
+        let of_policy = matched.tags(&flight.key).ok_or(FailureClass::Refused)?;
         let span = trace::part(|| upstream.span());
         let headers = span.in_scope(trace::headers);
         // Before the check for a gap, which fences the flights that are already marked.
-        round.flight.called();
-        // A 304 keeps the stored tags, so revalidate only if they still match the policy's.
-        let stored = round
-            .stored
-            .filter(|stored| !round.source.differs_from(stored));
-        let known = stored
-            .filter(|stored| !self.needs_full_fetch(round, stored))
-            .filter(|stored| stored.tags().to_vec().starts_with(&of_policy))
-            .filter(|stored| round.can_apply_not_modified(stored))
-            .and_then(View::validators)
-            .map(|known| tags::marked(&known, &of_policy));
-        let (began, asked_at) = (self.clock.monotonic(), round.flight.replica.now());
-        let requested_ms = self.clock.wall_ms();
-        round.flight.set_conditional(known.is_some());
+        flight.called();
+        let known = self.validators_to_send(&of_policy);
+        let (began, asked_at) = (clock.monotonic(), flight.replica.now());
+        let requested_ms = clock.wall_ms();
+        flight.set_conditional(known.is_some());
         let lagging_calls = upstream.lagging_calls();
         let params = FetchParams {
-            key,
+            key: &flight.key,
             captures: matched.captures.as_slice(),
             headers: &headers,
             known: known.as_ref(),
-            is_waited_for: round.flight.has_waiters(),
+            is_waited_for: flight.has_waiters(),
         };
-        let call = match round.proxy {
-            Some(proxy) => self.fetch_proxied(upstream, proxy, round, params).boxed(),
+        let call = match self.proxy {
+            Some(proxy) => self.fetch_proxied(proxies, proxy, params).boxed(),
             None => upstream.fetch_with_directives(params).boxed(),
         };
-        let called = tokio::time::timeout(FETCH_TIMEOUT_MAX, call.instrument(span)).await;
-        let called = called.unwrap_or(Err(FailureClass::Timeout.into()));
+        let result = tokio::time::timeout(FETCH_TIMEOUT_MAX, call.instrument(span)).await;
+        let result = result.unwrap_or(Err(FailureClass::Timeout.into()));
         let may_lag = upstream.lagging_calls() != lagging_calls;
-        let http_directives = called.as_ref().ok().and_then(|(_, directives)| *directives);
-        let called = called.map(|(fetched, _)| fetched);
-        let took = self.clock.monotonic().saturating_sub(began);
-        round.queue.metrics.called((&called).into(), took);
+        let http_directives = result.as_ref().ok().and_then(|(_, directives)| *directives);
+        let result = result.map(|(fetched, _)| fetched);
+        let latency = clock.monotonic().saturating_sub(began);
+        self.queue.metrics.called((&result).into(), latency);
         // Log time may run slow. The fetch must not appear to begin earlier than it did, or the
         // read that triggered it would count as a read of the new value.
-        let answered_at = round.flight.replica.now();
-        let passed = answered_at.saturating_sub(asked_at);
-        let took_in_log_time = took.min(Duration::from_millis(passed));
-        let mut fetched = match called {
-            Err(failed) if !may_lag && self.accepts_not_found(upstream, round, &failed) => {
-                return Ok(CallResult::nothing(
-                    of_policy,
-                    took_in_log_time,
-                    answered_at,
-                ));
+        let answered_at = flight.replica.now();
+        let took = latency.min(Duration::from_millis(answered_at.saturating_sub(asked_at)));
+        let mut fetched = match result {
+            Err(failed) if !may_lag && self.accepts_not_found(&failed) => {
+                return Ok(CallResult::nothing(of_policy, took, answered_at));
             }
-            called => called?,
+            result => result?,
         };
+        let can_revalidate = flight.replica.can_revalidate();
         // No validator may later confirm a value that may lack a change.
-        let validators = fetched.validators.filter(|_| !may_lag);
+        let validators = fetched
+            .validators
+            .take()
+            .filter(|_| !may_lag && can_revalidate);
         let validators = validators.map(|new| tags::marked(&new, &of_policy));
-        let own_tags = std::mem::take(&mut fetched.said.tags);
-        let can_revalidate = round.flight.replica.can_revalidate();
         let received =
             http_directives.unwrap_or_else(|| directives::from_cache_directives(&fetched.said));
-        let inherited = stored
-            .filter(|_| fetched.content == Content::Unchanged)
-            .and_then(View::directives);
-        let directives = directives::merge(inherited.unwrap_or_default(), received);
-        let mut said = round.policy.heeded(CacheDirectives {
-            age: fetched.said.age,
-            no_store: fetched.said.no_store,
-            ..directives::resolve(&directives, round.policy, round.explicit)
-        });
-        let pause = directives::count_date(&mut said, &received, requested_ms);
-        // A timeline cannot begin before the epoch, and the excess would count as freshness.
-        said.age = said.age.min(Duration::from_millis(asked_at));
-        if !can_revalidate {
-            said.age = Duration::ZERO;
-        }
-        directives::limit_to_redirects(&mut said, &received, round.policy);
-        let (body, tags) = match fetched.content {
-            Content::Unchanged => {
-                // "Not modified" is valid only in response to a conditional request.
-                let stored = stored.filter(|_| known.is_some());
-                let stored = stored.ok_or(FailureClass::Malformed)?;
-                (FetchedBody::Same(stored.clone()), stored.tags().to_vec())
-            }
-            Content::Value(value) => {
-                if round.proxy.is_some() {
-                    // The response's own body has been judged. No policy stores the marker.
-                    said.no_store |= value.content_type == UNSHARED_TYPE;
-                } else {
-                    let before = round.live.filter(|live| !live.is_negative()).map(before);
-                    round.policy.wanted.judge(&value, before)?;
-                }
-                let tags = tags::joined(of_policy, own_tags).ok_or(FailureClass::Malformed)?;
-                let is_known =
-                    |stored: &&View| stored.tags().to_vec() == tags && is_same(stored, &value);
-                let stored = stored.filter(|stored| !may_lag || stored.validators().is_none());
-                match stored.filter(|stored| can_revalidate && is_known(stored)) {
-                    Some(stored) => (FetchedBody::Same(stored.clone()), tags),
-                    None => (FetchedBody::New(value), tags),
-                }
-            }
-        };
-        round.queue.fetch_took(took);
+        let (directives, said, pause) =
+            self.resolve_directives(&fetched, received, requested_ms, asked_at);
+        let (body, tags) = self.body_and_tags(fetched, of_policy, known.is_some(), may_lag)?;
+        self.queue.fetch_took(latency);
         Ok(CallResult {
             body,
             said,
             pause,
-            directives: round.has_directives().then(|| Box::new(directives)),
-            validators: validators.filter(|_| can_revalidate),
+            directives: self.has_directives().then(|| Box::new(directives)),
+            validators,
             tags,
-            took: took_in_log_time,
+            took,
             answered_at,
             may_lag,
         })
     }
 
+    /// Returns the stored entry, unless it came from another source.
+    fn stored_from_source(&self) -> Option<&View> {
+        self.stored.filter(|it| !self.source.differs_from(it))
+    }
+
+    fn validators_to_send(&self, of_policy: &[String]) -> Option<Validators> {
+        self.stored_from_source()
+            .filter(|stored| !self.needs_full_fetch(stored))
+            // A 304 keeps the stored tags, so revalidate only if they still match the policy's.
+            .filter(|stored| stored.tags().to_vec().starts_with(of_policy))
+            .filter(|stored| self.can_apply_not_modified(stored))
+            .and_then(View::validators)
+            .map(|known| tags::marked(&known, of_policy))
+    }
+
+    /// Returns the directives to store, their effect under the policy, and [`CallResult::pause`].
+    fn resolve_directives(
+        &self,
+        fetched: &Fetched,
+        received: Directives,
+        requested_ms: Millis,
+        asked_at: Millis,
+    ) -> (Directives, CacheDirectives, Option<Duration>) {
+        let inherited = self
+            .stored_from_source()
+            .filter(|_| fetched.content == Content::Unchanged)
+            .and_then(View::directives);
+        let directives = directives::merge(inherited.unwrap_or_default(), received);
+        let mut said = self.policy.heeded(CacheDirectives {
+            age: fetched.said.age,
+            no_store: fetched.said.no_store,
+            ..directives::resolve(&directives, self.policy, self.explicit)
+        });
+        let pause = directives::count_date(&mut said, &received, requested_ms);
+        // A timeline cannot begin before the epoch, and the excess would count as freshness.
+        said.age = said.age.min(Duration::from_millis(asked_at));
+        if !self.flight.replica.can_revalidate() {
+            said.age = Duration::ZERO;
+        }
+        directives::limit_to_redirects(&mut said, &received, self.policy);
+        // No policy stores a proxy's marker.
+        said.no_store |= self.proxy.is_some()
+            && matches!(&fetched.content, Content::Value(value) if value.content_type == UNSHARED_TYPE);
+        (directives, said, pause)
+    }
+
+    /// Checks the response's content against the policy, and compares it with the stored value.
+    fn body_and_tags(
+        &self,
+        fetched: Fetched,
+        of_policy: Vec<String>,
+        is_conditional: bool,
+        may_lag: bool,
+    ) -> Result<(FetchedBody, Vec<String>), FailureClass> {
+        let stored = self.stored_from_source();
+        let Content::Value(value) = fetched.content else {
+            // "Not modified" is valid only in response to a conditional request.
+            let stored = stored.filter(|_| is_conditional);
+            let stored = stored.ok_or(FailureClass::Malformed)?;
+            return Ok((FetchedBody::Same(stored.clone()), stored.tags().to_vec()));
+        };
+        // A proxy has checked the response's own body.
+        if self.proxy.is_none() {
+            let before = self.live.filter(|live| !live.is_negative()).map(before);
+            self.policy.wanted.judge(&value, before)?;
+        }
+        let tags = tags::joined(of_policy, fetched.said.tags).ok_or(FailureClass::Malformed)?;
+        let is_known = |stored: &&View| stored.tags().to_vec() == tags && is_same(stored, &value);
+        let stored = stored.filter(|stored| !may_lag || stored.validators().is_none());
+        match stored.filter(|stored| self.flight.replica.can_revalidate() && is_known(stored)) {
+            Some(stored) => Ok((FetchedBody::Same(stored.clone()), tags)),
+            None => Ok((FetchedBody::New(value), tags)),
+        }
+    }
+
     /// Returns whether the value is known or suspected to have changed. Validators can miss a change,
     /// as a `version_query` does if an update leaves its column alone.
-    fn needs_full_fetch(&self, round: &FetchAttempt<'_>, stored: &View) -> bool {
-        let failures = &round.queue.gate.failures;
-        round.flight.need() == Need::Newest
+    fn needs_full_fetch(&self, stored: &View) -> bool {
+        let failures = &self.queue.gate.failures;
+        self.flight.need() == Need::Newest
             || stored.is_invalidated()
-            || failures.owes_full_fetch(&round.flight.key, stored)
-            || self.may_have_changed(&round.policy.upstream, &round.flight.key, stored)
+            || failures.owes_full_fetch(&self.flight.key, stored)
+            || self.may_have_changed(stored)
+    }
+
+    fn may_have_changed(&self, entry: &View) -> bool {
+        let shard = self.flight.replica.shard();
+        self.queue.gaps.may_have_changed(shard, entry)
     }
 
     /// Records whether `no-store` cancels a `stale_if_error` that the operator has asked for.
-    pub(super) fn note_no_store(
-        &self,
-        upstream: &Upstream,
-        round: &FetchAttempt<'_>,
-        came: &CallResult,
-    ) {
+    pub(super) fn note_no_store(&self, came: &CallResult) {
         // A proxy also passes on private and large responses, which `origin: ignore` would not store.
-        let is_other = round.proxy.is_some()
+        let is_other = self.proxy.is_some()
             && !matches!(&came.body, FetchedBody::New(marker) if marker.body == UNSHARED_NO_STORE);
         let is_cancelled = came.said.no_store
             && !is_other
-            && round.explicit.stale_if_error
-            && round.policy.stale_if_error != Window::For(Duration::ZERO);
-        let (key, now) = (&round.flight.key, self.clock.monotonic());
-        if upstream.no_store.record(key, is_cancelled, now)
-            && round
+            && self.explicit.stale_if_error
+            && self.policy.stale_if_error != Window::For(Duration::ZERO);
+        let (key, now) = (&self.flight.key, self.node.clock.monotonic());
+        if self.upstream.no_store.record(key, is_cancelled, now)
+            && self
                 .queue
                 .gate
-                .may_warn(round.flight.replica.now())
+                .may_warn(self.flight.replica.now())
                 .is_some()
         {
             tracing::warn!(
-                upstream = upstream.name(),
-                policy = round.policy.pattern.as_str(),
+                upstream = self.upstream.name(),
+                policy = self.policy.pattern.as_str(),
                 "the origin's no-store cancels stale_if_error, so reads fail as soon as the upstream does; set `origin: ignore` to store its values"
             );
         }
     }
 
     /// Returns whether `failed` is a "not found" that counts as a result rather than a failure.
-    fn accepts_not_found(
-        &self,
-        upstream: &Upstream,
-        round: &FetchAttempt<'_>,
-        failed: &FetchFailed,
-    ) -> bool {
-        let (flight, policy) = (round.flight, round.policy);
+    fn accepts_not_found(&self, failed: &FetchFailed) -> bool {
+        let (flight, policy) = (self.flight, self.policy);
         let is_not_found =
             failed.class == FailureClass::Status && matches!(failed.status, 404 | 410);
         // A proxy stores the origin's own response instead.
-        if !is_not_found || round.proxy.is_some() || !flight.replica.can_revalidate() {
+        if !is_not_found || self.proxy.is_some() || !flight.replica.can_revalidate() {
             return false;
         }
         let caches_absence = !policy.negative_ttl.is_zero();
-        let Some(live) = round.live.filter(|live| !live.is_negative()) else {
+        let Some(live) = self.live.filter(|live| !live.is_negative()) else {
             return caches_absence;
         };
         // Without a notification, or a gap that may have hidden one, a 404 may be the upstream's fault.
-        let is_notified = (upstream.has_notifications() && live.is_invalidated())
-            || self.may_have_changed(&policy.upstream, &flight.key, live);
+        let is_notified = (self.upstream.has_notifications() && live.is_invalidated())
+            || self.may_have_changed(live);
         let is_deleted = policy.on_not_found == OnNotFound::Negative
-            || (!round.explicit.on_not_found && is_notified);
-        is_deleted && (caches_absence || round.has_directives())
+            || (!self.explicit.on_not_found && is_notified);
+        is_deleted && (caches_absence || self.has_directives())
     }
 }
 

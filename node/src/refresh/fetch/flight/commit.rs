@@ -9,11 +9,12 @@ use holdfast_proto::{
 };
 
 use super::{
-    COMMIT_TIMEOUT, CallResult, FetchAttempt, FetchedBody, FlightResult,
-    group::{GROUP_DELAY, GROUP_FLIGHTS_MIN},
+    attempt::{FetchAttempt, FlightResult},
+    call::{CallResult, FetchedBody},
+    group::{CommitGroups, GROUP_DELAY, GROUP_FLIGHTS_MIN},
 };
 use crate::refresh::{
-    Refresher,
+    commit,
     fetch::outcome::{CommitOutcome, FetchOutcome},
 };
 
@@ -21,39 +22,34 @@ use crate::refresh::{
 /// 0: the value has arrived, and a commit takes only a few milliseconds.
 const COMMIT_WAIT_MIN: Duration = Duration::from_millis(20);
 
-impl Refresher {
+impl FetchAttempt<'_> {
     /// Deletes the entry that an unstored response supersedes. Returns `None` if the key changed
     /// during the fetch.
     pub(super) async fn withdraw(
         &self,
-        round: &FetchAttempt<'_>,
         came: &CallResult,
         class: FailureClass,
     ) -> Option<FlightResult> {
         // After a 304 the waiters' value is the stored one, so read it before it is deleted.
-        let mut response = round.unstored(came, class).await;
+        let mut response = self.unstored(came, class).await;
         let withdrawn = peer::Withdrawn {
             tags: came.tags.clone(),
         };
-        let op = Op::CommitFetch(round.commit(commit_fetch::Result::Withdrawn(withdrawn)));
-        let deadline = self.clock.deadline(COMMIT_TIMEOUT);
-        let written = round.flight.replica.write(op, None, &deadline).await;
-        let revision = match written.map(|outcome| outcome.result) {
+        let op = Op::CommitFetch(self.commit(commit_fetch::Result::Withdrawn(withdrawn)));
+        let revision = match commit(&self.flight.replica, op).await {
             Ok(Some(outcome::Result::Done(done))) => done.revision,
             Ok(Some(outcome::Result::Fenced(_))) => return None,
             result => {
                 let result = result.map_or_else(|error| error.to_string(), describe_rejection);
                 tracing::warn!(%result, "cannot delete a value that its upstream withdrew");
-                return Some(
-                    round.failed(class.into(), "the withdrawn value could not be deleted"),
-                );
+                return Some(self.failed(class.into(), "the withdrawn value could not be deleted"));
             }
         };
-        round.queue.gate.failures.forget(&round.flight.key);
+        self.queue.gate.failures.forget(&self.flight.key);
         if matches!(came.body, FetchedBody::Nothing) {
-            return Some(round.not_found());
+            return Some(self.not_found());
         }
-        round.first_is_unstored(class, came.bytes());
+        self.first_is_unstored(class, came.bytes());
         // The flight's own deletion does not make its response outdated.
         if let Some(FetchOutcome::Unstored { started, .. }) = &mut response {
             *started = revision;
@@ -65,39 +61,38 @@ impl Refresher {
     /// unstored in the meantime. `answered` is the monotonic time of the upstream's response.
     pub(super) async fn store(
         &self,
-        round: &FetchAttempt<'_>,
+        groups: &CommitGroups,
         came: &CallResult,
         answered: Duration,
     ) -> CommitOutcome {
-        let (flight, policy) = (round.flight, round.policy);
-        if let Some(class) = round.refusal(came) {
-            self.metrics.commit("unstored");
+        let (flight, policy) = (self.flight, self.policy);
+        if let Some(class) = self.refusal(came) {
+            self.node.metrics.commit("unstored");
             return CommitOutcome::Unstored(class);
         }
-        let waited = self.clock.monotonic().saturating_sub(answered);
-        let (result, stored_as) = round.result(came, waited);
-        let commit = Op::CommitFetch(round.commit(result));
-        let deadline = self.clock.deadline(COMMIT_TIMEOUT);
+        let waited = self.node.clock.monotonic().saturating_sub(answered);
+        let (result, stored_as) = self.result(came, waited);
+        let op = Op::CommitFetch(self.commit(result));
         let mut patience = policy.soft_timeout.max(COMMIT_WAIT_MIN);
         let is_grouped = matches!(came.body, FetchedBody::Same(_))
             && !flight.has_waiters()
-            && round.queue.flight_count() >= GROUP_FLIGHTS_MIN;
+            && self.queue.flight_count() >= GROUP_FLIGHTS_MIN;
         let mut write = if is_grouped {
             patience = patience.saturating_add(GROUP_DELAY);
-            self.commit_in_group(&flight.replica, commit)
+            groups.commit(self.node, &flight.replica, op).boxed()
         } else {
-            flight.replica.write(commit, None, &deadline).boxed()
+            commit(&flight.replica, op).boxed()
         };
         let written = match tokio::time::timeout(patience, &mut write).await {
             Ok(written) => written,
             Err(_) => {
-                if let Some(late) = round.unstored(came, FailureClass::Unspecified).await {
+                if let Some(late) = self.unstored(came, FailureClass::Unspecified).await {
                     flight.report(came.report(late));
                 }
                 write.await
             }
         };
-        let (outcome, counted) = match written.map(|outcome| outcome.result) {
+        let (outcome, counted) = match written {
             Ok(Some(outcome::Result::Done(done))) => {
                 (CommitOutcome::Stored(done.revision), stored_as)
             }
@@ -117,7 +112,7 @@ impl Refresher {
                 (CommitOutcome::Unstored(FailureClass::Unspecified), counted)
             }
         };
-        self.metrics.commit(counted);
+        self.node.metrics.commit(counted);
         outcome
     }
 }

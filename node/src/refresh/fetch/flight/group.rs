@@ -6,17 +6,19 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use holdfast_proto::{
     ShardId,
-    peer::{Outcome, command::Op, commit_fetch},
+    peer::{command::Op, commit_fetch},
 };
 use holdfast_raft::{Deadline, Replica, WriteError};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::COMMIT_TIMEOUT;
-use crate::{policy::millis, refresh::Refresher};
+use crate::{
+    policy::millis,
+    refresh::{COMMIT_TIMEOUT, CommitResult, NodeContext},
+};
 
 /// How long a group stays open.
 pub(super) const GROUP_DELAY: Duration = Duration::from_millis(25);
@@ -24,8 +26,6 @@ pub(super) const GROUP_DELAY: Duration = Duration::from_millis(25);
 pub(super) const GROUP_FLIGHTS_MIN: u64 = 32;
 /// Commands per batch, which fit in one log entry even with long keys.
 const BATCH_COMMANDS: usize = 256;
-
-type CommitResult = Result<Outcome, WriteError>;
 
 struct GroupedCommit {
     op: Op,
@@ -36,45 +36,36 @@ struct GroupedCommit {
 
 /// The open group of each shard.
 #[derive(Clone, Default)]
-pub(crate) struct CommitGroups(Arc<Mutex<HashMap<ShardId, Vec<GroupedCommit>>>>);
+pub(super) struct CommitGroups(Arc<Mutex<HashMap<ShardId, Vec<GroupedCommit>>>>);
 
-impl Refresher {
+impl CommitGroups {
     /// Adds a command to its shard's group, and returns its outcome once the group is written.
-    pub(super) fn commit_in_group(
+    pub(super) async fn commit(
         &self,
+        node: &NodeContext,
         replica: &Arc<Replica>,
         op: Op,
-    ) -> BoxFuture<'static, CommitResult> {
+    ) -> CommitResult {
         let (done, result) = oneshot::channel();
-        let added_at = self.clock.monotonic();
-        if self
-            .commit_groups
-            .add(replica.shard(), GroupedCommit { op, added_at, done })
-        {
-            let (groups, replica) = (self.commit_groups.clone(), replica.clone());
-            let (stop, clock) = (self.stop.clone(), self.clock.clone());
+        let added_at = node.clock.monotonic();
+        if self.add(replica.shard(), GroupedCommit { op, added_at, done }) {
+            let (groups, replica, clock) = (self.clone(), replica.clone(), node.clock.clone());
             // Set before the delay, so that a pause of the process during it counts.
             let deadline = replica.deadline(COMMIT_TIMEOUT);
-            self.tasks.spawn_apart("commit group", async move {
+            let stop = node.tasks.stopping().clone();
+            node.tasks.spawn_apart("commit group", async move {
                 tokio::time::sleep(GROUP_DELAY).await;
                 let mut batches = Vec::new();
                 for batch in groups.take(replica.shard()) {
                     batches.push(write(&replica, batch, clock.monotonic(), &deadline));
                 }
-                tokio::select! {
-                    _ = join_all(batches) => {}
-                    () = stop.cancelled() => {}
-                }
+                stop.run_until_cancelled(join_all(batches)).await;
             });
         }
-        Box::pin(async move {
-            let stopped = |_| Err(WriteError::Unknown("this node is stopping".into()));
-            result.await.unwrap_or_else(stopped)
-        })
+        let stopped = |_| Err(WriteError::Unknown("this node is stopping".into()));
+        result.await.unwrap_or_else(stopped)
     }
-}
 
-impl CommitGroups {
     /// Returns whether the commit opened a new group.
     fn add(&self, shard: ShardId, commit: GroupedCommit) -> bool {
         let mut groups = self.0.lock();
@@ -117,7 +108,7 @@ async fn write(replica: &Replica, batch: Vec<GroupedCommit>, now: Duration, dead
     }
     let outcomes = replica.write_batch(commands, deadline).await;
     for (done, outcome) in senders.into_iter().zip(outcomes) {
-        let _ = done.send(outcome);
+        let _ = done.send(outcome.map(|outcome| outcome.result));
     }
 }
 

@@ -8,32 +8,31 @@ use holdfast_proto::{
 };
 use http::HeaderMap;
 
-use super::FetchAttempt;
+use super::attempt::FetchAttempt;
 use crate::{
     policy::{OnNotFound, OriginHeaders, accept::PreviousValue, proxy::ProxySettings},
-    refresh::Refresher,
+    refresh::ProxyState,
     upstream::{
-        Content, FetchFailed, FetchParams, FetchResult, Upstream, Value,
+        Content, FetchFailed, FetchParams, FetchResult, Value,
         http::reverse::{
             ProxyRequest, RESPONSE_TYPE, SharedFetch, StoreRules, StoredResponse, Unstored, key,
         },
     },
 };
 
-impl Refresher {
+impl FetchAttempt<'_> {
     pub(super) async fn fetch_proxied(
         &self,
-        upstream: &Upstream,
+        proxies: &ProxyState,
         proxy: &ProxySettings,
-        round: &FetchAttempt<'_>,
         params: FetchParams<'_>,
     ) -> FetchResult {
-        let (key, policy) = (params.key, round.policy);
-        let http = upstream.http().ok_or(FailureClass::Refused)?;
-        let stored = stored_response(round).await;
-        let live = stored.as_ref().filter(|_| round.live.is_some());
+        let (key, policy) = (params.key, self.policy);
+        let http = self.upstream.http().ok_or(FailureClass::Refused)?;
+        let stored = stored_response(self).await;
+        let live = stored.as_ref().filter(|_| self.live.is_some());
         // A caller who needs another variant must not replace this one.
-        let call = self.proxies.first_call(key);
+        let call = proxies.first_call(key);
         let call = call.filter(|call| live.is_none_or(|live| live.matches(&call.request)));
         let of_key = || {
             let target = str::from_utf8(&key[proxy.name.len()..]).ok()?;
@@ -61,8 +60,7 @@ impl Refresher {
                 negative_ttl: policy.negative_ttl,
                 has_good_response: good.is_some(),
                 has_success: good.is_some_and(|good| good.status.is_success()),
-                keeps_old: round.explicit.on_not_found
-                    && policy.on_not_found == OnNotFound::KeepOld,
+                keeps_old: self.explicit.on_not_found && policy.on_not_found == OnNotFound::KeepOld,
                 drop_headers: &proxy.drop_headers,
             },
             unstored: Default::default(),
@@ -76,7 +74,7 @@ impl Refresher {
                 Some(Unstored::Private(response)) => response,
                 _ => &value.body,
             };
-            if let Err(class) = judge(round, response, good) {
+            if let Err(class) = judge(self, response, good) {
                 unstored.get_or_insert_with(|| Unstored::Error(value.body.clone()));
                 result = Err(FetchFailed::from(class));
             }
@@ -85,7 +83,7 @@ impl Refresher {
             Some(Unstored::Error(response)) if result.is_err() => Some(&response[..]),
             _ => None,
         };
-        self.proxies.errors.set(key, error);
+        proxies.set_error_response(key, error);
         if let (Some(Unstored::Private(response)), Some(call)) = (unstored, call) {
             call.set_private_response(response);
         }

@@ -5,6 +5,7 @@
 //! last waiter leaves. When a refresh is refused or dropped, the queue records its due time so that
 //! the scheduler can find it again.
 
+mod gaps;
 mod reservation;
 mod slots;
 
@@ -22,10 +23,14 @@ use holdfast_raft::{Clock, Replica};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
-pub(crate) use self::slots::{FetchCause, FetchRank};
 use self::{
+    gaps::NotificationGaps,
     reservation::ReservationState,
     slots::{SlotAdmission, Slots},
+};
+pub(crate) use self::{
+    gaps::was_fetched_before,
+    slots::{FetchCause, FetchRank},
 };
 use super::{
     outcome::{FetchOutcome, FetchReport, Need},
@@ -64,6 +69,7 @@ pub(crate) struct FetchQueue {
     pub(crate) metrics: UpstreamMetrics,
     /// The estimated first expiry of a value, while the upstream is not called.
     pub(in crate::refresh) idle_end: Mutex<Option<Millis>>,
+    pub(in crate::refresh) gaps: NotificationGaps,
     /// When each key's fetch began, on the monotonic clock. Includes fetches forwarded to the leader.
     pub(in crate::refresh) in_flight: Arc<StatusMap<Duration>>,
     /// One permit for each reader of this node that waits for this upstream.
@@ -221,6 +227,7 @@ impl FetchQueue {
             gate: UpstreamGate::default(),
             metrics,
             idle_end: Mutex::default(),
+            gaps: NotificationGaps::default(),
             in_flight: Arc::default(),
             readers: Semaphore::new(READERS_MAX),
             commits: Semaphore::new(commit_units),

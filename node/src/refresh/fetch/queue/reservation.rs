@@ -13,10 +13,13 @@ use holdfast_proto::{
 use holdfast_raft::Replica;
 
 use super::FetchQueue;
-use crate::{policy::millis, refresh::Refresher, upstream::CallAllowance};
+use crate::{
+    policy::millis,
+    refresh::{COMMIT_TIMEOUT, NodeContext, commit},
+    upstream::CallAllowance,
+};
 
 const RESERVATIONS_SINCE_LEVEL: u32 = 13;
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// A node whose reservations have failed for this long counts as cut off, even if it sees a leader.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(10);
@@ -72,64 +75,58 @@ impl FetchQueue {
         let taken = tokio::time::timeout(COMMIT_TIMEOUT, allowance.take(&self.clock));
         taken.await.is_ok()
     }
-}
 
-impl Refresher {
-    /// Obtains the calls that a queue is waiting for, and reports unreserved ones.
-    pub(crate) fn reserve_calls(self: &Arc<Self>, queue: &Arc<FetchQueue>) {
-        let Some(account) = self.call_account(queue) else {
-            return;
-        };
-        let mut state = queue.reservation.lock();
-        let now = self.clock.monotonic();
+    /// Obtains the calls that this queue is waiting for, and reports unreserved ones. Returns the commit
+    /// that this needs, if any. No other reservation begins until the caller has run it.
+    pub(crate) fn reserve_calls(
+        self: &Arc<Self>,
+        node: &NodeContext,
+    ) -> Option<impl Future<Output = ()> + Send + use<>> {
+        let account = self.call_account(node)?;
+        let mut state = self.reservation.lock();
+        let now = node.clock.monotonic();
         if state.is_in_flight {
-            return;
+            return None;
         }
         let (first, quota) = (&account.first, account.quota);
         let ahead = quota.calls.saturating_mul(RESERVED_AHEAD_MS) / quota.period_ms.max(1);
-        let wanted = queue.flights.lock().slots.calls_wanted(now);
+        let wanted = self.flights.lock().slots.calls_wanted(now);
         let wanted = if wanted > 0 { wanted.max(ahead) } else { 0 };
         if first.feature_level() < RESERVATIONS_SINCE_LEVEL {
             // Older leaders pace themselves by their share, so this one does too.
-            let rules = self.rules.load();
-            let share = rules.upstream(queue.upstream()).map(|it| it.share());
+            let rules = node.rules.load();
+            let share = rules.upstream(self.upstream()).map(|it| it.share());
             let own = share.unwrap_or_default().of_quota(quota);
-            return account.grant_locally(&mut state, own, wanted, 1);
+            account.grant_locally(&mut state, own, wanted, 1);
+            return None;
         }
-        if first.leader_lost_for().is_some() || self.is_failing_over(first) {
-            return account.grant_locally(&mut state, quota, wanted, account.nodes());
+        if first.leader_lost_for().is_some() || node.is_failing_over(first) {
+            account.grant_locally(&mut state, quota, wanted, account.nodes());
+            return None;
         }
         if now < state.not_before {
-            return;
+            return None;
         }
         let wanted = account.worth_asking(&mut state, wanted, now);
         if wanted == 0 && state.unreserved.groups.is_empty() {
-            return;
+            return None;
         }
         state.is_in_flight = true;
-        drop(state);
-        let this = self.clone();
-        self.tasks.spawn_apart("reserve calls", async move {
-            tokio::select! {
-                () = Box::pin(account.reserve(wanted)) => {}
-                () = this.stop.cancelled() => return,
-            }
-            this.run_flights(&account.queue, account.queue.turns());
-        });
+        Some(async move { account.reserve(wanted).await })
     }
 
     /// Returns `None` unless the upstream has a limit per minute or hour.
-    fn call_account(&self, queue: &Arc<FetchQueue>) -> Option<CallAccount> {
-        let allowance = queue.flights.lock().slots.allowance.clone();
+    fn call_account(self: &Arc<Self>, node: &NodeContext) -> Option<CallAccount> {
+        let allowance = self.flights.lock().slots.allowance.clone();
         let quota = allowance.quota()?;
-        let first = self.replicas.first()?.clone();
-        let rules = self.rules.load();
+        let first = node.replicas.first()?.clone();
+        let rules = node.rules.load();
         let per_node = &rules.policy_set().node.per_node_upstreams;
-        let is_per_node = per_node.contains(&**queue.upstream());
+        let is_per_node = per_node.contains(&**self.upstream());
         Some(CallAccount {
             node_id: if is_per_node { first.node_id() } else { 0 },
             first,
-            queue: queue.clone(),
+            queue: self.clone(),
             allowance,
             quota,
         })
@@ -225,13 +222,12 @@ impl CallAccount {
             valid_ms: millis(valid_for),
             unreserved,
         });
-        let deadline = self.first.deadline(COMMIT_TIMEOUT);
-        let written = self.first.write(op, None, &deadline).await;
+        let written = commit(&self.first, op).await;
         let now = queue.clock.monotonic();
         let mut state = queue.reservation.lock();
         state.is_in_flight = false;
         state.latency = now.saturating_sub(began).min(COMMIT_TIMEOUT);
-        match written.map(|outcome| outcome.result) {
+        match written {
             Ok(Some(outcome::Result::CallsReserved(reserved))) => {
                 state.unreserved = CallLedger::default();
                 state.failing_for = Duration::ZERO;

@@ -28,24 +28,36 @@ use tokio::sync::Notify;
 use self::recovery::GapRecovery;
 use crate::{
     policy::rules::Rules,
-    refresh::Refresher,
+    refresh::{
+        AccessTimes, Breakers, Failover, FetchQueues, Flights, NodeContext, ROUNDING_MS, commit,
+    },
     upstream::{Upstream, UpstreamEvent},
 };
 
 /// Maximum concurrent invalidations, which are batched into shared commits.
 const CONCURRENT_INVALIDATIONS: usize = 256;
-const TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Refresher {
+pub(crate) struct ChangeListener {
+    pub(crate) node: Arc<NodeContext>,
+    pub(crate) queues: Arc<FetchQueues>,
+    pub(crate) breakers: Arc<Breakers>,
+    pub(crate) failover: Arc<Failover>,
+    pub(crate) flights: Arc<Flights>,
+    pub(crate) access_times: Arc<AccessTimes>,
+}
+
+impl ChangeListener {
     /// Listens to the configured upstreams, and starts over after a reload.
-    pub(crate) async fn follow_changes(self: Arc<Self>) {
-        if !self.wait_for_membership().await {
+    pub(crate) async fn run(self: Arc<Self>) {
+        if !self.node.wait_for_membership().await {
             return;
         }
-        let mut reloaded = self.reloaded.subscribe();
+        let mut reloaded = self.node.reloaded.subscribe();
         loop {
-            let rules = self.rules.load_full();
-            self.gaps.lock().clear();
+            let rules = self.node.rules.load_full();
+            for queue in self.queues.all().values() {
+                queue.gaps.retain(|_| false);
+            }
             let followed = join_all(
                 rules
                     .upstreams()
@@ -65,7 +77,7 @@ impl Refresher {
         let Some(events) = upstream.events() else {
             return;
         };
-        let gaps: &Vec<Arc<Notify>> = &(0..self.replicas.shards())
+        let gaps: &Vec<Arc<Notify>> = &(0..self.node.replicas.shards())
             .map(|_| Arc::default())
             .collect();
         let has_subscribed = &AtomicBool::new(false);
@@ -75,17 +87,26 @@ impl Refresher {
             if has_subscribed.load(Ordering::Relaxed) {
                 gap.notify_one();
             }
-            GapRecovery::new(self, rules, upstream.name(), replica, gap).run()
+            let recovery = GapRecovery {
+                listener: self.clone(),
+                rules: rules.clone(),
+                queue: self.queues.get(upstream.name()),
+                replica,
+                gap,
+            };
+            recovery.run()
         };
         let apply = |event: UpstreamEvent| async move {
             if matches!(event, UpstreamEvent::Subscribed) {
                 has_subscribed.store(true, Ordering::Relaxed);
             }
             let replicas = match &event {
-                UpstreamEvent::Changed(key) => {
-                    Vec::from_iter(self.replica_of(key).map(|replica| replica.into_owned()))
-                }
-                _ => self.replicas.held().to_vec(),
+                UpstreamEvent::Changed(key) => Vec::from_iter(
+                    self.node
+                        .replica_of(key)
+                        .map(|replica| replica.into_owned()),
+                ),
+                _ => self.node.replicas.held().to_vec(),
             };
             let mut tasks = Vec::with_capacity(replicas.len());
             for replica in replicas {
@@ -103,7 +124,7 @@ impl Refresher {
         let applied = events
             .for_each_concurrent(CONCURRENT_INVALIDATIONS, apply)
             .boxed();
-        let recovered = self.replicas.for_each_replica(recover).boxed();
+        let recovered = self.node.replicas.for_each_replica(recover).boxed();
         join(recovered, applied).await;
     }
 
@@ -114,7 +135,13 @@ impl Refresher {
         replica: Arc<Replica>,
         event: UpstreamEvent,
     ) -> bool {
-        self.note_event(&upstream, &replica, &event).await;
+        if let Some(key) = self.failover.add_notice(&upstream, &replica, &event)
+            && self.node.is_failing_over(&replica)
+        {
+            // The new value must count as fetched after the notification.
+            tokio::time::sleep(Duration::from_millis(2 * ROUNDING_MS)).await;
+            self.flights.refetch_changed(key);
+        }
         match event {
             UpstreamEvent::Changed(key) => self.apply_change(&upstream, &key).await,
             UpstreamEvent::TagChanged(tag) => self.invalidate_tag(&upstream, &replica, tag).await,
@@ -131,8 +158,7 @@ impl Refresher {
             scope: Some(Scope::Tag(tag).into()),
             deletes: false,
         });
-        let written = replica.write(op, None, &self.clock.deadline(TIMEOUT)).await;
-        let error = match written.map(|outcome| outcome.result) {
+        let error = match commit(replica, op).await {
             Ok(Some(outcome::Result::Rejected(rejected))) => rejected.message,
             Ok(_) => return true,
             Err(error) => error.to_string(),
@@ -143,28 +169,28 @@ impl Refresher {
 
     /// Invalidates and refetches `key` if it belongs to `upstream` and is stored or being fetched.
     /// Returns false if this node does not lead the key's shard or cannot commit.
-    async fn apply_change(self: &Arc<Self>, upstream: &str, key: &Key) -> bool {
-        let rules = self.rules.load_full();
+    async fn apply_change(&self, upstream: &str, key: &Key) -> bool {
+        let rules = self.node.rules.load_full();
         let policy = rules.policy(key);
         let Some(policy) = policy.filter(|policy| *policy.upstream == *upstream) else {
             return true;
         };
-        let replica = self.replica_of(key);
+        let replica = self.node.replica_of(key);
         let Some(replica) = replica.filter(|replica| replica.leads().is_some()) else {
             return false;
         };
         // Check the flight first: it may be about to store the old value.
-        if !self.is_refreshing(key, policy) && matches!(replica.peek(key).await, Ok(None)) {
+        let is_in_flight = self.queues.in_flight_since(key, policy).is_some();
+        if !is_in_flight && matches!(replica.peek(key).await, Ok(None)) {
             return true;
         }
         let op = Op::Invalidate(Invalidate {
             key: key.as_bytes().clone(),
         });
-        let written = replica.write(op, None, &self.clock.deadline(TIMEOUT)).await;
-        match written.map(|outcome| outcome.result) {
+        match commit(&replica, op).await {
             Ok(Some(outcome::Result::Done(done))) => {
                 if done.existed {
-                    self.refetch_changed(key);
+                    self.flights.refetch_changed(key);
                 }
                 true
             }
@@ -189,7 +215,10 @@ mod tests {
     use super::*;
     use crate::{
         policy::Policies,
-        refresh::test_support::{Node, Origin, key, policy},
+        refresh::{
+            COMMIT_TIMEOUT,
+            test_support::{Node, Origin, key, policy},
+        },
         upstream::{
             CacheDirectives, Content, Embedded, FetchFailed, FetchParams, Fetched, Limits, Shared,
             Source, Spec, Upstreams, Value,
@@ -239,7 +268,7 @@ mod tests {
             Upstreams::from_iter([upstream.unwrap()]),
         );
         node.obeys(rules);
-        node.fetch(&key("a"), TIMEOUT).await;
+        node.fetch(&key("a"), COMMIT_TIMEOUT).await;
         node.applied(|node| node.value(&key("a")).as_deref() == Some("1"))
             .await;
         // Nothing is stored of this one, and nobody wants it.

@@ -13,17 +13,17 @@ use futures::{FutureExt as _, StreamExt as _, stream};
 use holdfast_proto::{
     Key,
     timeline::{Millis, Phase},
-    v1::{FailureClass, Origin},
+    v1::FailureClass,
 };
 use holdfast_raft::{Replica, ScanContent, View};
 use tokio::sync::Notify;
 
-use super::CONCURRENT_INVALIDATIONS;
+use super::{CONCURRENT_INVALIDATIONS, ChangeListener};
 use crate::{
     policy::{Policy, rules::Rules},
     refresh::{
-        Failure, FetchOutcome, Need, Refresher, covering_prefixes,
-        fetch::queue::{FetchCause, FetchQueue, FlightRequest},
+        Failure, FetchOutcome, Need, covering_prefixes,
+        fetch::queue::{FetchCause, FetchQueue, FlightRequest, was_fetched_before},
     },
 };
 
@@ -34,12 +34,12 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// Gap recovery for one upstream in one shard, under one set of rules.
 pub(super) struct GapRecovery {
-    refresher: Arc<Refresher>,
-    rules: Arc<Rules>,
-    queue: Arc<FetchQueue>,
-    replica: Arc<Replica>,
+    pub(super) listener: Arc<ChangeListener>,
+    pub(super) rules: Arc<Rules>,
+    pub(super) queue: Arc<FetchQueue>,
+    pub(super) replica: Arc<Replica>,
     /// Signals that notifications may have been lost. Recovery starts once this node leads.
-    gap: Arc<Notify>,
+    pub(super) gap: Arc<Notify>,
 }
 
 /// The end of a gap: entries fetched after `time` are current for as long as `term` lasts.
@@ -61,39 +61,7 @@ enum Progress {
     Blocked,
 }
 
-impl Refresher {
-    /// Returns whether `entry` was fetched before the last gap in its upstream's notifications.
-    pub(in crate::refresh) fn may_have_changed(
-        &self,
-        upstream: &str,
-        key: &Key,
-        entry: &View,
-    ) -> bool {
-        self.replicas.route(key).is_some_and(|route| {
-            let gaps = self.gaps.lock();
-            let gap_end = gaps.get(&(upstream.to_owned(), route.shard()));
-            gap_end.is_some_and(|&time| was_fetched_before(entry, time))
-        })
-    }
-}
-
 impl GapRecovery {
-    pub(super) fn new(
-        refresher: &Arc<Refresher>,
-        rules: &Arc<Rules>,
-        upstream: &str,
-        replica: Arc<Replica>,
-        gap: Arc<Notify>,
-    ) -> Self {
-        Self {
-            refresher: refresher.clone(),
-            rules: rules.clone(),
-            queue: refresher.queue(upstream),
-            replica,
-            gap,
-        }
-    }
-
     /// Recovers from each reported gap and, after the first, from each election that this node wins.
     pub(super) async fn run(self) {
         let mut leads = self.replica.watch_leads();
@@ -133,16 +101,13 @@ impl GapRecovery {
         self.gap.notified().now_or_never();
         let (upstream, shard) = (self.queue.upstream(), self.replica.shard());
         let time = self.replica.now();
-        self.refresher
-            .gaps
-            .lock()
-            .insert((upstream.to_string(), shard), time);
+        self.queue.gaps.set_end(shard, time);
         // These fetches may have read the old value, and would store it behind the scan.
         let in_flight = self.queue.called_keys(shard);
         let fenced = stream::iter(in_flight).for_each_concurrent(
             CONCURRENT_INVALIDATIONS,
             |key| async move {
-                if !self.refresher.apply_change(upstream, &key).await {
+                if !self.listener.apply_change(upstream, &key).await {
                     self.gap.notify_one();
                 }
             },
@@ -169,17 +134,14 @@ impl GapRecovery {
 
     /// Revalidates the entries under `prefix`: all of them, or only those that were read recently.
     async fn scan(&self, end: GapEnd, prefix: Bytes, only_read: bool) -> Progress {
-        let limits = self.queue.limits();
+        let (replica, limits) = (&self.replica, self.queue.limits());
         // Enough to fill a batch, while most slots stay free for readers.
         let concurrency = (limits.max_concurrent / 4).max(limits.batch.keys).max(1);
         let mut progress = Progress::Done;
         let mut next = Some(prefix.clone());
         while let Some(from) = next {
-            let page = match self
-                .replica
-                .scan(prefix.clone(), from, PAGE_ROWS, ScanContent::Records)
-                .await
-            {
+            let page = replica.scan(prefix.clone(), from, PAGE_ROWS, ScanContent::Records);
+            let page = match page.await {
                 Ok(page) => page,
                 Err(error) => {
                     tracing::warn!(%error, "cannot scan the entries to revalidate");
@@ -190,7 +152,7 @@ impl GapRecovery {
             let mut keys = Vec::new();
             for (key, entry) in page.entries {
                 if self.is_affected(end, &entry)
-                    && (!only_read || self.refresher.read_at(&key).is_some())
+                    && (!only_read || self.listener.access_times.read_at(&key).is_some())
                 {
                     keys.push(key);
                 }
@@ -234,7 +196,7 @@ impl GapRecovery {
             _ => false,
         };
         // The upstream no longer returns the stored value, so it must not stay fresh.
-        if is_outdated && self.refresher.apply_change(upstream, &key).await {
+        if is_outdated && self.listener.apply_change(upstream, &key).await {
             Progress::Done
         } else {
             Progress::Incomplete
@@ -251,7 +213,7 @@ impl GapRecovery {
             need: end.need,
             due_since: None,
         };
-        let mut waiter = self.refresher.join_queue(&self.queue, request)?;
+        let mut waiter = self.listener.flights.join_queue(&self.queue, request)?;
         waiter.ended().await;
         waiter.reported().filter(|_| waiter.is_called())
     }
@@ -261,8 +223,8 @@ impl GapRecovery {
     }
 
     fn is_blocked(&self, end: GapEnd) -> bool {
-        let now = self.replica.now();
-        let is_suspended = self.refresher.is_suspended(&self.queue, &self.replica, now);
+        let (breakers, now) = (&self.listener.breakers, self.replica.now());
+        let is_suspended = breakers.is_suspended(&self.queue, &self.replica, now);
         self.replica.leads() != Some(end.term) || is_suspended
     }
 
@@ -271,10 +233,6 @@ impl GapRecovery {
         let policies = self.rules.policies();
         covering_prefixes(policies.filter(|policy| policy.upstream == *self.queue.upstream()))
     }
-}
-
-fn was_fetched_before(entry: &View, time: Millis) -> bool {
-    entry.origin() == Origin::Fetched && entry.timeline().fetched_at <= time
 }
 
 /// Returns whether a failure says nothing about the key's value.

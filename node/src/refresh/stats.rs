@@ -1,28 +1,24 @@
-//! Point-in-time statistics of the refresh engine, for metrics and the admin API.
+//! Point-in-time statistics of the upstreams, for metrics and the admin API.
 
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    ShardId,
-    timeline::{FOREVER, Millis, timestamp},
+    timeline::{FOREVER, timestamp},
     v1,
 };
 use holdfast_raft::Replica;
 
 use super::{
-    Refresher,
-    breaker::GateState,
+    Breakers, FetchQueues, NodeContext,
+    breaker::hold::held_until,
     fetch::queue::{FetchQueue, UpstreamBacklog},
 };
 use crate::upstream::Upstream;
 
-/// The scheduler's backlog in a shard that this node leads.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct DueBacklog {
-    /// Overdue keys that are scheduled but not yet requested.
-    pub(crate) overdue: usize,
-    /// How far the scan of the due index lags.
-    pub(crate) behind_ms: Millis,
+pub(crate) struct UpstreamStats<'a> {
+    pub(super) node: &'a NodeContext,
+    pub(super) queues: &'a FetchQueues,
+    pub(super) breakers: &'a Breakers,
 }
 
 /// What this node knows about the protection of one upstream's values.
@@ -43,22 +39,17 @@ fn is_in_charge(replica: &Replica) -> bool {
     replica.leader().is_none_or(|leader| leader.is_self)
 }
 
-impl Refresher {
-    /// Returns the current time according to this node's first replica.
-    pub(crate) fn now(&self) -> Millis {
-        self.replicas.first().map_or(0, |replica| replica.now())
-    }
-
+impl UpstreamStats<'_> {
     /// Returns this node's status of each upstream, for operators.
-    pub(crate) fn upstreams_here(&self) -> Vec<v1::UpstreamAtNode> {
-        let now = self.now();
-        let node = self.replicas.options().name.clone();
-        let queues = self.queues.load();
+    pub(crate) fn statuses(&self) -> Vec<v1::UpstreamAtNode> {
+        let now = self.node.now();
+        let node = self.node.replicas.options().name.clone();
+        let queues = self.queues.all();
         queues
             .values()
             .map(|queue| {
                 let backlog = queue.backlog();
-                let is_held = self.held_until(&backlog.upstream).is_some();
+                let is_held = held_until(self.node, self.queues, &backlog.upstream).is_some();
                 let mut calls = queue.gate.calls();
                 let total = calls.total(now);
                 let usual = queue.usual_fetch();
@@ -93,23 +84,9 @@ impl Refresher {
             .collect()
     }
 
-    /// Returns the state of an upstream's breaker, as it applies to a shard.
-    pub(crate) fn breaker(&self, upstream: &str, replica: &Replica) -> GateState {
-        let record = self.upstream_record(replica, upstream);
-        let gate = &self.queue(upstream).gate;
-        gate.breaker_state(record.as_ref(), replica.now())
-    }
-
-    /// Returns the names of the configured upstreams.
-    pub(crate) fn upstream_names(&self) -> Vec<String> {
-        let rules = self.rules.load();
-        let names = rules.upstreams().map(|upstream| upstream.name().to_owned());
-        names.collect()
-    }
-
-    pub(crate) fn upstream_backlogs(&self) -> Vec<UpstreamBacklog> {
+    pub(crate) fn backlogs(&self) -> Vec<UpstreamBacklog> {
         // On a node that leads no shard, the recorded failures may be out of date.
-        let replicas = self.data_replicas();
+        let replicas = self.node.data_replicas();
         let leads = replicas.iter().any(|replica| replica.leads().is_some());
         let of = |queue: &Arc<FetchQueue>| {
             let backlog = queue.backlog();
@@ -120,14 +97,14 @@ impl Refresher {
                 ..backlog
             }
         };
-        self.queues.load().values().map(of).collect()
+        self.queues.all().values().map(of).collect()
     }
 
     /// Returns the health of each configured upstream.
-    pub(crate) fn upstream_health(&self) -> Vec<UpstreamHealth> {
-        let (rules, now) = (self.rules.load_full(), self.now());
-        let (calls, backlogs) = (self.upstreams_here(), self.upstream_backlogs());
-        let replicas = self.data_replicas();
+    pub(crate) fn health(&self) -> Vec<UpstreamHealth> {
+        let (rules, now) = (self.node.rules.load_full(), self.node.now());
+        let (calls, backlogs) = (self.statuses(), self.backlogs());
+        let replicas = self.node.data_replicas();
         let is_caller = replicas.iter().any(|replica| is_in_charge(replica));
         let health = |upstream: &Arc<Upstream>| {
             let name = upstream.name();
@@ -138,7 +115,7 @@ impl Refresher {
             };
             let is_failing = seen.ongoing_failure().is_some();
             let is_blocked = |replica: &Arc<Replica>| {
-                let record = self.upstream_record(replica, name);
+                let record = self.breakers.upstream_record(replica, name);
                 replica.leader().is_none() || record.is_some()
             };
             // A single key that always fails is no outage.
@@ -148,8 +125,14 @@ impl Refresher {
             let backlog = backlogs.iter().find(|backlog| backlog.upstream == name);
             let end = backlog.and_then(|backlog| backlog.first_end);
             let end = end.filter(|&end| is_out && end != FOREVER);
-            let key = upstream.no_store.unprotected_key(self.clock.monotonic());
-            let key = key.filter(|key| self.replica_of(key).is_some_and(|it| is_in_charge(&it)));
+            let key = upstream
+                .no_store
+                .unprotected_key(self.node.clock.monotonic());
+            let key = key.filter(|key| {
+                self.node
+                    .replica_of(key)
+                    .is_some_and(|it| is_in_charge(&it))
+            });
             let policy = key.and_then(|key| rules.policy(&key));
             UpstreamHealth {
                 name: name.to_owned(),
@@ -160,23 +143,5 @@ impl Refresher {
             }
         };
         rules.upstreams().map(health).collect()
-    }
-
-    pub(crate) fn due_backlog(&self, shard: ShardId) -> Option<DueBacklog> {
-        self.due_backlogs.lock().get(&shard).copied()
-    }
-
-    /// Sets the shard's backlog, or clears it when this node does not lead.
-    pub(super) fn set_due_backlog(&self, shard: ShardId, backlog: Option<DueBacklog>) {
-        let mut backlogs = self.due_backlogs.lock();
-        match backlog {
-            Some(backlog) => backlogs.insert(shard, backlog),
-            None => backlogs.remove(&shard),
-        };
-    }
-
-    /// Returns the number of reads dropped because of lock contention or a full buffer.
-    pub(crate) fn marks_dropped(&self) -> u64 {
-        self.marks.dropped()
     }
 }

@@ -1,109 +1,41 @@
-//! Waits for a key's flight: locally if this node leads the shard, otherwise on the leader,
-//! retrying after a leader change. In failover mode the flight is local too.
+//! Waits for a key's flight on this node, which leads the shard or is in failover mode.
 //!
 //! No caller waits past its deadline. An outcome is never older than a write acknowledged before
 //! the request, and a timeout is attributed to the upstream only if it was called.
 
 use std::{sync::Arc, time::Duration};
 
-use futures::FutureExt;
 use holdfast_proto::{Key, Revision};
-use holdfast_raft::{Deadline, Leader, ReadRequirement, Replica};
+use holdfast_raft::{Deadline, Leader, Replica};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    flight::outcome_without_fetch,
-    outcome::{FetchOutcome, FetchReport, Need},
-    queue::{FetchCause, FlightRequest},
-    waiter::FetchWaiter,
-};
+use super::{Flights, outcome_without_fetch};
 use crate::{
     policy::Policy,
-    refresh::{Refresher, failover::NO_TERM},
+    refresh::{
+        FetchOutcome, FetchReport, Need, catch_up,
+        failover::NO_TERM,
+        fetch::{
+            queue::{FetchCause, FlightRequest},
+            waiter::FetchWaiter,
+        },
+    },
 };
 
-/// The longest that a caller waits for an election.
-const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long a leader tries to confirm its leadership with a quorum.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Refresher {
-    /// Retries until there is an outcome, or no leader is available in time.
-    pub(crate) async fn route_fetch(
-        self: &Arc<Self>,
-        key: &Key,
-        policy: &Policy,
-        deadline: &Deadline,
-        need: Need,
-        allows_overlay: bool,
-    ) -> FetchReport {
-        let Some(replica) = &self.replica_of(key) else {
-            return FetchOutcome::NotLeading.into();
-        };
-        if need == Need::IfDue
-            && self.has_outage()
-            && let Ok(Some(revision)) = deadline
-                .limit(self.hand_back_key(replica, key).boxed())
-                .await
-        {
-            return FetchOutcome::Committed { revision }.into();
-        }
-        // The leader would confirm the stored value without a call.
-        let need = if !self.is_failing_over(replica) && self.awaits_handback(replica, key).await {
-            Need::Newest
-        } else {
-            need
-        };
-        let called = CancellationToken::new();
-        let is_local = || allows_overlay && self.is_failing_over(replica);
-        let in_term = |term: u64| JoinRequest {
-            key,
-            replica,
-            term,
-            need,
-        };
-        loop {
-            let leader = match replica.leader() {
-                None if !is_local() => tokio::select! {
-                    leader = replica.some_leader(deadline.left().min(ELECTION_WAIT_MAX)) => leader,
-                    () = replica.leader_lost() => None,
-                    () = replica.withdrawn() => None,
-                },
-                leader => leader,
-            };
-            let report = match (leader, replica.leads()) {
-                (Some(leader), Some(term)) if leader.is_self => {
-                    self.join(in_term(term), policy, deadline, &called).await
-                }
-                (Some(leader), None) if leader.is_self => FetchOutcome::NotLeading.into(),
-                (Some(leader), _) => {
-                    let upstream = &policy.upstream;
-                    self.forward_fetch(key, need, upstream, replica, leader, deadline)
-                        .await
-                }
-                (None, _) if is_local() => {
-                    self.join(in_term(NO_TERM), policy, deadline, &called).await
-                }
-                // A leader has just returned.
-                (None, _) if replica.leader().is_some() => FetchOutcome::NotLeading.into(),
-                (None, _) => return FetchOutcome::NotLeading.into(),
-            };
-            // Once the replica is withdrawn, the caller has to ask a holder.
-            let may_retry = !deadline.has_passed() && replica.is_in_service();
-            if report.outcome != FetchOutcome::NotLeading || !may_retry {
-                return report;
-            }
-            replica.next_leader(deadline).await;
-        }
-    }
-
+impl Flights {
     /// Returns whether the report hands over a response from before a change of sources. Unlike a
     /// stored value, it has no fingerprint for the reader to compare.
     fn predates_reload(&self, report: &FetchReport) -> bool {
         matches!(report.outcome, FetchOutcome::Unstored { .. })
-            && report
-                .times
-                .is_some_and(|times| self.rules.load().sources_changed_since(times.answered_at))
+            && report.times.is_some_and(|times| {
+                self.node
+                    .rules
+                    .load()
+                    .sources_changed_since(times.answered_at)
+            })
     }
 
     /// Joins the key's flight on this node, or starts it. Cancels `called` once the upstream is called
@@ -115,10 +47,8 @@ impl Refresher {
         deadline: &Deadline,
         called: &CancellationToken,
     ) -> FetchReport {
-        let JoinRequest {
-            key, replica, need, ..
-        } = question;
-        let queue = self.queue(&policy.upstream);
+        let (key, replica, need) = (question.key, question.replica, question.need);
+        let queue = self.queues.get(&policy.upstream);
         let _offered = self.proxies.offer(key);
         // A flight that already exists may have called the upstream before this request.
         let mut is_first = true;
@@ -127,26 +57,24 @@ impl Refresher {
             // This revision includes every write acknowledged before the request.
             let asked_at = replica.applied().revision;
             let now = replica.now();
-            let found = match self.entry_to_refresh(replica, key, question.term).await {
+            let found = self.failover.entry_to_refresh(replica, key, question.term);
+            let found = match found.await {
                 Ok(found) => found,
                 Err(error) => {
                     tracing::warn!(%error, "cannot start a fetch: cannot read the state");
                     return FetchOutcome::NotLeading.into();
                 }
             };
-            let found = found.map(|view| self.rules.load().judge(key, view, now));
+            let found = found.map(|view| self.node.rules.load().judge(key, view, now));
             let live = found.as_ref().filter(|view| view.is_live(now));
-            let record = self.upstream_record(replica, &policy.upstream);
+            let record = self.breakers.upstream_record(replica, &policy.upstream);
             if let Some(outcome) =
                 outcome_without_fetch(&queue, key, policy, live, record.as_ref(), now, need)
                 && let Some(outcome) = question.validate(outcome, asked_at).await
             {
                 return outcome.into();
             }
-            let cause = match live {
-                Some(_) => FetchCause::Requested,
-                None => FetchCause::Miss,
-            };
+            let cause = live.map_or(FetchCause::Miss, |_| FetchCause::Requested);
             let request = FlightRequest {
                 key,
                 replica,
@@ -155,18 +83,15 @@ impl Refresher {
                 need,
                 due_since: None,
             };
-            let joined = self.join_queue(&queue, request);
-            let Some(mut waiter) = joined else {
+            let Some(mut waiter) = self.join_queue(&queue, request) else {
                 return FetchOutcome::Overloaded.into();
             };
             if std::mem::take(&mut is_first) && need == Need::Newest && waiter.is_called() {
                 let _ = deadline.limit(waiter.ended()).await;
                 continue;
             }
-            match deadline
-                .limit(question.wait(&mut waiter, asked_at, called))
-                .await
-            {
+            let report = question.wait(&mut waiter, asked_at, called);
+            match deadline.limit(report).await {
                 // The next flight uses the new rules, so once is enough.
                 Ok(Some(report)) if may_repeat && self.predates_reload(&report) => {
                     may_repeat = false;
@@ -253,15 +178,8 @@ impl JoinRequest<'_> {
     /// Confirms leadership with a ReadIndex round that starts after the request. Every write
     /// acknowledged before the request is then applied here.
     async fn confirm_leadership(&self) -> bool {
-        let proven = self
-            .replica
-            .wait_until_seen(
-                &ReadRequirement::Everything,
-                CONFIRM_TIMEOUT,
-                &self.replica.deadline(CONFIRM_TIMEOUT),
-            )
-            .await;
+        let is_confirmed = catch_up(self.replica, CONFIRM_TIMEOUT).await.is_ok();
         let leads = |leader: Leader| leader.is_self && leader.term == self.term;
-        proven.is_ok() && self.replica.leader().is_some_and(leads)
+        is_confirmed && self.replica.leader().is_some_and(leads)
     }
 }

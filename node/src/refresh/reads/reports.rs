@@ -7,17 +7,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
 use holdfast_proto::{Key, ShardId, peer::ReportReadsRequest, timeline::Millis};
 use holdfast_raft::{Leader, task};
 
+use super::{LastReport, ReadTracker};
 use crate::{
-    policy::{Refresh, rules::Rules},
+    policy::Refresh,
     refresh::{
-        LastReport, Refresher,
         access_times::{KeyHash, ReadReport},
         fetch::queue::FetchCause,
     },
@@ -37,19 +36,19 @@ const KEYS_MAX: usize = 4_000;
 /// How often a node that has given up a shard tries to send its access times to the leader.
 const HANDOVER_ATTEMPTS: usize = 10;
 
-impl Refresher {
-    pub(crate) async fn report_reads(self: Arc<Self>) {
-        let mut reconfigured = self.reconfigured.subscribe();
+impl ReadTracker {
+    pub(crate) async fn report_reads(&self) {
+        let mut reconfigured = self.node.reconfigured.subscribe();
         let (mut waited, mut is_synced) = (Duration::ZERO, false);
         loop {
-            let interval = if self.has_upstreams() {
+            let interval = if self.node.has_upstreams() {
                 DUE_EVERY
             } else {
                 WITHOUT_UPSTREAMS_EVERY
             };
             task::until_next(interval).await;
             waited += interval;
-            self.marks.tick();
+            self.access_times.tick();
             if !is_synced || matches!(reconfigured.has_changed(), Ok(true)) {
                 reconfigured.mark_unchanged();
                 is_synced = self.sync_access_times().await;
@@ -58,14 +57,14 @@ impl Refresher {
             if has_reads {
                 waited = Duration::ZERO;
             }
-            let is_idle = has_reads && !self.marks.take_activity();
-            let report = self.marks.take_report(has_reads);
+            let is_idle = has_reads && !self.access_times.take_activity();
+            let report = self.access_times.take_report(has_reads);
             let by_shard = self.by_shard(report).into_iter();
             let reports = by_shard.map(|(shard, report)| self.report(shard, report));
             futures::future::join_all(reports).await;
             if is_idle && is_synced {
                 tokio::select! {
-                    () = self.marks.activity() => {}
+                    () = self.access_times.activity() => {}
                     _ = reconfigured.changed() => is_synced = false,
                 }
                 waited = READ_EVERY;
@@ -74,28 +73,28 @@ impl Refresher {
     }
 
     /// Handles a follower's report, truncated to the size limit of one message.
-    pub(crate) fn reads_reported(self: &Arc<Self>, mut report: ReadReport) {
+    pub(crate) fn reads_reported(&self, mut report: ReadReport) {
         report.read.truncate(KEYS_MAX);
         report.due.truncate(KEYS_MAX);
         self.apply_report(report);
     }
 
     /// Records reported reads, and refreshes the keys that are due.
-    pub(crate) fn apply_report(self: &Arc<Self>, report: ReadReport) {
-        let rules = self.rules.load();
+    fn apply_report(&self, report: ReadReport) {
+        let rules = self.node.rules.load();
         let hear = |(key, read_at): &(Key, Millis), due: bool| {
-            let Some(replica) = self.replica_of(key) else {
+            let Some(replica) = self.node.replica_of(key) else {
                 return;
             };
             // A report may be late, and the key refreshed since.
             let read_at = replica.now().min(*read_at);
-            self.marks.mark(KeyHash::of(key), read_at);
+            self.access_times.mark(KeyHash::of(key), read_at);
             // A key that was not due when it was read may have become due in transit.
             if rules
                 .policy(key)
                 .is_some_and(|policy| due || policy.refresh != Refresh::Never)
             {
-                self.request_refresh(key, FetchCause::Requested);
+                self.flights.request_refresh(key, FetchCause::Requested);
             }
         };
         report.read.iter().for_each(|read| hear(read, false));
@@ -105,25 +104,17 @@ impl Refresher {
     /// Records another node's access times from before this node led the shard.
     pub(crate) fn hear_marks(&self, shard: ShardId, hashes: &[u64], read_at: &[Millis]) {
         let marks = hashes.iter().zip(read_at).take(MARKS_MAX);
-        marks.for_each(|(&hash, &at)| self.marks.mark(KeyHash(hash), at));
+        marks.for_each(|(&hash, &at)| self.access_times.mark(KeyHash(hash), at));
         if !hashes.is_empty() {
-            self.wakeups.request_rescan(shard);
+            self.scheduler.request_rescan(shard);
         }
-    }
-
-    pub(crate) fn current_rules(&self) -> Arc<Rules> {
-        self.rules.load_full()
-    }
-
-    pub(crate) fn policy_hash(&self) -> u64 {
-        self.rules.load().hash()
     }
 
     /// Sends all known access times once to the leader of each of this node's shards. They include the
     /// reads reported to this node while it led. Returns whether every shard has a leader that has them.
     pub(crate) async fn sync_access_times(&self) -> bool {
         let (mut informed, mut is_complete) = (BTreeSet::new(), true);
-        for replica in self.replicas.held().iter() {
+        for replica in self.node.replicas.held().iter() {
             is_complete &= self
                 .inform_leader(replica.shard(), replica.leader(), &mut informed)
                 .await;
@@ -135,7 +126,11 @@ impl Refresher {
     /// replica may have closed before it heard of that leader.
     pub(in crate::refresh) async fn hand_over_access_times(&self, shard: ShardId) {
         for _ in 0..HANDOVER_ATTEMPTS {
-            let leader = self.replicas.route_to(shard).and_then(|it| it.leader());
+            let leader = self
+                .node
+                .replicas
+                .route_to(shard)
+                .and_then(|it| it.leader());
             if self
                 .inform_leader(shard, leader, &mut BTreeSet::new())
                 .await
@@ -174,8 +169,8 @@ impl Refresher {
     /// received them for another shard (`is_repeat`), one is enough to mark this shard as reported.
     async fn send_access_times(&self, shard: ShardId, leader: Leader, is_repeat: bool) -> bool {
         let mut marks: Vec<(KeyHash, Millis)> = Vec::new();
-        for mark in self.marks.all().flatten() {
-            match self.replicas.shard_of_hash(mark.0.0) {
+        for mark in self.access_times.all().flatten() {
+            match self.node.replicas.shard_of_hash(mark.0.0) {
                 Some(owner) if owner != shard => {}
                 None if is_repeat && !marks.is_empty() => break,
                 _ => marks.push(mark),
@@ -216,7 +211,7 @@ impl Refresher {
 
     fn by_shard(&self, report: ReadReport) -> BTreeMap<ShardId, ReadReport> {
         let mut by_shard: BTreeMap<ShardId, ReadReport> = BTreeMap::new();
-        let shard_of = |key: &Key| self.replicas.route(key).map(|route| route.shard());
+        let shard_of = |key: &Key| self.node.replicas.route(key).map(|route| route.shard());
         for read in report.read {
             let shard = shard_of(&read.0).unwrap_or_default();
             by_shard.entry(shard).or_default().read.push(read);
@@ -228,8 +223,8 @@ impl Refresher {
         by_shard
     }
 
-    pub(crate) async fn report(self: &Arc<Self>, shard: ShardId, report: ReadReport) {
-        let Some(route) = self.replicas.route_to(shard) else {
+    pub(crate) async fn report(&self, shard: ShardId, report: ReadReport) {
+        let Some(route) = self.node.replicas.route_to(shard) else {
             return;
         };
         let leads = route.local().is_some_and(|it| it.leads().is_some());
@@ -243,12 +238,12 @@ impl Refresher {
                     is_heard =
                         is_heard && self.tell(shard, leader, message.request()).await.is_some();
                     if !is_heard {
-                        self.marks.put_back(message);
+                        self.access_times.put_back(message);
                     }
                 }
             }
             // Keep it for the next leader.
-            _ => self.marks.put_back(report),
+            _ => self.access_times.put_back(report),
         }
     }
 
@@ -259,9 +254,9 @@ impl Refresher {
         leader: Leader,
         report: ReportReadsRequest,
     ) -> Option<u64> {
-        let peers = self.replicas.peers()?;
-        let header = self.replicas.route_to(shard)?.header(leader.id);
-        let deadline = self.clock.deadline(TIMEOUT);
+        let peers = self.node.replicas.peers()?;
+        let header = self.node.replicas.route_to(shard)?.header(leader.id);
+        let deadline = self.node.clock.deadline(TIMEOUT);
         let response = peers.call(header, &deadline, report).await.ok()?;
         if let Some(reported) = self.reported.load().get(&shard)
             && reported.leader == leader

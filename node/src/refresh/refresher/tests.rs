@@ -13,15 +13,14 @@ use holdfast_proto::{
 use holdfast_raft::Clock;
 use tokio::task::JoinHandle;
 
-use super::{
-    FetchOutcome, Need,
-    access_times::KeyHash,
-    breaker::BreakerVerdict,
-    fetch::queue::FetchCause,
-    test_support::{Node, Origin, PATIENCE, key, leading, limited, policy, upstream},
-};
 use crate::{
     policy::{Policies, Policy, Refresh, glob::Glob, rules::Rules},
+    refresh::{
+        FetchOutcome, Need,
+        breaker::BreakerVerdict,
+        fetch::queue::FetchCause,
+        test_support::{Node, Origin, PATIENCE, key, leading, limited, policy, upstream},
+    },
     upstream::{Limits, Upstreams},
 };
 
@@ -133,11 +132,13 @@ async fn deleted_unread_key_is_not_refetched() {
     node.advance(&clock, Duration::from_secs(50)).await;
     origin.lets_through(0);
     node.refresher
+        .flights
         .request_refresh(&key("a"), FetchCause::Requested);
     origin.called(1).await;
     node.write(delete("a")).await;
     // A report that was on its way.
     node.refresher
+        .flights
         .request_refresh(&key("b"), FetchCause::Requested);
     assert!(!node.is_refreshing(&key("b")));
     origin.lets_through(usize::MAX);
@@ -451,7 +452,7 @@ async fn refresh_resumes_after_an_unlogged_breaker_opening() {
     // Until it refreshes ahead.
     node.advance(&clock, Duration::from_secs(10)).await;
 
-    let queue = node.refresher.queue("u");
+    let queue = node.refresher.queues.get("u");
     let opens = |n: u32| {
         let (key, now) = (key(&n.to_string()), node.replica().now());
         let permit = queue
@@ -490,7 +491,7 @@ async fn clock_rollback_does_not_fake_a_new_read() {
     node.applied(|node| node.value(&key("a")).is_some_and(|value| value == "a#2"))
         .await;
     let view = node.view(&key("a")).unwrap();
-    assert!(!node.refresher.was_read_since(&key("a"), &view));
+    assert!(!node.refresher.access_times.was_read_since(&key("a"), &view));
     node.stop().await;
 }
 
@@ -667,9 +668,10 @@ async fn leaderless_fetch_fails_without_calling_upstream() {
     left.refresher.stop().await;
     left.refresher.note_read(&key("b"), true);
     left.refresher
-        .report(0, left.refresher.marks.take_report(true))
+        .reads
+        .report(0, left.refresher.access_times.take_report(true))
         .await;
-    let due = left.refresher.marks.take_report(true).due;
+    let due = left.refresher.access_times.take_report(true).due;
     assert!(due.iter().any(|(due, _)| *due == key("b")));
     left.stop().await;
 }
@@ -689,7 +691,7 @@ async fn deposed_leaders_readers_move_to_its_successor() {
         .expect("another voter takes over");
     origin.called(2).await;
     let lets_go = async {
-        while !deposed.refresher.queue("u").is_idle() {
+        while !deposed.refresher.queues.get("u").is_idle() {
             tokio::task::yield_now().await;
         }
     };
@@ -719,13 +721,7 @@ async fn follower_forwards_one_request_per_key() {
     }
     origin.called(1).await;
     assert!(follower.is_refreshing(&key("a")));
-    let questions = follower
-        .refresher
-        .links
-        .lock()
-        .values()
-        .map(|link| link.len())
-        .sum::<usize>();
+    let questions = follower.refresher.links.pending_requests();
     assert_eq!(questions, 1);
     // One whose time runs out while the upstream is called says so, once the leader has told it.
     let hurried = async || follower.fetch(&key("a"), Duration::from_millis(1)).await;
@@ -777,7 +773,14 @@ async fn an_upstream_that_hangs_leaves_the_misses_of_another_alone() {
     assert_eq!((healthy.calls(), hangs.calls()), (60, 24));
     // What waits there ends with its readers, through the follower too, and makes room.
     hanging.iter().for_each(JoinHandle::abort);
-    let waiting = || nodes[leader].refresher.queue("u").backlog().flights_waiting;
+    let waiting = || {
+        nodes[leader]
+            .refresher
+            .queues
+            .get("u")
+            .backlog()
+            .flights_waiting
+    };
     let gone = async {
         while waiting() > 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -808,7 +811,7 @@ async fn outgoing_leader_transfers_its_access_times() {
         .expect("another voter");
     leader.stop().await;
     let next = &nodes[leading(&nodes).await];
-    let known = |key: &Key| next.refresher.marks.read_at(KeyHash::of(key)).is_some();
+    let known = |key: &Key| next.refresher.access_times.read_at(key).is_some();
     assert_eq!(read.filter(known).count(), 200);
     join_all(nodes.into_iter().map(Node::stop)).await;
 }
@@ -835,6 +838,7 @@ async fn value_stored_without_policy_is_refreshed() {
     let node = Node::alone(&origin, policy(), clock.clone()).await;
     node.write(plain("a", "set")).await;
     node.refresher
+        .flights
         .request_refresh(&key("a"), FetchCause::Requested);
     assert!(!node.is_refreshing(&key("a")), "not before its time");
     node.advance(&clock, Duration::from_secs(50)).await;
@@ -851,7 +855,7 @@ async fn leader_policies_override_follower_policies() {
     let leader = leading(&nodes).await;
     let (judge, follower) = (&nodes[leader], &nodes[(leader + 1) % 3]);
     let knows = |node: &Node, differs: bool| {
-        let rules = node.refresher.rules.load_full();
+        let rules = node.refresher.node.rules.load_full();
         node.refresher.judged_by(node.replica(), &rules).is_some() == differs
     };
     let known = async |differs| {
@@ -863,10 +867,10 @@ async fn leader_policies_override_follower_policies() {
 
     // The leader was configured first, or last: it has no policy for any key.
     judge.obeys(Rules::default());
-    let began = judge.refresher.clock.monotonic();
+    let began = judge.refresher.node.clock.monotonic();
     let outcome = follower.fetch(&key("a"), PATIENCE).await;
     assert_eq!((outcome, origin.calls()), (FetchOutcome::NoPolicy, 0));
-    assert!(judge.refresher.clock.monotonic() - began < PATIENCE / 2);
+    assert!(judge.refresher.node.clock.monotonic() - began < PATIENCE / 2);
     // The next report tells the follower that its own rules are not what counts.
     follower.refresher.note_read(&key("b"), true);
     tokio::time::timeout(PATIENCE, known(true)).await.unwrap();
@@ -886,18 +890,21 @@ async fn readers_learn_of_flights_and_failures_while_the_refresher_holds_its_loc
 
     let (refresher, policy) = (&node.refresher, &node.policy);
     let (queue, view) = (
-        refresher.queue(&policy.upstream),
+        refresher.queues.get(&policy.upstream),
         node.view(&key("stored")).unwrap(),
     );
     let (tell, told) = std::sync::mpsc::channel();
     let learned = std::thread::scope(|threads| {
-        let _locked = (queue.locked(), refresher.links.lock());
+        let _locked = (queue.locked(), refresher.links.locked());
         threads.spawn(|| {
             refresher.note_read(&key("stored"), true);
             tell.send([
                 refresher.is_refreshing(&key("flies"), policy),
                 !refresher.is_refreshing(&key("stored"), policy),
-                refresher.why_absent(&key("failed"), policy).is_some(),
+                refresher
+                    .breakers
+                    .why_absent(&key("failed"), policy)
+                    .is_some(),
                 refresher.soft_wait(&key("stored"), &view, policy).is_some(),
             ])
         });
@@ -913,7 +920,7 @@ async fn readers_learn_of_flights_and_failures_while_the_refresher_holds_its_loc
 async fn slow_upstream_probe_goes_to_waiting_reader() {
     let origin = Origin::start().await;
     let node = Node::alone(&origin, policy(), Clock::system()).await;
-    let queue = node.refresher.queue(&node.policy.upstream);
+    let queue = node.refresher.queues.get(&node.policy.upstream);
     for _ in 0..3 {
         queue.soft_wait().unwrap().ended(false);
     }

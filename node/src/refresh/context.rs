@@ -1,0 +1,107 @@
+//! The parts of the node that the refresh engine runs on. They hold none of its state.
+
+use std::{borrow::Cow, sync::Arc};
+
+use holdfast_proto::timeline::Millis;
+use holdfast_raft::{Clock, Membership, Replica, Replicas, task::Tasks};
+use tokio::sync::watch;
+
+use crate::{
+    policy::rules::{CurrentRules, Rules},
+    telemetry::metrics::Metrics,
+};
+
+pub(crate) struct NodeContext {
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) rules: CurrentRules,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) clock: Clock,
+    pub(super) tasks: Tasks,
+    /// Signals a reload of the rules.
+    pub(super) reloaded: watch::Sender<()>,
+    /// Signals a reload, a replica that opens or closes, and a change in leadership or failover mode.
+    pub(super) reconfigured: watch::Sender<()>,
+}
+
+impl NodeContext {
+    /// Returns the current time according to this node's first replica.
+    pub(crate) fn now(&self) -> Millis {
+        self.replicas.first().map_or(0, |replica| replica.now())
+    }
+
+    pub(crate) fn current_rules(&self) -> Arc<Rules> {
+        self.rules.load_full()
+    }
+
+    /// Returns the names of the configured upstreams.
+    pub(crate) fn upstream_names(&self) -> Vec<String> {
+        let rules = self.rules.load();
+        let names = rules.upstreams().map(|upstream| upstream.name().to_owned());
+        names.collect()
+    }
+
+    /// Returns whether this node serves the replica's shard in failover mode.
+    #[inline]
+    pub(crate) fn is_failing_over(&self, replica: &Replica) -> bool {
+        replica.leaderless_for().is_some_and(|leaderless| {
+            let delay = self.rules.load().policy_set().node.failover.after;
+            delay.is_some_and(|delay| leaderless >= delay) && replica.is_in_service()
+        })
+    }
+
+    pub(super) fn has_upstreams(&self) -> bool {
+        self.rules.load().upstreams().next().is_some()
+    }
+
+    /// Returns the replica that serves a key on this node, if there is one.
+    #[inline]
+    pub(super) fn replica_of(&self, key: &[u8]) -> Option<Cow<'_, Arc<Replica>>> {
+        self.replicas.route(key)?.local()
+    }
+
+    /// Like `replica_of`, or else shard 0's, which also has the time and the upstreams' state.
+    pub(super) fn replica_or_first(&self, key: &[u8]) -> Option<Cow<'_, Arc<Replica>>> {
+        let local = self.replicas.route(key)?.local();
+        local.or_else(|| self.replicas.first().map(Cow::Borrowed))
+    }
+
+    /// Returns the serving replicas of the shards that have slots.
+    pub(super) fn data_replicas(&self) -> Vec<Arc<Replica>> {
+        let (shards, serving) = (self.replicas.data_shards(), self.replicas.serving());
+        let with_slots = serving.iter().filter(|it| shards.contains(&it.shard()));
+        with_slots.cloned().collect()
+    }
+
+    /// Waits until this node is a member. Returns `false` if the membership channel closes first.
+    pub(super) async fn wait_for_membership(&self) -> bool {
+        let mut membership = self.replicas.membership();
+        let joined = membership.wait_for(|now| *now == Membership::Member);
+        joined.await.is_ok()
+    }
+
+    /// Spawns a task outside the caller's span, which is cancelled when the node stops.
+    pub(super) fn spawn(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let work = self
+            .tasks
+            .stopping()
+            .clone()
+            .run_until_cancelled_owned(Box::pin(work));
+        self.tasks.spawn_apart(name, async { _ = work.await });
+    }
+
+    /// Signals each change of a shard's leadership.
+    pub(super) async fn signal_leadership(&self, replica: &Replica) {
+        let (mut leader, mut leads) = (replica.watch_leader(), replica.watch_leads());
+        loop {
+            self.reconfigured.send_replace(());
+            tokio::select! {
+                changed = leader.changed() => if changed.is_err() { return },
+                changed = leads.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Runs one flight.
+//!
+//! ```text
+//! note the revision ─► still needed? ─► upstream ─► commit ─┬─► stored or revalidated: waiters get its revision
+//!        ▲                                                  ├─► not stored, or slow: waiters get the value itself
+//!        └──────────────── the key changed meanwhile ◄──────┘   (fenced)
+//! ```
+//! No response contains a value fetched before a Delete or Invalidate that the client could know of.
+//! A failed fetch leaves the stored value unchanged. A flight always ends, and once running it
+//! continues even if all its waiters leave.
+
+use std::sync::Arc;
+
+use holdfast_proto::{Key, Revision, peer::command::Op};
+use holdfast_raft::View;
+
+use super::{
+    Flights,
+    attempt::{FetchAttempt, FlightResult},
+    outcome_without_fetch,
+};
+use crate::{
+    policy::{Matched, rules::Rules},
+    refresh::{
+        breaker::{gate::BreakerPermit, hold::hold_if_requested},
+        commit,
+        failover::NO_TERM,
+        fetch::{
+            outcome::{CommitOutcome, FetchOutcome, Need},
+            queue::{FetchCause, FetchQueue, Flight, HeldSlot},
+        },
+        scheduler::extend::extend_if_reloaded,
+    },
+    upstream::{Upstream, cause},
+};
+
+/// A flight gives up on a key that changes during each of this many attempts.
+const ATTEMPTS_MAX: usize = 3;
+
+/// Releases the flight's slot and its claim on the key, however the flight ends.
+struct RunningFlight<'a> {
+    flights: &'a Arc<Flights>,
+    queue: &'a Arc<FetchQueue>,
+    flight: &'a Arc<Flight>,
+    cause: FetchCause,
+    /// The applied revision before the first attempt.
+    first_revision: Revision,
+    /// True until the upstream has responded.
+    has_slot: bool,
+    has_called: bool,
+}
+
+pub(super) async fn run(
+    flights: Arc<Flights>,
+    queue: Arc<FetchQueue>,
+    flight: Arc<Flight>,
+    cause: FetchCause,
+) {
+    let mut running = RunningFlight {
+        flights: &flights,
+        queue: &queue,
+        flight: &flight,
+        cause,
+        first_revision: flight.replica.applied().revision,
+        has_slot: true,
+        has_called: false,
+    };
+    queue.metrics.flight_started();
+    let fetch = async {
+        let result = Box::pin(running.attempts()).await;
+        flight.report(result.report);
+        // Hold the slot meanwhile, so that an upstream that fails fast cannot fill the proposer's
+        // queue. No retry: if this is lost, the next leader merely fetches once too early.
+        if let Some(failure) = result.to_log
+            && let Err(error) = commit(&flight.replica, Op::CommitFetch(failure)).await
+        {
+            tracing::debug!(%error, "cannot replicate a fetch failure");
+        }
+    };
+    // Shutdown also ends all flights this way.
+    tokio::select! {
+        () = flight.ended() => {}
+        () = fetch => {}
+    }
+}
+
+impl RunningFlight<'_> {
+    async fn attempts(&mut self) -> FlightResult {
+        for _ in 0..ATTEMPTS_MAX {
+            if let Some(result) = self.attempt().await {
+                return result;
+            }
+        }
+        self.give_up().await.into()
+    }
+
+    /// Reads the entry, and fetches the key if that is still needed and allowed. Returns `None`, like
+    /// the later steps, if the key or its source has changed and another attempt must run.
+    async fn attempt(&mut self) -> Option<FlightResult> {
+        let (flights, queue, flight) = (self.flights, self.queue, self.flight);
+        let (key, replica) = (&flight.key, &flight.replica);
+        let rules = flights.node.rules.load_full();
+        let Some((matched, upstream)) = source(&rules, queue, key) else {
+            return Some(FetchOutcome::NoPolicy.into());
+        };
+        let started = flight.begin_attempt();
+        let stored = flights.failover.entry_to_refresh(replica, key, flight.term);
+        let stored = match stored.await {
+            Ok(stored) if flights.failover.may_fetch_in(replica, flight.term) => stored,
+            // Leadership may have lapsed only briefly, and nothing else would request the key again.
+            Ok(_) => {
+                queue.give_back(flight);
+                return Some(FetchOutcome::NotLeading.into());
+            }
+            Err(error) => {
+                tracing::warn!(%error, "fetch aborted: cannot read the state");
+                return Some(FetchOutcome::NotLeading.into());
+            }
+        };
+        let now = replica.now();
+        let stored = stored.map(|view| rules.judge(key, view, now));
+        let live = stored.as_ref().filter(|stored| stored.is_live(now));
+        let may_be_absent = flight.may_be_absent(stored.is_some());
+        let is_unread = live.is_some_and(|view| self.is_unread(view));
+        if let Some(outcome) = outcome_if_unwanted(live, may_be_absent, is_unread) {
+            return Some(outcome.into());
+        }
+        let (policy, need) = (matched.policy, flight.need());
+        let record = flights.breakers.upstream_record(replica, &policy.upstream);
+        let record = record.as_ref();
+        if let Some(outcome) = outcome_without_fetch(queue, key, policy, live, record, now, need) {
+            return Some(outcome.into());
+        }
+        let permit = match queue.gate.permit(key, need, record, now) {
+            Ok(permit) => permit,
+            Err(failure) => return Some(FetchOutcome::Failed(failure).into()),
+        };
+        if !queue.take_call().await {
+            queue.give_back(flight);
+            drop(permit);
+            return Some(self.give_up().await.into());
+        }
+        self.begin_call();
+        if need == Need::Newest {
+            upstream.cut_backoff_short();
+        }
+        let attempt = FetchAttempt {
+            node: &flights.node,
+            flight,
+            queue,
+            upstream,
+            policy,
+            explicit: rules.policy_set().explicit(key),
+            source: rules.source(key),
+            proxy: rules.policy_set().proxy_of(key),
+            started,
+            stored: stored.as_ref(),
+            live,
+        };
+        self.fetch(&attempt, &matched, permit, &rules).await
+    }
+
+    /// Calls the upstream, and records the result with the breaker and in the log or the overlay.
+    async fn fetch(
+        &mut self,
+        attempt: &FetchAttempt<'_>,
+        matched: &Matched<'_>,
+        permit: BreakerPermit<'_>,
+        rules: &Rules,
+    ) -> Option<FlightResult> {
+        let (flights, queue, flight) = (self.flights, self.queue, self.flight);
+        let call = Box::pin(attempt.call(matched, &flights.proxies));
+        let (result, causes) = cause::capture(call).await;
+        if let Some(verdict) = permit.finish(result.as_ref().err(), &causes, flight.replica.now()) {
+            flights.breakers.replicate_verdict(queue, verdict);
+        }
+        if flight.term == NO_TERM {
+            flights.node.metrics.failover_fetched(result.is_ok());
+        }
+        // Readers that joined after a reload must not get the old source's response.
+        if attempt.is_redefined() {
+            return None;
+        }
+        let response = match result {
+            Ok(response) => response,
+            Err(failed) => {
+                hold_if_requested(&flights.node, queue, &failed).await;
+                return Some(attempt.failed(failed, &causes.of(&failed)));
+            }
+        };
+        attempt.note_no_store(&response);
+        if flight.term == NO_TERM {
+            return Some(attempt.store_in_overlay(&flights.failover, &response));
+        }
+        // Reserve before releasing the slot, so that an upstream that responds faster than a
+        // quorum commits cannot fill the memory.
+        let answered = flights.node.clock.monotonic();
+        let _room = queue.reserve_commit_budget(response.bytes()).await;
+        self.release_slot();
+        let groups = &flights.commit_groups;
+        match attempt.store(groups, &response, answered).await {
+            CommitOutcome::Stored(revision) => {
+                let (key, replica) = (&flight.key, &flight.replica);
+                queue.gate.failures.forget(key);
+                attempt.measure();
+                extend_if_reloaded(&flights.node, &flights.queues, replica, key, rules).await;
+                Some(response.report(FetchOutcome::Committed { revision }).into())
+            }
+            CommitOutcome::Unstored(class) if attempt.is_withdrawn_by(&response) => {
+                attempt.withdraw(&response, class).await
+            }
+            CommitOutcome::Unstored(class) => attempt.hand_over(&response, class).await,
+            CommitOutcome::Fenced => None,
+        }
+    }
+
+    /// Returns the outcome of a flight that makes no further attempt.
+    async fn give_up(&self) -> FetchOutcome {
+        let flight = self.flight;
+        // A waiter that requires a new value must not get the one that it has ruled out.
+        let is_enough = |view: &View| {
+            view.is_live(flight.replica.now())
+                && (flight.need() == Need::IfDue || view.version() > self.first_revision)
+        };
+        match flight.replica.peek(&flight.key).await {
+            Ok(Some(live)) if is_enough(&live) => FetchOutcome::Committed {
+                revision: live.changed(),
+            },
+            _ => FetchOutcome::Overloaded,
+        }
+    }
+
+    /// Returns whether only the scheduler wants the flight, for a read that preceded the value's fetch.
+    /// It cannot tell that for an entry that is not in memory.
+    fn is_unread(&self, live: &View) -> bool {
+        let (access_times, key) = (&self.flights.access_times, &self.flight.key);
+        self.cause == FetchCause::Due
+            && !self.flight.has_waiters()
+            && !access_times.was_read_since(key, live)
+    }
+
+    /// Marks the start of an upstream call. The first uses the flight's initial slot; a retry takes one.
+    fn begin_call(&mut self) {
+        if !std::mem::replace(&mut self.has_called, true) {
+            self.queue.asked();
+        }
+        if !std::mem::replace(&mut self.has_slot, true) {
+            self.queue.retake_slot(self.cause);
+        }
+    }
+
+    /// Releases the slot: the commit that follows puts no load on the upstream.
+    fn release_slot(&mut self) {
+        if std::mem::take(&mut self.has_slot) {
+            let ready = self.queue.answered(self.cause);
+            self.flights.run_flights(self.queue, ready);
+        }
+    }
+}
+
+impl Drop for RunningFlight<'_> {
+    fn drop(&mut self) {
+        let slot = self.has_slot.then_some(HeldSlot {
+            cause: self.cause,
+            asked: self.has_called,
+        });
+        let (flights, key) = (self.flights, &self.flight.key);
+        let remaining = self.queue.leave(self.flight, slot);
+        flights.run_flights(self.queue, remaining.ready);
+        if remaining.is_notified {
+            flights.refetch_changed(key);
+        } else if remaining.is_wanted_again {
+            flights.request_refresh(key, FetchCause::Requested);
+        }
+    }
+}
+
+/// Returns the key's policy and upstream, or `None` if a reload has moved it off this queue's upstream.
+fn source<'a>(
+    rules: &'a Rules,
+    queue: &FetchQueue,
+    key: &'a Key,
+) -> Option<(Matched<'a>, &'a Arc<Upstream>)> {
+    let matched = rules.matched(key)?;
+    let upstream = rules.upstream(&matched.policy.upstream)?;
+    (matched.policy.upstream == *queue.upstream()).then_some((matched, upstream))
+}
+
+/// Returns the outcome of a flight whose reason is gone.
+fn outcome_if_unwanted(
+    live: Option<&View>,
+    may_be_absent: bool,
+    is_unread: bool,
+) -> Option<FetchOutcome> {
+    match live {
+        // The entry to refresh is gone. A reader that has just missed it gets this outcome and retries.
+        None => (!may_be_absent).then_some(FetchOutcome::NotLeading),
+        Some(view) => is_unread.then(|| FetchOutcome::Committed {
+            revision: view.changed(),
+        }),
+    }
+}

@@ -1,0 +1,170 @@
+//! Takes the reads of keys to their shard's leader, which refreshes those that are due. Recording a
+//! read never blocks.
+
+mod reports;
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use arc_swap::ArcSwap;
+use holdfast_proto::{Key, ShardId, timeline::Millis, v1::Origin};
+use holdfast_raft::{Leader, Replica, View};
+use tokio::sync::{Mutex, mpsc};
+
+use super::{
+    AccessTimes, Flights, NodeContext, ROUNDING_MS, Scheduler,
+    access_times::{KeyHash, own_key},
+    fetch::queue::FetchCause,
+};
+use crate::policy::rules::Rules;
+
+/// Capacity of the channel of keys that local readers found due. Excess keys are dropped, and the
+/// next reader requests them again.
+const HINTS: usize = 16_384;
+
+pub(crate) struct ReadTracker {
+    node: Arc<NodeContext>,
+    access_times: Arc<AccessTimes>,
+    flights: Arc<Flights>,
+    scheduler: Arc<Scheduler>,
+    /// Whether a policy lets values that clients set be evicted, so that their reads matter.
+    evicts_client_values: AtomicBool,
+    hints: mpsc::Sender<Key>,
+    hinted: Mutex<mpsc::Receiver<Key>>,
+    /// By shard, the leader that has received all of this node's access times.
+    reported: ArcSwap<HashMap<ShardId, LastReport>>,
+}
+
+/// The leader that last received all access times, and its response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct LastReport {
+    leader: Leader,
+    /// The hash of the leader's policies.
+    policy_hash: u64,
+}
+
+impl ReadTracker {
+    pub(super) fn new(
+        node: &Arc<NodeContext>,
+        access_times: &Arc<AccessTimes>,
+        flights: &Arc<Flights>,
+        scheduler: &Arc<Scheduler>,
+    ) -> Self {
+        let (hints, hinted) = mpsc::channel(HINTS);
+        let evicts_client_values = node.rules.load().policy_set().evicts_client_values().into();
+        Self {
+            node: node.clone(),
+            access_times: access_times.clone(),
+            flights: flights.clone(),
+            scheduler: scheduler.clone(),
+            evicts_client_values,
+            hints,
+            hinted: Mutex::new(hinted),
+            reported: ArcSwap::default(),
+        }
+    }
+
+    pub(super) fn apply_rules(&self, rules: &Rules) {
+        let evicts = rules.policy_set().evicts_client_values();
+        self.evicts_client_values.store(evicts, Ordering::Relaxed);
+    }
+
+    /// Records a read of a key without an upstream, if its entry may be evictable.
+    #[inline]
+    pub(crate) fn note_use(&self, key: &Key, view: &View) {
+        if self.may_evict(view) {
+            self.note_read(key, false);
+        }
+    }
+
+    /// Records a read at `now` of an entry that is not due.
+    #[inline]
+    pub(crate) fn note_hit(
+        &self,
+        replica: &Replica,
+        key: &[u8],
+        view: &View,
+        has_upstream: bool,
+        now: Millis,
+    ) {
+        if has_upstream || self.may_evict(view) {
+            let hashed = KeyHash::of(key);
+            if !self.access_times.is_repeated(hashed, false) {
+                self.record_read(replica, hashed, key, false, now);
+            }
+        }
+    }
+
+    #[inline]
+    fn may_evict(&self, view: &View) -> bool {
+        view.origin() == Origin::Fetched || self.evicts_client_values.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_read(&self, key: &Key, due: bool) {
+        let hashed = KeyHash::of(key);
+        if self.access_times.is_repeated(hashed, due) {
+            return;
+        }
+        let Some(route) = self.node.replicas.route(key) else {
+            return;
+        };
+        // A read that finds the key due must precede the refresh that it triggers, even if both
+        // round to the same millisecond.
+        let at = |now: Millis| now.saturating_sub(if due { ROUNDING_MS } else { 0 });
+        match &route.local() {
+            Some(replica) => self.record_read(replica, hashed, key, due, at(replica.now())),
+            None => self
+                .access_times
+                .try_report(hashed, key, due, at(self.node.now())),
+        }
+    }
+
+    fn record_read(&self, replica: &Replica, hashed: KeyHash, key: &[u8], due: bool, at: Millis) {
+        if replica.leads().is_none() {
+            self.access_times.try_report(hashed, key, due, at);
+            return;
+        }
+        self.access_times.try_mark(hashed, at);
+        if due
+            && let Some(key) = own_key(key)
+            && self.hints.try_send(key).is_err()
+        {
+            self.access_times.drop_one();
+        }
+    }
+
+    /// Requests a background refresh, here if this node leads the key's shard, else by a report.
+    pub(super) fn refresh_on_leader(&self, key: &Key) {
+        let Some(route) = self.node.replicas.route(key) else {
+            return;
+        };
+        // A report goes to the next leader, which may be this node.
+        match route.local() {
+            Some(replica) if replica.leads().is_some() => {
+                self.flights.request_refresh(key, FetchCause::Requested)
+            }
+            Some(replica) => self.access_times.report_due(key, replica.now()),
+            None => self.access_times.report_due(key, self.node.now()),
+        }
+    }
+
+    pub(super) async fn follow_hints(&self) {
+        let mut hinted = self.hinted.lock().await;
+        while let Some(key) = hinted.recv().await {
+            self.refresh_on_leader(&key);
+        }
+    }
+
+    /// Returns the shard's leader if its last response to a report named other policies than `rules`.
+    pub(super) fn judged_by(&self, replica: &Replica, rules: &Rules) -> Option<Leader> {
+        let last = *self.reported.load().get(&replica.shard())?;
+        // Check the leader last: that takes a lock, and every miss gets here.
+        let differs = last.policy_hash != rules.hash() && replica.leader() == Some(last.leader);
+        differs.then_some(last.leader)
+    }
+}

@@ -1,0 +1,517 @@
+//! Builds the parts of the refresh engine, runs their tasks, and routes a fetch to the node that runs
+//! it: this one if it leads the shard or is in failover mode, otherwise the leader.
+
+#[cfg(test)]
+mod tests;
+
+use std::{sync::Arc, time::Duration};
+
+use futures::FutureExt as _;
+use holdfast_proto::{Key, Revision, ShardId};
+use holdfast_raft::{
+    Clock, Deadline, Leader, Replica, Replicas, View,
+    task::{DUTY, Tasks},
+};
+use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    AccessTimes, Breakers, Failover, FetchOutcome, FetchQueues, FetchReport, Flights, Need,
+    NodeContext, ProxyState, ReadTracker, Scheduler, SoftWait,
+    access_times::own_key,
+    eviction::{Evictor, FetchStatus},
+    failover::{NO_TERM, handback::Handback},
+    fetch::flight::JoinRequest,
+    proxy::{self, direct::DirectCalls},
+    remote::{client::LeaderLinks, server::FetchServer},
+    runway::estimate_idle_runways,
+    scheduler::{
+        changes::ChangeListener, extend::extend_stale_windows, outdated::follow_sources,
+        warm::warm_up,
+    },
+    stats::UpstreamStats,
+};
+use crate::{
+    policy::{
+        Policy,
+        rules::{CurrentRules, Rules},
+    },
+    telemetry::{metrics::Metrics, trace::Trace},
+};
+
+/// Maximum concurrent bulk refreshes that run in the background for an operator.
+const BACKGROUND_REFRESHES_MAX: usize = 4;
+/// How long a stopping node spends sending its access times to the leader.
+const LAST_REPORT: Duration = Duration::from_millis(300);
+/// The longest that a caller waits for an election.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The refresh engine of one node.
+pub struct Refresher {
+    node: Arc<NodeContext>,
+    access_times: Arc<AccessTimes>,
+    proxies: Arc<ProxyState>,
+    queues: Arc<FetchQueues>,
+    breakers: Arc<Breakers>,
+    failover: Arc<Failover>,
+    flights: Arc<Flights>,
+    links: Arc<LeaderLinks>,
+    scheduler: Arc<Scheduler>,
+    reads: ReadTracker,
+    evictor: Evictor,
+    background_permits: Arc<Semaphore>,
+}
+
+impl Refresher {
+    pub fn new(
+        replicas: Arc<Replicas>,
+        rules: CurrentRules,
+        metrics: Arc<Metrics>,
+        clock: Clock,
+    ) -> Arc<Self> {
+        replicas.set_policy_hash(rules.load().hash());
+        let times = Arc::new(AccessTimes::new(replicas.memory_budget().read_tracking));
+        let proxies = Arc::new(ProxyState::new(&clock));
+        let evictor = Evictor::new(&replicas, &rules, &times, &metrics, &clock);
+        let node = Arc::new(NodeContext {
+            tasks: Tasks::new(metrics.clone()),
+            replicas,
+            rules,
+            metrics,
+            clock,
+            reloaded: watch::Sender::new(()),
+            reconfigured: watch::Sender::new(()),
+        });
+        let queues = Arc::new(FetchQueues::new(node.clone()));
+        let breakers = Arc::new(Breakers::new(node.clone(), queues.clone()));
+        let failover = Arc::new(Failover::new(node.clone()));
+        let flights = Flights::new(&node, &queues, &breakers, &failover, &times, &proxies);
+        let scheduler = Scheduler::new(&node, &queues, &breakers, &flights, &times);
+        Arc::new(Self {
+            links: LeaderLinks::new(&node, &queues, &proxies),
+            reads: ReadTracker::new(&node, &times, &flights, &scheduler),
+            background_permits: Arc::new(Semaphore::new(BACKGROUND_REFRESHES_MAX)),
+            access_times: times,
+            node,
+            proxies,
+            queues,
+            breakers,
+            failover,
+            flights,
+            scheduler,
+            evictor,
+        })
+    }
+
+    /// Starts the background tasks. Each replica gets its own tasks when it opens.
+    pub fn start(self: &Arc<Self>) {
+        self.evictor.set_rule();
+        self.duty("refresh.hints", async |it| it.reads.follow_hints().await);
+        self.duty("refresh.report", async |it| it.reads.report_reads().await);
+        self.duty("refresh.pace", async |it| it.flights.pace().await);
+        self.duty("refresh.limits", async |it| {
+            it.flights.follow_limits().await
+        });
+        self.duty("refresh.wakeups", async |it| {
+            it.scheduler.wake_shards().await
+        });
+        self.duty("refresh.extend", async |it| {
+            extend_stale_windows(&it.node, &it.queues).await
+        });
+        self.duty("refresh.outdated", async |it| {
+            follow_sources(&it.node).await
+        });
+        self.duty("refresh.changes", |it| it.change_listener().run());
+        self.duty("refresh.evict", async |it| {
+            if it.node.wait_for_membership().await {
+                it.evictor.run(&*it, it.node.reconfigured.subscribe()).await;
+            }
+        });
+        self.duty("refresh.runway", async |it| {
+            estimate_idle_runways(&it.node, &it.queues).await
+        });
+        self.duty("refresh.failover", async |it| {
+            it.failover.follow_mode(&it.queues, &it.breakers).await
+        });
+        self.duty("refresh.handback", async |it| it.handback().run().await);
+        self.duty("refresh.start", Self::follow_replicas);
+    }
+
+    /// Ends all flights with `NotLeading`. First sends the access times to any leader that lacks
+    /// them, since no other node may know them.
+    pub async fn stop(&self) {
+        let reported = self.reads.sync_access_times();
+        if tokio::time::timeout(LAST_REPORT, reported).await.is_err() {
+            tracing::debug!("cannot report key accesses to the leader");
+        }
+        self.node.tasks.stopping().cancel();
+        for replica in self.node.replicas.held().iter() {
+            self.queues.end_flights(replica.shard(), None);
+        }
+        self.node.tasks.stop().await;
+    }
+
+    /// Joins the cluster's flight of a key, here if this node leads the key's shard, else through
+    /// the leader. Waits at most `timeout`; a fetch that runs goes on and is stored later.
+    pub async fn fetch(
+        self: &Arc<Self>,
+        key: &Key,
+        policy: &Policy,
+        timeout: Duration,
+        need: Need,
+    ) -> FetchOutcome {
+        let report = self.fetch_for_read(key, policy, timeout, need, false);
+        report.await.outcome
+    }
+
+    /// Like [`fetch`](Self::fetch). With `allows_overlay`, a node in failover mode fetches the key
+    /// itself.
+    pub(crate) async fn fetch_for_read(
+        self: &Arc<Self>,
+        key: &Key,
+        policy: &Policy,
+        timeout: Duration,
+        need: Need,
+        allows_overlay: bool,
+    ) -> FetchReport {
+        let queue = self.queues.get(&policy.upstream);
+        let Some(_place) = queue.place() else {
+            queue.metrics.flight_refused();
+            return FetchOutcome::Overloaded.into();
+        };
+        let deadline = self.node.clock.deadline(timeout);
+        let fetch = Box::pin(self.route_fetch(key, policy, &deadline, need, allows_overlay));
+        let mut report = tokio::select! {
+            report = fetch => report,
+            () = self.node.tasks.stopping().cancelled() => FetchOutcome::NotLeading.into(),
+        };
+        proxy::hide_marker(&mut report.outcome, || self.node.now());
+        report
+    }
+
+    /// Starts a background `fetch` of a key without a value. Returns whether it is in flight: false
+    /// while the key or its upstream is known to fail, or no node can fetch it.
+    pub fn fetch_behind(self: &Arc<Self>, key: &Key, policy: &Policy) -> bool {
+        // Two callers may race past this check; they then join the same flight.
+        if self.is_refreshing(key, policy) {
+            return true;
+        }
+        let Some(replica) = &self.node.replica_of(key) else {
+            return false;
+        };
+        if self.breakers.is_failing(replica, key, None, policy) {
+            return false;
+        }
+        let key = own_key(key).unwrap_or_else(|| key.clone());
+        let (this, policy) = (self.clone(), policy.clone());
+        let fetch = async move {
+            this.fetch_for_read(&key, &policy, policy.hard_timeout, Need::IfDue, true)
+                .await;
+        };
+        let fetch = Trace::here().within(fetch);
+        self.node.tasks.spawn_apart("fetch behind", fetch);
+        self.has_fetcher(replica)
+    }
+
+    /// Runs `work` in the background until the node stops. Returns false if too many such tasks are
+    /// running.
+    pub fn run_behind(&self, work: impl Future<Output = ()> + Send + 'static) -> bool {
+        let Ok(place) = self.background_permits.clone().try_acquire_owned() else {
+            return false;
+        };
+        self.node.tasks.spawn("refresh behind", async move {
+            work.await;
+            drop(place);
+        });
+        true
+    }
+
+    /// Records a read of a key. `due` means that it is past its refresh point.
+    /// Never blocks, and is bounded and deduplicated.
+    #[inline]
+    pub fn note_read(&self, key: &Key, due: bool) {
+        self.reads.note_read(key, due);
+    }
+
+    /// Refreshes an invalidated key even if it has no readers, or its next reader would get the old
+    /// value.
+    pub fn refresh_invalidated(self: &Arc<Self>, key: &Key) {
+        self.reads.refresh_on_leader(key);
+    }
+
+    /// Returns the shard's leader if it is another node whose policies are known to differ from
+    /// `rules`. Its policies then decide for the key.
+    #[inline]
+    pub fn judged_by(&self, replica: &Replica, rules: &Rules) -> Option<Leader> {
+        self.reads.judged_by(replica, rules)
+    }
+
+    /// Returns whether this node knows of a fetch of the key that is in flight.
+    pub fn is_refreshing(&self, key: &Key, policy: &Policy) -> bool {
+        self.queues.in_flight_since(key, policy).is_some()
+    }
+
+    /// Lets a reader whose value is past stale-while-revalidate wait briefly for a refresh. Returns
+    /// `None` if no node can fetch it, the key or its upstream is known to fail, the key's fetch is
+    /// already older than the soft timeout, or the upstream is slow.
+    pub(crate) fn soft_wait(&self, key: &Key, view: &View, policy: &Policy) -> Option<SoftWait> {
+        let replica = &self.node.replica_of(key)?;
+        if policy.soft_timeout.is_zero() {
+            return None;
+        }
+        let now = self.node.clock.monotonic();
+        let is_slow = |since: Duration| now.saturating_sub(since) >= policy.soft_timeout;
+        let in_flight_since = || self.queues.in_flight_since(key, policy);
+        if self.breakers.is_failing(replica, key, Some(view), policy)
+            || in_flight_since().is_some_and(is_slow)
+        {
+            return None;
+        }
+        let leave = self.queues.get(&policy.upstream).soft_wait()?;
+        // Last, because it takes Raft's lock. A reader that gets here waits anyway, or there are no writes.
+        self.has_fetcher(replica).then_some(leave)
+    }
+
+    /// Returns whether some node fetches the shard's keys: a leader, or this one in failover mode.
+    fn has_fetcher(&self, replica: &Replica) -> bool {
+        replica.leader().is_some() || self.node.is_failing_over(replica)
+    }
+
+    /// Applies reloaded rules.
+    pub(crate) fn rules_changed(&self) {
+        let rules = self.node.rules.load();
+        self.node.replicas.set_policy_hash(rules.hash());
+        self.reads.apply_rules(&rules);
+        self.queues.apply_limits();
+        self.node.reloaded.send_replace(());
+        self.node.reconfigured.send_replace(());
+    }
+
+    #[inline]
+    pub(crate) fn context(&self) -> &NodeContext {
+        &self.node
+    }
+
+    pub(crate) fn access_times(&self) -> &AccessTimes {
+        &self.access_times
+    }
+
+    pub(crate) fn proxies(&self) -> &ProxyState {
+        &self.proxies
+    }
+
+    pub(crate) fn breakers(&self) -> &Breakers {
+        &self.breakers
+    }
+
+    #[inline]
+    pub(crate) fn failover(&self) -> &Failover {
+        &self.failover
+    }
+
+    pub(crate) fn flights(&self) -> &Arc<Flights> {
+        &self.flights
+    }
+
+    pub(crate) fn scheduler(&self) -> &Scheduler {
+        &self.scheduler
+    }
+
+    #[inline]
+    pub(crate) fn reads(&self) -> &ReadTracker {
+        &self.reads
+    }
+
+    pub(crate) fn stats(&self) -> UpstreamStats<'_> {
+        UpstreamStats {
+            node: &self.node,
+            queues: &self.queues,
+            breakers: &self.breakers,
+        }
+    }
+
+    pub(crate) fn direct_calls(&self) -> DirectCalls<'_> {
+        DirectCalls {
+            node: &self.node,
+            queues: &self.queues,
+            breakers: &self.breakers,
+            flights: &self.flights,
+        }
+    }
+
+    pub(crate) fn fetch_server(&self) -> FetchServer {
+        FetchServer {
+            node: self.node.clone(),
+            flights: self.flights.clone(),
+            proxies: self.proxies.clone(),
+        }
+    }
+
+    fn handback(&self) -> Handback<'_> {
+        Handback {
+            failover: &self.failover,
+            reads: &self.reads,
+        }
+    }
+
+    fn change_listener(&self) -> Arc<ChangeListener> {
+        Arc::new(ChangeListener {
+            node: self.node.clone(),
+            queues: self.queues.clone(),
+            breakers: self.breakers.clone(),
+            failover: self.failover.clone(),
+            flights: self.flights.clone(),
+            access_times: self.access_times.clone(),
+        })
+    }
+
+    /// Retries until there is an outcome, or no leader is available in time.
+    async fn route_fetch(
+        &self,
+        key: &Key,
+        policy: &Policy,
+        deadline: &Deadline,
+        need: Need,
+        allows_overlay: bool,
+    ) -> FetchReport {
+        let Some(replica) = &self.node.replica_of(key) else {
+            return FetchOutcome::NotLeading.into();
+        };
+        let handback = self.handback();
+        if need == Need::IfDue
+            && self.failover.has_outage()
+            && let hand_back = handback.hand_back_key(replica, key).boxed()
+            && let Ok(Some(revision)) = deadline.limit(hand_back).await
+        {
+            return FetchOutcome::Committed { revision }.into();
+        }
+        // The leader would confirm the stored value without a call.
+        let is_outdated = !self.node.is_failing_over(replica)
+            && self.failover.awaits_handback(replica, key).await;
+        let need = if is_outdated { Need::Newest } else { need };
+        let called = CancellationToken::new();
+        let is_local = || allows_overlay && self.node.is_failing_over(replica);
+        let join = |term: u64| {
+            let request = JoinRequest {
+                key,
+                replica,
+                term,
+                need,
+            };
+            self.flights.join(request, policy, deadline, &called)
+        };
+        loop {
+            let leader = match replica.leader() {
+                None if !is_local() => tokio::select! {
+                    leader = replica.some_leader(deadline.left().min(ELECTION_WAIT_MAX)) => leader,
+                    () = replica.leader_lost() => None,
+                    () = replica.withdrawn() => None,
+                },
+                leader => leader,
+            };
+            let report = match (leader, replica.leads()) {
+                (Some(leader), Some(term)) if leader.is_self => join(term).await,
+                (Some(leader), None) if leader.is_self => FetchOutcome::NotLeading.into(),
+                (Some(leader), _) => {
+                    let upstream = &policy.upstream;
+                    self.links
+                        .forward_fetch(key, need, upstream, replica, leader, deadline)
+                        .await
+                }
+                (None, _) if is_local() => join(NO_TERM).await,
+                // A leader has just returned.
+                (None, _) if replica.leader().is_some() => FetchOutcome::NotLeading.into(),
+                (None, _) => return FetchOutcome::NotLeading.into(),
+            };
+            // Once the replica is withdrawn, the caller has to ask a holder.
+            let may_retry = !deadline.has_passed() && replica.is_in_service();
+            if report.outcome != FetchOutcome::NotLeading || !may_retry {
+                return report;
+            }
+            replica.next_leader(deadline).await;
+        }
+    }
+
+    /// Starts the tasks of each replica that is or becomes open.
+    async fn follow_replicas(self: Arc<Self>) {
+        let start = |replica: Arc<Replica>| {
+            self.replica_duty("refresh.events", &replica, async |it, replica| {
+                tokio::select! {
+                    () = it.node.signal_leadership(&replica) => {}
+                    () = it.evictor.follow_writes(&replica) => {}
+                }
+            });
+            self.replica_duty("refresh.due", &replica, async |it, replica| {
+                it.scheduler.run(&replica).await
+            });
+            self.replica_duty("refresh.warm", &replica, async |it, replica| {
+                warm_up(&it.node, &it.flights, &replica).await
+            });
+            self.replica_duty("refresh.claims", &replica, async |it, replica| {
+                it.queues.end_lost_claims(&replica).await
+            });
+            self.node
+                .spawn("release shard", self.clone().release_shard(replica));
+            std::future::ready(())
+        };
+        self.node.replicas.for_each_replica(start).await;
+    }
+
+    /// Drops the state of a shard once its replica has closed. The signal makes the other tasks let go of
+    /// the replica.
+    async fn release_shard(self: Arc<Self>, replica: Arc<Replica>) {
+        let shard = replica.shard();
+        replica.closed().await;
+        drop(replica);
+        self.queues.end_flights(shard, None);
+        for queue in self.queues.all().values() {
+            queue.take_passed_over(shard);
+            queue.gaps.retain(|other| other != shard);
+        }
+        self.scheduler.clear_backlog(shard);
+        self.node.reconfigured.send_replace(());
+        self.reads.hand_over_access_times(shard).await;
+    }
+
+    /// Spawns a background task that runs until `stop`, which awaits it.
+    fn duty<F>(self: &Arc<Self>, name: &'static str, run: impl Fn(Arc<Self>) -> F + Send + 'static)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let this = self.clone();
+        let span = tracing::info_span!(target: DUTY, parent: None, "duty", name);
+        self.node.tasks.duty(name, span, move || run(this.clone()));
+    }
+
+    /// Spawns a background task that runs until the replica closes.
+    fn replica_duty<F: Future<Output = ()> + Send + 'static>(
+        self: &Arc<Self>,
+        name: &'static str,
+        replica: &Arc<Replica>,
+        run: impl Fn(Arc<Self>, Arc<Replica>) -> F + Copy + Send + 'static,
+    ) {
+        let replica = replica.clone();
+        self.duty(name, move |this| {
+            let replica = replica.clone();
+            async move {
+                tokio::select! {
+                    biased;
+                    () = replica.closed() => {}
+                    () = run(this, replica.clone()) => {}
+                }
+            }
+        });
+    }
+}
+
+impl FetchStatus for Refresher {
+    fn is_restricted(&self, replica: &Replica, upstream: &str) -> bool {
+        self.breakers.upstream_record(replica, upstream).is_some()
+    }
+
+    fn oldest_fetch(&self, shard: ShardId) -> Option<Revision> {
+        let queues = self.queues.all();
+        let starts = queues.values().filter_map(|it| it.oldest_start(shard));
+        starts.min()
+    }
+}
