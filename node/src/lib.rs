@@ -10,6 +10,8 @@
 //! | [`config`] | Parses and validates the configuration |
 //! | [`cache`] | The read path, the write path, watches and leases |
 //! | [`refresh`] | Fetches values from upstreams, once per key in the cluster |
+//! | `eviction` | Removes the entries that are read least when space runs out |
+//! | `access_times` | Records when and how often keys are read |
 //! | [`request`] | Admission: authentication, rate limits, capacity, deadlines and request logs |
 //! | [`policy`] | Matches keys to policies, and computes lifetimes |
 //! | [`telemetry`] | Logs, metrics and traces |
@@ -35,8 +37,10 @@ pub mod request;
 pub mod server;
 pub mod telemetry;
 
+mod access_times;
 mod cli;
 mod compat;
+mod eviction;
 mod redis;
 
 #[doc(hidden)]

@@ -23,9 +23,10 @@ use tonic::{Extensions, Request, Response, Status, Streaming, metadata::Metadata
 
 use super::usage::UsageSources;
 use crate::{
+    access_times::ReadReport,
     cache::{Cache, relay::while_in_service},
     error::Error,
-    refresh::{FetchResponseStream, ReadReport, Refresher},
+    refresh::{FetchResponseStream, Refresher},
     request::{
         ForwardedRequest, Operation, Operations,
         auth::{ClientRequest as _, Subject},

@@ -16,10 +16,8 @@
 //! unchanged. All queues and waits are bounded. A node that does not hold a key's shard never fetches
 //! the key: it only reports reads and invalidations to the leader.
 
-mod access_times;
 mod breaker;
 mod context;
-pub(crate) mod eviction;
 mod failover;
 mod fetch;
 mod proxy;
@@ -44,22 +42,7 @@ use holdfast_proto::{
 };
 use holdfast_raft::{ReadRequirement, Replica, View, WriteError};
 
-use self::{
-    access_times::AccessTimes,
-    breaker::replication::Breakers,
-    context::NodeContext,
-    failover::Failover,
-    fetch::{
-        flight::Flights,
-        queue::{FetchCause, FetchQueue, FetchRank},
-        queues::FetchQueues,
-    },
-    proxy::ProxyState,
-    reads::ReadTracker,
-    scheduler::due::Scheduler,
-};
 pub(crate) use self::{
-    access_times::ReadReport,
     breaker::GateState,
     fetch::{
         outcome::{FetchReport, FetchTimes},
@@ -73,7 +56,20 @@ pub use self::{
     fetch::outcome::{FetchOutcome, Need},
     refresher::Refresher,
 };
-use crate::policy::Policy;
+use self::{
+    breaker::replication::Breakers,
+    context::NodeContext,
+    failover::Failover,
+    fetch::{
+        flight::Flights,
+        queue::{FetchCause, FetchQueue, FetchRank},
+        queues::FetchQueues,
+    },
+    proxy::ProxyState,
+    reads::ReadTracker,
+    scheduler::due::Scheduler,
+};
+use crate::{access_times::AccessTimes, policy::Policy};
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The error that rounding down can add to the difference of two instants.

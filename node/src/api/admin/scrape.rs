@@ -15,8 +15,9 @@ use prometheus_client::{
 };
 
 use crate::{
+    eviction,
     net::{Listeners, resources},
-    refresh::{Refresher, eviction},
+    refresh::Refresher,
     request::Load,
     telemetry::{
         methods::KINDS,

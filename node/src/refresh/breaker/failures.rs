@@ -23,11 +23,9 @@ use holdfast_raft::View;
 use parking_lot::Mutex;
 
 use crate::{
+    access_times::own_key,
     policy::{Policy, millis},
-    refresh::{
-        access_times::own_key,
-        status_map::{StatusGuard, StatusMap},
-    },
+    refresh::status_map::{StatusGuard, StatusMap},
     upstream::FetchFailed,
 };
 

@@ -25,11 +25,9 @@ use super::{
     window::CallStats,
 };
 use crate::{
+    access_times::KeyHash,
     policy::Policy,
-    refresh::{
-        access_times::KeyHash,
-        fetch::outcome::{FetchOutcome, Need},
-    },
+    refresh::fetch::outcome::{FetchOutcome, Need},
     upstream::{BreakerSettings, FetchFailed, cause::Causes},
 };
 

@@ -32,8 +32,11 @@ use holdfast_proto::{
 };
 
 use self::window::SlidingWindow;
-use super::access_times::KeyHash;
-use crate::upstream::{BreakerSettings, FetchFailed, directives::millis};
+
+use crate::{
+    access_times::KeyHash,
+    upstream::{BreakerSettings, FetchFailed, directives::millis},
+};
 
 /// The replicated state of an upstream: paused, or the state of its circuit breaker. A hold counts as
 /// an open breaker.

@@ -16,12 +16,11 @@ use holdfast_proto::{Key, ShardId, timeline::Millis, v1::Origin};
 use holdfast_raft::{Leader, Replica, View};
 use tokio::sync::{Mutex, mpsc};
 
-use super::{
-    AccessTimes, Flights, NodeContext, ROUNDING_MS, Scheduler,
+use super::{AccessTimes, Flights, NodeContext, ROUNDING_MS, Scheduler, fetch::queue::FetchCause};
+use crate::{
     access_times::{KeyHash, own_key},
-    fetch::queue::FetchCause,
+    policy::rules::Rules,
 };
-use crate::policy::rules::Rules;
 
 /// Capacity of the channel of keys that local readers found due. Excess keys are dropped, and the
 /// next reader requests them again.

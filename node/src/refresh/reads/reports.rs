@@ -15,11 +15,9 @@ use holdfast_raft::{Leader, task};
 
 use super::{LastReport, ReadTracker};
 use crate::{
+    access_times::{KeyHash, ReadReport},
     policy::Refresh,
-    refresh::{
-        access_times::{KeyHash, ReadReport},
-        fetch::queue::FetchCause,
-    },
+    refresh::fetch::queue::FetchCause,
 };
 
 /// The batching interval for due keys.

@@ -18,8 +18,6 @@ use tokio_util::sync::CancellationToken;
 use super::{
     AccessTimes, Breakers, Failover, FetchOutcome, FetchQueues, FetchReport, Flights, Need,
     NodeContext, ProxyState, ReadTracker, Scheduler, SoftWait,
-    access_times::own_key,
-    eviction::{Evictor, FetchStatus},
     failover::{NO_TERM, handback::Handback},
     fetch::flight::JoinRequest,
     proxy::{self, direct::DirectCalls},
@@ -32,6 +30,8 @@ use super::{
     stats::UpstreamStats,
 };
 use crate::{
+    access_times::own_key,
+    eviction::{Evictor, FetchStatus},
     policy::{
         Policy,
         rules::{CurrentRules, Rules},

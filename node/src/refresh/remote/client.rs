@@ -33,10 +33,10 @@ use parking_lot::Mutex;
 use tracing::Instrument;
 
 use crate::{
+    access_times::own_key,
     refresh::{
         FetchOutcome, FetchQueues, FetchReport, FetchTimes, Need, NodeContext, ProxyCall,
         ProxyState,
-        access_times::own_key,
         fetch::waiter::{FetchWaiter, ProgressReporter},
         status_map::{StatusGuard, StatusMap},
     },

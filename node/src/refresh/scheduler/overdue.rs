@@ -12,7 +12,7 @@ use std::{
 use holdfast_proto::{Key, timeline::Millis};
 
 use super::cursor::DueCursor;
-use crate::refresh::access_times::KeyHash;
+use crate::access_times::KeyHash;
 
 /// A new leader spreads overdue refreshes over this period.
 const SPREAD_MS: Millis = 10_000;

@@ -241,7 +241,7 @@ impl ConditionMonitor {
         let replicas = self.node.replicas.held();
         let usages = replicas.iter().filter_map(|replica| replica.usage());
         let stored: u64 = usages.map(|usage| usage.total_bytes).sum();
-        let capacity = crate::refresh::eviction::disk_capacity(&self.node.replicas);
+        let capacity = crate::eviction::disk_capacity(&self.node.replicas);
         let percent = permille / 10;
         capacity
             .is_none_or(|capacity| stored > capacity)

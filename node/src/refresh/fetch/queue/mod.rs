@@ -37,8 +37,8 @@ use super::{
     waiter::{FetchWaiter, ProgressReporter},
 };
 use crate::{
+    access_times::own_key,
     refresh::{
-        access_times::own_key,
         breaker::gate::UpstreamGate,
         status_map::{StatusGuard, StatusMap},
     },

@@ -9,8 +9,8 @@ use holdfast_proto::{timeline::Millis, v1::Origin};
 use holdfast_raft::EntryInfo;
 
 use crate::{
+    access_times::Access,
     policy::{Eviction, Refresh},
-    refresh::access_times::Access,
 };
 
 /// The weight of the idle time of a key that was not read repeatedly.

@@ -17,8 +17,8 @@ use super::{
     rank::{Rank, RankHistogram},
 };
 use crate::{
+    access_times::KeyHash,
     policy::{Policy, rules::Rules},
-    refresh::access_times::KeyHash,
 };
 
 /// The keys per commit. Each one that is not in memory is read from disk while other writes wait.

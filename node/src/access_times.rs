@@ -376,7 +376,7 @@ impl PendingReads {
 }
 
 /// Copies a key. A request's key may be a slice of the whole message, which must not be kept alive.
-pub(super) fn own_key(key: &[u8]) -> Option<Key> {
+pub(crate) fn own_key(key: &[u8]) -> Option<Key> {
     Key::new(Bytes::copy_from_slice(key)).ok()
 }
 

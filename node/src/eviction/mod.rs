@@ -23,8 +23,8 @@ use self::{
     usage::{hurry_usage_reports, maintain_quotas},
 };
 use crate::{
+    access_times::AccessTimes,
     policy::rules::{CurrentRules, Rules},
-    refresh::access_times::AccessTimes,
     telemetry::metrics::Metrics,
 };
 
