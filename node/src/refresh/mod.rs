@@ -36,9 +36,10 @@ use std::{io, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    peer::{command::Op, outcome},
+    Key,
+    peer::{self, command::Op, outcome, txn_op},
     timeline::{Millis, after},
-    v1::Origin,
+    v1::{Origin, TxnCompare, txn_compare::Condition},
 };
 use holdfast_raft::{ReadRequirement, Replica, View, WriteError};
 
@@ -99,6 +100,19 @@ fn covering_prefixes<'p>(policies: impl Iterator<Item = &'p Policy>) -> Vec<Byte
 async fn commit(replica: &Replica, op: Op) -> CommitResult {
     let deadline = replica.deadline(COMMIT_TIMEOUT);
     Ok(replica.write(op, None, &deadline).await?.result)
+}
+
+/// Builds a transaction that invalidates a key if it meets `condition`.
+fn invalidate_if(key: &Key, condition: Condition) -> Op {
+    let (key, condition) = (key.as_bytes().clone(), Some(condition));
+    let op = Some(txn_op::Op::Invalidate(peer::Invalidate {
+        key: key.clone(),
+    }));
+    Op::Txn(peer::Txn {
+        compare: vec![TxnCompare { key, condition }],
+        then: vec![peer::TxnOp { op }],
+        ..peer::Txn::default()
+    })
 }
 
 /// Waits until the replica has applied every write that was acknowledged before the call.

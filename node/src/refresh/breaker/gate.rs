@@ -149,13 +149,10 @@ impl UpstreamGate {
 
     /// Like `suspended`, but also returns a failure while the breaker is half open.
     pub(crate) fn left_alone(&self, record: &UpstreamRecord, now: Millis) -> Option<Failure> {
-        let next_attempt_ms = match self.state(Some(record), now) {
-            GateState::Closed => return None,
-            GateState::Open { until } => until,
-            GateState::HalfOpen => now,
-            GateState::Paused => now + PAUSED_RETRY_MS,
-        };
-        Some(refused(Some(record), now, next_attempt_ms))
+        match self.state(Some(record), now) {
+            GateState::HalfOpen => Some(refused(Some(record), now, now)),
+            _ => self.suspended(Some(record), now),
+        }
     }
 
     /// Returns the replicated state. The breaker counts only if this node is configured with one.

@@ -13,15 +13,16 @@ use std::{sync::Arc, time::Duration};
 use futures::future::join_all;
 use holdfast_proto::{
     Key, Revision,
-    peer::{self, command::Op, commit_fetch, outcome, txn_op},
+    peer::{self, command::Op, commit_fetch, outcome},
     timeline::{FOREVER, Millis, Phase},
-    v1::{TxnCompare, txn_compare::Condition},
+    v1::txn_compare::Condition,
 };
 use holdfast_raft::{Replica, ScanContent, View};
 
 use super::{CHECK_INTERVAL, Failover, outdated::Observation};
 use crate::refresh::{
     COMMIT_TIMEOUT, ReadTracker, commit, covering_prefixes, fetch::DIRECTIVES_SINCE_LEVEL,
+    invalidate_if,
 };
 
 /// Maximum concurrent commands, which are batched into shared commits.
@@ -238,22 +239,11 @@ impl Handback<'_> {
         if !is_outdated || stored.is_invalidated() {
             return Some(());
         }
-        let invalidate = peer::Invalidate {
-            key: key.as_bytes().clone(),
-        };
         let op = if replica.can_txn() {
-            Op::Txn(peer::Txn {
-                compare: vec![TxnCompare {
-                    key: key.as_bytes().clone(),
-                    condition: Some(Condition::UnchangedSince(revision)),
-                }],
-                then: vec![peer::TxnOp {
-                    op: Some(txn_op::Op::Invalidate(invalidate)),
-                }],
-                ..peer::Txn::default()
-            })
+            invalidate_if(key, Condition::UnchangedSince(revision))
         } else {
-            Op::Invalidate(invalidate)
+            let key = key.as_bytes().clone();
+            Op::Invalidate(peer::Invalidate { key })
         };
         let is_applied = match write(replica, op).await? {
             outcome::Result::Txn(txn) => txn.succeeded,

@@ -16,13 +16,14 @@ pub(crate) struct ProgressReporter {
 
 /// The receiving side, one per waiting caller.
 pub(crate) struct FetchWaiter {
-    /// `None` only during `drop`.
-    progress: Option<watch::Receiver<FetchProgress>>,
+    progress: watch::Receiver<FetchProgress>,
     /// The number of updates that this waiter has seen.
     known: u32,
-    /// Runs when this waiter is dropped.
-    then: Option<Box<dyn FnOnce() + Send + Sync>>,
+    /// Declared after `progress`, so that it runs once this waiter no longer counts.
+    _on_drop: OnDrop,
 }
+
+struct OnDrop(Option<Box<dyn FnOnce() + Send + Sync>>);
 
 #[derive(Debug, Clone, Default)]
 struct FetchProgress {
@@ -71,9 +72,9 @@ impl ProgressReporter {
             .channel
             .get_or_init(|| watch::Sender::new(progress.clone()));
         FetchWaiter {
-            progress: Some(channel.subscribe()),
+            progress: channel.subscribe(),
             known: 0,
-            then: Some(Box::new(then)),
+            _on_drop: OnDrop(Some(Box::new(then))),
         }
     }
 
@@ -103,17 +104,14 @@ impl FetchWaiter {
 
     /// Like [`Self::reported`], with the times of the response.
     pub(crate) fn report(&mut self) -> Option<FetchReport> {
-        let progress = self.progress.as_mut()?.borrow_and_update();
+        let progress = self.progress.borrow_and_update();
         self.known = progress.updates;
         progress.report.clone()
     }
 
     /// Waits for an unseen update. Returns false if none will come.
     pub(crate) async fn another(&mut self) -> bool {
-        let Some(progress) = &mut self.progress else {
-            return false;
-        };
-        let known = self.known;
+        let (progress, known) = (&mut self.progress, self.known);
         // A waiter may keep the sender alive, so it cannot rely on the channel closing.
         let news = progress.wait_for(|progress| progress.updates != known || progress.has_ended);
         news.await.is_ok_and(|progress| progress.updates != known)
@@ -121,30 +119,23 @@ impl FetchWaiter {
 
     /// Waits for the end of the fetch.
     pub(crate) async fn ended(&mut self) {
-        if let Some(progress) = &mut self.progress {
-            let _ = progress.wait_for(|progress| progress.has_ended).await;
-        }
+        let _ = self.progress.wait_for(|progress| progress.has_ended).await;
     }
 
     /// Whether the latest call sent validators.
     pub(crate) fn is_conditional(&self) -> bool {
-        self.progress
-            .as_ref()
-            .is_some_and(|progress| progress.borrow().is_conditional)
+        self.progress.borrow().is_conditional
     }
 
     /// Whether the upstream has been called.
     pub(crate) fn is_called(&self) -> bool {
-        self.progress
-            .as_ref()
-            .is_some_and(|progress| progress.borrow().is_called)
+        self.progress.borrow().is_called
     }
 }
 
-impl Drop for FetchWaiter {
+impl Drop for OnDrop {
     fn drop(&mut self) {
-        self.progress = None;
-        if let Some(then) = self.then.take() {
+        if let Some(then) = self.0.take() {
             then();
         }
     }

@@ -19,7 +19,7 @@ use super::{
     AccessTimes, Breakers, Failover, FetchOutcome, FetchQueues, FetchReport, Flights, Need,
     NodeContext, ProxyState, ReadTracker, Scheduler, SoftWait,
     failover::{NO_TERM, handback::Handback},
-    fetch::flight::JoinRequest,
+    fetch::queue::FlightRequest,
     proxy::{self, direct::DirectCalls},
     remote::{client::LeaderLinks, server::FetchServer},
     runway::estimate_idle_runways,
@@ -392,12 +392,7 @@ impl Refresher {
         let called = CancellationToken::new();
         let is_local = || allows_overlay && self.node.is_failing_over(replica);
         let join = |term: u64| {
-            let request = JoinRequest {
-                key,
-                replica,
-                term,
-                need,
-            };
+            let request = FlightRequest::new(key, replica, term, need);
             self.flights.join(request, policy, deadline, &called)
         };
         loop {

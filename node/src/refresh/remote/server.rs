@@ -24,7 +24,7 @@ use super::client::PENDING_REQUESTS_MAX;
 use crate::{
     refresh::{
         FetchOutcome, FetchReport, Flights, Need, NodeContext, ProxyCall, ProxyState,
-        fetch::flight::JoinRequest,
+        fetch::queue::FlightRequest,
     },
     telemetry::trace,
     upstream::http::reverse::ProxyRequest,
@@ -96,13 +96,8 @@ impl FetchServer {
         };
         // The follower withdraws the request when its readers stop waiting.
         let deadline = self.node.clock.deadline(FETCH_TIMEOUT_MAX);
-        let question = JoinRequest {
-            key,
-            replica,
-            term,
-            need,
-        };
-        self.flights.join(question, policy, &deadline, called).await
+        let request = FlightRequest::new(key, replica, term, need);
+        self.flights.join(request, policy, &deadline, called).await
     }
 }
 

@@ -12,16 +12,13 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, ShardId,
-    limits::ENTRY_COMMANDS_MAX,
-    peer::{self, command::Op, txn_op},
-    timeline::Phase,
-    v1::{TxnCompare, txn_compare::Condition},
+    Key, ShardId, limits::ENTRY_COMMANDS_MAX, peer::command::Op, timeline::Phase,
+    v1::txn_compare::Condition,
 };
 use holdfast_raft::{Replica, ScanContent, View};
 
 use super::extend::{PAGE_ENTRIES, PAGE_PAUSE, RETRY_DELAY};
-use crate::refresh::{COMMIT_TIMEOUT, NodeContext, catch_up};
+use crate::refresh::{COMMIT_TIMEOUT, NodeContext, catch_up, invalidate_if};
 
 /// Scans each replica once it serves, and again whenever the sources change.
 pub(crate) async fn follow_sources(node: &NodeContext) {
@@ -122,21 +119,10 @@ pub(super) async fn invalidate_other_sources(
 
 /// Builds an invalidation that spares a value written since `view` was read.
 fn invalidation(key: &Key, view: &View) -> Op {
-    let key = key.as_bytes().clone();
     let condition = if view.is_negative() {
         Condition::Exists(false)
     } else {
         Condition::VersionEquals(view.version())
     };
-    let invalidate = txn_op::Op::Invalidate(peer::Invalidate { key: key.clone() });
-    Op::Txn(peer::Txn {
-        compare: vec![TxnCompare {
-            key,
-            condition: Some(condition),
-        }],
-        then: vec![peer::TxnOp {
-            op: Some(invalidate),
-        }],
-        ..peer::Txn::default()
-    })
+    invalidate_if(key, condition)
 }

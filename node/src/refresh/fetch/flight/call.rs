@@ -31,6 +31,7 @@ use crate::{
 };
 
 /// The result of an upstream call, after applying the policy.
+#[derive(Default)]
 pub(super) struct CallResult {
     pub(super) body: FetchedBody,
     pub(super) said: CacheDirectives,
@@ -47,10 +48,12 @@ pub(super) struct CallResult {
     pub(super) may_lag: bool,
 }
 
+#[derive(Default)]
 pub(super) enum FetchedBody {
     New(Value),
     /// The stored value: the upstream confirmed it, or sent an identical one.
     Same(View),
+    #[default]
     Nothing,
 }
 
@@ -75,20 +78,6 @@ impl CallResult {
             times: Some(times),
         }
     }
-
-    fn nothing(tags: Vec<String>, took: Duration, answered_at: Millis) -> Self {
-        Self {
-            body: FetchedBody::Nothing,
-            said: CacheDirectives::default(),
-            pause: None,
-            directives: None,
-            validators: None,
-            tags,
-            took,
-            answered_at,
-            may_lag: false,
-        }
-    }
 }
 
 impl FetchAttempt<'_> {
@@ -103,18 +92,18 @@ impl FetchAttempt<'_> {
         let span = trace::part(|| upstream.span());
         let headers = span.in_scope(trace::headers);
         // Before the check for a gap, which fences the flights that are already marked.
-        flight.called();
+        flight.reporter.called();
         let known = self.validators_to_send(&of_policy);
         let (began, asked_at) = (clock.monotonic(), flight.replica.now());
         let requested_ms = clock.wall_ms();
-        flight.set_conditional(known.is_some());
+        flight.reporter.set_conditional(known.is_some());
         let lagging_calls = upstream.lagging_calls();
         let params = FetchParams {
             key: &flight.key,
             captures: matched.captures.as_slice(),
             headers: &headers,
             known: known.as_ref(),
-            is_waited_for: flight.has_waiters(),
+            is_waited_for: flight.reporter.has_waiters(),
         };
         let call = match self.proxy {
             Some(proxy) => self.fetch_proxied(proxies, proxy, params).boxed(),
@@ -133,7 +122,12 @@ impl FetchAttempt<'_> {
         let took = latency.min(Duration::from_millis(answered_at.saturating_sub(asked_at)));
         let mut fetched = match result {
             Err(failed) if !may_lag && self.accepts_not_found(&failed) => {
-                return Ok(CallResult::nothing(of_policy, took, answered_at));
+                return Ok(CallResult {
+                    tags: of_policy,
+                    took,
+                    answered_at,
+                    ..CallResult::default()
+                });
             }
             result => result?,
         };

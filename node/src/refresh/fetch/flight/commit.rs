@@ -75,7 +75,7 @@ impl FetchAttempt<'_> {
         let op = Op::CommitFetch(self.commit(result));
         let mut patience = policy.soft_timeout.max(COMMIT_WAIT_MIN);
         let is_grouped = matches!(came.body, FetchedBody::Same(_))
-            && !flight.has_waiters()
+            && !flight.reporter.has_waiters()
             && self.queue.flight_count() >= GROUP_FLIGHTS_MIN;
         let mut write = if is_grouped {
             patience = patience.saturating_add(GROUP_DELAY);
@@ -87,7 +87,7 @@ impl FetchAttempt<'_> {
             Ok(written) => written,
             Err(_) => {
                 if let Some(late) = self.unstored(came, FailureClass::Unspecified).await {
-                    flight.report(came.report(late));
+                    flight.reporter.report(came.report(late));
                 }
                 write.await
             }

@@ -5,8 +5,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, Revision};
-use holdfast_raft::{Deadline, Leader, Replica};
+use holdfast_proto::Revision;
+use holdfast_raft::{Deadline, Leader};
 use tokio_util::sync::CancellationToken;
 
 use super::{Flights, outcome_without_fetch};
@@ -42,12 +42,12 @@ impl Flights {
     /// for it.
     pub(crate) async fn join(
         self: &Arc<Self>,
-        question: JoinRequest<'_>,
+        request: FlightRequest<'_>,
         policy: &Policy,
         deadline: &Deadline,
         called: &CancellationToken,
     ) -> FetchReport {
-        let (key, replica, need) = (question.key, question.replica, question.need);
+        let (key, replica, need) = (request.key, request.replica, request.need);
         let queue = self.queues.get(&policy.upstream);
         let _offered = self.proxies.offer(key);
         // A flight that already exists may have called the upstream before this request.
@@ -57,7 +57,7 @@ impl Flights {
             // This revision includes every write acknowledged before the request.
             let asked_at = replica.applied().revision;
             let now = replica.now();
-            let found = self.failover.entry_to_refresh(replica, key, question.term);
+            let found = self.failover.entry_to_refresh(replica, key, request.term);
             let found = match found.await {
                 Ok(found) => found,
                 Err(error) => {
@@ -70,27 +70,19 @@ impl Flights {
             let record = self.breakers.upstream_record(replica, &policy.upstream);
             if let Some(outcome) =
                 outcome_without_fetch(&queue, key, policy, live, record.as_ref(), now, need)
-                && let Some(outcome) = question.validate(outcome, asked_at).await
+                && let Some(outcome) = request.validate(outcome, asked_at).await
             {
                 return outcome.into();
             }
-            let cause = live.map_or(FetchCause::Miss, |_| FetchCause::Requested);
-            let request = FlightRequest {
-                key,
-                replica,
-                term: question.term,
-                rank: policy.rank(cause),
-                need,
-                due_since: None,
-            };
-            let Some(mut waiter) = self.join_queue(&queue, request) else {
+            let rank = policy.rank(live.map_or(FetchCause::Miss, |_| FetchCause::Requested));
+            let Some(mut waiter) = self.join_queue(&queue, request, rank, None) else {
                 return FetchOutcome::Overloaded.into();
             };
             if std::mem::take(&mut is_first) && need == Need::Newest && waiter.is_called() {
                 let _ = deadline.limit(waiter.ended()).await;
                 continue;
             }
-            let report = question.wait(&mut waiter, asked_at, called);
+            let report = request.wait(&mut waiter, asked_at, called);
             match deadline.limit(report).await {
                 // The next flight uses the new rules, so once is enough.
                 Ok(Some(report)) if may_repeat && self.predates_reload(&report) => {
@@ -109,17 +101,7 @@ impl Flights {
     }
 }
 
-/// A caller's request to wait for a key's flight on this node.
-#[derive(Clone, Copy)]
-pub(crate) struct JoinRequest<'a> {
-    pub(crate) key: &'a Key,
-    pub(crate) replica: &'a Arc<Replica>,
-    /// The term in which this node leads, or `NO_TERM` in failover mode.
-    pub(crate) term: u64,
-    pub(crate) need: Need,
-}
-
-impl JoinRequest<'_> {
+impl FlightRequest<'_> {
     /// Returns `None` if the flight ends without an outcome that is valid at revision `asked_at`.
     async fn wait(
         &self,

@@ -16,10 +16,10 @@ use holdfast_raft::{InMemory, Replica, View, task};
 use tokio::sync::Notify;
 
 use self::group::CommitGroups;
-pub(crate) use self::join::JoinRequest;
+
 use super::{
     outcome::{FetchOutcome, Need},
-    queue::{FetchCause, FetchQueue, FlightRequest, ReadyFlight},
+    queue::{FetchCause, FetchQueue, FetchRank, FlightRequest, ReadyFlight},
     waiter::FetchWaiter,
 };
 use crate::{
@@ -84,12 +84,15 @@ impl Flights {
         let (Some(policy), Some(replica)) = (rules.policy(key), &self.node.replica_of(key)) else {
             return;
         };
+        let cause = FetchCause::Requested;
         if !self.node.is_failing_over(replica) {
-            self.request_refresh_with(policy, replica, key, FetchCause::Requested, Need::Newest);
+            self.request_refresh_with(policy, replica, key, cause, Need::Newest);
         } else if !matches!(replica.in_memory(key), InMemory::Absent)
             || self.failover.overlaid(replica, key).is_some()
         {
-            self.request_into_overlay(policy, replica, key, Need::Newest, replica.now());
+            let request = FlightRequest::new(key, replica, NO_TERM, Need::Newest);
+            let (queue, rank) = (self.queues.get(&policy.upstream), policy.rank(cause));
+            self.join_queue(&queue, request, rank, Some(replica.now()));
         }
     }
 
@@ -127,15 +130,8 @@ impl Flights {
             return queue.pass_over(replica.shard(), due_since);
         };
         // If the queue is full, the key is found again in the due index.
-        let request = FlightRequest {
-            key,
-            replica,
-            term,
-            rank: policy.rank(cause),
-            need,
-            due_since: Some(due_since),
-        };
-        drop(self.join_queue(&queue, request));
+        let request = FlightRequest::new(key, replica, term, need);
+        self.join_queue(&queue, request, policy.rank(cause), Some(due_since));
     }
 
     /// Refreshes a due value into the overlay, in the background. Returns the key's last failure.
@@ -150,28 +146,11 @@ impl Flights {
         if queue.in_flight.read(key).is_none()
             && !self.breakers.is_failing(replica, key, Some(view), policy)
         {
-            self.request_into_overlay(policy, replica, key, Need::IfDue, view.timeline().due_at());
+            let request = FlightRequest::new(key, replica, NO_TERM, Need::IfDue);
+            let rank = policy.rank(FetchCause::Requested);
+            self.join_queue(&queue, request, rank, Some(view.timeline().due_at()));
         }
         queue.gate.failures.last(key, Some(view))
-    }
-
-    fn request_into_overlay(
-        self: &Arc<Self>,
-        policy: &Policy,
-        replica: &Arc<Replica>,
-        key: &Key,
-        need: Need,
-        due_since: Millis,
-    ) {
-        let request = FlightRequest {
-            key,
-            replica,
-            term: NO_TERM,
-            rank: policy.rank(FetchCause::Requested),
-            need,
-            due_since: Some(due_since),
-        };
-        drop(self.join_queue(&self.queues.get(&policy.upstream), request));
     }
 
     /// Fetches a key for warm-up, unless it is failing or in flight.
@@ -190,33 +169,22 @@ impl Flights {
         if failure.is_some() || queue.in_flight.read(key).is_some() {
             return None;
         }
-        let request = FlightRequest {
-            key,
-            replica,
-            term,
-            rank: policy.rank(FetchCause::Warm),
-            need: Need::IfDue,
-            due_since: None,
-        };
-        self.join_queue(&queue, request)
+        let request = FlightRequest::new(key, replica, term, Need::IfDue);
+        self.join_queue(&queue, request, policy.rank(FetchCause::Warm), None)
     }
 
-    /// Joins or queues the key's flight. Returns `None` for a background refresh or if the queue is full.
+    /// Calls [`FetchQueue::join`], and starts the flights that get a slot.
     pub(crate) fn join_queue(
         self: &Arc<Self>,
         queue: &Arc<FetchQueue>,
         request: FlightRequest<'_>,
+        rank: FetchRank,
+        due_since: Option<Millis>,
     ) -> Option<FetchWaiter> {
-        let joined = queue.join(request);
+        let (waiter, ready) = queue.join(request, rank, due_since);
         self.joined.notify_one();
-        self.run_flights(queue, joined.ready);
-        if joined.is_joined {
-            queue.metrics.flight_joined();
-        }
-        if joined.is_refused {
-            queue.metrics.flight_refused();
-        }
-        joined.waiter
+        self.run_flights(queue, ready);
+        waiter
     }
 
     /// Obtains the calls that a queue is waiting for, and starts the flights that they allow.

@@ -68,7 +68,7 @@ pub(super) async fn run(
     queue.metrics.flight_started();
     let fetch = async {
         let result = Box::pin(running.attempts()).await;
-        flight.report(result.report);
+        flight.reporter.report(result.report);
         // Hold the slot meanwhile, so that an upstream that fails fast cannot fill the proposer's
         // queue. No retry: if this is lost, the next leader merely fetches once too early.
         if let Some(failure) = result.to_log
@@ -235,7 +235,7 @@ impl RunningFlight<'_> {
     fn is_unread(&self, live: &View) -> bool {
         let (access_times, key) = (&self.flights.access_times, &self.flight.key);
         self.cause == FetchCause::Due
-            && !self.flight.has_waiters()
+            && !self.flight.reporter.has_waiters()
             && !access_times.was_read_since(key, live)
     }
 

@@ -33,7 +33,7 @@ pub(crate) use self::{
     slots::{FetchCause, FetchRank},
 };
 use super::{
-    outcome::{FetchOutcome, FetchReport, Need},
+    outcome::{FetchOutcome, Need},
     waiter::{FetchWaiter, ProgressReporter},
 };
 use crate::{
@@ -131,10 +131,18 @@ pub(crate) struct FlightRequest<'a> {
     pub(crate) replica: &'a Arc<Replica>,
     /// The term in which this node leads, or `NO_TERM` in failover mode.
     pub(crate) term: u64,
-    pub(crate) rank: FetchRank,
     pub(crate) need: Need,
-    /// The key's time in the due index; `None` if the caller waits and retries by itself.
-    pub(crate) due_since: Option<Millis>,
+}
+
+impl<'a> FlightRequest<'a> {
+    pub(crate) fn new(key: &'a Key, replica: &'a Arc<Replica>, term: u64, need: Need) -> Self {
+        Self {
+            key,
+            replica,
+            term,
+            need,
+        }
+    }
 }
 
 /// One fetch of a key, shared by all its waiters.
@@ -160,20 +168,9 @@ pub(crate) struct Flight {
     is_notified: AtomicBool,
     /// The revision at which the current attempt began; the maximum before the first.
     started: AtomicU64,
-    reporter: ProgressReporter,
+    pub(in crate::refresh::fetch) reporter: ProgressReporter,
     /// Cancels the task that runs the flight.
     stop: Notify,
-}
-
-pub(crate) struct JoinResult {
-    /// `None` for a background refresh or a refused request.
-    pub(crate) waiter: Option<FetchWaiter>,
-    /// The flight already existed.
-    pub(crate) is_joined: bool,
-    /// The queue is full.
-    pub(crate) is_refused: bool,
-    /// Flights that the caller must start.
-    pub(crate) ready: Vec<ReadyFlight>,
 }
 
 /// The work that remains after a flight has left the queue.
@@ -313,24 +310,30 @@ impl FetchQueue {
         self.commits.acquire_many(units).await.ok()
     }
 
-    /// Joins or starts the key's flight in the request's term. A flight of an earlier term is
-    /// ended, and a request of an earlier term is rejected.
-    pub(crate) fn join(self: &Arc<Self>, request: FlightRequest<'_>) -> JoinResult {
-        let FlightRequest {
-            key,
-            term,
-            rank,
-            need,
-            ..
-        } = request;
-        let waits = request.due_since.is_none();
+    /// Joins or starts the key's flight in the request's term. A flight of an earlier term is ended,
+    /// and a request of an earlier term is rejected with `NotLeading`. `due_since` is the key's time in
+    /// the due index, or `None` if the caller waits and retries by itself.
+    ///
+    /// Returns that caller's waiter, unless the queue is full, and the flights that must be started.
+    pub(crate) fn join(
+        self: &Arc<Self>,
+        request: FlightRequest<'_>,
+        rank: FetchRank,
+        due_since: Option<Millis>,
+    ) -> (Option<FetchWaiter>, Vec<ReadyFlight>) {
+        let (key, term, need) = (request.key, request.term, request.need);
+        let new_flight = || Arc::new(Flight::new(request, due_since, &self.upstream));
+        let waits = due_since.is_none();
         let now = self.clock.monotonic();
         let mut flights = self.flights.lock();
         let known = flights.of(key).filter(|flight| flight.term >= term);
         if let Some(flight) = known.cloned() {
             if flight.term > term {
-                return self.too_late(request);
+                let rejected = new_flight();
+                rejected.end(FetchOutcome::NotLeading);
+                return (Some(self.waiter(&rejected)), Vec::new());
             }
+            self.metrics.flight_joined();
             flight.is_wanted_as(rank.cause, need);
             flight.is_wanted_again.store(true, Ordering::Relaxed);
             // A caller that waits repeats its own request if this flight began too early.
@@ -338,36 +341,18 @@ impl FetchQueue {
                 flight.is_notified.store(true, Ordering::Relaxed);
             }
             flights.slots.promote(key, rank, now);
-            return JoinResult {
-                waiter: waits.then(|| self.waiter(&flight)),
-                is_joined: true,
-                is_refused: false,
-                ready: flights.ready(now),
-            };
+            return (waits.then(|| self.waiter(&flight)), flights.ready(now));
         }
         flights.end(key, &FetchOutcome::NotLeading);
-        let flight = Arc::new(Flight::new(request, &self.upstream));
+        let flight = new_flight();
         flight.is_wanted_as(rank.cause, need);
-        let started = flights.start(flight.clone(), rank, now, &self.in_flight);
+        let ready = flights.start(flight.clone(), rank, now, &self.in_flight);
         self.count(&flights);
-        JoinResult {
-            waiter: (waits && started.is_some()).then(|| self.waiter(&flight)),
-            is_joined: false,
-            is_refused: started.is_none(),
-            ready: started.unwrap_or_default(),
-        }
-    }
-
-    /// Rejects a request of an earlier term with `NotLeading`.
-    fn too_late(self: &Arc<Self>, request: FlightRequest<'_>) -> JoinResult {
-        let flight = Arc::new(Flight::new(request, &self.upstream));
-        flight.end(FetchOutcome::NotLeading);
-        JoinResult {
-            waiter: Some(self.waiter(&flight)),
-            is_joined: false,
-            is_refused: false,
-            ready: Vec::new(),
-        }
+        let Some(ready) = ready else {
+            self.metrics.flight_refused();
+            return (None, Vec::new());
+        };
+        (waits.then(|| self.waiter(&flight)), ready)
     }
 
     /// Records a skipped refresh, so that the scheduler rescans the shard from `due_since`.
@@ -640,7 +625,7 @@ impl FlightTable {
 impl Flight {
     /// Creates a flight in the caller's trace. Background refreshes are numerous and are not
     /// traced.
-    fn new(request: FlightRequest<'_>, upstream: &str) -> Self {
+    fn new(request: FlightRequest<'_>, due_since: Option<Millis>, upstream: &str) -> Self {
         let FlightRequest { key, replica, .. } = request;
         Self {
             // A request's key is a slice of the whole message, which the flight must not keep
@@ -648,7 +633,7 @@ impl Flight {
             key: own_key(key).unwrap_or_else(|| key.clone()),
             replica: replica.clone(),
             term: request.term,
-            trace: match request.due_since {
+            trace: match due_since {
                 Some(_) => Trace::Outside,
                 None => Trace::of_part(|| {
                     tracing::info_span!(
@@ -658,7 +643,7 @@ impl Flight {
                     )
                 }),
             },
-            due_since: request.due_since,
+            due_since,
             is_missed: AtomicBool::new(false),
             is_warm: AtomicBool::new(false),
             is_kept_up: AtomicBool::new(false),
@@ -672,14 +657,9 @@ impl Flight {
         }
     }
 
-    /// Reports an outcome to the waiters. A later outcome supersedes an earlier one.
-    pub(crate) fn report(&self, report: impl Into<FetchReport>) {
-        self.reporter.report(report);
-    }
-
     /// Cancels the flight with `outcome`.
     pub(crate) fn end(&self, outcome: FetchOutcome) {
-        self.report(outcome);
+        self.reporter.report(outcome);
         self.reporter.ended();
         self.stop.notify_one();
     }
@@ -701,18 +681,6 @@ impl Flight {
     /// kept for revalidation.
     pub(crate) fn may_be_absent(&self, is_kept: bool) -> bool {
         self.is_missed() || self.is_warm() || is_kept && self.is_kept_up.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn has_waiters(&self) -> bool {
-        self.reporter.has_waiters()
-    }
-
-    pub(crate) fn called(&self) {
-        self.reporter.called();
-    }
-
-    pub(crate) fn set_conditional(&self, is_conditional: bool) {
-        self.reporter.set_conditional(is_conditional);
     }
 
     /// Starts an attempt, which serves every request so far. Returns the applied revision: any later

@@ -205,15 +205,9 @@ impl GapRecovery {
 
     /// Returns the final outcome of a fetch, or `None` if the upstream was not called.
     async fn fetch(&self, end: GapEnd, key: &Key, policy: &Policy) -> Option<FetchOutcome> {
-        let request = FlightRequest {
-            key,
-            replica: &self.replica,
-            term: end.term,
-            rank: policy.rank(FetchCause::Always),
-            need: end.need,
-            due_since: None,
-        };
-        let mut waiter = self.listener.flights.join_queue(&self.queue, request)?;
+        let request = FlightRequest::new(key, &self.replica, end.term, end.need);
+        let (flights, rank) = (&self.listener.flights, policy.rank(FetchCause::Always));
+        let mut waiter = flights.join_queue(&self.queue, request, rank, None)?;
         waiter.ended().await;
         waiter.reported().filter(|_| waiter.is_called())
     }
