@@ -140,19 +140,15 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// One that forms a cluster of its own.
-    pub(super) async fn alone(origin: &Origin, policy: Policy, clock: Clock) -> Self {
-        let mut nodes = Self::cluster(1, origin, policy, clock).await;
-        nodes.pop().unwrap()
+    /// Starts an origin, and a node that forms a cluster of its own.
+    pub(super) async fn alone(policy: Policy) -> (Origin, Self) {
+        let (origin, mut nodes) = Self::cluster(1, policy).await;
+        (origin, nodes.pop().unwrap())
     }
 
-    /// Starts a settled cluster, which has the long lease until a node stops.
-    pub(super) async fn cluster(
-        count: usize,
-        origin: &Origin,
-        policy: Policy,
-        clock: Clock,
-    ) -> Vec<Self> {
+    /// Starts an origin, and a settled cluster, which has the long lease until a node stops.
+    pub(super) async fn cluster(count: usize, policy: Policy) -> (Origin, Vec<Self>) {
+        let (origin, clock) = (Origin::start().await, Clock::system());
         let listeners = join_all((0..count).map(|_| TcpListener::bind("127.0.0.1:0"))).await;
         let listeners: Vec<_> = listeners.into_iter().map(Result::unwrap).collect();
         let addresses: Vec<String> = listeners
@@ -181,7 +177,7 @@ impl Node {
                 },
                 peer_links: Default::default(),
             };
-            Self::start(options, listener, origin, policy.clone(), clock.clone())
+            Self::start(options, listener, &origin, policy.clone(), clock.clone())
         });
         let mut nodes = join_all(started).await;
         let members: Vec<&Replicas> = nodes.iter().map(|node| &*node.replicas).collect();
@@ -191,7 +187,7 @@ impl Node {
         for node in &mut nodes {
             node.members.clone_from(&members);
         }
-        nodes
+        (origin, nodes)
     }
 
     async fn start(
@@ -306,9 +302,9 @@ impl Node {
     /// Moves time, and waits until this node judges by it: a leader notes its wall clock and its
     /// monotonic clock one after the other, and may do so across the move; the next note, 20 ms
     /// later, is right.
-    pub(super) async fn advance(&self, clock: &Clock, by: Duration) {
+    pub(super) async fn advance(&self, by: Duration) {
         let moved = self.replica().now() + u64::try_from(by.as_millis()).unwrap();
-        clock.advance(by);
+        self.replicas.clock().advance(by);
         let mut in_a_row = 0;
         while in_a_row < 3 {
             tokio::time::sleep(Duration::from_millis(15)).await;

@@ -407,6 +407,11 @@ mod tests {
         }
     }
 
+    /// Records a refused connection for the key with number `n`.
+    fn fail(all: &FailureTracker, n: usize, view: Option<&View>, now: Millis) -> RecordedFailure {
+        all.note(&key(n), view, &policy(), &REFUSED, now, 1.0)
+    }
+
     #[test]
     fn a_failure_is_logged_on_the_first_on_each_doubling_and_on_a_change_of_class() {
         let (failures, policy, record) = (FailureTracker::default(), policy(), value(7));
@@ -437,7 +442,7 @@ mod tests {
         let failures = FailureTracker::default();
         assert!(failures.backoff(&key(0), Some(&record), 8_999).is_some());
         assert!(failures.backoff(&key(0), Some(&record), 9_000).is_none());
-        let noted = failures.note(&key(0), Some(&record), &policy(), &REFUSED, 9_000, 1.0);
+        let noted = fail(&failures, 0, Some(&record), 9_000);
         assert_eq!((noted.failure.count, noted.is_logged), (9, false));
         assert!(failures.backoff(&key(0), Some(&record), 9_001).is_some());
     }
@@ -458,50 +463,20 @@ mod tests {
             })
         };
         let failures = FailureTracker::default();
-        failures.note(
-            &key(0),
-            Some(&logged(1_000, 2)),
-            &policy(),
-            &REFUSED,
-            5_000,
-            1.0,
-        );
-        assert_eq!(
-            failures
-                .last(&key(0), Some(&logged(1_000, 2)))
-                .unwrap()
-                .count,
-            3
-        );
-        assert_eq!(
-            failures
-                .last(&key(0), Some(&logged(60_000, 16)))
-                .unwrap()
-                .count,
-            16
-        );
-        assert!(
-            failures
-                .backoff(&key(0), Some(&logged(60_000, 16)), 68_999)
-                .is_some()
-        );
+        let (older, newer) = (logged(1_000, 2), logged(60_000, 16));
+        fail(&failures, 0, Some(&older), 5_000);
+        assert_eq!(failures.last(&key(0), Some(&older)).unwrap().count, 3);
+        assert_eq!(failures.last(&key(0), Some(&newer)).unwrap().count, 16);
+        assert!(failures.backoff(&key(0), Some(&newer), 68_999).is_some());
     }
 
     #[test]
     fn retry_after_is_honored_up_to_ten_caps() {
         let (failures, policy, record) = (FailureTracker::default(), policy(), value(7));
         let next = |retry_after| {
-            failures
-                .note(
-                    &key(0),
-                    Some(&record),
-                    &policy,
-                    &status(503, retry_after),
-                    0,
-                    1.0,
-                )
-                .failure
-                .next_attempt_ms
+            let failed = status(503, retry_after);
+            let noted = failures.note(&key(0), Some(&record), &policy, &failed, 0, 1.0);
+            noted.failure.next_attempt_ms
         };
         assert_eq!(next(None), 3_000);
         assert_eq!(next(Some(20)), 20_000);
@@ -511,8 +486,8 @@ mod tests {
 
     #[test]
     fn without_an_entry_a_failure_is_never_logged_and_holds_for_error_ttl() {
-        let (failures, policy) = (FailureTracker::default(), policy());
-        let noted = failures.note(&key(0), None, &policy, &REFUSED, 5_000, 1.0);
+        let failures = FailureTracker::default();
+        let noted = fail(&failures, 0, None, 5_000);
         assert_eq!(
             (noted.failure.next_attempt_ms, noted.is_logged),
             (6_000, false)
@@ -542,7 +517,7 @@ mod tests {
 
     #[test]
     fn success_on_another_node_resets_the_count() {
-        let (failures, policy) = (FailureTracker::default(), policy());
+        let failures = FailureTracker::default();
         let fetched = |fetched_at_ms| {
             View::from(EntryRecord {
                 version: 7,
@@ -551,7 +526,7 @@ mod tests {
             })
         };
         let note = |record: &View| {
-            let noted = failures.note(&key(0), Some(record), &policy, &REFUSED, 0, 1.0);
+            let noted = fail(&failures, 0, Some(record), 0);
             noted.failure.count
         };
         assert_eq!([note(&fetched(1_000)), note(&fetched(1_000))], [1, 2]);
@@ -564,7 +539,7 @@ mod tests {
 
     #[test]
     fn invalidate_does_not_bypass_backoff() {
-        let (failures, policy) = (FailureTracker::default(), policy());
+        let failures = FailureTracker::default();
         let stale_from = |fresh_until_ms| {
             View::from(EntryRecord {
                 version: 7,
@@ -572,16 +547,16 @@ mod tests {
                 ..Default::default()
             })
         };
-        failures.note(&key(0), Some(&stale_from(9_000)), &policy, &REFUSED, 0, 1.0);
+        fail(&failures, 0, Some(&stale_from(9_000)), 0);
         let backoff = failures.backoff(&key(0), Some(&stale_from(1_000)), 2_999);
         assert!(backoff.is_some());
     }
 
     #[test]
     fn earliest_expiry_of_failing_keys_is_tracked() {
-        let (failures, policy) = (FailureTracker::default(), policy());
+        let failures = FailureTracker::default();
         assert_eq!(failures.first_end(), None);
-        failures.note(&key(0), None, &policy, &REFUSED, 0, 1.0);
+        fail(&failures, 0, None, 0);
         assert_eq!(failures.first_end(), None, "it has no value");
         for (n, fresh_until_ms) in [(1, 9_000), (2, 7_000), (3, 8_000)] {
             let record = View::from(EntryRecord {
@@ -590,7 +565,7 @@ mod tests {
                 stale_if_error_ms: 1_000,
                 ..Default::default()
             });
-            failures.note(&key(n), Some(&record), &policy, &REFUSED, 0, 1.0);
+            fail(&failures, n, Some(&record), 0);
         }
         assert_eq!(failures.first_end(), Some(8_000));
         failures.forget(&key(2));
@@ -601,7 +576,6 @@ mod tests {
 
     #[test]
     fn expiry_counts_only_while_its_value_is_at_risk() {
-        let policy = policy();
         let version = |version: Revision| {
             View::from(EntryRecord {
                 version,
@@ -613,7 +587,7 @@ mod tests {
         let (failed, newer) = (version(7), version(8));
         let end_with = |stored: Option<&View>, now: Millis| {
             let failures = FailureTracker::default();
-            failures.note(&key(0), Some(&failed), &policy, &REFUSED, 0, 1.0);
+            fail(&failures, 0, Some(&failed), 0);
             assert_eq!(failures.first_to_end(), Some(key(0)));
             failures.drop_outdated_end(&key(0), stored, now);
             failures.first_end()
@@ -629,16 +603,10 @@ mod tests {
 
     #[test]
     fn success_resets_the_count() {
-        let (failures, policy, record) = (FailureTracker::default(), policy(), value(7));
-        (0..5).for_each(|_| _ = failures.note(&key(0), Some(&record), &policy, &REFUSED, 0, 1.0));
+        let (failures, record) = (FailureTracker::default(), value(7));
+        (0..5).for_each(|_| _ = fail(&failures, 0, Some(&record), 0));
         failures.forget(&key(0));
-        assert_eq!(
-            failures
-                .note(&key(0), Some(&record), &policy, &REFUSED, 0, 1.0)
-                .failure
-                .count,
-            1
-        );
+        assert_eq!(fail(&failures, 0, Some(&record), 0).failure.count, 1);
     }
 
     #[test]
@@ -647,24 +615,21 @@ mod tests {
             keys_max: 1,
             ..Default::default()
         };
-        failures.note(&key(0), Some(&value(7)), &policy(), &REFUSED, 0, 1.0);
+        fail(&failures, 0, Some(&value(7)), 0);
         assert_eq!(failures.first_to_end(), Some(key(0)));
-        failures.note(&key(1), None, &policy(), &REFUSED, 0, 1.0);
+        fail(&failures, 1, None, 0);
         assert_eq!(failures.first_end(), None);
     }
 
     #[test]
     fn memory_of_failures_is_bounded() {
-        let (failures, policy) = (
-            FailureTracker {
-                keys_max: 10,
-                ..Default::default()
-            },
-            policy(),
-        );
+        let failures = FailureTracker {
+            keys_max: 10,
+            ..Default::default()
+        };
         for n in 0..100 {
-            failures.note(&key(n), None, &policy, &REFUSED, n as u64, 1.0);
-            failures.note(&key(n), None, &policy, &REFUSED, n as u64 + 1, 1.0);
+            fail(&failures, n, None, n as u64);
+            fail(&failures, n, None, n as u64 + 1);
         }
         let known = failures.known.lock();
         assert_eq!(

@@ -385,24 +385,11 @@ mod tests {
         let failed = FetchFailed::from(FailureClass::Connect);
         for second in [5, 6] {
             let now = second * 1_000 + 300;
-            let logged = (0..1_000)
-                .filter(|&n| {
-                    gate.failed(
-                        &key(second * 1_000 + n),
-                        Some(&view),
-                        &policy,
-                        &failed,
-                        now,
-                        1.0,
-                    )
-                    .is_logged
-                })
-                .count();
+            let key = |n| key(second * 1_000 + n);
+            let fail = |n| gate.failed(&key(n), Some(&view), &policy, &failed, now, 1.0);
+            let logged = (0..1_000).filter(|&n| fail(n).is_logged).count();
             assert_eq!(logged, LOGGED_PER_SECOND as usize);
-            let is_closed = |n| {
-                gate.closed_by(&key(second * 1_000 + n), Some(&view), None, now)
-                    .is_some()
-            };
+            let is_closed = |n| gate.closed_by(&key(n), Some(&view), None, now).is_some();
             assert!((0..1_000).all(is_closed));
         }
     }

@@ -343,14 +343,8 @@ mod tests {
     const PROBE_AT: Millis = 60_000;
 
     fn call(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<BreakerVerdict> {
-        let attempt = breaker.admit(
-            KeyHash(key),
-            false,
-            None,
-            &ProbeCounter::default(),
-            &SETTINGS,
-            now,
-        );
+        let probes = ProbeCounter::default();
+        let attempt = breaker.admit(KeyHash(key), false, None, &probes, &SETTINGS, now);
         breaker.called(attempt.unwrap(), failed, &SETTINGS, now)
     }
 
@@ -368,14 +362,8 @@ mod tests {
         probes: &ProbeCounter,
         now: Millis,
     ) -> Result<AdmittedCall, Millis> {
-        breaker.admit(
-            KeyHash(key),
-            false,
-            Some(&outage(PROBE_AT)),
-            probes,
-            &SETTINGS,
-            now,
-        )
+        let record = outage(PROBE_AT);
+        breaker.admit(KeyHash(key), false, Some(&record), probes, &SETTINGS, now)
     }
 
     fn probe(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<BreakerVerdict> {
@@ -482,15 +470,8 @@ mod tests {
         let admitted = [0, 1, 2, 3, 4].map(|key| admit(&breaker, key, &probes, 61_000).is_ok());
         assert_eq!(admitted, [true, true, false, true, false]);
         probes.ended();
-        let record = outage(PROBE_AT);
-        let forced = breaker.admit(
-            KeyHash(2),
-            true,
-            Some(&record),
-            &probes,
-            &SETTINGS,
-            PROBE_AT,
-        );
+        let (key, record) = (KeyHash(2), outage(PROBE_AT));
+        let forced = breaker.admit(key, true, Some(&record), &probes, &SETTINGS, PROBE_AT);
         assert!(forced.is_ok());
     }
 

@@ -10,7 +10,6 @@ use holdfast_proto::{
     timeline::FOREVER,
     v1::{FailureClass, Origin as From},
 };
-use holdfast_raft::Clock;
 use tokio::task::JoinHandle;
 
 use crate::{
@@ -28,16 +27,27 @@ fn set(text: &str, value: &str) -> Op {
     let lifetime = Lifetime {
         fresh_ms: 60_000,
         refresh_after_ms: 48_000,
-        stale_while_revalidate_ms: 0,
         stale_if_error_ms: FOREVER,
-        min_refresh_interval_ms: 0,
-        keep_ms: 0,
+        ..Lifetime::default()
     };
+    set_as(From::Set, text, value, lifetime)
+}
+
+fn plain(text: &str, value: &str) -> Op {
+    let lifetime = Lifetime {
+        fresh_ms: FOREVER,
+        refresh_after_ms: FOREVER,
+        ..Lifetime::default()
+    };
+    set_as(From::Plain, text, value, lifetime)
+}
+
+fn set_as(origin: From, text: &str, value: &str, lifetime: Lifetime) -> Op {
     Op::Set(peer::Set {
         key: text.to_owned().into(),
         value: value.to_owned().into(),
         lifetime: Some(lifetime),
-        origin: From::Set.into(),
+        origin: origin.into(),
         ..Default::default()
     })
 }
@@ -47,6 +57,27 @@ fn is_fetched(outcome: &FetchOutcome) -> bool {
         outcome,
         FetchOutcome::Committed { .. } | FetchOutcome::Unstored { .. }
     )
+}
+
+#[track_caller]
+fn assert_committed(outcome: FetchOutcome) {
+    let is_committed = matches!(outcome, FetchOutcome::Committed { .. });
+    assert!(is_committed, "{outcome:?}");
+}
+
+/// Waits for `condition`, and fails the test with `what` after `timeout`.
+async fn until(what: &str, timeout: Duration, condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(timeout, poll).await.expect(what);
+}
+
+fn request_refresh(node: &Node, text: &str) {
+    let flights = &node.refresher.flights;
+    flights.request_refresh(&key(text), FetchCause::Requested);
 }
 
 fn delete(text: &str) -> Op {
@@ -80,8 +111,7 @@ async fn reader(node: &Node, text: &str) -> JoinHandle<FetchOutcome> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_concurrent_first_reads_cause_one_call() {
-    let origin = Origin::start().await;
-    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let (origin, node) = Node::alone(policy()).await;
     origin.lets_through(0);
     let readers = join_all((0..100).map(|_| reader(&node, "a"))).await;
     origin.called(1).await;
@@ -94,18 +124,14 @@ async fn a_hundred_concurrent_first_reads_cause_one_call() {
     }
     assert_eq!(node.value(&key("a")).unwrap(), "a#1");
     // One who comes late has its value without a call.
-    assert!(matches!(
-        node.fetch(&key("a"), PATIENCE).await,
-        FetchOutcome::Committed { .. }
-    ));
+    assert_committed(node.fetch(&key("a"), PATIENCE).await);
     assert_eq!(origin.calls(), 1);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delete_of_absent_key_fences_its_fetch() {
-    let origin = Origin::start().await;
-    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let (origin, node) = Node::alone(policy()).await;
     origin.lets_through(0);
     let before = reader(&node, "a").await;
     origin.called(1).await;
@@ -113,10 +139,7 @@ async fn delete_of_absent_key_fences_its_fetch() {
     let after = reader(&node, "a").await;
     origin.lets_through(usize::MAX);
     for reader in [before, after] {
-        assert!(matches!(
-            reader.await.unwrap(),
-            FetchOutcome::Committed { .. }
-        ));
+        assert_committed(reader.await.unwrap());
     }
     assert_eq!(node.value(&key("a")).unwrap(), "a#2");
     assert_eq!(origin.calls(), 2);
@@ -125,42 +148,27 @@ async fn delete_of_absent_key_fences_its_fetch() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_unread_key_is_not_refetched() {
-    let origin = Origin::start().await;
-    let clock = Clock::system();
-    let node = Node::alone(&origin, policy(), clock.clone()).await;
+    let (origin, node) = Node::alone(policy()).await;
     node.write(set("a", "old")).await;
-    node.advance(&clock, Duration::from_secs(50)).await;
+    node.advance(Duration::from_secs(50)).await;
     origin.lets_through(0);
-    node.refresher
-        .flights
-        .request_refresh(&key("a"), FetchCause::Requested);
+    request_refresh(&node, "a");
     origin.called(1).await;
     node.write(delete("a")).await;
     // A report that was on its way.
-    node.refresher
-        .flights
-        .request_refresh(&key("b"), FetchCause::Requested);
+    request_refresh(&node, "b");
     assert!(!node.is_refreshing(&key("b")));
     origin.lets_through(usize::MAX);
-    let landed = async {
-        while node.is_refreshing(&key("a")) {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, landed).await.unwrap();
+    until("it ends", PATIENCE, || !node.is_refreshing(&key("a"))).await;
     assert_eq!((node.value(&key("a")), origin.calls()), (None, 1));
     // Its next reader waits for a fetch as ever.
-    assert!(matches!(
-        node.fetch(&key("a"), PATIENCE).await,
-        FetchOutcome::Committed { .. }
-    ));
+    assert_committed(node.fetch(&key("a"), PATIENCE).await);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_invalidate_during_a_fetch_causes_another() {
-    let origin = Origin::start().await;
-    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let (origin, node) = Node::alone(policy()).await;
     node.write(set("a", "old")).await;
     node.write(invalidate("a")).await;
     origin.lets_through(0);
@@ -168,18 +176,14 @@ async fn an_invalidate_during_a_fetch_causes_another() {
     origin.called(1).await;
     node.write(invalidate("a")).await;
     origin.lets_through(usize::MAX);
-    assert!(matches!(
-        before.await.unwrap(),
-        FetchOutcome::Committed { .. }
-    ));
+    assert_committed(before.await.unwrap());
     assert_eq!(node.value(&key("a")).unwrap(), "a#2");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn set_during_a_fetch_wins() {
-    let origin = Origin::start().await;
-    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let (origin, node) = Node::alone(policy()).await;
     origin.lets_through(0);
     let before = reader(&node, "a").await;
     origin.called(1).await;
@@ -193,16 +197,11 @@ async fn set_during_a_fetch_wins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_value_too_large_to_store_goes_to_its_readers_unless_the_key_was_deleted_meanwhile() {
-    let origin = Origin::start().await;
-    let node = Node::alone(
-        &origin,
-        Policy {
-            max_value_bytes: 2,
-            ..policy()
-        },
-        Clock::system(),
-    )
-    .await;
+    let policy = Policy {
+        max_value_bytes: 2,
+        ..policy()
+    };
+    let (origin, node) = Node::alone(policy).await;
     origin.lets_through(0);
     let before = reader(&node, "a").await;
     origin.called(1).await;
@@ -221,17 +220,11 @@ async fn a_value_too_large_to_store_goes_to_its_readers_unless_the_key_was_delet
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_miss_is_not_tried_again_within_error_ttl() {
-    let origin = Origin::start().await;
-    let clock = Clock::system();
-    let node = Node::alone(
-        &origin,
-        Policy {
-            error_ttl: Duration::from_secs(100),
-            ..policy()
-        },
-        clock.clone(),
-    )
-    .await;
+    let policy = Policy {
+        error_ttl: Duration::from_secs(100),
+        ..policy()
+    };
+    let (origin, node) = Node::alone(policy).await;
     origin.answers(500);
     for _ in 0..1_000 {
         let FetchOutcome::Failed(failure) = node.fetch(&key("a"), PATIENCE).await else {
@@ -243,26 +236,19 @@ async fn a_failed_miss_is_not_tried_again_within_error_ttl() {
         );
     }
     assert_eq!(origin.calls(), 1);
-    node.advance(&clock, Duration::from_secs(101)).await;
+    node.advance(Duration::from_secs(101)).await;
     origin.answers(200);
-    let landed = node.fetch(&key("a"), PATIENCE).await;
-    assert!(
-        matches!(landed, FetchOutcome::Committed { .. }),
-        "{landed:?} {}",
-        origin.calls()
-    );
+    assert_committed(node.fetch(&key("a"), PATIENCE).await);
     assert_eq!(origin.calls(), 2);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_refresh_keeps_value_until_next_success() {
-    let origin = Origin::start().await;
-    let clock = Clock::system();
-    let node = Node::alone(&origin, policy(), clock.clone()).await;
+    let (origin, node) = Node::alone(policy()).await;
     node.write(set("a", "good")).await;
     origin.answers(404);
-    node.advance(&clock, Duration::from_secs(50)).await;
+    node.advance(Duration::from_secs(50)).await;
     node.refresher.note_read(&key("a"), true);
     node.applied(|node| node.view(&key("a")).unwrap().failure().is_some())
         .await;
@@ -285,12 +271,9 @@ async fn failed_refresh_keeps_value_until_next_success() {
     assert_eq!(origin.calls(), 1);
 
     origin.answers(200);
-    node.advance(&clock, Duration::from_secs(4)).await;
+    node.advance(Duration::from_secs(4)).await;
     assert!(!node.should_not_wait(&key("a"), &view));
-    assert!(matches!(
-        node.fetch(&key("a"), PATIENCE).await,
-        FetchOutcome::Committed { .. }
-    ));
+    assert_committed(node.fetch(&key("a"), PATIENCE).await);
     let view = node.view(&key("a")).unwrap();
     assert_eq!(
         (view.value().unwrap().as_ref(), view.failure().is_none()),
@@ -301,8 +284,7 @@ async fn failed_refresh_keeps_value_until_next_success() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_that_leave_do_not_end_the_fetch() {
-    let origin = Origin::start().await;
-    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let (origin, node) = Node::alone(policy()).await;
     origin.lets_through(0);
     let first = reader(&node, "a").await;
     origin.called(1).await;
@@ -320,8 +302,7 @@ async fn readers_that_leave_do_not_end_the_fetch() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_than_24_misses_in_flight_and_10_000_waiting_are_refused_at_once() {
-    let origin = Origin::start().await;
-    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let (origin, node) = Node::alone(policy()).await;
     origin.lets_through(0);
     let mut readers = Vec::new();
     for n in 0..10_024 {
@@ -346,8 +327,7 @@ async fn more_than_24_misses_in_flight_and_10_000_waiting_are_refused_at_once() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pending_fetch_does_not_retain_request_buffer() {
-    let origin = Origin::start().await;
-    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let (origin, node) = Node::alone(policy()).await;
     origin.lets_through(0);
     let message = Bytes::from(
         (0..80)
@@ -367,21 +347,13 @@ async fn pending_fetch_does_not_retain_request_buffer() {
         assert!(futures::poll!(&mut fetch).is_pending());
     }
     // Well before any of the flights ends: a thread that has just begun one may still have it.
-    let let_go = async {
-        while !message.is_unique() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE / 4, let_go)
-        .await
-        .expect("nobody keeps the message");
+    until("the message is freed", PATIENCE / 4, || message.is_unique()).await;
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_fetch_ends_with_its_last_reader() {
-    let origin = Origin::start().await;
-    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let (origin, node) = Node::alone(policy()).await;
     origin.lets_through(0);
     let mut running = Vec::new();
     for n in 0..24 {
@@ -396,12 +368,7 @@ async fn queued_fetch_ends_with_its_last_reader() {
     assert!(node.is_refreshing(&key("a")), "two more wait");
     one.abort();
     other.abort();
-    let gone = async {
-        while node.is_refreshing(&key("a")) {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, gone).await.unwrap();
+    until("it ends", PATIENCE, || !node.is_refreshing(&key("a"))).await;
     assert!(node.is_refreshing(&key("k0")));
     origin.lets_through(usize::MAX);
     for reader in running {
@@ -413,9 +380,7 @@ async fn queued_fetch_ends_with_its_last_reader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_read_keys_are_refreshed_ahead() {
-    let origin = Origin::start().await;
-    let clock = Clock::system();
-    let node = Node::alone(&origin, policy(), clock.clone()).await;
+    let (origin, node) = Node::alone(policy()).await;
     for text in ["read", "unread"] {
         node.fetch(&key(text), PATIENCE).await;
     }
@@ -423,7 +388,7 @@ async fn only_read_keys_are_refreshed_ahead() {
         node.applied(move |node| node.value(&key(text)).as_ref() == Some(&value))
     };
     // Its next reader finds it due, and that suffices.
-    node.advance(&clock, Duration::from_secs(50)).await;
+    node.advance(Duration::from_secs(50)).await;
     node.refresher.note_read(&key("unread"), true);
     refreshed("unread", "unread#2".to_owned()).await;
     node.refresher.note_read(&key("read"), true);
@@ -431,7 +396,7 @@ async fn only_read_keys_are_refreshed_ahead() {
 
     for call in 3..6 {
         node.refresher.note_read(&key("read"), false);
-        node.advance(&clock, Duration::from_secs(50)).await;
+        node.advance(Duration::from_secs(50)).await;
         refreshed("read", format!("read#{call}")).await;
     }
     assert_eq!((origin.calls_of("read"), origin.calls_of("unread")), (5, 2));
@@ -441,16 +406,14 @@ async fn only_read_keys_are_refreshed_ahead() {
 /// The leadership may be lost in the moment in which the breaker opens: then the log never has it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refresh_resumes_after_an_unlogged_breaker_opening() {
-    let origin = Origin::start().await;
     let always = Policy {
         refresh: Refresh::Always,
         ..policy()
     };
-    let clock = Clock::system();
-    let node = Node::alone(&origin, always, clock.clone()).await;
+    let (_, node) = Node::alone(always).await;
     node.fetch(&key("k"), PATIENCE).await;
     // Until it refreshes ahead.
-    node.advance(&clock, Duration::from_secs(10)).await;
+    node.advance(Duration::from_secs(10)).await;
 
     let queue = node.refresher.queues.get("u");
     let opens = |n: u32| {
@@ -475,18 +438,16 @@ async fn refresh_resumes_after_an_unlogged_breaker_opening() {
 /// While it is ahead of the clocks, log time passes more slowly than fetches do.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clock_rollback_does_not_fake_a_new_read() {
-    let origin = Origin::start().await;
-    let clock = Clock::system();
-    let node = Node::alone(&origin, policy(), clock.clone()).await;
+    let (origin, node) = Node::alone(policy()).await;
     node.fetch(&key("a"), PATIENCE).await;
-    node.advance(&clock, Duration::from_secs(50)).await;
-    clock.skew_wall_ms(-60_000);
+    node.advance(Duration::from_secs(50)).await;
+    node.replicas.clock().skew_wall_ms(-60_000);
     // Until the leader has noticed.
-    node.advance(&clock, Duration::from_millis(100)).await;
+    node.advance(Duration::from_millis(100)).await;
     origin.lets_through(0);
     node.refresher.note_read(&key("a"), true);
     origin.called(2).await;
-    clock.advance(Duration::from_secs(10));
+    node.replicas.clock().advance(Duration::from_secs(10));
     origin.lets_through(usize::MAX);
     node.applied(|node| node.value(&key("a")).is_some_and(|value| value == "a#2"))
         .await;
@@ -499,13 +460,11 @@ async fn clock_rollback_does_not_fake_a_new_read() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_refreshes_retry_when_capacity_frees() {
     const KEYS: usize = 200;
-    let origin = Origin::start().await;
-    let clock = Clock::system();
     let always = Policy {
         refresh: Refresh::Always,
         ..policy()
     };
-    let node = Node::alone(&origin, always.clone(), clock.clone()).await;
+    let (origin, node) = Node::alone(always.clone()).await;
     let limits = Limits {
         max_concurrent: 4,
         max_backlog: 10,
@@ -517,7 +476,7 @@ async fn dropped_refreshes_retry_when_capacity_frees() {
         node.write(set(&format!("k{n}"), "old")).await;
     }
     origin.lets_through(0);
-    node.advance(&clock, Duration::from_secs(50)).await;
+    node.advance(Duration::from_secs(50)).await;
     // One slot of four is kept for misses.
     origin.called(3).await;
     origin.lets_through(usize::MAX);
@@ -531,8 +490,7 @@ async fn dropped_refreshes_retry_when_capacity_frees() {
 /// Who has just changed the source wants what it says now.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn newest_read_ignores_an_earlier_fetch() {
-    let origin = Origin::start().await;
-    let nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
+    let (origin, nodes) = Node::cluster(3, policy()).await;
     let leader = leading(&nodes).await;
     for (text, at) in [("a", leader), ("b", (leader + 1) % 3)] {
         let calls = origin.calls();
@@ -557,9 +515,7 @@ async fn newest_read_ignores_an_earlier_fetch() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_of_three_nodes_cause_one_call_and_reads_anywhere_refresh_ahead() {
-    let origin = Origin::start().await;
-    let clock = Clock::system();
-    let nodes = Node::cluster(3, &origin, policy(), clock.clone()).await;
+    let (origin, nodes) = Node::cluster(3, policy()).await;
     origin.lets_through(0);
     let mut readers = Vec::new();
     for n in 0..90 {
@@ -568,10 +524,7 @@ async fn readers_of_three_nodes_cause_one_call_and_reads_anywhere_refresh_ahead(
     origin.called(1).await;
     origin.lets_through(usize::MAX);
     for reader in readers {
-        assert!(matches!(
-            reader.await.unwrap(),
-            FetchOutcome::Committed { .. }
-        ));
+        assert_committed(reader.await.unwrap());
     }
     assert_eq!(origin.calls(), 1);
 
@@ -580,7 +533,7 @@ async fn readers_of_three_nodes_cause_one_call_and_reads_anywhere_refresh_ahead(
         .applied(|node| node.value(&key("a")).is_some())
         .await;
     let term = follower.replica().term();
-    clock.advance(Duration::from_secs(49));
+    follower.replicas.clock().advance(Duration::from_secs(49));
     // Again and again: with the clock moved, the leader and its time are lost for a heartbeat.
     let reads = async {
         let mut every = tokio::time::interval(Duration::from_millis(50));
@@ -602,8 +555,7 @@ async fn readers_of_three_nodes_cause_one_call_and_reads_anywhere_refresh_ahead(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_get_their_value_though_the_leader_is_lost_in_mid_fetch() {
-    let origin = Origin::start().await;
-    let mut nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
+    let (origin, mut nodes) = Node::cluster(3, policy()).await;
     origin.lets_through(0);
     let lost = nodes.remove(leading(&nodes).await);
     let readers = join_all((0..20).map(|n| reader(&nodes[n % 2], "a"))).await;
@@ -613,10 +565,7 @@ async fn readers_get_their_value_though_the_leader_is_lost_in_mid_fetch() {
     origin.called(2).await;
     origin.lets_through(usize::MAX);
     for reader in readers {
-        assert!(matches!(
-            reader.await.unwrap(),
-            FetchOutcome::Committed { .. }
-        ));
+        assert_committed(reader.await.unwrap());
     }
     assert_eq!(origin.calls(), 2);
     join_all(nodes.into_iter().map(Node::stop)).await;
@@ -624,17 +573,11 @@ async fn readers_get_their_value_though_the_leader_is_lost_in_mid_fetch() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_leader_withholds_an_unstored_value() {
-    let origin = Origin::start().await;
-    let mut nodes = Node::cluster(
-        3,
-        &origin,
-        Policy {
-            max_value_bytes: 2,
-            ..policy()
-        },
-        Clock::system(),
-    )
-    .await;
+    let policy = Policy {
+        max_value_bytes: 2,
+        ..policy()
+    };
+    let (origin, mut nodes) = Node::cluster(3, policy).await;
     let leader = nodes.remove(leading(&nodes).await);
     origin.lets_through(0);
     let waits = reader(&leader, "a").await;
@@ -649,8 +592,7 @@ async fn isolated_leader_withholds_an_unstored_value() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaderless_fetch_fails_without_calling_upstream() {
-    let origin = Origin::start().await;
-    let mut nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
+    let (origin, mut nodes) = Node::cluster(3, policy()).await;
     let left = nodes.remove(leading(&nodes).await);
     join_all(nodes.into_iter().map(Node::stop)).await;
     let mut leader = left.replica().watch_leader();
@@ -667,10 +609,8 @@ async fn leaderless_fetch_fails_without_calling_upstream() {
     // What was read meanwhile is for the next leader to know.
     left.refresher.stop().await;
     left.refresher.note_read(&key("b"), true);
-    left.refresher
-        .reads
-        .report(0, left.refresher.access_times.take_report(true))
-        .await;
+    let report = left.refresher.access_times.take_report(true);
+    left.refresher.reads.report(0, report).await;
     let due = left.refresher.access_times.take_report(true).due;
     assert!(due.iter().any(|(due, _)| *due == key("b")));
     left.stop().await;
@@ -678,8 +618,7 @@ async fn leaderless_fetch_fails_without_calling_upstream() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deposed_leaders_readers_move_to_its_successor() {
-    let origin = Origin::start().await;
-    let nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
+    let (origin, nodes) = Node::cluster(3, policy()).await;
     origin.lets_through(0);
     let deposed = &nodes[leading(&nodes).await];
     let readers = join_all((0..20).map(|_| reader(deposed, "a"))).await;
@@ -690,20 +629,11 @@ async fn deposed_leaders_readers_move_to_its_successor() {
         .await
         .expect("another voter takes over");
     origin.called(2).await;
-    let lets_go = async {
-        while !deposed.refresher.queues.get("u").is_idle() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, lets_go)
-        .await
-        .expect("the flight of the earlier term ends though its call hangs");
+    let queue = deposed.refresher.queues.get("u");
+    until("the old term's flight ends", PATIENCE, || queue.is_idle()).await;
     origin.lets_through(usize::MAX);
     for reader in readers {
-        assert!(matches!(
-            reader.await.unwrap(),
-            FetchOutcome::Committed { .. }
-        ));
+        assert_committed(reader.await.unwrap());
     }
     assert_eq!(origin.calls(), 2);
     join_all(nodes.into_iter().map(Node::stop)).await;
@@ -711,8 +641,7 @@ async fn deposed_leaders_readers_move_to_its_successor() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_forwards_one_request_per_key() {
-    let origin = Origin::start().await;
-    let nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
+    let (origin, nodes) = Node::cluster(3, policy()).await;
     let follower = &nodes[(leading(&nodes).await + 1) % 3];
     origin.lets_through(0);
     let mut readers = Vec::new();
@@ -740,8 +669,8 @@ async fn follower_forwards_one_request_per_key() {
 /// On the leader and on a follower, with as many misses as one upstream may have.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upstream_that_hangs_leaves_the_misses_of_another_alone() {
-    let (hangs, healthy) = (Origin::start().await, Origin::start().await);
-    let nodes = Node::cluster(3, &hangs, policy(), Clock::system()).await;
+    let healthy = Origin::start().await;
+    let (hangs, nodes) = Node::cluster(3, policy()).await;
     let other = Policy {
         pattern: Glob::parse("healthy*").unwrap(),
         upstream: "healthy".into(),
@@ -773,22 +702,9 @@ async fn an_upstream_that_hangs_leaves_the_misses_of_another_alone() {
     assert_eq!((healthy.calls(), hangs.calls()), (60, 24));
     // What waits there ends with its readers, through the follower too, and makes room.
     hanging.iter().for_each(JoinHandle::abort);
-    let waiting = || {
-        nodes[leader]
-            .refresher
-            .queues
-            .get("u")
-            .backlog()
-            .flights_waiting
-    };
-    let gone = async {
-        while waiting() > 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, gone)
-        .await
-        .expect("they are withdrawn");
+    let queue = nodes[leader].refresher.queues.get("u");
+    let is_empty = || queue.backlog().flights_waiting == 0;
+    until("they are withdrawn", PATIENCE, is_empty).await;
     hangs.lets_through(usize::MAX);
     let follower = &nodes[(leader + 1) % 3];
     assert!(is_fetched(&follower.fetch(&key("more"), PATIENCE).await));
@@ -798,8 +714,7 @@ async fn an_upstream_that_hangs_leaves_the_misses_of_another_alone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn outgoing_leader_transfers_its_access_times() {
-    let origin = Origin::start().await;
-    let mut nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
+    let (_, mut nodes) = Node::cluster(3, policy()).await;
     let leader = nodes.remove(leading(&nodes).await);
     let read = (0..200).map(|n| key(&format!("k{n}")));
     read.clone()
@@ -816,32 +731,13 @@ async fn outgoing_leader_transfers_its_access_times() {
     join_all(nodes.into_iter().map(Node::stop)).await;
 }
 
-fn plain(text: &str, value: &str) -> Op {
-    let lifetime = Lifetime {
-        fresh_ms: FOREVER,
-        refresh_after_ms: FOREVER,
-        ..Lifetime::default()
-    };
-    Op::Set(peer::Set {
-        key: text.to_owned().into(),
-        value: value.to_owned().into(),
-        lifetime: Some(lifetime),
-        origin: From::Plain.into(),
-        ..Default::default()
-    })
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn value_stored_without_policy_is_refreshed() {
-    let origin = Origin::start().await;
-    let clock = Clock::system();
-    let node = Node::alone(&origin, policy(), clock.clone()).await;
+    let (_, node) = Node::alone(policy()).await;
     node.write(plain("a", "set")).await;
-    node.refresher
-        .flights
-        .request_refresh(&key("a"), FetchCause::Requested);
+    request_refresh(&node, "a");
     assert!(!node.is_refreshing(&key("a")), "not before its time");
-    node.advance(&clock, Duration::from_secs(50)).await;
+    node.advance(Duration::from_secs(50)).await;
     node.refresher.note_read(&key("a"), true);
     node.applied(|node| node.value(&key("a")).as_deref() == Some("a#1"))
         .await;
@@ -850,20 +746,14 @@ async fn value_stored_without_policy_is_refreshed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_policies_override_follower_policies() {
-    let origin = Origin::start().await;
-    let nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
+    let (origin, nodes) = Node::cluster(3, policy()).await;
     let leader = leading(&nodes).await;
     let (judge, follower) = (&nodes[leader], &nodes[(leader + 1) % 3]);
     let knows = |node: &Node, differs: bool| {
         let rules = node.refresher.node.rules.load_full();
         node.refresher.judged_by(node.replica(), &rules).is_some() == differs
     };
-    let known = async |differs| {
-        while !knows(follower, differs) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, known(false)).await.unwrap();
+    until("the policies agree", PATIENCE, || knows(follower, false)).await;
 
     // The leader was configured first, or last: it has no policy for any key.
     judge.obeys(Rules::default());
@@ -873,14 +763,13 @@ async fn leader_policies_override_follower_policies() {
     assert!(judge.refresher.node.clock.monotonic() - began < PATIENCE / 2);
     // The next report tells the follower that its own rules are not what counts.
     follower.refresher.note_read(&key("b"), true);
-    tokio::time::timeout(PATIENCE, known(true)).await.unwrap();
+    until("the policies differ", PATIENCE, || knows(follower, true)).await;
     join_all(nodes.into_iter().map(Node::stop)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_learn_of_flights_and_failures_while_the_refresher_holds_its_locks() {
-    let origin = Origin::start().await;
-    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let (origin, node) = Node::alone(policy()).await;
     node.write(set("stored", "good")).await;
     origin.answers(500);
     node.fetch(&key("failed"), PATIENCE).await;
@@ -893,6 +782,7 @@ async fn readers_learn_of_flights_and_failures_while_the_refresher_holds_its_loc
         refresher.queues.get(&policy.upstream),
         node.view(&key("stored")).unwrap(),
     );
+    let breakers = &refresher.breakers;
     let (tell, told) = std::sync::mpsc::channel();
     let learned = std::thread::scope(|threads| {
         let _locked = (queue.locked(), refresher.links.locked());
@@ -901,10 +791,7 @@ async fn readers_learn_of_flights_and_failures_while_the_refresher_holds_its_loc
             tell.send([
                 refresher.is_refreshing(&key("flies"), policy),
                 !refresher.is_refreshing(&key("stored"), policy),
-                refresher
-                    .breakers
-                    .why_absent(&key("failed"), policy)
-                    .is_some(),
+                breakers.why_absent(&key("failed"), policy).is_some(),
                 refresher.soft_wait(&key("stored"), &view, policy).is_some(),
             ])
         });
@@ -918,8 +805,7 @@ async fn readers_learn_of_flights_and_failures_while_the_refresher_holds_its_loc
 /// A Get is looked at twice: for an answer at once, and then by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_upstream_probe_goes_to_waiting_reader() {
-    let origin = Origin::start().await;
-    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let (_, node) = Node::alone(policy()).await;
     let queue = node.refresher.queues.get(&node.policy.upstream);
     for _ in 0..3 {
         queue.soft_wait().unwrap().ended(false);

@@ -404,12 +404,15 @@ mod tests {
         );
     }
 
+    fn at_rate(per_second: f64) -> Limits {
+        Limits {
+            rate: Some(Rate::per_second(per_second)),
+            ..Limits::default()
+        }
+    }
+
     #[test]
     fn larger_share_shortens_the_wait_without_a_burst() {
-        let at_rate = |rate| Limits {
-            rate: Some(Rate::per_second(rate)),
-            ..Limits::default()
-        };
         let mut slots = Slots::default();
         slots.set_limits(at_rate(1.0));
         slots.set_share(at_rate(1.0 / 64.0));
@@ -614,11 +617,7 @@ mod tests {
     #[test]
     fn refreshes_get_a_share_of_the_rate() {
         let mut slots = Slots::default();
-        let rate = Some(Rate::per_second(10.0));
-        slots.set_limits(Limits {
-            rate,
-            ..Limits::default()
-        });
+        slots.set_limits(at_rate(10.0));
         runs(&mut slots, 0, MISS);
         (1..100).for_each(|n| waits(&mut slots, n, MISS));
         (100..200).for_each(|n| waits(&mut slots, n, DUE));
@@ -639,28 +638,19 @@ mod tests {
 
         // What was not asked does not count, and another rate counts anew.
         let mut slots = Slots::default();
-        slots.set_limits(Limits {
-            rate,
-            ..Limits::default()
-        });
+        slots.set_limits(at_rate(10.0));
         runs(&mut slots, 0, DUE);
         slots.leave_unasked(FetchCause::Due);
         runs(&mut slots, 1, DUE);
         waits(&mut slots, 2, DUE);
-        slots.set_limits(Limits {
-            rate: Some(Rate::per_second(1_000.0)),
-            ..Limits::default()
-        });
+        slots.set_limits(at_rate(1_000.0));
         assert!(slots.next(NOW).is_some());
     }
 
     #[test]
     fn calls_begin_at_the_upstreams_rate_in_the_order_of_their_rank() {
         let mut slots = Slots::default();
-        slots.set_limits(Limits {
-            rate: Some(Rate::per_second(50.0)),
-            ..Limits::default()
-        });
+        slots.set_limits(at_rate(50.0));
         // Five at once are a tenth of a second's.
         (0..5).for_each(|n| runs(&mut slots, n, MISS));
         waits(&mut slots, 5, DUE);

@@ -217,7 +217,7 @@ mod tests {
         policy::Policies,
         refresh::{
             COMMIT_TIMEOUT,
-            test_support::{Node, Origin, key, policy},
+            test_support::{Node, key, policy},
         },
         upstream::{
             CacheDirectives, Content, Embedded, FetchFailed, FetchParams, Fetched, Limits, Shared,
@@ -254,8 +254,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn change_notification_refetches_an_unread_key() {
-        let origin = Origin::start().await;
-        let node = Node::alone(&origin, policy(), Clock::system()).await;
+        let (_, node) = Node::alone(policy()).await;
         let telling = Arc::new(Telling {
             calls: AtomicUsize::new(0),
             changed: watch::Sender::new(None),
