@@ -85,11 +85,8 @@ impl NodeContext {
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        let work = self
-            .tasks
-            .stopping()
-            .clone()
-            .run_until_cancelled_owned(Box::pin(work));
+        let stop = self.tasks.stopping().clone();
+        let work = stop.run_until_cancelled_owned(Box::pin(work));
         self.tasks.spawn_apart(name, async { _ = work.await });
     }
 

@@ -229,12 +229,10 @@ impl Handback<'_> {
         let Some(stored) = replica.peek(key).await.ok()? else {
             return Some(());
         };
+        let failover = self.failover;
         let is_outdated = match seen {
             Some(seen) => seen.supersedes(&stored),
-            None => self
-                .failover
-                .outdated_since(replica, key, &stored)
-                .is_some(),
+            None => failover.outdated_since(replica, key, &stored).is_some(),
         };
         if !is_outdated || stored.is_invalidated() {
             return Some(());

@@ -112,7 +112,8 @@ pub(crate) enum CommitOutcome {
 /// Encodes an outcome for a follower.
 impl From<FetchOutcome> for fetch_response::Result {
     fn from(outcome: FetchOutcome) -> Self {
-        Self::Refused(match outcome {
+        let mut refused = FetchRefused::default();
+        match outcome {
             FetchOutcome::Committed { revision } => return Self::CommittedRevision(revision),
             FetchOutcome::Unstored {
                 value,
@@ -128,31 +129,19 @@ impl From<FetchOutcome> for fetch_response::Result {
                     tags,
                 });
             }
-            FetchOutcome::Failed(failure) => FetchRefused {
-                class: failure.class.into(),
-                status: failure.status,
-                count: failure.count,
-                at_ms: failure.at_ms,
-                next_attempt_ms: failure.next_attempt_ms,
-                ..Default::default()
-            },
-            FetchOutcome::Overloaded => FetchRefused {
-                class: FailureClass::Overloaded.into(),
-                ..Default::default()
-            },
-            FetchOutcome::TimedOut => FetchRefused {
-                timed_out: true,
-                ..Default::default()
-            },
-            FetchOutcome::NoPolicy => FetchRefused {
-                no_policy: true,
-                ..Default::default()
-            },
-            FetchOutcome::NotLeading => FetchRefused {
-                not_leader: true,
-                ..Default::default()
-            },
-        })
+            FetchOutcome::Failed(failure) => {
+                refused.class = failure.class.into();
+                refused.status = failure.status;
+                refused.count = failure.count;
+                refused.at_ms = failure.at_ms;
+                refused.next_attempt_ms = failure.next_attempt_ms;
+            }
+            FetchOutcome::Overloaded => refused.class = FailureClass::Overloaded.into(),
+            FetchOutcome::TimedOut => refused.timed_out = true,
+            FetchOutcome::NoPolicy => refused.no_policy = true,
+            FetchOutcome::NotLeading => refused.not_leader = true,
+        }
+        Self::Refused(refused)
     }
 }
 

@@ -91,10 +91,8 @@ impl FetchQueues {
         let replicas = self.node.data_replicas().into_iter();
         let led = replicas
             .filter(|replica| replica.leads().is_some() || self.node.is_failing_over(replica));
-        let share = LimitShare::new(
-            led.count() as u32,
-            self.node.replicas.data_shards().len() as u32,
-        );
+        let shards = self.node.replicas.data_shards().len();
+        let share = LimitShare::new(led.count() as u32, shards as u32);
         let rules = self.node.rules.load();
         let per_node = &rules.policy_set().node.per_node_upstreams;
         for upstream in rules.upstreams() {

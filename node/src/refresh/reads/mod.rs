@@ -105,8 +105,8 @@ impl ReadTracker {
     }
 
     pub(super) fn note_read(&self, key: &Key, due: bool) {
-        let hashed = KeyHash::of(key);
-        if self.access_times.is_repeated(hashed, due) {
+        let (times, hashed) = (&self.access_times, KeyHash::of(key));
+        if times.is_repeated(hashed, due) {
             return;
         }
         let Some(route) = self.node.replicas.route(key) else {
@@ -117,9 +117,7 @@ impl ReadTracker {
         let at = |now: Millis| now.saturating_sub(if due { ROUNDING_MS } else { 0 });
         match &route.local() {
             Some(replica) => self.record_read(replica, hashed, key, due, at(replica.now())),
-            None => self
-                .access_times
-                .try_report(hashed, key, due, at(self.node.now())),
+            None => times.try_report(hashed, key, due, at(self.node.now())),
         }
     }
 

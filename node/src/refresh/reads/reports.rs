@@ -113,9 +113,8 @@ impl ReadTracker {
     pub(crate) async fn sync_access_times(&self) -> bool {
         let (mut informed, mut is_complete) = (BTreeSet::new(), true);
         for replica in self.node.replicas.held().iter() {
-            is_complete &= self
-                .inform_leader(replica.shard(), replica.leader(), &mut informed)
-                .await;
+            let (shard, leader) = (replica.shard(), replica.leader());
+            is_complete &= self.inform_leader(shard, leader, &mut informed).await;
         }
         is_complete
     }
@@ -124,15 +123,9 @@ impl ReadTracker {
     /// replica may have closed before it heard of that leader.
     pub(in crate::refresh) async fn hand_over_access_times(&self, shard: ShardId) {
         for _ in 0..HANDOVER_ATTEMPTS {
-            let leader = self
-                .node
-                .replicas
-                .route_to(shard)
-                .and_then(|it| it.leader());
-            if self
-                .inform_leader(shard, leader, &mut BTreeSet::new())
-                .await
-            {
+            let route = self.node.replicas.route_to(shard);
+            let (leader, informed) = (route.and_then(|it| it.leader()), &mut BTreeSet::new());
+            if self.inform_leader(shard, leader, informed).await {
                 return;
             }
             tokio::time::sleep(READ_EVERY).await;

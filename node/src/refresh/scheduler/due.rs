@@ -437,9 +437,8 @@ impl Scheduler {
             // Keys of a suspended upstream are rescanned when it resumes, and must not delay
             // others.
             if let Some((policy, _)) = self.why_due(rules, replica, key)
-                && !self
-                    .breakers
-                    .is_suspended(&self.queues.get(&policy.upstream), replica, now)
+                && let queue = self.queues.get(&policy.upstream)
+                && !self.breakers.is_suspended(&queue, replica, now)
             {
                 watch.overdue.found(key.clone(), now);
             }

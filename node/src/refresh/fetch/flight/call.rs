@@ -257,12 +257,9 @@ impl FetchAttempt<'_> {
             && self.explicit.stale_if_error
             && self.policy.stale_if_error != Window::For(Duration::ZERO);
         let (key, now) = (&self.flight.key, self.node.clock.monotonic());
+        let (gate, replica) = (&self.queue.gate, &self.flight.replica);
         if self.upstream.no_store.record(key, is_cancelled, now)
-            && self
-                .queue
-                .gate
-                .may_warn(self.flight.replica.now())
-                .is_some()
+            && gate.may_warn(replica.now()).is_some()
         {
             tracing::warn!(
                 upstream = self.upstream.name(),

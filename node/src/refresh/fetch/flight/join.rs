@@ -29,13 +29,9 @@ impl Flights {
     /// Returns whether the report hands over a response from before a change of sources. Unlike a
     /// stored value, it has no fingerprint for the reader to compare.
     fn predates_reload(&self, report: &FetchReport) -> bool {
+        let is_outdated = |at| self.node.rules.load().sources_changed_since(at);
         matches!(report.outcome, FetchOutcome::Unstored { .. })
-            && report.times.is_some_and(|times| {
-                self.node
-                    .rules
-                    .load()
-                    .sources_changed_since(times.answered_at)
-            })
+            && report.times.is_some_and(|it| is_outdated(it.answered_at))
     }
 
     /// Joins the key's flight on this node, or starts it. Cancels `called` once the upstream is called

@@ -7,7 +7,6 @@ mod group;
 mod join;
 mod proxied;
 mod run;
-mod unlogged;
 
 use std::{sync::Arc, time::Duration};
 

@@ -265,12 +265,11 @@ impl Drop for RunningFlight<'_> {
             asked: self.has_called,
         });
         let (flights, key) = (self.flights, &self.flight.key);
-        let remaining = self.queue.leave(self.flight, slot);
-        flights.run_flights(self.queue, remaining.ready);
-        if remaining.is_notified {
-            flights.refetch_changed(key);
-        } else if remaining.is_wanted_again {
-            flights.request_refresh(key, FetchCause::Requested);
+        flights.run_flights(self.queue, self.queue.leave(self.flight, slot));
+        match self.flight.unserved_need() {
+            Some(Need::Newest) => flights.refetch_changed(key),
+            Some(_) => flights.request_refresh(key, FetchCause::Requested),
+            None => {}
         }
     }
 }

@@ -173,16 +173,6 @@ pub(crate) struct Flight {
     stop: Notify,
 }
 
-/// The work that remains after a flight has left the queue.
-pub(crate) struct LeaveResult {
-    /// Flights that the caller must start.
-    pub(crate) ready: Vec<ReadyFlight>,
-    /// A request joined after its last attempt began, so the key may have changed since.
-    pub(crate) is_wanted_again: bool,
-    /// The upstream reported a change since its last attempt began.
-    pub(crate) is_notified: bool,
-}
-
 /// A slot that a flight still holds when it ends.
 pub(crate) struct HeldSlot {
     pub(crate) cause: FetchCause,
@@ -384,12 +374,7 @@ impl FetchQueue {
 
     /// Releases a slot after the upstream has responded, and returns the flights that can start.
     pub(crate) fn answered(&self, cause: FetchCause) -> Vec<ReadyFlight> {
-        let now = self.clock.monotonic();
-        let mut flights = self.flights.lock();
-        flights.slots.leave(cause);
-        let ready = flights.ready(now);
-        self.count(&flights);
-        ready
+        self.take_ready(|flights| flights.slots.leave(cause))
     }
 
     /// Records that a flight has made its first call.
@@ -408,33 +393,32 @@ impl FetchQueue {
         if self.is_idle() {
             return Vec::new();
         }
+        self.take_ready(|_| {})
+    }
+
+    /// Applies `change`, and gives the free slots to queued flights.
+    fn take_ready(&self, change: impl FnOnce(&mut FlightTable)) -> Vec<ReadyFlight> {
         let now = self.clock.monotonic();
         let mut flights = self.flights.lock();
+        change(&mut flights);
         let ready = flights.ready(now);
         self.count(&flights);
         ready
     }
 
     /// Removes a finished flight, and releases the slot that it still `holds`, if any.
-    pub(crate) fn leave(&self, flight: &Arc<Flight>, holds: Option<HeldSlot>) -> LeaveResult {
-        let now = self.clock.monotonic();
-        let mut flights = self.flights.lock();
-        if flights.has(flight) {
-            flights.by_key.remove(&flight.key);
-        }
-        match holds {
-            Some(HeldSlot { cause, asked: true }) => flights.slots.leave(cause),
-            Some(HeldSlot { cause, .. }) => flights.slots.leave_unasked(cause),
-            None => {}
-        }
-        flight.reporter.ended();
-        let ready = flights.ready(now);
-        self.count(&flights);
-        LeaveResult {
-            ready,
-            is_wanted_again: flight.is_wanted_again.load(Ordering::Relaxed),
-            is_notified: flight.is_notified.load(Ordering::Relaxed),
-        }
+    pub(crate) fn leave(&self, flight: &Arc<Flight>, holds: Option<HeldSlot>) -> Vec<ReadyFlight> {
+        self.take_ready(|flights| {
+            if flights.has(flight) {
+                flights.by_key.remove(&flight.key);
+            }
+            match holds {
+                Some(HeldSlot { cause, asked: true }) => flights.slots.leave(cause),
+                Some(HeldSlot { cause, .. }) => flights.slots.leave_unasked(cause),
+                None => {}
+            }
+            flight.reporter.ended();
+        })
     }
 
     /// Ends a shard's flights, except those of `term`.
@@ -692,6 +676,15 @@ impl Flight {
         let started = self.replica.applied().revision;
         self.started.store(started, Ordering::Relaxed);
         started
+    }
+
+    /// Returns what the requests since the start of the last attempt need. The key may have changed since.
+    pub(crate) fn unserved_need(&self) -> Option<Need> {
+        if self.is_notified.load(Ordering::Relaxed) {
+            return Some(Need::Newest);
+        }
+        let is_wanted_again = self.is_wanted_again.load(Ordering::Relaxed);
+        is_wanted_again.then_some(Need::IfDue)
     }
 
     pub(crate) fn need(&self) -> Need {

@@ -58,11 +58,7 @@ impl ChangeListener {
             for queue in self.queues.all().values() {
                 queue.gaps.retain(|_| false);
             }
-            let followed = join_all(
-                rules
-                    .upstreams()
-                    .map(|upstream| self.follow_upstream(&rules, upstream)),
-            );
+            let followed = join_all(rules.upstreams().map(|it| self.follow_upstream(&rules, it)));
             tokio::select! {
                 _ = reloaded.changed() => {}
                 () = async {
@@ -101,11 +97,9 @@ impl ChangeListener {
                 has_subscribed.store(true, Ordering::Relaxed);
             }
             let replicas = match &event {
-                UpstreamEvent::Changed(key) => Vec::from_iter(
-                    self.node
-                        .replica_of(key)
-                        .map(|replica| replica.into_owned()),
-                ),
+                UpstreamEvent::Changed(key) => {
+                    Vec::from_iter(self.node.replica_of(key).map(|it| it.into_owned()))
+                }
                 _ => self.node.replicas.held().to_vec(),
             };
             let mut tasks = Vec::with_capacity(replicas.len());
