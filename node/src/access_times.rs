@@ -74,11 +74,11 @@ impl ReadReport {
 #[derive(Default)]
 struct Stripe {
     /// Keys per generation.
-    marked_max: usize,
+    generation_max: usize,
     /// By key hash.
-    marked: HashMap<u64, PackedAccess>,
-    /// The previous generation, dropped when `marked` is full.
-    marked_before: HashMap<u64, PackedAccess>,
+    current: HashMap<u64, PackedAccess>,
+    /// The previous generation, dropped when `current` is full.
+    previous: HashMap<u64, PackedAccess>,
     read: PendingReads,
     due: PendingReads,
 }
@@ -137,7 +137,7 @@ impl AccessTimes {
         // A hash table has a power of two of buckets, and fills seven eighths of them.
         let buckets = (bytes_max / (2 * STRIPES * BUCKET_BYTES)).max(8);
         let stripe = || Stripe {
-            marked_max: (1 << buckets.ilog2()) / 8 * 7,
+            generation_max: (1 << buckets.ilog2()) / 8 * 7,
             ..Stripe::default()
         };
         Self {
@@ -154,7 +154,7 @@ impl AccessTimes {
     pub(crate) fn bytes(&self) -> usize {
         let capacity = |stripe: &Mutex<Stripe>| {
             let stripe = stripe.lock();
-            stripe.marked.capacity() + stripe.marked_before.capacity()
+            stripe.current.capacity() + stripe.previous.capacity()
         };
         self.stripes.iter().map(capacity).sum::<usize>() * BUCKET_BYTES * 8 / 7
     }
@@ -196,16 +196,16 @@ impl AccessTimes {
     }
 
     /// Records a local read. Never blocks.
-    pub(crate) fn try_mark(&self, key: KeyHash, at: Millis) {
+    pub(crate) fn try_record(&self, key: KeyHash, at: Millis) {
         match self.stripes[key.stripe()].try_lock() {
-            Some(mut stripe) => _ = stripe.mark(key, at),
+            Some(mut stripe) => _ = stripe.record(key, at),
             None => self.drop_one(),
         }
     }
 
     /// Records a read on another node. May block.
-    pub(crate) fn mark(&self, key: KeyHash, at: Millis) {
-        self.stripes[key.stripe()].lock().mark(key, at);
+    pub(crate) fn record(&self, key: KeyHash, at: Millis) {
+        self.stripes[key.stripe()].lock().record(key, at);
     }
 
     /// Records a local read and queues it for the next report to the leader. Never blocks.
@@ -275,10 +275,10 @@ impl AccessTimes {
         self.stripes.iter().map(|stripe| {
             let stripe = stripe.lock();
             let older = stripe
-                .marked_before
+                .previous
                 .iter()
-                .filter(|(key, _)| !stripe.marked.contains_key(key));
-            let all = stripe.marked.iter().chain(older);
+                .filter(|(key, _)| !stripe.current.contains_key(key));
+            let all = stripe.current.iter().chain(older);
             all.map(|(&key, &read)| (KeyHash(key), Access::from(read).at))
                 .collect()
         })
@@ -300,32 +300,32 @@ impl AccessTimes {
 
 impl Stripe {
     fn access(&self, key: KeyHash) -> Option<Access> {
-        let known = self.marked.get(&key.0);
-        Some((*known.or_else(|| self.marked_before.get(&key.0))?).into())
+        let known = self.current.get(&key.0);
+        Some((*known.or_else(|| self.previous.get(&key.0))?).into())
     }
 
     /// Records a read, and returns whether the key is known to be in the next report.
-    fn mark(&mut self, key: KeyHash, at: Millis) -> bool {
-        if let Some(known) = self.marked.get_mut(&key.0) {
+    fn record(&mut self, key: KeyHash, at: Millis) -> bool {
+        if let Some(known) = self.current.get_mut(&key.0) {
             let queued = known.0 & QUEUED;
             *known = Access::from(*known).and_read(at).into();
             known.0 |= queued;
             return queued != 0;
         }
-        let access = match self.marked_before.get(&key.0) {
+        let access = match self.previous.get(&key.0) {
             Some(&known) => Access::from(known).and_read(at),
             None => Access { at, interval: None },
         };
-        if self.marked.len() >= self.marked_max {
-            self.marked_before = std::mem::take(&mut self.marked);
+        if self.current.len() >= self.generation_max {
+            self.previous = std::mem::take(&mut self.current);
         }
-        self.marked.insert(key.0, access.into());
+        self.current.insert(key.0, access.into());
         false
     }
 
     /// Returns false if the key does not fit in the next report.
     fn report(&mut self, hashed: KeyHash, key: &[u8], due: bool, at: Millis) -> bool {
-        let is_queued = self.mark(hashed, at);
+        let is_queued = self.record(hashed, at);
         if due {
             return self.due.insert_copy(key, at);
         }
@@ -333,7 +333,7 @@ impl Stripe {
             return true;
         }
         let is_kept = self.read.insert_copy(key, at);
-        if is_kept && let Some(known) = self.marked.get_mut(&hashed.0) {
+        if is_kept && let Some(known) = self.current.get_mut(&hashed.0) {
             known.0 |= QUEUED;
         }
         is_kept
@@ -343,9 +343,9 @@ impl Stripe {
     fn take_reads(&mut self, reads: &mut Vec<(Key, Millis)>) {
         for (key, queued_at) in self.read.0.drain() {
             let hashed = KeyHash::of(&key).0;
-            let known = self.marked.get_mut(&hashed);
+            let known = self.current.get_mut(&hashed);
             let at = known
-                .or_else(|| self.marked_before.get_mut(&hashed))
+                .or_else(|| self.previous.get_mut(&hashed))
                 .map_or(0, |known| {
                     known.0 &= !QUEUED;
                     Access::from(*known).at
@@ -392,34 +392,34 @@ mod tests {
 
     #[test]
     fn reads_deduplicate_per_tick_and_due_flag() {
-        let marks = AccessTimes::new(BYTES_MAX);
-        assert!(!marks.is_repeated(hashed(1), false));
-        assert!(marks.is_repeated(hashed(1), false));
-        assert!(!marks.is_repeated(hashed(1), true));
-        assert!(marks.is_repeated(hashed(1), true));
-        marks.tick();
-        assert!(!marks.is_repeated(hashed(1), true));
+        let times = AccessTimes::new(BYTES_MAX);
+        assert!(!times.is_repeated(hashed(1), false));
+        assert!(times.is_repeated(hashed(1), false));
+        assert!(!times.is_repeated(hashed(1), true));
+        assert!(times.is_repeated(hashed(1), true));
+        times.tick();
+        assert!(!times.is_repeated(hashed(1), true));
     }
 
     #[test]
     fn latest_read_wins_in_any_order() {
-        let marks = AccessTimes::new(BYTES_MAX);
-        assert_eq!(marks.read_at(&1usize.to_be_bytes()), None);
-        marks.try_mark(hashed(1), 2_000);
-        marks.mark(hashed(1), 1_000);
-        assert_eq!(marks.read_at(&1usize.to_be_bytes()), Some(2_000));
-        marks.try_report(hashed(2), &2usize.to_be_bytes(), false, 3_000);
-        let mut all: Vec<_> = marks.all().flatten().map(|(_, at)| at).collect();
+        let times = AccessTimes::new(BYTES_MAX);
+        assert_eq!(times.read_at(&1usize.to_be_bytes()), None);
+        times.try_record(hashed(1), 2_000);
+        times.record(hashed(1), 1_000);
+        assert_eq!(times.read_at(&1usize.to_be_bytes()), Some(2_000));
+        times.try_report(hashed(2), &2usize.to_be_bytes(), false, 3_000);
+        let mut all: Vec<_> = times.all().flatten().map(|(_, at)| at).collect();
         all.sort_unstable();
         assert_eq!(all, [2_000, 3_000]);
     }
 
     #[test]
     fn interval_follows_separate_reads_only() {
-        let marks = AccessTimes::new(BYTES_MAX);
+        let times = AccessTimes::new(BYTES_MAX);
         let after = |at: Millis| {
-            marks.mark(hashed(1), 1_800_000_000_000 + at);
-            marks.access(hashed(1)).unwrap().interval
+            times.record(hashed(1), 1_800_000_000_000 + at);
+            times.access(hashed(1)).unwrap().interval
         };
         assert_eq!([0, 5].map(after), [None, None]);
         assert_eq!(
@@ -430,73 +430,73 @@ mod tests {
 
     #[test]
     fn invalidated_key_is_reported_despite_recent_read() {
-        let marks = AccessTimes::new(BYTES_MAX);
+        let times = AccessTimes::new(BYTES_MAX);
         let key = 1usize.to_be_bytes();
-        assert!(!marks.is_repeated(hashed(1), true));
-        marks.try_report(hashed(1), &key, true, 1);
-        assert_eq!(marks.take_report(false).due.len(), 1);
-        assert!(marks.is_repeated(hashed(1), true));
-        marks.report_due(&key, 2);
-        assert_eq!(marks.take_report(false).due.len(), 1);
+        assert!(!times.is_repeated(hashed(1), true));
+        times.try_report(hashed(1), &key, true, 1);
+        assert_eq!(times.take_report(false).due.len(), 1);
+        assert!(times.is_repeated(hashed(1), true));
+        times.report_due(&key, 2);
+        assert_eq!(times.take_report(false).due.len(), 1);
     }
 
     #[test]
     fn each_report_has_a_keys_last_read() {
         // Other keys push this one into the older generation, and then out of the table.
         for others in [0, BYTES_MAX / 32, BYTES_MAX / 4] {
-            let (marks, key) = (AccessTimes::new(BYTES_MAX), usize::MAX.to_be_bytes());
-            let read = |at| marks.try_report(hashed(usize::MAX), &key, false, at);
+            let (times, key) = (AccessTimes::new(BYTES_MAX), usize::MAX.to_be_bytes());
+            let read = |at| times.try_report(hashed(usize::MAX), &key, false, at);
             for start in [1_000, 2_000] {
                 read(start);
-                (0..others).for_each(|n| marks.mark(hashed(start as usize * others + n), 1));
+                (0..others).for_each(|n| times.record(hashed(start as usize * others + n), 1));
                 read(start + 100);
                 read(start + 200);
                 let expected = (own_key(&key).unwrap(), start + 200);
-                assert_eq!(marks.take_report(true).read, [expected], "{others}");
-                assert!(marks.take_report(true).is_empty());
+                assert_eq!(times.take_report(true).read, [expected], "{others}");
+                assert!(times.take_report(true).is_empty());
             }
         }
     }
 
     #[test]
     fn access_times_are_bounded_and_keep_newest() {
-        let marks = AccessTimes::new(BYTES_MAX);
+        let times = AccessTimes::new(BYTES_MAX);
         let many = BYTES_MAX / 4;
-        (0..many).for_each(|n| marks.mark(hashed(n), 1));
-        assert!((BYTES_MAX / 4..=BYTES_MAX).contains(&marks.bytes()));
-        assert!((many - 1000..many).all(|n| marks.read_at(&n.to_be_bytes()).is_some()));
-        assert!(marks.read_at(&0usize.to_be_bytes()).is_none());
+        (0..many).for_each(|n| times.record(hashed(n), 1));
+        assert!((BYTES_MAX / 4..=BYTES_MAX).contains(&times.bytes()));
+        assert!((many - 1000..many).all(|n| times.read_at(&n.to_be_bytes()).is_some()));
+        assert!(times.read_at(&0usize.to_be_bytes()).is_none());
     }
 
     #[test]
     fn reports_are_bounded_deduplicated_and_due_ones_come_sooner() {
-        let marks = AccessTimes::new(BYTES_MAX);
+        let times = AccessTimes::new(BYTES_MAX);
         for n in 0..3 * STRIPES * REPORTED_MAX {
             let key = n.to_be_bytes();
-            marks.try_report(KeyHash::of(&key), &key, false, 1);
-            marks.try_report(KeyHash::of(&key), &key, n % 2 == 0, 1);
+            times.try_report(KeyHash::of(&key), &key, false, 1);
+            times.try_report(KeyHash::of(&key), &key, n % 2 == 0, 1);
         }
-        assert!(marks.dropped() > 0);
-        let soon = marks.take_report(false);
+        assert!(times.dropped() > 0);
+        let soon = times.take_report(false);
         assert!(
             soon.read.is_empty()
                 && !soon.due.is_empty()
                 && soon.due.len() <= STRIPES * REPORTED_MAX
         );
-        let all = marks.take_report(true);
+        let all = times.take_report(true);
         assert!(all.due.is_empty() && all.read.len() <= STRIPES * REPORTED_MAX);
         let unique: HashMap<_, _> = all.read.iter().cloned().collect();
         assert_eq!(unique.len(), all.read.len());
-        assert!(marks.take_report(true).read.is_empty());
-        marks.put_back(ReadReport {
+        assert!(times.take_report(true).read.is_empty());
+        times.put_back(ReadReport {
             read: all.read.clone(),
             due: soon.due,
         });
-        marks.put_back(ReadReport {
+        times.put_back(ReadReport {
             read: all.read,
             due: Vec::new(),
         });
-        let again = marks.take_report(true);
+        let again = times.take_report(true);
         assert_eq!(
             (again.read.len(), again.due.is_empty()),
             (unique.len(), false)

@@ -149,8 +149,8 @@ impl PeerServer {
             return Err(Status::unavailable("this node is not the shard's leader"));
         }
         let reads = self.refresher.reads();
-        reads.hear_marks(replica.shard(), &read_before, &read_before_at_ms);
-        reads.reads_reported(report);
+        reads.receive_access_times(replica.shard(), &read_before, &read_before_at_ms);
+        reads.receive_report(report);
         Ok(Response::new(ReportReadsResponse {
             header: Some(replica.reply()),
             policy_hash: self.refresher.context().current_rules().hash(),

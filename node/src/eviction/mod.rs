@@ -30,7 +30,7 @@ use crate::{
 
 /// The limits are checked this often while there are writes, and a shard signals those at most this often.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Without writes, the disk capacity can still shrink, a count can finish, or a rest can end.
+/// Without writes, the disk capacity can still shrink, a count can finish, or a backoff can end.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Eviction frees space down to this share of the level at which it starts.
 const TARGET_PERCENT: u64 = 95;
@@ -40,10 +40,10 @@ const QUOTA_START_PERCENT: u64 = 95;
 /// capacity would leave upstreams uncached while the disk still has room.
 const KEPT_PERCENT: u64 = 10;
 /// After a round that found too little, the next waits for this multiple of its duration…
-const REST_FACTOR: u32 = 100;
-const REST_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_FACTOR: u32 = 100;
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// …or until usage has grown by this share of the limit.
-const REST_GROWTH_PERCENT: u64 = 2;
+const BACKOFF_GROWTH_PERCENT: u64 = 2;
 /// With placement, the time until the reports show what the other leaders have evicted.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
@@ -90,7 +90,7 @@ struct Fill {
 
 /// The pause after a round that found too little to evict, which keeps a cache full of client
 /// values from being scanned over and over.
-struct Rest {
+struct Backoff {
     until: Duration,
     /// The lowest usage since the round.
     used: u64,
@@ -104,7 +104,7 @@ struct LimitEnforcer<'a> {
     fetches: &'a dyn FetchStatus,
     rules: Arc<Rules>,
     quotas: Option<Arc<Quotas>>,
-    rests: HashMap<LimitScope, Rest>,
+    backoffs: HashMap<LimitScope, Backoff>,
     /// Until when each policy's usage may still count entries that other leaders have evicted.
     outdated_until: HashMap<Limit, Duration>,
 }
@@ -187,7 +187,7 @@ impl<'a> LimitEnforcer<'a> {
             fetches,
             rules,
             quotas,
-            rests: HashMap::new(),
+            backoffs: HashMap::new(),
             outdated_until: HashMap::new(),
         }
     }
@@ -253,15 +253,15 @@ impl<'a> LimitEnforcer<'a> {
             return;
         };
         if fill.used <= fill.start {
-            self.rests.remove(&scope);
+            self.backoffs.remove(&scope);
             return;
         }
         let began = self.evictor.clock.monotonic();
         let revisions = led.iter().map(|replica| replica.applied().revision).sum();
-        if let Some(rest) = self.rests.get_mut(&scope) {
-            rest.used = rest.used.min(fill.used);
-            let has_grown = fill.used - rest.used > percent(fill.start, REST_GROWTH_PERCENT);
-            if !has_grown && (began < rest.until || revisions == rest.revisions) {
+        if let Some(backoff) = self.backoffs.get_mut(&scope) {
+            backoff.used = backoff.used.min(fill.used);
+            let has_grown = fill.used - backoff.used > percent(fill.start, BACKOFF_GROWTH_PERCENT);
+            if !has_grown && (began < backoff.until || revisions == backoff.revisions) {
                 return;
             }
         }
@@ -285,22 +285,22 @@ impl<'a> LimitEnforcer<'a> {
         }
         let round = EvictionRound::new(self.evictor, self.fetches, &self.rules, limit, led);
         match round.run(bytes, kept_bytes).await {
-            Ok(true) => _ = self.rests.remove(&scope),
+            Ok(true) => _ = self.backoffs.remove(&scope),
             Ok(false) => {
                 let now = self.evictor.clock.monotonic();
-                let rest = Rest {
-                    until: now + REST_MIN.max(now.saturating_sub(began) * REST_FACTOR),
+                let backoff = Backoff {
+                    until: now + BACKOFF_MIN.max(now.saturating_sub(began) * BACKOFF_FACTOR),
                     used: fill.used,
                     revisions,
                 };
-                self.rests.insert(scope, rest);
+                self.backoffs.insert(scope, backoff);
             }
             Err(error) if led.iter().any(|replica| replica.leads().is_none()) => {
                 tracing::debug!(%error, "eviction stopped because leadership changed");
             }
             Err(error) => {
                 tracing::warn!(%error, limit = limit.name(), "cannot evict entries; retrying");
-                tokio::time::sleep(REST_MIN).await;
+                tokio::time::sleep(BACKOFF_MIN).await;
             }
         }
     }

@@ -52,7 +52,7 @@ impl UpstreamStats<'_> {
                 let is_held = held_until(self.node, self.queues, &backlog.upstream).is_some();
                 let mut calls = queue.gate.calls();
                 let total = calls.total(now);
-                let usual = queue.usual_fetch();
+                let usual = queue.average_latency();
                 v1::UpstreamAtNode {
                     upstream: backlog.upstream,
                     node: node.clone(),

@@ -177,7 +177,7 @@ impl Evaluator {
         view.directives()
             .is_some_and(|stored| directives::must_revalidate(&stored, policy))
             && view.failure().is_none()
-            && self.refresher.breakers().left_alone(key, policy).is_none()
+            && self.refresher.breakers().restriction(key, policy).is_none()
     }
 
     /// Returns the upstream status of a key that has a value. `due` means past its refresh point.
@@ -192,7 +192,7 @@ impl Evaluator {
                 upstream: &policy.upstream,
                 refreshing: due && self.refresher.is_refreshing(key, policy),
                 failure: due
-                    .then(|| self.refresher.breakers().left_alone(key, policy))
+                    .then(|| self.refresher.breakers().restriction(key, policy))
                     .flatten(),
             },
             None => UpstreamStatus::default(),

@@ -168,7 +168,7 @@ impl KeyRead<'_> {
             Wait::SoftTimeout(live, permit) => self.wait_soft_timeout(live, policy, permit).await,
             Wait::Refetch(live) => {
                 let required = FetchRequirement {
-                    need: Need::Anew,
+                    need: Need::Revalidation,
                     known: live,
                     falls_back: false,
                 };
@@ -212,7 +212,7 @@ impl KeyRead<'_> {
         policy: &Policy,
     ) -> Result<WaitOutcome, Error> {
         let required = FetchRequirement {
-            need: Need::Anew,
+            need: Need::Revalidation,
             falls_back: live.is_some(),
             known: live,
         };
@@ -381,7 +381,7 @@ impl KeyRead<'_> {
                 let fallback = self.on_failure(policy, required, fenced, false, began);
                 return fallback.await;
             }
-            need = Need::Anew;
+            need = Need::Revalidation;
         }
         Ok(WaitOutcome::Absent)
     }
@@ -417,7 +417,7 @@ impl KeyRead<'_> {
             need = if is_committing || is_retry {
                 Need::Newest
             } else {
-                Need::Anew
+                Need::Revalidation
             };
             is_retry = true;
         }

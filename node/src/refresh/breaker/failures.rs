@@ -121,8 +121,8 @@ impl FailureTracker {
         let known = self
             .published
             .read(key)
-            .filter(|held| held.of == of)
-            .map(|held| held.failure);
+            .filter(|entry| entry.of == of)
+            .map(|entry| entry.failure);
         let logged = view.and_then(View::failure).map(Failure::from);
         [logged, known]
             .into_iter()
@@ -133,18 +133,18 @@ impl FailureTracker {
     /// Returns whether an explicit refresh of the value may have failed. The log does not say which
     /// kind of fetch failed, so any failure under another leader counts.
     pub(crate) fn owes_full_fetch(&self, key: &Key, view: &View) -> bool {
-        let own = self.known.lock().failures.get(key).map(|(held, _)| *held);
+        let own = self.known.lock().failures.get(key).map(|(entry, _)| *entry);
         let logged = view.failure().map(Failure::from);
         match own {
-            Some(held) if held.of == Some(ValueIdentity::from(view)) => {
-                held.owes_full_fetch
-                    || logged.is_some_and(|logged| logged.count > held.failure.count)
+            Some(entry) if entry.of == Some(ValueIdentity::from(view)) => {
+                entry.owes_full_fetch
+                    || logged.is_some_and(|logged| logged.count > entry.failure.count)
             }
             // Failures after the value has expired name no value, and are not logged.
-            Some(held)
-                if held.of.is_none() && view.timeline().expires_at() <= held.failure.at_ms =>
+            Some(entry)
+                if entry.of.is_none() && view.timeline().expires_at() <= entry.failure.at_ms =>
             {
-                held.owes_full_fetch
+                entry.owes_full_fetch
             }
             _ => logged.is_some(),
         }
@@ -152,8 +152,8 @@ impl FailureTracker {
 
     /// Records that an explicit refresh is among the key's failures. Call it after each [`note`](Self::note).
     pub(crate) fn owe_full_fetch(&self, key: &Key) {
-        if let Some((held, _)) = self.known.lock().failures.get_mut(key) {
-            held.owes_full_fetch = true;
+        if let Some((entry, _)) = self.known.lock().failures.get_mut(key) {
+            entry.owes_full_fetch = true;
         }
     }
 
@@ -172,7 +172,7 @@ impl FailureTracker {
 
     /// Records a failure of a key without a value.
     pub(crate) fn remember(&self, key: &Key, failure: Failure) {
-        let held = FailureEntry {
+        let entry = FailureEntry {
             failure,
             of: None,
             expires_at: None,
@@ -180,7 +180,7 @@ impl FailureTracker {
             owes_full_fetch: true,
         };
         if let Some(key) = own_key(key) {
-            self.hold(&key, held);
+            self.insert(&key, entry);
         }
     }
 
@@ -213,8 +213,8 @@ impl FailureTracker {
         } else {
             policy.error_ttl
         };
-        let asked = failed.retry_after.unwrap_or_default();
-        let delay = delay.max(asked.min(policy.retry_cap * RETRY_AFTER_CAPS));
+        let retry_after = failed.retry_after.unwrap_or_default();
+        let delay = delay.max(retry_after.min(policy.retry_cap * RETRY_AFTER_CAPS));
         let failure = Failure {
             class: failed.class,
             status: failed.status,
@@ -222,18 +222,18 @@ impl FailureTracker {
             at_ms: now,
             next_attempt_ms: after(now, millis(delay)),
         };
-        let held = FailureEntry {
+        let entry = FailureEntry {
             failure,
             of: view.map(ValueIdentity::from),
             expires_at: view.map(|view| view.timeline().expires_at()),
             owes_full_fetch: false,
         };
-        self.hold(key, held);
-        let is_news =
+        self.insert(key, entry);
+        let is_notable =
             count.is_power_of_two() || before.is_none_or(|before| before.class != failed.class);
         RecordedFailure {
             failure,
-            is_logged: view.is_some() && is_news,
+            is_logged: view.is_some() && is_notable,
         }
     }
 
@@ -264,11 +264,11 @@ impl FailureTracker {
     /// ago. `stored` is the key's present entry. Returns whether it did.
     pub(crate) fn drop_outdated_end(&self, key: &Key, stored: Option<&View>, now: Millis) -> bool {
         let mut known = self.known.lock();
-        let Some(held) = known.failures.get(key).map(|(held, _)| *held) else {
+        let Some(entry) = known.failures.get(key).map(|(entry, _)| *entry) else {
             return false;
         };
-        let is_outdated = held.expires_at.is_some_and(|end| match stored {
-            Some(view) if held.of != Some(ValueIdentity::from(view)) => true,
+        let is_outdated = entry.expires_at.is_some_and(|end| match stored {
+            Some(view) if entry.of != Some(ValueIdentity::from(view)) => true,
             None if now < end => true,
             _ => now >= after(end, EXPIRED_REPORTED_FOR_MS),
         });
@@ -279,7 +279,7 @@ impl FailureTracker {
     }
 
     /// Records the new expiry of a value that cannot be refreshed. The lock-free copy does not need it.
-    pub(crate) fn extended(&self, key: &Key, expires_at: Millis) {
+    pub(crate) fn set_expiry(&self, key: &Key, expires_at: Millis) {
         self.known.lock().move_end(key, Some(expires_at));
     }
 
@@ -293,10 +293,10 @@ impl FailureTracker {
         self.known.lock()
     }
 
-    fn hold(&self, key: &Key, held: FailureEntry) {
+    fn insert(&self, key: &Key, entry: FailureEntry) {
         let mut known = self.known.lock();
         // Publish before the old guard is dropped, so that readers always find one of the two.
-        known.insert(key, held, self.published.post(key, held), self.keys_max);
+        known.insert(key, entry, self.published.post(key, entry), self.keys_max);
     }
 }
 
@@ -329,7 +329,7 @@ impl FailureIndex {
     fn insert(
         &mut self,
         key: &Key,
-        held: FailureEntry,
+        entry: FailureEntry,
         guard: StatusGuard<FailureEntry>,
         keys_max: usize,
     ) {
@@ -339,23 +339,23 @@ impl FailureIndex {
         {
             self.remove(&soonest);
         }
-        if let Some(end) = held.expires_at {
+        if let Some(end) = entry.expires_at {
             self.by_end.insert((end, key.clone()));
         }
-        let attempt = (held.failure.next_attempt_ms, key.clone());
-        if held.of.is_some() {
+        let attempt = (entry.failure.next_attempt_ms, key.clone());
+        if entry.of.is_some() {
             self.pending_retries.insert(attempt.clone());
         }
         self.by_next_attempt.insert(attempt);
-        self.failures.insert(key.clone(), (held, guard));
+        self.failures.insert(key.clone(), (entry, guard));
     }
 
     fn remove(&mut self, key: &Key) {
-        if let Some((held, _)) = self.failures.remove(key) {
-            let attempt = (held.failure.next_attempt_ms, key.clone());
+        if let Some((entry, _)) = self.failures.remove(key) {
+            let attempt = (entry.failure.next_attempt_ms, key.clone());
             self.by_next_attempt.remove(&attempt);
             self.pending_retries.remove(&attempt);
-            if let Some(end) = held.expires_at {
+            if let Some(end) = entry.expires_at {
                 self.by_end.remove(&(end, key.clone()));
             }
         }
@@ -363,10 +363,10 @@ impl FailureIndex {
 
     /// Changes or clears the expiry of a failure that has one.
     fn move_end(&mut self, key: &Key, to: Option<Millis>) {
-        if let Some((held, _)) = self.failures.get_mut(key)
-            && let Some(from) = held.expires_at
+        if let Some((entry, _)) = self.failures.get_mut(key)
+            && let Some(from) = entry.expires_at
         {
-            held.expires_at = to;
+            entry.expires_at = to;
             self.by_end.remove(&(from, key.clone()));
             self.by_end.extend(to.map(|end| (end, key.clone())));
         }
@@ -416,8 +416,8 @@ mod tests {
     fn a_failure_is_logged_on_the_first_on_each_doubling_and_on_a_change_of_class() {
         let (failures, policy, record) = (FailureTracker::default(), policy(), value(7));
         let logged = |failed: &FetchFailed| {
-            let noted = failures.note(&key(0), Some(&record), &policy, failed, 0, 1.0);
-            noted.is_logged.then_some(noted.failure.count)
+            let recorded = failures.note(&key(0), Some(&record), &policy, failed, 0, 1.0);
+            recorded.is_logged.then_some(recorded.failure.count)
         };
         let counts: Vec<_> = (0..20).filter_map(|_| logged(&REFUSED)).collect();
         assert_eq!(counts, [1, 2, 4, 8, 16]);
@@ -442,8 +442,8 @@ mod tests {
         let failures = FailureTracker::default();
         assert!(failures.backoff(&key(0), Some(&record), 8_999).is_some());
         assert!(failures.backoff(&key(0), Some(&record), 9_000).is_none());
-        let noted = fail(&failures, 0, Some(&record), 9_000);
-        assert_eq!((noted.failure.count, noted.is_logged), (9, false));
+        let recorded = fail(&failures, 0, Some(&record), 9_000);
+        assert_eq!((recorded.failure.count, recorded.is_logged), (9, false));
         assert!(failures.backoff(&key(0), Some(&record), 9_001).is_some());
     }
 
@@ -475,8 +475,8 @@ mod tests {
         let (failures, policy, record) = (FailureTracker::default(), policy(), value(7));
         let next = |retry_after| {
             let failed = status(503, retry_after);
-            let noted = failures.note(&key(0), Some(&record), &policy, &failed, 0, 1.0);
-            noted.failure.next_attempt_ms
+            let recorded = failures.note(&key(0), Some(&record), &policy, &failed, 0, 1.0);
+            recorded.failure.next_attempt_ms
         };
         assert_eq!(next(None), 3_000);
         assert_eq!(next(Some(20)), 20_000);
@@ -487,12 +487,15 @@ mod tests {
     #[test]
     fn without_an_entry_a_failure_is_never_logged_and_holds_for_error_ttl() {
         let failures = FailureTracker::default();
-        let noted = fail(&failures, 0, None, 5_000);
+        let recorded = fail(&failures, 0, None, 5_000);
         assert_eq!(
-            (noted.failure.next_attempt_ms, noted.is_logged),
+            (recorded.failure.next_attempt_ms, recorded.is_logged),
             (6_000, false)
         );
-        assert_eq!(failures.backoff(&key(0), None, 5_999), Some(noted.failure));
+        assert_eq!(
+            failures.backoff(&key(0), None, 5_999),
+            Some(recorded.failure)
+        );
         assert_eq!(failures.backoff(&key(0), None, 6_000), None);
         // A value came by another way: its refresh did not fail.
         assert_eq!(failures.backoff(&key(0), Some(&value(7)), 5_999), None);
@@ -504,15 +507,15 @@ mod tests {
         let note = || failures.note_unstored(&key(0), FailureClass::TooLarge, 5_000);
         assert_eq!([note().count, note().count], [1, 2]);
         assert_eq!(failures.backoff(&key(0), None, 5_000), None);
-        let told = |now| failures.absent(&key(0), now).map(|failure| failure.class);
-        assert_eq!(told(5_000), Some(FailureClass::TooLarge));
+        let class_at = |now| failures.absent(&key(0), now).map(|failure| failure.class);
+        assert_eq!(class_at(5_000), Some(FailureClass::TooLarge));
         assert_eq!(
-            told(5_000 + ABSENT_REPORTED_FOR_MS),
+            class_at(5_000 + ABSENT_REPORTED_FOR_MS),
             None,
             "it may be different"
         );
         failures.forget(&key(0));
-        assert_eq!(told(5_000), None);
+        assert_eq!(class_at(5_000), None);
     }
 
     #[test]
@@ -526,8 +529,8 @@ mod tests {
             })
         };
         let note = |record: &View| {
-            let noted = fail(&failures, 0, Some(record), 0);
-            noted.failure.count
+            let recorded = fail(&failures, 0, Some(record), 0);
+            recorded.failure.count
         };
         assert_eq!([note(&fetched(1_000)), note(&fetched(1_000))], [1, 2]);
         assert_eq!(
@@ -570,7 +573,7 @@ mod tests {
         assert_eq!(failures.first_end(), Some(8_000));
         failures.forget(&key(2));
         assert_eq!(failures.first_end(), Some(9_000));
-        failures.extended(&key(3), 50_000);
+        failures.set_expiry(&key(3), 50_000);
         assert_eq!(failures.first_end(), Some(10_000));
     }
 

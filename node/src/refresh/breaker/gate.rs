@@ -88,7 +88,7 @@ impl BreakerPermit<'_> {
         let settings = self.gate.breaker()?;
         let failed = failed.is_some_and(indicates_outage);
         let mut breaker = self.gate.breaker.lock();
-        breaker.called(self.attempt?, failed, &settings, now)
+        breaker.record(self.attempt?, failed, &settings, now)
     }
 }
 
@@ -148,7 +148,7 @@ impl UpstreamGate {
     }
 
     /// Like `suspended`, but also returns a failure while the breaker is half open.
-    pub(crate) fn left_alone(&self, record: &UpstreamRecord, now: Millis) -> Option<Failure> {
+    pub(crate) fn restriction(&self, record: &UpstreamRecord, now: Millis) -> Option<Failure> {
         match self.state(Some(record), now) {
             GateState::HalfOpen => Some(refused(Some(record), now, now)),
             _ => self.suspended(Some(record), now),
@@ -246,15 +246,15 @@ impl UpstreamGate {
             retry_after: failed.retry_after.max(backoff),
             ..*failed
         };
-        let noted = self.failures.note(key, view, policy, &failed, now, random);
+        let recorded = self.failures.note(key, view, policy, &failed, now, random);
         RecordedFailure {
-            is_logged: noted.is_logged && self.logged.lock().may_log(now),
-            ..noted
+            is_logged: recorded.is_logged && self.logged.lock().may_log(now),
+            ..recorded
         }
     }
 
     /// Records, on a follower, the leader's outcome for a key without a value.
-    pub(crate) fn heard(&self, key: &Key, outcome: &FetchOutcome, now: Millis) {
+    pub(crate) fn record_leader_outcome(&self, key: &Key, outcome: &FetchOutcome, now: Millis) {
         match outcome {
             // Every waiter of one fetch gets this outcome, so only the leader knows the real count.
             FetchOutcome::Unstored { class, .. } if *class != FailureClass::Unspecified => self
@@ -274,7 +274,7 @@ impl UpstreamGate {
     /// If a failure may be written to the node's log, returns how many were suppressed before it.
     pub(crate) fn may_warn(&self, now: Millis) -> Option<u32> {
         let mut warned = self.warned.lock();
-        let suppressed = warned.over();
+        let suppressed = warned.suppressed();
         warned.may_log(now).then_some(suppressed)
     }
 
@@ -309,7 +309,7 @@ fn refused(record: Option<&UpstreamRecord>, now: Millis, next_attempt_ms: Millis
 
 impl LogRateLimiter {
     /// Returns how many failures exceeded the limit in the counted second.
-    fn over(&self) -> u32 {
+    fn suppressed(&self) -> u32 {
         self.count.saturating_sub(LOGGED_PER_SECOND)
     }
 
@@ -367,7 +367,7 @@ mod tests {
             started: 7,
             class: FailureClass::TooLarge,
         };
-        (0..100).for_each(|_| gate.heard(&key, &unstored, 5_000));
+        (0..100).for_each(|_| gate.record_leader_outcome(&key, &unstored, 5_000));
         let warned = gate.failures.absent(&key, 5_000).unwrap();
         assert_eq!((warned.class, warned.count), (FailureClass::TooLarge, 1));
         drop(key);

@@ -205,7 +205,7 @@ impl Breaker {
     }
 
     /// Records the result of a call and returns the verdict that it leads to.
-    pub(crate) fn called(
+    pub(crate) fn record(
         &mut self,
         attempt: AdmittedCall,
         failed: bool,
@@ -345,7 +345,7 @@ mod tests {
     fn call(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<BreakerVerdict> {
         let probes = ProbeCounter::default();
         let attempt = breaker.admit(KeyHash(key), false, None, &probes, &SETTINGS, now);
-        breaker.called(attempt.unwrap(), failed, &SETTINGS, now)
+        breaker.record(attempt.unwrap(), failed, &SETTINGS, now)
     }
 
     fn outage(probe_at_ms: Millis) -> UpstreamRecord {
@@ -368,7 +368,7 @@ mod tests {
 
     fn probe(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<BreakerVerdict> {
         let attempt = admit(breaker, key, &ProbeCounter::default(), now).unwrap();
-        breaker.called(attempt, failed, &SETTINGS, now)
+        breaker.record(attempt, failed, &SETTINGS, now)
     }
 
     #[test]
@@ -433,7 +433,7 @@ mod tests {
             assert_eq!(probe(&mut breaker, key, false, PROBE_AT), None);
         }
         breaker.restart();
-        assert_eq!(breaker.called(in_flight, true, &SETTINGS, PROBE_AT), None);
+        assert_eq!(breaker.record(in_flight, true, &SETTINGS, PROBE_AT), None);
         let verdicts = [3, 4, 5].map(|key| probe(&mut breaker, key, false, PROBE_AT));
         assert_eq!(verdicts, [None, None, Some(BreakerVerdict::Closes)]);
     }
@@ -493,7 +493,7 @@ mod tests {
     fn late_probe_failure_does_not_reopen_breaker() {
         let mut breaker = Breaker::default();
         let begun = admit(&breaker, 0, &ProbeCounter::default(), PROBE_AT).unwrap();
-        let mut ended = |failed| breaker.called(begun, failed, &SETTINGS, 1_000);
+        let mut ended = |failed| breaker.record(begun, failed, &SETTINGS, 1_000);
         let answered = [ended(false), ended(false), ended(false)];
         assert_eq!(answered, [None, None, Some(BreakerVerdict::Closes)]);
         assert_eq!(ended(true), None);
@@ -507,13 +507,13 @@ mod tests {
             probe_at_ms,
             ..Default::default()
         };
-        let standing = |record: UpstreamRecord| GateState::of_breaker(Some(&record), 1_000);
+        let state = |record: UpstreamRecord| GateState::of_breaker(Some(&record), 1_000);
         assert_eq!(GateState::of_breaker(None, 1_000), GateState::Closed);
-        assert_eq!(standing(record(true, 0)), GateState::Closed);
+        assert_eq!(state(record(true, 0)), GateState::Closed);
         let open = GateState::Open { until: 1_001 };
-        assert_eq!(standing(record(false, 1_001)), open);
-        assert_eq!(standing(record(true, 1_001)), open);
-        assert_eq!(standing(record(false, 1_000)), GateState::HalfOpen);
+        assert_eq!(state(record(false, 1_001)), open);
+        assert_eq!(state(record(true, 1_001)), open);
+        assert_eq!(state(record(false, 1_000)), GateState::HalfOpen);
     }
 
     #[test]

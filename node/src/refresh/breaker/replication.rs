@@ -76,13 +76,13 @@ impl Breakers {
     }
 
     /// Returns a failure if the key's upstream is paused, or its breaker is open or half open.
-    pub(crate) fn left_alone(&self, key: &Key, policy: &Policy) -> Option<Failure> {
+    pub(crate) fn restriction(&self, key: &Key, policy: &Policy) -> Option<Failure> {
         let replica = &self.node.replica_or_first(key)?;
         let record = self.upstream_record(replica, &policy.upstream)?;
         self.queues
             .get(&policy.upstream)
             .gate
-            .left_alone(&record, replica.now())
+            .restriction(&record, replica.now())
     }
 
     /// Returns why a key has no value, as far as this node knows: its last fetch failed, or its
@@ -92,7 +92,7 @@ impl Breakers {
         let queues = self.queues.all();
         let queue = queues.get(&*policy.upstream);
         let own = queue.and_then(|queue| queue.gate.failures.absent(key, now));
-        let failures = own.into_iter().chain(self.left_alone(key, policy));
+        let failures = own.into_iter().chain(self.restriction(key, policy));
         failures.max_by_key(|failure| failure.next_attempt_ms)
     }
 

@@ -18,7 +18,7 @@ pub(crate) struct ProgressReporter {
 pub(crate) struct FetchWaiter {
     progress: watch::Receiver<FetchProgress>,
     /// The number of updates that this waiter has seen.
-    known: u32,
+    seen: u32,
     /// Declared after `progress`, so that it runs once this waiter no longer counts.
     _on_drop: OnDrop,
 }
@@ -39,7 +39,7 @@ struct FetchProgress {
 
 impl ProgressReporter {
     /// Signals that the upstream call has started.
-    pub(crate) fn called(&self) {
+    pub(crate) fn set_called(&self) {
         self.publish(|progress| {
             progress.updates += 1;
             progress.is_called = true;
@@ -64,8 +64,8 @@ impl ProgressReporter {
         self.publish(|progress| progress.has_ended = true);
     }
 
-    /// Creates a waiter. `then` runs when it is dropped.
-    pub(crate) fn waiter(&self, then: impl FnOnce() + Send + Sync + 'static) -> FetchWaiter {
+    /// Creates a waiter. `on_drop` runs when it is dropped.
+    pub(crate) fn waiter(&self, on_drop: impl FnOnce() + Send + Sync + 'static) -> FetchWaiter {
         // Hold the lock, so that a concurrent update is either in the initial value or sent later.
         let progress = self.progress.lock();
         let channel = self
@@ -73,8 +73,8 @@ impl ProgressReporter {
             .get_or_init(|| watch::Sender::new(progress.clone()));
         FetchWaiter {
             progress: channel.subscribe(),
-            known: 0,
-            _on_drop: OnDrop(Some(Box::new(then))),
+            seen: 0,
+            _on_drop: OnDrop(Some(Box::new(on_drop))),
         }
     }
 
@@ -98,23 +98,23 @@ impl ProgressReporter {
 
 impl FetchWaiter {
     /// Returns the latest outcome and marks it as seen.
-    pub(crate) fn reported(&mut self) -> Option<FetchOutcome> {
+    pub(crate) fn outcome(&mut self) -> Option<FetchOutcome> {
         self.report().map(|report| report.outcome)
     }
 
-    /// Like [`Self::reported`], with the times of the response.
+    /// Like [`Self::outcome`], with the times of the response.
     pub(crate) fn report(&mut self) -> Option<FetchReport> {
         let progress = self.progress.borrow_and_update();
-        self.known = progress.updates;
+        self.seen = progress.updates;
         progress.report.clone()
     }
 
     /// Waits for an unseen update. Returns false if none will come.
-    pub(crate) async fn another(&mut self) -> bool {
-        let (progress, known) = (&mut self.progress, self.known);
+    pub(crate) async fn changed(&mut self) -> bool {
+        let (progress, seen) = (&mut self.progress, self.seen);
         // A waiter may keep the sender alive, so it cannot rely on the channel closing.
-        let news = progress.wait_for(|progress| progress.updates != known || progress.has_ended);
-        news.await.is_ok_and(|progress| progress.updates != known)
+        let update = progress.wait_for(|progress| progress.updates != seen || progress.has_ended);
+        update.await.is_ok_and(|progress| progress.updates != seen)
     }
 
     /// Waits for the end of the fetch.
@@ -135,8 +135,8 @@ impl FetchWaiter {
 
 impl Drop for OnDrop {
     fn drop(&mut self) {
-        if let Some(then) = self.0.take() {
-            then();
+        if let Some(on_drop) = self.0.take() {
+            on_drop();
         }
     }
 }
@@ -149,25 +149,25 @@ mod tests {
     async fn waiter_sees_the_outcome_before_the_end() {
         let reporter = ProgressReporter::default();
         let mut waiter = reporter.waiter(|| {});
-        reporter.called();
-        assert!(waiter.another().await && waiter.is_called());
-        assert_eq!(waiter.reported(), None);
+        reporter.set_called();
+        assert!(waiter.changed().await && waiter.is_called());
+        assert_eq!(waiter.outcome(), None);
         reporter.report(FetchOutcome::Overloaded);
         reporter.ended();
-        assert!(waiter.another().await);
-        assert_eq!(waiter.reported(), Some(FetchOutcome::Overloaded));
-        assert!(!waiter.another().await);
+        assert!(waiter.changed().await);
+        assert_eq!(waiter.outcome(), Some(FetchOutcome::Overloaded));
+        assert!(!waiter.changed().await);
     }
 
     #[tokio::test]
     async fn late_waiter_sees_earlier_progress() {
         let reporter = ProgressReporter::default();
-        reporter.called();
+        reporter.set_called();
         reporter.report(FetchOutcome::Overloaded);
         assert!(!reporter.has_waiters());
         let mut waiter = reporter.waiter(|| {});
         assert!(reporter.has_waiters() && waiter.is_called());
-        assert_eq!(waiter.reported(), Some(FetchOutcome::Overloaded));
+        assert_eq!(waiter.outcome(), Some(FetchOutcome::Overloaded));
         reporter.ended();
         waiter.ended().await;
         drop(waiter);

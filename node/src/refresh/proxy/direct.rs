@@ -61,10 +61,10 @@ impl DirectCalls<'_> {
             return Err(Error::new(reason::OVERLOADED, message).not_applied());
         };
         let began = self.node.clock.monotonic();
-        let (called, causes) =
+        let (result, causes) =
             cause::capture(deadline.limit(Box::pin(http.call_directly(call)))).await;
         let took = self.node.clock.monotonic().saturating_sub(began);
-        let response = called
+        let response = result
             .unwrap_or(Err(FailureClass::Timeout.into()))
             .map_err(|failed| {
                 queue.metrics.called(CallOutcome::Failed(&failed), took);

@@ -34,7 +34,7 @@ pub(crate) struct ReadTracker {
     /// Whether a policy lets values that clients set be evicted, so that their reads matter.
     evicts_client_values: AtomicBool,
     hints: mpsc::Sender<Key>,
-    hinted: Mutex<mpsc::Receiver<Key>>,
+    hint_receiver: Mutex<mpsc::Receiver<Key>>,
     /// By shard, the leader that has received all of this node's access times.
     reported: ArcSwap<HashMap<ShardId, LastReport>>,
 }
@@ -54,7 +54,7 @@ impl ReadTracker {
         flights: &Arc<Flights>,
         scheduler: &Arc<Scheduler>,
     ) -> Self {
-        let (hints, hinted) = mpsc::channel(HINTS);
+        let (hints, hint_receiver) = mpsc::channel(HINTS);
         let evicts_client_values = node.rules.load().policy_set().evicts_client_values().into();
         Self {
             node: node.clone(),
@@ -63,7 +63,7 @@ impl ReadTracker {
             scheduler: scheduler.clone(),
             evicts_client_values,
             hints,
-            hinted: Mutex::new(hinted),
+            hint_receiver: Mutex::new(hint_receiver),
             reported: ArcSwap::default(),
         }
     }
@@ -126,7 +126,7 @@ impl ReadTracker {
             self.access_times.try_report(hashed, key, due, at);
             return;
         }
-        self.access_times.try_mark(hashed, at);
+        self.access_times.try_record(hashed, at);
         if due
             && let Some(key) = own_key(key)
             && self.hints.try_send(key).is_err()
@@ -151,8 +151,8 @@ impl ReadTracker {
     }
 
     pub(super) async fn follow_hints(&self) {
-        let mut hinted = self.hinted.lock().await;
-        while let Some(key) = hinted.recv().await {
+        let mut hint_receiver = self.hint_receiver.lock().await;
+        while let Some(key) = hint_receiver.recv().await {
             self.refresh_on_leader(&key);
         }
     }

@@ -28,7 +28,7 @@ const WITHOUT_UPSTREAMS_EVERY: Duration = Duration::from_millis(100);
 const READ_EVERY: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Access times per message: about 800 KiB.
-const MARKS_MAX: usize = 50_000;
+const TIMES_MAX: usize = 50_000;
 /// Keys per message: a few MiB even with the longest keys.
 const KEYS_MAX: usize = 4_000;
 /// How often a node that has given up a shard tries to send its access times to the leader.
@@ -71,7 +71,7 @@ impl ReadTracker {
     }
 
     /// Handles a follower's report, truncated to the size limit of one message.
-    pub(crate) fn reads_reported(&self, mut report: ReadReport) {
+    pub(crate) fn receive_report(&self, mut report: ReadReport) {
         report.read.truncate(KEYS_MAX);
         report.due.truncate(KEYS_MAX);
         self.apply_report(report);
@@ -80,13 +80,13 @@ impl ReadTracker {
     /// Records reported reads, and refreshes the keys that are due.
     fn apply_report(&self, report: ReadReport) {
         let rules = self.node.rules.load();
-        let hear = |(key, read_at): &(Key, Millis), due: bool| {
+        let apply = |(key, read_at): &(Key, Millis), due: bool| {
             let Some(replica) = self.node.replica_of(key) else {
                 return;
             };
             // A report may be late, and the key refreshed since.
             let read_at = replica.now().min(*read_at);
-            self.access_times.mark(KeyHash::of(key), read_at);
+            self.access_times.record(KeyHash::of(key), read_at);
             // A key that was not due when it was read may have become due in transit.
             if rules
                 .policy(key)
@@ -95,14 +95,14 @@ impl ReadTracker {
                 self.flights.request_refresh(key, FetchCause::Requested);
             }
         };
-        report.read.iter().for_each(|read| hear(read, false));
-        report.due.iter().for_each(|read| hear(read, true));
+        report.read.iter().for_each(|read| apply(read, false));
+        report.due.iter().for_each(|read| apply(read, true));
     }
 
     /// Records another node's access times from before this node led the shard.
-    pub(crate) fn hear_marks(&self, shard: ShardId, hashes: &[u64], read_at: &[Millis]) {
-        let marks = hashes.iter().zip(read_at).take(MARKS_MAX);
-        marks.for_each(|(&hash, &at)| self.access_times.mark(KeyHash(hash), at));
+    pub(crate) fn receive_access_times(&self, shard: ShardId, hashes: &[u64], read_at: &[Millis]) {
+        let times = hashes.iter().zip(read_at).take(TIMES_MAX);
+        times.for_each(|(&hash, &at)| self.access_times.record(KeyHash(hash), at));
         if !hashes.is_empty() {
             self.scheduler.request_rescan(shard);
         }
@@ -159,30 +159,30 @@ impl ReadTracker {
     /// tags, a key's hash does not give its shard, so a leader gets the times of all keys. If it has just
     /// received them for another shard (`is_repeat`), one is enough to mark this shard as reported.
     async fn send_access_times(&self, shard: ShardId, leader: Leader, is_repeat: bool) -> bool {
-        let mut marks: Vec<(KeyHash, Millis)> = Vec::new();
-        for mark in self.access_times.all().flatten() {
-            match self.node.replicas.shard_of_hash(mark.0.0) {
+        let mut times: Vec<(KeyHash, Millis)> = Vec::new();
+        for time in self.access_times.all().flatten() {
+            match self.node.replicas.shard_of_hash(time.0.0) {
                 Some(owner) if owner != shard => {}
-                None if is_repeat && !marks.is_empty() => break,
-                _ => marks.push(mark),
+                None if is_repeat && !times.is_empty() => break,
+                _ => times.push(time),
             }
         }
         // Send at least one message, because the response carries the leader's policy hash.
-        let parts = marks.len().div_ceil(MARKS_MAX).max(1);
-        let mut heard = None;
+        let parts = times.len().div_ceil(TIMES_MAX).max(1);
+        let mut policy_hash = None;
         for part in 0..parts {
-            let marks = marks.chunks(MARKS_MAX).nth(part).unwrap_or_default();
+            let times = times.chunks(TIMES_MAX).nth(part).unwrap_or_default();
             let message = ReportReadsRequest {
-                read_before: marks.iter().map(|(key, _)| key.0).collect(),
-                read_before_at_ms: marks.iter().map(|&(_, at)| at).collect(),
+                read_before: times.iter().map(|(key, _)| key.0).collect(),
+                read_before_at_ms: times.iter().map(|&(_, at)| at).collect(),
                 ..Default::default()
             };
-            heard = self.tell(shard, leader, message).await;
-            if heard.is_none() {
+            policy_hash = self.send(shard, leader, message).await;
+            if policy_hash.is_none() {
                 return false;
             }
         }
-        if let Some(policy_hash) = heard {
+        if let Some(policy_hash) = policy_hash {
             self.remember_report(shard, leader, policy_hash);
         }
         true
@@ -222,13 +222,13 @@ impl ReadTracker {
         match route.leader() {
             Some(leader) if leader.is_self && leads => self.apply_report(report),
             Some(leader) if !leader.is_self => {
-                let mut is_heard = true;
+                let mut is_delivered = true;
                 for message in messages(report) {
                     // After one failure, further attempts would only add delay. The remaining
                     // messages wait for the next round or the next leader.
-                    is_heard =
-                        is_heard && self.tell(shard, leader, message.request()).await.is_some();
-                    if !is_heard {
+                    is_delivered =
+                        is_delivered && self.send(shard, leader, message.request()).await.is_some();
+                    if !is_delivered {
                         self.access_times.put_back(message);
                     }
                 }
@@ -239,7 +239,7 @@ impl ReadTracker {
     }
 
     /// Sends one message. Returns the leader's policy hash, or `None` on failure.
-    async fn tell(
+    async fn send(
         &self,
         shard: ShardId,
         leader: Leader,

@@ -140,8 +140,8 @@ impl Refresher {
     /// Ends all flights with `NotLeading`. First sends the access times to any leader that lacks
     /// them, since no other node may know them.
     pub async fn stop(&self) {
-        let reported = self.reads.sync_access_times();
-        if tokio::time::timeout(LAST_REPORT, reported).await.is_err() {
+        let report = self.reads.sync_access_times();
+        if tokio::time::timeout(LAST_REPORT, report).await.is_err() {
             tracing::debug!("cannot report key accesses to the leader");
         }
         self.node.tasks.stopping().cancel();
@@ -175,7 +175,7 @@ impl Refresher {
         allows_overlay: bool,
     ) -> FetchReport {
         let queue = self.queues.get(&policy.upstream);
-        let Some(_place) = queue.place() else {
+        let Some(_permit) = queue.reader_permit() else {
             queue.metrics.flight_refused();
             return FetchOutcome::Overloaded.into();
         };
@@ -216,12 +216,12 @@ impl Refresher {
     /// Runs `work` in the background until the node stops. Returns false if too many such tasks are
     /// running.
     pub fn run_behind(&self, work: impl Future<Output = ()> + Send + 'static) -> bool {
-        let Ok(place) = self.background_permits.clone().try_acquire_owned() else {
+        let Ok(permit) = self.background_permits.clone().try_acquire_owned() else {
             return false;
         };
         self.node.tasks.spawn("refresh behind", async move {
             work.await;
-            drop(place);
+            drop(permit);
         });
         true
     }
@@ -267,9 +267,9 @@ impl Refresher {
         {
             return None;
         }
-        let leave = self.queues.get(&policy.upstream).soft_wait()?;
+        let permit = self.queues.get(&policy.upstream).soft_wait()?;
         // Last, because it takes Raft's lock. A reader that gets here waits anyway, or there are no writes.
-        self.has_fetcher(replica).then_some(leave)
+        self.has_fetcher(replica).then_some(permit)
     }
 
     /// Returns whether some node fetches the shard's keys: a leader, or this one in failover mode.
@@ -389,11 +389,11 @@ impl Refresher {
         let is_outdated = !self.node.is_failing_over(replica)
             && self.failover.awaits_handback(replica, key).await;
         let need = if is_outdated { Need::Newest } else { need };
-        let called = CancellationToken::new();
+        let call_started = CancellationToken::new();
         let is_local = || allows_overlay && self.node.is_failing_over(replica);
         let join = |term: u64| {
             let request = FlightRequest::new(key, replica, term, need);
-            self.flights.join(request, policy, deadline, &called)
+            self.flights.join(request, policy, deadline, &call_started)
         };
         loop {
             let leader = match replica.leader() {

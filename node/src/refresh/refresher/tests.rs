@@ -95,17 +95,17 @@ fn invalidate(text: &str) -> Op {
 /// A reader that has asked before this returns.
 async fn reader(node: &Node, text: &str) -> JoinHandle<FetchOutcome> {
     let (refresher, policy, key) = (node.refresher.clone(), node.policy.clone(), key(text));
-    let (asked, asks) = tokio::sync::oneshot::channel();
+    let (started, has_started) = tokio::sync::oneshot::channel();
     let reader = tokio::spawn(async move {
         let mut fetch = Box::pin(refresher.fetch(&key, &policy, PATIENCE, Need::IfDue));
         let now = futures::poll!(&mut fetch);
-        let _ = asked.send(());
+        let _ = started.send(());
         match now {
-            std::task::Poll::Ready(landed) => landed,
+            std::task::Poll::Ready(outcome) => outcome,
             std::task::Poll::Pending => fetch.await,
         }
     });
-    asks.await.unwrap();
+    has_started.await.unwrap();
     reader
 }
 
@@ -654,8 +654,8 @@ async fn follower_forwards_one_request_per_key() {
     assert_eq!(questions, 1);
     // One whose time runs out while the upstream is called says so, once the leader has told it.
     let hurried = async || follower.fetch(&key("a"), Duration::from_millis(1)).await;
-    let says_so = async { while hurried().await != FetchOutcome::TimedOut {} };
-    tokio::time::timeout(PATIENCE, says_so).await.unwrap();
+    let times_out = async { while hurried().await != FetchOutcome::TimedOut {} };
+    tokio::time::timeout(PATIENCE, times_out).await.unwrap();
     origin.lets_through(usize::MAX);
     for reader in readers {
         let outcome = reader.await.unwrap();
@@ -748,7 +748,7 @@ async fn value_stored_without_policy_is_refreshed() {
 async fn leader_policies_override_follower_policies() {
     let (origin, nodes) = Node::cluster(3, policy()).await;
     let leader = leading(&nodes).await;
-    let (judge, follower) = (&nodes[leader], &nodes[(leader + 1) % 3]);
+    let (leader_node, follower) = (&nodes[leader], &nodes[(leader + 1) % 3]);
     let knows = |node: &Node, differs: bool| {
         let rules = node.refresher.node.rules.load_full();
         node.refresher.judged_by(node.replica(), &rules).is_some() == differs
@@ -756,11 +756,11 @@ async fn leader_policies_override_follower_policies() {
     until("the policies agree", PATIENCE, || knows(follower, false)).await;
 
     // The leader was configured first, or last: it has no policy for any key.
-    judge.obeys(Rules::default());
-    let began = judge.refresher.node.clock.monotonic();
+    leader_node.obeys(Rules::default());
+    let began = leader_node.refresher.node.clock.monotonic();
     let outcome = follower.fetch(&key("a"), PATIENCE).await;
     assert_eq!((outcome, origin.calls()), (FetchOutcome::NoPolicy, 0));
-    assert!(judge.refresher.node.clock.monotonic() - began < PATIENCE / 2);
+    assert!(leader_node.refresher.node.clock.monotonic() - began < PATIENCE / 2);
     // The next report tells the follower that its own rules are not what counts.
     follower.refresher.note_read(&key("b"), true);
     until("the policies differ", PATIENCE, || knows(follower, true)).await;
@@ -783,19 +783,19 @@ async fn readers_learn_of_flights_and_failures_while_the_refresher_holds_its_loc
         node.view(&key("stored")).unwrap(),
     );
     let breakers = &refresher.breakers;
-    let (tell, told) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let learned = std::thread::scope(|threads| {
         let _locked = (queue.locked(), refresher.links.locked());
         threads.spawn(|| {
             refresher.note_read(&key("stored"), true);
-            tell.send([
+            sender.send([
                 refresher.is_refreshing(&key("flies"), policy),
                 !refresher.is_refreshing(&key("stored"), policy),
                 breakers.why_absent(&key("failed"), policy).is_some(),
                 refresher.soft_wait(&key("stored"), &view, policy).is_some(),
             ])
         });
-        told.recv_timeout(PATIENCE)
+        receiver.recv_timeout(PATIENCE)
     });
     assert_eq!(learned, Ok([true; 4]));
     waiting.abort();

@@ -82,7 +82,7 @@ struct PendingRequest {
     /// On the monotonic clock.
     since: Duration,
     /// The applied revision at the time of the request. The response may predate later changes.
-    asked_at: Revision,
+    requested_at: Revision,
     /// The request is withdrawn when all waiters have left, because a reader has no value or an
     /// earlier request already refreshes the key.
     needs_waiters: AtomicBool,
@@ -130,21 +130,22 @@ impl LeaderLinks {
         let now = replica.now();
         let stored = replica.peek(key).await.ok().flatten();
         let is_missed = !stored.is_some_and(|view| view.is_live(now));
-        let asked_at = replica.applied().revision;
+        let requested_at = replica.applied().revision;
         let since = self.node.clock.monotonic();
-        let (mut waiter, asked_at) = match link.request(key, need, is_missed, asked_at, since) {
-            Ok(asked) => asked,
-            Err(refused) => {
-                self.queues.get(upstream).metrics.flight_refused();
-                return refused.into();
-            }
-        };
+        let (mut waiter, requested_at) =
+            match link.request(key, need, is_missed, requested_at, since) {
+                Ok(asked) => asked,
+                Err(refused) => {
+                    self.queues.get(upstream).metrics.flight_refused();
+                    return refused.into();
+                }
+            };
         let reported = async {
             loop {
                 if let Some(report) = waiter.report() {
                     return report;
                 }
-                if !waiter.another().await {
+                if !waiter.changed().await {
                     return FetchOutcome::NotLeading.into();
                 }
             }
@@ -154,7 +155,7 @@ impl LeaderLinks {
         let outcome = match report.map(|report| report.outcome) {
             // The key changed after the shared request was sent, so the value may be too old for this reader.
             Ok(FetchOutcome::Unstored { ref tags, .. })
-                if replica.changed_since(key, tags, asked_at).await =>
+                if replica.changed_since(key, tags, requested_at).await =>
             {
                 FetchOutcome::NotLeading
             }
@@ -167,7 +168,7 @@ impl LeaderLinks {
         // Failures of stored values arrive through the Raft log instead.
         if is_missed {
             let gate = &self.queues.get(upstream).gate;
-            gate.heard(key, &outcome, replica.now());
+            gate.record_leader_outcome(key, &outcome, replica.now());
         }
         FetchReport { outcome, times }
     }
@@ -286,7 +287,7 @@ impl LeaderLink {
         key: &Key,
         need: Need,
         is_missed: bool,
-        asked_at: Revision,
+        requested_at: Revision,
         now: Duration,
     ) -> Result<(FetchWaiter, Revision), FetchOutcome> {
         let mut pending = self.pending.lock();
@@ -315,7 +316,7 @@ impl LeaderLink {
                 let question = Arc::new(PendingRequest {
                     id: self.send(want.clone(), proxy_call.as_deref(), now)?,
                     since: now,
-                    asked_at,
+                    requested_at,
                     needs_waiters: AtomicBool::new(is_extra),
                     reporter: ProgressReporter::default(),
                     proxy_call,
@@ -329,7 +330,7 @@ impl LeaderLink {
         }
         let (link, left) = (self.clone(), question.clone());
         let waiter = question.reporter.waiter(move || link.left(&left));
-        Ok((waiter, question.asked_at))
+        Ok((waiter, question.requested_at))
     }
 
     /// Queues a request in the caller's trace, and returns its ID.
@@ -381,7 +382,7 @@ impl LeaderLink {
         let Some(result) = answer.result else {
             self.stream.with_waiter(answer.id, |(want, _)| {
                 if let Some(question) = pending.get(want) {
-                    question.reporter.called();
+                    question.reporter.set_called();
                 }
             });
             return;
@@ -448,7 +449,7 @@ mod tests {
 
     #[test]
     fn delayed_result_is_not_shared_with_a_later_caller_that_needs_a_new_one() {
-        for need in [Need::IfDue, Need::Anew, Need::Newest] {
+        for need in [Need::IfDue, Need::Revalidation, Need::Newest] {
             let link = link();
             let mut waiters = [0, 0, 400].map(|at_ms| request(&link, need, at_ms));
             link.answered(FetchResponse {
@@ -464,7 +465,7 @@ mod tests {
     #[test]
     fn only_the_first_request_outlives_its_waiters() {
         let link = link();
-        let waiters = [0, 1, 2].map(|at_ms| request(&link, Need::Anew, at_ms));
+        let waiters = [0, 1, 2].map(|at_ms| request(&link, Need::Revalidation, at_ms));
         assert_eq!(link.pending.lock().len(), 3);
         drop(waiters);
         let accepted = ready(Ok::<_, Status>(stream::pending::<Result<(), Status>>()));

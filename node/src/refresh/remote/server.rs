@@ -85,7 +85,7 @@ impl FetchServer {
         key: &Key,
         need: Need,
         replica: &Arc<Replica>,
-        called: &CancellationToken,
+        call_started: &CancellationToken,
     ) -> FetchReport {
         let rules = self.node.rules.load_full();
         let Some(term) = replica.leads() else {
@@ -97,17 +97,19 @@ impl FetchServer {
         // The follower withdraws the request when its readers stop waiting.
         let deadline = self.node.clock.deadline(FETCH_TIMEOUT_MAX);
         let request = FlightRequest::new(key, replica, term, need);
-        self.flights.join(request, policy, &deadline, called).await
+        self.flights
+            .join(request, policy, &deadline, call_started)
+            .await
     }
 }
 
 impl FollowerStream {
     async fn answer(mut self, first: FetchRequest, mut questions: Streaming<FetchRequest>) {
-        self.take(first);
+        self.accept(first);
         loop {
             tokio::select! {
                 message = questions.message() => match message {
-                    Ok(Some(message)) => self.take(message),
+                    Ok(Some(message)) => self.accept(message),
                     Ok(None) | Err(_) => return,
                 },
                 Some(answered) = self.running.join_next() => {
@@ -121,12 +123,12 @@ impl FollowerStream {
         }
     }
 
-    fn take(&mut self, message: FetchRequest) {
+    fn accept(&mut self, message: FetchRequest) {
         for question in message.questions {
             let id = question.id;
             let is_refused = self.by_id.len() >= PENDING_REQUESTS_MAX;
             let trace = trace::of_question(&question.traceparent);
-            let answered = self.answered(question, is_refused);
+            let answered = self.respond(question, is_refused);
             let handle = self.running.spawn(trace.within(answered));
             self.by_id.insert(id, handle);
         }
@@ -137,7 +139,7 @@ impl FollowerStream {
         }
     }
 
-    fn answered(
+    fn respond(
         &self,
         question: FetchQuestion,
         is_refused: bool,
@@ -152,7 +154,7 @@ impl FollowerStream {
         } else if question.newest {
             Need::Newest
         } else {
-            Need::Anew
+            Need::Revalidation
         };
         let call = ProxyRequest::decode(&question.proxy_request).map(ProxyCall::new);
         async move {
@@ -174,16 +176,16 @@ impl FollowerStream {
                     error_response: error.unwrap_or_default(),
                 })
             };
-            let called = CancellationToken::new();
+            let call_started = CancellationToken::new();
             let report: FetchReport = match &key {
                 Some(_) if is_refused => FetchOutcome::Overloaded.into(),
                 None => FetchOutcome::NotLeading.into(),
                 Some(key) => {
-                    let fetch = server.serve_request(key, need, &replica, &called);
+                    let fetch = server.serve_request(key, need, &replica, &call_started);
                     let mut fetch = Box::pin(ProxyCall::scope(call.clone(), fetch));
                     tokio::select! {
                         report = &mut fetch => report,
-                        () = called.cancelled() => {
+                        () = call_started.cancelled() => {
                             let _ = answers.send(answer(None)).await;
                             fetch.await
                         }

@@ -86,7 +86,7 @@ struct SchedulerState {
     due: DueCursor,
     overdue: OverdueQueue,
     /// Upstreams that are paused or whose breaker is not closed. Keys that come due meanwhile are skipped.
-    held: HashMap<Arc<str>, SuspendedUpstream>,
+    suspended: HashMap<Arc<str>, SuspendedUpstream>,
     /// The hash of the policies under which keys were skipped.
     policy_hash: u64,
     all_again_at: Millis,
@@ -97,23 +97,23 @@ struct SchedulerState {
 struct SuspendedUpstream {
     /// When to rescan for overdue keys to probe with, once the breaker is half open.
     probes_again_at: Millis,
-    rest_ms: Millis,
+    delay_ms: Millis,
 }
 
 impl SuspendedUpstream {
     fn since(now: Millis) -> Self {
         Self {
             probes_again_at: now,
-            rest_ms: PROBES_AGAIN_MS,
+            delay_ms: PROBES_AGAIN_MS,
         }
     }
 
     /// Returns whether a rescan for probes is due, and if so schedules the next.
-    fn takes_turn(&mut self, now: Millis) -> bool {
+    fn take_turn(&mut self, now: Millis) -> bool {
         let is_due = now >= self.probes_again_at;
         if is_due {
-            self.probes_again_at = now + self.rest_ms;
-            self.rest_ms = (2 * self.rest_ms).min(PROBES_AGAIN_MAX_MS);
+            self.probes_again_at = now + self.delay_ms;
+            self.delay_ms = (2 * self.delay_ms).min(PROBES_AGAIN_MAX_MS);
         }
         is_due
     }
@@ -126,7 +126,7 @@ impl SchedulerState {
             began: now,
             due: DueCursor::at(now),
             overdue: OverdueQueue::new(term, now),
-            held: HashMap::new(),
+            suspended: HashMap::new(),
             policy_hash,
             all_again_at: now + FULL_RESCAN_MS,
             recheck_at: now,
@@ -209,7 +209,7 @@ impl Scheduler {
                     self.node.rules.load().hash(),
                 ));
             }
-            let Some(watch) = &mut state else { continue };
+            let Some(state) = &mut state else { continue };
             if !self.node.has_upstreams() {
                 self.backlogs.lock().insert(shard, DueBacklog::default());
                 tokio::select! {
@@ -218,16 +218,16 @@ impl Scheduler {
                 }
                 // Keys that came due meanwhile count as overdue.
                 let now = replica.now();
-                watch.due = DueCursor::at(now);
-                watch.overdue.rescan(0, now);
+                state.due = DueCursor::at(now);
+                state.overdue.rescan(0, now);
                 continue;
             }
             let latest = replica.applied().revision;
             if std::mem::replace(&mut revision, latest) != latest {
                 awake_until = self.node.clock.monotonic() + AWAKE_AFTER_WRITE;
             }
-            let polled = self.poll_due(replica, watch, now).await;
-            self.backlogs.lock().insert(shard, watch.backlog(now));
+            let polled = self.poll_due(replica, state, now).await;
+            self.backlogs.lock().insert(shard, state.backlog(now));
             if let Err(error) = polled {
                 tracing::warn!(%error, shard, "cannot read the refresh index");
                 continue;
@@ -235,7 +235,7 @@ impl Scheduler {
             if self.node.clock.monotonic() < awake_until {
                 continue;
             }
-            let Some(deadline) = watch.next_deadline(replica, now).await else {
+            let Some(deadline) = state.next_deadline(replica, now).await else {
                 continue;
             };
             tokio::select! {
@@ -318,34 +318,34 @@ impl Scheduler {
     async fn poll_due(
         &self,
         replica: &Arc<Replica>,
-        watch: &mut SchedulerState,
+        state: &mut SchedulerState,
         now: Millis,
     ) -> io::Result<()> {
-        let has_heard = self.wakeups.take_rescan(replica.shard());
-        if now < watch.began + REPORTS_MS {
+        let has_new_times = self.wakeups.take_rescan(replica.shard());
+        if now < state.began + REPORTS_MS {
             return Ok(());
         }
         // These access times came too late for the overdue scan, which saw their keys as unread.
-        if has_heard {
-            watch.overdue.rescan(0, now);
+        if has_new_times {
+            state.overdue.rescan(0, now);
         }
         let rules = self.node.rules.load_full();
         // The clock was set back. Rewind, so that rows that come due again are read again.
-        if !watch.due.is_before(now.saturating_add(2)) {
-            watch.due = DueCursor::at(now.saturating_add(1));
+        if !state.due.is_before(now.saturating_add(2)) {
+            state.due = DueCursor::at(now.saturating_add(1));
         }
-        let (mut more, mut looked_at) = (watch.due.is_before(now.saturating_add(1)), 0);
-        while more && looked_at < ROWS_PER_POLL {
-            let due = watch.due.rows(replica, now, ROWS).await?;
-            looked_at += due.len();
+        let (mut more, mut rows_read) = (state.due.is_before(now.saturating_add(1)), 0);
+        while more && rows_read < ROWS_PER_POLL {
+            let due = state.due.rows(replica, now, ROWS).await?;
+            rows_read += due.len();
             due.iter()
                 .for_each(|(_, key)| self.refresh_if_due(&rules, replica, key));
-            more = watch.due.advance(now, ROWS, due);
+            more = state.due.advance(now, ROWS, due);
         }
-        self.schedule_rescans(&rules, replica, watch, now);
-        self.poll_upstreams(&rules, replica, watch, now);
-        self.scan_overdue(&rules, replica, watch, now).await?;
-        for key in watch.overdue.next_turns(now) {
+        self.schedule_rescans(&rules, replica, state, now);
+        self.poll_upstreams(&rules, replica, state, now);
+        self.scan_overdue(&rules, replica, state, now).await?;
+        for key in state.overdue.next_turns(now) {
             self.refresh_if_due(&rules, replica, &key);
         }
         Ok(())
@@ -356,21 +356,21 @@ impl Scheduler {
         &self,
         rules: &Rules,
         replica: &Replica,
-        watch: &mut SchedulerState,
+        state: &mut SchedulerState,
         now: Millis,
     ) {
         if let Some(from) = replica.take_due_behind() {
-            watch.overdue.rescan(from, now);
+            state.overdue.rescan(from, now);
         }
         let refreshes_always = || {
             let mut policies = rules.policies();
             policies.any(|policy| policy.refresh == Refresh::Always)
         };
-        let again = now >= watch.all_again_at && watch.overdue.is_done() && refreshes_always();
-        if again || rules.hash() != watch.policy_hash {
-            watch.overdue.rescan(0, now);
-            watch.all_again_at = now + FULL_RESCAN_MS;
-            watch.policy_hash = rules.hash();
+        let again = now >= state.all_again_at && state.overdue.is_done() && refreshes_always();
+        if again || rules.hash() != state.policy_hash {
+            state.overdue.rescan(0, now);
+            state.all_again_at = now + FULL_RESCAN_MS;
+            state.policy_hash = rules.hash();
         }
     }
 
@@ -380,37 +380,37 @@ impl Scheduler {
         &self,
         rules: &Rules,
         replica: &Arc<Replica>,
-        watch: &mut SchedulerState,
+        state: &mut SchedulerState,
         now: Millis,
     ) {
-        watch.recheck_at = now + SLEEP_MAX_MS;
+        state.recheck_at = now + SLEEP_MAX_MS;
         for upstream in rules.upstreams() {
             let queue = self.queues.get(upstream.name());
             let name = queue.upstream();
             let record = self.breakers.upstream_record(replica, name);
             match queue.gate.local_state(record.as_ref(), now) {
-                state @ (GateState::Paused | GateState::Open { .. }) => {
-                    watch
-                        .held
+                gate @ (GateState::Paused | GateState::Open { .. }) => {
+                    state
+                        .suspended
                         .insert(name.clone(), SuspendedUpstream::since(now));
-                    if let GateState::Open { until } = state {
-                        watch.recheck_at = watch.recheck_at.min(until);
+                    if let GateState::Open { until } = gate {
+                        state.recheck_at = state.recheck_at.min(until);
                     }
                 }
                 GateState::HalfOpen => {
-                    let held = watch.held.entry(name.clone());
-                    let held = held.or_insert_with(|| SuspendedUpstream::since(now));
-                    if watch.overdue.is_done() && held.takes_turn(now) {
-                        watch.overdue.rescan(0, now);
+                    let suspended = state.suspended.entry(name.clone());
+                    let suspended = suspended.or_insert_with(|| SuspendedUpstream::since(now));
+                    if state.overdue.is_done() && suspended.take_turn(now) {
+                        state.overdue.rescan(0, now);
                     }
-                    watch.recheck_at = watch.recheck_at.min(held.probes_again_at.max(now + 1));
+                    state.recheck_at = state.recheck_at.min(suspended.probes_again_at.max(now + 1));
                 }
                 GateState::Closed => {
-                    if watch.held.remove(name).is_some() {
-                        watch.overdue.rescan(0, now);
+                    if state.suspended.remove(name).is_some() {
+                        state.overdue.rescan(0, now);
                     }
                     if let Some(since) = queue.take_passed_over(replica.shard()) {
-                        watch.overdue.rescan(since, now);
+                        state.overdue.rescan(since, now);
                     }
                     self.breakers
                         .forget_breaker(replica, &queue, record.as_ref());
@@ -424,11 +424,11 @@ impl Scheduler {
         &self,
         rules: &Rules,
         replica: &Arc<Replica>,
-        watch: &mut SchedulerState,
+        state: &mut SchedulerState,
         now: Millis,
     ) -> io::Result<()> {
         let Some((IndexScan { mut cursor, until }, limit)) =
-            watch.overdue.to_read(OVERDUE_PER_POLL)
+            state.overdue.to_read(OVERDUE_PER_POLL)
         else {
             return Ok(());
         };
@@ -440,13 +440,13 @@ impl Scheduler {
                 && let queue = self.queues.get(&policy.upstream)
                 && !self.breakers.is_suspended(&queue, replica, now)
             {
-                watch.overdue.found(key.clone(), now);
+                state.overdue.schedule(key.clone(), now);
             }
         }
         let more = cursor.advance(until, limit, found);
-        watch
+        state
             .overdue
-            .has_read(IndexScan { cursor, until }, more, now);
+            .record_progress(IndexScan { cursor, until }, more, now);
         Ok(())
     }
 

@@ -167,7 +167,7 @@ async fn extend(
             let mut timeline = *view.timeline();
             timeline.stale_if_error = window;
             let queue = queues.get(&policy.upstream);
-            queue.gate.failures.extended(key, timeline.expires_at());
+            queue.gate.failures.set_expiry(key, timeline.expires_at());
         }
     }
     Ok(longer.len())
@@ -216,8 +216,8 @@ impl PolicyHistory {
         let stored = timeline.stale_if_error;
         let window = if let Some(recorded) = view.directives() {
             let policy = self.current.of(key)?;
-            let said = policy.heeded(interpret(&recorded, self.current.explicit(key)));
-            if said.stale_if_error.is_some() {
+            let control = policy.heeded(interpret(&recorded, self.current.explicit(key)));
+            if control.stale_if_error.is_some() {
                 return None;
             }
             let window = policy.stale_if_error.as_millis();

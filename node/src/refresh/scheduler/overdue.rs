@@ -30,7 +30,7 @@ pub(crate) struct OverdueQueue {
     term: u64,
     began: Millis,
     /// The scan in progress; `None` if there is nothing to scan.
-    walk: Option<IndexScan>,
+    scan: Option<IndexScan>,
     /// Where the next scan starts, if rows behind the current one need another pass.
     again_from: Option<Millis>,
     /// The keys found, earliest scheduled time first.
@@ -49,7 +49,7 @@ impl OverdueQueue {
         Self {
             term,
             began: now,
-            walk: Some(IndexScan {
+            scan: Some(IndexScan {
                 cursor: DueCursor::at(0),
                 until: now.saturating_sub(1),
             }),
@@ -61,13 +61,13 @@ impl OverdueQueue {
 
     /// Requests a scan of the index from `from` to `now`.
     pub(crate) fn rescan(&mut self, from: Millis, now: Millis) {
-        match &mut self.walk {
-            Some(walk) if walk.cursor.is_before(from) => walk.until = now,
+        match &mut self.scan {
+            Some(scan) if scan.cursor.is_before(from) => scan.until = now,
             Some(_) => {
                 self.again_from = Some(self.again_from.map_or(from, |other| other.min(from)))
             }
             None => {
-                self.walk = Some(IndexScan {
+                self.scan = Some(IndexScan {
                     cursor: DueCursor::at(from),
                     until: now,
                 });
@@ -76,27 +76,27 @@ impl OverdueQueue {
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.walk.is_none() && self.turns.is_empty()
+        self.scan.is_none() && self.turns.is_empty()
     }
 
     /// Returns the scan to continue and how many rows fit, or `None` if there is nothing to read or
     /// no capacity.
     pub(crate) fn to_read(&self, rows_max: usize) -> Option<(IndexScan, usize)> {
         let room = TURNS_MAX.saturating_sub(self.turns.len()).min(rows_max);
-        Some((self.walk.clone()?, room)).filter(|_| room > 0)
+        Some((self.scan.clone()?, room)).filter(|_| room > 0)
     }
 
     /// Records the scan's progress. When it is complete, starts the next one, if any.
-    pub(crate) fn has_read(&mut self, walk: IndexScan, more: bool, now: Millis) {
-        self.walk = more.then_some(walk);
-        if self.walk.is_none()
+    pub(crate) fn record_progress(&mut self, scan: IndexScan, more: bool, now: Millis) {
+        self.scan = more.then_some(scan);
+        if self.scan.is_none()
             && let Some(from) = self.again_from.take()
         {
             self.rescan(from, now);
         }
     }
 
-    pub(crate) fn found(&mut self, key: Key, now: Millis) {
+    pub(crate) fn schedule(&mut self, key: Key, now: Millis) {
         if self.waiting.insert(key.clone()) {
             let turn = self.turn_of(&key, now);
             self.turns.push(Reverse((turn, key)));
@@ -166,7 +166,7 @@ mod tests {
         let late = overdue.began + 60_000;
         // Found twice, as a walk that begins anew does, it has one turn.
         for n in (0..TURNS_MAX as u64).chain(0..TURNS_MAX as u64) {
-            overdue.found(key(n), late);
+            overdue.schedule(key(n), late);
         }
         assert_eq!(overdue.turns(), TURNS_MAX);
         assert_eq!(overdue.to_read(10), None, "the rest stays in the index");
@@ -185,26 +185,26 @@ mod tests {
     #[test]
     fn rescan_behind_the_cursor_runs_after_walk() {
         let mut overdue = OverdueQueue::new(3, 1_000);
-        let (mut walk, _) = overdue.to_read(10).unwrap();
-        walk.cursor = DueCursor::at(500);
-        overdue.has_read(walk, true, 1_000);
+        let (mut scan, _) = overdue.to_read(10).unwrap();
+        scan.cursor = DueCursor::at(500);
+        overdue.record_progress(scan, true, 1_000);
         // Ahead of it, and behind it.
         overdue.rescan(700, 2_000);
-        let (walk, _) = overdue.to_read(10).unwrap();
+        let (scan, _) = overdue.to_read(10).unwrap();
         assert_eq!(
-            (walk.cursor.clone(), walk.until),
+            (scan.cursor.clone(), scan.until),
             (DueCursor::at(500), 2_000)
         );
         overdue.rescan(300, 2_000);
         overdue.rescan(400, 2_000);
-        assert_eq!(overdue.to_read(10).unwrap().0, walk);
-        overdue.has_read(walk, false, 3_000);
-        let (walk, _) = overdue.to_read(10).unwrap();
+        assert_eq!(overdue.to_read(10).unwrap().0, scan);
+        overdue.record_progress(scan, false, 3_000);
+        let (scan, _) = overdue.to_read(10).unwrap();
         assert_eq!(
-            (walk.cursor.clone(), walk.until),
+            (scan.cursor.clone(), scan.until),
             (DueCursor::at(300), 3_000)
         );
-        overdue.has_read(walk, false, 3_000);
+        overdue.record_progress(scan, false, 3_000);
         assert!(overdue.is_done());
     }
 }

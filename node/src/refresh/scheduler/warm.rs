@@ -117,8 +117,8 @@ fn warm_keys(node: &NodeContext, replica: &Replica) -> Vec<Key> {
 }
 
 async fn record_if_stored(mut waiter: FetchWaiter, key: Key, fetched: Arc<Mutex<HashSet<Key>>>) {
-    while waiter.another().await {
-        if let Some(FetchOutcome::Committed { .. }) = waiter.reported() {
+    while waiter.changed().await {
+        if let Some(FetchOutcome::Committed { .. }) = waiter.outcome() {
             fetched.lock().insert(key);
             return;
         }

@@ -84,10 +84,10 @@ impl FetchAttempt<'_> {
     }
 
     /// Returns why the result may not be stored, if so.
-    pub(super) fn refusal(&self, came: &CallResult) -> Option<FailureClass> {
+    pub(super) fn refusal(&self, response: &CallResult) -> Option<FailureClass> {
         let bytes_max = self.policy.max_value_bytes.min(VALUE_BYTES_MAX as u64);
-        match &came.body {
-            _ if came.said.no_store => Some(FailureClass::NoStore),
+        match &response.body {
+            _ if response.control.no_store => Some(FailureClass::NoStore),
             FetchedBody::Nothing if self.policy.negative_ttl.is_zero() => {
                 Some(FailureClass::Unspecified)
             }
@@ -98,11 +98,11 @@ impl FetchAttempt<'_> {
         }
     }
 
-    /// Returns whether the stored entry must go although `came` is not stored in its place.
-    pub(super) fn is_withdrawn_by(&self, came: &CallResult) -> bool {
-        let is_superseded = |stored: &View| match came.body {
+    /// Returns whether the stored entry must go although `response` is not stored in its place.
+    pub(super) fn is_withdrawn_by(&self, response: &CallResult) -> bool {
+        let is_superseded = |stored: &View| match response.body {
             FetchedBody::Nothing => !stored.is_negative(),
-            FetchedBody::New(_) | FetchedBody::Same(_) => came.said.no_store,
+            FetchedBody::New(_) | FetchedBody::Same(_) => response.control.no_store,
         };
         self.stored.is_some_and(is_superseded) && self.has_directives()
     }
@@ -111,21 +111,25 @@ impl FetchAttempt<'_> {
     /// lifetime. The value has aged by `waited` since the upstream's response.
     pub(super) fn result(
         &self,
-        came: &CallResult,
+        response: &CallResult,
         waited: Duration,
     ) -> (commit_fetch::Result, &'static str) {
-        let usual = self.queue.usual_fetch();
-        let known = match &came.body {
+        let latency = self.queue.average_latency();
+        let known = match &response.body {
             FetchedBody::Same(stored) => stored.validators(),
             FetchedBody::New(_) | FetchedBody::Nothing => None,
         };
-        let lifetime = self.lifetime(came, usual, came.validators.is_some() || known.is_some());
-        let took_ms = millis(came.took.saturating_add(waited));
-        let age_ms = millis(came.said.age);
+        let lifetime = self.lifetime(
+            response,
+            latency,
+            response.validators.is_some() || known.is_some(),
+        );
+        let took_ms = millis(response.took.saturating_add(waited));
+        let age_ms = millis(response.control.age);
         let source = self.source.stored(self.flight.replica.feature_level());
-        match &came.body {
+        match &response.body {
             FetchedBody::Same(stored) => {
-                let new = came
+                let new = response
                     .validators
                     .as_ref()
                     .filter(|&new| known.as_ref() != Some(new));
@@ -135,7 +139,7 @@ impl FetchAttempt<'_> {
                     age_ms,
                     content_hash: stored.content_hash(),
                     validators: new.cloned(),
-                    directives: came.directives.clone(),
+                    directives: response.directives.clone(),
                     source,
                 };
                 let result = commit_fetch::Result::Revalidated(revalidated);
@@ -145,20 +149,20 @@ impl FetchAttempt<'_> {
                 let fetched = peer::Fetched {
                     value: value.body.clone(),
                     content_type: value.content_type.clone(),
-                    tags: came.tags.clone(),
+                    tags: response.tags.clone(),
                     lifetime: Some(lifetime),
                     took_ms,
                     age_ms,
-                    validators: came.validators.clone(),
-                    directives: came.directives.clone(),
+                    validators: response.validators.clone(),
+                    directives: response.directives.clone(),
                     source,
                 };
                 (commit_fetch::Result::Fetched(fetched), "stored")
             }
             FetchedBody::Nothing => {
-                let lifetime = self.policy.negative_lifetime(rand::random(), usual);
+                let lifetime = self.policy.negative_lifetime(rand::random(), latency);
                 let tags = if self.flight.replica.has_barriers() {
-                    came.tags.clone()
+                    response.tags.clone()
                 } else {
                     Vec::new()
                 };
@@ -173,13 +177,18 @@ impl FetchAttempt<'_> {
         }
     }
 
-    fn lifetime(&self, came: &CallResult, usual: Duration, has_validators: bool) -> peer::Lifetime {
+    fn lifetime(
+        &self,
+        response: &CallResult,
+        latency: Duration,
+        has_validators: bool,
+    ) -> peer::Lifetime {
         let (policy, is_first) = (self.policy, self.live.is_none());
-        let mut lifetime = policy.lifetime(&came.said, rand::random(), usual, is_first);
-        if let Some(pause) = came.pause {
-            directives::pace(&mut lifetime, came.said.age, pause, self.policy);
+        let mut lifetime = policy.lifetime(&response.control, rand::random(), latency, is_first);
+        if let Some(pause) = response.pause {
+            directives::pace(&mut lifetime, response.control.age, pause, self.policy);
         }
-        if came.may_lag {
+        if response.may_lag {
             lifetime.fresh_ms = 0;
             lifetime.refresh_after_ms = lifetime.refresh_after_ms.min(LAGGING_REFRESH_MS);
         }
@@ -193,16 +202,19 @@ impl FetchAttempt<'_> {
     /// Gives the waiters a value that is not stored. Returns `None` if the key changed during the fetch.
     pub(super) async fn hand_over(
         &self,
-        came: &CallResult,
+        response: &CallResult,
         class: FailureClass,
     ) -> Option<FlightResult> {
         let (key, replica) = (&self.flight.key, &self.flight.replica);
-        if replica.changed_since(key, &came.tags, self.started).await {
+        if replica
+            .changed_since(key, &response.tags, self.started)
+            .await
+        {
             return None;
         }
-        let to_log = self.note_unstored(came, class);
-        let outcome = self.unstored(came, class).await;
-        let report = came.report(outcome.unwrap_or(FetchOutcome::Overloaded));
+        let to_log = self.note_unstored(response, class);
+        let outcome = self.unstored(response, class).await;
+        let report = response.report(outcome.unwrap_or(FetchOutcome::Overloaded));
         Some(FlightResult { report, to_log })
     }
 
@@ -210,11 +222,11 @@ impl FetchAttempt<'_> {
     /// if it has an entry. Without one, the next reader may fetch again.
     pub(super) fn note_unstored(
         &self,
-        came: &CallResult,
+        response: &CallResult,
         class: FailureClass,
     ) -> Option<CommitFetch> {
         if self.live.is_none() {
-            self.first_is_unstored(class, came.bytes());
+            self.note_first_unstored(class, response.bytes());
             return None;
         }
         let failed = class.into();
@@ -224,10 +236,10 @@ impl FetchAttempt<'_> {
     /// Returns the outcome for waiters when the value is not stored, or not in time.
     pub(super) async fn unstored(
         &self,
-        came: &CallResult,
+        response: &CallResult,
         class: FailureClass,
     ) -> Option<FetchOutcome> {
-        let (value, content_type) = match &came.body {
+        let (value, content_type) = match &response.body {
             FetchedBody::Nothing => return None,
             FetchedBody::New(value) => (value.body.clone(), value.content_type.clone()),
             FetchedBody::Same(_) => {
@@ -240,14 +252,14 @@ impl FetchAttempt<'_> {
         Some(FetchOutcome::Unstored {
             value,
             content_type,
-            tags: came.tags.clone(),
+            tags: response.tags.clone(),
             started: self.started,
             class,
         })
     }
 
     /// Records that a key's first value was not stored. No value is lost, but every read costs a call.
-    pub(super) fn first_is_unstored(&self, class: FailureClass, bytes: usize) {
+    pub(super) fn note_first_unstored(&self, class: FailureClass, bytes: usize) {
         // A failed commit is logged where it happens.
         if class == FailureClass::Unspecified {
             return;
@@ -257,7 +269,7 @@ impl FetchAttempt<'_> {
         // `no-store` is the upstream's choice, and matters only to `note_no_store`.
         if class == FailureClass::TooLarge
             && failure.count.is_power_of_two()
-            && let Some(not_told) = self.queue.gate.may_warn(now)
+            && let Some(suppressed) = self.queue.gate.may_warn(now)
         {
             tracing::warn!(
                 upstream = &**self.queue.upstream(),
@@ -265,7 +277,7 @@ impl FetchAttempt<'_> {
                 bytes,
                 max_value_bytes = self.policy.max_value_bytes,
                 in_a_row = failure.count,
-                not_told,
+                not_told = suppressed,
                 "a fetched value is too large to store; every read of its key calls the upstream"
             );
         }
@@ -277,13 +289,13 @@ impl FetchAttempt<'_> {
         let is_owed = |stored| gate.failures.owes_full_fetch(key, stored);
         let owes_full_fetch =
             self.flight.need() == Need::Newest || self.stored.is_some_and(is_owed);
-        let noted = gate.failed(key, self.live, self.policy, &failed, now, rand::random());
+        let recorded = gate.failed(key, self.live, self.policy, &failed, now, rand::random());
         if owes_full_fetch {
             gate.failures.owe_full_fetch(key);
         }
-        let failure = noted.failure;
+        let failure = recorded.failure;
         let wait_ms = failure.next_attempt_ms.saturating_sub(now);
-        if let Some(not_told) = gate.may_warn(now) {
+        if let Some(suppressed) = gate.may_warn(now) {
             tracing::warn!(
                 upstream = &**self.queue.upstream(),
                 key = self.policy.shown(key),
@@ -292,12 +304,12 @@ impl FetchAttempt<'_> {
                 in_a_row = failure.count,
                 next_attempt = ?Duration::from_millis(wait_ms),
                 has_value = self.live.is_some(),
-                not_told,
+                not_told = suppressed,
                 "a fetch failed"
             );
         }
         // An unspecified class means that a commit failed, so replicating the failure would fail too.
-        let is_logged = noted.is_logged
+        let is_logged = recorded.is_logged
             && failure.class != FailureClass::Unspecified
             && self.flight.term != NO_TERM;
         let to_log = is_logged.then(|| {

@@ -34,7 +34,7 @@ use crate::{
 #[derive(Default)]
 pub(super) struct CallResult {
     pub(super) body: FetchedBody,
-    pub(super) said: CacheDirectives,
+    pub(super) control: CacheDirectives,
     /// The least time until a refresh, if an old `Date` has used up most of the lifetime.
     pub(super) pause: Option<Duration>,
     /// `None` if the cluster cannot store them yet.
@@ -68,7 +68,7 @@ impl CallResult {
 
     /// Adds this response's times to the outcome that it led to.
     pub(super) fn report(&self, outcome: FetchOutcome) -> FetchReport {
-        let age = millis(self.took.saturating_add(self.said.age));
+        let age = millis(self.took.saturating_add(self.control.age));
         let times = FetchTimes {
             fetched_at: self.answered_at.saturating_sub(age),
             answered_at: self.answered_at,
@@ -88,13 +88,13 @@ impl FetchAttempt<'_> {
     ) -> Result<CallResult, FetchFailed> {
         let (flight, upstream, clock) = (self.flight, self.upstream, &self.node.clock);
         // A key with invalid tags is refused without a call, like one that yields no valid URL.
-        let of_policy = matched.tags(&flight.key).ok_or(FailureClass::Refused)?;
+        let policy_tags = matched.tags(&flight.key).ok_or(FailureClass::Refused)?;
         let span = trace::part(|| upstream.span());
         let headers = span.in_scope(trace::headers);
         // Before the check for a gap, which fences the flights that are already marked.
-        flight.reporter.called();
-        let known = self.validators_to_send(&of_policy);
-        let (began, asked_at) = (clock.monotonic(), flight.replica.now());
+        flight.reporter.set_called();
+        let known = self.validators_to_send(&policy_tags);
+        let (began, began_at) = (clock.monotonic(), flight.replica.now());
         let requested_ms = clock.wall_ms();
         flight.reporter.set_conditional(known.is_some());
         let lagging_calls = upstream.lagging_calls();
@@ -119,11 +119,11 @@ impl FetchAttempt<'_> {
         // Log time may run slow. The fetch must not appear to begin earlier than it did, or the
         // read that triggered it would count as a read of the new value.
         let answered_at = flight.replica.now();
-        let took = latency.min(Duration::from_millis(answered_at.saturating_sub(asked_at)));
+        let took = latency.min(Duration::from_millis(answered_at.saturating_sub(began_at)));
         let mut fetched = match result {
             Err(failed) if !may_lag && self.accepts_not_found(&failed) => {
                 return Ok(CallResult {
-                    tags: of_policy,
+                    tags: policy_tags,
                     took,
                     answered_at,
                     ..CallResult::default()
@@ -137,16 +137,16 @@ impl FetchAttempt<'_> {
             .validators
             .take()
             .filter(|_| !may_lag && can_revalidate);
-        let validators = validators.map(|new| tags::marked(&new, &of_policy));
+        let validators = validators.map(|new| tags::mix_into(&new, &policy_tags));
         let received =
             http_directives.unwrap_or_else(|| directives::from_cache_directives(&fetched.said));
-        let (directives, said, pause) =
-            self.resolve_directives(&fetched, received, requested_ms, asked_at);
-        let (body, tags) = self.body_and_tags(fetched, of_policy, known.is_some(), may_lag)?;
-        self.queue.fetch_took(latency);
+        let (directives, control, pause) =
+            self.resolve_directives(&fetched, received, requested_ms, began_at);
+        let (body, tags) = self.body_and_tags(fetched, policy_tags, known.is_some(), may_lag)?;
+        self.queue.record_latency(latency);
         Ok(CallResult {
             body,
-            said,
+            control,
             pause,
             directives: self.has_directives().then(|| Box::new(directives)),
             validators,
@@ -162,14 +162,14 @@ impl FetchAttempt<'_> {
         self.stored.filter(|it| !self.source.differs_from(it))
     }
 
-    fn validators_to_send(&self, of_policy: &[String]) -> Option<Validators> {
+    fn validators_to_send(&self, policy_tags: &[String]) -> Option<Validators> {
         self.stored_from_source()
             .filter(|stored| !self.needs_full_fetch(stored))
             // A 304 keeps the stored tags, so revalidate only if they still match the policy's.
-            .filter(|stored| stored.tags().to_vec().starts_with(of_policy))
+            .filter(|stored| stored.tags().to_vec().starts_with(policy_tags))
             .filter(|stored| self.can_apply_not_modified(stored))
             .and_then(View::validators)
-            .map(|known| tags::marked(&known, of_policy))
+            .map(|known| tags::mix_into(&known, policy_tags))
     }
 
     /// Returns the directives to store, their effect under the policy, and [`CallResult::pause`].
@@ -178,36 +178,36 @@ impl FetchAttempt<'_> {
         fetched: &Fetched,
         received: Directives,
         requested_ms: Millis,
-        asked_at: Millis,
+        began_at: Millis,
     ) -> (Directives, CacheDirectives, Option<Duration>) {
         let inherited = self
             .stored_from_source()
             .filter(|_| fetched.content == Content::Unchanged)
             .and_then(View::directives);
         let directives = directives::merge(inherited.unwrap_or_default(), received);
-        let mut said = self.policy.heeded(CacheDirectives {
+        let mut control = self.policy.heeded(CacheDirectives {
             age: fetched.said.age,
             no_store: fetched.said.no_store,
             ..directives::resolve(&directives, self.policy, self.explicit)
         });
-        let pause = directives::count_date(&mut said, &received, requested_ms);
+        let pause = directives::count_date(&mut control, &received, requested_ms);
         // A timeline cannot begin before the epoch, and the excess would count as freshness.
-        said.age = said.age.min(Duration::from_millis(asked_at));
+        control.age = control.age.min(Duration::from_millis(began_at));
         if !self.flight.replica.can_revalidate() {
-            said.age = Duration::ZERO;
+            control.age = Duration::ZERO;
         }
-        directives::limit_to_redirects(&mut said, &received, self.policy);
+        directives::limit_to_redirects(&mut control, &received, self.policy);
         // No policy stores a proxy's marker.
-        said.no_store |= self.proxy.is_some()
+        control.no_store |= self.proxy.is_some()
             && matches!(&fetched.content, Content::Value(value) if value.content_type == UNSHARED_TYPE);
-        (directives, said, pause)
+        (directives, control, pause)
     }
 
     /// Checks the response's content against the policy, and compares it with the stored value.
     fn body_and_tags(
         &self,
         fetched: Fetched,
-        of_policy: Vec<String>,
+        policy_tags: Vec<String>,
         is_conditional: bool,
         may_lag: bool,
     ) -> Result<(FetchedBody, Vec<String>), FailureClass> {
@@ -223,7 +223,7 @@ impl FetchAttempt<'_> {
             let before = self.live.filter(|live| !live.is_negative()).map(before);
             self.policy.wanted.judge(&value, before)?;
         }
-        let tags = tags::joined(of_policy, fetched.said.tags).ok_or(FailureClass::Malformed)?;
+        let tags = tags::merge(policy_tags, fetched.said.tags).ok_or(FailureClass::Malformed)?;
         let is_known = |stored: &&View| stored.tags().to_vec() == tags && is_same(stored, &value);
         let stored = stored.filter(|stored| !may_lag || stored.validators().is_none());
         match stored.filter(|stored| self.flight.replica.can_revalidate() && is_known(stored)) {
@@ -248,11 +248,11 @@ impl FetchAttempt<'_> {
     }
 
     /// Records whether `no-store` cancels a `stale_if_error` that the operator has asked for.
-    pub(super) fn note_no_store(&self, came: &CallResult) {
+    pub(super) fn note_no_store(&self, response: &CallResult) {
         // A proxy also passes on private and large responses, which `origin: ignore` would not store.
         let is_other = self.proxy.is_some()
-            && !matches!(&came.body, FetchedBody::New(marker) if marker.body == UNSHARED_NO_STORE);
-        let is_cancelled = came.said.no_store
+            && !matches!(&response.body, FetchedBody::New(marker) if marker.body == UNSHARED_NO_STORE);
+        let is_cancelled = response.control.no_store
             && !is_other
             && self.explicit.stale_if_error
             && self.policy.stale_if_error != Window::For(Duration::ZERO);

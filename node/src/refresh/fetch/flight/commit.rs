@@ -29,13 +29,13 @@ impl FetchAttempt<'_> {
     /// during the fetch.
     pub(super) async fn withdraw(
         &self,
-        came: &CallResult,
+        response: &CallResult,
         class: FailureClass,
     ) -> Option<FlightResult> {
         // After a 304 the waiters' value is the stored one, so read it before it is deleted.
-        let mut response = self.unstored(came, class).await;
+        let mut unstored = self.unstored(response, class).await;
         let withdrawn = peer::Withdrawn {
-            tags: came.tags.clone(),
+            tags: response.tags.clone(),
         };
         let op = Op::CommitFetch(self.commit(commit_fetch::Result::Withdrawn(withdrawn)));
         let revision = match commit(&self.flight.replica, op).await {
@@ -48,55 +48,55 @@ impl FetchAttempt<'_> {
             }
         };
         self.queue.gate.failures.forget(&self.flight.key);
-        if matches!(came.body, FetchedBody::Nothing) {
+        if matches!(response.body, FetchedBody::Nothing) {
             return Some(self.not_found());
         }
-        self.first_is_unstored(class, came.bytes());
+        self.note_first_unstored(class, response.bytes());
         // The flight's own deletion does not make its response outdated.
-        if let Some(FetchOutcome::Unstored { started, .. }) = &mut response {
+        if let Some(FetchOutcome::Unstored { started, .. }) = &mut unstored {
             *started = revision;
         }
-        response.map(|outcome| came.report(outcome).into())
+        unstored.map(|outcome| response.report(outcome).into())
     }
 
     /// Commits the result. If that takes longer than the soft timeout, waiters get the value
-    /// unstored in the meantime. `answered` is the monotonic time of the upstream's response.
+    /// unstored in the meantime. `responded_at` is the monotonic time of the upstream's response.
     pub(super) async fn store(
         &self,
         groups: &CommitGroups,
-        came: &CallResult,
-        answered: Duration,
+        response: &CallResult,
+        responded_at: Duration,
     ) -> CommitOutcome {
         let (flight, policy) = (self.flight, self.policy);
-        if let Some(class) = self.refusal(came) {
+        if let Some(class) = self.refusal(response) {
             self.node.metrics.commit("unstored");
             return CommitOutcome::Unstored(class);
         }
-        let waited = self.node.clock.monotonic().saturating_sub(answered);
-        let (result, stored_as) = self.result(came, waited);
+        let waited = self.node.clock.monotonic().saturating_sub(responded_at);
+        let (result, stored_label) = self.result(response, waited);
         let op = Op::CommitFetch(self.commit(result));
-        let mut patience = policy.soft_timeout.max(COMMIT_WAIT_MIN);
-        let is_grouped = matches!(came.body, FetchedBody::Same(_))
+        let mut wait_max = policy.soft_timeout.max(COMMIT_WAIT_MIN);
+        let is_grouped = matches!(response.body, FetchedBody::Same(_))
             && !flight.reporter.has_waiters()
             && self.queue.flight_count() >= GROUP_FLIGHTS_MIN;
         let mut write = if is_grouped {
-            patience = patience.saturating_add(GROUP_DELAY);
+            wait_max = wait_max.saturating_add(GROUP_DELAY);
             groups.commit(self.node, &flight.replica, op).boxed()
         } else {
             commit(&flight.replica, op).boxed()
         };
-        let written = match tokio::time::timeout(patience, &mut write).await {
+        let written = match tokio::time::timeout(wait_max, &mut write).await {
             Ok(written) => written,
             Err(_) => {
-                if let Some(late) = self.unstored(came, FailureClass::Unspecified).await {
-                    flight.reporter.report(came.report(late));
+                if let Some(late) = self.unstored(response, FailureClass::Unspecified).await {
+                    flight.reporter.report(response.report(late));
                 }
                 write.await
             }
         };
-        let (outcome, counted) = match written {
+        let (outcome, label) = match written {
             Ok(Some(outcome::Result::Done(done))) => {
-                (CommitOutcome::Stored(done.revision), stored_as)
+                (CommitOutcome::Stored(done.revision), stored_label)
             }
             Ok(Some(outcome::Result::Fenced(_))) => (CommitOutcome::Fenced, "fenced"),
             Ok(other) => {
@@ -106,28 +106,32 @@ impl FetchAttempt<'_> {
             }
             Err(error) => {
                 tracing::debug!(%error, "a fetched value was not stored");
-                let counted = if error.not_applied() {
+                let label = if error.not_applied() {
                     "unstored"
                 } else {
                     "failed"
                 };
-                (CommitOutcome::Unstored(FailureClass::Unspecified), counted)
+                (CommitOutcome::Unstored(FailureClass::Unspecified), label)
             }
         };
-        self.node.metrics.commit(counted);
+        self.node.metrics.commit(label);
         outcome
     }
 
     /// Keeps the result in the overlay, by the rules that a leader stores it by. Waiters get the
     /// value itself, because it may be evicted before they read it.
-    pub(super) fn store_in_overlay(&self, failover: &Failover, came: &CallResult) -> FlightResult {
+    pub(super) fn store_in_overlay(
+        &self,
+        failover: &Failover,
+        response: &CallResult,
+    ) -> FlightResult {
         let (key, replica) = (&self.flight.key, &self.flight.replica);
         if !self.node.is_failing_over(replica) {
             return FetchOutcome::NotLeading.into();
         }
-        let is_changed = self.stored.is_some_and(|previous| match came.body {
+        let is_changed = self.stored.is_some_and(|previous| match response.body {
             FetchedBody::New(_) => true,
-            FetchedBody::Same(_) => came.said.no_store,
+            FetchedBody::Same(_) => response.control.no_store,
             FetchedBody::Nothing => !previous.is_negative(),
         });
         if is_changed && !matches!(replica.in_memory(key), InMemory::Absent) {
@@ -141,18 +145,18 @@ impl FetchAttempt<'_> {
             }
             is_kept
         };
-        let refusal = self.refusal(came).or_else(|| {
-            (!put(self.result(came, Duration::ZERO).0)).then_some(FailureClass::TooLarge)
+        let refusal = self.refusal(response).or_else(|| {
+            (!put(self.result(response, Duration::ZERO).0)).then_some(FailureClass::TooLarge)
         });
         match refusal {
             None => self.measure(),
-            Some(class) if self.is_withdrawn_by(came) => {
+            Some(class) if self.is_withdrawn_by(response) => {
                 put(commit_fetch::Result::Withdrawn(peer::Withdrawn::default()));
-                self.first_is_unstored(class, came.bytes());
+                self.note_first_unstored(class, response.bytes());
             }
-            Some(class) => _ = self.note_unstored(came, class),
+            Some(class) => _ = self.note_unstored(response, class),
         }
-        let (value, content_type) = match &came.body {
+        let (value, content_type) = match &response.body {
             FetchedBody::New(value) => (Some(value.body.clone()), value.content_type.as_str()),
             FetchedBody::Same(stored) => (stored.value(), stored.content_type()),
             FetchedBody::Nothing if refusal.is_some() => return self.not_found(),
@@ -162,7 +166,7 @@ impl FetchAttempt<'_> {
             Some(value) => FetchOutcome::Unstored {
                 value,
                 content_type: content_type.to_owned(),
-                tags: came.tags.clone(),
+                tags: response.tags.clone(),
                 started: self.started,
                 class: refusal.unwrap_or(FailureClass::Unspecified),
             },
@@ -170,7 +174,7 @@ impl FetchAttempt<'_> {
                 revision: self.started,
             },
         };
-        came.report(outcome).into()
+        response.report(outcome).into()
     }
 }
 

@@ -34,14 +34,14 @@ impl Flights {
             && report.times.is_some_and(|it| is_outdated(it.answered_at))
     }
 
-    /// Joins the key's flight on this node, or starts it. Cancels `called` once the upstream is called
+    /// Joins the key's flight on this node, or starts it. Cancels `call_started` once the upstream is called
     /// for it.
     pub(crate) async fn join(
         self: &Arc<Self>,
         request: FlightRequest<'_>,
         policy: &Policy,
         deadline: &Deadline,
-        called: &CancellationToken,
+        call_started: &CancellationToken,
     ) -> FetchReport {
         let (key, replica, need) = (request.key, request.replica, request.need);
         let queue = self.queues.get(&policy.upstream);
@@ -51,7 +51,7 @@ impl Flights {
         let mut may_repeat = true;
         loop {
             // This revision includes every write acknowledged before the request.
-            let asked_at = replica.applied().revision;
+            let requested_at = replica.applied().revision;
             let now = replica.now();
             let found = self.failover.entry_to_refresh(replica, key, request.term);
             let found = match found.await {
@@ -66,7 +66,7 @@ impl Flights {
             let record = self.breakers.upstream_record(replica, &policy.upstream);
             if let Some(outcome) =
                 outcome_without_fetch(&queue, key, policy, live, record.as_ref(), now, need)
-                && let Some(outcome) = request.validate(outcome, asked_at).await
+                && let Some(outcome) = request.validate(outcome, requested_at).await
             {
                 return outcome.into();
             }
@@ -78,7 +78,7 @@ impl Flights {
                 let _ = deadline.limit(waiter.ended()).await;
                 continue;
             }
-            let report = request.wait(&mut waiter, asked_at, called);
+            let report = request.wait(&mut waiter, requested_at, call_started);
             match deadline.limit(report).await {
                 // The next flight uses the new rules, so once is enough.
                 Ok(Some(report)) if may_repeat && self.predates_reload(&report) => {
@@ -98,29 +98,29 @@ impl Flights {
 }
 
 impl FlightRequest<'_> {
-    /// Returns `None` if the flight ends without an outcome that is valid at revision `asked_at`.
+    /// Returns `None` if the flight ends without an outcome that is valid at revision `requested_at`.
     async fn wait(
         &self,
         waiter: &mut FetchWaiter,
-        asked_at: Revision,
-        called: &CancellationToken,
+        requested_at: Revision,
+        call_started: &CancellationToken,
     ) -> Option<FetchReport> {
         let mut leads = self.replica.watch_leads();
         loop {
             if waiter.is_called() {
-                called.cancel();
+                call_started.cancel();
             }
             let is_called = waiter.is_called();
             if let Some(FetchReport { outcome, times }) = waiter.report()
                 && self.need.is_met_by(&outcome, is_called)
                 // The flight chose to send validators before this request joined it.
                 && !(self.need == Need::Newest && waiter.is_conditional())
-                && let Some(outcome) = self.validate(outcome, asked_at).await
+                && let Some(outcome) = self.validate(outcome, requested_at).await
             {
                 return Some(FetchReport { outcome, times });
             }
             tokio::select! {
-                more = waiter.another() => if !more { return None },
+                more = waiter.changed() => if !more { return None },
                 _ = leads.wait_for(|leads| *leads != Some(self.term)), if self.term != NO_TERM => {
                     return Some(FetchOutcome::NotLeading.into());
                 }
@@ -128,13 +128,17 @@ impl FlightRequest<'_> {
         }
     }
 
-    /// Checks an outcome for a request made at revision `asked_at`. Returns `None` if the key has
+    /// Checks an outcome for a request made at revision `requested_at`. Returns `None` if the key has
     /// changed: a newer outcome follows, or the flight ends and another must run.
-    async fn validate(&self, outcome: FetchOutcome, asked_at: Revision) -> Option<FetchOutcome> {
+    async fn validate(
+        &self,
+        outcome: FetchOutcome,
+        requested_at: Revision,
+    ) -> Option<FetchOutcome> {
         match outcome {
             // The key changed between the commit and the request, and may be gone.
             FetchOutcome::Committed { revision }
-                if asked_at > revision
+                if requested_at > revision
                     && self.replica.entry_changed_since(self.key, revision).await =>
             {
                 None

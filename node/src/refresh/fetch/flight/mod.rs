@@ -192,7 +192,7 @@ impl Flights {
             let (this, queue) = (self.clone(), queue.clone());
             self.node.spawn("reserve calls", async move {
                 reservation.await;
-                this.run_flights(&queue, queue.turns());
+                this.run_flights(&queue, queue.ready_flights());
             });
         }
     }
@@ -210,7 +210,7 @@ impl Flights {
             every.tick().await;
             for queue in queues.values() {
                 self.reserve_calls(queue);
-                self.run_flights(queue, queue.turns());
+                self.run_flights(queue, queue.ready_flights());
             }
         }
     }

@@ -92,14 +92,19 @@ impl FetchAttempt<'_> {
 }
 
 /// Reads the response of the entry that the attempt refreshes.
-async fn stored_response(round: &FetchAttempt<'_>) -> Option<StoredResponse> {
-    let view = round
+async fn stored_response(attempt: &FetchAttempt<'_>) -> Option<StoredResponse> {
+    let view = attempt
         .stored
         .filter(|view| view.content_type() == RESPONSE_TYPE)?;
     let value = match view.value() {
         Some(value) => value,
         None => {
-            let read = round.flight.replica.read(&round.flight.key).await.ok()?;
+            let read = attempt
+                .flight
+                .replica
+                .read(&attempt.flight.key)
+                .await
+                .ok()?;
             read.filter(|read| read.version() == view.version())?
                 .value()?
         }
@@ -109,7 +114,7 @@ async fn stored_response(round: &FetchAttempt<'_>) -> Option<StoredResponse> {
 
 /// Applies the policy's `accept` and `on_empty` to the body of a successful response.
 fn judge(
-    round: &FetchAttempt<'_>,
+    attempt: &FetchAttempt<'_>,
     encoded: &Bytes,
     good: Option<&StoredResponse>,
 ) -> Result<(), FailureClass> {
@@ -128,5 +133,5 @@ fn judge(
         content_type: response.content_type().to_owned(),
         body: response.body,
     };
-    round.policy.wanted.judge(&body, before)
+    attempt.policy.wanted.judge(&body, before)
 }

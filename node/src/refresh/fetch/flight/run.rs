@@ -194,11 +194,11 @@ impl RunningFlight<'_> {
         }
         // Reserve before releasing the slot, so that an upstream that responds faster than a
         // quorum commits cannot fill the memory.
-        let answered = flights.node.clock.monotonic();
+        let responded_at = flights.node.clock.monotonic();
         let _room = queue.reserve_commit_budget(response.bytes()).await;
         self.release_slot();
         let groups = &flights.commit_groups;
-        match attempt.store(groups, &response, answered).await {
+        match attempt.store(groups, &response, responded_at).await {
             CommitOutcome::Stored(revision) => {
                 let (key, replica) = (&flight.key, &flight.replica);
                 queue.gate.failures.forget(key);
@@ -242,7 +242,7 @@ impl RunningFlight<'_> {
     /// Marks the start of an upstream call. The first uses the flight's initial slot; a retry takes one.
     fn begin_call(&mut self) {
         if !std::mem::replace(&mut self.has_called, true) {
-            self.queue.asked();
+            self.queue.first_call_made();
         }
         if !std::mem::replace(&mut self.has_slot, true) {
             self.queue.retake_slot(self.cause);
@@ -252,7 +252,7 @@ impl RunningFlight<'_> {
     /// Releases the slot: the commit that follows puts no load on the upstream.
     fn release_slot(&mut self) {
         if std::mem::take(&mut self.has_slot) {
-            let ready = self.queue.answered(self.cause);
+            let ready = self.queue.release_slot(self.cause);
             self.flights.run_flights(self.queue, ready);
         }
     }
@@ -262,7 +262,7 @@ impl Drop for RunningFlight<'_> {
     fn drop(&mut self) {
         let slot = self.has_slot.then_some(HeldSlot {
             cause: self.cause,
-            asked: self.has_called,
+            has_called: self.has_called,
         });
         let (flights, key) = (self.flights, &self.flight.key);
         flights.run_flights(self.queue, self.queue.leave(self.flight, slot));

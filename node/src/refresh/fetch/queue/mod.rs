@@ -84,7 +84,7 @@ pub(crate) struct FetchQueue {
     /// When the next reader may probe a slow upstream, on the monotonic clock.
     next_probe_ms: AtomicU64,
     /// Moving average of the fetch latency in microseconds; 0 before the first fetch.
-    usual_fetch_us: AtomicU64,
+    average_latency_us: AtomicU64,
     /// The number of flights, for a lock-free idle check.
     count: AtomicU64,
     flights: Mutex<FlightTable>,
@@ -109,13 +109,13 @@ pub(crate) struct SoftWait(Arc<FetchQueue>);
 impl SoftWait {
     /// Returns false if the upstream is slow and another reader has just taken the probe.
     pub(crate) fn begin(&self, soft_timeout: Duration) -> bool {
-        !self.0.is_slow() || self.0.takes_probe(soft_timeout)
+        !self.0.is_slow() || self.0.take_probe(soft_timeout)
     }
 
     /// Records whether the upstream responded within the soft timeout.
-    pub(crate) fn ended(self, answered: bool) {
+    pub(crate) fn ended(self, is_in_time: bool) {
         let timeouts = &self.0.soft_timeouts;
-        if answered {
+        if is_in_time {
             timeouts.store(0, Ordering::Relaxed);
         } else if timeouts.load(Ordering::Relaxed) < SLOW_AFTER {
             // Concurrent waiters can overshoot only by their number, so this cannot overflow.
@@ -157,9 +157,9 @@ pub(crate) struct Flight {
     /// The key is being warmed, so it is fetched even without a reader.
     is_warm: AtomicBool,
     /// The key is refreshed without readers, even once its entry is kept only for revalidation.
-    is_kept_up: AtomicBool,
+    refreshes_always: AtomicBool,
     /// A caller requires a response from the upstream, whatever is stored.
-    is_wanted_anew: AtomicBool,
+    needs_revalidation: AtomicBool,
     /// An explicit refresh joined it, so the key's backoff does not apply.
     is_forced: AtomicBool,
     /// Another request joined since the current attempt began.
@@ -177,7 +177,7 @@ pub(crate) struct Flight {
 pub(crate) struct HeldSlot {
     pub(crate) cause: FetchCause,
     /// Whether the upstream was called.
-    pub(crate) asked: bool,
+    pub(crate) has_called: bool,
 }
 
 /// A flight that has a slot.
@@ -222,7 +222,7 @@ impl FetchQueue {
             clock,
             soft_timeouts: AtomicU32::new(0),
             next_probe_ms: AtomicU64::new(0),
-            usual_fetch_us: AtomicU64::new(0),
+            average_latency_us: AtomicU64::new(0),
             count: AtomicU64::new(0),
             flights: Mutex::default(),
             reservation: Mutex::default(),
@@ -234,24 +234,24 @@ impl FetchQueue {
     }
 
     /// Takes a permit to wait for this upstream. Returns `None` if too many readers are waiting.
-    pub(crate) fn place(&self) -> Option<SemaphorePermit<'_>> {
+    pub(crate) fn reader_permit(&self) -> Option<SemaphorePermit<'_>> {
         self.readers.try_acquire().ok()
     }
 
-    pub(crate) fn usual_fetch(&self) -> Duration {
-        Duration::from_micros(self.usual_fetch_us.load(Ordering::Relaxed))
+    pub(crate) fn average_latency(&self) -> Duration {
+        Duration::from_micros(self.average_latency_us.load(Ordering::Relaxed))
     }
 
     /// Updates the moving average. Concurrent updates may lose a sample, which an estimate can afford.
-    pub(crate) fn fetch_took(&self, took: Duration) {
+    pub(crate) fn record_latency(&self, took: Duration) {
         let took = u64::try_from(took.as_micros())
             .unwrap_or(u64::MAX / LATENCY_SMOOTHING)
             .min(u64::MAX / LATENCY_SMOOTHING);
-        let usual = match self.usual_fetch_us.load(Ordering::Relaxed) {
+        let usual = match self.average_latency_us.load(Ordering::Relaxed) {
             0 => took,
             usual => (usual * (LATENCY_SMOOTHING - 1) + took) / LATENCY_SMOOTHING,
         };
-        self.usual_fetch_us.store(usual, Ordering::Relaxed);
+        self.average_latency_us.store(usual, Ordering::Relaxed);
     }
 
     /// Applies this node's share of the upstream's limits.
@@ -282,7 +282,7 @@ impl FetchQueue {
         self.soft_timeouts.load(Ordering::Relaxed) >= SLOW_AFTER
     }
 
-    fn takes_probe(&self, soft_timeout: Duration) -> bool {
+    fn take_probe(&self, soft_timeout: Duration) -> bool {
         let now = self.clock.monotonic_ms();
         let rest = PROBE_EVERY.max(soft_timeout * PROBE_RESTS);
         let next = now + u64::try_from(rest.as_millis()).unwrap_or(u64::MAX / 2);
@@ -324,7 +324,7 @@ impl FetchQueue {
                 return (Some(self.waiter(&rejected)), Vec::new());
             }
             self.metrics.flight_joined();
-            flight.is_wanted_as(rank.cause, need);
+            flight.add_request(rank.cause, need);
             flight.is_wanted_again.store(true, Ordering::Relaxed);
             // A caller that waits repeats its own request if this flight began too early.
             if need == Need::Newest && !waits {
@@ -335,7 +335,7 @@ impl FetchQueue {
         }
         flights.end(key, &FetchOutcome::NotLeading);
         let flight = new_flight();
-        flight.is_wanted_as(rank.cause, need);
+        flight.add_request(rank.cause, need);
         let ready = flights.start(flight.clone(), rank, now, &self.in_flight);
         self.count(&flights);
         let Some(ready) = ready else {
@@ -373,13 +373,13 @@ impl FetchQueue {
     }
 
     /// Releases a slot after the upstream has responded, and returns the flights that can start.
-    pub(crate) fn answered(&self, cause: FetchCause) -> Vec<ReadyFlight> {
+    pub(crate) fn release_slot(&self, cause: FetchCause) -> Vec<ReadyFlight> {
         self.take_ready(|flights| flights.slots.leave(cause))
     }
 
     /// Records that a flight has made its first call.
-    pub(crate) fn asked(&self) {
-        self.flights.lock().slots.asked();
+    pub(crate) fn first_call_made(&self) {
+        self.flights.lock().slots.first_call_made();
     }
 
     /// Takes a slot for a flight's next attempt.
@@ -389,7 +389,7 @@ impl FetchQueue {
     }
 
     /// Returns the flights that the rate limit now allows to start.
-    pub(crate) fn turns(&self) -> Vec<ReadyFlight> {
+    pub(crate) fn ready_flights(&self) -> Vec<ReadyFlight> {
         if self.is_idle() {
             return Vec::new();
         }
@@ -406,15 +406,18 @@ impl FetchQueue {
         ready
     }
 
-    /// Removes a finished flight, and releases the slot that it still `holds`, if any.
-    pub(crate) fn leave(&self, flight: &Arc<Flight>, holds: Option<HeldSlot>) -> Vec<ReadyFlight> {
+    /// Removes a finished flight, and releases the slot that it still `slot`, if any.
+    pub(crate) fn leave(&self, flight: &Arc<Flight>, slot: Option<HeldSlot>) -> Vec<ReadyFlight> {
         self.take_ready(|flights| {
             if flights.has(flight) {
                 flights.by_key.remove(&flight.key);
             }
-            match holds {
-                Some(HeldSlot { cause, asked: true }) => flights.slots.leave(cause),
-                Some(HeldSlot { cause, .. }) => flights.slots.leave_unasked(cause),
+            match slot {
+                Some(HeldSlot {
+                    cause,
+                    has_called: true,
+                }) => flights.slots.leave(cause),
+                Some(HeldSlot { cause, .. }) => flights.slots.leave_without_call(cause),
                 None => {}
             }
             flight.reporter.ended();
@@ -488,11 +491,13 @@ impl FetchQueue {
 
     fn waiter(self: &Arc<Self>, flight: &Arc<Flight>) -> FetchWaiter {
         let (queue, waited_for) = (self.clone(), flight.clone());
-        flight.reporter.waiter(move || queue.left(&waited_for))
+        flight
+            .reporter
+            .waiter(move || queue.cancel_if_abandoned(&waited_for))
     }
 
     /// Cancels a queued flight for a miss when its last waiter leaves. A refresh needs no waiter.
-    fn left(&self, flight: &Arc<Flight>) {
+    fn cancel_if_abandoned(&self, flight: &Arc<Flight>) {
         if !flight.is_missed() || flight.is_warm() || flight.reporter.has_waiters() {
             return;
         }
@@ -599,7 +604,7 @@ impl FlightTable {
                     flight: flight.clone(),
                     cause,
                 }),
-                None => self.slots.leave_unasked(cause),
+                None => self.slots.leave_without_call(cause),
             }
         }
         ready
@@ -630,8 +635,8 @@ impl Flight {
             due_since,
             is_missed: AtomicBool::new(false),
             is_warm: AtomicBool::new(false),
-            is_kept_up: AtomicBool::new(false),
-            is_wanted_anew: AtomicBool::new(false),
+            refreshes_always: AtomicBool::new(false),
+            needs_revalidation: AtomicBool::new(false),
             is_forced: AtomicBool::new(false),
             is_wanted_again: AtomicBool::new(false),
             is_notified: AtomicBool::new(false),
@@ -664,7 +669,9 @@ impl Flight {
     /// Returns whether to fetch although no servable entry exists. `is_kept` means that an entry is
     /// kept for revalidation.
     pub(crate) fn may_be_absent(&self, is_kept: bool) -> bool {
-        self.is_missed() || self.is_warm() || is_kept && self.is_kept_up.load(Ordering::Relaxed)
+        self.is_missed()
+            || self.is_warm()
+            || is_kept && self.refreshes_always.load(Ordering::Relaxed)
     }
 
     /// Starts an attempt, which serves every request so far. Returns the applied revision: any later
@@ -690,23 +697,23 @@ impl Flight {
     pub(crate) fn need(&self) -> Need {
         if self.is_forced.load(Ordering::Relaxed) {
             Need::Newest
-        } else if self.is_wanted_anew.load(Ordering::Relaxed) {
-            Need::Anew
+        } else if self.needs_revalidation.load(Ordering::Relaxed) {
+            Need::Revalidation
         } else {
             Need::IfDue
         }
     }
 
-    fn is_wanted_as(&self, cause: FetchCause, need: Need) {
+    fn add_request(&self, cause: FetchCause, need: Need) {
         match cause {
             FetchCause::Miss => self.is_missed.store(true, Ordering::Relaxed),
             FetchCause::Warm => self.is_warm.store(true, Ordering::Relaxed),
-            FetchCause::Always => self.is_kept_up.store(true, Ordering::Relaxed),
+            FetchCause::Always => self.refreshes_always.store(true, Ordering::Relaxed),
             FetchCause::Due | FetchCause::Requested => {}
         }
         match need {
             Need::IfDue => {}
-            Need::Anew => self.is_wanted_anew.store(true, Ordering::Relaxed),
+            Need::Revalidation => self.needs_revalidation.store(true, Ordering::Relaxed),
             Need::Newest => self.is_forced.store(true, Ordering::Relaxed),
         }
     }

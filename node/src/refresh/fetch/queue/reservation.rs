@@ -107,7 +107,7 @@ impl FetchQueue {
         if now < state.not_before {
             return None;
         }
-        let wanted = account.worth_asking(&mut state, wanted, now);
+        let wanted = account.calls_to_request(&mut state, wanted, now);
         if wanted == 0 && state.unreserved.groups.is_empty() {
             return None;
         }
@@ -145,7 +145,7 @@ impl CallAccount {
     }
 
     /// Returns how many calls to ask for now. A used-up quota causes no log entries.
-    fn worth_asking(&self, state: &mut ReservationState, wanted: u64, now: Duration) -> u64 {
+    fn calls_to_request(&self, state: &mut ReservationState, wanted: u64, now: Duration) -> u64 {
         if wanted == 0 {
             return 0;
         }

@@ -72,7 +72,7 @@ pub(crate) struct Slots {
     /// Takes the pacer's place under a limit per minute or hour.
     pub(super) allowance: Arc<CallAllowance>,
     /// Flights that have a slot and have not made their first call. Each will need a reserved call.
-    unasked: u64,
+    before_call: u64,
     /// Consecutive misses that overtook a queued refresh.
     misses_in_a_row: u32,
     running_misses: usize,
@@ -209,22 +209,22 @@ impl Slots {
     }
 
     /// Like `leave`, but also refunds the rate-limit token, because the upstream was not called.
-    pub(crate) fn leave_unasked(&mut self, cause: FetchCause) {
-        self.pacer.takes_back(&self.limits);
-        self.asked();
+    pub(crate) fn leave_without_call(&mut self, cause: FetchCause) {
+        self.pacer.refund(&self.limits);
+        self.first_call_made();
         self.leave(cause);
     }
 
     /// Records that a flight no longer needs the reserved call with which it got its slot.
-    pub(crate) fn asked(&mut self) {
-        self.unasked = self.unasked.saturating_sub(1);
+    pub(crate) fn first_call_made(&mut self) {
+        self.before_call = self.before_call.saturating_sub(1);
     }
 
     /// Returns how many more calls would start now if they were reserved.
     pub(crate) fn calls_wanted(&self, now: Duration) -> u64 {
         let available = self.allowance.available(now);
         let waiters = self.allowance.waiters().saturating_sub(available);
-        if !self.has_quota() || available > self.unasked {
+        if !self.has_quota() || available > self.before_call {
             return waiters;
         }
         let misses: usize = self
@@ -249,7 +249,7 @@ impl Slots {
     pub(super) fn try_pace(&mut self, now: Duration) -> bool {
         let may_begin = self.has_quota() || self.pacer.may_begin(&self.limits, now);
         if may_begin {
-            self.pacer.begins(&self.limits, now);
+            self.pacer.charge(&self.limits, now);
         }
         may_begin
     }
@@ -257,7 +257,7 @@ impl Slots {
     /// Takes a slot for a retry, bypassing the queue: the flight has already been admitted.
     pub(crate) fn enter_again(&mut self, cause: FetchCause, now: Duration) {
         self.take(cause, now);
-        self.asked();
+        self.first_call_made();
     }
 
     /// Dequeues the key. Returns false if it was not queued.
@@ -276,7 +276,7 @@ impl Slots {
 
     fn may_begin(&self, now: Duration) -> bool {
         if self.has_quota() {
-            self.allowance.available(now) > self.unasked
+            self.allowance.available(now) > self.before_call
         } else {
             self.pacer.may_begin(&self.limits, now)
         }
@@ -303,8 +303,8 @@ impl Slots {
     }
 
     fn take(&mut self, cause: FetchCause, now: Duration) {
-        self.pacer.begins(&self.limits, now);
-        self.unasked += 1;
+        self.pacer.charge(&self.limits, now);
+        self.before_call += 1;
         match cause {
             FetchCause::Miss => self.running_misses += 1,
             _ => self.running_refreshes += 1,
@@ -349,7 +349,7 @@ impl Pacer {
         })
     }
 
-    fn begins(&mut self, limits: &Limits, now: Duration) {
+    fn charge(&mut self, limits: &Limits, now: Duration) {
         if let Some(rate) = limits.rate {
             self.next = self.next.max(now) + rate.interval();
             self.charged = rate.interval();
@@ -366,7 +366,7 @@ impl Pacer {
         }
     }
 
-    fn takes_back(&mut self, limits: &Limits) {
+    fn refund(&mut self, limits: &Limits) {
         if let Some(rate) = limits.rate {
             self.next = self.next.saturating_sub(rate.interval());
         }
@@ -640,7 +640,7 @@ mod tests {
         let mut slots = Slots::default();
         slots.set_limits(at_rate(10.0));
         runs(&mut slots, 0, DUE);
-        slots.leave_unasked(FetchCause::Due);
+        slots.leave_without_call(FetchCause::Due);
         runs(&mut slots, 1, DUE);
         waits(&mut slots, 2, DUE);
         slots.set_limits(at_rate(1_000.0));

@@ -221,12 +221,12 @@ mod tests {
 
     /// Gives the number of the call, and tells of a key once somebody says that it has changed.
     #[derive(Debug)]
-    struct Telling {
+    struct NotifyingSource {
         calls: AtomicUsize,
         changed: watch::Sender<Option<Key>>,
     }
 
-    impl Source for Telling {
+    impl Source for NotifyingSource {
         fn fetch<'a>(&'a self, _: FetchParams<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
             let call = self.calls.fetch_add(1, Ordering::SeqCst) + 1;
             let fetched = Fetched {
@@ -249,11 +249,11 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn change_notification_refetches_an_unread_key() {
         let (_, node) = Node::alone(policy()).await;
-        let telling = Arc::new(Telling {
+        let source = Arc::new(NotifyingSource {
             calls: AtomicUsize::new(0),
             changed: watch::Sender::new(None),
         });
-        let spec = Spec::Embedded(Embedded(telling.clone()));
+        let spec = Spec::Embedded(Embedded(source.clone()));
         let (limits, shared) = (Limits::default(), Shared::new(Clock::system()));
         let upstream = Upstream::new("u".to_owned(), &spec, limits, &Arc::default(), &shared);
         let rules = Rules::new(
@@ -265,13 +265,13 @@ mod tests {
         node.applied(|node| node.value(&key("a")).as_deref() == Some("1"))
             .await;
         // Nothing is stored of this one, and nobody wants it.
-        while telling.changed.receiver_count() == 0 {
+        while source.changed.receiver_count() == 0 {
             tokio::task::yield_now().await;
         }
-        telling.changed.send_replace(Some(key("absent")));
-        telling.changed.send_replace(Some(key("a")));
+        source.changed.send_replace(Some(key("absent")));
+        source.changed.send_replace(Some(key("a")));
         node.applied(|node| node.value(&key("a")).as_deref() == Some("2"))
             .await;
-        assert_eq!(telling.calls.load(Ordering::SeqCst), 2);
+        assert_eq!(source.calls.load(Ordering::SeqCst), 2);
     }
 }

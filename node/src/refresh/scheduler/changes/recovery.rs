@@ -76,7 +76,7 @@ impl GapRecovery {
                 // A new gap does not interrupt a pass, or frequent gaps would starve the last keys.
                 let progress = self.pass(end).await;
                 if progress != Progress::Blocked {
-                    end.need = Need::Anew;
+                    end.need = Need::Revalidation;
                 }
                 tokio::time::sleep(RETRY_MIN).await;
                 let retry = async {
@@ -209,7 +209,7 @@ impl GapRecovery {
         let (flights, rank) = (&self.listener.flights, policy.rank(FetchCause::Always));
         let mut waiter = flights.join_queue(&self.queue, request, rank, None)?;
         waiter.ended().await;
-        waiter.reported().filter(|_| waiter.is_called())
+        waiter.outcome().filter(|_| waiter.is_called())
     }
 
     fn is_affected(&self, end: GapEnd, entry: &View) -> bool {
