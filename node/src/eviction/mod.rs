@@ -283,7 +283,7 @@ impl<'a> LimitEnforcer<'a> {
         if limit != Limit::Disk && self.evictor.replicas.is_placed() {
             self.outdated_until.insert(limit, began + REPORT_DELAY);
         }
-        let round = EvictionRound::new(self.evictor, self.fetches, &self.rules, limit, led);
+        let round = EvictionRound::new(self, limit, led);
         match round.run(bytes, kept_bytes).await {
             Ok(true) => _ = self.backoffs.remove(&scope),
             Ok(false) => {

@@ -180,14 +180,8 @@ mod tests {
             at: NOW - idle,
             interval,
         });
-        Rank::of(
-            &entry,
-            eviction,
-            Refresh::OnAccess,
-            is_protected,
-            || access,
-            NOW,
-        )
+        let refresh = Refresh::OnAccess;
+        Rank::of(&entry, eviction, refresh, is_protected, || access, NOW)
     }
 
     #[test]

@@ -13,7 +13,7 @@ use holdfast_proto::{Key, timeline::Millis, v1::Origin};
 use holdfast_raft::{EntryInfo, Replica};
 
 use super::{
-    Evictor, FetchStatus, Limit,
+    Evictor, FetchStatus, Limit, LimitEnforcer,
     rank::{Rank, RankHistogram},
 };
 use crate::{
@@ -47,12 +47,11 @@ struct LedShard<'a> {
 
 impl<'a> EvictionRound<'a> {
     pub(super) fn new(
-        evictor: &'a Evictor,
-        fetches: &'a dyn FetchStatus,
-        rules: &'a Rules,
+        enforcer: &'a LimitEnforcer<'a>,
         limit: Limit,
         led: &'a [Arc<Replica>],
     ) -> Self {
+        let (evictor, fetches, rules) = (enforcer.evictor, enforcer.fetches, &*enforcer.rules);
         let prefixes = match limit {
             Limit::Disk => vec![Bytes::new()],
             Limit::Policy(index) => rules.policy_set().stored_prefixes(index),
@@ -153,14 +152,8 @@ impl<'a> EvictionRound<'a> {
         let is_protected = is_fetched_value && is_failing || self.warm.contains(&entry.key);
         let access = || self.evictor.access_times.access(KeyHash::of(&entry.key));
         let eviction = self.rules.policy_set().retention(&entry.key).eviction;
-        Rank::of(
-            entry,
-            eviction,
-            policy.refresh,
-            is_protected,
-            access,
-            shard.now,
-        )
+        let (refresh, now) = (policy.refresh, shard.now);
+        Rank::of(entry, eviction, refresh, is_protected, access, now)
     }
 
     async fn commit(&self, shard: &LedShard<'_>, chosen: Vec<EntryInfo>) -> io::Result<()> {

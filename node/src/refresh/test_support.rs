@@ -35,6 +35,11 @@ use crate::{
 /// Longer than anything here takes: a test that waits so long fails.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 
+/// Fails the test with `what` unless `work` ends within [`PATIENCE`].
+pub(super) async fn in_time<T>(what: &str, work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(PATIENCE, work).await.expect(what)
+}
+
 /// For every key, from upstream `u`: delays from 3 s to a minute without chance, values for a
 /// minute.
 pub(super) fn policy() -> Policy {
@@ -123,10 +128,7 @@ impl Origin {
     pub(super) async fn called(&self, calls: usize) {
         let mut watched = self.calls.subscribe();
         let reached = watched.wait_for(|now| *now >= calls);
-        tokio::time::timeout(PATIENCE, reached)
-            .await
-            .expect("the origin is called in time")
-            .unwrap();
+        in_time("the origin is called", reached).await.unwrap();
     }
 }
 
@@ -320,10 +322,7 @@ impl Node {
     pub(super) async fn applied(&self, so: impl Fn(&Self) -> bool) {
         let mut applied = self.replica().watch_applied();
         let reached = applied.wait_for(|_| so(self));
-        tokio::time::timeout(PATIENCE, reached)
-            .await
-            .expect("applied in time")
-            .unwrap();
+        in_time("applied", reached).await.unwrap();
     }
 
     /// Gone from the network, and its flights with it.
@@ -345,9 +344,8 @@ pub(super) async fn leading(nodes: &[Node]) -> usize {
             leads.wait_for(Option::is_some).await.map(|_| ()).unwrap();
         })
     });
-    tokio::time::timeout(PATIENCE, futures::future::select_all(leads))
+    in_time("a node leads", futures::future::select_all(leads))
         .await
-        .expect("a node leads in time")
         .1
 }
 

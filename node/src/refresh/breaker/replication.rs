@@ -214,8 +214,8 @@ impl Breakers {
         };
         let upstream = queue.upstream().to_string();
         let op = Op::SetBreaker(SetBreaker { upstream, open_ms });
-        let (replica, deadline) = (replica.clone(), self.node.clock.deadline(COMMIT_TIMEOUT));
-        let stop = self.node.tasks.stopping().clone();
+        let (replica, stop) = (replica.clone(), self.node.tasks.stopping().clone());
+        let deadline = replica.deadline(COMMIT_TIMEOUT);
         self.node.tasks.spawn("tell breaker", async move {
             tokio::select! {
                 biased;

@@ -32,9 +32,9 @@ const PAGE_ROWS: usize = 4_096;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) struct Handback<'a> {
-    pub(crate) failover: &'a Failover,
+    pub(in crate::refresh) failover: &'a Failover,
     /// Requests the refreshes of the entries that become stale.
-    pub(crate) reads: &'a ReadTracker,
+    pub(in crate::refresh) reads: &'a ReadTracker,
 }
 
 impl Handback<'_> {

@@ -147,9 +147,8 @@ impl Failover {
             if active.is_empty() {
                 breakers.clear_kept_verdicts();
             }
-            self.node
-                .metrics
-                .failover_overlay_bytes(self.overlay.bytes());
+            let bytes = self.overlay.bytes();
+            self.node.metrics.failover_overlay_bytes(bytes);
             if !lacks_leader && active.is_empty() {
                 let _ = reconfigured.changed().await;
             }

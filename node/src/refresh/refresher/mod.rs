@@ -445,8 +445,8 @@ impl Refresher {
             self.replica_duty("refresh.claims", &replica, async |it, replica| {
                 it.queues.end_lost_claims(&replica).await
             });
-            self.node
-                .spawn("release shard", self.clone().release_shard(replica));
+            let release = self.clone().release_shard(replica);
+            self.node.spawn("release shard", release);
             std::future::ready(())
         };
         self.node.replicas.for_each_replica(start).await;

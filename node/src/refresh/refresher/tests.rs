@@ -18,7 +18,7 @@ use crate::{
         FetchOutcome, Need,
         breaker::BreakerVerdict,
         fetch::queue::FetchCause,
-        test_support::{Node, Origin, PATIENCE, key, leading, limited, policy, upstream},
+        test_support::{Node, Origin, PATIENCE, in_time, key, leading, limited, policy, upstream},
     },
     upstream::{Limits, Upstreams},
 };
@@ -254,20 +254,12 @@ async fn failed_refresh_keeps_value_until_next_success() {
         .await;
     let view = node.view(&key("a")).unwrap();
     let failure = view.failure().unwrap();
-    assert_eq!(
-        (
-            view.value().unwrap().as_ref(),
-            failure.class(),
-            failure.status,
-            failure.count
-        ),
-        (b"good".as_slice(), FailureClass::Status, 404, 1)
-    );
+    assert_eq!(view.value().unwrap(), "good");
+    assert_eq!(failure.class(), FailureClass::Status);
+    assert_eq!((failure.status, failure.count), (404, 1));
     assert!(node.should_not_wait(&key("a"), &view));
-    assert!(matches!(
-        node.fetch(&key("a"), PATIENCE).await,
-        FetchOutcome::Failed(_)
-    ));
+    let outcome = node.fetch(&key("a"), PATIENCE).await;
+    assert!(matches!(outcome, FetchOutcome::Failed(_)));
     assert_eq!(origin.calls(), 1);
 
     origin.answers(200);
@@ -275,10 +267,8 @@ async fn failed_refresh_keeps_value_until_next_success() {
     assert!(!node.should_not_wait(&key("a"), &view));
     assert_committed(node.fetch(&key("a"), PATIENCE).await);
     let view = node.view(&key("a")).unwrap();
-    assert_eq!(
-        (view.value().unwrap().as_ref(), view.failure().is_none()),
-        (b"a#2".as_slice(), true)
-    );
+    assert_eq!(view.value().unwrap(), "a#2");
+    assert!(view.failure().is_none());
     node.stop().await;
 }
 
@@ -289,10 +279,8 @@ async fn readers_that_leave_do_not_end_the_fetch() {
     let first = reader(&node, "a").await;
     origin.called(1).await;
     first.abort();
-    assert_eq!(
-        node.fetch(&key("a"), Duration::from_millis(1)).await,
-        FetchOutcome::TimedOut
-    );
+    let outcome = node.fetch(&key("a"), Duration::from_millis(1)).await;
+    assert_eq!(outcome, FetchOutcome::TimedOut);
     assert!(node.is_refreshing(&key("a")));
     origin.lets_through(usize::MAX);
     node.applied(|node| node.value(&key("a")).is_some()).await;
@@ -308,10 +296,8 @@ async fn more_than_24_misses_in_flight_and_10_000_waiting_are_refused_at_once() 
     for n in 0..10_024 {
         readers.push(reader(&node, &format!("k{n}")).await);
     }
-    assert_eq!(
-        node.fetch(&key("more"), PATIENCE).await,
-        FetchOutcome::Overloaded
-    );
+    let outcome = node.fetch(&key("more"), PATIENCE).await;
+    assert_eq!(outcome, FetchOutcome::Overloaded);
     origin.called(24).await;
     assert_eq!(origin.calls(), 24);
     // Their readers leave: what waited makes room at once, and is never fetched.
@@ -329,21 +315,11 @@ async fn more_than_24_misses_in_flight_and_10_000_waiting_are_refused_at_once() 
 async fn pending_fetch_does_not_retain_request_buffer() {
     let (origin, node) = Node::alone(policy()).await;
     origin.lets_through(0);
-    let message = Bytes::from(
-        (0..80)
-            .flat_map(|n| format!("k{n:09}").into_bytes())
-            .collect::<Vec<_>>(),
-    );
+    let message = Bytes::from_iter((0..80).flat_map(|n| format!("k{n:09}").into_bytes()));
     for at in (0..message.len()).step_by(10) {
         // As it waits, for as long as the test does.
         let key = Key::new(message.slice(at..at + 10)).unwrap();
-        let (refresher, policy) = (node.refresher.clone(), node.policy.clone());
-        let mut fetch = Box::pin(async move {
-            let owned = key;
-            refresher
-                .fetch(&owned, &policy, PATIENCE, Need::IfDue)
-                .await
-        });
+        let mut fetch = Box::pin(node.fetch(&key, PATIENCE));
         assert!(futures::poll!(&mut fetch).is_pending());
     }
     // Well before any of the flights ends: a thread that has just begun one may still have it.
@@ -361,10 +337,8 @@ async fn queued_fetch_ends_with_its_last_reader() {
     }
     origin.called(24).await;
     let (one, other) = (reader(&node, "a").await, reader(&node, "a").await);
-    assert_eq!(
-        node.fetch(&key("a"), Duration::from_millis(1)).await,
-        FetchOutcome::Overloaded
-    );
+    let outcome = node.fetch(&key("a"), Duration::from_millis(1)).await;
+    assert_eq!(outcome, FetchOutcome::Overloaded);
     assert!(node.is_refreshing(&key("a")), "two more wait");
     one.abort();
     other.abort();
@@ -596,14 +570,10 @@ async fn leaderless_fetch_fails_without_calling_upstream() {
     let left = nodes.remove(leading(&nodes).await);
     join_all(nodes.into_iter().map(Node::stop)).await;
     let mut leader = left.replica().watch_leader();
-    tokio::time::timeout(PATIENCE, leader.wait_for(Option::is_none))
-        .await
-        .unwrap()
-        .unwrap();
-    assert_eq!(
-        left.fetch(&key("a"), Duration::from_millis(300)).await,
-        FetchOutcome::NotLeading
-    );
+    let is_lost = leader.wait_for(Option::is_none);
+    in_time("the leader is lost", is_lost).await.unwrap();
+    let outcome = left.fetch(&key("a"), Duration::from_millis(300)).await;
+    assert_eq!(outcome, FetchOutcome::NotLeading);
     left.refresher.note_read(&key("a"), true);
     assert_eq!(origin.calls(), 0);
     // What was read meanwhile is for the next leader to know.
@@ -623,11 +593,8 @@ async fn deposed_leaders_readers_move_to_its_successor() {
     let deposed = &nodes[leading(&nodes).await];
     let readers = join_all((0..20).map(|_| reader(deposed, "a"))).await;
     origin.called(1).await;
-    deposed
-        .replica()
-        .hand_over(None)
-        .await
-        .expect("another voter takes over");
+    let transfer = deposed.replica().hand_over(None);
+    transfer.await.expect("another voter takes over");
     origin.called(2).await;
     let queue = deposed.refresher.queues.get("u");
     until("the old term's flight ends", PATIENCE, || queue.is_idle()).await;
@@ -692,10 +659,8 @@ async fn an_upstream_that_hangs_leaves_the_misses_of_another_alone() {
     for (n, node) in nodes.iter().enumerate() {
         for read in 0..20 {
             let key = key(&format!("healthy-{n}-{read}"));
-            let outcome = node
-                .refresher
-                .fetch(&key, &other, PATIENCE, Need::IfDue)
-                .await;
+            let fetch = node.refresher.fetch(&key, &other, PATIENCE, Need::IfDue);
+            let outcome = fetch.await;
             assert!(is_fetched(&outcome), "{outcome:?} at {n}");
         }
     }
@@ -719,11 +684,8 @@ async fn outgoing_leader_transfers_its_access_times() {
     let read = (0..200).map(|n| key(&format!("k{n}")));
     read.clone()
         .for_each(|key| leader.refresher.note_read(&key, false));
-    leader
-        .replica()
-        .hand_over(None)
-        .await
-        .expect("another voter");
+    let transfer = leader.replica().hand_over(None);
+    transfer.await.expect("another voter");
     leader.stop().await;
     let next = &nodes[leading(&nodes).await];
     let known = |key: &Key| next.refresher.access_times.read_at(key).is_some();

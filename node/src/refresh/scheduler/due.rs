@@ -203,11 +203,8 @@ impl Scheduler {
             };
             let now = replica.now();
             if state.as_ref().is_none_or(|state| state.term != term) {
-                state = Some(SchedulerState::new(
-                    term,
-                    now,
-                    self.node.rules.load().hash(),
-                ));
+                let policy_hash = self.node.rules.load().hash();
+                state = Some(SchedulerState::new(term, now, policy_hash));
             }
             let Some(state) = &mut state else { continue };
             if !self.node.has_upstreams() {

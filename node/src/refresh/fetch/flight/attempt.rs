@@ -114,25 +114,18 @@ impl FetchAttempt<'_> {
         response: &CallResult,
         waited: Duration,
     ) -> (commit_fetch::Result, &'static str) {
-        let latency = self.queue.average_latency();
         let known = match &response.body {
             FetchedBody::Same(stored) => stored.validators(),
             FetchedBody::New(_) | FetchedBody::Nothing => None,
         };
-        let lifetime = self.lifetime(
-            response,
-            latency,
-            response.validators.is_some() || known.is_some(),
-        );
+        let lifetime = self.lifetime(response, response.validators.is_some() || known.is_some());
         let took_ms = millis(response.took.saturating_add(waited));
         let age_ms = millis(response.control.age);
         let source = self.source.stored(self.flight.replica.feature_level());
         match &response.body {
             FetchedBody::Same(stored) => {
-                let new = response
-                    .validators
-                    .as_ref()
-                    .filter(|&new| known.as_ref() != Some(new));
+                let new = response.validators.as_ref();
+                let new = new.filter(|&new| known.as_ref() != Some(new));
                 let revalidated = peer::Revalidated {
                     lifetime: Some(lifetime),
                     took_ms,
@@ -160,6 +153,7 @@ impl FetchAttempt<'_> {
                 (commit_fetch::Result::Fetched(fetched), "stored")
             }
             FetchedBody::Nothing => {
+                let latency = self.queue.average_latency();
                 let lifetime = self.policy.negative_lifetime(rand::random(), latency);
                 let tags = if self.flight.replica.has_barriers() {
                     response.tags.clone()
@@ -177,13 +171,9 @@ impl FetchAttempt<'_> {
         }
     }
 
-    fn lifetime(
-        &self,
-        response: &CallResult,
-        latency: Duration,
-        has_validators: bool,
-    ) -> peer::Lifetime {
+    fn lifetime(&self, response: &CallResult, has_validators: bool) -> peer::Lifetime {
         let (policy, is_first) = (self.policy, self.live.is_none());
+        let latency = self.queue.average_latency();
         let mut lifetime = policy.lifetime(&response.control, rand::random(), latency, is_first);
         if let Some(pause) = response.pause {
             directives::pace(&mut lifetime, response.control.age, pause, self.policy);
@@ -205,11 +195,8 @@ impl FetchAttempt<'_> {
         response: &CallResult,
         class: FailureClass,
     ) -> Option<FlightResult> {
-        let (key, replica) = (&self.flight.key, &self.flight.replica);
-        if replica
-            .changed_since(key, &response.tags, self.started)
-            .await
-        {
+        let (key, replica, tags) = (&self.flight.key, &self.flight.replica, &response.tags);
+        if replica.changed_since(key, tags, self.started).await {
             return None;
         }
         let to_log = self.note_unstored(response, class);

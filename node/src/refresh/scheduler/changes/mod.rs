@@ -38,12 +38,12 @@ use crate::{
 const CONCURRENT_INVALIDATIONS: usize = 256;
 
 pub(crate) struct ChangeListener {
-    pub(crate) node: Arc<NodeContext>,
-    pub(crate) queues: Arc<FetchQueues>,
-    pub(crate) breakers: Arc<Breakers>,
-    pub(crate) failover: Arc<Failover>,
-    pub(crate) flights: Arc<Flights>,
-    pub(crate) access_times: Arc<AccessTimes>,
+    pub(in crate::refresh) node: Arc<NodeContext>,
+    pub(in crate::refresh) queues: Arc<FetchQueues>,
+    pub(in crate::refresh) breakers: Arc<Breakers>,
+    pub(in crate::refresh) failover: Arc<Failover>,
+    pub(in crate::refresh) flights: Arc<Flights>,
+    pub(in crate::refresh) access_times: Arc<AccessTimes>,
 }
 
 impl ChangeListener {
