@@ -2,20 +2,16 @@
 //! forwarded once to the leader (`write`). Reads wait as their consistency level requires (`read`)
 //! and then use the local state (`lookup`). Background work is in `tasks`.
 
+mod admission;
+mod api;
 mod beat;
-pub(crate) mod evict;
+mod divergence;
 mod forward;
 mod install;
 mod leader;
-mod lookup;
-mod open;
-mod outage;
-mod quota;
-mod read;
 mod service;
 mod tasks;
 mod throttles;
-pub(crate) mod write;
 
 use std::{
     collections::BTreeSet,
@@ -36,18 +32,18 @@ use holdfast_proto::{
 use openraft::type_config::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
+pub use self::api::{lookup::Inspected, read::ReadRequirement};
 use self::{
-    forward::Forwarder, outage::OutageTracker, quota::QuotaState, service::ServiceState,
-    tasks::Wakeups,
+    admission::quota::QuotaState, forward::Forwarder, leader::outage::OutageTracker,
+    service::ServiceState, tasks::Wakeups,
 };
 pub(crate) use self::{
+    api::{evict, open::ReplicaParts, write},
     forward::RemoteWriter,
     leader::RETRY_PAUSE,
-    open::ReplicaParts,
-    outage::{CUT_OFF_AFTER, LEADER_WAIT_MAX},
+    leader::outage::{CUT_OFF_AFTER, LEADER_WAIT_MAX},
     throttles::Throttles,
 };
-pub use self::{lookup::Inspected, read::ReadRequirement};
 use crate::{
     consensus::{
         RaftHandle,

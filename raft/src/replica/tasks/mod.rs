@@ -2,8 +2,6 @@
 //! for the node's `scheduler` to find that it has work.
 
 mod barriers;
-mod disk;
-mod divergence;
 mod pace;
 mod purge;
 mod scheduler;
@@ -20,7 +18,7 @@ use holdfast_proto::peer::{Command, Outcome, command::Op};
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 
 pub(super) use self::scheduler::{TaskScheduler, Wakeups};
-use super::{Replica, outage::Contact};
+use super::{Replica, leader::outage::Contact};
 use crate::{
     consensus::{
         leadership::{Leader, replication_monitor::ReplicationSample},

@@ -35,19 +35,19 @@ const IDLE_AFTER_MS: Millis = 2000;
 
 /// The open replicas of a node.
 #[derive(Default)]
-pub(in crate::replica) struct TaskScheduler {
+pub(crate) struct TaskScheduler {
     replicas: Mutex<Vec<Weak<Replica>>>,
 }
 
 /// The signals on which one replica's tasks wait.
 #[derive(Default)]
-pub(in crate::replica) struct Wakeups {
-    pub(super) leader: Notify,
-    pub(super) tick: Notify,
-    pub(super) judge: Notify,
-    pub(super) sweep: StateWakeup,
-    pub(super) settle: StateWakeup,
-    pub(super) purge: StateWakeup,
+pub(crate) struct Wakeups {
+    pub(crate) leader: Notify,
+    pub(crate) tick: Notify,
+    pub(crate) judge: Notify,
+    pub(crate) sweep: StateWakeup,
+    pub(crate) settle: StateWakeup,
+    pub(crate) purge: StateWakeup,
     /// The monotonic time at which the replica's rest ends.
     rests_until_ms: AtomicU64,
 }
@@ -55,23 +55,23 @@ pub(in crate::replica) struct Wakeups {
 /// Wakes one task when its replica has applied an entry, or at a log time. Unlike a subscription to
 /// the applied index, it costs the write path nothing.
 #[derive(Default)]
-pub(super) struct StateWakeup {
+pub(crate) struct StateWakeup {
     /// The applied index that the waiting task has seen, and its deadline.
     waiting: Mutex<Option<(u64, Millis)>>,
     notify: Notify,
 }
 
 impl TaskScheduler {
-    pub(super) fn add(&self, replica: &Arc<Replica>) {
+    pub(crate) fn add(&self, replica: &Arc<Replica>) {
         self.replicas.lock().push(Arc::downgrade(replica));
     }
 
-    pub(in crate::replica) fn remove(&self, replica: &Replica) {
+    pub(crate) fn remove(&self, replica: &Replica) {
         let mut replicas = self.replicas.lock();
         replicas.retain(|known| !std::ptr::eq(known.as_ptr(), replica));
     }
 
-    pub(super) async fn run(&self) {
+    pub(crate) async fn run(&self) {
         let mut every = every(VISIT_EVERY);
         let mut visits = 0u32;
         loop {
@@ -102,7 +102,7 @@ impl TaskScheduler {
 
 impl StateWakeup {
     /// Waits until the applied index differs from `index`, or log time reaches `deadline`.
-    pub(super) async fn wait(&self, index: u64, deadline: Millis) {
+    pub(crate) async fn wait(&self, index: u64, deadline: Millis) {
         *self.waiting.lock() = Some((index, deadline));
         self.notify.notified().await;
     }
@@ -123,7 +123,7 @@ impl Replica {
     }
 
     /// Lets a follower rest for as long as its leader's last message counts.
-    pub(super) fn rest(&self, now: Duration) {
+    pub(crate) fn rest(&self, now: Duration) {
         let until = self.leader_clock.follows_until().unwrap_or_default();
         if until > now {
             // This resets the election timer, which is not checked during the rest.
@@ -133,7 +133,7 @@ impl Replica {
         rests_until_ms.store(millis(until), Ordering::Relaxed);
     }
 
-    pub(super) fn end_rest(&self) {
+    pub(crate) fn end_rest(&self) {
         self.wakeups.rests_until_ms.store(0, Ordering::Relaxed);
     }
 

@@ -8,7 +8,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{Replica, leader::RETRY_PAUSE};
+use crate::replica::{Replica, leader::RETRY_PAUSE};
 use crate::{consensus::proposer::queue::CutOffSignal, runtime::clock::millis};
 
 /// After this long without a leader, an election is unlikely to end within a request's deadline.
@@ -21,7 +21,7 @@ const STEP_MAX: Duration = Duration::from_secs(1);
 /// The value of `leaderless_ms` while there is a leader.
 const HAS_LEADER: u64 = u64::MAX;
 
-pub(super) struct OutageTracker {
+pub(crate) struct OutageTracker {
     leaderless_ms: AtomicU64,
     leader_wait_ms: AtomicU64,
     is_lost: watch::Sender<bool>,
@@ -31,7 +31,7 @@ pub(super) struct OutageTracker {
 
 /// Whom a replica is in contact with.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Contact {
+pub(crate) enum Contact {
     Leader,
     /// No leader, but enough voters to elect one, however slowly.
     Quorum,
@@ -95,7 +95,7 @@ impl Replica {
 }
 
 impl OutageTracker {
-    pub(super) fn new(now: Duration) -> Self {
+    pub(crate) fn new(now: Duration) -> Self {
         Self {
             leaderless_ms: AtomicU64::new(0),
             leader_wait_ms: AtomicU64::new(millis(LEADER_WAIT_MAX)),
@@ -114,7 +114,7 @@ impl OutageTracker {
 
     /// Records whether there is a leader. Because of the pre-vote, a higher term means that a
     /// candidate has reached a quorum, so it gets `election` to win.
-    pub(super) fn observe(&self, now: Duration, contact: Contact, term: u64, election: Duration) {
+    pub(crate) fn observe(&self, now: Duration, contact: Contact, term: u64, election: Duration) {
         let has_leader = contact == Contact::Leader;
         let mut last = self.last.lock();
         let step = now.saturating_sub(last.at).min(STEP_MAX);
@@ -146,7 +146,7 @@ impl OutageTracker {
             .send_if_modified(|was| std::mem::replace(was, is_cut_off) != is_cut_off);
     }
 
-    pub(super) fn cut_off_signal(&self) -> CutOffSignal {
+    pub(crate) fn cut_off_signal(&self) -> CutOffSignal {
         CutOffSignal(self.is_cut_off.subscribe())
     }
 

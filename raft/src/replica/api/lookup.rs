@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 use holdfast_proto::{Key, Revision, peer::TombstoneRecord, timeline::Millis};
 
-use super::Replica;
+use crate::replica::Replica;
 use crate::{
     error::ReadManyError,
     runtime::task::blocking_io,

@@ -11,10 +11,10 @@ use std::{
 use holdfast_proto::ShardId;
 use tokio::sync::watch;
 
-use super::{
+use crate::replica::{
     Replica, Throttles,
     forward::{Forwarder, LeaderRoute},
-    outage::OutageTracker,
+    leader::outage::OutageTracker,
     service::ServiceState,
 };
 use crate::{

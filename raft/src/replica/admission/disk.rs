@@ -9,7 +9,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use holdfast_proto::peer::Header;
 
 use crate::{
-    replica::{Replica, quota::REPLACE_PERCENT},
+    replica::{Replica, admission::quota::REPLACE_PERCENT},
     storage::space::quorum_capacity,
     transport::PeerView,
 };
@@ -77,7 +77,7 @@ impl Replica {
 
     /// Returns true if the voters are at most a little over their quotas, and a quorum of their file
     /// systems has space.
-    pub(in crate::replica) fn takes_replacements(&self) -> bool {
+    pub(crate) fn takes_replacements(&self) -> bool {
         let limit = REPLACE_PERCENT as u32 * 10;
         let voters = self.voters().into_iter();
         let disks: Vec<_> = voters.map(|voter| self.disk_under(voter, limit)).collect();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use holdfast_proto::{Revision, Token};
 
-use super::Replica;
+use crate::replica::Replica;
 use crate::{
     consensus::read_index::leader_proof::{ReadIndexError, VoterAck},
     error::ReadError,

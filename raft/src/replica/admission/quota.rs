@@ -17,14 +17,14 @@ use holdfast_proto::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::Replica;
+use crate::replica::Replica;
 use crate::{
     error::WriteError,
     state::usage::{ClassQuota, Quotas, RowKind},
 };
 
 /// Replacements are accepted up to this share of a quota.
-pub(super) const REPLACE_PERCENT: u64 = 120;
+pub(crate) const REPLACE_PERCENT: u64 = 120;
 /// How long a full disk gets to reclaim space before writes stop waiting for it.
 const RECLAIM_TIME: Duration = Duration::from_secs(3);
 /// How long an eviction counts as in progress. Its commit and the compaction may be slow.
@@ -37,9 +37,9 @@ const POLL_EVERY: Duration = Duration::from_millis(5);
 
 /// The quotas of one replica, and its progress in making room.
 #[derive(Default)]
-pub(super) struct QuotaState {
-    pub(super) classes: ArcSwapOption<Quotas>,
-    pub(super) classes_changed: Notify,
+pub(crate) struct QuotaState {
+    pub(crate) classes: ArcSwapOption<Quotas>,
+    pub(crate) classes_changed: Notify,
     disk: Mutex<DiskRelief>,
 }
 
@@ -102,7 +102,7 @@ impl Replica {
 
     /// Returns the error for each command that a quota refuses, or nothing if all are admitted. Waits
     /// for room for at most `patience`.
-    pub(super) async fn check_quotas(
+    pub(crate) async fn check_quotas(
         &self,
         commands: &[Command],
         patience: Duration,
@@ -180,7 +180,7 @@ impl Replica {
     }
 
     /// Returns whether a command stores a value while some quota is full, or takes a lease too many.
-    pub(super) fn is_at_a_quota(&self, commands: &[Command]) -> bool {
+    pub(crate) fn is_at_a_quota(&self, commands: &[Command]) -> bool {
         let quotas = self.quota.classes.load();
         commands.iter().any(stores_value)
             && (quotas.as_deref().is_some_and(Quotas::has_full_class) || self.disk_full())
@@ -200,7 +200,7 @@ impl Replica {
     /// Returns true if the disks are full, but compaction or eviction is likely to change that soon.
     /// Also tracks how long they have been full and when entries were evicted, so call it regularly.
     /// A follower does too, and therefore knows of its predecessor's eviction when it is elected.
-    pub(super) fn expects_disk_space(&self) -> bool {
+    pub(crate) fn expects_disk_space(&self) -> bool {
         let (is_full, now) = (self.disk_full(), self.clock.monotonic());
         let mut disk = self.quota.disk.lock();
         if disk.observe(is_full, self.state.evicted_entries(), now)
@@ -212,7 +212,7 @@ impl Replica {
     }
 
     /// Records that these keys are being evicted, which makes room on disk and in their classes.
-    pub(super) fn note_eviction<'k>(&self, keys: impl Iterator<Item = &'k Key>) {
+    pub(crate) fn note_eviction<'k>(&self, keys: impl Iterator<Item = &'k Key>) {
         let until = self.clock.monotonic() + EVICTION_COUNTS_FOR;
         self.quota.disk.lock().evicting_until = until;
         if let Some(quotas) = &*self.quota.classes.load() {

@@ -12,7 +12,7 @@ use holdfast_proto::{
     v1::Origin,
 };
 
-use super::Replica;
+use crate::replica::Replica;
 use crate::{
     error::WriteError,
     runtime::task::blocking_io,
@@ -141,7 +141,7 @@ impl Replica {
     }
 
     /// Counts the entries after a start, a snapshot or a change of quotas.
-    pub(super) async fn count_usage(self: Arc<Self>) {
+    pub(crate) async fn count_usage(self: Arc<Self>) {
         loop {
             let (state, quotas) = (self.state.clone(), self.quota.classes.load_full());
             if !state.is_counted(quotas.as_ref())

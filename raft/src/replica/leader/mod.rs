@@ -1,5 +1,7 @@
 //! Reports the shard's leader, waits for leader changes and transfers leadership.
 
+pub(crate) mod outage;
+
 use std::{cmp::Reverse, sync::atomic::Ordering, time::Duration};
 
 use holdfast_proto::v1::Role;
@@ -87,7 +89,7 @@ impl Replica {
         Role::try_from(self.noted_role.load(Ordering::Acquire)).unwrap_or_default()
     }
 
-    pub(super) fn note_role(&self) {
+    pub(crate) fn note_role(&self) {
         self.noted_role.store(self.role().into(), Ordering::Release);
     }
 

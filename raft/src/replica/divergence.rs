@@ -53,7 +53,7 @@ impl Replica {
     }
 
     /// Wakes `judge_states` if there is a hash to tally, a replica to repair or a verdict to clear.
-    pub(super) fn check_hashes(&self, is_leader: bool) {
+    pub(crate) fn check_hashes(&self, is_leader: bool) {
         if self.raft.is_leader() && !self.members_to_repair(is_discarded).is_empty() {
             self.wakeups.judge.notify_one();
         }

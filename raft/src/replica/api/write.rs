@@ -10,7 +10,7 @@ use holdfast_proto::{
 };
 use prost::Message as _;
 
-use super::{Replica, forward};
+use crate::replica::{Replica, forward};
 use crate::{
     consensus::{
         leadership::Leader,

@@ -1,0 +1,4 @@
+//! Decides which commands the leader accepts.
+
+mod disk;
+pub(crate) mod quota;
