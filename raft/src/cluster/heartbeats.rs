@@ -87,7 +87,7 @@ pub(super) fn answer(local: &LocalNode, request: &BeatRequest) -> Result<BeatRes
     let (mut acks, mut declined) = (Vec::with_capacity(request.shards.len()), Vec::new());
     for beat in &request.shards {
         let replica = opened.replica(beat.shard);
-        match replica.and_then(|replica| replica.answer_beat(header, beat)) {
+        match replica.and_then(|replica| replica.beats().answer(header, beat)) {
             Some(ack) => acks.push(ack),
             None => declined.push(beat.shard),
         }
@@ -151,7 +151,9 @@ impl BeatSender {
                 .iter()
                 .filter(|replica| !replica.is_resting(now))
             {
-                replica.collect_beats(|peer, beat| beats.entry(peer).or_default().push(beat));
+                replica
+                    .beats()
+                    .collect(|peer, beat| beats.entry(peer).or_default().push(beat));
             }
         }
         self.followers.retain(|peer, _| beats.contains_key(peer));
@@ -227,7 +229,9 @@ impl BeatSender {
             // A follower whose disk hangs still answers Beats, but not heartbeats. Once those have
             // had time to take over, only they renew the lease.
             if stuck_for < patience {
-                replica.renew_lease(peer, ack.term, answered.sent_at);
+                replica
+                    .beats()
+                    .renew_lease(peer, ack.term, answered.sent_at);
             }
         }
     }

@@ -148,7 +148,7 @@ impl<'n> ReplicaHost<'n> {
         };
         let position = |id: Option<LogId>| id.map(|id| (id.term, id.index));
         let is_later = |entry: Option<LogId>| position(entry) > position(placed_at);
-        if is_later(replica.latest_membership_id().await?) {
+        if is_later(replica.group().latest_membership_id().await?) {
             return Ok(Dropped::StillMember);
         }
         let (shard, opened) = (route.shard(), self.opened);
@@ -260,7 +260,7 @@ impl<'n> ReplicaHost<'n> {
         };
         let replica = Replica::open(parts).await?;
         // One that is opened again serves once it is current.
-        replica.set_withdrawn(!is_arriving);
+        replica.service().set_withdrawn(!is_arriving);
         self.opened.routes.insert(replica);
         Ok(())
     }

@@ -162,12 +162,12 @@ impl OpenReplicas {
     pub(crate) fn has_released(&self, id: u64) -> bool {
         let first = self.routes.first();
         match &first.state().roster().placement {
-            Some(map) => first.has_released(id) && map.held_by(id) == 0,
+            Some(map) => first.group().has_released(id) && map.held_by(id) == 0,
             None => self
                 .routes
                 .held()
                 .iter()
-                .all(|group| group.has_released(id)),
+                .all(|it| it.group().has_released(id)),
         }
     }
 }
@@ -346,7 +346,7 @@ impl LocalNode {
         }
         // Placement would otherwise return leadership to this node, and stop the shard's writes.
         let has_preference = self.shards() > 1 || !self.options.leader_regions.is_empty();
-        (replica.stalled_recently() && (has_preference || !insists))
+        (replica.beats().stalled_recently() && (has_preference || !insists))
             .then_some("this node recently failed to replicate as leader")
     }
 

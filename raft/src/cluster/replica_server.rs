@@ -153,9 +153,10 @@ impl ReplicaServer {
         let requests = futures::stream::once(futures::future::ready(Ok(first))).chain(messages);
         let requests = requests.map(move |message| {
             let message = message?;
-            server.raft_replica(message.header.as_ref())?;
-            target.record_append(message.vote.as_ref(), message.header.as_ref());
-            target.check_majority_hash(message.vote.as_ref(), message.header.as_ref());
+            let (vote, header) = (message.vote.as_ref(), message.header.as_ref());
+            server.raft_replica(header)?;
+            target.beats().record_append(vote, header);
+            target.divergence().check_majority_hash(vote, header);
             let entries = if message.packed_entries.is_empty() {
                 message.entries
             } else {
@@ -167,7 +168,7 @@ impl ReplicaServer {
                 entries,
                 message.leader_commit,
             )?;
-            target.check_append(&rpc).map(|()| rpc)
+            target.snapshots().check_append(&rpc).map(|()| rpc)
         });
         Ok(Response::new(answers(replica, requests).boxed()))
     }
@@ -179,18 +180,18 @@ impl ReplicaServer {
         let message = request.into_inner();
         let replica = self.raft_replica(message.header.as_ref())?;
         let arrived_at = replica.monotonic();
-        replica.note_acknowledged(message.header.as_ref());
-        replica.adopt_disk_decision(message.header.as_ref());
+        let (beats, header) = (replica.beats(), message.header.as_ref());
+        beats.record_heartbeat(header);
         // Record it on arrival, as the stream does: the response waits for the disk and for any
         // snapshot that is being installed.
-        replica.record_append(message.vote.as_ref(), message.header.as_ref());
+        beats.record_append(message.vote.as_ref(), header);
         let rpc = append_request(
             message.vote,
             message.prev_log_id,
             message.entries,
             message.leader_commit,
         )?;
-        replica.check_append(&rpc)?;
+        replica.snapshots().check_append(&rpc)?;
         let response = replica.raft().append_entries(rpc).await.map_err(fatal)?;
         let result = match response {
             AppendEntriesResponse::Success => append_response::Result::Success(wire::Appended {}),
@@ -340,18 +341,20 @@ impl ReplicaServer {
         };
         let replica = self.raft_replica(header.header.as_ref())?;
         let attempt = self.local.catch_up().begin_snapshot(replica.shard());
-        let sender_vote = header.vote;
+        let (snapshots, sender_vote) = (replica.snapshots(), header.vote);
         let vote = vote_from(header.vote).map_err(missing)?;
         if header.repair
             && (replica.state().is_usable()
-                || !replica.is_from_leader(sender_vote.as_ref(), header.header.as_ref()))
+                || !replica
+                    .group()
+                    .is_from_leader(sender_vote.as_ref(), header.header.as_ref()))
         {
             return Err(Status::failed_precondition(
                 "this replica does not need a snapshot from this node",
             ));
         }
         if !header.repair
-            && let Some(vote) = replica.snapshots().decline(vote, &header).await?
+            && let Some(vote) = snapshots.decline(vote, &header).await?
         {
             return Ok(Response::new(wire::InstallSnapshotResponse {
                 header: Some(replica.reply()),
@@ -360,10 +363,9 @@ impl ReplicaServer {
         }
         // The old state keeps serving reads until it is replaced, if there is room for both.
         let move_rate = self.local.move_rate().load(Ordering::Relaxed);
-        replica
+        snapshots
             .intake()
             .set_limit(replica.is_arriving().then_some(move_rate));
-        let snapshots = replica.snapshots();
         let received = tokio::select! {
             biased;
             () = replica.closed() => return Err(fatal("it is being deleted")),
@@ -373,8 +375,8 @@ impl ReplicaServer {
         let (dir, applied, bytes) =
             received.map_err(|error| Status::data_loss(error.to_string()))?;
         if header.repair {
-            let _installing = replica.begin_install();
-            replica.repair(dir).await.map_err(fatal)?;
+            let _installing = snapshots.begin_install();
+            snapshots.repair(dir).await.map_err(fatal)?;
             return Ok(Response::new(wire::InstallSnapshotResponse {
                 header: Some(replica.reply()),
                 vote: sender_vote,
@@ -394,12 +396,12 @@ impl ReplicaServer {
                 "the snapshot's term is later than its sender's",
             ));
         }
-        let _installing = replica.begin_install();
+        let _installing = snapshots.begin_install();
         tracing::info!(shard = replica.shard(), bytes, "installing a snapshot");
         let snapshot = if replica.state().is_usable() {
             SnapshotData::Received { dir, bytes }
         } else {
-            replica.repair(dir).await.map_err(fatal)?;
+            snapshots.repair(dir).await.map_err(fatal)?;
             SnapshotData::Installed { bytes }
         };
         let snapshot = Snapshot { meta, snapshot };
@@ -524,7 +526,7 @@ async fn propose(
         let refusal = proposed(Err(WriteError::NotLeader { leader: None }));
         return (None, vec![refusal; commands.len()]);
     };
-    let results = replica.propose_together(commands.into(), given).await;
+    let results = replica.proposer().propose(commands.into(), given).await;
     let results = results.into_iter().map(proposed).collect();
     (Some(replica.reply()), results)
 }

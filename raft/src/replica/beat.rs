@@ -1,19 +1,59 @@
 //! A replica's part in the Beats between nodes. It feeds the lease, the lag proofs and log time as a
-//! heartbeat does, without waking openraft.
+//! heartbeat does, without waking openraft. A leader whose log reaches no quorum gets no lease from them.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use holdfast_proto::peer::{self, Header, ShardBeat, ShardBeatAck};
-use openraft::{ServerState, type_config::async_runtime::watch::WatchReceiver as _};
-use smallvec::SmallVec;
 
-use super::Replica;
-use crate::{consensus::types::vote_to, state::State};
+use super::{Wiring, divergence::DivergenceCheck, group::RaftGroup};
+use crate::{
+    consensus::{
+        leadership::{
+            LeaderClock,
+            replication_monitor::{ReplicationMonitor, ReplicationSample},
+        },
+        log::ShardLog,
+        majority_hash::MajorityHash,
+        quorum::Quorum,
+        types::vote_to,
+    },
+    state::State,
+};
 
-impl Replica {
+pub(crate) struct ShardBeats {
+    group: Arc<RaftGroup>,
+    state: Arc<State>,
+    log: ShardLog,
+    leader_clock: Arc<LeaderClock>,
+    agreed: Arc<MajorityHash>,
+    refuses_values: Arc<AtomicBool>,
+    monitor: Arc<ReplicationMonitor>,
+    divergence: Arc<DivergenceCheck>,
+}
+
+impl ShardBeats {
+    pub(crate) fn new(wiring: &Wiring, divergence: &Arc<DivergenceCheck>) -> Self {
+        Self {
+            group: wiring.group.clone(),
+            state: wiring.state.clone(),
+            log: wiring.log.clone(),
+            leader_clock: wiring.network.leader_clock.clone(),
+            agreed: wiring.network.agreed.clone(),
+            refuses_values: wiring.network.refuses_values.clone(),
+            monitor: wiring.network.monitor.clone(),
+            divergence: divergence.clone(),
+        }
+    }
+
     /// On the leader, passes each follower and its part of the next Beat to `add`.
-    pub(crate) fn collect_beats(&self, mut add: impl FnMut(u64, ShardBeat)) {
-        let Some((term, members)) = self.replication_targets() else {
+    pub(crate) fn collect(&self, mut add: impl FnMut(u64, ShardBeat)) {
+        let Some((term, followers)) = self.group.followers() else {
             return;
         };
         // openraft sends no heartbeats during a transfer either, so a failed one ends in an election.
@@ -21,14 +61,14 @@ impl Replica {
             return;
         }
         let beat = ShardBeat {
-            shard: self.shard,
+            shard: self.group.shard,
             term,
             log_time_ms: self.leader_clock.log_time(),
             proof: None,
             agreed: self.agreed.get(),
             refuses_values: self.refuses_values.load(Ordering::Relaxed),
         };
-        for follower in members.into_iter().filter(|&id| id != self.node_id()) {
+        for follower in followers {
             let proof = self.leader_clock.proof(term, follower);
             add(follower, ShardBeat { proof, ..beat });
         }
@@ -36,7 +76,7 @@ impl Replica {
 
     /// Acknowledges a shard's part of a Beat, unless this replica's stored vote is not for the sender
     /// as the leader of that term. The vote comes from the log, because openraft's metrics lag behind.
-    pub(crate) fn answer_beat(&self, header: &Header, beat: &ShardBeat) -> Option<ShardBeatAck> {
+    pub(crate) fn answer(&self, header: &Header, beat: &ShardBeat) -> Option<ShardBeatAck> {
         let vote = peer::Vote {
             term: beat.term,
             voted_for: Some(header.from),
@@ -57,14 +97,14 @@ impl Replica {
                 agreed: Some(agreed),
                 ..header.clone()
             };
-            self.check_majority_hash(Some(&vote), Some(&header));
+            self.divergence
+                .check_majority_hash(Some(&vote), Some(&header));
         }
-        let applied = self
-            .reported_state()
-            .map(State::applied)
-            .unwrap_or_default();
+        // The leader recognizes a discarded state by index 0.
+        let applied = (!self.state.is_discarded()).then(|| self.state.applied());
+        let applied = applied.unwrap_or_default();
         Some(ShardBeatAck {
-            shard: self.shard,
+            shard: self.group.shard,
             term: beat.term,
             applied_index: applied.index,
             revision: applied.revision,
@@ -81,14 +121,51 @@ impl Replica {
         }
     }
 
-    /// On the leader, returns its term and all members, itself included.
-    pub(super) fn replication_targets(&self) -> Option<(u64, SmallVec<[u64; 8]>)> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        if metrics.state != ServerState::Leader || metrics.running_state.is_err() {
-            return None;
+    pub(crate) fn record_append(&self, vote: Option<&peer::Vote>, header: Option<&Header>) {
+        self.leader_clock.hear(vote, header);
+    }
+
+    /// Adopts the acknowledged positions and the decision on full disks from a leader's heartbeat.
+    pub(crate) fn record_heartbeat(&self, header: Option<&Header>) {
+        let Some(header) = header else { return };
+        self.group.peers.acknowledged().note(&header.acknowledged);
+        self.refuses_values
+            .store(header.refuses_values, Ordering::Relaxed);
+    }
+
+    /// Returns whether this replica recently lost leadership because it could not replicate.
+    pub(crate) fn stalled_recently(&self) -> bool {
+        self.monitor.stalled_recently(self.group.clock.monotonic())
+    }
+
+    /// Checks that a leader's log reaches a quorum.
+    pub(super) fn monitor_replication(&self) {
+        let (term, matched) = (self.group.term(), self.group.matched());
+        // Only a leader has match indexes.
+        if matched.is_empty() {
+            return;
         }
-        let members = metrics.replication.as_ref()?.keys().copied().collect();
-        Some((metrics.current_term, members))
+        let (shard, now) = (self.group.shard, self.group.clock.monotonic());
+        let pace = self.leader_clock.pace();
+        let acknowledged = self.leader_clock.quorum_acknowledged_ago(term, now);
+        let sample = ReplicationSample {
+            leader: self.group.node_id(),
+            term,
+            quorum: Quorum::of(&self.group.raft),
+            last_index: self.log.last_index(),
+            matched,
+            is_connected: acknowledged.is_some_and(|ago| ago < pace.abandoned_after()),
+        };
+        let was_stalled = self.monitor.is_stalled(term);
+        let is_stalled = self.monitor.observe(&sample, now, pace);
+        if is_stalled && !was_stalled {
+            tracing::error!(
+                shard,
+                term,
+                "stepping down: heartbeats reach a quorum but log entries do not; check the MTU and packet loss between the voters"
+            );
+        } else if was_stalled && !is_stalled {
+            tracing::info!(shard, term, "log entries reach a quorum again");
+        }
     }
 }

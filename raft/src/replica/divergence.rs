@@ -15,22 +15,27 @@
 
 use std::{
     pin::pin,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use holdfast_proto::peer::{self, Header, StateHash};
+use tokio::sync::Notify;
 
-use openraft::type_config::async_runtime::watch::WatchReceiver as _;
-
+use super::{Wiring, group::RaftGroup, leader::Leadership};
 use crate::{
     consensus::{
-        majority_hash::{HashTally, HashVerdict},
-        snapshot::SnapshotError,
+        leadership::replication_monitor::ReplicationMonitor,
+        log::pins::LogPins,
+        majority_hash::{HashTally, HashVerdict, MajorityHash},
+        snapshot::{self, SnapshotError},
         types::vote_to,
     },
-    replica::Replica,
     runtime::task,
+    state::State,
     transport::{ChannelPurpose, PeerView},
 };
 
@@ -41,68 +46,77 @@ const REPAIR_PAUSE: Duration = Duration::from_secs(2);
 /// A repair has its own timeouts. Until one expires, it counts as progress at this interval.
 const REPAIR_PROGRESS_AFTER: Duration = Duration::from_secs(5);
 
-impl Replica {
-    /// Returns true if the state differs from the majority's. The replica then serves no reads.
-    pub fn is_diverged(&self) -> bool {
-        !self.state.is_usable() && !self.is_discarded()
+pub(crate) struct DivergenceCheck {
+    group: Arc<RaftGroup>,
+    state: Arc<State>,
+    leadership: Arc<Leadership>,
+    agreed: Arc<MajorityHash>,
+    /// On the leader: no majority of the voters has the same state.
+    split: AtomicBool,
+    snapshots: Arc<snapshot::Sender>,
+    pins: LogPins,
+    monitor: Arc<ReplicationMonitor>,
+    wakeup: Notify,
+}
+
+impl DivergenceCheck {
+    pub(crate) fn new(wiring: &Wiring) -> Self {
+        Self {
+            group: wiring.group.clone(),
+            state: wiring.state.clone(),
+            leadership: wiring.leadership.clone(),
+            agreed: wiring.network.agreed.clone(),
+            split: AtomicBool::new(false),
+            snapshots: wiring.network.snapshots.clone(),
+            pins: wiring.network.pins.clone(),
+            monitor: wiring.network.monitor.clone(),
+            wakeup: Notify::new(),
+        }
     }
 
-    /// Returns true if no majority of the voters has the same state. An operator must choose one.
-    pub fn states_are_split(&self) -> bool {
+    pub(super) fn is_split(&self) -> bool {
         self.split.load(Ordering::Relaxed)
     }
 
-    /// Wakes `judge_states` if there is a hash to tally, a replica to repair or a verdict to clear.
-    pub(crate) fn check_hashes(&self, is_leader: bool) {
-        if self.raft.is_leader() && !self.members_to_repair(is_discarded).is_empty() {
-            self.wakeups.judge.notify_one();
-        }
+    /// Wakes `run` if there is a hash to tally, a replica to repair or a verdict to clear.
+    pub(super) fn wake_if_due(&self, is_leader: bool) {
         let agreed = self.agreed.get();
-        if !is_leader {
-            if agreed.is_some() || self.states_are_split() {
-                self.wakeups.judge.notify_one();
-            }
-            return;
-        }
-        let mut has_work = self.is_diverged();
-        let voters = self.voters().into_iter().map(|id| (id, true));
-        let learners = self.learners().into_iter().map(|id| (id, false));
-        for (id, is_voter) in voters.chain(learners) {
-            let Some(view) = self.peers.view(self.shard, id) else {
-                continue;
-            };
-            has_work |= view.diverged && agreed.is_some();
-            let is_newer = |hash: StateHash| agreed.is_none_or(|agreed| hash.index > agreed.index);
-            has_work |= is_voter && view.state_hash.is_some_and(is_newer);
-        }
-        if has_work {
-            self.wakeups.judge.notify_one();
+        let is_newer = |hash: StateHash| agreed.is_none_or(|agreed| hash.index > agreed.index);
+        let has_work = if is_leader {
+            let view = |id| self.group.view(id);
+            let mut members = self.group.member_ids().filter_map(view);
+            let voters = self.group.voters().into_iter().filter_map(view);
+            !self.state.is_usable() && !self.state.is_discarded()
+                || agreed.is_some() && members.any(|view| view.diverged)
+                || voters.filter_map(|view| view.state_hash).any(is_newer)
+        } else {
+            agreed.is_some() || self.is_split()
+        };
+        if has_work
+            || self.group.raft.is_leader() && !self.members_to_repair(is_discarded).is_empty()
+        {
+            self.wakeup.notify_one();
         }
     }
 
-    pub(crate) async fn judge_states(self: Arc<Self>) {
-        let mut judging: Option<(u64, HashTally)> = None;
+    pub(super) async fn run(self: Arc<Self>) {
+        let (mut tally, mut tally_term) = (HashTally::default(), None);
         loop {
-            self.wakeups.judge.notified().await;
-            if self.raft.is_leader() {
+            self.wakeup.notified().await;
+            if self.group.raft.is_leader() {
                 self.repair_others(is_discarded).await;
             }
-            let leader = self.leader().filter(|leader| leader.is_self);
-            let Some(leader) = leader else {
-                judging = None;
+            let leader = self.leadership.leader().filter(|leader| leader.is_self);
+            let term = leader.map(|leader| leader.term);
+            if term != tally_term {
+                (tally, tally_term) = (HashTally::default(), term);
+            }
+            if leader.is_none() {
                 self.agreed.set(None);
                 self.split.store(false, Ordering::Relaxed);
                 continue;
-            };
-            if judging
-                .as_ref()
-                .is_none_or(|(term, _)| *term != leader.term)
-            {
-                judging = Some((leader.term, HashTally::default()));
             }
-            if let Some((_, judge)) = &mut judging {
-                self.judge(judge).await;
-            }
+            self.find_majority(&mut tally).await;
             if self.agreed.get().is_some() {
                 self.repair_others(|view| view.diverged && !is_discarded(view))
                     .await;
@@ -110,33 +124,33 @@ impl Replica {
         }
     }
 
-    async fn judge(&self, judge: &mut HashTally) {
-        let me = self.peers.identity().node_id;
-        let voters = self.voters();
+    async fn find_majority(&self, tally: &mut HashTally) {
+        let me = self.group.node_id();
+        let voters = self.group.voters();
         let reports = voters.iter().filter(|&&voter| voter != me);
         let reports = reports.filter_map(|&voter| {
-            let hash = self.peers.view(self.shard, voter)?.state_hash?;
+            let hash = self.group.view(voter)?.state_hash?;
             Some((voter, hash))
         });
         for (voter, hash) in reports {
-            judge.hear(voter, hash);
+            tally.hear(voter, hash);
             if let Some(own) = self.state.hash_at(hash.index) {
-                judge.hear(me, own);
+                tally.hear(me, own);
             }
         }
-        match judge.verdict(&voters) {
+        match tally.verdict(&voters) {
             Some(HashVerdict::MajorityHash(agreed)) => {
                 self.split.store(false, Ordering::Relaxed);
                 self.agreed.set(Some(agreed));
                 if self.compare(agreed) {
-                    let _ = self.hand_over(None).await;
+                    self.leadership.transfer(None, true).await;
                 }
             }
             Some(HashVerdict::Split { index }) => {
                 self.agreed.set(None);
                 if !self.split.swap(true, Ordering::Relaxed) {
                     tracing::error!(
-                        shard = self.shard,
+                        shard = self.group.shard,
                         index,
                         "the voters' states have diverged with no majority; all keep serving until an operator chooses one to keep and replaces the others"
                     );
@@ -151,26 +165,10 @@ impl Replica {
     pub(crate) fn check_majority_hash(&self, vote: Option<&peer::Vote>, header: Option<&Header>) {
         let agreed = header.and_then(|header| header.agreed);
         if let Some(agreed) = agreed
-            && self.is_from_leader(vote, header)
+            && self.group.is_from_leader(vote, header)
         {
             self.compare(agreed);
         }
-    }
-
-    pub(crate) fn is_from_leader(
-        &self,
-        vote: Option<&peer::Vote>,
-        header: Option<&Header>,
-    ) -> bool {
-        let (Some(vote), Some(header)) = (vote, header) else {
-            return false;
-        };
-        let is_member = self
-            .peers
-            .member(header.from)
-            .is_some_and(|member| member.incarnation == header.from_incarnation);
-        let accepted = vote_to(&self.raft.metrics().borrow_watched().vote);
-        is_member && vote.committed && vote.voted_for == Some(header.from) && *vote == accepted
     }
 
     /// Returns true, and stops serving, if this replica had a different hash at that index.
@@ -180,7 +178,7 @@ impl Replica {
         if differs && self.state.set_diverged() {
             self.remember_divergence();
             tracing::error!(
-                shard = self.shard,
+                shard = self.group.shard,
                 index = agreed.index,
                 "this replica has diverged from the majority; it serves no data until it is restored from the leader"
             );
@@ -189,7 +187,7 @@ impl Replica {
     }
 
     fn remember_divergence(&self) {
-        let (state, shard) = (self.state.clone(), self.shard);
+        let (state, shard) = (self.state.clone(), self.group.shard);
         let diverged = state.generation();
         // Detached on purpose: it is one write, and the replica stops serving even if it fails.
         drop(task::blocking(move || {
@@ -201,13 +199,12 @@ impl Replica {
 
     /// Returns the other members whose last report satisfies `needs_repair`.
     fn members_to_repair(&self, needs_repair: fn(&PeerView) -> bool) -> Vec<u64> {
-        let mut members = self.voters();
-        members.extend(self.learners());
+        let mut members: Vec<_> = self.group.member_ids().collect();
         members.retain(|&id| {
-            let view = self.peers.view(self.shard, id);
+            let view = self.group.view(id);
             view.is_some_and(|view| needs_repair(&view))
-                && id != self.node_id()
-                && !self.peers.is_unreachable(id)
+                && id != self.group.node_id()
+                && !self.group.peers.is_unreachable(id)
                 // A snapshot for a follower that is behind the log repairs it too.
                 && !self.pins.is_sending(id)
         });
@@ -221,31 +218,29 @@ impl Replica {
                 continue;
             }
             if let Err(error) = self.send_repair(id).await {
-                tracing::warn!(%error, shard = self.shard, node = id, "cannot repair a replica");
+                tracing::warn!(%error, shard = self.group.shard, node = id, "cannot repair a replica");
                 tokio::time::sleep(REPAIR_PAUSE).await;
             }
         }
     }
 
     async fn send_repair(&self, id: u64) -> Result<(), SnapshotError> {
-        let Some(member) = self.peers.member(id) else {
+        let (peers, shard) = (&self.group.peers, self.group.shard);
+        let Some(member) = peers.member(id) else {
             return Ok(());
         };
         tracing::warn!(
-            shard = self.shard,
+            shard,
             node = id,
             "sending a snapshot to a diverged or discarded replica"
         );
         // A replica that discards its state accepts no entries, and resumes from its log afterwards.
-        let matched = self.matched().into_iter().find(|&(of, _)| of == id);
+        let matched = self.group.matched().into_iter().find(|&(of, _)| of == id);
         let pinned = self.pins.pin(id, matched.map_or(0, |(_, index)| index));
-        let vote = self.raft.metrics().borrow_watched().vote;
-        let client = self
-            .peers
-            .replica_client(&member.peer_address, ChannelPurpose::Bulk);
+        let client = peers.replica_client(&member.peer_address, ChannelPurpose::Bulk);
         let header = peer::SnapshotHeader {
-            header: Some(self.header(id)),
-            vote: Some(vote_to(&vote)),
+            header: Some(peers.header(id, shard)),
+            vote: Some(vote_to(&self.group.vote())),
             repair: true,
             ..Default::default()
         };
@@ -256,10 +251,10 @@ impl Replica {
         let response = loop {
             match tokio::time::timeout(REPAIR_PROGRESS_AFTER, &mut sending).await {
                 Ok(sent) => break sent?,
-                Err(_) => self.monitor.transferring(id, self.clock.monotonic()),
+                Err(_) => self.monitor.transferring(id, self.group.clock.monotonic()),
             }
         };
-        self.peers.heard(self.shard, id, response.header.as_ref());
+        peers.heard(shard, id, response.header.as_ref());
         pinned.arrived();
         Ok(())
     }

@@ -85,14 +85,15 @@ impl RemoteWriter {
         cut_off: &CutOffSignal,
         tasks: &Tasks,
     ) -> Self {
+        let (forwarder, throttles) = first.forwarding();
         let route = LeaderRoute {
             shard,
             leader,
-            ..first.forwarder.route.clone()
+            ..forwarder.route.clone()
         };
         Self {
             forwarder: Forwarder::start(tasks, route, cut_off),
-            throttles: first.throttles.clone(),
+            throttles: throttles.clone(),
         }
     }
 

@@ -7,18 +7,30 @@
 
 use std::{
     io,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use holdfast_proto::peer;
-use openraft::type_config::async_runtime::watch::WatchReceiver as _;
+use holdfast_proto::ShardId;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::Replica;
-use crate::{consensus::types::log_id_to, runtime::task};
+use super::ReplicaParts;
+use crate::{consensus::log::ShardLog, transport::Peers};
 
-pub(super) struct ServiceState {
+/// Whether a replica may serve and vote.
+pub(crate) struct ServiceState {
+    shard: ShardId,
+    log: ShardLog,
+    peers: Arc<Peers>,
+    /// The replica joined and has not caught up with the leader yet.
+    must_catch_up: AtomicBool,
+    /// The log may lack entries that this node acknowledged, and has not caught up with the leader since.
+    log_is_short: Arc<AtomicBool>,
+    /// The disk, and not a move, is why the log is short.
+    has_lost_entries: AtomicBool,
     is_arriving: AtomicBool,
     /// Every request asks, and must not take the channel's lock.
     is_withdrawn: AtomicBool,
@@ -27,147 +39,96 @@ pub(super) struct ServiceState {
 }
 
 impl ServiceState {
-    pub(super) fn new(is_arriving: bool) -> Self {
+    pub(super) fn new(parts: &ReplicaParts, log: ShardLog, has_lost_entries: bool) -> Self {
+        let log_is_short = has_lost_entries || parts.is_arriving;
         Self {
-            is_arriving: AtomicBool::new(is_arriving),
+            shard: parts.shard,
+            log,
+            peers: parts.peers.clone(),
+            must_catch_up: AtomicBool::new(parts.must_catch_up || log_is_short),
+            log_is_short: Arc::new(AtomicBool::new(log_is_short)),
+            has_lost_entries: AtomicBool::new(has_lost_entries),
+            is_arriving: AtomicBool::new(parts.is_arriving),
             is_withdrawn: AtomicBool::new(false),
             withdrawals: watch::Sender::new(false),
             closed: CancellationToken::new(),
         }
     }
-}
 
-impl Replica {
-    /// Returns true if this node's requests for the shard go to this replica.
+    /// Returns the flag that keeps the replica from voting.
+    pub(super) fn short_log_flag(&self) -> Arc<AtomicBool> {
+        self.log_is_short.clone()
+    }
+
+    pub(super) fn must_catch_up(&self) -> bool {
+        self.must_catch_up.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_lost_entries(&self) -> bool {
+        self.has_lost_entries.load(Ordering::Relaxed)
+    }
+
     #[inline]
-    pub fn is_in_service(&self) -> bool {
+    pub(super) fn is_in_service(&self) -> bool {
         !self.is_arriving() && !self.is_withdrawn()
     }
 
-    /// Returns true if a move created this replica, and it has not caught up yet. It does not vote,
-    /// campaign or serve.
-    pub fn is_arriving(&self) -> bool {
-        self.service.is_arriving.load(Ordering::Acquire)
+    pub(super) fn is_arriving(&self) -> bool {
+        self.is_arriving.load(Ordering::Acquire)
     }
 
-    /// Resolves once this node's requests go to other holders. The replica soon stops receiving
-    /// entries, so whatever waits on it must start again through its route.
-    pub async fn withdrawn(&self) {
-        let mut withdrawals = self.service.withdrawals.subscribe();
+    pub(super) async fn withdrawn(&self) {
+        let mut withdrawals = self.withdrawals.subscribe();
         // The sender lives as long as `self`.
         let _ = withdrawals.wait_for(|is_withdrawn| *is_withdrawn).await;
     }
 
-    /// Resolves once this replica is being closed for deletion.
-    pub async fn closed(&self) {
-        self.service.closed.cancelled().await;
+    /// Returns the token that is cancelled when the replica is closed for deletion.
+    pub(super) fn closed(&self) -> &CancellationToken {
+        &self.closed
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.service.closed.is_cancelled()
+        self.closed.is_cancelled()
     }
 
     pub(crate) fn is_withdrawn(&self) -> bool {
-        self.service.is_withdrawn.load(Ordering::Acquire)
+        self.is_withdrawn.load(Ordering::Acquire)
     }
 
     pub(crate) fn set_withdrawn(&self, is_withdrawn: bool) {
-        let service = &self.service;
-        service.is_withdrawn.store(is_withdrawn, Ordering::Release);
-        service.withdrawals.send_replace(is_withdrawn);
+        self.is_withdrawn.store(is_withdrawn, Ordering::Release);
+        self.withdrawals.send_replace(is_withdrawn);
     }
 
-    /// Lets the replica vote again. Call it once it has applied a read index from the current leader.
-    pub(super) async fn note_complete(&self) -> io::Result<()> {
+    /// Lets the replica vote and serve. Call it once the replica has applied a read index that a leader
+    /// confirmed after the replica started.
+    pub(super) async fn finish_catching_up(&self) {
+        if let Err(error) = self.mark_complete().await {
+            tracing::warn!(%error, shard = self.shard, "cannot record that the log is complete");
+            return;
+        }
+        self.log_is_short.store(false, Ordering::Relaxed);
+        tracing::info!(shard = self.shard, "this replica has caught up");
+        self.must_catch_up.store(false, Ordering::Relaxed);
+        self.is_arriving.store(false, Ordering::Release);
+    }
+
+    async fn mark_complete(&self) -> io::Result<()> {
         if self.is_arriving() {
             self.log.mark_complete().await?;
             crate::runtime::failpoint!("move.complete");
         }
-        if self.log_is_short() {
+        if self.has_lost_entries() {
             self.log.clear_lost().await?;
             self.forget_loss();
         }
-        self.log_is_short.store(false, Ordering::Relaxed);
         Ok(())
     }
 
-    pub(super) fn note_arrived(&self) {
-        self.service.is_arriving.store(false, Ordering::Release);
-    }
-
-    fn forget_loss(&self) {
+    pub(super) fn forget_loss(&self) {
         if self.has_lost_entries.swap(false, Ordering::Relaxed) {
             self.peers.set_log_is_short(false);
         }
-    }
-
-    /// Returns the ID of the latest membership entry in the log or the state, committed or not.
-    pub(crate) async fn latest_membership_id(&self) -> io::Result<Option<peer::LogId>> {
-        let latest = self.raft.with_raft_state(|state| {
-            let membership = state.membership_state.effective();
-            membership.log_id().as_ref().map(log_id_to)
-        });
-        latest.await.map_err(io::Error::other)
-    }
-
-    /// Returns the voters of the latest configuration, committed or not. A joint one has two sets.
-    pub(crate) fn voter_sets(&self) -> Vec<peer::VoterSet> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let configs = metrics.membership_config.membership().get_joint_config();
-        let sets = configs.iter().map(|voters| peer::VoterSet {
-            ids: voters.iter().copied().collect(),
-        });
-        sets.collect()
-    }
-
-    /// Returns the ID of the newest log entry, even if it was purged.
-    pub(crate) fn last_log_id(&self) -> Option<peer::LogId> {
-        self.log.last_id().as_ref().map(log_id_to)
-    }
-
-    /// Returns the committed and the latest configuration, each only if its entry ranks after `position`.
-    #[cfg(holdfast_sim)]
-    pub fn configurations_after(
-        &self,
-        position: Option<(u64, u64)>,
-    ) -> [Option<crate::runtime::sim::Configuration>; 2] {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        [
-            &metrics.committed_membership_config,
-            &metrics.membership_config,
-        ]
-        .map(|stored| {
-            let id = log_id_to(stored.log_id().as_ref()?);
-            (Some((id.term, id.index)) > position).then(|| crate::runtime::sim::Configuration {
-                position: Some((id.term, id.index)),
-                voters: stored.voter_ids().collect(),
-                members: stored.nodes().map(|(&id, _)| id).collect(),
-            })
-        })
-    }
-
-    /// Stops the replica while its node keeps running. Peers must no longer be able to reach it.
-    /// Returns the ID of its latest membership entry.
-    pub(crate) async fn stop_for_deletion(&self) -> io::Result<Option<peer::LogId>> {
-        self.service.closed.cancel();
-        self.throttles.scheduler.remove(self);
-        self.forget_loss();
-        // Without a flush, which a full disk would block. The log has all that it would save.
-        self.stop().await;
-        let state = self.state.clone();
-        task::blocking(move || state.close_for_deletion())
-            .await
-            .map_err(io::Error::other)?;
-        let applied = self.state.applied_record();
-        let index = applied.last_applied.map_or(0, |id| id.index);
-        let logged = self.log.latest_membership_id(index).await?;
-        Ok(logged.or(applied.membership_log_id))
-    }
-
-    /// Frees what a stopped replica holds of its log.
-    pub(crate) fn release_log(&self) {
-        self.log.release();
     }
 }

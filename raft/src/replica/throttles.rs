@@ -1,12 +1,15 @@
 //! The queues and the task scheduler that all replicas of a node share, so that bounds and timers do
 //! not grow with the shard count.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
-use super::tasks::TaskScheduler;
+use holdfast_proto::Key;
+
+use super::tasks::scheduler::TaskScheduler;
 use crate::{
     consensus::proposer::{lanes::WriteLanes, waves::Waves},
     runtime::disk_reads::DiskReadPool,
+    state::{InMemory, State, View},
 };
 
 pub(crate) struct Throttles {
@@ -17,6 +20,20 @@ pub(crate) struct Throttles {
     pub(super) proposed: WriteLanes,
     pub(super) waves: Arc<Waves>,
     pub(super) scheduler: TaskScheduler,
+}
+
+impl Throttles {
+    /// Returns a key's entry from memory, or else its record through the pool for disk reads.
+    pub(super) async fn peek(&self, state: &Arc<State>, key: &Key) -> io::Result<Option<View>> {
+        match state.peek_in_memory(key) {
+            InMemory::Found(view) => Ok(Some(view)),
+            InMemory::Absent => Ok(None),
+            InMemory::Unknown => {
+                let (state, key) = (state.clone(), key.clone());
+                self.disk_reads.run(move || state.record(&key)).await
+            }
+        }
+    }
 }
 
 impl Default for Throttles {

@@ -45,7 +45,7 @@ impl Replicas {
 
     /// Returns the voters that a change in progress leads to.
     pub fn next_voters(&self, shard: ShardId) -> Option<BTreeSet<u64>> {
-        self.replica(shard)?.next_voters()
+        self.replica(shard)?.group().next_voters()
     }
 
     pub fn has_state(&self, shard: ShardId) -> bool {

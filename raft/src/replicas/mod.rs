@@ -600,7 +600,7 @@ impl Replicas {
             let local = &self.local;
             async move {
                 let why = replica.died().await;
-                if !replica.is_closed() {
+                if !replica.service().is_closed() {
                     local.fail(format!(
                         "the replica of shard {} stopped: {why}",
                         replica.shard()

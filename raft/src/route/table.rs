@@ -116,7 +116,7 @@ impl RouteTable {
     pub(crate) fn withdraw(&self, replica: &Replica) {
         let route = &self.routes[replica.shard() as usize];
         route.initial_serves.store(false, Ordering::Release);
-        replica.set_withdrawn(true);
+        replica.service().set_withdrawn(true);
     }
 
     /// Hides a replica from clients and peers. The caller closes it.

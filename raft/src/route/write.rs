@@ -7,7 +7,11 @@ use holdfast_proto::{
 
 use super::Route;
 use crate::{
-    consensus::proposer::{batch::CommandBatch, fetch_delay::FetchDelay, queue::Outcomes},
+    consensus::proposer::{
+        batch::CommandBatch,
+        fetch_delay::FetchDelay,
+        queue::{Outcomes, only},
+    },
     error::WriteError,
     replica::write::{self, WritePath},
     runtime::clock::Deadline,
@@ -21,7 +25,7 @@ impl Route {
         request_id: Option<RequestId>,
         deadline: &Deadline,
     ) -> Result<Outcome, WriteError> {
-        write::only(self.write_batch(vec![(op, request_id)], deadline).await)
+        only(self.write_batch(vec![(op, request_id)], deadline).await)
     }
 
     /// Like [`Replica::write_batch`](crate::Replica::write_batch), on any node.

@@ -143,7 +143,7 @@ async fn follower_acknowledges_only_the_leader_of_its_stored_vote() {
             term,
             ..Default::default()
         };
-        follower.answer_beat(&header, &beat).is_some()
+        follower.beats().answer(&header, &beat).is_some()
     };
     assert!(is_acknowledged(id, term));
     assert!(!is_acknowledged(id, term - 1), "a deposed leader");

@@ -140,7 +140,7 @@ async fn only_the_leaders_hash_marks_divergence() {
     let leads = nodes[leader].replica();
     let genuine = Header {
         agreed: Some(wrong),
-        ..leads.header(follower.peers_identity().node_id)
+        ..leads.header(follower.node_id())
     };
 
     let stranger = Header {
@@ -150,21 +150,22 @@ async fn only_the_leaders_hash_marks_divergence() {
     let another_member = nodes[(leader + 2) % 3].replica();
     let another_member = Header {
         agreed: Some(wrong),
-        ..another_member.header(follower.peers_identity().node_id)
+        ..another_member.header(follower.node_id())
     };
     let of_an_earlier_life = Header {
         from_incarnation: genuine.from_incarnation ^ 1,
         ..genuine.clone()
     };
+    let check = follower.divergence();
     for header in [&stranger, &another_member, &of_an_earlier_life] {
-        follower.check_majority_hash(Some(&vote), Some(header));
+        check.check_majority_hash(Some(&vote), Some(header));
     }
     let mut older = vote;
     older.term -= 1;
-    follower.check_majority_hash(Some(&older), Some(&genuine));
+    check.check_majority_hash(Some(&older), Some(&genuine));
     let mut uncommitted = vote;
     uncommitted.committed = false;
-    follower.check_majority_hash(Some(&uncommitted), Some(&genuine));
+    check.check_majority_hash(Some(&uncommitted), Some(&genuine));
     let another_version = Header {
         agreed: Some(StateHash {
             version: wrong.version + 1,
@@ -172,10 +173,10 @@ async fn only_the_leaders_hash_marks_divergence() {
         }),
         ..genuine.clone()
     };
-    follower.check_majority_hash(Some(&vote), Some(&another_version));
+    check.check_majority_hash(Some(&vote), Some(&another_version));
     assert!(!follower.is_diverged());
 
-    follower.check_majority_hash(Some(&vote), Some(&genuine));
+    check.check_majority_hash(Some(&vote), Some(&genuine));
     assert!(follower.is_diverged(), "the leader's own word counts");
     assert!(
         follower.state().may_apply().now_or_never().is_none(),

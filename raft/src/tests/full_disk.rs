@@ -82,7 +82,10 @@ async fn follower_discards_its_state_only_without_room_for_two() {
             // On both, because either may lead when the follower returns.
             let mut are_purged = true;
             for replica in [&leads, &nodes[other].replica()] {
-                replica.purge_for_space(SpacePurge::default()).await;
+                replica
+                    .purger()
+                    .purge_for_space(SpacePurge::default())
+                    .await;
                 let purged = replica.raft().metrics().borrow_watched().purged;
                 are_purged &= purged.is_some_and(|purged| purged.index() > behind + 5);
             }
@@ -153,10 +156,10 @@ async fn discarded_replica_votes_but_neither_serves_nor_leads_nor_acknowledges()
 
     // A leader whose own state is too old for a repair could otherwise never advance it.
     let (too_old, applied) = (SnapshotHeader::default(), replica.applied().index);
-    assert!(!replica.must_help_leader(applied - 1));
+    assert!(!replica.snapshots().must_help_leader(applied - 1));
     assert!(replica.snapshots().check_position(&too_old).is_err());
-    assert!(replica.must_help_leader(applied - 1));
-    assert!(!replica.must_help_leader(applied));
+    assert!(replica.snapshots().must_help_leader(applied - 1));
+    assert!(!replica.snapshots().must_help_leader(applied));
 
     nodes[empty].calls.lock().unknown = None;
     catch_up(&replica).await;
@@ -187,7 +190,7 @@ async fn log_is_purged_before_the_state_is_discarded() {
         .discard(u64::MAX, InstallMode::Newer)
         .unwrap();
     until_async("the log is purged", async || {
-        replica.log_bytes() < TOO_LITTLE
+        replica.purger().log_bytes() < TOO_LITTLE
     })
     .await;
     drop(replica);

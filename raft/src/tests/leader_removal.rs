@@ -41,7 +41,7 @@ async fn interrupt_removal(shards: u32) -> (Vec<Node>, Vec<Uplink>, usize) {
 async fn assert_removal_completes(nodes: Vec<Node>, removed: usize) {
     let survivor = nodes[1 - removed].replicas();
     for replica in survivor.held().iter() {
-        let leads_alone = || replica.members().len() == 1 && replica.leads().is_some();
+        let leads_alone = || replica.group().members().len() == 1 && replica.leads().is_some();
         until("the survivor leads alone", leads_alone).await;
         let deadline = replica.deadline(PATIENCE);
         replica

@@ -22,14 +22,14 @@ async fn append_without_proof_keeps_the_leader() {
     known.wait_for(Option::is_some).await.expect("it hears one");
     let vote = Vote {
         term: leads.term(),
-        voted_for: Some(leads.peers_identity().node_id),
+        voted_for: Some(leads.node_id()),
         committed: true,
     };
     let header = Header {
         proof: None,
-        ..leads.header(follower.peers_identity().node_id)
+        ..leads.header(follower.node_id())
     };
-    follower.record_append(Some(&vote), Some(&header));
+    follower.beats().record_append(Some(&vote), Some(&header));
     assert!(follower.leader().is_some());
     drop((leads, follower));
     stop(nodes).await;

@@ -35,7 +35,7 @@ async fn three_nodes_form_replicate_fail_over_and_restart() {
         .await
         .expect("written");
     let revision_1 = revision(outcome);
-    let epoch = nodes[leader].replica().peers_identity().epoch;
+    let epoch = nodes[leader].replicas().peers().unwrap().identity().epoch;
     let mut token = Token::new(epoch);
     token.see(0, revision_1);
     for node in &nodes {
@@ -155,7 +155,7 @@ async fn fourth_node_joins_a_formed_cluster() {
         .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
         .await
         .expect("the new node is level");
-    assert_eq!(joined.peers_identity().node_id, 4);
+    assert_eq!(joined.node_id(), 4);
     stop(nodes).await;
 }
 
@@ -178,7 +178,7 @@ async fn abandoned_joint_configuration_is_completed() {
     drop(change);
 
     // The leader completes it, and brings back the roster's voter.
-    let is_restored = || !replica.changes_voters() && replica.voters().len() == 3;
+    let is_restored = || !replica.group().changes_voters() && replica.voters().len() == 3;
     until("the voters are the roster's", is_restored).await;
     stop(nodes).await;
 }
@@ -191,7 +191,7 @@ async fn leadership_transfers_to_a_restarted_voter() {
     for _ in 0..3 {
         let leader = leader_of(&nodes).await;
         let heir = (leader + 1) % 3;
-        let id = nodes[heir].replica().peers_identity().node_id;
+        let id = nodes[heir].replica().node_id();
         nodes[heir].stop().await;
         nodes[heir].start().await;
         nodes[heir].member().await;
@@ -233,7 +233,7 @@ async fn deposed_leader_cannot_confirm_leadership() {
         forged = term + 1;
         let vote = peer::Vote {
             term: term + 1,
-            voted_for: Some(others[0].peers_identity().node_id),
+            voted_for: Some(others[0].node_id()),
             committed: false,
         };
         let vote = vote_from(Some(vote)).unwrap_or_else(|_| panic!("a vote"));

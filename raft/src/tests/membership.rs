@@ -171,7 +171,7 @@ async fn moved_member_announces_its_new_address() {
         .await;
     }
     until_async("Raft's own members follow", async || {
-        let members = nodes[leader].replica().members();
+        let members = nodes[leader].replica().group().members();
         members.iter().any(|member| member.peer_address == address)
     })
     .await;

@@ -1,6 +1,6 @@
 //! Tests of the leader applying barriers to stored entries during concurrent writes.
 
-use holdfast_proto::peer::{Command, Settle, Tick, command::Op};
+use holdfast_proto::peer::{Settle, Tick, command::Op};
 
 use super::group::{PATIENCE, formed_of, nodes, stop};
 use crate::error::WriteError;
@@ -12,14 +12,10 @@ async fn settle_retries_when_the_queue_is_full() {
     one[0].options.discover.clear();
     let (nodes, _) = formed_of(one).await;
     let replica = nodes[0].replica();
-    let tick = || Command {
-        op: Some(Op::Tick(Tick {})),
-        ..Command::default()
-    };
     // Nobody takes anything out of the queue until this test waits.
     let mut waiting = Vec::new();
     loop {
-        let mut write = Box::pin(replica.propose_here(tick(), PATIENCE));
+        let mut write = Box::pin(replica.proposer().propose_own(Op::Tick(Tick {}), PATIENCE));
         match futures::poll!(&mut write) {
             std::task::Poll::Pending => waiting.push(write),
             std::task::Poll::Ready(refused) => {
@@ -32,7 +28,7 @@ async fn settle_retries_when_the_queue_is_full() {
         settled_revision: 7,
         ..Settle::default()
     };
-    let settled = replica.propose_with_retry(Op::Settle(settle));
+    let settled = replica.barriers().propose_with_retry(Op::Settle(settle));
     let settled = tokio::time::timeout(PATIENCE, settled).await;
     settled.expect("in time").expect("it leads");
     assert_eq!(replica.state().applied_record().settled_revision, 7);

@@ -66,7 +66,7 @@ async fn restart_behind(
     write(&replica, set("large", large)).await;
     write(&replica, set("last", "v")).await;
     if purge_log {
-        replica.purge_for_space(Default::default()).await;
+        replica.purger().purge_for_space(Default::default()).await;
     }
     for uplink in uplinks {
         let mut link = uplink.state.lock();

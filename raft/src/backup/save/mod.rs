@@ -243,7 +243,7 @@ async fn take_checkpoint(
                         });
                     }
                     // The shard has moved away.
-                    Err(_) if replica.is_closed() => {}
+                    Err(_) if replica.service().is_closed() => {}
                     Err(error) => return Err(error.into()),
                 }
             }

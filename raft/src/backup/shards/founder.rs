@@ -118,7 +118,7 @@ impl Founder {
         let replica = opened.replica(shard).map(std::borrow::Cow::into_owned);
         let replica = replica.filter(|replica| has_data(replica));
         let is_alone =
-            |it: &Arc<Replica>| matches!(&it.voter_sets()[..], [only] if only.ids == [me]);
+            |it: &Arc<Replica>| matches!(&it.group().voter_sets()[..], [only] if only.ids == [me]);
         let is_placed = placement.is_some_and(|it| it.pending_founder().is_none());
         if is_placed || replica.as_ref().is_some_and(is_alone) {
             return Ok(());

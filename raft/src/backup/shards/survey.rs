@@ -60,7 +60,7 @@ fn describe_replica(opened: &OpenReplicas, route: &Route) -> SurveyedShard {
     SurveyedShard {
         replica: has_data(&replica).then_some(copy),
         votes_from: may_vote.then(|| last.unwrap_or_default()),
-        configs: replica.voter_sets(),
+        configs: replica.group().voter_sets(),
         has_leader: replica.leader().is_some(),
         highest_term: known.highest_term.max(replica.term()),
         highest_revision: known.highest_revision.max(applied.revision),

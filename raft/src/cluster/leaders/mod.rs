@@ -163,7 +163,7 @@ impl LeaderBalancer {
                     own.yields_to(merit, earlier.contains(&voter), group.pace().sync)
                     && has_quorum
                     && is_fit(group, peers, voter, motive)
-                    && !group.changes_voters()
+                    && !group.group().changes_voters()
                 {
                     transfers.push(Transfer {
                         shard: group.shard(),
@@ -251,7 +251,7 @@ fn is_fit(group: &Replica, peers: &Peers, voter: u64, motive: Motive) -> bool {
     let is_sound = match motive {
         // A voter at its quota refuses values under any leader, and deletes still have to get through.
         Motive::VoterLinks | Motive::LearnerLinks => !view.diverged && !view.file_system_is_full,
-        Motive::Preference => group.is_fit_to_lead(voter),
+        Motive::Preference => group.quotas().disks.is_fit_to_lead(voter),
     };
     is_sound
         && !view.log_is_short

@@ -489,7 +489,7 @@ impl ChangeCoordinator {
             // Already out of the roster, but not of every group. A repeated command waits for that.
             (Err(error), _) => {
                 let groups = self.roster_groups();
-                let id = groups.iter().find_map(|group| group.node_named(name));
+                let id = groups.iter().find_map(|it| it.group().node_named(name));
                 id.ok_or(error)?
             }
         };
@@ -622,7 +622,7 @@ fn changed(id: u64) -> ChangeOutcome {
 /// Waits briefly for the removal of a member that is giving up its replicas.
 async fn await_emptied(first: &Replica, id: u64) -> Result<u64, ChangeError> {
     let deadline = first.deadline(EMPTIED_TIMEOUT);
-    while !first.has_released(id) {
+    while !first.group().has_released(id) {
         if deadline.has_passed() {
             return Err(ChangeError::Unfinished);
         }

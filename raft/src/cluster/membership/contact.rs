@@ -250,7 +250,7 @@ impl HelloExchange {
             (Standing::Member, None) => {
                 if hello.log_is_short {
                     for replica in opened.routes.held().iter() {
-                        replica.allow_log_revert(member.id).await;
+                        replica.group().allow_log_revert(member.id).await;
                     }
                 }
                 roster.meet(member, hello.session);
@@ -362,6 +362,7 @@ async fn note_progress(opened: &OpenReplicas, replica: Arc<Replica>) {
     }
 }
 
+/// Returns the highest committed index that each member has acknowledged to this leader.
 fn acknowledged(opened: &OpenReplicas, replica: &Replica) -> Vec<peer::Acknowledged> {
     let me = opened.peers.identity();
     let of = |(id, index)| {
@@ -377,5 +378,8 @@ fn acknowledged(opened: &OpenReplicas, replica: &Replica) -> Vec<peer::Acknowled
             index,
         })
     };
-    replica.acknowledged().into_iter().filter_map(of).collect()
+    let committed = replica.applied().index;
+    let matched = replica.group().matched().into_iter();
+    let positions = matched.map(|(id, index)| (id, index.min(committed)));
+    positions.filter(|it| it.1 > 0).filter_map(of).collect()
 }

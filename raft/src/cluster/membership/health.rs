@@ -164,7 +164,7 @@ fn of_followers(local: &LocalNode, opened: &OpenReplicas, replica: &Replica) -> 
             |it: &ShardPlacement| !it.targets(id) || it.destinations().any(|to| to == id);
         !voters.contains(&id) && placement.is_some_and(is_moved)
     };
-    let matched = replica.matched().into_iter();
+    let matched = replica.group().matched().into_iter();
     let others = matched.filter(|&(id, _)| id != me && !is_passing(id));
     others.flat_map(follower).collect()
 }

@@ -62,7 +62,7 @@ pub(super) fn entries_behind(replica: &Replica, peers: &Peers, member: u64) -> O
 }
 
 pub(super) async fn propose(first: &Replica, op: Op) -> Result<Outcome, ChangeError> {
-    let outcome = first.propose_own(op, CHANGE_TIMEOUT).await?;
+    let outcome = first.proposer().propose_own(op, CHANGE_TIMEOUT).await?;
     match outcome.result {
         Some(outcome::Result::Rejected(_)) | None => Err(unexpected(outcome)),
         Some(_) => Ok(outcome),

@@ -116,7 +116,7 @@ impl AutoPromoter {
             roster.voters.iter().partition(|id| is_alive(**id));
         let now = first.monotonic();
         let dead = self.silent.lock().dead(term, &silent, now, dead_after);
-        let (Some(dead), false) = (dead, first.changes_voters()) else {
+        let (Some(dead), false) = (dead, first.group().changes_voters()) else {
             return;
         };
         let learners = first.learners().into_iter();

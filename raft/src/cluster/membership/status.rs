@@ -379,12 +379,17 @@ pub(crate) fn report_replica(replica: &Replica, map: Option<&ShardMap>) -> Shard
         generation: map.shard(report.shard).map_or(0, |it| it.generation),
         leader_term: leader.map_or(0, |leader| leader.term),
         voters: replica.settled_voters().into_iter().collect(),
-        next_voters: replica.next_voters().into_iter().flatten().collect(),
+        next_voters: replica
+            .group()
+            .next_voters()
+            .into_iter()
+            .flatten()
+            .collect(),
         learners: replica.learners(),
         feature_level: replica.feature_level(),
         stored_bytes: usage.as_ref().map(|usage| usage.total_bytes),
         class_bytes: usage.map(|usage| usage.class_bytes).unwrap_or_default(),
-        received_bytes: replica.intake().received_bytes(),
+        received_bytes: replica.snapshots().intake().received_bytes(),
         log_time_ahead_ms: replica.log_time_ahead_ms(),
         refuses_values: replica.refuses_values(),
         ..report

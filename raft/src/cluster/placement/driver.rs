@@ -171,7 +171,10 @@ impl MoveDriver<'_> {
             cut_off: BTreeSet::new(),
         };
         let route = self.opened.routes.get(group.shard());
-        let (matched, entry) = (group.matched(), state.entry.map_or(0, |id| id.index()));
+        let (matched, entry) = (
+            group.group().matched(),
+            state.entry.map_or(0, |id| id.index()),
+        );
         for &id in &target.holders {
             let behind = entries_behind(group, &self.opened.peers, id);
             if behind.is_some_and(|behind| behind <= CAUGHT_UP_ENTRIES) {

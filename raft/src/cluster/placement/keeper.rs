@@ -111,7 +111,7 @@ impl ReplicaKeeper<'_> {
             return self.keep(&replica);
         }
         let is_holder = placement.holders.contains(&me);
-        if !replica.is_withdrawn() {
+        if !replica.service().is_withdrawn() {
             if !is_holder || self.is_replaced(route, &replica, placement) {
                 tracing::info!(shard, "sending this shard's requests to its other holders");
                 self.opened.routes.withdraw(&replica);
@@ -137,10 +137,10 @@ impl ReplicaKeeper<'_> {
         let most = CURRENT_WITHIN + replica.pace().lease();
         let is_current =
             || replica.leader().is_some() && replica.lag().is_some_and(|it| it <= most);
-        if replica.is_withdrawn() && is_current() {
-            replica.set_withdrawn(false);
+        if replica.service().is_withdrawn() && is_current() {
+            replica.service().set_withdrawn(false);
         }
-        replica.is_withdrawn()
+        replica.service().is_withdrawn()
     }
 
     /// Returns true once the group can do without this replica, and its successors serve.

@@ -162,7 +162,7 @@ pub(super) fn has_settled_groups(opened: &OpenReplicas, roster: &RosterRecord) -
     !roster.members.is_empty()
         && groups
             .iter()
-            .all(|group| group.participants().iter().all(is_listed))
+            .all(|it| it.group().participants().iter().all(is_listed))
 }
 
 fn refused<T>(why: impl Into<String>) -> Result<T, ChangeError> {

@@ -162,10 +162,10 @@ impl NodeMaintenance {
             was_full = is_full;
             for replica in opened.routes.held().iter() {
                 if decides_all || replica.refuses_values() {
-                    replica.update_disk_decision();
+                    replica.quotas().update_disk_decision();
                 }
                 if opened.peers.file_system_is_full() {
-                    replica.hand_over_for_space().await;
+                    replica.quotas().disks.hand_over_for_space().await;
                 }
             }
         }

@@ -53,7 +53,7 @@ impl NodeMaintenance {
                 (measurement.usage.used_permille >= 1000).then_some(full_since.unwrap_or(now));
             let is_stuck = full_since.is_some_and(|since| now >= since + FULL_FOR_FOLLOWERS);
             let held = opened.routes.held();
-            let sizes: Vec<u64> = held.iter().map(|one| one.log_bytes()).collect();
+            let sizes: Vec<u64> = held.iter().map(|one| one.purger().log_bytes()).collect();
             let mut planned = purges(measurement, &sizes, is_stuck);
             if planned.is_empty() {
                 planned = pool_purges(self.local.options().log_kept.bytes, &sizes);
@@ -61,7 +61,7 @@ impl NodeMaintenance {
             let purges: Vec<_> = held
                 .iter()
                 .zip(planned)
-                .map(|(replica, limits)| replica.purge_for_space(limits))
+                .map(|(replica, limits)| replica.purger().purge_for_space(limits))
                 .collect();
             join_all(purges).await;
 
@@ -95,7 +95,9 @@ impl NodeMaintenance {
                 .max(1) as u64;
             let (mut is_complete, mut bookkeeping_bytes) = (true, 0);
             for replica in held.iter() {
-                replica.update_allowance(usage.limit_bytes, data_shards);
+                replica
+                    .quotas()
+                    .update_allowance(usage.limit_bytes, data_shards);
                 bookkeeping_bytes += replica.state().bookkeeping_bytes();
                 is_complete &= matches!(self.sample(replica, disk, &mut states).await, Ok(true));
             }
@@ -188,7 +190,7 @@ impl NodeMaintenance {
         let store = replica.state().store();
         let reclaimed = self.on_stores(move || store.reclaim(step)).await;
         if let Err(error) = &reclaimed
-            && !replica.is_closed()
+            && !replica.service().is_closed()
         {
             tracing::warn!(%error, shard, "compaction failed");
         }

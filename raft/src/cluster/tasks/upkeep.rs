@@ -49,7 +49,8 @@ impl NodeMaintenance {
     pub(crate) async fn watch_groups(self: Arc<Self>) {
         let opened = self.local.until_opened().await;
         let note = || self.groups_changed.store(true, Ordering::Release);
-        let watch = |group: Arc<Replica>| async move { group.on_group_change(note).await };
+        let watch =
+            |group: Arc<Replica>| async move { group.leadership().on_group_change(note).await };
         opened.routes.for_each(watch).await;
     }
 
@@ -72,7 +73,7 @@ impl NodeMaintenance {
         }
         opened.routes.learn_map(roster.placement.as_ref());
         let held = opened.routes.held();
-        let groups = held.iter().flat_map(|group| group.participants());
+        let groups = held.iter().flat_map(|it| it.group().participants());
         let groups: Vec<Member> = groups.collect();
         let me = opened.peers.identity().node_id;
         if me < roster.next_id && roster.members.iter().all(|member| member.id != me) {
@@ -130,7 +131,7 @@ async fn raise_feature_level(opened: &OpenReplicas, replica: &Replica) {
     if replica.feature_level() < level {
         let op = Op::RaiseFeatureLevel(RaiseFeatureLevel { level });
         // On failure, the next round retries.
-        let _ = replica.propose_own(op, MAINTAIN_EVERY).await;
+        let _ = replica.proposer().propose_own(op, MAINTAIN_EVERY).await;
     }
 }
 

@@ -104,7 +104,7 @@ impl Campaign {
     }
 
     /// Sends heartbeats on request, and as soon as this replica is elected or its members change.
-    pub(crate) async fn send_heartbeats(&self) {
+    pub(crate) async fn send_heartbeats(self: Arc<Self>) {
         let mut server = self.raft.server_metrics();
         loop {
             if self.raft.is_leader() && self.raft.trigger().heartbeat().await.is_err() {
@@ -138,7 +138,7 @@ impl Campaign {
     }
 
     /// Campaigns whenever the election timeout expires.
-    pub(crate) async fn run_election_timer(&self) {
+    pub(crate) async fn run_election_timer(self: Arc<Self>) {
         loop {
             self.election_due.notified().await;
             while let Some(left) = self.expires_in(self.leader_clock.monotonic(), false) {

@@ -30,6 +30,12 @@ type CommandSlot = Arc<Mutex<Option<CommandBatch>>>;
 /// The result of each command in a batch, in order.
 pub type Outcomes = Vec<Result<Outcome, WriteError>>;
 
+/// Returns the outcome of a batch of one.
+pub(crate) fn only(outcomes: Outcomes) -> Result<Outcome, WriteError> {
+    let nothing = || Err(WriteError::Unknown("no outcome was reported".into()));
+    outcomes.into_iter().next().unwrap_or_else(nothing)
+}
+
 #[derive(Clone)]
 pub(crate) struct CommandQueue {
     queue: mpsc::Sender<PendingProposal>,

@@ -4,16 +4,15 @@
 //! durable there. A full file system is a local fault: values are accepted while a quorum has free
 //! space, and a leader on a full disk transfers leadership. Eviction follows the same rule.
 
-use std::{sync::atomic::Ordering, time::Duration};
-
-use holdfast_proto::peer::Header;
+use std::{sync::Arc, time::Duration};
 
 use crate::{
-    replica::{Replica, admission::quota::REPLACE_PERCENT},
+    replica::{Wiring, group::RaftGroup, leader::Leadership},
     storage::space::quorum_capacity,
-    transport::PeerView,
 };
 
+/// Replacements are accepted up to this share of a quota.
+pub(super) const REPLACE_PERCENT: u64 = 120;
 const FULL_PERMILLE: u32 = 1000;
 /// How long a voter's disk report is valid, so that a dead voter does not block writes.
 const REPORT_COUNTS_FOR: Duration = Duration::from_secs(5);
@@ -57,18 +56,34 @@ fn accept_values(disks: &[DiskStatus]) -> bool {
         && (count(DiskStatus::Full) == 0 || count(DiskStatus::HasRoom) >= quorum)
 }
 
-impl Replica {
-    /// Returns the logical bytes of all shards above which eviction starts, once a voter has
-    /// estimated that. Only the leader has the reports of all voters.
-    pub fn disk_capacity(&self) -> Option<u64> {
+/// The disk reports of a shard's voters.
+pub(crate) struct VoterDisks {
+    group: Arc<RaftGroup>,
+    leadership: Arc<Leadership>,
+}
+
+impl VoterDisks {
+    pub(crate) fn new(wiring: &Wiring) -> Self {
+        Self {
+            group: wiring.group.clone(),
+            leadership: wiring.leadership.clone(),
+        }
+    }
+
+    pub(crate) fn capacity(&self) -> Option<u64> {
         let capacity = |voter| {
-            if voter == self.node_id() {
-                return Some(self.peers.disk_capacity());
+            if voter == self.group.node_id() {
+                return Some(self.group.peers.disk_capacity());
             }
-            self.recent_view(voter)?;
-            self.peers.reported_capacity(self.shard, voter)
+            self.group.recent_view(voter, REPORT_COUNTS_FOR)?;
+            self.group.peers.reported_capacity(self.group.shard, voter)
         };
-        let voters: Vec<_> = self.voters().into_iter().filter_map(capacity).collect();
+        let voters: Vec<_> = self
+            .group
+            .voters()
+            .into_iter()
+            .filter_map(capacity)
+            .collect();
         let file_systems = voters.iter().map(|voter| voter.file_system_bytes);
         let quotas = voters.iter().map(|voter| voter.quota_bytes);
         let known = quotas.filter(|&bytes| bytes > 0);
@@ -77,100 +92,67 @@ impl Replica {
 
     /// Returns true if the voters are at most a little over their quotas, and a quorum of their file
     /// systems has space.
-    pub(crate) fn takes_replacements(&self) -> bool {
-        let limit = REPLACE_PERCENT as u32 * 10;
-        let voters = self.voters().into_iter();
-        let disks: Vec<_> = voters.map(|voter| self.disk_under(voter, limit)).collect();
-        accept_values(&disks)
+    pub(super) fn accept_replacements(&self) -> bool {
+        self.accept_values_under(REPLACE_PERCENT as u32 * 10)
     }
 
-    /// Returns true if the disk reports known here rule out new values. Deletes and sweeps continue.
-    pub fn disk_full(&self) -> bool {
-        let disks: Vec<DiskStatus> = self
-            .voters()
-            .into_iter()
-            .map(|voter| self.disk_of(voter))
-            .collect();
-        !accept_values(&disks)
+    pub(crate) fn are_full(&self) -> bool {
+        !self.accept_values_under(FULL_PERMILLE)
     }
 
-    /// Returns true if Sets through this node are refused because disks are full. Only the leader
-    /// receives all disk reports, so followers adopt its decision.
-    pub fn refuses_values(&self) -> bool {
-        self.refuses_values.load(Ordering::Relaxed)
-    }
-
-    /// Recomputes `refuses_values`, unless another node leads.
-    pub(crate) fn update_disk_decision(&self) {
-        let expects_space = self.expects_disk_space();
-        if self.leader().is_none_or(|leader| leader.is_self) {
-            self.refuses_values
-                .store(!expects_space && self.disk_full(), Ordering::Relaxed);
-        }
-    }
-
-    /// Adopts the decision in the leader's heartbeat.
-    pub(crate) fn adopt_disk_decision(&self, header: Option<&Header>) {
-        if let Some(header) = header {
-            self.refuses_values
-                .store(header.refuses_values, Ordering::Relaxed);
-        }
+    fn accept_values_under(&self, limit_permille: u32) -> bool {
+        let status = |voter| self.status(voter, limit_permille);
+        accept_values(&Vec::from_iter(self.group.voters().into_iter().map(status)))
     }
 
     /// Transfers leadership if this leader's disk is full and the other voters can do without it.
     pub(crate) async fn hand_over_for_space(&self) {
-        let me = self.peers.identity().node_id;
-        let leads = self.leader().is_some_and(|leader| leader.is_self);
-        if !leads || self.disk_of(me) != DiskStatus::Full || self.disk_full() {
+        let me = self.group.node_id();
+        let leads = self
+            .leadership
+            .leader()
+            .is_some_and(|leader| leader.is_self);
+        if !leads || self.status(me, FULL_PERMILLE) != DiskStatus::Full || self.are_full() {
             return;
         }
         let furthest = self
+            .group
             .voters()
             .into_iter()
-            .filter(|&voter| voter != me && self.disk_of(voter) == DiskStatus::HasRoom)
-            .max_by_key(|&voter| {
-                self.peers
-                    .view(self.shard, voter)
-                    .map(|view| view.applied_index)
-            });
+            .filter(|&voter| {
+                voter != me && self.status(voter, FULL_PERMILLE) == DiskStatus::HasRoom
+            })
+            .max_by_key(|&voter| self.group.view(voter).map(|view| view.applied_index));
         if let Some(to) = furthest {
             tracing::warn!(
-                shard = self.shard,
+                shard = self.group.shard,
                 to,
                 "the disk is full; transferring leadership to a voter with free space"
             );
-            self.offer_leadership(to).await;
+            self.leadership.transfer(Some(to), false).await;
         }
     }
 
     /// Returns true if a voter last reported free space and no divergence.
     pub(crate) fn is_fit_to_lead(&self, voter: u64) -> bool {
-        let view = self.peers.view(self.shard, voter);
-        view.is_some_and(|view| !view.diverged) && self.disk_of(voter) == DiskStatus::HasRoom
+        let view = self.group.view(voter);
+        view.is_some_and(|view| !view.diverged)
+            && self.status(voter, FULL_PERMILLE) == DiskStatus::HasRoom
     }
 
-    fn disk_of(&self, voter: u64) -> DiskStatus {
-        self.disk_under(voter, FULL_PERMILLE)
-    }
-
-    fn disk_under(&self, voter: u64, limit_permille: u32) -> DiskStatus {
+    fn status(&self, voter: u64, limit_permille: u32) -> DiskStatus {
         let of = |used, is_full| DiskStatus::of(used >= limit_permille, is_full);
-        if voter == self.node_id() {
+        if voter == self.group.node_id() {
             return of(
-                self.peers.disk_used_permille(),
-                self.peers.file_system_is_full(),
+                self.group.peers.disk_used_permille(),
+                self.group.peers.file_system_is_full(),
             );
         }
-        self.recent_view(voter).map_or(DiskStatus::Unknown, |view| {
+        let view = self.group.recent_view(voter, REPORT_COUNTS_FOR);
+        view.map_or(DiskStatus::Unknown, |view| {
             of(view.disk_used_permille, view.file_system_is_full)
-                .unless_outdated(|| self.peers.link_is_down(voter))
+                .unless_outdated(|| self.group.peers.link_is_down(voter))
         })
-    }
-
-    fn recent_view(&self, voter: u64) -> Option<PeerView> {
-        let now = self.clock.monotonic();
-        let view = self.peers.view(self.shard, voter)?;
-        (now.saturating_sub(view.heard_at) < REPORT_COUNTS_FOR).then_some(view)
     }
 }
 

@@ -6,9 +6,15 @@
 //! revalidations, are always accepted. A transaction is refused if any value of either branch is. A
 //! rename counts as a replacement, unless it moves the value into another class.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwapOption, Guard};
 use bytes::Bytes;
 use holdfast_proto::{
     Key,
@@ -17,14 +23,17 @@ use holdfast_proto::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::replica::Replica;
+use super::disk::{REPLACE_PERCENT, VoterDisks};
 use crate::{
     error::WriteError,
-    state::usage::{ClassQuota, Quotas, RowKind},
+    replica::{Throttles, Wiring, leader::Leadership},
+    runtime::{clock::Clock, task::blocking_io},
+    state::{
+        State,
+        usage::{ClassQuota, Quotas, RowKind},
+    },
 };
 
-/// Replacements are accepted up to this share of a quota.
-pub(crate) const REPLACE_PERCENT: u64 = 120;
 /// How long a full disk gets to reclaim space before writes stop waiting for it.
 const RECLAIM_TIME: Duration = Duration::from_secs(3);
 /// How long an eviction counts as in progress. Its commit and the compaction may be slow.
@@ -33,15 +42,11 @@ const EVICTION_COUNTS_FOR: Duration = Duration::from_secs(10);
 const CLASS_WAIT: Duration = Duration::from_secs(2);
 /// New leases are refused at this multiple of their allowance. They cannot be retired early.
 const LEASE_ALLOWANCES: u64 = 4;
-const POLL_EVERY: Duration = Duration::from_millis(5);
-
-/// The quotas of one replica, and its progress in making room.
-#[derive(Default)]
-pub(crate) struct QuotaState {
-    pub(crate) classes: ArcSwapOption<Quotas>,
-    pub(crate) classes_changed: Notify,
-    disk: Mutex<DiskRelief>,
-}
+/// Each kind of row may take this fraction of the disk limit, and of the smallest voter's capacity.
+const LIMIT_SHARE: u64 = 32;
+const CAPACITY_SHARE: u64 = 16;
+const ALLOWANCE_BYTES_MIN: u64 = 64 << 10;
+pub(super) const POLL_EVERY: Duration = Duration::from_millis(5);
 
 /// In monotonic time.
 #[derive(Default)]
@@ -92,22 +97,92 @@ impl DiskRelief {
     }
 }
 
-impl Replica {
-    /// Returns true if this node has refused a write at the quota of a class of [`Quotas`], and the
-    /// class has been full since. All of a node's replicas give the same answer.
-    pub fn quota_refuses(&self, class: usize) -> bool {
-        let quotas = self.quota.classes.load();
-        quotas.as_deref().is_some_and(|it| it.refuses(class))
+/// The quotas of one replica, and its progress in making room.
+pub(crate) struct QuotaGate {
+    clock: Clock,
+    state: Arc<State>,
+    leadership: Arc<Leadership>,
+    throttles: Arc<Throttles>,
+    pub(crate) disks: VoterDisks,
+    classes: ArcSwapOption<Quotas>,
+    count_due: Notify,
+    relief: Mutex<DiskRelief>,
+    /// The leader's latest decision on full disks, made here or received in a heartbeat.
+    refuses_values: Arc<AtomicBool>,
+}
+
+impl QuotaGate {
+    pub(crate) fn new(wiring: &Wiring) -> Self {
+        Self {
+            clock: wiring.parts.clock.clone(),
+            state: wiring.state.clone(),
+            leadership: wiring.leadership.clone(),
+            throttles: wiring.parts.throttles.clone(),
+            disks: VoterDisks::new(wiring),
+            classes: ArcSwapOption::empty(),
+            count_due: Notify::new(),
+            relief: Mutex::default(),
+            refuses_values: wiring.network.refuses_values.clone(),
+        }
+    }
+
+    pub(crate) fn classes(&self) -> Guard<Option<Arc<Quotas>>> {
+        self.classes.load()
+    }
+
+    pub(crate) fn set_classes(&self, quotas: Option<Arc<Quotas>>) {
+        self.classes.store(quotas);
+        self.count_due.notify_one();
+    }
+
+    /// Wakes `count_usage` unless the entries are counted. A snapshot replaces the counted state.
+    pub(crate) fn wake_if_due(&self) {
+        if !self.state.is_counted(self.classes.load().as_ref()) {
+            self.count_due.notify_one();
+        }
+    }
+
+    /// Counts the entries after a start, a snapshot or a change of quotas.
+    pub(crate) async fn count_usage(self: Arc<Self>) {
+        loop {
+            let (state, quotas) = (self.state.clone(), self.classes.load_full());
+            if !state.is_counted(quotas.as_ref())
+                && let Err(error) = blocking_io(move || state.count_usage(quotas)).await
+            {
+                tracing::warn!(%error, shard = self.state.shard(), "cannot count the stored entries; eviction waits for that");
+            }
+            self.count_due.notified().await;
+        }
+    }
+
+    /// Derives the shard's allowance from the node's disk limit.
+    pub(crate) fn update_allowance(&self, limit_bytes: u64, shards: u64) {
+        let capacity = self.disks.capacity().unwrap_or(u64::MAX);
+        let bytes = (limit_bytes / LIMIT_SHARE).min(capacity / CAPACITY_SHARE) / shards.max(1);
+        self.state.set_allowance(bytes.max(ALLOWANCE_BYTES_MIN));
+    }
+
+    pub(crate) fn refuses_values(&self) -> bool {
+        self.refuses_values.load(Ordering::Relaxed)
+    }
+
+    /// Recomputes `refuses_values`, unless another node leads.
+    pub(crate) fn update_disk_decision(&self) {
+        let expects_space = self.expects_disk_space();
+        if self.leadership.leader().is_none_or(|leader| leader.is_self) {
+            let refuses = !expects_space && self.disks.are_full();
+            self.refuses_values.store(refuses, Ordering::Relaxed);
+        }
     }
 
     /// Returns the error for each command that a quota refuses, or nothing if all are admitted. Waits
-    /// for room for at most `patience`.
-    pub(crate) async fn check_quotas(
+    /// for room for at most `timeout`.
+    pub(super) async fn check(
         &self,
         commands: &[Command],
-        patience: Duration,
+        timeout: Duration,
     ) -> Vec<Option<WriteError>> {
-        let quotas = self.quota.classes.load_full();
+        let quotas = self.classes.load_full();
         let mut values = Vec::new();
         for (index, command) in commands.iter().enumerate() {
             each_value(command, |value| values.push((index, value)));
@@ -120,7 +195,7 @@ impl Replica {
         // Only a quota that was still full when the wait ended refuses. Another write may fill one
         // just after that, which is no sign that eviction has failed.
         let (was_disk_full, full_classes) = loop {
-            let was_disk_full = self.disk_full();
+            let was_disk_full = self.disks.are_full();
             let full_classes: Vec<_> = classes
                 .iter()
                 .map(|class| class.filter(|class| class.is_at(100)))
@@ -134,7 +209,7 @@ impl Replica {
                 }
                 waits_for_class |= class.is_evicting(now) || !class.is_stuck();
             }
-            if waited >= patience || !waits_for_class && !self.expects_disk_space() {
+            if waited >= timeout || !waits_for_class && !self.expects_disk_space() {
                 break (was_disk_full, full_classes);
             }
             if let Some(quotas) = quotas.as_ref().filter(|_| waits_for_class) {
@@ -143,9 +218,9 @@ impl Replica {
             tokio::time::sleep(POLL_EVERY).await;
         };
 
-        let is_disk_full = was_disk_full && self.disk_full();
-        let (takes_replacements, now) = (self.takes_replacements(), self.clock.monotonic());
-        let is_evicting = self.quota.disk.lock().is_evicting(now);
+        let is_disk_full = was_disk_full && self.disks.are_full();
+        let (has_margin, now) = (self.disks.accept_replacements(), self.clock.monotonic());
+        let is_evicting = self.relief.lock().is_evicting(now);
         let overloaded = |command: &Command| {
             self.refuses_lease(command)
                 .then_some(WriteError::Overloaded)
@@ -166,7 +241,7 @@ impl Replica {
                     || (is_replacement || class.is_evicting(now)) && !class.is_at(REPLACE_PERCENT)
             };
             let is_replacement = old.is_some() || value.moved_from.is_some();
-            let fits_disk = (is_replacement || is_evicting) && takes_replacements;
+            let fits_disk = (is_replacement || is_evicting) && has_margin;
             refusals[index] = if is_disk_full && !fits_disk {
                 Some(WriteError::DiskFull)
             } else if let Some(class) = class.filter(|&class| !fits(class)) {
@@ -180,10 +255,10 @@ impl Replica {
     }
 
     /// Returns whether a command stores a value while some quota is full, or takes a lease too many.
-    pub(crate) fn is_at_a_quota(&self, commands: &[Command]) -> bool {
-        let quotas = self.quota.classes.load();
+    pub(super) fn is_reached(&self, commands: &[Command]) -> bool {
+        let quotas = self.classes.load();
         commands.iter().any(stores_value)
-            && (quotas.as_deref().is_some_and(Quotas::has_full_class) || self.disk_full())
+            && (quotas.as_deref().is_some_and(Quotas::has_full_class) || self.disks.are_full())
             || commands.iter().any(|command| self.refuses_lease(command))
     }
 
@@ -200,11 +275,11 @@ impl Replica {
     /// Returns true if the disks are full, but compaction or eviction is likely to change that soon.
     /// Also tracks how long they have been full and when entries were evicted, so call it regularly.
     /// A follower does too, and therefore knows of its predecessor's eviction when it is elected.
-    pub(crate) fn expects_disk_space(&self) -> bool {
-        let (is_full, now) = (self.disk_full(), self.clock.monotonic());
-        let mut disk = self.quota.disk.lock();
+    fn expects_disk_space(&self) -> bool {
+        let (is_full, now) = (self.disks.are_full(), self.clock.monotonic());
+        let mut disk = self.relief.lock();
         if disk.observe(is_full, self.state.evicted_entries(), now)
-            && let Some(quotas) = &*self.quota.classes.load()
+            && let Some(quotas) = &*self.classes.load()
         {
             quotas.observe_evictions(now + EVICTION_COUNTS_FOR);
         }
@@ -212,10 +287,10 @@ impl Replica {
     }
 
     /// Records that these keys are being evicted, which makes room on disk and in their classes.
-    pub(crate) fn note_eviction<'k>(&self, keys: impl Iterator<Item = &'k Key>) {
+    pub(crate) fn record_eviction<'k>(&self, keys: impl Iterator<Item = &'k Key>) {
         let until = self.clock.monotonic() + EVICTION_COUNTS_FOR;
-        self.quota.disk.lock().evicting_until = until;
-        if let Some(quotas) = &*self.quota.classes.load() {
+        self.relief.lock().evicting_until = until;
+        if let Some(quotas) = &*self.classes.load() {
             for (_, class) in keys.filter_map(|key| quotas.class_of(key)) {
                 class.set_evicting_until(until);
             }
@@ -224,7 +299,8 @@ impl Replica {
 
     async fn stored_size(&self, key: &Bytes) -> Option<u64> {
         let key = Key::new(key.clone()).ok()?;
-        Some(self.peek(&key).await.ok()??.size_bytes())
+        let view = self.throttles.peek(&self.state, &key).await;
+        Some(view.ok()??.size_bytes())
     }
 }
 

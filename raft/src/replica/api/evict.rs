@@ -1,4 +1,4 @@
-//! The replica's eviction API: the shard's usage, its entries in pages, and the command.
+//! The replica's eviction API: the shard's usage and quotas, its entries in pages, and the command.
 //! The caller decides which entries go.
 
 use std::{io, sync::Arc, time::Duration};
@@ -12,7 +12,7 @@ use holdfast_proto::{
     v1::Origin,
 };
 
-use crate::replica::Replica;
+use super::Replica;
 use crate::{
     error::WriteError,
     runtime::task::blocking_io,
@@ -60,7 +60,7 @@ impl Replica {
 
     /// Returns the logical size of the shard's entries, once they have been counted after a start.
     pub fn usage(&self) -> Option<Usage> {
-        self.state.usage(self.quota.classes.load().as_ref())
+        self.state.usage(self.quotas.classes().as_ref())
     }
 
     /// Returns the number of entries that this replica has evicted since it started.
@@ -81,8 +81,31 @@ impl Replica {
 
     /// Replaces the quotas. They take effect once the entries have been counted under them.
     pub fn set_quotas(&self, quotas: Option<Arc<Quotas>>) {
-        self.quota.classes.store(quotas);
-        self.quota.classes_changed.notify_one();
+        self.quotas.set_classes(quotas);
+    }
+
+    /// Returns true if this node has refused a write at the quota of a class of [`Quotas`], and the
+    /// class has been full since. All of a node's replicas give the same answer.
+    pub fn quota_refuses(&self, class: usize) -> bool {
+        let quotas = self.quotas.classes();
+        quotas.as_deref().is_some_and(|it| it.refuses(class))
+    }
+
+    /// Returns the logical bytes of all shards above which eviction starts, once a voter has
+    /// estimated that. Only the leader has the reports of all voters.
+    pub fn disk_capacity(&self) -> Option<u64> {
+        self.quotas.disks.capacity()
+    }
+
+    /// Returns true if the disk reports known here rule out new values. Deletes and sweeps continue.
+    pub fn disk_full(&self) -> bool {
+        self.quotas.disks.are_full()
+    }
+
+    /// Returns true if Sets through this node are refused because disks are full. Only the leader
+    /// receives all disk reports, so followers adopt its decision.
+    pub fn refuses_values(&self) -> bool {
+        self.quotas.refuses_values()
     }
 
     /// Returns a page of the entries under `prefix`, starting at `from`. Reads no `Value` rows.
@@ -124,8 +147,9 @@ impl Replica {
             keys: entries.iter().map(chosen).collect(),
             fence_revision: running.fold(applied.revision, Revision::min),
         });
-        self.note_eviction(entries.iter().map(|entry| &entry.key));
-        let outcome = self.propose_own(op, EVICT_TIMEOUT).await?;
+        self.quotas
+            .record_eviction(entries.iter().map(|entry| &entry.key));
+        let outcome = self.proposer.propose_own(op, EVICT_TIMEOUT).await?;
         let Some(outcome::Result::Done(done)) = outcome.result else {
             return Ok(Vec::new());
         };
@@ -138,20 +162,6 @@ impl Replica {
             entries.retain(|entry| removed.next_if(|gone| gone.key() == &*entry.key).is_some());
         }
         Ok(entries)
-    }
-
-    /// Counts the entries after a start, a snapshot or a change of quotas.
-    pub(crate) async fn count_usage(self: Arc<Self>) {
-        loop {
-            let (state, quotas) = (self.state.clone(), self.quota.classes.load_full());
-            if !state.is_counted(quotas.as_ref())
-                && let Err(error) = blocking_io(move || state.count_usage(quotas)).await
-            {
-                tracing::warn!(%error, shard = self.shard, "cannot count the stored entries; eviction waits for that");
-            }
-            // The scheduler also signals this while the state is not counted.
-            self.quota.classes_changed.notified().await;
-        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 use holdfast_proto::{Key, Revision, peer::TombstoneRecord, timeline::Millis};
 
-use crate::replica::Replica;
+use super::Replica;
 use crate::{
     error::ReadManyError,
     runtime::task::blocking_io,
@@ -177,14 +177,7 @@ impl Replica {
     /// Returns the entry without counting an access or caching it. Omits the value if that is only
     /// on disk.
     pub async fn peek(&self, key: &Key) -> io::Result<Option<View>> {
-        match self.in_memory(key) {
-            InMemory::Found(view) => Ok(Some(view)),
-            InMemory::Absent => Ok(None),
-            InMemory::Unknown => {
-                let (state, key) = (self.state.clone(), key.clone());
-                self.on_disk(move || state.record(&key)).await
-            }
-        }
+        self.throttles.peek(&self.state, key).await
     }
 
     /// Like `peek`, but consults only memory.

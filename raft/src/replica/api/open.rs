@@ -1,235 +1,206 @@
 //! Opens a replica: brings the state and the log to a consistent point, then starts openraft.
 
-use std::{
-    io,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize},
-    },
-};
+use std::{io, sync::Arc};
 
-use holdfast_proto::ShardId;
-use tokio::sync::watch;
-
-use crate::replica::{
-    Replica, Throttles,
-    forward::{Forwarder, LeaderRoute},
-    leader::outage::OutageTracker,
-    service::ServiceState,
-};
+use super::Replica;
 use crate::{
     consensus::{
         self, RaftHandle,
-        election::{campaign::Campaign, timeouts::SharedTimeouts},
-        leadership::{LeaderClock, replication_monitor::ReplicationMonitor},
-        log::{LogKept, ShardLog, SharedLog, pins::LogPins},
-        majority_hash::MajorityHash,
+        election::campaign::Campaign,
+        leadership::LeaderClock,
+        log::{ShardLog, pins::LogPins},
         network::Network,
-        proposer::{Proposer, waves::ShardWaves},
+        proposer::waves::ShardWaves,
         read_index::{ReadRounds, leader_proof::LeaderProof},
-        snapshot,
         state_machine::{StateMachine, replay},
     },
     error::invalid_data,
-    runtime::{
-        clock::Clock,
-        events::Events,
-        task::{self, Tasks},
+    replica::{
+        ReplicaParts, Wiring,
+        admission::{LocalProposer, quota::QuotaGate},
+        forward::{Forwarder, LeaderRoute},
+        group::RaftGroup,
+        install::IncomingSnapshots,
+        leader::{Leadership, watcher::LeaderWatcher},
+        service::ServiceState,
+        tasks::scheduler::ReplicaTasks,
     },
-    state::{SharedBudgets, State, owner},
-    storage::{LostWrites, Stores},
-    transport::Peers,
+    runtime::task::{self, Tasks},
+    state::{State, owner},
+    storage::LostWrites,
 };
-
-/// The dependencies and settings of a replica.
-#[derive(Clone)]
-pub(crate) struct ReplicaParts {
-    pub(crate) shard: ShardId,
-    pub(crate) clock: Clock,
-    pub(crate) stores: Stores,
-    pub(crate) log: SharedLog,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) pace: Arc<SharedTimeouts>,
-    pub(crate) snapshots: Arc<snapshot::Sender>,
-    pub(crate) events: Arc<dyn Events>,
-    pub(crate) memory_bytes_max: u64,
-    pub(crate) budgets: Arc<SharedBudgets>,
-    pub(crate) throttles: Arc<Throttles>,
-    pub(crate) log_kept: LogKept,
-    pub(crate) must_catch_up: bool,
-    /// The log has the `Incomplete` mark.
-    pub(crate) is_arriving: bool,
-}
 
 impl Replica {
     pub(crate) async fn open(parts: ReplicaParts) -> io::Result<Arc<Self>> {
-        let ReplicaParts {
-            shard,
-            clock,
-            stores,
-            log,
-            peers,
-            pace,
-            snapshots,
-            events,
-            memory_bytes_max,
-            budgets,
-            throttles,
-            log_kept,
-            must_catch_up,
-            is_arriving,
-        } = parts;
-        // Use a blocking thread, so that other shards' heartbeats continue while this one loads.
-        let (opening, cluster_id) = (stores.clone(), peers.identity().cluster_id.clone());
-        let opened = task::blocking_io(move || {
-            let state = State::open_sharing(&opening, shard, memory_bytes_max, budgets)?;
-            owner::claim(state.generation().store.as_ref(), &cluster_id)?;
-            Ok((state, log.shard(shard)?))
-        });
-        let (state, mut log) = opened.await?;
-        log.heal(state.applied_record().last_applied).await?;
-        let keep_from = Arc::new(AtomicU64::new(0));
-        let agreed = Arc::new(MajorityHash::default());
-        let refuses_values = Arc::new(AtomicBool::new(false));
-        let leader_clock = Arc::new(LeaderClock::new(
-            shard,
-            clock.clone(),
-            state.clone(),
-            peers.clone(),
-            pace,
-        ));
-        leader_clock.follow_pace();
-        let pins = LogPins::new(clock.clone());
-        let monitor = Arc::new(ReplicationMonitor::default());
-        let waves = Arc::new(ShardWaves::new(throttles.waves.clone()));
-        let network = Network {
-            peers: peers.clone(),
-            state: state.clone(),
-            shard,
-            keep_from: keep_from.clone(),
-            voted_term: log.voted_term.clone(),
-            snapshots: snapshots.clone(),
-            leader_clock: leader_clock.clone(),
-            pins: pins.clone(),
-            monitor: monitor.clone(),
-            agreed: agreed.clone(),
-            refuses_values: refuses_values.clone(),
-            waves: waves.clone(),
-        };
-        let machine = StateMachine::new(state.clone(), snapshots.clone(), events.clone())?;
-        if log.first_index() > state.applied().index + 1 {
-            let message = format!(
-                "the state of shard {shard} is at log index {}, but the log begins at {}; the entries in between are lost. Empty the data directory, start the node and run `holdfast member replace` with its name",
-                state.applied().index,
-                log.first_index()
-            );
-            return Err(invalid_data(message));
-        }
-        replay(&state, &mut log).await?;
-        let raft = RaftHandle::new(
-            peers.identity().node_id,
-            consensus::config(shard).map_err(io::Error::other)?,
-            network,
-            log.clone(),
-            machine,
-        )
-        .await
-        .map_err(io::Error::other)?;
+        let (state, mut log) = open_stores(&parts).await?;
+        let network = network(&parts, &state, &log);
+        let raft = start_raft(&parts, network.clone(), &mut log).await?;
         let lost = log.lost_acknowledged()?;
         if let Some(lost) = lost {
             // An arriving replica may have no voters yet, or replay a time when it was the only one.
-            if !is_arriving {
-                lost_log(&raft, &log, lost, shard, peers.identity().node_id).await?;
+            if !parts.is_arriving {
+                report_lost_log(&parts, &raft, &log, lost).await?;
             }
-            peers.set_log_is_short(true);
+            parts.peers.set_log_is_short(true);
         }
+        let service = ServiceState::new(&parts, log.clone(), lost.is_some());
+        Ok(Arc::new(Self::start(wire(
+            parts, network, raft, log, service,
+        ))))
+    }
 
-        let log_is_short = Arc::new(AtomicBool::new(lost.is_some() || is_arriving));
-        let proof = Arc::new(LeaderProof {
-            shard,
-            raft: raft.clone(),
-            peers: peers.clone(),
-            leader_clock: leader_clock.clone(),
-            log_is_short: log_is_short.clone(),
-        });
-        let campaign = Arc::new(Campaign::new(
-            shard,
-            raft.clone(),
-            log.clone(),
-            peers.clone(),
-            leader_clock.clone(),
-            log_is_short.clone(),
-            state.unusable_flag(),
-        ));
-        let tasks = Tasks::new(events.clone());
-        let leader = watch::Sender::new(None);
+    fn start(wiring: Wiring) -> Self {
+        let quotas = Arc::new(QuotaGate::new(&wiring));
+        let proposer = Arc::new(LocalProposer::new(&wiring, &quotas));
         let to_leader = LeaderRoute {
-            shard,
-            peers: peers.clone(),
-            leader: leader.subscribe(),
-            leader_clock: leader_clock.clone(),
-            clock: clock.clone(),
+            shard: wiring.parts.shard,
+            peers: wiring.parts.peers.clone(),
+            leader: wiring.leadership.watch_leader(),
+            leader_clock: wiring.network.leader_clock.clone(),
+            clock: wiring.parts.clock.clone(),
         };
-        let outage = OutageTracker::new(clock.monotonic());
-        let cut_off = outage.cut_off_signal();
-        let replica = Arc::new(Self {
-            shard,
-            campaign,
-            proposer: Proposer::start(
-                &tasks,
-                raft.clone(),
-                leader_clock.clone(),
-                waves,
-                cut_off.clone(),
-            ),
-            forwarder: Forwarder::start(&tasks, to_leader, &cut_off),
-            throttles,
-            read_rounds: ReadRounds::start(&tasks, proof.clone()),
-            proof,
-            outage,
-            clock,
-            peers,
-            state,
-            raft,
-            log,
-            leader_clock,
-            snapshots,
-            keep_from,
-            pins,
-            monitor,
-            log_kept,
-            events,
-            must_catch_up: AtomicBool::new(must_catch_up || lost.is_some() || is_arriving),
-            log_is_short,
-            has_lost_entries: AtomicBool::new(lost.is_some()),
-            service: ServiceState::new(is_arriving),
-            installing: AtomicUsize::new(0),
-            leader,
-            leads: watch::Sender::new(None),
-            noted_role: AtomicI32::default(),
-            leader_is_behind: AtomicBool::new(false),
-            split: AtomicBool::new(false),
-            agreed,
-            refuses_values,
-            quota: Default::default(),
-            wakeups: Default::default(),
-            tasks,
-        });
-        replica.note_role();
-        replica.start_tasks();
-        Ok(replica)
+        let cut_off = wiring.leadership.outage.cut_off_signal();
+        let forwarder = Forwarder::start(&wiring.tasks, to_leader, &cut_off);
+        let read_rounds = ReadRounds::start(&wiring.tasks, wiring.proof.clone());
+        let watcher = LeaderWatcher::new(&wiring, &read_rounds);
+        let background = ReplicaTasks::start(&wiring, watcher, &quotas, &proposer);
+        Self {
+            snapshots: IncomingSnapshots::new(&wiring, &background.purger),
+            shard: wiring.parts.shard,
+            clock: wiring.parts.clock,
+            peers: wiring.parts.peers,
+            throttles: wiring.parts.throttles,
+            state: wiring.state,
+            log: wiring.log,
+            group: wiring.group,
+            leader_clock: wiring.network.leader_clock,
+            leadership: wiring.leadership,
+            campaign: wiring.campaign,
+            service: wiring.service,
+            proof: wiring.proof,
+            tasks: wiring.tasks,
+            quotas,
+            proposer,
+            forwarder,
+            read_rounds,
+            background,
+        }
+    }
+}
+
+async fn open_stores(parts: &ReplicaParts) -> io::Result<(Arc<State>, ShardLog)> {
+    let parts = parts.clone();
+    // Use a blocking thread, so that other shards' heartbeats continue while this one loads.
+    let opened = task::blocking_io(move || {
+        let (shard, cluster_id) = (parts.shard, &parts.peers.identity().cluster_id);
+        let state =
+            State::open_sharing(&parts.stores, shard, parts.memory_bytes_max, parts.budgets)?;
+        owner::claim(state.generation().store.as_ref(), cluster_id)?;
+        Ok((state, parts.log.shard(shard)?))
+    });
+    let (state, log) = opened.await?;
+    log.heal(state.applied_record().last_applied).await?;
+    Ok((state, log))
+}
+
+fn network(parts: &ReplicaParts, state: &Arc<State>, log: &ShardLog) -> Network {
+    let (shard, clock, peers) = (parts.shard, parts.clock.clone(), parts.peers.clone());
+    let leader_clock = LeaderClock::new(shard, clock, state.clone(), peers, parts.pace.clone());
+    leader_clock.follow_pace();
+    Network {
+        peers: parts.peers.clone(),
+        state: state.clone(),
+        shard,
+        keep_from: Arc::default(),
+        voted_term: log.voted_term.clone(),
+        snapshots: parts.snapshots.clone(),
+        leader_clock: Arc::new(leader_clock),
+        pins: LogPins::new(parts.clock.clone()),
+        monitor: Arc::default(),
+        agreed: Arc::default(),
+        refuses_values: Arc::default(),
+        waves: Arc::new(ShardWaves::new(parts.throttles.waves.clone())),
+    }
+}
+
+/// Replays the log into the state, then starts openraft.
+async fn start_raft(
+    parts: &ReplicaParts,
+    network: Network,
+    log: &mut ShardLog,
+) -> io::Result<RaftHandle> {
+    let (shard, state) = (parts.shard, network.state.clone());
+    let machine = StateMachine::new(state.clone(), parts.snapshots.clone(), parts.events.clone())?;
+    let (applied, first) = (state.applied().index, log.first_index());
+    if first > applied + 1 {
+        return Err(invalid_data(format!(
+            "the state of shard {shard} is at log index {applied}, but the log begins at {first}; the entries in between are lost. Empty the data directory, start the node and run `holdfast member replace` with its name"
+        )));
+    }
+    replay(&state, log).await?;
+    let config = consensus::config(shard).map_err(io::Error::other)?;
+    let node_id = parts.peers.identity().node_id;
+    let raft = RaftHandle::new(node_id, config, network, log.clone(), machine);
+    raft.await.map_err(io::Error::other)
+}
+
+fn wire(
+    parts: ReplicaParts,
+    network: Network,
+    raft: RaftHandle,
+    log: ShardLog,
+    service: ServiceState,
+) -> Wiring {
+    let proof = Arc::new(LeaderProof {
+        shard: parts.shard,
+        raft: raft.clone(),
+        peers: parts.peers.clone(),
+        leader_clock: network.leader_clock.clone(),
+        log_is_short: service.short_log_flag(),
+    });
+    let campaign = Arc::new(Campaign::new(
+        parts.shard,
+        raft.clone(),
+        log.clone(),
+        parts.peers.clone(),
+        network.leader_clock.clone(),
+        service.short_log_flag(),
+        network.state.unusable_flag(),
+    ));
+    let group = Arc::new(RaftGroup {
+        shard: parts.shard,
+        clock: parts.clock.clone(),
+        peers: parts.peers.clone(),
+        raft,
+    });
+    let leadership = Leadership::new(
+        group.clone(),
+        network.leader_clock.clone(),
+        campaign.clone(),
+    );
+    Wiring {
+        state: network.state.clone(),
+        leadership: Arc::new(leadership),
+        service: Arc::new(service),
+        tasks: Tasks::new(parts.events.clone()),
+        parts,
+        network,
+        log,
+        group,
+        campaign,
+        proof,
     }
 }
 
 /// Reports lost log entries. Fails if there is no other voter to recover them from.
-async fn lost_log(
+async fn report_lost_log(
+    parts: &ReplicaParts,
     raft: &RaftHandle,
     log: &ShardLog,
     lost: LostWrites,
-    shard: ShardId,
-    node_id: u64,
 ) -> io::Result<()> {
-    let what = format!(
+    let (shard, node_id) = (parts.shard, parts.peers.identity().node_id);
+    let loss = format!(
         "the log of shard {shard} had acknowledged entries up to {} but ends at {}: this disk lost its last writes",
         lost.acknowledged,
         log.last_index()
@@ -244,7 +215,7 @@ async fn lost_log(
         .map_err(io::Error::other)?;
     if !is_alone {
         tracing::error!(
-            "{what}; this node does not vote until it has recovered them from its peers"
+            "{loss}; this node does not vote until it has recovered them from its peers"
         );
         return Ok(());
     }
@@ -252,7 +223,7 @@ async fn lost_log(
         tracing::warn!(%error, "the replica did not stop cleanly");
     }
     let message = format!(
-        "{what}, and no other node has them. Restore this node's data from a backup, or delete it to start with an empty cache"
+        "{loss}, and no other node has them. Restore this node's data from a backup, or delete it to start with an empty cache"
     );
     Err(invalid_data(message))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use holdfast_proto::{Revision, Token};
 
-use crate::replica::Replica;
+use super::Replica;
 use crate::{
     consensus::read_index::leader_proof::{ReadIndexError, VoterAck},
     error::ReadError,
@@ -180,7 +180,7 @@ impl Replica {
     async fn wait_for_everything(&self, deadline: &Deadline) -> Result<(), ReadError> {
         // The time by which this read judges expiry should survive a restart. The read does not wait
         // for that, so it needs no disk.
-        self.refresh_log_time();
+        self.background.ticker.refresh_log_time();
         let mut last = ReadError::NoLeader;
         while !deadline.has_passed() && self.cut_off_for().is_none() {
             match deadline.limit(self.read_rounds.join()).await {
@@ -232,7 +232,7 @@ impl Replica {
         &self,
         word: Option<VoterAck>,
     ) -> Result<u64, ReadIndexError> {
-        self.refresh_log_time();
+        self.background.ticker.refresh_log_time();
         let joined = self.read_rounds.join_for_peer(word).await;
         joined.unwrap_or(Err(ReadIndexError::NoQuorum))
     }

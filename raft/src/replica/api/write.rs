@@ -10,13 +10,18 @@ use holdfast_proto::{
 };
 use prost::Message as _;
 
-use crate::replica::{Replica, forward};
+use super::Replica;
 use crate::{
     consensus::{
         leadership::Leader,
-        proposer::{batch::CommandBatch, fetch_delay::FetchDelay, queue::Outcomes},
+        proposer::{
+            batch::CommandBatch,
+            fetch_delay::FetchDelay,
+            queue::{Outcomes, only},
+        },
     },
     error::WriteError,
+    replica::forward,
     runtime::{clock::Deadline, task},
     state::deferral,
 };
@@ -92,7 +97,7 @@ impl WritePath for Replica {
                 break;
             }
             // It may hear of no further leader.
-            if self.is_withdrawn() {
+            if self.service.is_withdrawn() {
                 break;
             }
             self.next_leader(deadline).await;
@@ -139,57 +144,6 @@ impl Replica {
         refuse_deferred(outcomes, &WriteError::Overloaded)
     }
 
-    /// Proposes one command on this node. Fails unless this node leads.
-    pub(crate) async fn propose_here(
-        &self,
-        command: Command,
-        timeout: Duration,
-    ) -> Result<Outcome, WriteError> {
-        only(self.propose_together(batch([command]), timeout).await)
-    }
-
-    /// Proposes commands on this node, in one log entry, except those that a quota refuses.
-    pub(crate) async fn propose_together(
-        &self,
-        commands: CommandBatch,
-        timeout: Duration,
-    ) -> Outcomes {
-        let deadline = self.clock.deadline(timeout);
-        let delay = FetchDelay::begin(&commands, || self.clock.monotonic()).with_timeout(timeout);
-        let wait = || (self.pace().round_trip, timeout);
-        let _lane = match self.throttles.proposed.enter(&commands, wait).await {
-            Ok(permit) => permit,
-            Err(error) => return vec![Err(error); commands.len()],
-        };
-        if self.outruns_retirement(&commands) {
-            Box::pin(self.wait_for_retirement(deadline.left() / 2)).await;
-        }
-        let timeout = deadline.left();
-        if !self.is_at_a_quota(&commands) {
-            return self.proposer.propose(commands, timeout, delay).await;
-        }
-        // Half of the time is left for the commit, or for the refusal to reach the client.
-        let refusals = Box::pin(self.check_quotas(&commands, timeout / 2)).await;
-        let mut is_admitted = refusals.iter().map(Option::is_none);
-        let mut commands = commands.into_commands();
-        commands.retain(|_| is_admitted.next().unwrap_or(true));
-        if commands.len() < refusals.len() {
-            // The writers' batches have shrunk, and their old lengths would reach beyond `commands`.
-            deferral::link_batch(&mut commands);
-        }
-        let mut outcomes = Vec::new();
-        if !commands.is_empty() {
-            let timeout = deadline.left();
-            outcomes = self.proposer.propose(commands.into(), timeout, delay).await;
-        }
-        for (position, refusal) in refusals.into_iter().enumerate() {
-            if let Some(error) = refusal {
-                outcomes.insert(position, Err(error));
-            }
-        }
-        outcomes
-    }
-
     async fn send(
         &self,
         leader: Leader,
@@ -204,7 +158,7 @@ impl Replica {
         };
         let commands = delay.add_to(commands, || self.clock.monotonic());
         if leader.is_self {
-            return self.propose_together(commands, deadline.left()).await;
+            return self.proposer.propose(commands, deadline.left()).await;
         }
         // Older leaders lack the batch RPC, and it has no field for a trace context.
         if self.takes_many() && task::request_span().is_none() {
@@ -240,7 +194,8 @@ impl Replica {
         let deposed = self.forwarder.deposed(leader);
         let call = pin!(self.peers.call_until(header, deadline, request, deposed));
         // The call keeps its own deadline, and knows whether it was sent by then.
-        let response = self.outage.cut_off_signal().limit(Duration::MAX, call);
+        let cut_off = self.leadership.outage.cut_off_signal();
+        let response = cut_off.limit(Duration::MAX, call);
         forward::outcome(response.await?.map_err(|error| forward::failure(&error))?)
     }
 }
@@ -284,11 +239,6 @@ fn command((op, request_id): (Op, Option<RequestId>)) -> Command {
         caller: String::new(),
         op: Some(op),
     }
-}
-
-pub(crate) fn only(outcomes: Outcomes) -> Result<Outcome, WriteError> {
-    let nothing = || Err(WriteError::Unknown("no outcome was reported".into()));
-    outcomes.into_iter().next().unwrap_or_else(nothing)
 }
 
 #[cfg(test)]

@@ -1,21 +1,31 @@
-//! Reports the shard's leader, waits for leader changes and transfers leadership.
+//! Reports the shard's leader and transfers leadership. `watcher` publishes each change, and `outage`
+//! measures the time without a leader.
 
 pub(crate) mod outage;
+pub(crate) mod watcher;
 
-use std::{cmp::Reverse, sync::atomic::Ordering, time::Duration};
+use std::{
+    cmp::Reverse,
+    sync::{
+        Arc,
+        atomic::{AtomicI32, Ordering},
+    },
+    time::Duration,
+};
 
 use holdfast_proto::v1::Role;
 use openraft::{ServerState, type_config::async_runtime::watch::WatchReceiver};
 use tokio::sync::watch;
 
-use super::Replica;
-use crate::{
-    consensus::{
-        election::timeouts::{RaftTimeouts, is_slower},
-        leadership::Leader,
-        types::LogId,
+use self::outage::OutageTracker;
+use super::group::RaftGroup;
+use crate::consensus::{
+    election::{
+        campaign::Campaign,
+        timeouts::{RaftTimeouts, is_slower},
     },
-    runtime::clock::Deadline,
+    leadership::{Leader, LeaderClock},
+    types::LogId,
 };
 
 /// The pause between two attempts to reach the leader.
@@ -23,14 +33,44 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(15);
 /// The timeout of each phase of a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(2);
 
-impl Replica {
-    pub fn leader(&self) -> Option<Leader> {
-        let metrics = self.raft.metrics();
+pub(crate) struct Leadership {
+    group: Arc<RaftGroup>,
+    leader_clock: Arc<LeaderClock>,
+    campaign: Arc<Campaign>,
+    leader: watch::Sender<Option<Leader>>,
+    /// The term that this node leads, once it has applied all earlier entries.
+    leads: watch::Sender<Option<u64>>,
+    /// The `Role` as of the last change that Raft reported.
+    role: AtomicI32,
+    pub(super) outage: OutageTracker,
+}
+
+impl Leadership {
+    pub(super) fn new(
+        group: Arc<RaftGroup>,
+        leader_clock: Arc<LeaderClock>,
+        campaign: Arc<Campaign>,
+    ) -> Self {
+        Self {
+            leader: watch::Sender::new(None),
+            leads: watch::Sender::new(None),
+            role: AtomicI32::new(group.role().into()),
+            outage: OutageTracker::new(group.clock.monotonic()),
+            group,
+            leader_clock,
+            campaign,
+        }
+    }
+
+    pub(super) fn leader(&self) -> Option<Leader> {
+        let metrics = self.group.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let id = self.peers.identity().node_id;
+        let id = self.group.node_id();
         if metrics.state == ServerState::Leader {
             let term = metrics.current_term;
-            let has_lease = self.leader_clock.has_lease(term, self.clock.monotonic());
+            let has_lease = self
+                .leader_clock
+                .has_lease(term, self.group.clock.monotonic());
             return has_lease.then_some(Leader {
                 id,
                 term,
@@ -45,19 +85,31 @@ impl Replica {
         })
     }
 
-    pub fn watch_leader(&self) -> watch::Receiver<Option<Leader>> {
+    pub(super) fn watch_leader(&self) -> watch::Receiver<Option<Leader>> {
         self.leader.subscribe()
     }
 
-    /// Watches the term that this node leads, which is set once all earlier entries are applied.
-    /// Refreshes, sweeps and ticks run only while it is set.
-    pub fn watch_leads(&self) -> watch::Receiver<Option<u64>> {
+    pub(super) fn leads(&self) -> Option<u64> {
+        *self.leads.borrow()
+    }
+
+    pub(super) fn watch_leads(&self) -> watch::Receiver<Option<u64>> {
         self.leads.subscribe()
+    }
+
+    /// Waits until this node leads and has applied all earlier entries.
+    pub(super) async fn until_leading(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.watch_leads().wait_for(Option::is_some).await;
+    }
+
+    pub(super) fn cached_role(&self) -> Role {
+        Role::try_from(self.role.load(Ordering::Acquire)).unwrap_or_default()
     }
 
     /// Calls `changed` now and whenever the group's members or leader change, until the replica stops.
     pub(crate) async fn on_group_change(&self, changed: impl Fn()) {
-        let (mut server, mut leads) = (self.raft.server_metrics(), self.watch_leads());
+        let (mut server, mut leads) = (self.group.raft.server_metrics(), self.watch_leads());
         let mut is_running = true;
         while is_running {
             changed();
@@ -68,95 +120,17 @@ impl Replica {
         }
     }
 
-    pub fn leads(&self) -> Option<u64> {
-        *self.leads.borrow()
-    }
-
-    pub fn term(&self) -> u64 {
-        self.raft.metrics().borrow_watched().current_term
-    }
-
-    pub fn role(&self) -> Role {
-        match self.raft.server_metrics().borrow_watched().state {
-            ServerState::Leader => Role::Leader,
-            ServerState::Learner => Role::Learner,
-            _ => Role::Voter,
-        }
-    }
-
-    /// Returns a cached `role`, for responses. `role` takes a lock that Raft holds on every write.
-    pub fn noted_role(&self) -> Role {
-        Role::try_from(self.noted_role.load(Ordering::Acquire)).unwrap_or_default()
-    }
-
-    pub(crate) fn note_role(&self) {
-        self.noted_role.store(self.role().into(), Ordering::Release);
-    }
-
-    /// Returns the leader, waiting up to `within` for one to be elected.
-    pub async fn some_leader(&self, within: Duration) -> Option<Leader> {
-        let mut leader = self.watch_leader();
-        let elected = leader.wait_for(Option::is_some);
-        let elected = tokio::time::timeout(within, elected).await.ok()?.ok()?;
-        *elected
-    }
-
-    /// Resolves when a different leader, or a different term, is known.
-    pub async fn another_leader(&self, than: Leader) {
-        let mut leader = self.watch_leader();
-        let another = |leader: &Option<Leader>| leader.is_some_and(|leader| leader != than);
-        if leader.wait_for(another).await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    }
-
-    /// Resolves when this replica no longer considers `leader` the leader.
-    pub async fn leader_is_gone(&self, leader: Leader) {
-        let mut watched = self.watch_leader();
-        let leads = |now: Leader| (now.id, now.term) == (leader.id, leader.term);
-        while self.leader().is_some_and(leads) {
-            if watched.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
-    }
-
-    /// Pauses briefly before a retry. Ends early if a leader appears.
-    pub async fn next_leader(&self, deadline: &Deadline) {
-        let mut leader = self.watch_leader();
-        // The known leader was already tried, so only a change ends the pause.
-        let news = async {
-            while leader.changed().await.is_ok() {
-                if leader.borrow_and_update().is_some() {
-                    return;
-                }
-            }
-            std::future::pending::<()>().await;
-        };
-        let _ = deadline.at_most(RETRY_PAUSE).limit(news).await;
-    }
-
-    /// Transfers leadership to `to`, or else to the best placed voter, and waits briefly for it
-    /// to take over. Returns the new leader.
-    pub async fn hand_over(&self, to: Option<u64>) -> Option<u64> {
-        self.transfer_leadership(to, true).await
-    }
-
-    /// Like [`hand_over`](Self::hand_over), for a leader that can stay: it never chooses a voter that
-    /// recently failed to replicate.
-    pub(crate) async fn offer_leadership(&self, to: u64) -> Option<u64> {
-        self.transfer_leadership(Some(to), false).await
-    }
-
-    async fn transfer_leadership(&self, to: Option<u64>, is_required: bool) -> Option<u64> {
+    /// Transfers leadership, and returns the new leader. Unless the transfer `is_required`, it never
+    /// chooses a voter that recently failed to replicate.
+    pub(crate) async fn transfer(&self, to: Option<u64>, is_required: bool) -> Option<u64> {
         let to = tokio::time::timeout(HAND_OVER, self.successor(to, is_required))
             .await
             .ok()?;
-        self.raft.trigger().transfer_leader(to).await.ok()?;
+        self.group.raft.trigger().transfer_leader(to).await.ok()?;
         let mut leader = self.watch_leader();
         let taken = leader.wait_for(|leader| leader.is_some_and(|leader| !leader.is_self));
         // This node reports its successor only after it has synced the new vote.
-        let own = RaftTimeouts::new(self.peers.completed_sync_time(), Duration::ZERO);
+        let own = RaftTimeouts::new(self.group.peers.completed_sync_time(), Duration::ZERO);
         tokio::time::timeout(own.response_timeout(HAND_OVER), taken)
             .await
             .ok()?
@@ -186,19 +160,19 @@ impl Replica {
 
     /// Returns true if this leader knows that the voter's log reaches `last`.
     fn has_log_until(&self, voter: u64, last: Option<LogId>) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let heard = metrics.replication.as_ref().and_then(|of| of.get(&voter));
-        heard.is_some_and(|matched| *matched >= last)
+        self.group.metrics(|metrics| {
+            let matched = metrics.replication.as_ref().and_then(|of| of.get(&voter));
+            matched.is_some_and(|matched| *matched >= last)
+        })
     }
 
     /// Returns the other voters: first those that reach the most members, then those without a slow
     /// disk, and then the most up to date.
     fn best_voters(&self) -> Vec<u64> {
-        let (me, quorum_sync) = (self.node_id(), self.pace().sync);
+        let (me, quorum_sync) = (self.group.node_id(), self.leader_clock.pace().sync);
         let mut ranked = Vec::new();
-        for (voter, cut_off) in self.peers.cut_off(&self.voters()) {
-            let view = self.peers.view(self.shard, voter);
+        for (voter, cut_off) in self.group.peers.cut_off(&self.group.voters()) {
+            let view = self.group.view(voter);
             if let Some(view) = view.filter(|view| voter != me && !view.diverged) {
                 let is_slow = is_slower(view.sync_time, quorum_sync);
                 let progress = Reverse((view.applied_index, view.heard_at));

@@ -8,7 +8,6 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::replica::{Replica, leader::RETRY_PAUSE};
 use crate::{consensus::proposer::queue::CutOffSignal, runtime::clock::millis};
 
 /// After this long without a leader, an election is unlikely to end within a request's deadline.
@@ -31,7 +30,7 @@ pub(crate) struct OutageTracker {
 
 /// Whom a replica is in contact with.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Contact {
+pub(super) enum Contact {
     Leader,
     /// No leader, but enough voters to elect one, however slowly.
     Quorum,
@@ -48,54 +47,8 @@ struct Observation {
     has_had_leader: bool,
 }
 
-impl Replica {
-    /// Returns the time since this replica last had a leader or was opened, or `None` if it has a
-    /// leader. A leader without a quorum does not count. Takes no lock while there is a leader.
-    #[inline]
-    pub fn leaderless_for(&self) -> Option<Duration> {
-        let leaderless = self.outage.leaderless_for()?;
-        self.leader().is_none().then_some(leaderless)
-    }
-
-    /// Like [`leaderless_for`](Self::leaderless_for), but only once requests have stopped waiting
-    /// for a leader: the wait has run out, and no election is under way.
-    pub fn leader_lost_for(&self) -> Option<Duration> {
-        self.leaderless_for()
-            .filter(|_| *self.outage.is_lost.borrow())
-    }
-
-    /// Like [`leader_lost_for`](Self::leader_lost_for), but sooner if this replica reaches no quorum.
-    /// Other nodes may then have a leader, so writes and linearizable reads stop waiting here.
-    pub fn cut_off_for(&self) -> Option<Duration> {
-        self.leaderless_for()
-            .filter(|_| *self.outage.is_cut_off.borrow())
-    }
-
-    /// Resolves once requests stop waiting for a leader.
-    pub async fn leader_lost(&self) {
-        let mut is_lost = self.outage.is_lost.subscribe();
-        loop {
-            // The sender lives as long as `self`.
-            let _ = is_lost.wait_for(|is_lost| *is_lost).await;
-            if self.leader_lost_for().is_some() {
-                return;
-            }
-            // A leader has returned, and the tracker is about to observe it.
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-    }
-
-    /// Sets how long after the loss of a leader requests still wait for the next. The default and
-    /// the maximum are 10 seconds.
-    pub fn set_leader_wait(&self, wait: Option<Duration>) {
-        let wait = wait.map_or(LEADER_WAIT_MAX, |wait| wait.min(LEADER_WAIT_MAX));
-        let wait_ms = &self.outage.leader_wait_ms;
-        wait_ms.store(millis(wait), Ordering::Relaxed);
-    }
-}
-
 impl OutageTracker {
-    pub(crate) fn new(now: Duration) -> Self {
+    pub(super) fn new(now: Duration) -> Self {
         Self {
             leaderless_ms: AtomicU64::new(0),
             leader_wait_ms: AtomicU64::new(millis(LEADER_WAIT_MAX)),
@@ -114,7 +67,7 @@ impl OutageTracker {
 
     /// Records whether there is a leader. Because of the pre-vote, a higher term means that a
     /// candidate has reached a quorum, so it gets `election` to win.
-    pub(crate) fn observe(&self, now: Duration, contact: Contact, term: u64, election: Duration) {
+    pub(super) fn observe(&self, now: Duration, contact: Contact, term: u64, election: Duration) {
         let has_leader = contact == Contact::Leader;
         let mut last = self.last.lock();
         let step = now.saturating_sub(last.at).min(STEP_MAX);
@@ -150,8 +103,25 @@ impl OutageTracker {
         CutOffSignal(self.is_cut_off.subscribe())
     }
 
+    pub(crate) fn set_leader_wait(&self, wait: Duration) {
+        self.leader_wait_ms.store(millis(wait), Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        *self.is_lost.borrow()
+    }
+
+    pub(crate) async fn until_lost(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.is_lost.subscribe().wait_for(|is_lost| *is_lost).await;
+    }
+
+    pub(crate) fn is_cut_off(&self) -> bool {
+        *self.is_cut_off.borrow()
+    }
+
     #[inline]
-    fn leaderless_for(&self) -> Option<Duration> {
+    pub(crate) fn leaderless_for(&self) -> Option<Duration> {
         let ms = self.leaderless_ms.load(Ordering::Acquire);
         (ms != HAS_LEADER).then(|| Duration::from_millis(ms))
     }
@@ -176,7 +146,7 @@ mod tests {
         };
         outage.observe(Duration::from_secs(at), contact, term, election);
         let seconds = outage.leaderless_for().map(|time| time.as_secs());
-        (seconds, *outage.is_lost.borrow())
+        (seconds, outage.is_lost())
     }
 
     #[test]
@@ -198,7 +168,7 @@ mod tests {
         let outage = OutageTracker::new(Duration::ZERO);
         let is_cut_off = |at: u64, has_leader: bool, term: u64| {
             observe(&outage, at, has_leader, term);
-            *outage.is_cut_off.borrow()
+            outage.is_cut_off()
         };
         assert!((1..6).all(|at| !is_cut_off(at, false, 0)), "at the start");
         assert!(!is_cut_off(6, true, 1));
@@ -213,7 +183,7 @@ mod tests {
         let outage = OutageTracker::new(Duration::ZERO);
         let is_cut_off = |at: u64, contact: Contact| {
             outage.observe(Duration::from_secs(at), contact, 1, Duration::ZERO);
-            *outage.is_cut_off.borrow()
+            outage.is_cut_off()
         };
         assert!(!is_cut_off(1, Contact::Leader));
         assert!((2..8).all(|at| !is_cut_off(at, Contact::Quorum)));

@@ -8,11 +8,15 @@ use holdfast_proto::{
     timeline::{FOREVER, Millis},
 };
 
-use super::tick::IDLE_TICK_MS;
+use super::{
+    StateWakeup,
+    tick::{IDLE_TICK_MS, Ticker},
+};
 use crate::{
-    replica::Replica,
+    consensus::leadership::LeaderClock,
+    replica::{Wiring, admission::LocalProposer, leader::Leadership},
     runtime::task::{blocking_io, until_next},
-    state::{BarrierCount, record::TAG_INDEX_SINCE_LEVEL},
+    state::{BarrierCount, State, record::TAG_INDEX_SINCE_LEVEL},
 };
 
 const SETTLE_EVERY: Duration = Duration::from_millis(1000);
@@ -38,61 +42,97 @@ struct BarrierCursor {
     retired_to: Millis,
 }
 
-impl Replica {
-    pub(crate) async fn settle(self: Arc<Self>) {
+pub(crate) struct BarrierSettler {
+    state: Arc<State>,
+    clock: Arc<LeaderClock>,
+    leadership: Arc<Leadership>,
+    proposer: Arc<LocalProposer>,
+    ticker: Arc<Ticker>,
+    pub(super) wakeup: StateWakeup,
+}
+
+impl BarrierSettler {
+    pub(crate) fn new(
+        wiring: &Wiring,
+        proposer: &Arc<LocalProposer>,
+        ticker: &Arc<Ticker>,
+    ) -> Self {
+        Self {
+            state: wiring.state.clone(),
+            clock: wiring.network.leader_clock.clone(),
+            leadership: wiring.leadership.clone(),
+            proposer: proposer.clone(),
+            ticker: ticker.clone(),
+            wakeup: StateWakeup::default(),
+        }
+    }
+
+    pub(super) async fn run(self: Arc<Self>) {
         let mut rests_until = Duration::ZERO;
         let mut cursor = BarrierCursor::default();
         let mut has_tag_index = false;
         loop {
             until_next(SETTLE_EVERY).await;
-            if self.leads().is_none() {
+            if self.leadership.leads().is_none() {
                 cursor = BarrierCursor::default();
-                self.until_leading().await;
+                self.leadership.until_leading().await;
                 continue;
             }
-            let applied = self.applied();
-            if !has_tag_index && self.feature_level() >= TAG_INDEX_SINCE_LEVEL {
+            let applied = self.state.applied();
+            if !has_tag_index && self.can_index_tags() {
                 match self.backfill_tag_index().await {
                     Ok(is_complete) => has_tag_index = is_complete,
                     Err(error) => {
-                        tracing::warn!(%error, shard = self.shard, "cannot index the tags of stored entries; retrying");
+                        tracing::warn!(%error, shard = self.state.shard(), "cannot index the tags of stored entries; retrying");
                     }
                 }
             }
             // Only settled barriers can be retired to free memory.
-            let is_due = self.monotonic() >= rests_until || self.state.excess_barrier_bytes() > 0;
+            let is_due =
+                self.clock.monotonic() >= rests_until || self.state.excess_barrier_bytes() > 0;
             if is_due && self.has_unsettled_barriers() {
                 match self.settle_all(&mut cursor).await {
-                    Ok(read_for) => rests_until = self.monotonic() + read_for * PAUSE_FACTOR,
+                    Ok(read_for) => rests_until = self.clock.monotonic() + read_for * PAUSE_FACTOR,
                     Err(error) => {
-                        tracing::warn!(%error, shard = self.shard, "cannot apply bulk deletes and invalidations to stored entries; retrying");
+                        tracing::warn!(%error, shard = self.state.shard(), "cannot apply bulk deletes and invalidations to stored entries; retrying");
                     }
                 }
             }
             let next = self.retire_and_plan(&mut cursor, applied.log_time).await;
-            let has_work = (!has_tag_index && self.feature_level() >= TAG_INDEX_SINCE_LEVEL)
+            let has_work = (!has_tag_index && self.can_index_tags())
                 || self.has_unsettled_barriers()
                 || self.state.excess_barrier_bytes() > 0;
             match next {
                 Ok(_) if has_work => {}
                 Ok(due_at) => {
-                    self.wakeups.settle.wait(applied.index, due_at).await;
+                    self.wakeup.wait(applied.index, due_at).await;
                     // Barriers are retired by the newest applied stamp.
-                    if self.now() >= due_at {
-                        self.refresh_log_time();
+                    if self.clock.now() >= due_at {
+                        self.ticker.refresh_log_time();
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(%error, shard = self.shard, "cannot retire completed bulk deletes and invalidations");
+                    tracing::warn!(%error, shard = self.state.shard(), "cannot retire completed bulk deletes and invalidations");
                 }
             }
         }
     }
 
+    pub(super) async fn run_once(&self) -> io::Result<()> {
+        if self.has_unsettled_barriers() {
+            self.settle_all(&mut BarrierCursor::default()).await?;
+        }
+        self.retire(&mut 0).await
+    }
+
+    fn can_index_tags(&self) -> bool {
+        self.state.applied_record().feature_level >= TAG_INDEX_SINCE_LEVEL
+    }
+
     /// Returns true if a barrier may still cover an entry.
     fn has_unsettled_barriers(&self) -> bool {
-        let settled = self.state.applied_record().settled_revision;
-        self.state.newest_barrier() > settled && self.has_barriers()
+        let applied = self.state.applied_record();
+        self.state.newest_barrier() > applied.settled_revision && applied.feature_level >= 3
     }
 
     /// Retires what is due, and returns the first time after `stamp` at which a barrier comes due.
@@ -102,7 +142,7 @@ impl Replica {
         cursor: &mut BarrierCursor,
         stamp: Millis,
     ) -> io::Result<Millis> {
-        if self.barrier_count() == BarrierCount::default() {
+        if self.state.barrier_count() == BarrierCount::default() {
             return Ok(FOREVER);
         }
         self.retire(&mut cursor.retired_to).await?;
@@ -119,11 +159,11 @@ impl Replica {
         let mut pass = blocking_io(move || state.settle_pass(from)).await?;
         let mut read_for = Duration::ZERO;
         while !pass.is_done() {
-            let (state, began) = (self.state.clone(), self.monotonic());
+            let (state, began) = (self.state.clone(), self.clock.monotonic());
             let read = blocking_io(move || pass.next_keys(&state).map(|keys| (pass, keys)));
             let (rest, keys) = read.await?;
             pass = rest;
-            read_for += self.monotonic().saturating_sub(began).min(MAX_STEP);
+            read_for += self.clock.monotonic().saturating_sub(began).min(MAX_STEP);
             if !keys.is_empty() {
                 let settle = peer::Settle {
                     keys,
@@ -160,8 +200,8 @@ impl Replica {
 
     /// Continues the tag index's backfill for one round. Returns whether the index is complete.
     async fn backfill_tag_index(&self) -> io::Result<bool> {
-        let until = self.monotonic() + BACKFILL_FOR;
-        while self.monotonic() < until {
+        let until = self.clock.monotonic() + BACKFILL_FOR;
+        while self.clock.monotonic() < until {
             let state = self.state.clone();
             let Some(step) = blocking_io(move || state.unindexed_tags()).await? else {
                 return Ok(true);
@@ -175,16 +215,18 @@ impl Replica {
     /// whole pass. Then sleeps for as long as the commit took, to leave capacity for other writes.
     pub(crate) async fn propose_with_retry(&self, op: Op) -> io::Result<()> {
         loop {
-            let began = self.monotonic();
-            match self.propose_own(op.clone(), SETTLE_TIMEOUT).await {
+            let began = self.clock.monotonic();
+            match self.proposer.propose_own(op.clone(), SETTLE_TIMEOUT).await {
                 Ok(_) => {
-                    let took = self.monotonic().saturating_sub(began);
+                    let took = self.clock.monotonic().saturating_sub(began);
                     tokio::time::sleep(took.min(MAX_STEP)).await;
                     return Ok(());
                 }
-                Err(error) if self.leads().is_none() => return Err(io::Error::other(error)),
+                Err(error) if self.leadership.leads().is_none() => {
+                    return Err(io::Error::other(error));
+                }
                 Err(error) => {
-                    tracing::debug!(%error, shard = self.shard, "applying bulk deletes and invalidations is delayed");
+                    tracing::debug!(%error, shard = self.state.shard(), "applying bulk deletes and invalidations is delayed");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }

@@ -11,7 +11,13 @@ use std::{
 
 use holdfast_proto::{limits::APPEND_BATCH_BYTES, timeline::FOREVER};
 
-use crate::{consensus::log::SpacePurge, replica::Replica, runtime::task::until_next};
+use super::StateWakeup;
+use crate::{
+    consensus::log::{LogKept, ShardLog, SpacePurge, pins::LogPins},
+    replica::{Wiring, group::RaftGroup},
+    runtime::task::until_next,
+    state::State,
+};
 
 const PURGE_EVERY: Duration = Duration::from_millis(500);
 /// A flush of a full write buffer takes seconds on a slow disk.
@@ -22,29 +28,54 @@ const TRIGGER_AGAIN: Duration = Duration::from_millis(500);
 /// A follower that has been silent for longer than this does not hold the log.
 const FOLLOWER_COUNTS_FOR: Duration = Duration::from_secs(2);
 
-impl Replica {
-    pub(crate) async fn purge(self: Arc<Self>) {
+pub(crate) struct LogPurger {
+    group: Arc<RaftGroup>,
+    state: Arc<State>,
+    log: ShardLog,
+    log_kept: LogKept,
+    pins: LogPins,
+    keep_from: Arc<AtomicU64>,
+    pub(super) wakeup: StateWakeup,
+}
+
+impl LogPurger {
+    pub(crate) fn new(wiring: &Wiring) -> Self {
+        Self {
+            group: wiring.group.clone(),
+            state: wiring.state.clone(),
+            log: wiring.log.clone(),
+            log_kept: wiring.parts.log_kept,
+            pins: wiring.network.pins.clone(),
+            keep_from: wiring.network.keep_from.clone(),
+            wakeup: StateWakeup::default(),
+        }
+    }
+
+    pub(super) async fn run(self: Arc<Self>) {
         let mut last_index = 0;
         loop {
             until_next(PURGE_EVERY).await;
-            let index = self.applied().index;
+            let index = self.state.applied().index;
             let is_idle = std::mem::replace(&mut last_index, index) == index;
-            let has_excess = self.purge_excess().await;
+            let has_excess = self.run_once().await;
             if is_idle && !has_excess {
-                self.wakeups.purge.wait(index, FOREVER).await;
+                self.wakeup.wait(index, FOREVER).await;
             }
         }
     }
 
     /// Purges what is beyond the retention limits and not pinned. Returns whether the log was beyond
     /// those limits.
-    async fn purge_excess(&self) -> bool {
+    pub(super) async fn run_once(&self) -> bool {
         let _alone = self.log.lock_purge().await;
-        let kept = self.log.keep_from(self.log_kept).min(self.applied().index);
+        let kept = self
+            .log
+            .keep_from(self.log_kept)
+            .min(self.state.applied().index);
         let has_excess = self.log.is_worth_purging(kept, self.log_kept);
         // A purge for space may retain far less, so a pin lasts until its follower is near the end.
         let near_end = self.log.keep_at_most(APPEND_BATCH_BYTES as u64);
-        let caught_up = near_end.min(self.applied().index).max(kept);
+        let caught_up = near_end.min(self.state.applied().index).max(kept);
         let keep_from = self.pins.keep_from(caught_up).min(kept);
         if self.log.is_worth_purging(keep_from, self.log_kept) {
             self.purge_before(keep_from).await;
@@ -61,7 +92,7 @@ impl Replica {
     pub(crate) async fn purge_for_space(&self, limits: SpacePurge) {
         let _alone = self.log.lock_purge().await;
         let kept = self.log.keep_at_most(limits.keep_bytes);
-        let mut keep_from = kept.min(self.applied().index);
+        let mut keep_from = kept.min(self.state.applied().index);
         // Pins come first: given a lagging follower's own index, they would count it as caught up.
         if limits.spares_snapshots {
             keep_from = self.pins.keep_from(keep_from);
@@ -79,16 +110,11 @@ impl Replica {
 
     /// Returns the lowest match index of the responsive followers that lag by at most `lag_bytes`.
     fn needed_by_followers(&self, lag_bytes: u64) -> Option<u64> {
-        let (now, oldest) = (self.clock.monotonic(), self.log.keep_at_most(lag_bytes));
-        let is_responsive = |follower: u64| {
-            let view = self.peers.view(self.shard, follower);
-            view.is_some_and(|view| now.saturating_sub(view.heard_at) < FOLLOWER_COUNTS_FOR)
-        };
-        self.matched()
-            .into_iter()
-            .filter(|&(follower, index)| index + 1 >= oldest && is_responsive(follower))
-            .map(|(_, index)| index)
-            .min()
+        let oldest = self.log.keep_at_most(lag_bytes);
+        let is_responsive = |id| self.group.recent_view(id, FOLLOWER_COUNTS_FOR).is_some();
+        let mut followers = self.group.matched();
+        followers.retain(|&(id, index)| index + 1 >= oldest && is_responsive(id));
+        followers.into_iter().map(|(_, index)| index).min()
     }
 
     async fn purge_before(&self, keep_from: u64) {
@@ -97,39 +123,28 @@ impl Replica {
             return;
         }
         // A repair has put the state ahead of the log, and openraft reports no flush until that catches up.
-        if self.applied().index > self.log_last_index() {
+        if self.state.applied().index > self.log.last_index() {
             return;
         }
         // Followers that need older entries get a snapshot: their append streams end here.
         if let Err(error) =
             keeping_from(&self.keep_from, keep_from, self.flush_and_purge(keep_from)).await
         {
-            tracing::warn!(%error, shard = self.shard, "purging the log failed");
+            tracing::warn!(%error, shard = self.group.shard, "purging the log failed");
         }
     }
 
     async fn flush_and_purge(&self, keep_from: u64) -> io::Result<()> {
-        let upto = keep_from.saturating_sub(1);
-        let far_enough = |metrics: &openraft::RaftMetrics<_>| {
-            metrics
-                .snapshot
-                .as_ref()
-                .is_some_and(|snapshot| snapshot.index >= upto)
+        let (raft, upto) = (&self.group.raft, keep_from.saturating_sub(1));
+        let is_flushed = |metrics: &openraft::RaftMetrics<_>| {
+            metrics.snapshot.as_ref().is_some_and(|id| id.index >= upto)
         };
         let flushed = async {
             loop {
-                self.raft
-                    .trigger()
-                    .snapshot()
-                    .await
-                    .map_err(io::Error::other)?;
-                if self
-                    .raft
-                    .wait(Some(TRIGGER_AGAIN))
-                    .metrics(far_enough, "the state is flushed")
-                    .await
-                    .is_ok()
-                {
+                raft.trigger().snapshot().await.map_err(io::Error::other)?;
+                let wait = raft.wait(Some(TRIGGER_AGAIN));
+                let reached = wait.metrics(is_flushed, "the state is flushed");
+                if reached.await.is_ok() {
                     return io::Result::Ok(());
                 }
             }
@@ -140,11 +155,8 @@ impl Replica {
             .await
             .map_err(|_| timeout())??;
         crate::runtime::failpoint!("purge.flushed");
-        self.raft
-            .trigger()
-            .purge_log(upto)
-            .await
-            .map_err(io::Error::other)
+        let purged = raft.trigger().purge_log(upto).await;
+        purged.map_err(io::Error::other)
     }
 }
 

@@ -3,25 +3,31 @@
 //! One loop per node visits each replica. A visit reads only memory and never waits: work that needs
 //! the disk or a peer belongs in a task. Deadlines are in log time, which can jump, so the loop
 //! compares them instead of setting timers.
-//!
-//! A follower *rests* while its leader's lease is certain to last. Only full visits examine it then.
-//! The rest ends with that lease, or as soon as openraft reports a new vote, role or membership.
 
 use std::{
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicU64, Ordering},
-    },
+    io,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use holdfast_proto::{timeline::Millis, v1::Role};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 
+use super::{
+    barriers::BarrierSettler, pace::TimeoutTask, purge::LogPurger, sweep::Sweeper, tick::Ticker,
+    tombstones::TombstoneRetirer,
+};
 use crate::{
-    replica::Replica,
-    runtime::{clock::millis, task::every},
+    consensus::{election::campaign::Campaign, leadership::LeaderClock, log::ShardLog},
+    replica::{
+        Wiring,
+        admission::{LocalProposer, quota::QuotaGate},
+        beat::ShardBeats,
+        divergence::DivergenceCheck,
+        leader::{Leadership, watcher::LeaderWatcher},
+    },
+    runtime::task::every,
+    state::State,
 };
 
 /// How often each replica's leader is checked. It bounds how late a lost leader is reported.
@@ -36,42 +42,33 @@ const IDLE_AFTER_MS: Millis = 2000;
 /// The open replicas of a node.
 #[derive(Default)]
 pub(crate) struct TaskScheduler {
-    replicas: Mutex<Vec<Weak<Replica>>>,
+    replicas: Mutex<Vec<Weak<ReplicaTasks>>>,
 }
 
-/// The signals on which one replica's tasks wait.
-#[derive(Default)]
-pub(crate) struct Wakeups {
-    pub(crate) leader: Notify,
-    pub(crate) tick: Notify,
-    pub(crate) judge: Notify,
-    pub(crate) sweep: StateWakeup,
-    pub(crate) settle: StateWakeup,
-    pub(crate) purge: StateWakeup,
-    /// The monotonic time at which the replica's rest ends.
-    rests_until_ms: AtomicU64,
-}
-
-/// Wakes one task when its replica has applied an entry, or at a log time. Unlike a subscription to
-/// the applied index, it costs the write path nothing.
-#[derive(Default)]
-pub(crate) struct StateWakeup {
-    /// The applied index that the waiting task has seen, and its deadline.
-    waiting: Mutex<Option<(u64, Millis)>>,
-    notify: Notify,
+/// The parts of one replica that have periodic work.
+pub(crate) struct ReplicaTasks {
+    state: Arc<State>,
+    log: ShardLog,
+    leader_clock: Arc<LeaderClock>,
+    leadership: Arc<Leadership>,
+    quotas: Arc<QuotaGate>,
+    sweeper: Arc<Sweeper>,
+    tombstones: Arc<TombstoneRetirer>,
+    pub(crate) watcher: Arc<LeaderWatcher>,
+    pub(crate) ticker: Arc<Ticker>,
+    pub(crate) barriers: Arc<BarrierSettler>,
+    pub(crate) purger: Arc<LogPurger>,
+    pub(crate) divergence: Arc<DivergenceCheck>,
+    pub(crate) beats: ShardBeats,
 }
 
 impl TaskScheduler {
-    pub(crate) fn add(&self, replica: &Arc<Replica>) {
-        self.replicas.lock().push(Arc::downgrade(replica));
-    }
-
-    pub(crate) fn remove(&self, replica: &Replica) {
+    pub(crate) fn remove(&self, replica: &ReplicaTasks) {
         let mut replicas = self.replicas.lock();
         replicas.retain(|known| !std::ptr::eq(known.as_ptr(), replica));
     }
 
-    pub(crate) async fn run(&self) {
+    async fn run(&self) {
         let mut every = every(VISIT_EVERY);
         let mut visits = 0u32;
         loop {
@@ -87,103 +84,109 @@ impl TaskScheduler {
         let replicas = self.replicas.lock();
         let mut began = None;
         for replica in replicas.iter().filter_map(Weak::upgrade) {
-            let now = *began.get_or_insert_with(|| replica.monotonic());
-            if !is_full && replica.is_resting(now) {
+            let now = *began.get_or_insert_with(|| replica.leader_clock.monotonic());
+            if !is_full && replica.watcher.is_resting(now) {
                 continue;
             }
-            let is_leader = replica.check_leader(now, is_full);
+            let is_leader = replica.watcher.check(now, is_full);
             if is_full {
-                let is_steady = is_leader || replica.is_resting(now);
-                replica.wake_due_tasks(is_leader, is_steady && !includes_idle);
+                let is_steady = is_leader || replica.watcher.is_resting(now);
+                replica.wake_due(is_leader, is_steady && !includes_idle);
             }
         }
     }
 }
 
-impl StateWakeup {
-    /// Waits until the applied index differs from `index`, or log time reaches `deadline`.
-    pub(crate) async fn wait(&self, index: u64, deadline: Millis) {
-        *self.waiting.lock() = Some((index, deadline));
-        self.notify.notified().await;
-    }
-
-    fn check(&self, index: u64, now: Millis) {
-        let mut waiting = self.waiting.lock();
-        if waiting.is_some_and(|(seen, deadline)| seen != index || now >= deadline) {
-            *waiting = None;
-            self.notify.notify_one();
+impl ReplicaTasks {
+    /// Spawns the tasks, and adds them to the node's scheduler.
+    pub(crate) fn start(
+        wiring: &Wiring,
+        watcher: LeaderWatcher,
+        quotas: &Arc<QuotaGate>,
+        proposer: &Arc<LocalProposer>,
+    ) -> Arc<Self> {
+        let ticker = Arc::new(Ticker::new(wiring, proposer));
+        let divergence = Arc::new(DivergenceCheck::new(wiring));
+        let this = Arc::new(Self {
+            state: wiring.state.clone(),
+            log: wiring.log.clone(),
+            leader_clock: wiring.network.leader_clock.clone(),
+            leadership: wiring.leadership.clone(),
+            quotas: quotas.clone(),
+            sweeper: Arc::new(Sweeper::new(wiring, proposer)),
+            tombstones: Arc::new(TombstoneRetirer::new(wiring, proposer)),
+            watcher: Arc::new(watcher),
+            barriers: Arc::new(BarrierSettler::new(wiring, proposer, &ticker)),
+            purger: Arc::new(LogPurger::new(wiring)),
+            beats: ShardBeats::new(wiring, &divergence),
+            ticker,
+            divergence,
+        });
+        let throttles = &wiring.parts.throttles;
+        throttles
+            .scheduler
+            .replicas
+            .lock()
+            .push(Arc::downgrade(&this));
+        // Every node has shard 0, so it runs what a node needs once.
+        if wiring.parts.shard == 0 {
+            wiring.spawn("replica.schedule", throttles, |it| async move {
+                it.scheduler.run().await
+            });
+            let timeouts = Arc::new(TimeoutTask::new(wiring, proposer));
+            wiring.spawn("replica.pace", &timeouts, TimeoutTask::run);
         }
+        let campaign = &wiring.campaign;
+        wiring.spawn("replica.watch", &this.watcher, LeaderWatcher::run);
+        wiring.spawn("replica.heartbeat", campaign, Campaign::send_heartbeats);
+        wiring.spawn("replica.stand", campaign, Campaign::run_election_timer);
+        wiring.spawn("replica.tick", &this.ticker, Ticker::run);
+        wiring.spawn("replica.sweep", &this.sweeper, Sweeper::run);
+        wiring.spawn(
+            "replica.tombstones",
+            &this.tombstones,
+            TombstoneRetirer::run,
+        );
+        wiring.spawn("replica.usage", quotas, QuotaGate::count_usage);
+        wiring.spawn("replica.settle", &this.barriers, BarrierSettler::run);
+        wiring.spawn("replica.purge", &this.purger, LogPurger::run);
+        wiring.spawn("replica.judge", &this.divergence, DivergenceCheck::run);
+        this
     }
-}
 
-impl Replica {
-    /// Returns true if this replica is a follower whose leader needs no check at `now`.
-    pub(crate) fn is_resting(&self, now: Duration) -> bool {
-        millis(now) < self.wakeups.rests_until_ms.load(Ordering::Relaxed)
-    }
-
-    /// Lets a follower rest for as long as its leader's last message counts.
-    pub(crate) fn rest(&self, now: Duration) {
-        let until = self.leader_clock.follows_until().unwrap_or_default();
-        if until > now {
-            // This resets the election timer, which is not checked during the rest.
-            self.campaign.check_timer(now, false);
+    /// Runs one round of each periodic task, beside its timer. Every command is conditional, so a
+    /// duplicate has no effect.
+    pub(crate) async fn run_once(&self) -> io::Result<()> {
+        self.quotas.update_disk_decision();
+        if self.leadership.leads().is_some() {
+            self.ticker.run_once().await;
+            self.barriers.run_once().await?;
+            self.sweeper.run_once().await?;
+            self.tombstones.run_once().await?;
         }
-        let rests_until_ms = &self.wakeups.rests_until_ms;
-        rests_until_ms.store(millis(until), Ordering::Relaxed);
+        self.purger.run_once().await;
+        Ok(())
     }
 
-    pub(crate) fn end_rest(&self) {
-        self.wakeups.rests_until_ms.store(0, Ordering::Relaxed);
-    }
-
-    fn wake_due_tasks(&self, is_leader: bool, skips_idle: bool) {
-        let (applied, now) = (self.applied(), self.now());
-        let wakeups = &self.wakeups;
-        for wakeup in [&wakeups.sweep, &wakeups.settle, &wakeups.purge] {
-            wakeup.check(applied.index, now);
-        }
-        if is_leader && self.needs_tick(applied.log_time, now) {
-            self.refresh_log_time();
+    fn wake_due(&self, is_leader: bool, skips_idle: bool) {
+        let (applied, now) = (self.state.applied(), self.leader_clock.now());
+        self.sweeper.wakeup.check(applied.index, now);
+        self.barriers.wakeup.check(applied.index, now);
+        self.purger.wakeup.check(applied.index, now);
+        if is_leader && self.ticker.is_due(applied.log_time, now) {
+            self.ticker.refresh_log_time();
         }
         if skips_idle
             && now.saturating_sub(applied.log_time) >= IDLE_AFTER_MS
-            && applied.index == self.log_last_index()
+            && applied.index == self.log.last_index()
         {
             return;
         }
         // Also without a lease, which a stalled leader regains through the monitor.
-        if self.noted_role() == Role::Leader {
-            self.monitor_replication();
+        if self.leadership.cached_role() == Role::Leader {
+            self.beats.monitor_replication();
         }
-        self.check_hashes(is_leader);
-        // A snapshot replaces the counted state.
-        if !self.state.is_counted(self.quota.classes.load().as_ref()) {
-            self.quota.classes_changed.notify_one();
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::pin::pin;
-
-    use futures::poll;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn task_wakes_for_an_entry_or_its_deadline_and_not_before() {
-        let wakeup = StateWakeup::default();
-        for (index, now) in [(8, 0), (7, 100)] {
-            // A check without a waiter must not end the next wait.
-            wakeup.check(index, now);
-            let mut wait = pin!(wakeup.wait(7, 100));
-            assert!(poll!(wait.as_mut()).is_pending());
-            wakeup.check(7, 99);
-            assert!(poll!(wait.as_mut()).is_pending());
-            wakeup.check(index, now);
-            assert!(poll!(wait.as_mut()).is_ready());
-        }
+        self.divergence.wake_if_due(is_leader);
+        self.quotas.wake_if_due();
     }
 }

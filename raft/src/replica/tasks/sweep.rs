@@ -9,10 +9,12 @@ use holdfast_proto::{
     timeline::Millis,
 };
 
+use super::StateWakeup;
 use crate::{
-    replica::Replica,
+    consensus::leadership::LeaderClock,
+    replica::{Wiring, admission::LocalProposer, leader::Leadership},
     runtime::task::{self, until_next},
-    state::record::DueKind,
+    state::{State, record::DueKind},
 };
 
 const SWEEP_EVERY: Duration = Duration::from_millis(1000);
@@ -47,18 +49,36 @@ struct SweepBatch {
     more: bool,
 }
 
-impl Replica {
-    pub(crate) async fn sweep(self: Arc<Self>) {
+pub(super) struct Sweeper {
+    state: Arc<State>,
+    leader_clock: Arc<LeaderClock>,
+    leadership: Arc<Leadership>,
+    proposer: Arc<LocalProposer>,
+    pub(super) wakeup: StateWakeup,
+}
+
+impl Sweeper {
+    pub(super) fn new(wiring: &Wiring, proposer: &Arc<LocalProposer>) -> Self {
+        Self {
+            state: wiring.state.clone(),
+            leader_clock: wiring.network.leader_clock.clone(),
+            leadership: wiring.leadership.clone(),
+            proposer: proposer.clone(),
+            wakeup: StateWakeup::default(),
+        }
+    }
+
+    pub(super) async fn run(self: Arc<Self>) {
         let mut cursor = SweepCursor::default();
         let (mut rescan_at, mut last_index): (Millis, u64) = (0, 0);
         loop {
             until_next(SWEEP_EVERY).await;
-            if self.leads().is_none() {
+            if self.leadership.leads().is_none() {
                 rescan_at = 0;
-                self.until_leading().await;
+                self.leadership.until_leading().await;
                 continue;
             }
-            let applied = self.applied();
+            let applied = self.state.applied();
             // The sweep's own entry is stamped no earlier than this, so it needs no tick.
             let now = self.leader_clock.log_time().max(applied.log_time);
             if now >= rescan_at {
@@ -70,28 +90,30 @@ impl Replica {
             let next = match self.sweep_round(&mut cursor, now).await {
                 Ok(more) if more || !is_idle => continue,
                 Ok(_) => {
-                    let this = self.clone();
-                    task::blocking_io(move || this.next_expiry(now, rescan_at)).await
+                    let state = self.state.clone();
+                    task::blocking_io(move || next_expiry(&state, now, rescan_at)).await
                 }
                 Err(error) => Err(error),
             };
             match next {
-                Ok(due_at) => self.wakeups.sweep.wait(applied.index, due_at).await,
+                Ok(due_at) => self.wakeup.wait(applied.index, due_at).await,
                 Err(error) => {
-                    tracing::warn!(%error, shard = self.shard, "cannot remove expired entries");
+                    tracing::warn!(%error, shard = self.state.shard(), "cannot remove expired entries");
                 }
             }
         }
     }
 
+    pub(super) async fn run_once(&self) -> io::Result<()> {
+        let (mut cursor, applied) = (SweepCursor::default(), self.state.applied());
+        let now = self.leader_clock.log_time().max(applied.log_time);
+        self.sweep_round(&mut cursor, now).await.map(|_| ())
+    }
+
     /// Sweeps without a pause, so that expiry cannot outrun it. Returns whether there is more.
-    async fn sweep_round(
-        self: &Arc<Self>,
-        cursor: &mut SweepCursor,
-        now: Millis,
-    ) -> io::Result<bool> {
+    async fn sweep_round(&self, cursor: &mut SweepCursor, now: Millis) -> io::Result<bool> {
         for _ in 0..SWEEP_BATCHES {
-            let (next, more) = self.sweep_once(cursor.clone(), now).await?;
+            let (next, more) = self.sweep_batch(cursor.clone(), now).await?;
             *cursor = next;
             if !more {
                 return Ok(false);
@@ -100,28 +122,10 @@ impl Replica {
         Ok(true)
     }
 
-    /// Returns when to sweep again after a sweep at `now`, which is at most `latest`. Blocks.
-    fn next_expiry(&self, now: Millis, latest: Millis) -> io::Result<Millis> {
-        // Leases have no rows in the due index. They are short, so rounds continue until they end.
-        if !self.state.expired_leases(latest, 1).is_empty() {
-            return Ok(now);
-        }
-        let mut next = latest;
-        for kind in [DueKind::Expire, DueKind::Tombstone] {
-            let rows = self.state.due(kind, now.saturating_add(1), None, next, 1)?;
-            next = rows.first().map_or(next, |(at, _)| *at);
-        }
-        Ok(next)
-    }
-
     /// Sweeps one batch. Returns the next cursor and whether there is more.
-    async fn sweep_once(
-        self: &Arc<Self>,
-        from: SweepCursor,
-        now: Millis,
-    ) -> io::Result<(SweepCursor, bool)> {
-        let this = self.clone();
-        let batch = task::blocking_io(move || this.expired(from, now)).await?;
+    async fn sweep_batch(&self, from: SweepCursor, now: Millis) -> io::Result<(SweepCursor, bool)> {
+        let state = self.state.clone();
+        let batch = task::blocking_io(move || expired(&state, from, now)).await?;
         let next = (batch.next, batch.more);
         if batch.entries.is_empty() && batch.tombstones.is_empty() && batch.leases.is_empty() {
             return Ok(next);
@@ -131,40 +135,48 @@ impl Replica {
             tombstones: batch.tombstones,
             leases: batch.leases,
         });
-        let proposed = self.propose_own(op, SWEEP_TIMEOUT).await;
+        let proposed = self.proposer.propose_own(op, SWEEP_TIMEOUT).await;
         proposed.map_err(io::Error::other)?;
         Ok(next)
     }
+}
 
-    fn expired(&self, from: SweepCursor, now: Millis) -> io::Result<SweepBatch> {
-        // Entries in flight may still add rows between the newest applied stamp and `now`.
-        let complete_to = self.applied().log_time.min(now);
-        let due = |kind, IndexPosition { at, behind }| {
-            self.state.due(kind, at, behind.as_ref(), now, SWEEP_BATCH)
-        };
-        let entries = due(DueKind::Expire, from.entries)?;
-        let tombstones = due(DueKind::Tombstone, from.tombstones)?;
-        let (next_entries, more_entries) = after(&entries, complete_to);
-        let (next_tombstones, more_tombstones) = after(&tombstones, complete_to);
-        let leases = self.state.expired_leases(now, SWEEP_BATCH);
-        let changed = |key: &Key| Ok(self.state.record(key)?.map(|view| view.changed()));
-        let deleted = |key: &Key| {
-            Ok(self
-                .state
-                .tombstone(key)?
-                .map(|tombstone| tombstone.revision))
-        };
-        Ok(SweepBatch {
-            entries: with_revisions(entries, changed)?,
-            tombstones: with_revisions(tombstones, deleted)?,
-            next: SweepCursor {
-                entries: next_entries,
-                tombstones: next_tombstones,
-            },
-            more: more_entries || more_tombstones || leases.len() == SWEEP_BATCH,
-            leases,
-        })
+/// Returns when to sweep again after a sweep at `now`, which is at most `latest`. Blocks.
+fn next_expiry(state: &State, now: Millis, latest: Millis) -> io::Result<Millis> {
+    // Leases have no rows in the due index. They are short, so rounds continue until they end.
+    if !state.expired_leases(latest, 1).is_empty() {
+        return Ok(now);
     }
+    let mut next = latest;
+    for kind in [DueKind::Expire, DueKind::Tombstone] {
+        let rows = state.due(kind, now.saturating_add(1), None, next, 1)?;
+        next = rows.first().map_or(next, |(at, _)| *at);
+    }
+    Ok(next)
+}
+
+fn expired(state: &State, from: SweepCursor, now: Millis) -> io::Result<SweepBatch> {
+    // Entries in flight may still add rows between the newest applied stamp and `now`.
+    let complete_to = state.applied().log_time.min(now);
+    let due =
+        |kind, IndexPosition { at, behind }| state.due(kind, at, behind.as_ref(), now, SWEEP_BATCH);
+    let entries = due(DueKind::Expire, from.entries)?;
+    let tombstones = due(DueKind::Tombstone, from.tombstones)?;
+    let (next_entries, more_entries) = after(&entries, complete_to);
+    let (next_tombstones, more_tombstones) = after(&tombstones, complete_to);
+    let leases = state.expired_leases(now, SWEEP_BATCH);
+    let changed = |key: &Key| Ok(state.record(key)?.map(|view| view.changed()));
+    let deleted = |key: &Key| Ok(state.tombstone(key)?.map(|tombstone| tombstone.revision));
+    Ok(SweepBatch {
+        entries: with_revisions(entries, changed)?,
+        tombstones: with_revisions(tombstones, deleted)?,
+        next: SweepCursor {
+            entries: next_entries,
+            tombstones: next_tombstones,
+        },
+        more: more_entries || more_tombstones || leases.len() == SWEEP_BATCH,
+        leases,
+    })
 }
 
 /// Returns the position to read from next, and whether more rows are due.

@@ -11,8 +11,13 @@ use holdfast_proto::{
     peer::{Tick, command::Op},
     timeline::Millis,
 };
+use tokio::sync::Notify;
 
-use crate::{replica::Replica, state::record::IDLE_TICKS_SINCE_LEVEL};
+use crate::{
+    consensus::leadership::LeaderClock,
+    replica::{Wiring, admission::LocalProposer, group::RaftGroup, leader::Leadership},
+    state::{State, record::IDLE_TICKS_SINCE_LEVEL},
+};
 
 /// The interval between the ticks of an idle shard.
 pub(super) const IDLE_TICK_MS: Millis = 30_000;
@@ -24,47 +29,74 @@ const TICK_TIMEOUT: Duration = Duration::from_millis(500);
 const GROUP_SHARDS: u64 = 32;
 const GROUPS: u64 = 8;
 
-impl Replica {
-    /// On the leader, has a tick logged unless the newest stamp is fresh. Does not wait for it.
-    pub(in crate::replica) fn refresh_log_time(&self) {
-        if self.can_tick() {
-            self.wakeups.tick.notify_one();
+pub(crate) struct Ticker {
+    group: Arc<RaftGroup>,
+    state: Arc<State>,
+    leader_clock: Arc<LeaderClock>,
+    leadership: Arc<Leadership>,
+    proposer: Arc<LocalProposer>,
+    wakeup: Notify,
+}
+
+impl Ticker {
+    pub(crate) fn new(wiring: &Wiring, proposer: &Arc<LocalProposer>) -> Self {
+        Self {
+            group: wiring.group.clone(),
+            state: wiring.state.clone(),
+            leader_clock: wiring.network.leader_clock.clone(),
+            leadership: wiring.leadership.clone(),
+            proposer: proposer.clone(),
+            wakeup: Notify::new(),
         }
     }
 
-    pub(super) async fn tick(self: Arc<Self>) {
-        loop {
-            self.wakeups.tick.notified().await;
-            if !self.can_tick() {
-                continue;
-            }
-            let logged = self.propose_own(Op::Tick(Tick {}), TICK_TIMEOUT).await;
-            if logged.is_err() {
-                // openraft's lease can lapse in a long partition, and only its own messages renew it.
-                let _ = self.raft.trigger().heartbeat().await;
-            }
-            tokio::time::sleep(Duration::from_millis(FRESH_FOR_MS)).await;
+    /// On the leader, has a tick logged unless the newest stamp is fresh. Does not wait for it.
+    pub(crate) fn refresh_log_time(&self) {
+        if self.can_tick() {
+            self.wakeup.notify_one();
         }
+    }
+
+    pub(super) async fn run(self: Arc<Self>) {
+        loop {
+            self.wakeup.notified().await;
+            if self.run_once().await {
+                tokio::time::sleep(Duration::from_millis(FRESH_FOR_MS)).await;
+            }
+        }
+    }
+
+    /// Proposes a tick unless the newest stamp is fresh. Returns whether it did.
+    pub(super) async fn run_once(&self) -> bool {
+        if !self.can_tick() {
+            return false;
+        }
+        let logged = self.proposer.propose_own(Op::Tick(Tick {}), TICK_TIMEOUT);
+        if logged.await.is_err() {
+            // openraft's lease can lapse in a long partition, and only its own messages renew it.
+            let _ = self.group.raft.trigger().heartbeat().await;
+        }
+        true
     }
 
     /// Returns true if a leader whose newest stamp is `stamp` owes a tick.
-    pub(super) fn needs_tick(&self, stamp: Millis, now: Millis) -> bool {
-        interval_of(self.shard, now) > interval_of(self.shard, stamp) || self.has_older_member()
+    pub(super) fn is_due(&self, stamp: Millis, now: Millis) -> bool {
+        let shard = self.group.shard;
+        interval_of(shard, now) > interval_of(shard, stamp) || self.has_older_member()
     }
 
     fn can_tick(&self) -> bool {
-        self.now().saturating_sub(self.applied().log_time) > FRESH_FOR_MS && self.leads().is_some()
+        let (now, stamp) = (self.leader_clock.now(), self.state.applied().log_time);
+        now.saturating_sub(stamp) > FRESH_FOR_MS && self.leadership.leads().is_some()
     }
 
     /// Returns true if a member hashes its state only by log index, which ticks must then advance.
     fn has_older_member(&self) -> bool {
-        if self.feature_level() >= IDLE_TICKS_SINCE_LEVEL {
+        if self.state.applied_record().feature_level >= IDLE_TICKS_SINCE_LEVEL {
             return false;
         }
-        let members = self.voters().into_iter().chain(self.learners());
-        members
-            .filter_map(|member| self.peers.view(self.shard, member))
-            .any(|view| view.feature_level < IDLE_TICKS_SINCE_LEVEL)
+        let mut views = self.group.member_ids().filter_map(|id| self.group.view(id));
+        views.any(|view| view.feature_level < IDLE_TICKS_SINCE_LEVEL)
     }
 }
 

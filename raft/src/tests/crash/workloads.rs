@@ -190,7 +190,10 @@ async fn purge(cluster: &Cluster) -> Checked {
         // The entry before the first retained one is the last to go.
         let target = replica.applied().index - 1;
         let attempt = async || {
-            replica.purge_for_space(SpacePurge::default()).await;
+            replica
+                .purger()
+                .purge_for_space(SpacePurge::default())
+                .await;
             let purged = replica.raft().metrics().borrow_watched().purged;
             purged.filter(|purged| purged.index() >= target)
         };
