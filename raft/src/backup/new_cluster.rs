@@ -66,11 +66,8 @@ pub(super) fn create_cluster(
         epoch,
         slot_rule,
     } = old;
-    let old = states
-        .first()
-        .and_then(Option::as_ref)
-        .ok_or_else(no_data)?
-        .roster();
+    let first = states.first().and_then(Option::as_ref);
+    let old = first.ok_or_else(no_data)?.roster();
     let found = states
         .iter()
         .map(|state| state.as_deref().map(shard_of).transpose());
@@ -111,18 +108,44 @@ pub(super) fn create_cluster(
     let (revision, log_time) = (highest(|it| it.revision), highest(|it| it.log_time));
     let revision = first_revision(revision, log_time, epoch, clock)?;
 
+    write_shards(
+        stores,
+        states,
+        &cluster.cluster_id,
+        &member,
+        &roster,
+        revision,
+    )?;
+    let identity = IdentityRecord {
+        name: member.name,
+        incarnation: member.incarnation,
+        cluster: Some(cluster),
+        ..Default::default()
+    };
+    Ok((identity, founded))
+}
+
+/// Makes `member` the only one of each state, and then writes the logs that continue them.
+fn write_shards(
+    stores: &Stores,
+    states: Vec<Option<Arc<State>>>,
+    cluster_id: &str,
+    member: &Member,
+    roster: &RosterRecord,
+    revision: Revision,
+) -> io::Result<()> {
     let mut log = LogBatch::default();
     let owner = ClusterRecord {
-        cluster_id: cluster.cluster_id.clone(),
+        cluster_id: cluster_id.to_owned(),
         node_id: member.id,
         ..Default::default()
     };
     log.set_mark(0, LogMark::Cluster, record::encode(&owner));
     for state in states.into_iter().flatten() {
         let change = SoleVoter {
-            cluster_id: &cluster.cluster_id,
-            member: &member,
-            roster: &roster,
+            cluster_id,
+            member,
+            roster,
             entry: founding_entry(&shard_of(&state)?),
             revision,
             upstreams: None,
@@ -133,13 +156,7 @@ pub(super) fn create_cluster(
     crate::runtime::failpoint!("new_cluster.states_written");
     stores.open_log()?.write(log, true)?;
     crate::runtime::failpoint!("new_cluster.log_written");
-    let identity = IdentityRecord {
-        name: member.name,
-        incarnation: member.incarnation,
-        cluster: Some(cluster),
-        ..Default::default()
-    };
-    Ok((identity, founded))
+    Ok(())
 }
 
 /// Returns the map in which `member` alone holds the shards that were `found`. One shard needs no map.

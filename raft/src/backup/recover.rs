@@ -16,7 +16,7 @@ use std::{
 
 use holdfast_proto::{
     ShardId,
-    peer::{ClusterRecord, IdentityRecord, Member, Predecessor, RecoverySource, RosterRecord},
+    peer::{ClusterRecord, IdentityRecord, Member, Predecessor, RecoverySource},
 };
 
 use super::{
@@ -156,68 +156,15 @@ fn build(
     clock: &Clock,
     progress: &impl ProgressFn,
 ) -> io::Result<RecoveryReport> {
-    let anew = data_dir.join(STAGING_DIR);
-    let old = Stores::open(Engine::Rocksdb, data_dir, Budget::default())?;
-    let new = Stores::open(Engine::Rocksdb, &anew, Budget::default())?;
-    let log = old.open_log()?;
-    check_owner(log.as_ref(), cluster)?;
-    let acknowledged = Acknowledged::default();
-    acknowledged.read(data_dir)?;
-
-    let mut doubts = Vec::new();
-    if let Some(retired) = &identity.retired {
-        doubts.push(format!("the node was out of service: {}", retired.reason));
-    }
-    let superseded = identity.superseded.as_ref();
-    if let Some(earlier) = superseded.and_then(|superseded| superseded.successor.as_ref()) {
-        doubts.push(format!(
-            "an earlier recovery created cluster {}. Its writes are missing here, and its members are not fenced: if they still run, there will be two clusters",
-            earlier.cluster_id
-        ));
-    }
-    if !cluster.founder && !cluster.caught_up {
-        doubts.push("the node never caught up after joining".to_owned());
-        if !cluster.predecessors.is_empty() {
-            doubts.push(format!(
-                "if {} has a subdirectory `epoch-N`, a copy of that may be more complete",
-                data_dir.display()
-            ));
-        }
-    }
-    let (mut states, mut missing_shards) = (Vec::new(), Vec::new());
-    let mut in_state = Arc::<RosterRecord>::default();
-    let mut map = cluster.roster.as_ref().and_then(|it| it.placement.clone());
-    for shard in 0..cluster.shards.max(1) {
-        let is_optional = shard != 0 && map.is_some();
-        if is_optional && open_complete(&old, log.as_ref(), shard)?.is_none() {
-            missing_shards.push(shard);
-            states.push(None);
-            continue;
-        }
-        let state = copy(&old, &new, shard, &anew, cluster)?;
-        crate::runtime::failpoint!("recover.copied");
-        if state.is_held() {
-            doubts.push(format!(
-                "shard {shard}: the node's state had diverged from the majority"
-            ));
-        }
-        apply_log(&state, log.as_ref(), progress)?;
-        crate::runtime::failpoint!("recover.applied");
-        let last = state.applied().index;
-        let elsewhere = acknowledged.furthest(shard).unwrap_or(0);
-        let here = log.lost(shard).map_or(0, |lost| lost.acknowledged);
-        if let Some(missing) = elsewhere.max(here).checked_sub(last).filter(|&n| n > 0) {
-            doubts.push(format!(
-                "shard {shard}: this node is missing at least {missing} acknowledged log entries"
-            ));
-        }
-        if shard == 0 {
-            in_state = state.roster();
-            map = in_state.placement.clone().or(map);
-        }
-        states.push(Some(state));
-    }
-    drop((log, old));
+    let open = |dir: &Path| Stores::open(Engine::Rocksdb, dir, Budget::default());
+    let (old, new) = (open(data_dir)?, open(&data_dir.join(STAGING_DIR))?);
+    let mut doubts = doubts_about(data_dir, identity, cluster);
+    let states = salvage_states(data_dir, old, &new, cluster, &mut doubts, progress)?;
+    let missing_shards = (0..).zip(&states).filter(|(_, state)| state.is_none());
+    let missing_shards = missing_shards.map(|(shard, _)| shard).collect();
+    let first = states.first().and_then(Option::as_ref);
+    let in_state = first.map(|state| state.roster()).unwrap_or_default();
+    let joined_with = cluster.roster.as_ref().and_then(|it| it.placement.clone());
 
     let known = cluster.roster.iter().flat_map(|roster| &roster.members);
     let me = in_state.members.iter().chain(known);
@@ -251,7 +198,7 @@ fn build(
     };
     let old = OldCluster {
         states,
-        map,
+        map: in_state.placement.clone().or(joined_with),
         epoch: latest_epoch(identity, cluster),
         slot_rule: cluster.slot_rule(),
     };
@@ -273,6 +220,81 @@ fn build(
         is_copy,
         missing_shards,
     })
+}
+
+/// Returns the warnings that follow from the node's identity alone.
+fn doubts_about(
+    data_dir: &Path,
+    identity: &IdentityRecord,
+    cluster: &ClusterRecord,
+) -> Vec<String> {
+    let mut doubts = Vec::new();
+    if let Some(retired) = &identity.retired {
+        doubts.push(format!("the node was out of service: {}", retired.reason));
+    }
+    let superseded = identity.superseded.as_ref();
+    if let Some(earlier) = superseded.and_then(|superseded| superseded.successor.as_ref()) {
+        doubts.push(format!(
+            "an earlier recovery created cluster {}. Its writes are missing here, and its members are not fenced: if they still run, there will be two clusters",
+            earlier.cluster_id
+        ));
+    }
+    if !cluster.founder && !cluster.caught_up {
+        doubts.push("the node never caught up after joining".to_owned());
+        if !cluster.predecessors.is_empty() {
+            doubts.push(format!(
+                "if {} has a subdirectory `epoch-N`, a copy of that may be more complete",
+                data_dir.display()
+            ));
+        }
+    }
+    doubts
+}
+
+/// Copies each shard's state to `new`, and applies its whole log. With placement, a shard that the node
+/// lacks is `None`. Closes `old`.
+fn salvage_states(
+    data_dir: &Path,
+    old: Stores,
+    new: &Stores,
+    cluster: &ClusterRecord,
+    doubts: &mut Vec<String>,
+    progress: &impl ProgressFn,
+) -> io::Result<Vec<Option<Arc<State>>>> {
+    let log = old.open_log()?;
+    check_owner(log.as_ref(), cluster)?;
+    let acknowledged = Acknowledged::default();
+    acknowledged.read(data_dir)?;
+
+    let mut states = Vec::new();
+    let mut is_placed = cluster.roster.iter().any(|it| it.placement.is_some());
+    for shard in 0..cluster.shards.max(1) {
+        let is_optional = shard != 0 && is_placed;
+        if is_optional && open_complete(&old, log.as_ref(), shard)?.is_none() {
+            states.push(None);
+            continue;
+        }
+        let state = copy(&old, new, shard, &data_dir.join(STAGING_DIR), cluster)?;
+        crate::runtime::failpoint!("recover.copied");
+        if state.is_held() {
+            doubts.push(format!(
+                "shard {shard}: the node's state had diverged from the majority"
+            ));
+        }
+        apply_log(&state, log.as_ref(), progress)?;
+        crate::runtime::failpoint!("recover.applied");
+        let last = state.applied().index;
+        let elsewhere = acknowledged.furthest(shard).unwrap_or(0);
+        let here = log.lost(shard).map_or(0, |lost| lost.acknowledged);
+        if let Some(missing) = elsewhere.max(here).checked_sub(last).filter(|&n| n > 0) {
+            doubts.push(format!(
+                "shard {shard}: this node is missing at least {missing} acknowledged log entries"
+            ));
+        }
+        is_placed |= shard == 0 && state.roster().placement.is_some();
+        states.push(Some(state));
+    }
+    Ok(states)
 }
 
 /// Returns true if the log's directory is younger than its last entry. This reveals most copies that
@@ -334,14 +356,14 @@ fn copy(
     old: &Stores,
     new: &Stores,
     shard: ShardId,
-    anew: &Path,
+    staging_dir: &Path,
     cluster: &ClusterRecord,
 ) -> io::Result<Arc<State>> {
     if !old.has_state(shard)? {
         let message = format!("the state of shard {shard} is missing");
         return Err(invalid_data(message));
     }
-    let state = copy_state(old.open_state(shard)?.as_ref(), shard, new, anew)?;
+    let state = copy_state(old.open_state(shard)?.as_ref(), shard, new, staging_dir)?;
     if state.is_discarded() {
         return Err(invalid_data(format!(
             "this node gave up its state of shard {shard} to make room for a snapshot, which it has not installed. Recover another node, or restore a backup"

@@ -19,7 +19,7 @@ use holdfast_proto::{
     ShardId, Slot, SlotRule, SlotTable,
     limits::PEER_MESSAGE_BYTES_MAX,
     peer::{
-        ClusterRecord, membership_service_server::MembershipServiceServer,
+        ClusterRecord, IdentityRecord, membership_service_server::MembershipServiceServer,
         replica_service_server::ReplicaServiceServer,
     },
     v1,
@@ -507,36 +507,12 @@ impl Replicas {
         }
         self.log.claim(&cluster.cluster_id, cluster.node_id).await?;
         self.log.measure().await?;
-        let identity = Identity {
-            cluster_id: cluster.cluster_id.clone(),
-            epoch: cluster.epoch,
-            node_id: cluster.node_id,
-            incarnation: record.incarnation,
-            session: self.local.session(),
-        };
-        let peers = Arc::new(Peers::new(
-            self.local.clock().clone(),
-            identity,
-            self.events.clone(),
-            self.local.options().peer_links.clone(),
-        ));
-        let founders = record.accepted.iter();
-        peers
-            .roster()
-            .begin_with(founders.flat_map(|formation| formation.members.clone()));
-        if let Some(roster) = &cluster.roster {
-            peers.roster().learn(roster);
-        }
-        if let Some(dir) = self.local.durable_dir() {
-            peers.acknowledged().read(dir)?;
-            peers.time_estimate().load(dir);
-        }
         let parts = ReplicaParts {
             shard: 0,
             clock: self.local.clock().clone(),
             stores: self.stores.clone(),
             log: self.log.clone(),
-            peers,
+            peers: self.open_peers(&record, &cluster)?,
             pace: Arc::default(),
             throttles: Arc::default(),
             snapshots: self.snapshots.clone(),
@@ -568,6 +544,39 @@ impl Replicas {
         self.local.set_membership(Membership::Member);
         self.report_ignored_slot_rule();
         Ok(())
+    }
+
+    /// Creates the links to the other members, with all that the node has stored about them.
+    fn open_peers(
+        &self,
+        record: &IdentityRecord,
+        cluster: &ClusterRecord,
+    ) -> io::Result<Arc<Peers>> {
+        let identity = Identity {
+            cluster_id: cluster.cluster_id.clone(),
+            epoch: cluster.epoch,
+            node_id: cluster.node_id,
+            incarnation: record.incarnation,
+            session: self.local.session(),
+        };
+        let peers = Arc::new(Peers::new(
+            self.local.clock().clone(),
+            identity,
+            self.events.clone(),
+            self.local.options().peer_links.clone(),
+        ));
+        let founders = record.accepted.iter();
+        peers
+            .roster()
+            .begin_with(founders.flat_map(|formation| formation.members.clone()));
+        if let Some(roster) = &cluster.roster {
+            peers.roster().learn(roster);
+        }
+        if let Some(dir) = self.local.durable_dir() {
+            peers.acknowledged().read(dir)?;
+            peers.time_estimate().load(dir);
+        }
+        Ok(peers)
     }
 
     fn report_ignored_slot_rule(&self) {

@@ -285,11 +285,8 @@ impl Syncer {
                 flushed,
             } => {
                 for entry in &entries {
-                    batch.put(
-                        shard,
-                        entry.log_id().index(),
-                        record::encode(&entry_to(entry)),
-                    );
+                    let encoded = record::encode(&entry_to(entry));
+                    batch.put(shard, entry.log_id().index(), encoded);
                 }
                 crate::runtime::failpoint!("log.append.staged");
                 waiting.appends.push(PendingAppend {

@@ -299,6 +299,17 @@ impl PeerClient {
         }
     }
 
+    /// Returns by the time the next heartbeat is due, because openraft's heartbeat worker sends one
+    /// request per stream and waits for it.
+    async fn heartbeat(&self, rpc: &AppendEntriesRequest<Types>) -> Rpc<StreamAppendResult<Types>> {
+        let pace = self.pace();
+        let response = self.append(rpc, pace.response_timeout(HEARTBEAT_TIMEOUT));
+        let response = tokio::time::timeout(pace.heartbeat(), response).await;
+        let response = response.map_err(|_| network_error("the response is late"))??;
+        let last = rpc.entries.last().map(RaftEntry::log_id);
+        Ok(response.into_stream_result(rpc.prev_log_id, last.or(rpc.prev_log_id)))
+    }
+
     /// Checks that the peer is reachable and accepts this leader, before paying for a checkpoint.
     /// Returns the peer's vote if that is higher.
     async fn probe(&self, vote: &Vote) -> Rpc<Option<Vote>> {
@@ -381,22 +392,9 @@ impl RaftNetworkV2<Types> for PeerClient {
                 return Ok(futures::stream::empty().boxed());
             };
             self.reachable()?;
-            // openraft's heartbeat worker sends one request per stream and waits for it, so return
-            // by the time the next heartbeat is due.
             if self.purpose == ChannelPurpose::Control {
-                let pace = self.pace();
-                let answer = self.append(&first, pace.response_timeout(HEARTBEAT_TIMEOUT));
-                let late = |_| network_error("the response is late");
-                let answer = tokio::time::timeout(pace.heartbeat(), answer)
-                    .await
-                    .map_err(late)??;
-                let last = first
-                    .entries
-                    .last()
-                    .map(RaftEntry::log_id)
-                    .or(first.prev_log_id);
-                let answer = answer.into_stream_result(first.prev_log_id, last);
-                return Ok(futures::stream::once(futures::future::ready(Ok(answer))).boxed());
+                let answer = self.heartbeat(&first).await?;
+                return Ok(futures::stream::iter([Ok(answer)]).boxed());
             }
             if let Some(answer) = self.preflight(&mut first).await? {
                 self.move_pin(&answer);

@@ -188,8 +188,7 @@ async fn propose(
     // A stamp that lacks a pause would shorten every TTL.
     let has_fresh_clocks = leader_clock.wait_for_fresh_clocks().await;
     if !may_propose(raft, leader_clock, &entry.batches, has_fresh_clocks) {
-        fail_all(entry.callers, &WriteError::NoQuorum);
-        return;
+        return fail_all(entry.callers, &WriteError::NoQuorum);
     }
     let at = leader_clock.monotonic();
     entry.fail_overdue_fetches(at);
@@ -217,8 +216,7 @@ async fn propose(
     let proposed = raft.client_write_ff(commands, Some(responder)).await;
     // openraft's core never received it.
     if proposed.is_err() {
-        fail_all(callers, &WriteError::Stopped);
-        return;
+        return fail_all(callers, &WriteError::Stopped);
     }
     pacing.pacer.sent();
     let (pacing, leader_clock) = (pacing.clone(), leader_clock.clone());
@@ -232,22 +230,19 @@ async fn propose(
             pacing.pacer.failed();
         }
         drop((in_flight, wave, steps));
-        match result {
+        let error = match result {
             Ok(Ok(response)) => {
                 // Entries that arrived as part of a replacement state have no outcomes.
                 let unknown = || WriteError::Unknown("this replica's state was replaced".into());
-                respond_each(callers, response.data.0.into_iter().map(Ok), unknown);
+                return respond_each(callers, response.data.0.into_iter().map(Ok), unknown);
             }
-            Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
-                let leader = forward.leader_id;
-                fail_all(callers, &WriteError::NotLeader { leader });
-            }
-            Ok(Err(other)) => fail_all(callers, &WriteError::Unknown(other.to_string())),
-            Err(_) => fail_all(
-                callers,
-                &WriteError::Unknown("this replica has stopped".into()),
-            ),
-        }
+            Ok(Err(ClientWriteError::ForwardToLeader(forward))) => WriteError::NotLeader {
+                leader: forward.leader_id,
+            },
+            Ok(Err(other)) => WriteError::Unknown(other.to_string()),
+            Err(_) => WriteError::Unknown("this replica has stopped".into()),
+        };
+        fail_all(callers, &error);
     };
     // Detached: it ends with openraft, which stops after the tasks.
     answering.detach("answers", answer);

@@ -191,32 +191,9 @@ impl QuotaGate {
             .iter()
             .map(|(_, value)| Some(quotas.as_ref()?.class_of(value.key)?.1))
             .collect();
-        let began = self.clock.monotonic();
-        // Only a quota that was still full when the wait ended refuses. Another write may fill one
-        // just after that, which is no sign that eviction has failed.
-        let (was_disk_full, full_classes) = loop {
-            let was_disk_full = self.disks.are_full();
-            let full_classes: Vec<_> = classes
-                .iter()
-                .map(|class| class.filter(|class| class.is_at(100)))
-                .collect();
-            let now = self.clock.monotonic();
-            let waited = now.saturating_sub(began);
-            let mut waits_for_class = false;
-            for class in full_classes.iter().flatten() {
-                if waited >= CLASS_WAIT && !class.is_evicting(now) {
-                    class.set_stuck();
-                }
-                waits_for_class |= class.is_evicting(now) || !class.is_stuck();
-            }
-            if waited >= timeout || !waits_for_class && !self.expects_disk_space() {
-                break (was_disk_full, full_classes);
-            }
-            if let Some(quotas) = quotas.as_ref().filter(|_| waits_for_class) {
-                quotas.signal_pressure();
-            }
-            tokio::time::sleep(POLL_EVERY).await;
-        };
+        let (was_disk_full, full_classes) = self
+            .wait_for_room(quotas.as_deref(), &classes, timeout)
+            .await;
 
         let is_disk_full = was_disk_full && self.disks.are_full();
         let (has_margin, now) = (self.disks.accept_replacements(), self.clock.monotonic());
@@ -252,6 +229,41 @@ impl QuotaGate {
             };
         }
         refusals
+    }
+
+    /// Waits while eviction or compaction may make room. Returns whether the disks, and which of
+    /// `classes`, were still full when the wait ended. Only those refuse: another write may fill a quota
+    /// just after that, which is no sign that eviction has failed.
+    async fn wait_for_room<'q>(
+        &self,
+        quotas: Option<&Quotas>,
+        classes: &[Option<&'q ClassQuota>],
+        timeout: Duration,
+    ) -> (bool, Vec<Option<&'q ClassQuota>>) {
+        let began = self.clock.monotonic();
+        loop {
+            let was_disk_full = self.disks.are_full();
+            let full_classes: Vec<_> = classes
+                .iter()
+                .map(|class| class.filter(|class| class.is_at(100)))
+                .collect();
+            let now = self.clock.monotonic();
+            let waited = now.saturating_sub(began);
+            let mut waits_for_class = false;
+            for class in full_classes.iter().flatten() {
+                if waited >= CLASS_WAIT && !class.is_evicting(now) {
+                    class.set_stuck();
+                }
+                waits_for_class |= class.is_evicting(now) || !class.is_stuck();
+            }
+            if waited >= timeout || !waits_for_class && !self.expects_disk_space() {
+                return (was_disk_full, full_classes);
+            }
+            if let Some(quotas) = quotas.filter(|_| waits_for_class) {
+                quotas.signal_pressure();
+            }
+            tokio::time::sleep(POLL_EVERY).await;
+        }
     }
 
     /// Returns whether a command stores a value while some quota is full, or takes a lease too many.
