@@ -44,7 +44,7 @@ pub(crate) struct HashTally {
 }
 
 impl HashTally {
-    pub(crate) fn hear(&mut self, voter: u64, hash: StateHash) {
+    pub(crate) fn record(&mut self, voter: u64, hash: StateHash) {
         self.reports
             .entry(hash.index)
             .or_default()
@@ -97,7 +97,7 @@ mod tests {
         let mut judge = HashTally::default();
         reports
             .iter()
-            .for_each(|&(voter, hash)| judge.hear(voter, hash));
+            .for_each(|&(voter, hash)| judge.record(voter, hash));
         judge.verdict(voters)
     }
 

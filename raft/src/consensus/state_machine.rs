@@ -235,10 +235,11 @@ async fn apply_batch(
         outcomes
     } else {
         // Applying may read evicted entries, and a hung disk must not block the runtime's only worker.
-        let (state, taken) = (state.clone(), std::mem::take(run));
-        let applying = task::blocking(move || (state.apply_batch(&taken, is_awaited), taken));
-        let (outcomes, taken) = applying.await.map_err(io::Error::other)?;
-        *run = taken;
+        let (state, committed_run) = (state.clone(), std::mem::take(run));
+        let applying =
+            task::blocking(move || (state.apply_batch(&committed_run, is_awaited), committed_run));
+        let (outcomes, committed_run) = applying.await.map_err(io::Error::other)?;
+        *run = committed_run;
         outcomes
     };
     let outcomes = outcomes.map_err(io::Error::other)?;

@@ -86,7 +86,7 @@ impl ShardBeats {
             return None;
         }
         self.leader_clock
-            .hear_from(header.from, beat.term, beat.log_time_ms, beat.proof);
+            .record_contact(header.from, beat.term, beat.log_time_ms, beat.proof);
         self.refuses_values
             .store(beat.refuses_values, Ordering::Relaxed);
         if let Some(agreed) = beat.agreed
@@ -122,7 +122,7 @@ impl ShardBeats {
     }
 
     pub(crate) fn record_append(&self, vote: Option<&peer::Vote>, header: Option<&Header>) {
-        self.leader_clock.hear(vote, header);
+        self.leader_clock.record_append(vote, header);
     }
 
     /// Adopts the acknowledged positions and the decision on full disks from a leader's heartbeat.

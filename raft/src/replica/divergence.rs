@@ -133,9 +133,9 @@ impl DivergenceCheck {
             Some((voter, hash))
         });
         for (voter, hash) in reports {
-            tally.hear(voter, hash);
+            tally.record(voter, hash);
             if let Some(own) = self.state.hash_at(hash.index) {
-                tally.hear(me, own);
+                tally.record(me, own);
             }
         }
         match tally.verdict(&voters) {

@@ -608,7 +608,7 @@ impl Replicas {
         let replicas = self.for_each_replica(|replica| {
             let local = &self.local;
             async move {
-                let why = replica.died().await;
+                let why = replica.failed().await;
                 if !replica.service().is_closed() {
                     local.fail(format!(
                         "the replica of shard {} stopped: {why}",

@@ -123,7 +123,7 @@ impl PeerReports {
         let me = self.peers.identity().node_id;
         let handshake = self.peers.clock().deadline(HANDSHAKE_TIMEOUT);
         let mut every = every(POLL_EVERY);
-        let (mut asked, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        let (mut requests, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
         let others = || {
             let listed = self.peers.members().into_iter().map(|member| member.id);
             listed.filter(|&id| id != me).collect::<BTreeSet<u64>>()
@@ -137,7 +137,7 @@ impl PeerReports {
                     self.urgent.lock().extend(members.difference(&busy));
                 }
                 () = self.hurried.notified() => {}
-                Some((id, is_unverified)) = asked.next() => {
+                Some((id, is_unverified)) = requests.next() => {
                     busy.remove(&id);
                     if is_unverified {
                         self.urgent.lock().insert(id);
@@ -148,7 +148,7 @@ impl PeerReports {
             for id in due {
                 self.urgent.lock().remove(&id);
                 busy.insert(id);
-                asked.push(self.ask(table, id, !handshake.has_passed()));
+                requests.push(self.ask(table, id, !handshake.has_passed()));
             }
             let nodes = self.nodes.lock();
             if members.iter().all(|id| nodes.contains_key(id)) {

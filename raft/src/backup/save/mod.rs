@@ -67,12 +67,12 @@ pub(crate) struct SnapshotExport {
 /// One shard's checkpoint.
 struct SavedShard {
     shard: ImageShard,
-    location: Location,
+    location: CheckpointLocation,
     /// A quorum confirmed that it has every write that was acknowledged before the export began.
     is_current: bool,
 }
 
-enum Location {
+enum CheckpointLocation {
     Here(ScratchDir),
     Holder(u64),
 }
@@ -101,7 +101,7 @@ impl SnapshotExport {
         self,
         tasks: &Tasks,
     ) -> impl Stream<Item = Result<ImagePart, SaveError>> + Send + use<> {
-        let (parts, taken) = mpsc::channel(PARTS_AHEAD);
+        let (parts, receiver) = mpsc::channel(PARTS_AHEAD);
         let stopping = tasks.stopping().clone();
         tasks.spawn("save a snapshot", async move {
             tokio::select! {
@@ -109,7 +109,7 @@ impl SnapshotExport {
                 () = self.run(parts) => {}
             }
         });
-        fail_if_truncated(taken)
+        fail_if_truncated(receiver)
     }
 
     async fn run(self, parts: PartSender) {
@@ -169,8 +169,10 @@ async fn send(
     {
         for file in shard.files {
             let mut data = match &location {
-                Location::Here(dir) => read_here(File::open(dir.path().join(file.name)).await?),
-                Location::Holder(holder) => relay.read(*holder, number, file),
+                CheckpointLocation::Here(dir) => {
+                    read_here(File::open(dir.path().join(file.name)).await?)
+                }
+                CheckpointLocation::Holder(holder) => relay.read(*holder, number, file),
             };
             while let Some(data) = data.try_next().await? {
                 send(writer.part(data)).await?;
@@ -235,7 +237,7 @@ async fn take_checkpoint(
                 match opened.parts.snapshots.checkpoint(replica.state()).await {
                     Ok(checkpoint) => {
                         let shard = shard_of(&checkpoint);
-                        let location = Location::Here(checkpoint.dir);
+                        let location = CheckpointLocation::Here(checkpoint.dir);
                         return Ok(SavedShard {
                             shard,
                             location,
@@ -250,7 +252,7 @@ async fn take_checkpoint(
             for holder in route.holders().to_vec() {
                 match relay.take(holder, route.shard(), is_current).await {
                     Ok(shard) => {
-                        let location = Location::Holder(holder);
+                        let location = CheckpointLocation::Holder(holder);
                         return Ok(SavedShard {
                             shard,
                             location,
@@ -309,18 +311,18 @@ fn shard_of(checkpoint: &Checkpoint) -> ImageShard {
 
 /// Turns the channel into a stream that fails if it ends before the image is complete.
 fn fail_if_truncated(
-    taken: mpsc::Receiver<Result<ImagePart, SaveError>>,
+    receiver: mpsc::Receiver<Result<ImagePart, SaveError>>,
 ) -> impl Stream<Item = Result<ImagePart, SaveError>> + Send {
-    stream::unfold(Some((taken, 0u64, None)), |state| async {
-        let (mut taken, so_far, size_bytes) = state?;
-        match taken.recv().await {
+    stream::unfold(Some((receiver, 0u64, None)), |state| async {
+        let (mut receiver, received_bytes, size_bytes) = state?;
+        match receiver.recv().await {
             Some(Ok(part)) => {
-                let so_far = so_far + part.data.len() as u64;
+                let received_bytes = received_bytes + part.data.len() as u64;
                 let size_bytes = Some(part.size_bytes);
-                Some((Ok(part), Some((taken, so_far, size_bytes))))
+                Some((Ok(part), Some((receiver, received_bytes, size_bytes))))
             }
             Some(Err(error)) => Some((Err(error), None)),
-            None if size_bytes == Some(so_far) => None,
+            None if size_bytes == Some(received_bytes) => None,
             None => Some((Err(SaveError::Stalled), None)),
         }
     })

@@ -30,7 +30,7 @@ pub(super) struct CheckpointRelay<'o> {
     opened: &'o OpenReplicas,
     backup_id: u64,
     /// The members that may have checkpoints.
-    asked: Mutex<BTreeSet<u64>>,
+    contacted: Mutex<BTreeSet<u64>>,
 }
 
 impl<'o> CheckpointRelay<'o> {
@@ -38,7 +38,7 @@ impl<'o> CheckpointRelay<'o> {
         Self {
             opened,
             backup_id: random_id(),
-            asked: Mutex::default(),
+            contacted: Mutex::default(),
         }
     }
 
@@ -52,19 +52,19 @@ impl<'o> CheckpointRelay<'o> {
         if !self.opened.routes.reports().is_reachable(holder) {
             return Err(self.blame(holder, "it does not respond"));
         }
-        self.asked.lock().insert(holder);
+        self.contacted.lock().insert(holder);
         let request = TakeCheckpointRequest {
             header: None,
             backup_id: self.backup_id,
             shard,
             requires_current,
         };
-        let taken = self.call(holder, STALLED, request).await;
-        let taken = taken.map_err(|error| self.blame(holder, &error.to_string()))?;
+        let response = self.call(holder, STALLED, request).await;
+        let response = response.map_err(|error| self.blame(holder, &error.to_string()))?;
         let engine = engine_family(self.opened.parts.stores.engine_version());
-        let shard = taken
+        let shard = response
             .shard
-            .filter(|_| engine_family(&taken.engine) == engine);
+            .filter(|_| engine_family(&response.engine) == engine);
         shard.ok_or_else(|| self.blame(holder, "it uses another storage engine"))
     }
 
@@ -115,9 +115,9 @@ impl<'o> CheckpointRelay<'o> {
             backup_id: self.backup_id,
             releases,
         };
-        let asked = self.asked.lock().clone();
+        let contacted = self.contacted.lock().clone();
         let mut calls = Vec::new();
-        for holder in asked {
+        for holder in contacted {
             calls.push(self.call(holder, HOLD_EVERY, request.clone()));
         }
         // A checkpoint that is lost fails its read, and one that is left behind expires.

@@ -35,14 +35,14 @@ use crate::{
 const JUMP: u64 = 1 << 32;
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Outcome = Shared<oneshot::Receiver<Result<(), String>>>;
+type FoundingResult = Shared<oneshot::Receiver<Result<(), String>>>;
 
 pub(in crate::backup) struct Founder {
     local: Arc<LocalNode>,
     pub(in crate::backup) epochs: Arc<EpochArchive>,
     pub(in crate::backup) uploads: TransferDirs,
     /// By shard and generation, until a request has received the outcome.
-    running: Mutex<BTreeMap<(ShardId, u64), Outcome>>,
+    running: Mutex<BTreeMap<(ShardId, u64), FoundingResult>>,
 }
 
 enum Source {

@@ -28,7 +28,7 @@ use holdfast_proto::{
 };
 use tonic::Code;
 
-use self::plan::{Offer, Survey, Verdict};
+use self::plan::{AllowedSources, ShardDiagnosis, Survey};
 use crate::{
     cluster::{
         local::{LocalNode, OpenReplicas},
@@ -90,7 +90,7 @@ impl<'n> RecoveryCoordinator<'n> {
             shards = map.placements().map(|(shard, _)| shard).collect();
         }
         let survey = self.survey(&roster, map, &shards).await?;
-        let offer = Offer {
+        let offer = AllowedSources {
             image: request.image.as_ref(),
             allows_empty: request.allows_empty,
         };
@@ -136,19 +136,19 @@ impl<'n> RecoveryCoordinator<'n> {
         if !is_recorded {
             let survey = self.survey(&roster, map, &[shard]).await?;
             let allows_empty = recovery.source() == v1::ShardSource::Empty;
-            let choice = match survey.judge(
+            let choice = match survey.diagnose(
                 shard,
                 placement,
-                Offer {
+                AllowedSources {
                     image,
                     allows_empty,
                 },
             ) {
-                Verdict::HasQuorum => return Err(has_quorum(shard)),
-                Verdict::Blocked(why) => {
+                ShardDiagnosis::HasQuorum => return Err(has_quorum(shard)),
+                ShardDiagnosis::Blocked(why) => {
                     return Err(ChangeError::Refused(format!("shard {shard}: {why}")));
                 }
-                Verdict::Lost(choice) => choice,
+                ShardDiagnosis::Lost(choice) => choice,
             };
             let founder = survey.founder(shard, placement, member.id);
             if (choice.source, founder.generation) != (recovery.source(), recovery.generation)
@@ -212,7 +212,7 @@ impl<'n> RecoveryCoordinator<'n> {
         shards: &[ShardId],
     ) -> Result<Survey<'r>, ChangeError> {
         let (peers, reports) = (&self.opened.peers, self.opened.routes.reports());
-        let (briefly, mut asked) = (self.deadline.at_most(SILENT_TIMEOUT), Vec::new());
+        let (short_deadline, mut calls) = (self.deadline.at_most(SILENT_TIMEOUT), Vec::new());
         for member in &roster.members {
             let request = SurveyShardsRequest {
                 header: None,
@@ -221,12 +221,12 @@ impl<'n> RecoveryCoordinator<'n> {
             let deadline = if reports.is_reachable(member.id) {
                 self.deadline
             } else {
-                &briefly
+                &short_deadline
             };
-            asked.push(peers.call(peers.header(member.id, 0), deadline, request));
+            calls.push(peers.call(peers.header(member.id, 0), deadline, request));
         }
         let mut answers = BTreeMap::new();
-        for (member, answer) in roster.members.iter().zip(join_all(asked).await) {
+        for (member, answer) in roster.members.iter().zip(join_all(calls).await) {
             match answer {
                 Ok(answer) => _ = answers.insert(member.id, answer),
                 Err(_) if !reports.is_reachable(member.id) => {}

@@ -22,22 +22,22 @@ pub(super) struct Survey<'r> {
 
 /// The sources that the operator provides or allows.
 #[derive(Clone, Copy)]
-pub(super) struct Offer<'i> {
+pub(super) struct AllowedSources<'i> {
     pub(super) image: Option<&'i RecoveryImage>,
     pub(super) allows_empty: bool,
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) enum Verdict {
+pub(super) enum ShardDiagnosis {
     /// The shard has a leader, or can elect one.
     HasQuorum,
     Blocked(String),
-    Lost(Choice),
+    Lost(ChosenSource),
 }
 
 /// A shard's best source.
 #[derive(Debug, PartialEq)]
-pub(super) struct Choice {
+pub(super) struct ChosenSource {
     pub(super) source: ShardSource,
     /// The members that can found the shard from it.
     pub(super) founders: Vec<u64>,
@@ -49,7 +49,7 @@ pub(super) struct Choice {
 
 impl Survey<'_> {
     /// Plans the shards that have no quorum. Each goes to the founder with the fewest shards.
-    pub(super) fn plan(&self, shards: &[ShardId], offer: Offer<'_>) -> Vec<ShardRecovery> {
+    pub(super) fn plan(&self, shards: &[ShardId], offer: AllowedSources<'_>) -> Vec<ShardRecovery> {
         // The shards and the bytes that this plan gives to each member.
         let mut assigned: BTreeMap<u64, (usize, u64)> = BTreeMap::new();
         let mut plan = Vec::new();
@@ -59,13 +59,13 @@ impl Survey<'_> {
                 obstacle,
                 ..ShardRecovery::default()
             };
-            let choice = match self.judge(shard, placement, offer) {
-                Verdict::HasQuorum => continue,
-                Verdict::Blocked(obstacle) => {
+            let choice = match self.diagnose(shard, placement, offer) {
+                ShardDiagnosis::HasQuorum => continue,
+                ShardDiagnosis::Blocked(obstacle) => {
                     plan.push(blocked(obstacle));
                     continue;
                 }
-                Verdict::Lost(choice) => choice,
+                ShardDiagnosis::Lost(choice) => choice,
             };
             let share = |id: u64| assigned.get(&id).copied().unwrap_or_default();
             let has_room = |id: &u64| {
@@ -109,12 +109,12 @@ impl Survey<'_> {
         plan
     }
 
-    pub(super) fn judge(
+    pub(super) fn diagnose(
         &self,
         shard: ShardId,
         placement: &ShardPlacement,
-        offer: Offer<'_>,
-    ) -> Verdict {
+        offer: AllowedSources<'_>,
+    ) -> ShardDiagnosis {
         let mut found = self.of_shard(shard);
         let mut awaited = placement.holders.clone();
         if let Some(founder) = placement.pending_founder() {
@@ -124,18 +124,18 @@ impl Survey<'_> {
             .iter()
             .any(|(&id, it)| it.has_leader || can_win(id, it, &found))
         {
-            return Verdict::HasQuorum;
+            return ShardDiagnosis::HasQuorum;
         }
         // A silent holder may be part of a quorum, or have the latest writes.
         awaited.retain(|id| !found.contains_key(id));
         if let Some(name) = awaited.into_iter().find_map(|id| self.name(id)) {
-            return Verdict::Blocked(format!(
+            return ShardDiagnosis::Blocked(format!(
                 "`{name}` holds it and does not respond; start that node, or run `holdfast member remove --force {name}`"
             ));
         }
         match choose(shard, &found, offer) {
-            Some(choice) => Verdict::Lost(choice),
-            None => Verdict::Blocked(
+            Some(choice) => ShardDiagnosis::Lost(choice),
+            None => ShardDiagnosis::Blocked(
                 "no node has its data; give a snapshot with `--from`, or let it start empty with `--empty`".to_owned(),
             ),
         }
@@ -161,8 +161,8 @@ impl Survey<'_> {
         }
     }
 
-    fn of_shard(&self, shard: ShardId) -> Found<'_> {
-        let mut found = Found::new();
+    fn of_shard(&self, shard: ShardId) -> SurveyedCopies<'_> {
+        let mut found = SurveyedCopies::new();
         for (&id, answer) in &self.answers {
             found.extend(
                 answer
@@ -183,10 +183,10 @@ impl Survey<'_> {
 }
 
 /// What each responding member has of one shard.
-type Found<'s> = BTreeMap<u64, &'s SurveyedShard>;
+type SurveyedCopies<'s> = BTreeMap<u64, &'s SurveyedShard>;
 
 /// Returns true if the responding members would elect the member `id`.
-fn can_win(id: u64, candidate: &SurveyedShard, found: &Found<'_>) -> bool {
+fn can_win(id: u64, candidate: &SurveyedShard, found: &SurveyedCopies<'_>) -> bool {
     let grants = |voter: &&u64| {
         let last = found.get(*voter).and_then(|it| it.votes_from);
         last.is_some() && position(last) <= position(candidate.votes_from)
@@ -199,8 +199,12 @@ fn can_win(id: u64, candidate: &SurveyedShard, found: &Found<'_>) -> bool {
 }
 
 /// Prefers a replica, and then the newer of an epoch and the image.
-fn choose(shard: ShardId, found: &Found<'_>, offer: Offer<'_>) -> Option<Choice> {
-    let anywhere = |source, log_time_ms, size_bytes| Choice {
+fn choose(
+    shard: ShardId,
+    found: &SurveyedCopies<'_>,
+    offer: AllowedSources<'_>,
+) -> Option<ChosenSource> {
+    let anywhere = |source, log_time_ms, size_bytes| ChosenSource {
         source,
         founders: found.keys().copied().collect(),
         log_time_ms,
@@ -227,9 +231,9 @@ fn choose(shard: ShardId, found: &Found<'_>, offer: Offer<'_>) -> Option<Choice>
 
 fn furthest(
     source: ShardSource,
-    found: &Found<'_>,
+    found: &SurveyedCopies<'_>,
     copy_of: fn(&SurveyedShard) -> Option<ShardCopy>,
-) -> Option<Choice> {
+) -> Option<ChosenSource> {
     let rank = |copy: &ShardCopy| (copy.epoch, position(copy.last));
     let copies = found
         .iter()
@@ -237,7 +241,7 @@ fn furthest(
     let best = copies.clone().map(|(_, copy)| rank(&copy)).max()?;
     let (founders, copies): (Vec<u64>, Vec<ShardCopy>) =
         copies.filter(|(_, it)| rank(it) == best).unzip();
-    Some(Choice {
+    Some(ChosenSource {
         source,
         founders,
         log_time_ms: copies.iter().map(|it| it.log_time_ms).max()?,
@@ -255,7 +259,7 @@ mod tests {
 
     use super::*;
 
-    const NOTHING: Offer<'static> = Offer {
+    const NOTHING: AllowedSources<'static> = AllowedSources {
         image: None,
         allows_empty: false,
     };
@@ -293,7 +297,7 @@ mod tests {
     fn plan(
         members: &[u64],
         answers: &[(u64, SurveyedShard)],
-        offer: Offer<'_>,
+        offer: AllowedSources<'_>,
     ) -> Vec<ShardRecovery> {
         let member = |&id: &u64| Member {
             id,
@@ -391,7 +395,7 @@ mod tests {
             let planned = plan(
                 &[1],
                 &[(1, found)],
-                Offer {
+                AllowedSources {
                     image,
                     allows_empty,
                 },
@@ -403,7 +407,7 @@ mod tests {
     #[test]
     fn image_is_spread_over_the_nodes_with_room() {
         let image = image(1);
-        let offer = Offer {
+        let offer = AllowedSources {
             image: Some(&image),
             ..NOTHING
         };

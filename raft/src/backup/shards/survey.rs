@@ -16,8 +16,8 @@ pub(in crate::backup) async fn describe(
     shards: Vec<ShardId>,
     disk_quota: u64,
 ) -> io::Result<SurveyShardsResponse> {
-    let (epochs, wanted) = (epochs.clone(), shards.clone());
-    let mut archived = task::blocking_io(move || epochs.find(&wanted)).await?;
+    let (epochs, requested) = (epochs.clone(), shards.clone());
+    let mut archived = task::blocking_io(move || epochs.find(&requested)).await?;
     let routes = shards.iter().filter_map(|&shard| opened.routes.get(shard));
     let shards = routes.map(|route| SurveyedShard {
         epoch: archived.remove(&route.shard()).map(|(_, copy)| copy),

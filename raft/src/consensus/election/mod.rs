@@ -228,10 +228,10 @@ impl ElectionTimer {
         jitter: f64,
     ) {
         let least = pace.vote_timeout();
-        let patience = (least * 2u32.pow(self.lost.min(DOUBLINGS_MAX))).min(least.max(BACKOFF_MAX));
+        let timeout = (least * 2u32.pow(self.lost.min(DOUBLINGS_MAX))).min(least.max(BACKOFF_MAX));
         self.lost = self.lost.saturating_add(1);
-        self.keep(me, now + patience, CampaignStage::Election);
-        self.next = Some(now + patience + pace.election(jitter));
+        self.keep(me, now + timeout, CampaignStage::Election);
+        self.next = Some(now + timeout + pace.election(jitter));
     }
 
     fn keep(&mut self, candidate: Candidate, until: Duration, stage: CampaignStage) {

@@ -34,7 +34,7 @@ struct LeaseSummary {
 
 impl Lease {
     /// Updates the set of voters.
-    pub(crate) fn know_quorum(&self, me: u64, quorum: Quorum) {
+    pub(crate) fn set_quorum(&self, me: u64, quorum: Quorum) {
         self.update(|acknowledged| {
             acknowledged.quorum = quorum;
             acknowledged.count(me);
@@ -140,7 +140,7 @@ mod tests {
 
     fn of_three() -> Lease {
         let lease = Lease::default();
-        lease.know_quorum(ME, Quorum::new(vec![[1, 2, 3].into()]));
+        lease.set_quorum(ME, Quorum::new(vec![[1, 2, 3].into()]));
         lease
     }
 
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(lease.by_quorum(ME, 1, at(99)), Some(at(10)));
         lease.acknowledge(ME, 3, 1, at(30));
         assert_eq!(lease.by_quorum(ME, 1, at(99)), Some(at(30)));
-        lease.know_quorum(ME, Quorum::new(vec![[1, 2, 3, 4, 5].into()]));
+        lease.set_quorum(ME, Quorum::new(vec![[1, 2, 3, 4, 5].into()]));
         assert_eq!(lease.by_quorum(ME, 1, at(99)), Some(at(10)));
     }
 
@@ -180,18 +180,18 @@ mod tests {
     fn a_lone_voter_is_its_own_quorum() {
         let lease = Lease::default();
         assert_eq!(lease.by_quorum(ME, 1, at(9)), None, "not a voter yet");
-        lease.know_quorum(ME, Quorum::new(vec![[1].into()]));
+        lease.set_quorum(ME, Quorum::new(vec![[1].into()]));
         assert_eq!(lease.by_quorum(ME, 1, at(9)), Some(at(9)));
     }
 
     #[test]
     fn a_deposed_leader_gains_no_lease_from_the_voters_that_its_successor_chose() {
         let (lease, now) = (Lease::default(), Duration::from_secs(1));
-        lease.know_quorum(1, Quorum::new(vec![(1..=5).collect()]));
+        lease.set_quorum(1, Quorum::new(vec![(1..=5).collect()]));
         lease.acknowledge(1, 2, 7, now);
         lease.superseded(8);
         for voters in [3, 1] {
-            lease.know_quorum(1, Quorum::new(vec![(1..=voters).collect()]));
+            lease.set_quorum(1, Quorum::new(vec![(1..=voters).collect()]));
             assert_eq!(lease.by_quorum(1, 7, now), None, "{voters} voters");
         }
     }

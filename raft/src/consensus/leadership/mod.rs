@@ -130,14 +130,14 @@ impl LeaderClock {
     }
 
     /// Records an append or heartbeat from a leader.
-    pub(crate) fn hear(&self, vote: Option<&peer::Vote>, header: Option<&peer::Header>) {
+    pub(crate) fn record_append(&self, vote: Option<&peer::Vote>, header: Option<&peer::Header>) {
         if let (Some(vote), Some(header)) = (vote, header) {
-            self.hear_from(header.from, vote.term, header.now_ms, header.proof);
+            self.record_contact(header.from, vote.term, header.now_ms, header.proof);
         }
     }
 
     /// Records any message from the leader of `term`.
-    pub(crate) fn hear_from(
+    pub(crate) fn record_contact(
         &self,
         leader: u64,
         term: u64,
@@ -270,11 +270,10 @@ impl LeaderClock {
     }
 
     /// Updates the voters, on followers too: a new leader needs them for its first stamp.
-    pub(crate) fn know_voters(&self, quorum: Quorum) {
+    pub(crate) fn set_voters(&self, quorum: Quorum) {
         // Update this before the lease, which allows proposals.
         self.quorum.lock().clone_from(&quorum);
-        self.lease
-            .know_quorum(self.peers.identity().node_id, quorum);
+        self.lease.set_quorum(self.peers.identity().node_id, quorum);
     }
 
     // ---- lag ----

@@ -390,14 +390,14 @@ impl BatchWaiters {
     /// openraft treats a completion as a watermark, so notifying only each shard's newest append
     /// saves wake-ups.
     fn succeed(self) {
-        let mut told: Vec<ShardId> = Vec::new();
+        let mut notified: Vec<ShardId> = Vec::new();
         for appended in self.appends.into_iter().rev() {
             appended.watched.iter().for_each(SpanHandle::synced);
             appended.tail.synced(appended.last);
-            let newest = !told.contains(&appended.shard);
+            let newest = !notified.contains(&appended.shard);
             if newest || !matches!(appended.flushed, IOFlushed::Notify(_)) {
                 appended.flushed.io_completed(Ok(()));
-                told.push(appended.shard);
+                notified.push(appended.shard);
             }
         }
         for done in self.marks {

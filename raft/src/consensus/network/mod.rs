@@ -119,7 +119,7 @@ impl Network {
     }
 
     /// Returns true if every member supports compressed entries.
-    fn all_unpack(&self) -> bool {
+    fn supports_packing(&self) -> bool {
         self.state.applied_record().feature_level >= PACKED_SINCE_LEVEL
     }
 }
@@ -557,7 +557,7 @@ impl PeerClient {
                 progress.sent.fetch_add(1, Ordering::Relaxed);
                 progress.on_send.notify_waiters();
                 let mut entries: Vec<_> = rpc.entries.iter().map(entry_to).collect();
-                let packs = is_far && network.all_unpack();
+                let packs = is_far && network.supports_packing();
                 let packed = packs.then(|| packed::pack(&entries)).flatten();
                 if packed.is_some() {
                     entries.clear();
@@ -679,7 +679,7 @@ impl PeerClient {
 /// Converts a call error. openraft backs off from a peer that is unreachable or rejects this node,
 /// and retries other failures soon.
 fn failed(error: &CallError) -> RPCError<Types> {
-    let is_for_a_while = match error {
+    let is_lasting = match error {
         CallError::NeverSent(_) | CallError::Lost(_) => true,
         CallError::Refused(status) => matches!(
             status.code(),
@@ -687,7 +687,7 @@ fn failed(error: &CallError) -> RPCError<Types> {
         ),
         CallError::Timeout | CallError::GivenUp => false,
     };
-    if is_for_a_while {
+    if is_lasting {
         RPCError::Unreachable(Unreachable::from_string(error))
     } else {
         network_error(error)

@@ -26,7 +26,7 @@ const HEARTBEAT: Duration = Duration::from_millis(50);
 /// A follower that counts what it is asked, and answers once it may.
 #[derive(Clone)]
 struct Follower {
-    asked: Arc<CallCounts>,
+    calls: Arc<CallCounts>,
     answers: watch::Receiver<bool>,
 }
 
@@ -60,7 +60,7 @@ impl wire::replica_service_server::ReplicaService for Follower {
         &self,
         request: Request<Streaming<wire::StreamAppendRequest>>,
     ) -> Result<Response<Self::StreamAppendStream>, Status> {
-        self.asked.streams.fetch_add(1, Ordering::SeqCst);
+        self.calls.streams.fetch_add(1, Ordering::SeqCst);
         let answers = request.into_inner().map(|message| {
             let matched = message?.entries.last().and_then(|last| last.log_id);
             let result = Some(stream_append_response::Result::Matched(wire::Matched {
@@ -78,9 +78,9 @@ impl wire::replica_service_server::ReplicaService for Follower {
         &self,
         _: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::AppendResponse>, Status> {
-        self.asked.began.fetch_add(1, Ordering::SeqCst);
+        self.calls.began.fetch_add(1, Ordering::SeqCst);
         self.may_answer().await;
-        self.asked.ended.fetch_add(1, Ordering::SeqCst);
+        self.calls.ended.fetch_add(1, Ordering::SeqCst);
         Ok(Response::new(wire::AppendResponse {
             header: reply(),
             result: Some(append_response::Result::Success(wire::Appended {})),
@@ -121,7 +121,7 @@ impl wire::replica_service_server::ReplicaService for Follower {
         &self,
         _: Request<Streaming<wire::InstallSnapshotRequest>>,
     ) -> Result<Response<wire::InstallSnapshotResponse>, Status> {
-        self.asked.snapshots.fetch_add(1, Ordering::SeqCst);
+        self.calls.snapshots.fetch_add(1, Ordering::SeqCst);
         Err(Status::data_loss("it cannot use it"))
     }
 
@@ -160,7 +160,7 @@ impl wire::replica_service_server::ReplicaService for Follower {
 struct Pair {
     network: Network,
     member: Member,
-    asked: Arc<CallCounts>,
+    calls: Arc<CallCounts>,
     answers: watch::Sender<bool>,
     _home: tempfile::TempDir,
 }
@@ -170,9 +170,9 @@ impl Pair {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         let (answers, may_answer) = watch::channel(true);
-        let asked = Arc::new(CallCounts::default());
+        let calls = Arc::new(CallCounts::default());
         let follower = Follower {
-            asked: asked.clone(),
+            calls: calls.clone(),
             answers: may_answer,
         };
         let service = wire::replica_service_server::ReplicaServiceServer::new(follower);
@@ -229,7 +229,7 @@ impl Pair {
         Self {
             network,
             member,
-            asked,
+            calls,
             answers,
             _home: home,
         }
@@ -330,13 +330,13 @@ async fn a_heartbeat_is_a_call_of_its_own_and_reaches_a_follower_that_the_log_ha
     pair.network.keep_from.store(1000, Ordering::Relaxed);
     let (matched, beats) = beat_until_answered(&mut pair.heartbeats().await).await;
     assert_eq!(matched, Some(log_id(5)));
-    let (began, ended) = (&pair.asked.began, &pair.asked.ended);
+    let (began, ended) = (&pair.calls.began, &pair.calls.ended);
     until("none is under way", || {
         began.load(Ordering::SeqCst) == ended.load(Ordering::SeqCst)
     })
     .await;
     assert!((1..=beats).contains(&ended.load(Ordering::SeqCst)));
-    assert_eq!(pair.asked.streams.load(Ordering::SeqCst), 0);
+    assert_eq!(pair.calls.streams.load(Ordering::SeqCst), 0);
     assert!(
         pair.network.peers.view(0, 2).is_some(),
         "its answer was heard"
@@ -367,18 +367,18 @@ async fn abandoned_heartbeats_arrive_and_are_bounded() {
     for sent in 1..=HEARTBEATS_MAX {
         tokio::select! {
             answer = beat(&mut client) => panic!("the follower hangs: {answer:?}"),
-            () = until("the heartbeat arrives", || pair.asked.began.load(Ordering::SeqCst) == sent) => {}
+            () = until("the heartbeat arrives", || pair.calls.began.load(Ordering::SeqCst) == sent) => {}
         }
     }
     assert!(
         matches!(beat(&mut client).await, Some(Err(RPCError::Network(_)))),
         "no more until it answers"
     );
-    assert_eq!(pair.asked.began.load(Ordering::SeqCst), HEARTBEATS_MAX);
+    assert_eq!(pair.calls.began.load(Ordering::SeqCst), HEARTBEATS_MAX);
 
     pair.answers.send_replace(true);
     until("all are answered", || {
-        pair.asked.ended.load(Ordering::SeqCst) == HEARTBEATS_MAX
+        pair.calls.ended.load(Ordering::SeqCst) == HEARTBEATS_MAX
     })
     .await;
     until("room again", || {

@@ -21,9 +21,9 @@ const COMMANDS_FIELD: u32 = 3;
 
 /// Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct CommandBatch(Arc<Measured>);
+pub(crate) struct CommandBatch(Arc<SizedCommands>);
 
-struct Measured {
+struct SizedCommands {
     commands: Vec<Command>,
     /// The encoded length of each command, and their sum.
     lengths: SmallVec<[usize; 4]>,
@@ -72,7 +72,7 @@ impl CommandBatch {
 impl From<Vec<Command>> for CommandBatch {
     fn from(commands: Vec<Command>) -> Self {
         let lengths: SmallVec<_> = commands.iter().map(Command::encoded_len).collect();
-        Self(Arc::new(Measured {
+        Self(Arc::new(SizedCommands {
             commands,
             bytes: lengths.iter().sum(),
             lengths,

@@ -92,8 +92,7 @@ impl Proposer {
             pacer: Pacer::default(),
             waves,
         });
-        let answering = tasks.clone();
-        let run = propose_all(raft, leader_clock, pacing.clone(), waiting, answering);
+        let run = propose_all(raft, leader_clock, pacing.clone(), waiting, tasks.clone());
         tasks.essential("proposer", run);
         Self { queue, pacing }
     }
@@ -124,7 +123,7 @@ async fn propose_all(
     leader_clock: Arc<LeaderClock>,
     pacing: Arc<Pacing>,
     mut waiting: mpsc::Receiver<PendingProposal>,
-    answering: Tasks,
+    tasks: Tasks,
 ) {
     let window = Arc::new(Semaphore::new(WINDOW as usize));
     let (mut held_back, mut last) = (None, 0);
@@ -138,7 +137,7 @@ async fn propose_all(
         };
         // Acquire a share first, so that commands arriving meanwhile join this entry.
         let share = share_of_one(leader_clock.pace().round_trip, last);
-        let Ok(mut taken) = window.clone().acquire_many_owned(share).await else {
+        let Ok(mut permit) = window.clone().acquire_many_owned(share).await else {
             return;
         };
         let wave = pacing.ready(&leader_clock).await;
@@ -151,12 +150,12 @@ async fn propose_all(
             let Ok(more) = window.clone().acquire_many_owned(more).await else {
                 return;
             };
-            taken.merge(more);
+            permit.merge(more);
         }
         last = entry.commands;
         if last > 0 {
-            let permits = (taken, wave);
-            propose(&raft, &leader_clock, &pacing, entry, permits, &answering).await;
+            let permits = (permit, wave);
+            propose(&raft, &leader_clock, &pacing, entry, permits, &tasks).await;
         }
     }
 }
@@ -183,7 +182,7 @@ async fn propose(
     pacing: &Arc<Pacing>,
     mut entry: ProposalBatch,
     (in_flight, wave): (OwnedSemaphorePermit, Option<WavePermit>),
-    answering: &Tasks,
+    tasks: &Tasks,
 ) {
     // A stamp that lacks a pause would shorten every TTL.
     let has_fresh_clocks = leader_clock.wait_for_fresh_clocks().await;
@@ -207,10 +206,10 @@ async fn propose(
         .collect();
     let encoded = encode_entry(leader_clock.stamp(), &batches);
     drop(batches);
-    let steps = EntrySpans::begin(callers.iter().map(|caller| &caller.span));
+    let entry_spans = EntrySpans::begin(callers.iter().map(|caller| &caller.span));
     let commands = types::EncodedCommands {
         encoded,
-        watched: SpanHandle::by(steps.as_ref()),
+        watched: SpanHandle::by(entry_spans.as_ref()),
     };
     let (responder, applied) = OneshotResponder::<Types, _>::new_pair();
     let proposed = raft.client_write_ff(commands, Some(responder)).await;
@@ -229,7 +228,7 @@ async fn propose(
         } else {
             pacing.pacer.failed();
         }
-        drop((in_flight, wave, steps));
+        drop((in_flight, wave, entry_spans));
         let error = match result {
             Ok(Ok(response)) => {
                 // Entries that arrived as part of a replacement state have no outcomes.
@@ -245,7 +244,7 @@ async fn propose(
         fail_all(callers, &error);
     };
     // Detached: it ends with openraft, which stops after the tasks.
-    answering.detach("answers", answer);
+    tasks.detach("answers", answer);
 }
 
 /// A leader without a lease rejects commands, because their outcome would be unknown, and so does one
@@ -257,15 +256,14 @@ fn may_propose(
     batches: &[CommandBatch],
     has_fresh_clocks: bool,
 ) -> bool {
-    let of_the_cluster =
-        |command: &Command| matches!(command.op, Some(Op::Tick(_) | Op::SetPace(_)));
+    let is_exempt = |command: &Command| matches!(command.op, Some(Op::Tick(_) | Op::SetPace(_)));
     let (leads, term) = {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         (metrics.state.is_leader(), metrics.current_term)
     };
     !leads
-        || batches.iter().all(|batch| batch.iter().all(of_the_cluster))
+        || batches.iter().all(|batch| batch.iter().all(is_exempt))
         || (has_fresh_clocks && leader_clock.has_lease(term, leader_clock.monotonic()))
 }
 

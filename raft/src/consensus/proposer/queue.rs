@@ -169,8 +169,8 @@ impl CommandQueue {
         delay: FetchDelay,
     ) -> Result<(CommandSlot, oneshot::Receiver<Outcomes>), WriteError> {
         let count = commands.len();
-        let wanted = u32::try_from(count).unwrap_or(u32::MAX);
-        let Ok(room) = self.room.clone().try_acquire_many_owned(wanted) else {
+        let permits = u32::try_from(count).unwrap_or(u32::MAX);
+        let Ok(room) = self.room.clone().try_acquire_many_owned(permits) else {
             return Err(WriteError::Overloaded);
         };
         let slot = Arc::new(Mutex::new((count > 0).then_some(commands)));
@@ -200,7 +200,7 @@ impl ProposalBatch {
         first: PendingProposal,
         waiting: &mut mpsc::Receiver<PendingProposal>,
     ) -> Self {
-        let mut taken = Self {
+        let mut entry = Self {
             batches: Vec::new(),
             callers: Vec::new(),
             commands: 0,
@@ -212,22 +212,22 @@ impl ProposalBatch {
         while let Some(pending) = next.take() {
             let PendingProposal { slot, caller, room } = pending;
             let mut queued = slot.lock();
-            if queued.as_ref().is_some_and(|batch| !taken.has_room(batch)) {
+            if queued.as_ref().is_some_and(|batch| !entry.has_room(batch)) {
                 drop(queued);
-                taken.next = Some(PendingProposal { slot, caller, room });
+                entry.next = Some(PendingProposal { slot, caller, room });
                 break;
             }
             if let Some(batch) = queued.take() {
-                taken.commands += batch.len();
-                taken.bytes += batch.bytes();
-                taken.timeout = taken.timeout.max(caller.timeout);
-                taken.batches.push(batch);
-                taken.callers.push(caller);
+                entry.commands += batch.len();
+                entry.bytes += batch.bytes();
+                entry.timeout = entry.timeout.max(caller.timeout);
+                entry.batches.push(batch);
+                entry.callers.push(caller);
             }
             drop(queued);
             next = waiting.try_recv().ok();
         }
-        taken
+        entry
     }
 
     /// Removes and fails the callers whose fetched values have waited beyond their timeout. A value is
@@ -312,31 +312,31 @@ mod tests {
             assert!(caller.now_or_never().is_none());
         }
         let first = waiting.recv().await.unwrap();
-        let taken = ProposalBatch::all(first, &mut waiting);
-        assert_eq!(taken.commands, 3);
-        assert_eq!(taken.timeout, Duration::from_secs(3));
+        let entry = ProposalBatch::all(first, &mut waiting);
+        assert_eq!(entry.commands, 3);
+        assert_eq!(entry.timeout, Duration::from_secs(3));
     }
 
     #[tokio::test]
     async fn each_caller_gets_its_own_outcomes() {
         let (commands, mut waiting) = connected_queue();
-        let patience = Duration::from_secs(60);
-        let ask = |count| commands.outcomes_of(batch(count), patience);
+        let timeout = Duration::from_secs(60);
+        let ask = |count| commands.outcomes_of(batch(count), timeout);
         let mut callers = [2, 1, ENTRY_COMMANDS_MAX].map(|count| Box::pin(ask(count)));
         for caller in &mut callers {
             assert!(caller.now_or_never().is_none());
         }
         assert_eq!(commands.waiting(), 3 + ENTRY_COMMANDS_MAX);
-        let too_many = commands.outcomes_of(batch(QUEUE), patience);
+        let too_many = commands.outcomes_of(batch(QUEUE), timeout);
         assert_eq!(too_many.await[0], Err(WriteError::Overloaded));
         let first = waiting.recv().await.unwrap();
-        let taken = ProposalBatch::all(first, &mut waiting);
-        assert_eq!(taken.commands, 3);
-        assert!(taken.next.is_some(), "the third caller's do not fit");
+        let entry = ProposalBatch::all(first, &mut waiting);
+        assert_eq!(entry.commands, 3);
+        assert!(entry.next.is_some(), "the third caller's do not fit");
         assert_eq!(commands.waiting(), ENTRY_COMMANDS_MAX);
 
-        let told = [Ok(Outcome::default()), Err(WriteError::DiskFull)];
-        respond_each(taken.callers, told.into_iter(), || WriteError::Stopped);
+        let results = [Ok(Outcome::default()), Err(WriteError::DiskFull)];
+        respond_each(entry.callers, results.into_iter(), || WriteError::Stopped);
         let [two, one, _] = callers;
         assert!(matches!(two.await[..], [Ok(_), Err(WriteError::DiskFull)]));
         assert!(matches!(one.await[..], [Err(WriteError::Stopped)]));
@@ -358,13 +358,13 @@ mod tests {
         let overdue = ask(vec![fetch.clone()], 5);
         let _in_time = ask(vec![fetch.clone(); 2], 7);
         let first = waiting.recv().await.unwrap();
-        let mut taken = ProposalBatch::all(first, &mut waiting);
+        let mut entry = ProposalBatch::all(first, &mut waiting);
 
         let now = Duration::from_secs(6);
-        taken.fail_overdue_fetches(now);
-        let left: Vec<_> = taken.batches.iter().flat_map(|it| it.to_vec()).collect();
+        entry.fail_overdue_fetches(now);
+        let left: Vec<_> = entry.batches.iter().flat_map(|it| it.to_vec()).collect();
         assert_eq!(left, [Command::default(), fetch.clone(), fetch]);
-        assert_eq!((taken.callers.len(), taken.commands), (2, 3));
+        assert_eq!((entry.callers.len(), entry.commands), (2, 3));
         assert_eq!(overdue.await[0], Err(WriteError::DeadlineBefore));
     }
 

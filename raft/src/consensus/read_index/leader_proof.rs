@@ -80,13 +80,13 @@ pub(crate) struct RoundAcks {
 }
 
 impl RoundAcks {
-    /// Returns true if the acknowledgements, together with `word`, form a quorum.
-    pub(crate) fn is_quorum(&self, word: Option<VoterAck>) -> bool {
-        match word.filter(|word| word.voted_in <= self.term && !self.by.contains(&word.voter)) {
+    /// Returns true if the acknowledgements, together with `ack`, form a quorum.
+    pub(crate) fn is_quorum(&self, ack: Option<VoterAck>) -> bool {
+        match ack.filter(|ack| ack.voted_in <= self.term && !self.by.contains(&ack.voter)) {
             None => self.quorum.is_reached(&self.by),
-            Some(word) => {
+            Some(ack) => {
                 let mut by = self.by.clone();
-                by.insert(word.voter);
+                by.insert(ack.voter);
                 self.quorum.is_reached(&by)
             }
         }
@@ -184,7 +184,7 @@ impl LeaderProof {
         // roster drops a voter first.
         let Voters { quorum, addresses } = Voters::of(&self.raft, &self.peers);
         let others = quorum.voters().into_iter().filter(|&voter| voter != me);
-        let mut agreed = RoundAcks {
+        let mut acks = RoundAcks {
             index: linearizer.read_log_id().index(),
             term: vote.leader_id.term,
             by: BTreeSet::from([me]),
@@ -196,17 +196,17 @@ impl LeaderProof {
             .collect();
         loop {
             self.leader_clock.record_read_index_time();
-            if is_enough(&agreed) {
+            if is_enough(&acks) {
                 break;
             }
             let answer = answers.next().await.ok_or(ReadIndexError::NoQuorum)?;
-            agreed.by.extend(answer);
+            acks.by.extend(answer);
         }
         // The requesters' own acknowledgements predate this round, so they do not count here.
-        if agreed.is_quorum(None) {
-            self.leader_clock.proven(began, agreed.index);
+        if acks.is_quorum(None) {
+            self.leader_clock.proven(began, acks.index);
         }
-        Ok(agreed.index)
+        Ok(acks.index)
     }
 
     /// Returns `voter` if it responds that it knows of no newer vote.
@@ -242,7 +242,7 @@ impl LeaderProof {
 mod tests {
     use super::*;
 
-    fn agreed(voters: &[u64], by: &[u64]) -> RoundAcks {
+    fn acks(voters: &[u64], by: &[u64]) -> RoundAcks {
         RoundAcks {
             index: 9,
             term: 4,
@@ -251,25 +251,25 @@ mod tests {
         }
     }
 
-    fn word(voter: u64, voted_in: u64) -> Option<VoterAck> {
+    fn ack(voter: u64, voted_in: u64) -> Option<VoterAck> {
         Some(VoterAck { voter, voted_in })
     }
 
     #[test]
     fn requesting_voter_counts_unless_in_newer_term() {
-        let alone = agreed(&[1, 2, 3], &[1]);
+        let alone = acks(&[1, 2, 3], &[1]);
         assert!(!alone.is_quorum(None));
-        assert!(alone.is_quorum(word(2, 4)));
-        assert!(alone.is_quorum(word(2, 3)), "it has not heard of this one");
-        assert!(!alone.is_quorum(word(2, 5)), "it has elected another");
-        assert!(!alone.is_quorum(word(7, 4)), "a learner");
-        assert!(!alone.is_quorum(word(1, 4)), "nobody counts twice");
-        assert!(agreed(&[1, 2, 3], &[1, 3]).is_quorum(word(2, 5)));
+        assert!(alone.is_quorum(ack(2, 4)));
+        assert!(alone.is_quorum(ack(2, 3)), "it has not heard of this one");
+        assert!(!alone.is_quorum(ack(2, 5)), "it has elected another");
+        assert!(!alone.is_quorum(ack(7, 4)), "a learner");
+        assert!(!alone.is_quorum(ack(1, 4)), "nobody counts twice");
+        assert!(acks(&[1, 2, 3], &[1, 3]).is_quorum(ack(2, 5)));
     }
 
     #[test]
     fn requester_adds_one_vote_among_five() {
-        assert!(!agreed(&[1, 2, 3, 4, 5], &[1]).is_quorum(word(2, 4)));
-        assert!(agreed(&[1, 2, 3, 4, 5], &[1, 3]).is_quorum(word(2, 4)));
+        assert!(!acks(&[1, 2, 3, 4, 5], &[1]).is_quorum(ack(2, 4)));
+        assert!(acks(&[1, 2, 3, 4, 5], &[1, 3]).is_quorum(ack(2, 4)));
     }
 }

@@ -84,9 +84,9 @@ impl ReadRounds {
     /// Joins a round for a peer. The request is not forwarded if this node does not lead.
     pub(crate) async fn join_for_peer(
         &self,
-        word: Option<VoterAck>,
+        ack: Option<VoterAck>,
     ) -> Option<Result<u64, ReadIndexError>> {
-        self.wait(ReadOrigin::Peer(word)).await
+        self.wait(ReadOrigin::Peer(ack)).await
     }
 
     async fn wait(&self, origin: ReadOrigin) -> Option<Result<u64, ReadIndexError>> {
@@ -99,29 +99,29 @@ impl ReadRounds {
 async fn round(proof: &LeaderProof, mut waiting: Vec<PendingRead>) {
     let result = if proof.leads() {
         proof
-            .prove(|agreed| {
+            .prove(|acks| {
                 let proven = waiting.extract_if(.., |one| match one.origin {
-                    ReadOrigin::Local => agreed.is_quorum(None),
-                    ReadOrigin::Peer(word) => agreed.is_quorum(word),
+                    ReadOrigin::Local => acks.is_quorum(None),
+                    ReadOrigin::Peer(ack) => acks.is_quorum(ack),
                 });
-                proven.for_each(|one| one.tell(Ok(agreed.index)));
+                proven.for_each(|one| one.respond(Ok(acks.index)));
                 waiting.is_empty()
             })
             .await
     } else {
         let by_peers = waiting.extract_if(.., |one| matches!(one.origin, ReadOrigin::Peer(_)));
-        by_peers.for_each(|one| one.tell(Err(ReadIndexError::NoLeader)));
+        by_peers.for_each(|one| one.respond(Err(ReadIndexError::NoLeader)));
         if waiting.is_empty() {
             return;
         }
         proof.ask_leader().await
     };
-    waiting.into_iter().for_each(|one| one.tell(result));
+    waiting.into_iter().for_each(|one| one.respond(result));
 }
 
 impl PendingRead {
     /// Sends the result, unless the caller has gone.
-    fn tell(self, result: Result<u64, ReadIndexError>) {
+    fn respond(self, result: Result<u64, ReadIndexError>) {
         let _ = self.done.send(result);
     }
 }

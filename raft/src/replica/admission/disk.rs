@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn values_need_quorum_space_and_no_exceeded_quota() {
-        for (disks, taken) in [
+        for (disks, is_accepted) in [
             (&[HasRoom][..], true),
             (&[Full], false),
             (&[OverLimit], false),
@@ -196,7 +196,7 @@ mod tests {
             (&[Full, OverLimit, HasRoom, HasRoom, HasRoom], false),
             (&[Full, Full, HasRoom, HasRoom, HasRoom], true),
         ] {
-            assert_eq!(accept_values(disks), taken, "{disks:?}");
+            assert_eq!(accept_values(disks), is_accepted, "{disks:?}");
         }
     }
 }

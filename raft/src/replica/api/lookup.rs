@@ -257,10 +257,10 @@ impl Replica {
         prefix: Bytes,
         from: Bytes,
         limit: usize,
-        shown: ScanContent,
+        content: ScanContent,
     ) -> io::Result<Scanned> {
         let state = self.state.clone();
-        self.on_disk(move || state.scan(&prefix, &from, limit, shown))
+        self.on_disk(move || state.scan(&prefix, &from, limit, content))
             .await
     }
 

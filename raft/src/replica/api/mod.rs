@@ -132,7 +132,7 @@ impl Replica {
     }
 
     /// Returns true if all members accept batches of forwarded commands.
-    pub(crate) fn takes_many(&self) -> bool {
+    pub(crate) fn can_forward_batches(&self) -> bool {
         self.feature_level() >= 7
     }
 
@@ -300,7 +300,7 @@ impl Replica {
     }
 
     /// Returns the position that every lookup starting now is guaranteed to reflect.
-    pub fn standing(&self) -> ReadPosition {
+    pub fn read_position(&self) -> ReadPosition {
         ReadPosition {
             revision: self.state.applied().revision,
             current_at: self.current_at(),
@@ -310,7 +310,7 @@ impl Replica {
     /// Returns the monotonic time at which this replica last had every acknowledged write, if that
     /// was ever confirmed.
     fn current_at(&self) -> Option<Duration> {
-        let leads = self.leads().filter(|_| self.noted_role() == Role::Leader);
+        let leads = self.leads().filter(|_| self.cached_role() == Role::Leader);
         self.leader_clock.current_at(leads)
     }
 
@@ -359,7 +359,7 @@ impl Replica {
     }
 
     /// Returns a cached `role`, for responses. `role` takes a lock that Raft holds on every write.
-    pub fn noted_role(&self) -> Role {
+    pub fn cached_role(&self) -> Role {
         self.leadership.cached_role()
     }
 
@@ -395,7 +395,7 @@ impl Replica {
     pub async fn next_leader(&self, deadline: &Deadline) {
         let mut leader = self.watch_leader();
         // The known leader was already tried, so only a change ends the pause.
-        let news = async {
+        let new_leader = async {
             while leader.changed().await.is_ok() {
                 if leader.borrow_and_update().is_some() {
                     return;
@@ -403,7 +403,7 @@ impl Replica {
             }
             std::future::pending::<()>().await;
         };
-        let _ = deadline.at_most(RETRY_PAUSE).limit(news).await;
+        let _ = deadline.at_most(RETRY_PAUSE).limit(new_leader).await;
     }
 
     /// Transfers leadership to `to`, or else to the best placed voter, and waits briefly for it
@@ -536,7 +536,7 @@ impl Replica {
     }
 
     /// Resolves with the reason when this replica fails.
-    pub(crate) async fn died(&self) -> String {
+    pub(crate) async fn failed(&self) -> String {
         let raft_stopped = async {
             // This channel closes with openraft's core, and unlike the others is quiet during writes.
             let mut server = self.group.raft.server_metrics();

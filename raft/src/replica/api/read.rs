@@ -27,8 +27,8 @@ pub enum ReadRequirement {
 
 impl Replica {
     /// Returns true if this replica meets the requirement without waiting.
-    pub fn has_seen(&self, seen: &ReadRequirement) -> bool {
-        let has_seen = match seen {
+    pub fn has_seen(&self, requirement: &ReadRequirement) -> bool {
+        let has_seen = match requirement {
             ReadRequirement::Anything => true,
             ReadRequirement::Token(token) => {
                 token.epoch() == self.peers.identity().epoch
@@ -40,25 +40,25 @@ impl Replica {
         has_seen && !self.must_catch_up()
     }
 
-    /// Waits until this replica meets the requirement. `patience` limits the wait for a session's
+    /// Waits until this replica meets the requirement. `max_wait` limits the wait for a session's
     /// revision, or for confirmation that the replica is current, before the read fails as behind.
     /// Nothing waits once the leader has long been lost.
     pub async fn wait_until_seen(
         &self,
-        seen: &ReadRequirement,
-        patience: Duration,
+        requirement: &ReadRequirement,
+        max_wait: Duration,
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
-        match seen {
+        match requirement {
             ReadRequirement::Anything => Ok(()),
             ReadRequirement::Token(token) => {
-                self.wait_for_token(token, &deadline.at_most(patience))
+                self.wait_for_token(token, &deadline.at_most(max_wait))
                     .await
             }
             ReadRequirement::Within(most) => {
-                self.wait_until_current(*most, patience, deadline).await
+                self.wait_until_current(*most, max_wait, deadline).await
             }
-            ReadRequirement::Everything => self.wait_for_everything(deadline).await,
+            ReadRequirement::Everything => self.wait_for_read_index(deadline).await,
         }
     }
 
@@ -92,7 +92,7 @@ impl Replica {
         wanted: Revision,
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
-        self.wait_for_everything(deadline).await?;
+        self.wait_for_read_index(deadline).await?;
         let applied = self.state.applied().revision;
         if applied >= wanted {
             Ok(())
@@ -134,14 +134,14 @@ impl Replica {
     async fn wait_until_current(
         &self,
         most: Duration,
-        patience: Duration,
+        max_wait: Duration,
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
         let deadline = deadline.at_most(match self.leader() {
             // With long timeouts a silent leader stays known for seconds. Count that time as waited.
-            Some(leader) if !leader.is_self => (patience + self.peers.round_trip(leader.id))
+            Some(leader) if !leader.is_self => (max_wait + self.peers.round_trip(leader.id))
                 .saturating_sub(self.leader_clock.overdue()),
-            _ => patience,
+            _ => max_wait,
         });
         while !self.is_current_within(most) {
             if deadline.has_passed() || self.leader().is_none() {
@@ -177,7 +177,7 @@ impl Replica {
         }
     }
 
-    async fn wait_for_everything(&self, deadline: &Deadline) -> Result<(), ReadError> {
+    async fn wait_for_read_index(&self, deadline: &Deadline) -> Result<(), ReadError> {
         // The time by which this read judges expiry should survive a restart. The read does not wait
         // for that, so it needs no disk.
         self.background.ticker.refresh_log_time();
@@ -230,10 +230,10 @@ impl Replica {
     /// Returns the read index for a peer's reads, sharing a round with other reads.
     pub(crate) async fn read_index_for_peer(
         &self,
-        word: Option<VoterAck>,
+        ack: Option<VoterAck>,
     ) -> Result<u64, ReadIndexError> {
         self.background.ticker.refresh_log_time();
-        let joined = self.read_rounds.join_for_peer(word).await;
+        let joined = self.read_rounds.join_for_peer(ack).await;
         joined.unwrap_or(Err(ReadIndexError::NoQuorum))
     }
 }

@@ -161,7 +161,7 @@ impl Replica {
             return self.proposer.propose(commands, deadline.left()).await;
         }
         // Older leaders lack the batch RPC, and it has no field for a trace context.
-        if self.takes_many() && task::request_span().is_none() {
+        if self.can_forward_batches() && task::request_span().is_none() {
             return self.forwarder.forward(commands, deadline.left()).await;
         }
         if self.peers.link_is_down(leader.id) {

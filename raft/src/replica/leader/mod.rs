@@ -31,7 +31,7 @@ use crate::consensus::{
 /// The pause between two attempts to reach the leader.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(15);
 /// The timeout of each phase of a leadership transfer.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Leadership {
     group: Arc<RaftGroup>,
@@ -123,15 +123,15 @@ impl Leadership {
     /// Transfers leadership, and returns the new leader. Unless the transfer `is_required`, it never
     /// chooses a voter that recently failed to replicate.
     pub(crate) async fn transfer(&self, to: Option<u64>, is_required: bool) -> Option<u64> {
-        let to = tokio::time::timeout(HAND_OVER, self.successor(to, is_required))
+        let to = tokio::time::timeout(TRANSFER_TIMEOUT, self.successor(to, is_required))
             .await
             .ok()?;
         self.group.raft.trigger().transfer_leader(to).await.ok()?;
         let mut leader = self.watch_leader();
-        let taken = leader.wait_for(|leader| leader.is_some_and(|leader| !leader.is_self));
+        let succeeded = leader.wait_for(|leader| leader.is_some_and(|leader| !leader.is_self));
         // This node reports its successor only after it has synced the new vote.
         let own = RaftTimeouts::new(self.group.peers.completed_sync_time(), Duration::ZERO);
-        tokio::time::timeout(own.response_timeout(HAND_OVER), taken)
+        tokio::time::timeout(own.response_timeout(TRANSFER_TIMEOUT), succeeded)
             .await
             .ok()?
             .ok()

@@ -108,7 +108,7 @@ impl LeaderWatcher {
             // Read from the channel that wakes this task: openraft updates its other metrics later.
             let membership = Arc::clone(&server.borrow_watched().membership_config);
             let voters = Quorum::new(membership.get_joint_config().clone());
-            leadership.leader_clock.know_voters(voters);
+            leadership.leader_clock.set_voters(voters);
             let leader = leadership.leader();
             if own_term(leader).is_some() {
                 leadership.leader_clock.keep_time();
