@@ -211,20 +211,16 @@ impl<'a> Restore<'a> {
     }
 
     fn build(self, reader: ImageReader<impl Read>, data_dir: &Path) -> Result<Founded, FoundError> {
-        let staging_dir = data_dir.join(STAGING_DIR);
+        let dir = data_dir.join(STAGING_DIR);
         let shard_limit = if self.is_partial { 1 } else { usize::MAX };
-        let header = unpack(reader, &staging_dir, shard_limit)?;
+        let header = unpack(reader, &dir, shard_limit)?;
         crate::runtime::failpoint!("restore.unpacked");
         let founded = || -> io::Result<Founded> {
-            let stores = Stores::open(Engine::Rocksdb, &staging_dir, Budget::default())?;
+            let stores = Stores::open(Engine::Rocksdb, &dir, Budget::default())?;
             let mut states = vec![None; header.shards.len()];
             for (shard, state) in states.iter_mut().enumerate().take(shard_limit) {
                 let number = u32::try_from(shard).map_err(io::Error::other)?;
-                *state = Some(adopt_state(
-                    &unpacked(&staging_dir, shard),
-                    number,
-                    &stores,
-                )?);
+                *state = Some(adopt_state(&unpacked(&dir, shard), number, &stores)?);
             }
             let first = states.iter().flatten().next();
             let map = first.and_then(|first| first.roster().placement.clone());

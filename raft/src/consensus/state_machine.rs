@@ -235,11 +235,10 @@ async fn apply_batch(
         outcomes
     } else {
         // Applying may read evicted entries, and a hung disk must not block the runtime's only worker.
-        let (state, committed_run) = (state.clone(), std::mem::take(run));
-        let applying =
-            task::blocking(move || (state.apply_batch(&committed_run, is_awaited), committed_run));
-        let (outcomes, committed_run) = applying.await.map_err(io::Error::other)?;
-        *run = committed_run;
+        let (state, owned) = (state.clone(), std::mem::take(run));
+        let applying = task::blocking(move || (state.apply_batch(&owned, is_awaited), owned));
+        let (outcomes, owned) = applying.await.map_err(io::Error::other)?;
+        *run = owned;
         outcomes
     };
     let outcomes = outcomes.map_err(io::Error::other)?;

@@ -379,12 +379,7 @@ pub(crate) fn report_replica(replica: &Replica, map: Option<&ShardMap>) -> Shard
         generation: map.shard(report.shard).map_or(0, |it| it.generation),
         leader_term: leader.map_or(0, |leader| leader.term),
         voters: replica.settled_voters().into_iter().collect(),
-        next_voters: replica
-            .group()
-            .next_voters()
-            .into_iter()
-            .flatten()
-            .collect(),
+        next_voters: Vec::from_iter(replica.group().next_voters().unwrap_or_default()),
         learners: replica.learners(),
         feature_level: replica.feature_level(),
         stored_bytes: usage.as_ref().map(|usage| usage.total_bytes),

@@ -78,12 +78,7 @@ impl VoterDisks {
             self.group.recent_view(voter, REPORT_COUNTS_FOR)?;
             self.group.peers.reported_capacity(self.group.shard, voter)
         };
-        let voters: Vec<_> = self
-            .group
-            .voters()
-            .into_iter()
-            .filter_map(capacity)
-            .collect();
+        let voters = Vec::from_iter(self.group.raft.voter_ids().filter_map(capacity));
         let file_systems = voters.iter().map(|voter| voter.file_system_bytes);
         let quotas = voters.iter().map(|voter| voter.quota_bytes);
         let known = quotas.filter(|&bytes| bytes > 0);
@@ -107,23 +102,15 @@ impl VoterDisks {
 
     /// Transfers leadership if this leader's disk is full and the other voters can do without it.
     pub(crate) async fn hand_over_for_space(&self) {
-        let me = self.group.node_id();
-        let leads = self
-            .leadership
-            .leader()
-            .is_some_and(|leader| leader.is_self);
-        if !leads || self.status(me, FULL_PERMILLE) != DiskStatus::Full || self.are_full() {
+        let status = |voter| self.status(voter, FULL_PERMILLE);
+        let leads = self.leadership.leader().is_some_and(|it| it.is_self);
+        if !leads || status(self.group.node_id()) != DiskStatus::Full || self.are_full() {
             return;
         }
-        let furthest = self
-            .group
-            .voters()
-            .into_iter()
-            .filter(|&voter| {
-                voter != me && self.status(voter, FULL_PERMILLE) == DiskStatus::HasRoom
-            })
-            .max_by_key(|&voter| self.group.view(voter).map(|view| view.applied_index));
-        if let Some(to) = furthest {
+        let mut voters = self.group.voters();
+        voters.retain(|&id| id != self.group.node_id() && status(id) == DiskStatus::HasRoom);
+        let progress = |&voter: &u64| self.group.view(voter).map(|view| view.applied_index);
+        if let Some(to) = voters.into_iter().max_by_key(progress) {
             tracing::warn!(
                 shard = self.group.shard,
                 to,

@@ -14,7 +14,7 @@ use std::{
 };
 
 use holdfast_proto::v1::Role;
-use openraft::{ServerState, type_config::async_runtime::watch::WatchReceiver};
+use openraft::{ServerState, type_config::async_runtime::watch::WatchReceiver as _};
 use tokio::sync::watch;
 
 use self::outage::OutageTracker;
@@ -63,25 +63,20 @@ impl Leadership {
     }
 
     pub(super) fn leader(&self) -> Option<Leader> {
-        let metrics = self.group.raft.metrics();
-        let metrics = metrics.borrow_watched();
         let id = self.group.node_id();
-        if metrics.state == ServerState::Leader {
+        self.group.metrics(|metrics| {
             let term = metrics.current_term;
-            let has_lease = self
-                .leader_clock
-                .has_lease(term, self.group.clock.monotonic());
-            return has_lease.then_some(Leader {
-                id,
-                term,
-                is_self: true,
-            });
-        }
-        let heard = self.leader_clock.heard()?;
-        (heard.leader != id && heard.term >= metrics.current_term).then_some(Leader {
-            id: heard.leader,
-            term: heard.term,
-            is_self: false,
+            if metrics.state == ServerState::Leader {
+                let now = self.group.clock.monotonic();
+                let is_self = self.leader_clock.has_lease(term, now);
+                return is_self.then_some(Leader { id, term, is_self });
+            }
+            let heard = self.leader_clock.heard()?;
+            (heard.leader != id && heard.term >= term).then_some(Leader {
+                id: heard.leader,
+                term: heard.term,
+                is_self: false,
+            })
         })
     }
 

@@ -62,10 +62,8 @@ impl TimeoutTask {
             if let Some(next) = tuner.adjust(now, pace, measured) {
                 tracing::info!(%pace, %next, "adjusting Raft timeouts to the measured disk and network latency");
                 let timeout = pace.max(next).response_timeout(PACE_EVERY);
-                let _ = self
-                    .proposer
-                    .propose_own(Op::SetPace(next.into()), timeout)
-                    .await;
+                let op = Op::SetPace(next.into());
+                let _ = self.proposer.propose_own(op, timeout).await;
             }
         }
     }

@@ -68,14 +68,12 @@ impl LogPurger {
     /// those limits.
     pub(super) async fn run_once(&self) -> bool {
         let _alone = self.log.lock_purge().await;
-        let kept = self
-            .log
-            .keep_from(self.log_kept)
-            .min(self.state.applied().index);
+        let applied = self.state.applied().index;
+        let kept = self.log.keep_from(self.log_kept).min(applied);
         let has_excess = self.log.is_worth_purging(kept, self.log_kept);
         // A purge for space may retain far less, so a pin lasts until its follower is near the end.
         let near_end = self.log.keep_at_most(APPEND_BATCH_BYTES as u64);
-        let caught_up = near_end.min(self.state.applied().index).max(kept);
+        let caught_up = near_end.min(applied).max(kept);
         let keep_from = self.pins.keep_from(caught_up).min(kept);
         if self.log.is_worth_purging(keep_from, self.log_kept) {
             self.purge_before(keep_from).await;
