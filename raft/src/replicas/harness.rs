@@ -98,6 +98,10 @@ impl Replicas {
     #[doc(hidden)]
     pub fn run_background_tasks(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
+            let held = self.held();
+            for replica in held.iter() {
+                replica.run_background_tasks().await;
+            }
             if let Some(opened) = self.local.opened().filter(|_| self.is_placed()) {
                 opened.routes.reports().poll_once(&opened.routes).await;
             }
