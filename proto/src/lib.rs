@@ -32,6 +32,7 @@ pub mod verdict;
 pub mod version;
 
 mod call_ledger;
+mod feature;
 mod generated;
 mod key;
 mod leaders;
@@ -44,6 +45,8 @@ pub mod test_support;
 mod token;
 mod upstream_state;
 
+#[doc(hidden)]
+pub use feature::Feature;
 pub use generated::holdfast::{peer::v1 as peer, v1};
 pub use key::{InvalidKey, Key};
 pub use leaders::ShardLeaders;

@@ -6,15 +6,13 @@ use std::{
     sync::Arc,
 };
 
-use crate::{database, peer};
+use crate::{Feature, database, peer};
 
 /// The number of slots under the rules that hash with XXH3. It never changes, so moving a shard never
 /// rehashes a key.
 pub const SLOTS: u16 = 4096;
 /// The number of slots in Redis Cluster, and under [`SlotRule::Redis`].
 pub const REDIS_SLOTS: u16 = 16_384;
-/// The feature level that every member of a cluster with [`SlotRule::Redis`] supports.
-const REDIS_SINCE_LEVEL: u32 = 16;
 
 pub type ShardId = u32;
 
@@ -82,7 +80,7 @@ impl SlotRule {
     pub fn required_level(self) -> u32 {
         match self {
             Self::WholeKey | Self::HashTags => 0,
-            Self::Redis => REDIS_SINCE_LEVEL,
+            Self::Redis => Feature::RedisSlots.level(),
         }
     }
 

@@ -9,14 +9,12 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use holdfast_proto::timeline::Millis;
+use holdfast_proto::{Feature, timeline::Millis};
 use holdfast_raft::{Replicas, View};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Beyond this many, the sources from before the last reload are forgotten.
 const EARLIER_SOURCES_MAX: usize = 1 << 16;
-/// The first feature level at which entries record their source.
-const SOURCES_SINCE_LEVEL: u32 = 13;
 
 /// The fingerprint of what a policy fetches. The default, 0, is unknown and outdates nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -30,7 +28,7 @@ impl SourceHash {
 
     /// Returns the fingerprint to store with a fetched value.
     pub(crate) fn stored(self, feature_level: u32) -> u32 {
-        if feature_level >= SOURCES_SINCE_LEVEL {
+        if Feature::FetchSources.is_in(feature_level) {
             self.0
         } else {
             0

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use holdfast_proto::ShardId;
+use holdfast_proto::{Feature, ShardId};
 use parking_lot::Mutex;
 
 use crate::{consensus::snapshot::SnapshotError, replica::Replica};
@@ -22,8 +22,6 @@ const ELECTION_TIME: Duration = Duration::from_secs(3);
 const SLOW_INSTALL: Duration = Duration::from_secs(2);
 /// A longer gap between two samples is a process pause, in which the replica could not catch up.
 const STEP_MAX: Duration = Duration::from_secs(1);
-/// Below this feature level, the leader may run a release that confirms no follower's lag.
-const LAG_KNOWN_SINCE_LEVEL: u32 = 2;
 
 /// The progress of this node's replicas towards their leaders.
 #[derive(Default)]
@@ -72,7 +70,7 @@ impl CatchUpTracker {
                 .then(|| replica.leaderless_for().unwrap_or_default()),
             leads: leader.is_some_and(|leader| leader.is_self),
             lag: replica.lag(),
-            is_lag_known: replica.feature_level() >= LAG_KNOWN_SINCE_LEVEL,
+            is_lag_known: replica.supports(Feature::LagProofs),
             has_unapplied_entries: replica.log_last_index() > replica.applied().index,
             is_installing: replica.is_installing(),
             lease: replica.pace().lease(),

@@ -14,7 +14,7 @@ use std::{
 };
 
 use holdfast_proto::{
-    ShardId, SlotRule, SlotTable,
+    Feature, ShardId, SlotRule, SlotTable,
     peer::{Member, OpenFailure, PlacementSettings, Retired, Standing},
 };
 use parking_lot::Mutex;
@@ -33,7 +33,6 @@ use crate::{
     replica::{Replica, ReplicaParts, evict::EntryInfo},
     route::{HeldReplicas, RouteTable},
     runtime::clock::Clock,
-    state::record::PLACES_SINCE_LEVEL,
     transport::{PeerLinks, Peers},
 };
 
@@ -258,7 +257,7 @@ impl LocalNode {
         let is_placed = self
             .opened()
             .is_some_and(|opened| opened.routes.is_placed());
-        if is_placed && feature_level < PLACES_SINCE_LEVEL {
+        if is_placed && !Feature::Placement.is_in(feature_level) {
             return Some(
                 "the cluster uses placement, which the joining node's version does not support; upgrade the node".into(),
             );

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_proto::{
-    SlotRule,
+    Feature, SlotRule,
     peer::{
         AcceptRequest, AcceptResponse, ChangeMemberRequest, ChangeMemberResponse, ClusterRecord,
         DrainRequest, DrainResponse, HelloRequest, HelloResponse, JoinRequest, JoinResponse,
@@ -20,7 +20,7 @@ use super::{
     membership::{self, Admission, ChangeCoordinator, HelloExchange, MemberChange},
     succession::{self, rivals},
 };
-use crate::{state::record::FEATURE_LEVEL, transport::Peers};
+use crate::transport::Peers;
 
 #[derive(Clone)]
 pub struct MembershipServer {
@@ -174,7 +174,7 @@ impl MembershipServer {
                 .as_ref()
                 .map_or(0, |verdict| verdict.standing.into()),
             standing_reason: verdict.map(|verdict| verdict.reason).unwrap_or_default(),
-            feature_level: FEATURE_LEVEL,
+            feature_level: Feature::LATEST_LEVEL,
             hash_tags: slot_rule.uses_hash_tags(),
             redis_slots: slot_rule == SlotRule::Redis,
             successor,

@@ -12,14 +12,12 @@ use std::{
 };
 
 use futures::future::{BoxFuture, try_join_all};
-use holdfast_proto::peer::RosterRecord;
+use holdfast_proto::{Feature, peer::RosterRecord};
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 
 use super::Replicas;
-use crate::{
-    replica::ReadRequirement, route::Route, runtime::clock::Clock, state::record::FEATURE_LEVEL,
-};
+use crate::{replica::ReadRequirement, route::Route, runtime::clock::Clock};
 
 /// How long a test waits for anything before it fails.
 pub const PATIENCE: Duration = Duration::from_secs(30);
@@ -158,7 +156,7 @@ impl Replicas {
             }
             return Some("follows the preferred leader");
         }
-        if route.feature_level() < FEATURE_LEVEL {
+        if route.feature_level() < Feature::LATEST_LEVEL {
             return Some("sees the latest feature level");
         }
         let replica = replica?;

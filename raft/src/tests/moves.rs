@@ -8,12 +8,12 @@ use std::{
 };
 
 use holdfast_proto::{
-    Key,
+    Feature, Key,
     peer::{ChangePlacement, ShardTarget, command::Op},
 };
 
 use super::group::{Node, formed_of, nodes, patience, set, stop, until_async, value};
-use crate::{Membership, Replicas, state::record::PLACES_SINCE_LEVEL};
+use crate::{Membership, Replicas};
 
 const CYCLES: usize = 3;
 const PAUSE: Duration = Duration::from_millis(5);
@@ -39,7 +39,7 @@ pub(super) async fn approach(replicas: &Replicas, voters: &[u64], learners: &[u6
         }],
         ..ChangePlacement::default()
     };
-    if first.feature_level() >= PLACES_SINCE_LEVEL {
+    if first.supports(Feature::Placement) {
         // The next call shows whether it took effect.
         let change = Op::ChangePlacement(change);
         let _ = first.write(change, None, &patience()).await;

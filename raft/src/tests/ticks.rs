@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use holdfast_proto::peer::{Lifetime, command::Op};
+use holdfast_proto::{
+    Feature,
+    peer::{Lifetime, command::Op},
+};
 
 use super::group::{Node, PATIENCE, formed, formed_of, nodes, patience, set, stop, value};
-use crate::{ReadRequirement, state::record::FEATURE_LEVEL};
+use crate::ReadRequirement;
 
 /// Longer than `PATIENCE`, so no test passes by waiting for the next idle tick.
 const IDLE_TICK_MS: u64 = 30_000;
@@ -34,7 +37,10 @@ async fn idle_node() -> Vec<Node> {
     one[0].options.discover.clear();
     let (nodes, _) = formed_of(one).await;
     let replica = nodes[0].replica();
-    until("the level", || replica.feature_level() == FEATURE_LEVEL).await;
+    until("the level", || {
+        replica.feature_level() == Feature::LATEST_LEVEL
+    })
+    .await;
     pass_idle_tick(&nodes[0]).await;
     nodes
 }
@@ -93,7 +99,7 @@ async fn idle_shard_repairs_a_diverged_follower() {
     let is_raised = || {
         replicas
             .iter()
-            .all(|one| one.feature_level() == FEATURE_LEVEL)
+            .all(|one| one.feature_level() == Feature::LATEST_LEVEL)
     };
     until("the level", is_raised).await;
     let sum = |node: usize| replicas[node].state().applied_record().hash_sum;

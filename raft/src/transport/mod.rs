@@ -27,7 +27,7 @@ use std::{
 };
 
 use holdfast_proto::{
-    ShardId,
+    Feature, ShardId,
     limits::PEER_MESSAGE_BYTES_MAX,
     peer::{Header, Member, ReplyHeader, StateHash, replica_service_client::ReplicaServiceClient},
     timeline::Millis,
@@ -53,7 +53,7 @@ pub(crate) use self::{
 use self::{reachability::LinkTable, roster::PeerRejection, round_trips::RoundTrips};
 use crate::{
     runtime::{HashMap, clock::Clock, events::Events},
-    state::{State, record::FEATURE_LEVEL},
+    state::State,
     storage::space::{DiskCapacity, DiskUsage},
 };
 
@@ -224,7 +224,7 @@ impl Peers {
             quota_capacity_bytes: capacity.quota_bytes,
             file_system_capacity_bytes: capacity.file_system_bytes,
             log_is_short: self.short_logs.load(Ordering::Relaxed) > 0,
-            feature_level: FEATURE_LEVEL,
+            feature_level: Feature::LATEST_LEVEL,
             applied_index: applied.index,
             revision: applied.revision,
             sync_ms: self.sync_ms.load(Ordering::Relaxed),

@@ -8,7 +8,7 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, join_all},
 };
-use holdfast_proto::{Key, reason, v1};
+use holdfast_proto::{Feature, Key, reason, v1};
 use holdfast_raft::{CallError, Deadline, Leader, ReadError, ReadRequirement, Replica};
 use tracing::{Instrument as _, Span};
 
@@ -24,8 +24,6 @@ use crate::{
 
 /// How long a read that needs the leader waits for one: enough for an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Below this feature level, the leader may run a release that ignores the options of a forwarded read.
-const READ_OPTIONS_SINCE_LEVEL: u32 = 2;
 /// Reasons that mean that no node could serve the read, as opposed to an error that a node served.
 const UNAVAILABLE_REASONS: [&str; 5] = [
     reason::NO_LEADER,
@@ -238,7 +236,7 @@ impl ConsistencyGate {
         let peers = self.router.require_peers()?;
         let header = replica.header(leader.id);
         let request = options.peer_request(keys.iter().map(|key| key.as_bytes().clone()).collect());
-        let may_be_ignored = replica.feature_level() < READ_OPTIONS_SINCE_LEVEL;
+        let may_be_ignored = !replica.supports(Feature::ForwardedReadOptions);
         let sent = self.router.clock().monotonic();
         let wait_timer = self.start_wait("forwarded");
         let response = peers

@@ -14,7 +14,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Revision, Token,
+    Feature, Revision, Token,
     limits::{DEADLINE_DEFAULT, TXN_BYTES_MAX},
     peer::{
         LoadEntries, LoadedEntries, MeasureValues, MeasuredValues, key_call::Request,
@@ -302,17 +302,13 @@ pub(super) fn unsupported() -> Error {
 /// Waits until every member of a shard supports hashes, which takes a moment after a start or an
 /// upgrade.
 pub(super) async fn require_hashes(route: &Route, deadline: &Deadline) -> Result<(), Error> {
-    let is_supported = || {
-        supports(route, |replica| {
-            replica.feature_level() >= redis_hash::SINCE_LEVEL
-        })
-    };
+    let is_supported = || supports(route, |replica| replica.supports(Feature::RedisHashes));
     if wait_for_feature(is_supported, deadline).await {
         return Ok(());
     }
     let message = format!(
         "hashes need feature level {}, but the cluster is at level {}; upgrade every member first",
-        redis_hash::SINCE_LEVEL,
+        Feature::RedisHashes.level(),
         route.feature_level()
     );
     Err(Error::new(reason::MEMBERSHIP, message))

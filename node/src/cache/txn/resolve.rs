@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use holdfast_proto::{
+    Feature,
     limits::{REDIS_TXN_ITEMS_MAX, TXN_BYTES_MAX},
     peer::{self, txn_modify::Change, txn_op::Op},
     reason,
@@ -20,7 +21,6 @@ use crate::{
 
 /// The largest command. The margin lets a value of the maximum size fit with its key and tags.
 const COMMAND_BYTES_MAX: usize = TXN_BYTES_MAX + (32 << 10);
-const ADDED_TAGS_SINCE_LEVEL: u32 = 13;
 
 /// Builds the command. `now` is the log time of the keys' shard.
 pub(in crate::cache) fn command(txn: Txn, rules: &Rules, now: Millis) -> Result<peer::Txn, Error> {
@@ -42,7 +42,7 @@ pub(in crate::cache) fn command(txn: Txn, rules: &Rules, now: Millis) -> Result<
 
 /// Removes the tags that Modify and Copy add, unless every member applies them.
 pub(in crate::cache) fn fit_to_level(command: &mut peer::Txn, feature_level: u32) {
-    if feature_level >= ADDED_TAGS_SINCE_LEVEL {
+    if Feature::PolicyTagsInTxn.is_in(feature_level) {
         return;
     }
     for op in command.then.iter_mut().chain(&mut command.otherwise) {

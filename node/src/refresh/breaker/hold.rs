@@ -9,6 +9,7 @@ use std::{
 };
 
 use holdfast_proto::{
+    Feature,
     peer::{HoldUpstream, command::Op, outcome},
     timeline::Millis,
     v1::FailureClass,
@@ -22,7 +23,6 @@ use crate::{
     upstream::FetchFailed,
 };
 
-const HOLDS_SINCE_LEVEL: u32 = 13;
 /// Long enough for a daily quota.
 const HOLD_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long a flight delays its failure for the commit, so that its readers' next requests are held
@@ -100,7 +100,7 @@ async fn replicate(first: &Replica, queue: &FetchQueue) {
 }
 
 fn can_commit(first: &Replica) -> bool {
-    first.feature_level() >= HOLDS_SINCE_LEVEL && first.leader().is_some()
+    first.supports(Feature::UpstreamHolds) && first.leader().is_some()
 }
 
 /// Writes a hold, and returns whether this node has applied it.

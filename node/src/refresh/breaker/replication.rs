@@ -8,7 +8,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Key,
+    Feature, Key,
     peer::{SetBreaker, UpstreamRecord, command::Op},
     timeline::Millis,
 };
@@ -20,8 +20,6 @@ use crate::{
     policy::{Policy, millis},
     refresh::{COMMIT_TIMEOUT, Failure, FetchQueue, FetchQueues, NodeContext},
 };
-
-const CLUSTER_BREAKERS_SINCE_LEVEL: u32 = 11;
 
 /// The state of the upstreams' breakers, pauses and holds, as the cluster and this node know it.
 pub(crate) struct Breakers {
@@ -118,7 +116,7 @@ impl Breakers {
         self.node
             .replicas
             .first()
-            .filter(|first| first.feature_level() >= CLUSTER_BREAKERS_SINCE_LEVEL)
+            .filter(|first| first.supports(Feature::ClusterBreakers))
     }
 
     /// Replicates a verdict of this node, for the other leaders, the followers and the next leader.

@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use holdfast_proto::{
-    Key, Revision,
+    Feature, Key, Revision,
     peer::{self, command::Op, commit_fetch, outcome},
     timeline::{FOREVER, Millis, Phase},
     v1::txn_compare::Condition,
@@ -20,10 +20,7 @@ use holdfast_proto::{
 use holdfast_raft::{Replica, ScanContent, View};
 
 use super::{CHECK_INTERVAL, Failover, outdated::Observation};
-use crate::refresh::{
-    COMMIT_TIMEOUT, ReadTracker, commit, covering_prefixes, fetch::DIRECTIVES_SINCE_LEVEL,
-    invalidate_if,
-};
+use crate::refresh::{COMMIT_TIMEOUT, ReadTracker, commit, covering_prefixes, invalidate_if};
 
 /// Maximum concurrent commands, which are batched into shared commits.
 const CONCURRENT_COMMANDS: usize = 256;
@@ -280,7 +277,7 @@ fn stale_result(
 ) -> Option<commit_fetch::Result> {
     let Some(value) = own.value() else {
         let deletes = stored.is_some_and(|stored| !stored.is_negative())
-            && replica.feature_level() >= DIRECTIVES_SINCE_LEVEL;
+            && replica.supports(Feature::Directives);
         return deletes.then(|| commit_fetch::Result::Withdrawn(peer::Withdrawn::default()));
     };
     let (now, times) = (replica.now(), own.timeline());

@@ -7,5 +7,3 @@ pub(crate) mod queue;
 pub(super) mod queues;
 mod tags;
 pub(crate) mod waiter;
-
-pub(super) use self::flight::DIRECTIVES_SINCE_LEVEL;

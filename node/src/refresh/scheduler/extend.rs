@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key,
+    Feature, Key,
     peer::{ExtendStaleIfError, StaleExtension, command::Op},
     timeline::{Millis, after},
     v1::Origin,
@@ -25,7 +25,6 @@ use crate::{
     upstream::directives::interpret,
 };
 
-const EXTENDS_SINCE_LEVEL: u32 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) const PAGE_ENTRIES: usize = 512;
@@ -174,7 +173,7 @@ async fn extend(
 }
 
 fn can_extend(replica: &Replica) -> bool {
-    replica.leads().is_some() && replica.feature_level() >= EXTENDS_SINCE_LEVEL
+    replica.leads().is_some() && replica.supports(Feature::ExtendStaleIfError)
 }
 
 impl PolicyHistory {

@@ -17,7 +17,7 @@ mod rules;
 use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    SlotRule,
+    Feature, SlotRule,
     peer::{
         AcceptRequest, ClusterRecord, Formation, HelloRequest, JoinRequest, Joined, Member,
         NodeState, join_response,
@@ -36,7 +36,7 @@ use super::{
     local::{LocalNode, Membership},
     succession,
 };
-use crate::{state::record::FEATURE_LEVEL, transport::call_address};
+use crate::transport::call_address;
 
 const HELLO_EVERY: Duration = Duration::from_millis(150);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -258,7 +258,7 @@ impl Bootstrap {
         let request = JoinRequest {
             member: Some(self.local.myself()),
             supports_hash_tags: true,
-            feature_level: FEATURE_LEVEL,
+            feature_level: Feature::LATEST_LEVEL,
         };
         let deadline = self.local.clock().deadline(JOIN_TIMEOUT);
         let links = &self.local.options().peer_links;

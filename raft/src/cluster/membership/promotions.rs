@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::peer::{Member, PromoteMember, RosterRecord, command::Op};
+use holdfast_proto::{
+    Feature,
+    peer::{Member, PromoteMember, RosterRecord, command::Op},
+};
 use parking_lot::Mutex;
 
 use super::{caught_up::CaughtUpTracker, entries_behind, propose, rules};
@@ -15,9 +18,6 @@ use crate::{
     cluster::local::{LocalNode, OpenReplicas},
     replica::Replica,
 };
-
-/// The first feature level that supports replacing a voter.
-const REPLACES_SINCE_LEVEL: u32 = 6;
 
 pub(super) struct AutoPromoter {
     local: Arc<LocalNode>,
@@ -107,7 +107,7 @@ impl AutoPromoter {
         let Some(term) = first.leads() else {
             return;
         };
-        if first.feature_level() < REPLACES_SINCE_LEVEL {
+        if !first.supports(Feature::VoterReplacement) {
             return;
         }
         let me = opened.peers.identity().node_id;

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    ShardId,
+    Feature, ShardId,
     peer::{ChangePlacement, RosterRecord, ShardMap, ShardPlacement, ShardTarget, command::Op},
 };
 
@@ -21,7 +21,6 @@ use crate::{
     },
     route::Route,
     runtime::task::every,
-    state::record::PLACES_SINCE_LEVEL,
 };
 
 const PLAN_EVERY: Duration = Duration::from_millis(250);
@@ -246,7 +245,7 @@ async fn place_as_formed(local: &LocalNode, opened: &OpenReplicas) {
         every.tick().await;
         let roster = first.state().roster();
         if roster.placement.is_none()
-            && first.feature_level() >= PLACES_SINCE_LEVEL
+            && first.supports(Feature::Placement)
             && super::request::has_settled_groups(opened, &roster)
         {
             let change = ChangePlacement {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::join_all;
 use holdfast_proto::{
-    ShardId,
+    Feature, ShardId,
     peer::{
         ChangePlacement, Member, ReportRequest, ReportResponse, RosterRecord, ShardMap,
         ShardReport, command::Op,
@@ -21,7 +21,7 @@ use crate::{
     },
     error::{ChangeError, WriteError},
     runtime::task,
-    state::{record::PLACES_SINCE_LEVEL, shard_map},
+    state::shard_map,
 };
 
 const REGION_COPIES_MAX: u32 = 64;
@@ -132,7 +132,7 @@ pub(crate) async fn check_supported(
         );
     }
     let deadline = first.deadline(LEVEL_TIMEOUT);
-    while first.feature_level() < PLACES_SINCE_LEVEL {
+    while !first.supports(Feature::Placement) {
         if deadline.has_passed() {
             return refused("some member does not support placement; upgrade all members first");
         }

@@ -6,14 +6,16 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::peer::{Member, RaiseFeatureLevel, Standing, command::Op};
+use holdfast_proto::{
+    Feature,
+    peer::{Member, RaiseFeatureLevel, Standing, command::Op},
+};
 
 use super::NodeMaintenance;
 use crate::{
     cluster::{concurrent::concurrently, local::OpenReplicas, membership::health},
     replica::Replica,
     runtime::task::{self, every},
-    state::record::FEATURE_LEVEL,
 };
 
 const MAINTAIN_EVERY: Duration = Duration::from_millis(200);
@@ -119,9 +121,9 @@ impl NodeMaintenance {
 /// Returns true if all of them were already at this node's own level.
 async fn raise_feature_levels(opened: &OpenReplicas) -> bool {
     let held = opened.routes.held();
-    let below = held
-        .iter()
-        .filter(|replica| replica.leads().is_some() && replica.feature_level() < FEATURE_LEVEL);
+    let below = held.iter().filter(|replica| {
+        replica.leads().is_some() && replica.feature_level() < Feature::LATEST_LEVEL
+    });
     let raised = concurrently(below.map(|replica| raise_feature_level(opened, replica)));
     raised.await.is_empty()
 }
@@ -144,7 +146,10 @@ fn common_feature_level(opened: &OpenReplicas, replica: &Replica) -> u32 {
         view.map_or(0, |view| view.feature_level)
     };
     let others = members.filter(|&id| id != me).map(spoken_by);
-    let level = others.min().unwrap_or(FEATURE_LEVEL).min(FEATURE_LEVEL);
+    let level = others
+        .min()
+        .unwrap_or(Feature::LATEST_LEVEL)
+        .min(Feature::LATEST_LEVEL);
     // With placement, the shard may move to any member, and only shard 0 has them all.
     if replica.shard() != 0 && opened.routes.is_placed() {
         return level.min(opened.routes.first().feature_level());

@@ -27,7 +27,7 @@ use futures::{
     stream::BoxStream,
 };
 use holdfast_proto::{
-    ShardId,
+    Feature, ShardId,
     peer::{self as wire, Member, append_response, stream_append_response},
 };
 use openraft::{
@@ -80,7 +80,6 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The limit on heartbeats in flight to one peer: enough to last until the first times out.
 const HEARTBEATS_MAX: usize = 64;
-const PACKED_SINCE_LEVEL: u32 = 6;
 /// A peer that does not answer a heartbeat within this is sent no snapshot.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -120,7 +119,7 @@ impl Network {
 
     /// Returns true if every member supports compressed entries.
     fn supports_packing(&self) -> bool {
-        self.state.applied_record().feature_level >= PACKED_SINCE_LEVEL
+        Feature::PackedEntries.is_in(self.state.applied_record().feature_level)
     }
 }
 

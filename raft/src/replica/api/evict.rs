@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, Revision,
+    Feature, Key, Revision,
     database::Database,
     peer::{EntryRecord, Evict, SweepKey, command::Op, outcome},
     timeline::Millis,
@@ -23,7 +23,6 @@ use crate::{
     storage::Family,
 };
 
-const EVICTS_SINCE_LEVEL: u32 = 9;
 const PAGE_ENTRIES: usize = 2_048;
 const EVICT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -55,7 +54,7 @@ pub struct EntryPage {
 impl Replica {
     /// Returns true if all members support eviction.
     pub fn can_evict(&self) -> bool {
-        self.feature_level() >= EVICTS_SINCE_LEVEL
+        self.supports(Feature::Eviction)
     }
 
     /// Returns the logical size of the shard's entries, once they have been counted after a start.

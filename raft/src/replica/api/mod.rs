@@ -11,7 +11,7 @@ pub(crate) mod write;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Key, Revision, ShardId,
+    Feature, Key, Revision, ShardId,
     peer::{self, Header, ReplyHeader, UpstreamRecord},
     timeline::Millis,
     v1::Role,
@@ -116,34 +116,40 @@ impl Replica {
         self.state.applied_record().feature_level
     }
 
+    /// Returns true if all members support `feature`.
+    #[doc(hidden)]
+    pub fn supports(&self, feature: Feature) -> bool {
+        feature.is_in(self.feature_level())
+    }
+
     /// Returns true if all members support `Revalidated` and the rest of its feature level.
     pub fn can_revalidate(&self) -> bool {
-        self.feature_level() >= 2
+        self.supports(Feature::Revalidation)
     }
 
     /// Returns true if all members support barriers.
     pub fn has_barriers(&self) -> bool {
-        self.feature_level() >= 3
+        self.supports(Feature::Barriers)
     }
 
     /// Returns true if all members support leases.
     pub fn has_leases(&self) -> bool {
-        self.feature_level() >= 5
+        self.supports(Feature::Leases)
     }
 
     /// Returns true if all members accept batches of forwarded commands.
     pub(crate) fn can_forward_batches(&self) -> bool {
-        self.feature_level() >= 7
+        self.supports(Feature::ForwardedBatches)
     }
 
     /// Returns true if all members support `Touch`.
     pub fn can_touch(&self) -> bool {
-        self.feature_level() >= 7
+        self.supports(Feature::Touch)
     }
 
     /// Returns true if all members support `Txn`, databases and hash tags.
     pub fn can_txn(&self) -> bool {
-        self.feature_level() >= 10
+        self.supports(Feature::Transactions)
     }
 
     /// Returns a counter that is odd while a transaction on several keys, or a snapshot, becomes

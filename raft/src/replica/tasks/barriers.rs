@@ -4,6 +4,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use holdfast_proto::{
+    Feature,
     peer::{self, SettledBarrier, command::Op},
     timeline::{FOREVER, Millis},
 };
@@ -16,7 +17,7 @@ use crate::{
     consensus::leadership::LeaderClock,
     replica::{Wiring, admission::LocalProposer, leader::Leadership},
     runtime::task::{blocking_io, until_next},
-    state::{BarrierCount, State, record::TAG_INDEX_SINCE_LEVEL},
+    state::{BarrierCount, State},
 };
 
 const SETTLE_EVERY: Duration = Duration::from_millis(1000);
@@ -126,7 +127,7 @@ impl BarrierSettler {
     }
 
     fn can_index_tags(&self) -> bool {
-        self.state.applied_record().feature_level >= TAG_INDEX_SINCE_LEVEL
+        Feature::TagIndex.is_in(self.state.applied_record().feature_level)
     }
 
     /// Returns true if a barrier may still cover an entry.

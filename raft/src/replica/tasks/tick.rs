@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    ShardId,
+    Feature, ShardId,
     peer::{Tick, command::Op},
     timeline::Millis,
 };
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use crate::{
     consensus::leadership::LeaderClock,
     replica::{Wiring, admission::LocalProposer, group::RaftGroup, leader::Leadership},
-    state::{State, record::IDLE_TICKS_SINCE_LEVEL},
+    state::State,
 };
 
 /// The interval between the ticks of an idle shard.
@@ -92,11 +92,11 @@ impl Ticker {
 
     /// Returns true if a member hashes its state only by log index, which ticks must then advance.
     fn has_older_member(&self) -> bool {
-        if self.state.applied_record().feature_level >= IDLE_TICKS_SINCE_LEVEL {
+        if Feature::IdleTicks.is_in(self.state.applied_record().feature_level) {
             return false;
         }
         let mut views = self.group.member_ids().filter_map(|id| self.group.view(id));
-        views.any(|view| view.feature_level < IDLE_TICKS_SINCE_LEVEL)
+        views.any(|view| !Feature::IdleTicks.is_in(view.feature_level))
     }
 }
 

@@ -36,42 +36,6 @@ pub const FORMAT: u8 = 1;
 const INLINE_FORMAT: u8 = 2;
 /// The largest inline value. This is part of the format: a larger one always has a `Value` row.
 const INLINE_BYTES_MAX: u64 = 1023;
-/// The newest feature level this version speaks.
-///
-/// | level | adds |
-/// |-------|------|
-/// | 2     | `Revalidated`, `NotFound`, `Validators`, `keep_ms`, `age_ms` |
-/// | 3     | `AddBarrier`, `Settle`, `RetireBarriers`, a `NotFound`'s tags, `SetBreaker`, `PauseUpstream` |
-/// | 4     | `swept_at_ms` |
-/// | 5     | leases        |
-/// | 6     | `instead_of`  |
-/// | 7     | `Touch`, `ProposeMany` |
-/// | 8     | `Directives`, `Withdrawn`, `ExtendStaleIfError`, `keep_ttl` |
-/// | 9     | `Evict`, the tag index and `IndexTags`, more prefix barriers, their early retirement |
-/// | 10    | `Txn`, databases other than 0, hash tags |
-/// | 11    | `Beat`, ticks on demand, hashes by log time, breakers in shard 0 |
-/// | 12    | discarded states |
-/// | 13    | `HoldUpstream`, `ReserveCalls`, `source`, a policy's `tags` in `Txn`, early retirement of tombstones |
-/// | 14    | Redis hashes: `HashEdit`, `guards_next` |
-/// | 15    | early expiry rows, inline values |
-/// | 16    | the slot rule `redis` |
-/// | 17    | the shard map: `ChangePlacement`, `MarkPlaced`, `Incomplete` marks |
-pub const FEATURE_LEVEL: u32 = 17;
-/// The first feature level at which shards may be placed on subsets of the nodes.
-pub const PLACES_SINCE_LEVEL: u32 = 17;
-/// The first feature level at which a replica may discard its state to make room for a snapshot.
-pub const DISCARDS_SINCE_LEVEL: u32 = 12;
-/// The first feature level at which states are also hashed by log time, so that idle shards need few
-/// ticks.
-pub const IDLE_TICKS_SINCE_LEVEL: u32 = 11;
-/// The first feature level at which apply maintains the tag index.
-pub const TAG_INDEX_SINCE_LEVEL: u32 = 9;
-/// The first feature level at which a sweep removes tombstones that have not expired.
-pub(crate) const RETIRES_TOMBSTONES_SINCE_LEVEL: u32 = 13;
-/// The first feature level at which an expiry row may come due before its entry expires.
-pub(crate) const EARLY_EXPIRY_ROWS_SINCE_LEVEL: u32 = 15;
-/// The first feature level at which a small value is written to its `Entry` row.
-pub(crate) const INLINE_VALUES_SINCE_LEVEL: u32 = 15;
 
 pub const APPLIED: &[u8] = b"applied";
 pub const ROSTER: &[u8] = b"roster";

@@ -8,7 +8,7 @@ use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, SlotTable,
+    Feature, Key, SlotTable,
     peer::{AppliedRecord, EntryRecord, RosterRecord, TagIndexRecord, UpstreamRecord},
 };
 
@@ -21,7 +21,7 @@ use super::{
     barriers::Barriers,
     hash,
     read::read_joined,
-    record::{self, BadRecord, FEATURE_LEVEL},
+    record::{self, BadRecord},
     write::Writer,
 };
 use crate::storage::{Family, StateBatch, StateStore, invalid_data};
@@ -157,7 +157,7 @@ impl Target {
         }
         let applied = AppliedRecord {
             hash_sum: self.hash_sum,
-            feature_level: FEATURE_LEVEL,
+            feature_level: Feature::LATEST_LEVEL,
             ..Default::default()
         };
         let (mut clients, resident) = (ClientTable::default(), ResidentEntries::default());
@@ -202,7 +202,7 @@ fn applied_record(source: &AppliedRecord, is_first: bool) -> AppliedRecord {
         }
     };
     AppliedRecord {
-        feature_level: FEATURE_LEVEL,
+        feature_level: Feature::LATEST_LEVEL,
         hash_version: hash::VERSION,
         // Takes over from the tombstones and barriers.
         unfenced_revision: source.revision,

@@ -7,13 +7,16 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use holdfast_proto::peer::{AppliedRecord, StateHash};
+use holdfast_proto::{
+    Feature,
+    peer::{AppliedRecord, StateHash},
+};
 
 use super::{
     Applied, Generation, PublishedState, State,
     apply::{clients::ClientTable, error::ApplyError},
     hash::{self, HashSum},
-    record::{self, FEATURE_LEVEL},
+    record::{self},
 };
 use crate::storage::{Family, StateStore, invalid_data};
 
@@ -130,7 +133,7 @@ impl State {
 impl Writer {
     pub(super) fn load(store: &dyn StateStore) -> io::Result<Self> {
         let mut applied = decoded(store.get(Family::System, record::APPLIED)?)?;
-        if applied.feature_level > FEATURE_LEVEL {
+        if applied.feature_level > Feature::LATEST_LEVEL {
             return Err(io::Error::other(ApplyError::FeatureLevel {
                 level: applied.feature_level,
             }));

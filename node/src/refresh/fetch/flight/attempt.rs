@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use holdfast_proto::{
-    Revision,
+    Feature, Revision,
     limits::VALUE_BYTES_MAX,
     peer::{self, CommitFetch, commit_fetch},
     timeline::Millis,
@@ -11,10 +11,7 @@ use holdfast_proto::{
 };
 use holdfast_raft::View;
 
-use super::{
-    DIRECTIVES_SINCE_LEVEL,
-    call::{CallResult, FetchedBody},
-};
+use super::call::{CallResult, FetchedBody};
 use crate::{
     policy::{
         ExplicitSettings, Policy, directives, millis, proxy::ProxySettings, source::SourceHash,
@@ -75,7 +72,7 @@ impl FetchAttempt<'_> {
     }
 
     pub(super) fn has_directives(&self) -> bool {
-        self.flight.replica.feature_level() >= DIRECTIVES_SINCE_LEVEL
+        self.flight.replica.supports(Feature::Directives)
     }
 
     /// A 304 may omit the directives, so an entry stored without them is fetched in full once.

@@ -31,8 +31,6 @@ use crate::{
 
 /// How often calls that wait for their upstream's rate limit are polled.
 pub(in crate::refresh) const PACE_EVERY: Duration = Duration::from_millis(20);
-/// The feature level that has `Directives` and `Withdrawn`.
-pub(in crate::refresh) const DIRECTIVES_SINCE_LEVEL: u32 = 8;
 
 /// Puts requests for fetches into their queues, and runs the flights that get a slot.
 pub(crate) struct Flights {

@@ -7,6 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
+    Feature,
     peer::{CallLedger, CallQuota, ReserveCalls, command::Op, outcome},
     timeline::after,
 };
@@ -19,7 +20,6 @@ use crate::{
     upstream::CallAllowance,
 };
 
-const RESERVATIONS_SINCE_LEVEL: u32 = 13;
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// A node whose reservations have failed for this long counts as cut off, even if it sees a leader.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(10);
@@ -92,7 +92,7 @@ impl FetchQueue {
         let ahead = quota.calls.saturating_mul(RESERVED_AHEAD_MS) / quota.period_ms.max(1);
         let wanted = self.flights.lock().slots.calls_wanted(now);
         let wanted = if wanted > 0 { wanted.max(ahead) } else { 0 };
-        if first.feature_level() < RESERVATIONS_SINCE_LEVEL {
+        if !first.supports(Feature::CallReservations) {
             // Older leaders pace themselves by their share, so this one does too.
             let rules = node.rules.load();
             let share = rules.upstream(self.upstream()).map(|it| it.share());

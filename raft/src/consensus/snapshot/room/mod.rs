@@ -18,13 +18,13 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::peer::SnapshotHeader;
+use holdfast_proto::{Feature, peer::SnapshotHeader};
 use parking_lot::Mutex;
 
 use super::SnapshotError;
 use crate::{
     runtime::task,
-    state::{InstallMode, State, record::DISCARDS_SINCE_LEVEL},
+    state::{InstallMode, State},
     storage::{
         Stores,
         copies::{self, HolderCount, KeptCopies},
@@ -103,7 +103,7 @@ impl SnapshotRoom {
             } else {
                 InstallMode::Newer
             },
-            allows_discard: header.feature_level >= DISCARDS_SINCE_LEVEL,
+            allows_discard: Feature::DiscardedStates.is_in(header.feature_level),
         };
         let (mut attempts, mut shortages) = (0, 0);
         loop {

@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use holdfast_proto::peer::{AppliedRecord, LogId, SnapshotFile};
+use holdfast_proto::{
+    Feature,
+    peer::{AppliedRecord, LogId, SnapshotFile},
+};
 
 use super::*;
 use crate::{
@@ -93,7 +96,7 @@ fn snapshot(size_bytes: u64) -> SnapshotHeader {
             index: APPLIED_INDEX + 1,
         }),
         files: vec![file],
-        feature_level: DISCARDS_SINCE_LEVEL,
+        feature_level: Feature::DiscardedStates.level(),
         ..Default::default()
     }
 }
@@ -111,7 +114,7 @@ async fn node_gives_up_the_least_that_makes_the_snapshot_fit() {
     ];
     // Each deletion of an epoch waits, so the cases run at the same time.
     let checks = cases.map(|(mib, given_up)| async move {
-        let volume = Volume::new(record::FEATURE_LEVEL);
+        let volume = Volume::new(Feature::LATEST_LEVEL);
         volume.reserve(snapshot(mib * MIB - 1000)).await.unwrap();
         assert_eq!(volume.given_up(), given_up, "{mib} MiB");
     });
@@ -120,7 +123,7 @@ async fn node_gives_up_the_least_that_makes_the_snapshot_fit() {
 
 #[tokio::test]
 async fn epoch_stays_if_space_is_freed_late() {
-    let volume = Volume::new(record::FEATURE_LEVEL);
+    let volume = Volume::new(Feature::LATEST_LEVEL);
     let free_late = async {
         volume.room.space.other_holders.requested().await;
         tokio::time::sleep(RETRY_PAUSE * 2).await;
@@ -135,7 +138,7 @@ async fn epoch_stays_if_space_is_freed_late() {
 async fn epoch_stays_while_it_may_be_the_only_other_copy() {
     let cases: [(usize, bool); 2] = [(1, false), (0, true)];
     let checks = cases.map(|(members, is_next)| async move {
-        let volume = Volume::new(record::FEATURE_LEVEL);
+        let volume = Volume::new(Feature::LATEST_LEVEL);
         let holders = &volume.room.space.other_holders;
         holders.set(Some(HolderCount { members, is_next }));
         let refused = volume.reserve(snapshot(9 * MIB)).await;
@@ -150,7 +153,7 @@ async fn epoch_stays_while_it_may_be_the_only_other_copy() {
 
 #[tokio::test]
 async fn next_member_gives_up_its_epoch_to_copy_a_sole_holder() {
-    let volume = Volume::new(record::FEATURE_LEVEL);
+    let volume = Volume::new(Feature::LATEST_LEVEL);
     volume.room.space.other_holders.set(Some(HolderCount {
         members: 1,
         is_next: true,
@@ -161,7 +164,7 @@ async fn next_member_gives_up_its_epoch_to_copy_a_sole_holder() {
 
 #[tokio::test]
 async fn nothing_is_given_up_for_a_snapshot_that_cannot_fit() {
-    let volume = Volume::new(record::FEATURE_LEVEL);
+    let volume = Volume::new(Feature::LATEST_LEVEL);
     let mut overflowing = snapshot(u64::MAX);
     overflowing.files.extend(snapshot(2).files);
     for header in [snapshot(23 * MIB), snapshot(u64::MAX / 2), overflowing] {
@@ -184,9 +187,9 @@ async fn state_stays_if_the_snapshot_cannot_replace_it_or_a_rollback_would_misre
     });
     repair.repair = true;
     let mut during_upgrade = needs_state();
-    during_upgrade.feature_level = DISCARDS_SINCE_LEVEL - 1;
+    during_upgrade.feature_level = Feature::DiscardedStates.level() - 1;
     for header in [older, repair, during_upgrade] {
-        let volume = Volume::new(DISCARDS_SINCE_LEVEL - 1);
+        let volume = Volume::new(Feature::DiscardedStates.level() - 1);
         assert!(volume.reserve(header).await.is_err());
         assert!(volume.given_up().is_empty());
     }
@@ -195,7 +198,7 @@ async fn state_stays_if_the_snapshot_cannot_replace_it_or_a_rollback_would_misre
 #[tokio::test]
 async fn replica_that_missed_the_new_level_discards_and_records_it() {
     let stores = Stores::memory();
-    let state = state_at(&stores, DISCARDS_SINCE_LEVEL - 1);
+    let state = state_at(&stores, Feature::DiscardedStates.level() - 1);
     let space = Arc::new(DiskSpace::open(None, MIB).unwrap());
     let room = SnapshotRoom::new(stores.clone(), space);
     room.reserve(&state, &snapshot(2 * MIB)).await.unwrap();
@@ -205,13 +208,13 @@ async fn replica_that_missed_the_new_level_discards_and_records_it() {
     assert_eq!(reopened.applied().index, APPLIED_INDEX);
     assert_eq!(
         reopened.applied_record().feature_level,
-        DISCARDS_SINCE_LEVEL
+        Feature::DiscardedStates.level()
     );
 }
 
 #[tokio::test]
 async fn snapshot_waits_for_the_space_of_another() {
-    let volume = Volume::new(record::FEATURE_LEVEL);
+    let volume = Volume::new(Feature::LATEST_LEVEL);
     let first = volume.reserve(snapshot(MIB * 3 / 4)).await.unwrap();
     let second = tokio::time::timeout(RETRY_PAUSE * 3, volume.reserve(snapshot(MIB / 2)));
     assert!(second.await.is_err(), "both were admitted");
@@ -223,7 +226,7 @@ async fn snapshot_waits_for_the_space_of_another() {
 #[tokio::test]
 async fn memory_engine_holds_two_copies_only_within_its_quota() {
     let stores = Stores::memory();
-    let state = state_at(&stores, record::FEATURE_LEVEL);
+    let state = state_at(&stores, Feature::LATEST_LEVEL);
     let space = Arc::new(DiskSpace::open(None, 6 * MIB).unwrap());
     space.set_used(4 * MIB);
     let room = SnapshotRoom::new(stores, space);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, Revision, Scope,
+    Feature, Key, Revision, Scope,
     limits::TOMBSTONE_KEPT,
     peer::{
         AppliedRecord, BarrierRecord, Done, EntryRecord, Fenced, LeaseRecord, LogId, Membership,
@@ -32,10 +32,7 @@ use crate::{
         leases::{ChangedLeases, Leases},
         memory::{Entry, Lookup, Memory},
         read::{joined, read_row, with_value_row},
-        record::{
-            self, BadRecord, DueKind, EARLY_EXPIRY_ROWS_SINCE_LEVEL, FORMAT,
-            INLINE_VALUES_SINCE_LEVEL,
-        },
+        record::{self, BadRecord, DueKind, FORMAT},
         removals::Removals,
         txn::{
             TxnCost,
@@ -491,7 +488,8 @@ impl ApplyBatch<'_> {
         record: &EntryRecord,
         value: &[u8],
     ) -> Entry {
-        if self.applied.feature_level < INLINE_VALUES_SINCE_LEVEL || !record::fits_inline(record) {
+        if !Feature::InlineValues.is_in(self.applied.feature_level) || !record::fits_inline(record)
+        {
             let entry = Entry::split(key, record, Some(value));
             self.effects.put_split(key, &entry);
             return entry;
@@ -518,13 +516,13 @@ impl ApplyBatch<'_> {
 
     /// Returns the `swept_at_ms` of a record whose key has its expiry row at `old`.
     fn swept_at(&self, old: Option<Millis>, new: &EntryRecord) -> Millis {
-        match self.applied.feature_level {
-            0..4 => 0,
-            4..EARLY_EXPIRY_ROWS_SINCE_LEVEL => record::swept_at(old, new),
-            _ => old
-                .filter(|&at| record::keeps_early_row(at, new, self.applied.log_time_ms))
-                .unwrap_or_else(|| record::swept_at(old, new)),
+        let level = self.applied.feature_level;
+        if !Feature::SweepTimes.is_in(level) {
+            return 0;
         }
+        old.filter(|_| Feature::EarlyExpiryRows.is_in(level))
+            .filter(|&at| record::keeps_early_row(at, new, self.applied.log_time_ms))
+            .unwrap_or_else(|| record::swept_at(old, new))
     }
 
     /// Removes an entry. A replica that has applied `absent_from` no longer serves it.
@@ -621,7 +619,7 @@ impl ApplyBatch<'_> {
     /// Replaces a fence with a shard-wide one at `revision`. Older fetches may still be in flight:
     /// the fence may have been removed early, or log time may have jumped forward.
     pub(crate) fn raise_shard_fence(&mut self, revision: Revision) {
-        if self.applied.feature_level >= 2 {
+        if Feature::Revalidation.is_in(self.applied.feature_level) {
             let applied = &mut self.applied;
             applied.unfenced_revision = applied.unfenced_revision.max(revision);
         }

@@ -2,7 +2,9 @@
 
 use std::io;
 
-use crate::state::record::{BadRecord, FEATURE_LEVEL, FORMAT};
+use holdfast_proto::Feature;
+
+use crate::state::record::{BadRecord, FORMAT};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
@@ -17,7 +19,8 @@ pub enum ApplyError {
     #[error("log entry {index} is damaged: {reason}")]
     Damaged { index: u64, reason: String },
     #[error(
-        "the cluster's feature level is {level}, but this version supports up to {FEATURE_LEVEL}; upgrade this node"
+        "the cluster's feature level is {level}, but this version supports up to {}; upgrade this node",
+        Feature::LATEST_LEVEL
     )]
     FeatureLevel { level: u32 },
     #[error("cannot read the state: {0}")]

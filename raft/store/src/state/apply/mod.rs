@@ -22,7 +22,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, Revision, Scope, content_hash,
+    Feature, Key, Revision, Scope, content_hash,
     limits::TOMBSTONE_KEPT,
     peer::{
         self, AppliedRecord, Command, CommitFetch, Conflict, EntryRecord, ExtendStaleIfError,
@@ -48,10 +48,7 @@ use super::{
     barriers::{self, BarrierStamp},
     feed::{ChangeKind, KeyChange},
     hash,
-    record::{
-        FEATURE_LEVEL, FORMAT, IDLE_TICKS_SINCE_LEVEL, RETIRES_TOMBSTONES_SINCE_LEVEL,
-        needs_refiling,
-    },
+    record::{FORMAT, needs_refiling},
     txn::records::{at, may_set, may_touch},
     write::Writer,
 };
@@ -147,7 +144,7 @@ impl State {
             // Log time is 0 before a shard's first stamp.
             let starts_period = period != previous
                 && previous != 0
-                && batch.applied.feature_level >= IDLE_TICKS_SINCE_LEVEL;
+                && Feature::IdleTicks.is_in(batch.applied.feature_level);
             if starts_period || log_id.index.is_multiple_of(HASH_EVERY) {
                 hashes.push(StateHash {
                     index: log_id.index,
@@ -340,7 +337,8 @@ impl ApplyBatch<'_> {
             return Ok(self.conflict(live_version));
         }
         // Older members ignore `keep_ttl`, so it takes effect only once none is left.
-        let kept = live.filter(|_| set.keep_ttl && self.applied.feature_level >= 8);
+        let kept =
+            live.filter(|_| set.keep_ttl && Feature::KeepTtl.is_in(self.applied.feature_level));
         let record = Some(self.next_stamp().set(set, kept));
         self.write_alone(
             &key,
@@ -662,7 +660,7 @@ impl ApplyBatch<'_> {
                 if now >= tombstone.expires_at_ms {
                     self.remove_tombstone(&key, &tombstone);
                     self.raise_shard_fence(tombstone.revision);
-                } else if self.applied.feature_level >= RETIRES_TOMBSTONES_SINCE_LEVEL {
+                } else if Feature::EarlyTombstoneRetirement.is_in(self.applied.feature_level) {
                     // This fence can be recent, so it spares the keys that have an entry.
                     self.remove_tombstone(&key, &tombstone);
                     let fence = &mut self.applied.absent_fence_revision;
@@ -760,7 +758,7 @@ impl ApplyBatch<'_> {
     }
 
     fn raise_feature_level(&mut self, level: u32) -> Result<Outcome, ApplyError> {
-        if level > FEATURE_LEVEL {
+        if level > Feature::LATEST_LEVEL {
             return Err(ApplyError::FeatureLevel { level });
         }
         self.set_feature_level(level);

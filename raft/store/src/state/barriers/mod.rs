@@ -33,7 +33,7 @@ use std::{
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use holdfast_proto::{
-    Revision, Scope, database,
+    Feature, Revision, Scope, database,
     limits::{PREFIX_BARRIERS_MAX, TAG_BARRIERS_MAX, TOMBSTONE_KEPT},
     peer::{AppliedRecord, BarrierRecord, EntryRecord, Invalidation},
     timeline::{FOREVER, Millis, Timeline, after},
@@ -44,12 +44,6 @@ use crate::storage::{Family, StateStore};
 
 /// The maximum number of earlier Invalidates kept per scope.
 pub(super) const EARLIER_MAX: usize = 8;
-/// The first feature level at which prefixes have the limit of tags.
-const MORE_PREFIXES_SINCE_LEVEL: u32 = 9;
-/// The first feature level at which a settled barrier can be retired at any age.
-const RETIRES_EARLY_SINCE_LEVEL: u32 = 9;
-/// The first feature level at which databases are isolated.
-const DATABASES_SINCE_LEVEL: u32 = 10;
 /// The memory of one barrier, excluding its prefix or tag.
 const BARRIER_BYTES: usize = 160;
 
@@ -124,7 +118,9 @@ impl BarrierCount {
 pub(super) fn count_max(scope: &Scope, feature_level: u32) -> usize {
     match scope {
         Scope::All => 1,
-        Scope::Prefix(_) if feature_level < MORE_PREFIXES_SINCE_LEVEL => PREFIX_BARRIERS_MAX,
+        Scope::Prefix(_) if !Feature::MorePrefixBarriers.is_in(feature_level) => {
+            PREFIX_BARRIERS_MAX
+        }
         Scope::Prefix(_) | Scope::Tag(_) => TAG_BARRIERS_MAX,
     }
 }
@@ -161,7 +157,7 @@ impl Barriers {
     /// Takes effect at once, so that every replica switches at the same command.
     pub(super) fn set_feature_level(&self, level: u32) {
         self.has_databases
-            .store(level >= DATABASES_SINCE_LEVEL, Ordering::SeqCst);
+            .store(Feature::Databases.is_in(level), Ordering::SeqCst);
     }
 
     /// Returns whether only reserved prefixes cover `key`.
@@ -375,7 +371,7 @@ pub(super) fn old_at_ms(barrier: &BarrierRecord) -> Millis {
 pub(super) fn may_retire(barrier: &BarrierRecord, applied: &AppliedRecord) -> bool {
     let is_settled = revision(barrier) <= applied.settled_revision;
     applied.log_time_ms >= old_at_ms(barrier)
-        || (is_settled && applied.feature_level >= RETIRES_EARLY_SINCE_LEVEL)
+        || (is_settled && Feature::EarlyBarrierRetirement.is_in(applied.feature_level))
 }
 
 /// The combined effect of barriers on one entry, independent of the order they are added in.

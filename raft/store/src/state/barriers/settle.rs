@@ -5,13 +5,13 @@ use std::{io, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Revision, Scope,
+    Feature, Revision, Scope,
     limits::TOMBSTONE_KEPT,
     peer::{EntryRecord, IndexTags, TagIndexRecord},
     timeline::{self, FOREVER, Millis},
 };
 
-use super::{RETIRES_EARLY_SINCE_LEVEL, revision, size_bytes};
+use super::{revision, size_bytes};
 use crate::{
     state::{
         Generation, OldBarrier, State,
@@ -133,7 +133,7 @@ impl State {
 
     /// Returns the size of the barriers that should be retired early.
     pub fn excess_barrier_bytes(&self) -> usize {
-        if self.applied_record().feature_level < RETIRES_EARLY_SINCE_LEVEL {
+        if !Feature::EarlyBarrierRetirement.is_in(self.applied_record().feature_level) {
             return 0;
         }
         let memory_bytes = self.memory_bytes_max.load(Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! Tests of eviction's fences and of usage accounting.
 
 use holdfast_proto::{
-    Key,
+    Feature, Key,
     limits::CLIENT_IDLE,
     peer::{self, command::Op, outcome},
     v1::RequestId,
@@ -10,7 +10,6 @@ use holdfast_proto::{
 use super::{applied, empty};
 use crate::state::{
     Committed, CommittedPayload,
-    record::RETIRES_TOMBSTONES_SINCE_LEVEL,
     usage::{Quotas, RowKind, entry_bytes, row_bytes},
 };
 
@@ -74,7 +73,7 @@ fn retire(key: &'static str, changed: u64) -> Op {
 
 #[tokio::test]
 async fn retired_tombstone_still_fences_and_spares_stored_keys() {
-    let since = RETIRES_TOMBSTONES_SINCE_LEVEL;
+    let since = Feature::EarlyTombstoneRetirement.level();
     for level in [since - 1, since] {
         let (state, key) = (empty(), Key::new("k").unwrap());
         let apply = |op| applied(&state, 1, 1_000, op).unwrap();

@@ -16,7 +16,7 @@ mod txn;
 
 use std::{path::Path, time::Duration};
 
-use holdfast_proto::peer;
+use holdfast_proto::{Feature, peer};
 use tokio::time::timeout;
 
 use super::*;
@@ -117,7 +117,7 @@ async fn a_state_above_the_feature_levels_of_this_version_is_not_opened() {
     let stores = Stores::memory();
     let store = stores.open_state(0).unwrap();
     let newer = AppliedRecord {
-        feature_level: record::FEATURE_LEVEL + 1,
+        feature_level: Feature::LATEST_LEVEL + 1,
         ..Default::default()
     };
     let mut batch = crate::storage::StateBatch::default();

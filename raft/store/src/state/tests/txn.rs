@@ -1,7 +1,7 @@
 //! Tests of transactions in the state machine.
 
 use holdfast_proto::{
-    Key, Scope, content_hash,
+    Feature, Key, Scope, content_hash,
     peer::{
         TxnError, TxnOp, TxnOutcome, command::Op, outcome, txn_modify::Change as Modify, txn_op,
     },
@@ -472,8 +472,8 @@ async fn outcomes_do_not_depend_on_batches_memory_or_restarts() {
 #[test]
 fn hashes_are_guarded_only_from_their_feature_level() {
     for (level, error) in [
-        (redis_hash::SINCE_LEVEL - 1, TxnError::Unspecified),
-        (redis_hash::SINCE_LEVEL, TxnError::WrongType),
+        (Feature::RedisHashes.level() - 1, TxnError::Unspecified),
+        (Feature::RedisHashes.level(), TxnError::WrongType),
     ] {
         let state = empty();
         let raise = Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level });
@@ -505,7 +505,7 @@ fn hashes_are_guarded_only_from_their_feature_level() {
 #[test]
 fn failed_hash_edits_count_against_the_limit_on_work() {
     let state = empty();
-    let level = redis_hash::SINCE_LEVEL;
+    let level = Feature::RedisHashes.level();
     let raise = Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level });
     applied(&state, 1, NOW, raise);
     let large = redis_hash::encode([(&b"a"[..], &vec![b'x'; MIB][..])]);

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Revision, content_hash,
+    Feature, Revision, content_hash,
     limits::{TXN_BYTES_MAX, VALUE_BYTES_MAX},
     peer::{
         EntryRecord, HashAction, HashEdit, Set, TxnCopy, TxnError, TxnGet, TxnModify, TxnOp,
@@ -23,7 +23,6 @@ use super::{
     numbers::{DECIMAL_BYTES_MAX, Decimal, INTEGER_BYTES_MAX, parse_integer},
     records::{self, Stamp},
 };
-use crate::state::record::FEATURE_LEVEL;
 
 /// An upper bound on the encoded size of a result, without the contents of its entry and value.
 const RESULT_BYTES: u64 = 32;
@@ -111,7 +110,12 @@ impl Overlay {
             result_bytes: u64::MAX,
             ..TxnCost::MAX
         };
-        Self::with_limits(Stamp { revision, now }, FEATURE_LEVEL, cost_max, u64::MAX)
+        Self::with_limits(
+            Stamp { revision, now },
+            Feature::LATEST_LEVEL,
+            cost_max,
+            u64::MAX,
+        )
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
@@ -546,7 +550,7 @@ impl Overlay {
 
     fn is_hash(&self, key: &[u8]) -> bool {
         let is_hash = |live: &EntryRecord| live.content_type == redis_hash::CONTENT_TYPE;
-        self.feature_level >= redis_hash::SINCE_LEVEL && self.live(key).is_some_and(is_hash)
+        Feature::RedisHashes.is_in(self.feature_level) && self.live(key).is_some_and(is_hash)
     }
 
     fn is_modified(&self, key: &[u8]) -> bool {

@@ -3,13 +3,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use holdfast_proto::Feature;
 use tokio::sync::Notify;
 
 use super::{ENTRY_OVERHEAD_BYTES, unsigned};
-use crate::{
-    state::{State, record::RETIRES_TOMBSTONES_SINCE_LEVEL},
-    storage::Family,
-};
+use crate::{state::State, storage::Family};
 
 /// A kind of row whose size follows from its key.
 #[derive(Debug, Clone, Copy)]
@@ -105,7 +103,7 @@ impl State {
 
     /// Returns true if all members support removing tombstones before they expire.
     pub fn can_retire_tombstones(&self) -> bool {
-        self.applied_record().feature_level >= RETIRES_TOMBSTONES_SINCE_LEVEL
+        Feature::EarlyTombstoneRetirement.is_in(self.applied_record().feature_level)
     }
 
     pub fn allowance(&self) -> u64 {
