@@ -507,6 +507,7 @@ impl Replicas {
         }
         self.log.claim(&cluster.cluster_id, cluster.node_id).await?;
         self.log.measure().await?;
+        let formation = record.accepted.as_ref().filter(|_| cluster.founder);
         let parts = ReplicaParts {
             shard: 0,
             clock: self.local.clock().clone(),
@@ -522,8 +523,8 @@ impl Replicas {
             log_kept: self.local.options().log_kept,
             must_catch_up: !cluster.founder && !cluster.caught_up,
             is_arriving: false,
+            founding_level: formation.map_or(0, |it| self.bootstrap.founding_level(it)),
         };
-        let formation = record.accepted.as_ref().filter(|_| cluster.founder);
         let slot_rule = cluster.slot_rule();
         let table = SlotTable::new(cluster.shards, slot_rule);
         let joined_with = cluster.roster.as_ref().and_then(|it| it.placement.as_ref());

@@ -14,7 +14,13 @@
 pub(crate) mod discovery;
 mod rules;
 
-use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use holdfast_proto::{
     Feature, SlotRule,
@@ -51,6 +57,8 @@ pub(crate) struct Bootstrap {
     /// Incarnations of the empty nodes with this node's settings that responded in the last round,
     /// including this one.
     sees: Mutex<BTreeSet<u64>>,
+    /// The feature level that each discovered node supports, by incarnation.
+    levels: Mutex<BTreeMap<u64, u32>>,
     /// The address of a formed cluster to which an operator's `AddMember` invited this node.
     invited_by: Mutex<Option<String>>,
     /// The error from one address that did not respond in the last round.
@@ -66,6 +74,7 @@ impl Bootstrap {
             started: local.clock().monotonic(),
             local,
             sees: Mutex::default(),
+            levels: Mutex::default(),
             invited_by: Mutex::default(),
             silent: Mutex::default(),
             last_logged: Mutex::default(),
@@ -85,6 +94,14 @@ impl Bootstrap {
         }
     }
 
+    /// Returns the highest feature level that all founders support, or 0 unless this process has met
+    /// them all. The shards of a new cluster start at that level.
+    pub(crate) fn founding_level(&self, formation: &Formation) -> u32 {
+        let (founders, levels) = (formation.members.iter(), self.levels.lock());
+        let level_of = |founder: &Member| levels.get(&founder.incarnation).copied();
+        founders.map(level_of).min().flatten().unwrap_or(0)
+    }
+
     async fn discover(&self) -> Vec<DiscoveredNode> {
         let invited = self.invited_by.lock().clone();
         let names = self.local.options().discover.iter().cloned().chain(invited);
@@ -94,6 +111,11 @@ impl Bootstrap {
         }
         let (mut met, silent) = discovery::all(&self.local, names).await;
         *self.silent.lock() = silent;
+        let own = (self.local.identity().incarnation(), Feature::LATEST_LEVEL);
+        let levels = met
+            .iter()
+            .map(|it| (it.incarnation(), it.hello.feature_level));
+        self.levels.lock().extend(levels.chain([own]));
         match succession::successor(&self.local) {
             // `sees` stays empty, so no proposal can include this node.
             Some(successor) => met.retain(|met| met.hello.cluster_id == successor.cluster_id),

@@ -53,7 +53,7 @@ pub(super) enum BootstrapStep {
 }
 
 impl DiscoveredNode {
-    fn incarnation(&self) -> u64 {
+    pub(super) fn incarnation(&self) -> u64 {
         self.member().map_or(0, |member| member.incarnation)
     }
 

@@ -1,6 +1,7 @@
 //! Holds back a starting node's readiness while the cluster has a leader that has not reached it,
 //! for example because DNS still returns the node's previous address. Its writes would fail although
-//! those of every other node succeed.
+//! those of every other node succeed. A founder also waits for its founders' common feature level,
+//! so that the first values get every feature.
 //!
 //! Reads must survive a lost quorum, so the gate also opens if no reachable peer reports a leader.
 //! It never closes again.
@@ -31,6 +32,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const REPORT_VALID_FOR: Duration = Duration::from_secs(2);
 /// How long to wait for an election if a quorum of other voters responds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait for a new cluster's first commits, whoever responds. It has no data to serve yet.
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct StartupGate {
@@ -47,6 +50,9 @@ impl NodeMaintenance {
         }
         if !has_routes(opened) {
             return Some("asking the other members for their shards".to_owned());
+        }
+        if is_founding(opened) {
+            return Some("waiting for the new cluster's first election".to_owned());
         }
         if opened
             .routes
@@ -73,6 +79,7 @@ impl NodeMaintenance {
         let mut every = every(POLL_EVERY);
         let clock = self.local.clock();
         let election = clock.deadline(ELECTION_TIMEOUT);
+        let founding = clock.deadline(FOUNDING_TIMEOUT);
         let mut reported: Option<Deadline> = None;
         // A node that has suspended peer traffic cannot hear from a leader, but serves reads.
         while self.why_awaiting_leader().is_some() && !opened.peers.is_closed() {
@@ -84,7 +91,8 @@ impl NodeMaintenance {
                 gate.is_leader_reported.store(true, Ordering::Relaxed);
             }
             let has_leader = reported.as_ref().is_some_and(|until| !until.has_passed());
-            let is_electing = has_quorum(opened, &reports) && !election.has_passed();
+            let is_electing = (has_quorum(opened, &reports) && !election.has_passed())
+                || (is_founding(opened) && !founding.has_passed());
             if !has_leader && !is_electing && has_routes(opened) {
                 break;
             }
@@ -92,6 +100,13 @@ impl NodeMaintenance {
         }
         self.startup.is_open.store(true, Ordering::Relaxed);
     }
+}
+
+/// Returns true while a shard of a cluster that this process founded is below its first feature level.
+fn is_founding(opened: &OpenReplicas) -> bool {
+    let serving = opened.routes.serving();
+    let mut levels = serving.iter().map(|replica| replica.feature_level());
+    levels.any(|level| level < opened.parts.founding_level)
 }
 
 /// Returns true once this node knows where to send requests for the shards that it does not hold.

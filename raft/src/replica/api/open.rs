@@ -62,7 +62,7 @@ impl Replica {
         let cut_off = wiring.leadership.outage.cut_off_signal();
         let forwarder = Forwarder::start(&wiring.tasks, to_leader, &cut_off);
         let read_rounds = ReadRounds::start(&wiring.tasks, wiring.proof.clone());
-        let watcher = LeaderWatcher::new(&wiring, &read_rounds);
+        let watcher = LeaderWatcher::new(&wiring, &read_rounds, &proposer);
         let background = ReplicaTasks::start(&wiring, watcher, &quotas, &proposer);
         Self {
             snapshots: IncomingSnapshots::new(&wiring, &background.purger),

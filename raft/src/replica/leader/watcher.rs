@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use holdfast_proto::peer::{RaiseFeatureLevel, command::Op};
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::Notify;
 
@@ -22,7 +23,7 @@ use crate::{
         quorum::Quorum,
         read_index::{ReadRounds, leader_proof::LeaderProof},
     },
-    replica::{Wiring, service::ServiceState},
+    replica::{Wiring, admission::LocalProposer, service::ServiceState},
     runtime::{clock::millis, events::Events},
     state::State,
 };
@@ -34,6 +35,8 @@ pub(crate) struct LeaderWatcher {
     service: Arc<ServiceState>,
     proof: Arc<LeaderProof>,
     read_rounds: ReadRounds,
+    proposer: Arc<LocalProposer>,
+    founding_level: u32,
     events: Arc<dyn Events>,
     wakeup: Notify,
     /// The monotonic time at which the replica's rest ends.
@@ -41,13 +44,19 @@ pub(crate) struct LeaderWatcher {
 }
 
 impl LeaderWatcher {
-    pub(crate) fn new(wiring: &Wiring, read_rounds: &ReadRounds) -> Self {
+    pub(crate) fn new(
+        wiring: &Wiring,
+        read_rounds: &ReadRounds,
+        proposer: &Arc<LocalProposer>,
+    ) -> Self {
         Self {
             leadership: wiring.leadership.clone(),
             state: wiring.state.clone(),
             service: wiring.service.clone(),
             proof: wiring.proof.clone(),
             read_rounds: read_rounds.clone(),
+            proposer: proposer.clone(),
+            founding_level: wiring.parts.founding_level,
             events: wiring.parts.events.clone(),
             wakeup: Notify::new(),
             rests_until_ms: AtomicU64::new(0),
@@ -174,11 +183,23 @@ impl LeaderWatcher {
             let Ok(index) = self.proof.prove(|acks| acks.is_quorum(None)).await else {
                 return;
             };
-            if !self.applies_within_round(index).await {
+            if !self.applies_within_round(index).await || !self.reach_founding_level().await {
                 return;
             }
         }
         self.leadership.leads.send_replace(term);
+    }
+
+    /// Raises a new shard to its founders' level, and returns whether it is there. This precedes `leads`,
+    /// so that no fetch begins at a lower level.
+    async fn reach_founding_level(&self) -> bool {
+        let level = self.founding_level;
+        if self.state.applied_record().feature_level >= level {
+            return true;
+        }
+        let raise = Op::RaiseFeatureLevel(RaiseFeatureLevel { level });
+        let raised = self.proposer.propose_own(raise, self.proof.round_timeout());
+        raised.await.is_ok()
     }
 
     async fn applies_within_round(&self, index: u64) -> bool {

@@ -3,8 +3,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use holdfast_proto::v1::{
-    StatusRequest, StatusResponse, cluster_service_client::ClusterServiceClient,
+use holdfast_proto::{
+    Feature,
+    v1::{StatusRequest, StatusResponse, cluster_service_client::ClusterServiceClient},
 };
 use holdfast_tests::{
     cluster::{Cluster, Setup, http_get},
@@ -427,5 +428,25 @@ async fn wiped_node_cannot_reuse_a_member_name() -> anyhow::Result<()> {
         .consistency(holdfast_client::Consistency::Linearizable)
         .await?;
     assert_eq!(answer.answer.value.as_deref(), Some(b"v".as_slice()));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_cluster_is_ready_only_at_its_feature_level() -> anyhow::Result<()> {
+    const SHARDS: u32 = 4;
+    for nodes in [1, 3] {
+        let mut cluster = in_process()
+            .nodes(nodes, nodes)
+            .shards(SHARDS)
+            .configure()?;
+        cluster.start_together(&Vec::from_iter(0..nodes)).await?;
+        let levels_when_ready = (0..nodes).map(async |node| {
+            cluster.ready(node).await?;
+            cluster.metric(node, "holdfast_feature_level", &[]).await
+        });
+        let sums = futures::future::try_join_all(levels_when_ready).await?;
+        assert_eq!(sums, vec![f64::from(SHARDS * Feature::LATEST_LEVEL); nodes]);
+        cluster.stop().await?;
+    }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! A node bootstraps at most one cluster, whatever its scripted peers respond.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context, ensure};
 use futures::StreamExt as _;
@@ -42,8 +42,11 @@ struct MockPeerState {
     /// Beside itself; whoever says hello, if there are none.
     sees: Vec<u64>,
     accepts: bool,
+    expect: u32,
+    feature_level: u32,
     /// Who said hello.
     caller: Option<Member>,
+    callers: BTreeSet<u64>,
     hellos: usize,
     proposals: Vec<Formation>,
     joins: usize,
@@ -67,8 +70,9 @@ impl MembershipService for MockPeerService {
         let caller = request.into_inner().self_.unwrap_or_default();
         let mut mock = self.0.lock();
         mock.hellos += 1;
+        mock.callers.insert(caller.incarnation);
         let others = if mock.sees.is_empty() {
-            vec![caller.incarnation]
+            mock.callers.iter().copied().collect()
         } else {
             mock.sees.clone()
         };
@@ -77,7 +81,8 @@ impl MembershipService for MockPeerService {
             self_: Some(mock.member()),
             state: mock.state.into(),
             cluster_id: mock.cluster_id.clone(),
-            expect: 2,
+            expect: mock.expect,
+            feature_level: mock.feature_level,
             sees: [others, vec![mock.incarnation]].concat(),
             formation: mock.formation.clone(),
             ..Default::default()
@@ -136,6 +141,7 @@ impl MockPeer {
         let mock = Arc::new(Mutex::new(MockPeerState {
             incarnation,
             address: address.to_string(),
+            expect: 2,
             state,
             ..Default::default()
         }));
@@ -423,4 +429,28 @@ async fn no_proposal_to_disagreeing_or_committed_peers() -> anyhow::Result<()> {
     assert_eq!(cluster_id(&cluster).await?, "");
     // A round of forming takes no longer than this, whatever its peers do.
     tokio::time::timeout(Duration::from_secs(10), cluster.stop()).await?
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn older_founder_limits_the_first_feature_level() -> anyhow::Result<()> {
+    const OLDER_LEVEL: u32 = 7;
+    let older = MockPeer::start(GREATEST).await?;
+    older.update(|mock| (mock.expect, mock.feature_level, mock.accepts) = (3, OLDER_LEVEL, true));
+    let mut cluster = in_process().nodes(2, 3).configure()?;
+    for node in 0..cluster.len() {
+        let config = std::fs::read_to_string(cluster.config_file(node))?;
+        let with_older = format!("discover: [\"{}\", ", older.address);
+        std::fs::write(
+            cluster.config_file(node),
+            config.replace("discover: [", &with_older),
+        )?;
+    }
+    cluster.start_together(&[0, 1]).await?;
+    for node in 0..cluster.len() {
+        cluster.ready(node).await?;
+        let level = cluster.metric(node, "holdfast_feature_level", &[]).await?;
+        assert_eq!(level, f64::from(OLDER_LEVEL));
+        cluster.client(node).set("key", "value").await?;
+    }
+    cluster.stop().await
 }
