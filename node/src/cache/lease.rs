@@ -168,7 +168,7 @@ impl Leases {
             Err(error) => return Err(self.router.with_leader_hint(replica, error.into())),
         };
         let revisions = self.tokens.shard_revisions();
-        let read_position = replica.standing();
+        let read_position = replica.read_position();
         let (answer, lease) = self.answer_leased(request, replica, deadline).await?;
         let (read, options) = (read_position.showing(answer.version), &request.options);
         // The disk has a write a moment before memory does.

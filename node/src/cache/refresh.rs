@@ -208,7 +208,7 @@ impl ManualRefresh {
                 .wait_for_local_read(replica, &options, deadline)
                 .await?;
         }
-        let positions = replicas.iter().map(|it| (&**it, it.standing()));
+        let positions = replicas.iter().map(|it| (&**it, it.read_position()));
         let positions: Vec<_> = positions.collect();
         let count = match target {
             Target::Key(key) => self.refresh_one(key, request.wait, deadline).await?,

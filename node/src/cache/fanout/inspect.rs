@@ -83,7 +83,7 @@ impl Inspector {
     ) -> Result<v1::InspectResponse, Error> {
         let key = checked_key(key)?;
         let revisions = self.tokens.shard_revisions();
-        let read_position = replica.standing();
+        let read_position = replica.read_position();
         let inspected = replica.inspect(&key).await;
         let Inspected {
             view,

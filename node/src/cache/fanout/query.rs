@@ -192,7 +192,7 @@ impl Fanout {
             }
             _ => gate.wait_for_local_read(replica, options, deadline).await?,
         };
-        let read_position = replica.standing();
+        let read_position = replica.read_position();
         let mut response = QueryShardResponse {
             is_stale: !is_current,
             now_ms: options.now(replica),

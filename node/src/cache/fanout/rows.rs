@@ -104,7 +104,7 @@ impl ShardRows {
                     rows: RowBuffer::new(from),
                     is_stale: !is_current?,
                     source: RowSource::Local {
-                        read_position: replica.standing(),
+                        read_position: replica.read_position(),
                         concurrent: ConcurrentWrites::after(replica.applied().revision),
                         replica: Arc::clone(&replica),
                     },

@@ -273,7 +273,7 @@ impl ReadPath {
                 return Err(error.clone());
             }
             let first = self.router.first();
-            local.extend(first.map(|first| (&**first, first.standing())));
+            local.extend(first.map(|first| (&**first, first.read_position())));
         }
         let (mut position, mut token) =
             self.router.position(&*self.router.require_peers()?, &local);
@@ -463,7 +463,7 @@ impl PendingKey {
 
 impl ShardRead {
     fn new(replica: Arc<Replica>) -> Self {
-        Self::at(replica.standing(), replica.now(), replica)
+        Self::at(replica.read_position(), replica.now(), replica)
     }
 
     fn at(read_position: ReadPosition, now: Millis, replica: Arc<Replica>) -> Self {

@@ -253,7 +253,7 @@ impl ReadPath {
             Ok(route) => {
                 shard.is_behind = matches!(route, ReadRoute::LocalStale);
                 if shard.local_keys == 0 {
-                    shard.read_position = shard.replica.standing();
+                    shard.read_position = shard.replica.read_position();
                 }
                 let next = |(index, key)| PendingKey {
                     index,

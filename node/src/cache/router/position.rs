@@ -81,7 +81,7 @@ impl Router {
             node_id: identity.node_id,
             region: self.options().region.clone(),
             role: local
-                .map_or(v1::Role::Unspecified, Replica::noted_role)
+                .map_or(v1::Role::Unspecified, Replica::cached_role)
                 .into(),
             revision: revision.unwrap_or(0),
             // Round up, so that the lag is never understated.

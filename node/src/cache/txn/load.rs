@@ -30,7 +30,7 @@ pub(in crate::cache) async fn load_entries(
     // Each shard has its own log time.
     let at_ms = load.at_ms.unwrap_or_else(|| replica.now());
     // Taken before the lookups, so that it never covers a change that they missed.
-    let (revision, sequence) = (replica.standing().revision, replica.txn_sequence());
+    let (revision, sequence) = (replica.read_position().revision, replica.txn_sequence());
     let bytes_max = usize::try_from(load.value_bytes_max).unwrap_or(usize::MAX);
     let views = replica.read_many(&keys, bytes_max).await;
     let is_undisturbed = sequence.is_multiple_of(2) && replica.txn_sequence() == sequence;

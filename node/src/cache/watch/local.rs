@@ -101,7 +101,7 @@ impl ShardWatch {
             changes: changes.map_err(|compacted| ResumeError::Compacted(compacted.oldest))?,
             first_state: cursor.in_first_state.then(first_state),
             keys_sent: usize::try_from(cursor.keys_sent).unwrap_or(usize::MAX),
-            read_position: replica.standing(),
+            read_position: replica.read_position(),
             replica: replica.clone(),
         })
     }
@@ -129,7 +129,7 @@ impl ShardWatch {
     /// Takes the position for the next message. Fails if the replica has no usable state.
     pub(super) fn begin_message(&mut self, router: &Router) -> Result<(), Error> {
         router.check_caught_up(&self.replica)?;
-        self.read_position = self.replica.standing();
+        self.read_position = self.replica.read_position();
         Ok(())
     }
 

@@ -361,7 +361,11 @@ impl WritePath {
         let (router, local) = (&self.router, route.local());
         let leader = router.client_address_of(route.leader());
         let position = match &local {
-            Some(replica) => router.position(peers, &[(replica, replica.standing())]).0,
+            Some(replica) => {
+                router
+                    .position(peers, &[(replica, replica.read_position())])
+                    .0
+            }
             // This node has no role in the shard, and no lag that could be known.
             None => v1::Replica {
                 replica_lag_ms: None,

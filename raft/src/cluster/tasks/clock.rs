@@ -24,7 +24,7 @@ impl NodeMaintenance {
             estimate.keep(clock, time);
             // The lag bounds the delay of the leader's time. A proof from before a jump of the wall clock
             // does not say whether that clock or the kept time is wrong.
-            let current_at = first.standing().current_at;
+            let current_at = first.read_position().current_at;
             let current_at = current_at.filter(|at| clock.unpaused().contains(at));
             let lag = current_at.map(|at| first.lag_since(at));
             let unsaved = lag.and_then(|lag| estimate.unsaved(clock, lag));

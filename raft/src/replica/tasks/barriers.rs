@@ -133,7 +133,8 @@ impl BarrierSettler {
     /// Returns true if a barrier may still cover an entry.
     fn has_unsettled_barriers(&self) -> bool {
         let applied = self.state.applied_record();
-        self.state.newest_barrier() > applied.settled_revision && applied.feature_level >= 3
+        self.state.newest_barrier() > applied.settled_revision
+            && Feature::Barriers.is_in(applied.feature_level)
     }
 
     /// Retires what is due, and returns the first time after `stamp` at which a barrier comes due.
