@@ -11,6 +11,7 @@ CARGO = .ci/cargo
 # The same features everywhere, or cargo would build the crates again.
 ALL = --locked --release --workspace --features holdfast-client/cli
 MEMORY = --locked --release --workspace --no-default-features --features holdfast-client/cli
+DEMO = --locked --profile demo --package holdfast-node --package holdfast-client --no-default-features --features holdfast-client/cli
 SHIPPING = --locked --profile shipping --workspace --features holdfast-client/cli
 BINARIES = --bin holdfast --bin holdfastd
 FORMAT_SIM = cargo fmt --manifest-path tests/sim/Cargo.toml --package holdfast-sim --package holdfast-fuzz
@@ -28,7 +29,7 @@ REDIS_CLIENTS = redis-py ioredis node-redis go-redis Jedis
 
 help:
 	@echo "make run             Run three nodes and a demo upstream in one process"
-	@echo "make demo            The same on the memory engine, which compiles no RocksDB"
+	@echo "make demo            The same on the memory engine and unoptimized, which compiles much sooner"
 	@echo "make install         Install holdfast and holdfastd into cargo's bin directory"
 	@echo "make dist            Build a tarball and a Debian package; PGO=1 optimizes the server with a profile"
 	@echo "make release         Also build the wheel, the sdist, the chart and their checksums"
@@ -71,8 +72,8 @@ run: deps
 
 demo:
 	@sh .ci/prepare demo
-	@HOLDFAST_ROCKSDB=none $(CARGO) build $(MEMORY) $(BINARIES)
-	@exec "$(TARGET)/release/holdfastd" dev --nodes 3
+	@HOLDFAST_ROCKSDB=none $(CARGO) build $(DEMO) $(BINARIES)
+	@exec "$(TARGET)/demo/holdfastd" dev --nodes 3
 
 shipping: deps
 	@$(CARGO) build $(SHIPPING) $(BINARIES)
