@@ -12,7 +12,9 @@ use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{
-    Machine, draw_millis,
+    Machine,
+    determinism::now,
+    draw_millis,
     stream::{Endpoint, Stream},
 };
 
@@ -40,6 +42,8 @@ pub(super) struct State {
 struct Link {
     latency: RangeInclusive<Duration>,
     is_blocked: bool,
+    /// When the link was last blocked, unblocked or reset.
+    changed_at: Option<Duration>,
 }
 
 impl Network {
@@ -62,12 +66,12 @@ impl Network {
 
     /// Holds all bytes in one direction, as TCP does by retransmitting. New connections hang.
     pub(crate) fn block(&self, from: usize, to: usize) {
-        self.0.lock().link(from, to).is_blocked = true;
+        self.0.lock().link(from, to).set_blocked(true);
     }
 
     pub(crate) fn unblock(&self, from: usize, to: usize) {
         let mut state = self.0.lock();
-        if !std::mem::take(&mut state.link(from, to).is_blocked) {
+        if !state.link(from, to).set_blocked(false) {
             return;
         }
         let ends = state.connections.values_mut().flatten();
@@ -80,8 +84,15 @@ impl Network {
         self.0.lock().connects(a, b)
     }
 
+    /// Returns when either direction of a link was last blocked, unblocked or reset.
+    pub(crate) fn changed_at(&self, a: usize, b: usize) -> Option<Duration> {
+        let mut state = self.0.lock();
+        state.link(a, b).changed_at.max(state.link(b, a).changed_at)
+    }
+
     /// Resets all connections between two machines, and returns their number.
     pub(crate) fn reset(&self, a: usize, b: usize) -> usize {
+        self.0.lock().link(a, b).changed_at = Some(now());
         let mut count = 0;
         for ends in self.0.lock().connections.values_mut() {
             if [[a, b], [b, a]].contains(&[ends[0].machine, ends[1].machine]) {
@@ -133,6 +144,17 @@ impl Network {
     }
 }
 
+impl Link {
+    /// Returns true if that is a change.
+    fn set_blocked(&mut self, is_blocked: bool) -> bool {
+        let has_changed = std::mem::replace(&mut self.is_blocked, is_blocked) != is_blocked;
+        if has_changed {
+            self.changed_at = Some(now());
+        }
+        has_changed
+    }
+}
+
 impl State {
     pub(super) fn is_blocked(&mut self, from: usize, to: usize) -> bool {
         self.link(from, to).is_blocked
@@ -163,6 +185,7 @@ impl State {
         self.links.entry((from, to)).or_insert(Link {
             latency: Duration::ZERO..=Duration::from_millis(1),
             is_blocked: false,
+            changed_at: None,
         })
     }
 }

@@ -1,4 +1,5 @@
-//! Adds up the reports of many runs, and fails a set of seeds that exercised too little.
+//! Adds up the reports of many runs, and fails a set of seeds that exercised too little, or
+//! exempted too much from its checks.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +8,8 @@ use crate::{workloads, world::FaultKind};
 
 /// Smaller sets of seeds vary too much to be held to the minimums.
 const SEEDS_MIN: u64 = 40;
+/// A share is taken of at least this many, so that a few reads cannot exceed a ceiling by chance.
+const SAMPLES_MIN: u64 = 100;
 /// The least that the counters of the cluster must reach per 10 seeds. Each fault kind needs 1.
 const MINIMUMS: &[(&str, u64)] = &[
     ("requests.ok", 2000),
@@ -23,6 +26,19 @@ const MINIMUMS: &[(&str, u64)] = &[
     ("placement.interrupted_deletions", 1),
     ("placement.moves", 25),
     ("placement.returns", 10),
+];
+/// The highest percentage of the shards or reads that each reason may exempt. The name before
+/// `.exempt` is the counter of all of them.
+const CEILINGS: &[(&str, u64)] = &[
+    ("shards.exempt.no_quorum", 40),
+    ("shards.exempt.no_candidate", 3),
+    ("shards.exempt.changing_voters", 3),
+    ("shards.exempt.unknown_member", 5),
+    ("stored_reads.exempt.not_ready", 35),
+    ("stored_reads.exempt.stalled_node", 12),
+    ("stored_reads.exempt.not_stored", 8),
+    ("routed_reads.exempt.no_holder", 50),
+    ("routed_reads.exempt.disturbed_holder", 70),
 ];
 
 #[derive(Default)]
@@ -86,6 +102,10 @@ impl Totals {
         for (name, seeds) in &self.workloads {
             println!("{seeds:>12}  seeds with {name}");
         }
+        for &(name, ceiling) in CEILINGS {
+            let percent = self.percent(name);
+            println!("{percent:>11.2}%  {name} (at most {ceiling}%)");
+        }
         println!("{}", self.summary());
         let shortfalls = self.shortfalls();
         for shortfall in &shortfalls {
@@ -102,7 +122,13 @@ impl Totals {
         shortfalls.is_empty() && self.failures.is_empty()
     }
 
-    /// Describes each counter that is below its minimum.
+    /// Returns the share of the shards or reads that one reason exempted.
+    fn percent(&self, exemption: &str) -> f64 {
+        let (all, _) = exemption.split_once('.').unwrap_or_default();
+        100.0 * self.count(exemption) as f64 / self.count(all).max(SAMPLES_MIN) as f64
+    }
+
+    /// Describes each counter that is below its minimum or above its ceiling.
     fn shortfalls(&self) -> Vec<String> {
         if self.seeds < SEEDS_MIN {
             return Vec::new();
@@ -123,7 +149,15 @@ impl Totals {
             let (count, least) = (self.count(name), tenfold / 10);
             (count < least).then(|| format!("`{name}` is {count}, below the minimum of {least}"))
         };
-        minimums.into_iter().filter_map(shortfall).collect()
+        let excess = |&(name, ceiling): &(&str, u64)| {
+            let percent = self.percent(name);
+            (percent > ceiling as f64)
+                .then(|| format!("`{name}` is {percent:.2}%, above the ceiling of {ceiling}%"))
+        };
+        let shortfalls = minimums.into_iter().filter_map(shortfall);
+        shortfalls
+            .chain(CEILINGS.iter().filter_map(excess))
+            .collect()
     }
 }
 
@@ -142,5 +176,19 @@ mod tests {
         assert!(shortfalls.contains("`faults.crash` is 0"), "{shortfalls}");
         assert!(shortfalls.contains("`requests.ok` is 0"), "{shortfalls}");
         assert!(!totals.has_failure() && !totals.conclude());
+    }
+
+    #[test]
+    fn exemption_above_its_ceiling_fails_the_set() {
+        let (name, ceiling) = CEILINGS[0];
+        let is_reported = |exempt| {
+            let totals = Totals {
+                seeds: SEEDS_MIN,
+                counts: [("shards".into(), 100), (name.into(), exempt)].into(),
+                ..Totals::default()
+            };
+            totals.shortfalls().iter().any(|it| it.contains(name))
+        };
+        assert!(!is_reported(ceiling) && is_reported(ceiling + 1));
     }
 }

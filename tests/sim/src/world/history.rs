@@ -152,6 +152,13 @@ impl FaultKind {
     }
 }
 
+impl Fault {
+    /// Returns true unless the fault ended before `time`.
+    pub(super) fn reaches(&self, time: Duration) -> bool {
+        self.end.is_none_or(|end| end.time >= time)
+    }
+}
+
 impl World {
     pub(crate) fn faults(self) -> Vec<Fault> {
         FAULTS.with_borrow(Vec::clone)
@@ -159,12 +166,11 @@ impl World {
 
     /// Returns true if a fault of one of these kinds overlapped the interval.
     pub(crate) fn disturbed(self, from: Duration, to: Duration, kinds: &[FaultKind]) -> bool {
-        let overlaps = |fault: &Fault| {
-            kinds.contains(&fault.kind)
-                && fault.start.time <= to
-                && fault.end.is_none_or(|end| end.time >= from)
-        };
-        FAULTS.with_borrow(|faults| faults.iter().any(overlaps))
+        self.any_fault(|it| kinds.contains(&it.kind) && it.start.time <= to && it.reaches(from))
+    }
+
+    pub(super) fn any_fault(self, matches: impl FnMut(&Fault) -> bool) -> bool {
+        FAULTS.with_borrow(|faults| faults.iter().any(matches))
     }
 
     pub(crate) fn begin_fault(self, kind: FaultKind, nodes: &[NodeId], what: impl Display) {

@@ -9,13 +9,14 @@
 //! log is as recent as that majority's, and one among the new voters while the voters change.
 //!
 //! With placement, this holds for each shard and its own voters. Writes must then also succeed through
-//! a node without the shard, if it reaches all of those voters and they know it as a member.
+//! a node without the shard, if it reaches all of those voters. A node that is cut off from shard 0
+//! need not work with the members that were admitted since.
 
 use std::{cell::Cell, collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, future::try_join_all, stream::FuturesUnordered};
 use holdfast_node::error::Error;
-use holdfast_proto::v1;
+use holdfast_proto::v1::{self, Role};
 use holdfast_raft::Replica;
 use tokio::time::sleep;
 
@@ -42,6 +43,17 @@ thread_local! {
 struct Writable {
     nodes: Vec<NodeId>,
     needed: usize,
+    /// The counter of the reason for which the shard, or one node, is exempt.
+    exemption: Option<&'static str>,
+}
+
+impl Writable {
+    fn exempt(counter: &'static str) -> Self {
+        Self {
+            exemption: Some(counter),
+            ..Self::default()
+        }
+    }
 }
 
 impl World {
@@ -79,6 +91,10 @@ impl World {
                     self.count("liveness.checks");
                     self.add("liveness.pauses", (took >= PAUSE_MIN).into());
                 }
+            }
+            for writable in &before.1 {
+                self.count("shards");
+                self.count(writable.exemption.unwrap_or("shards.checked"));
             }
             return;
         }
@@ -125,7 +141,88 @@ impl World {
     }
 
     fn writable_nodes(self, shard: u32) -> Writable {
-        let voters = self.agreed_voters(shard).unwrap_or_default();
+        let working = self.working_nodes(shard);
+        let mut writable = self.writable_voters(shard, &working);
+        if writable.needed == 0 || writable.needed < writable.nodes.len() {
+            return writable;
+        }
+        let (voters, network) = (writable.nodes.clone(), self.network());
+        for node in working {
+            let forwards = self.routes_shard(node, shard)
+                && !voters.contains(&node)
+                && voters.iter().all(|&to| network.connects(node, to));
+            let is_unknown = |&to: &NodeId| self.may_refuse(to, node) || self.may_refuse(node, to);
+            if forwards && voters.iter().any(is_unknown) {
+                writable.exemption = Some("shards.exempt.unknown_member");
+            } else if forwards {
+                writable.nodes.push(node);
+                writable.needed += 1;
+            }
+        }
+        writable
+    }
+
+    fn writable_voters(self, shard: u32, working: &[NodeId]) -> Writable {
+        let network = self.network();
+        let connects = |a, b| network.connects(a, b);
+        let mut of_quorums = Vec::new();
+        for voters in self.quorums(shard) {
+            let mut working = working.to_vec();
+            working.retain(|&node| self.member_id(node).is_some_and(|id| voters.contains(&id)));
+            let writable = writable(voters.len(), &working, connects);
+            if writable.needed == 0 {
+                return Writable::exempt("shards.exempt.no_quorum");
+            }
+            let log_of = |&node: &NodeId| (node, self.attainable_log(node, shard));
+            let logs = Vec::from_iter(working.iter().map(log_of));
+            if !has_candidate(voters.len(), &logs, connects) {
+                return Writable::exempt("shards.exempt.no_candidate");
+            }
+            of_quorums.push(writable);
+        }
+        if of_quorums.len() <= 1 {
+            let none = || Writable::exempt("shards.exempt.no_quorum");
+            return of_quorums.pop().unwrap_or_else(none);
+        }
+        // Across a broken link, each set of voters may need another leader.
+        let nodes = BTreeSet::from_iter(of_quorums.into_iter().flat_map(|it| it.nodes));
+        let reaches_all = |&a: &NodeId| nodes.iter().all(|&b| a == b || connects(a, b));
+        if !nodes.iter().all(reaches_all) {
+            return Writable::exempt("shards.exempt.changing_voters");
+        }
+        Writable {
+            needed: nodes.len(),
+            nodes: nodes.into_iter().collect(),
+            exemption: None,
+        }
+    }
+
+    /// Returns each set of voters whose majority a shard may need: that of the latest configuration that
+    /// a running replica knows to be committed, and those of later entries. Older views do not matter.
+    fn quorums(self, shard: u32) -> BTreeSet<BTreeSet<u64>> {
+        let nodes = self.nodes().into_iter().filter_map(|node| self.node(node));
+        let with_replica = |up: Node| Some((up.replicas.replica(shard)?, up.replicas));
+        let replicas: Vec<_> = nodes.filter_map(with_replica).collect();
+        let committed = |replica: &Replica| {
+            let [committed, _] = replica.configurations_after(None);
+            committed?.position
+        };
+        let latest = replicas.iter().filter_map(|(it, _)| committed(it)).max();
+        let mut quorums = BTreeSet::new();
+        for (replica, of_node) in replicas.iter().filter(|_| latest.is_some()) {
+            let [_, pending] = replica.configurations_after(latest);
+            if committed(replica) == latest {
+                quorums.insert(replica.settled_voters());
+            } else if pending.is_none() {
+                continue;
+            }
+            let next = of_node.next_voters(shard);
+            quorums.insert(next.unwrap_or_else(|| replica.settled_voters()));
+        }
+        quorums
+    }
+
+    fn working_nodes(self, shard: u32) -> Vec<NodeId> {
         let mut working = self.running_nodes();
         working.retain(|&node| {
             let machine = self.machine(node);
@@ -144,50 +241,34 @@ impl World {
                 && !machine.is_frozen()
                 && machine.disk().is_working()
         });
-        let votes = |node: &NodeId| self.member_id(*node).is_some_and(|id| voters.contains(&id));
-        let (working, others): (Vec<_>, Vec<_>) = working.into_iter().partition(votes);
-        let network = self.network();
-        let mut writable = writable(voters.len(), &working, |a, b| network.connects(a, b));
-        let next = |&node: &NodeId| self.node(node)?.replicas.next_voters(shard);
-        let mut quorums = working.iter().filter_map(next).chain([voters.clone()]);
-        if !quorums.all(|voters| self.can_elect(shard, &voters, &working)) {
-            return Writable::default();
-        }
-        let forwards = |&node: &NodeId| {
-            let is_routed = |up: Node| {
-                let has_joined = up.replicas.first().is_some_and(|it| !it.must_catch_up());
-                has_joined && up.replicas.replica(shard).is_none()
-            };
-            self.node(node).is_some_and(is_routed)
+        working
+    }
+
+    /// Returns the rank of a node's log, once it has the entries of any leader that it still follows.
+    fn attainable_log(self, node: NodeId, shard: u32) -> Option<(u64, u64)> {
+        let term = self.node(node)?.replicas.replica(shard)?.term();
+        let log_of = |source: NodeId| {
+            let replicas = self.node(source)?.replicas;
+            let replica = replicas.replica(shard)?;
+            let replicates = replica.role() == Role::Leader
+                && replica.term() >= term
+                && self.network().connects(source, node);
+            (replicas.log_rank(shard)).filter(|_| source == node || replicates)
+        };
+        let sources = self.working_nodes(shard).into_iter();
+        sources.filter_map(log_of).max()
+    }
+
+    /// Returns true if `node` is cut off from shard 0, which has admitted `peer` since.
+    fn may_refuse(self, node: NodeId, peer: NodeId) -> bool {
+        let follows = |leader| {
+            let first = self.writable_voters(0, &self.working_nodes(0));
+            first.nodes.contains(&leader)
+                && (leader == node || self.network().connects(node, leader))
                 && !self.machine(node).refuses_first_shard()
-                && (writable.nodes.iter())
-                    .all(|&to| network.connects(node, to) && self.knows(to, node))
         };
-        if writable.needed > 0 && writable.needed == writable.nodes.len() {
-            let others: Vec<_> = others.into_iter().filter(forwards).collect();
-            writable.needed += others.len();
-            writable.nodes.extend(others);
-        }
-        writable
-    }
-
-    /// Returns true if one of the `working` nodes can win the votes of a majority of `voters`.
-    fn can_elect(self, shard: u32, voters: &BTreeSet<u64>, working: &[NodeId]) -> bool {
-        let log_of = |&node: &NodeId| {
-            self.member_id(node).filter(|id| voters.contains(id))?;
-            Some((node, self.node(node)?.replicas.log_rank(shard)))
-        };
-        let (logs, network) = (
-            Vec::from_iter(working.iter().filter_map(log_of)),
-            self.network(),
-        );
-        has_candidate(voters.len(), &logs, |a, b| network.connects(a, b))
-    }
-
-    /// Returns true if `node` accepts `peer` as a member. It learns of a new one through shard 0.
-    fn knows(self, node: NodeId, peer: NodeId) -> bool {
-        let peers = self.node(node).and_then(|up| up.replicas.peers());
-        (peers.zip(self.member_id(peer))).is_some_and(|(peers, id)| peers.member(id).is_some())
+        self.missed_admission(node, peer, self.time().saturating_sub(POLL_INTERVAL))
+            && !self.leader(0).is_some_and(follows)
     }
 
     async fn write_through(self, writable: &Writable, shard: u32) -> Result<(), String> {
@@ -284,6 +365,7 @@ fn writable(
     Writable {
         nodes: voters.into_iter().collect(),
         needed,
+        exemption: None,
     }
 }
 

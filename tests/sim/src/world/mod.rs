@@ -2,6 +2,7 @@
 //!
 //! A process runs one simulation on one thread, so the state behind [`World`] is thread-local.
 
+mod access;
 mod calls;
 mod convergence;
 mod history;
@@ -25,6 +26,7 @@ use holdfast_proto::SlotTable;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 pub(crate) use self::{
+    access::{Access, ReadProbe},
     calls::{Failure, Reply},
     history::{Fault, FaultKind, UpstreamHealth},
     hosts::node_name,

@@ -20,6 +20,13 @@ struct Monitor {
     committed: BTreeMap<u32, Configuration>,
     /// By member ID and shard.
     holdings: BTreeMap<(u64, u32), Holding>,
+    /// The last time at which a replica was in service, by node and shard.
+    served_at: BTreeMap<(NodeId, u32), Duration>,
+    roster_version: u64,
+    /// The members of the newest roster, each with the index of shard 0 by which it was admitted.
+    admissions: BTreeMap<u64, u64>,
+    /// The last time at which a node's log of shard 0 lacked an admission, by node and member ID.
+    missed_at: BTreeMap<(NodeId, u64), Duration>,
 }
 
 /// What a member has had of a shard.
@@ -69,12 +76,31 @@ impl World {
     }
 
     /// Returns true if a replica has been out of service at any time since `since`.
-    pub(crate) fn has_left_service(self, replica: &Replica, since: Duration) -> bool {
+    pub(super) fn has_left_service(self, replica: &Replica, since: Duration) -> bool {
         let routed_at = MONITOR.with_borrow(|monitor| {
             let holding = monitor.holdings.get(&(replica.node_id(), replica.shard()));
             holding.and_then(|holding| holding.routed_at)
         });
         !replica.is_in_service() || routed_at > Some(since)
+    }
+
+    /// Returns true if a node's replica has been in service at any time since `since`.
+    pub(super) fn has_served(self, node: NodeId, shard: u32, since: Duration) -> bool {
+        let served_at = MONITOR.with_borrow(|it| it.served_at.get(&(node, shard)).copied());
+        served_at >= Some(since)
+    }
+
+    /// Returns true if a node runs, and is in the newest roster that any node has had.
+    pub(super) fn is_in_cluster(self, node: NodeId) -> bool {
+        let is_listed = |id| MONITOR.with_borrow(|it| it.admissions.contains_key(&id));
+        self.running_nodes().contains(&node) && self.member_id(node).is_some_and(is_listed)
+    }
+
+    /// Returns true if, at any time since `since`, `node` had not applied shard 0 as far as the
+    /// admission of `peer`.
+    pub(super) fn missed_admission(self, node: NodeId, peer: NodeId, since: Duration) -> bool {
+        let missed_at = |id| MONITOR.with_borrow(|it| it.missed_at.get(&(node, id)).copied());
+        self.member_id(peer).and_then(missed_at) >= Some(since)
     }
 
     /// Checks every running member. Call it between steps.
@@ -93,6 +119,10 @@ impl World {
                 monitor.learn(self, replicas);
             }
             for (node, id, replicas) in &members {
+                let applied = applied_in_first_shard(replicas);
+                for (&member, _) in monitor.admissions.iter().filter(|(_, at)| applied < **at) {
+                    monitor.missed_at.insert((*node, member), self.time());
+                }
                 for shard in 1..replicas.shards() {
                     if let Err(violation) = monitor.check(self, *node, *id, replicas, shard) {
                         self.violation(format_args!("in shard {shard}, n{node} {violation}"));
@@ -119,6 +149,12 @@ impl Monitor {
     fn learn(&mut self, world: World, replicas: &Replicas) {
         let version = |map: &Option<Arc<ShardMap>>| map.as_ref().map_or(0, |map| map.version);
         let roster = replicas.applied_roster().unwrap_or_default();
+        if roster.version > self.roster_version {
+            let applied = applied_in_first_shard(replicas);
+            let admission = |id| (id, self.admissions.get(&id).copied().unwrap_or(applied));
+            self.admissions = roster.members.iter().map(|it| admission(it.id)).collect();
+            self.roster_version = roster.version;
+        }
         if let Some(map) = &roster.placement
             && map.version > version(&self.map)
         {
@@ -159,6 +195,8 @@ impl Monitor {
         let serves = replicas.route_to(shard).and_then(|route| route.local());
         if serves.is_none() {
             holding.routed_at = Some(world.time());
+        } else {
+            self.served_at.insert((node, shard), world.time());
         }
         if serves.is_some_and(|replica| replica.is_arriving()) {
             return Err("serves from an arriving replica".into());
@@ -234,6 +272,10 @@ impl Holding {
         }
         self.was_complete |= stage == Stage::Complete;
     }
+}
+
+fn applied_in_first_shard(replicas: &Replicas) -> u64 {
+    replicas.first().map_or(0, |first| first.applied().index)
 }
 
 fn check_holders(

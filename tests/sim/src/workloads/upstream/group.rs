@@ -9,15 +9,18 @@ use std::{
 use bytes::Bytes;
 use holdfast_node::error::Error;
 use holdfast_proto::{Token, reason, v1};
+use holdfast_raft::Replica;
+use tokio::time::timeout;
 
 use super::{
     history::{Change, KeyHistory, Read, ReadMode, Write},
     origin::{Behaviour, Origin, padded},
     profiles::Profile,
 };
-use crate::world::{Failure, NodeId, Setup, World};
+use crate::world::{Failure, NodeId, ReadProbe, Setup, World};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
+const OVERRUN_MAX: Duration = Duration::from_millis(90);
 const MAX_STALENESS: Duration = Duration::from_millis(500);
 const VALUE_BYTES: usize = 250;
 
@@ -80,38 +83,23 @@ impl Group {
     ) -> Option<v1::Answer> {
         let (world, key) = (self.world, &self.keys[index]);
         let request = get_request(key, consistency, mode);
-        let (applied, is_failing_over) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(false)));
-        let observed = (applied.clone(), is_failing_over.clone());
+        let observation = Rc::new(Cell::new(None));
+        let (observed, shard) = (observation.clone(), world.shard_of(key.as_bytes()));
         let reply = world.request(node, REQUEST_TIMEOUT, move |cache, call| async move {
-            let replicas = world.node(node).map(|node| node.replicas);
-            let serving = replicas.filter(|replicas| replicas.why_retired().is_none());
-            let replica = serving
-                .and_then(|replicas| Some(replicas.route(&request.key)?.local()?.into_owned()));
-            let Some(replica) = replica.filter(|replica| !replica.must_catch_up()) else {
-                return cache.get(request, &call).await;
-            };
-            observed.0.set(Some(replica.applied().revision));
-            let start = world.time();
-            let result = cache.get(request, &call).await;
-            // A node that was removed during the read is out of service, and so is a replica that moved.
-            // The read then started again on a holder, even if the replica has returned.
-            if world.has_left_service(&replica, start)
-                || world
-                    .node(node)
-                    .is_none_or(|node| node.replicas.why_retired().is_some())
-            {
-                observed.0.set(None);
-                return result;
-            }
-            let leaderless = replica.leaderless_for().zip(world.plan().failover_after);
+            let (probe, start) = (ReadProbe::begin(world, node, shard), world.time());
+            // A read that overruns its deadline is judged too.
+            let result = timeout(REQUEST_TIMEOUT + OVERRUN_MAX, cache.get(request, &call)).await;
+            let leaderless = probe.local().and_then(Replica::leaderless_for);
+            let leaderless = leaderless.zip(world.plan().failover_after);
             let elapsed = world.time() - start;
             let has_failed_over = leaderless.is_some_and(|(since, after)| since > after + elapsed);
             // A node that is stopping ends its fetches.
-            let is_running = world.running_nodes().contains(&node);
-            observed.1.set(has_failed_over && is_running);
-            result
+            let is_failing_over = has_failed_over && world.running_nodes().contains(&node);
+            observed.set(Some((probe.access(), probe.applied(), is_failing_over)));
+            result.unwrap_or_else(|_| Err(Error::deadline()))
         });
         let reply = reply.await;
+        let (access, applied, is_failing_over) = observation.get()?;
         let mut holder = node;
         let result = match reply.result {
             Ok(response) => {
@@ -135,8 +123,9 @@ impl Group {
             mode,
             start: reply.start.time,
             end: reply.end.time,
-            applied: applied.get(),
-            is_failing_over: is_failing_over.get(),
+            access,
+            applied,
+            is_failing_over,
             result,
         };
         world.trace(format_args!("{key}: {read}"));

@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use bytes::Bytes;
 use holdfast_proto::{Revision, v1};
 
-use crate::world::NodeId;
+use crate::world::{Access, NodeId};
 
 #[derive(Debug, Default)]
 pub(super) struct KeyHistory {
@@ -74,8 +74,9 @@ pub(super) struct Read {
     pub(super) mode: ReadMode,
     pub(super) start: Duration,
     pub(super) end: Duration,
-    /// The revision that the node had applied before the read; `None` if it served no local reads.
-    pub(super) applied: Option<Revision>,
+    pub(super) access: Access,
+    /// A revision that the answering replica had applied before the read, whichever that was.
+    pub(super) applied: Revision,
     /// Whether the node was in failover mode throughout the read.
     pub(super) is_failing_over: bool,
     /// The answer and the revision that the response reflects, or the error's reason.
@@ -100,10 +101,10 @@ impl Read {
 impl fmt::Display for Read {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (consistency, mode, node) = (self.consistency, self.mode, self.node);
-        let (start, end) = (self.start, self.end);
+        let (start, end, access) = (self.start, self.end, self.access);
         write!(
             f,
-            "{consistency:?} {mode:?} read on n{node} during {start:?}..{end:?}: "
+            "{consistency:?} {mode:?} read on n{node} ({access:?}) during {start:?}..{end:?}: "
         )?;
         match &self.result {
             Err(reason) => f.write_str(reason),

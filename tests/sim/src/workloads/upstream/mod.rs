@@ -36,6 +36,8 @@ pub(crate) struct Upstream {
 impl Workload for Upstream {
     const NAME: &'static str = "upstream";
     const MINIMUMS: &'static [(&'static str, u64)] = &[
+        ("stored_reads.local", 500),
+        ("routed_reads.checked", 5),
         ("upstream.fresh_reads", 500),
         ("upstream.stale_reads", 50),
         ("upstream.not_modified", 20),
@@ -70,6 +72,11 @@ impl Workload for Upstream {
                     tolerance: &|from, to| tolerance(world, profile, from, to),
                 };
                 world.add("upstream.raced_fetches", checker.raced_fetches());
+                for counter in checker.stored_reads() {
+                    world.count("stored_reads");
+                    world.add("routed_reads", counter.starts_with("routed_reads").into());
+                    world.count(counter);
+                }
                 if let Err(violation) = checker.check() {
                     world.violation(format_args!("{key}: {violation}"));
                 }
@@ -187,13 +194,6 @@ fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> To
     // A replica's time stands still after a delayed message from its leader.
     let since = to.saturating_sub(2 * DELAYED_MESSAGE_HOLD);
     let may_hold = world.disturbed(since, to, FaultKind::DELAYS) || had(&[FaultKind::Delay], usual);
-    let stops_reads = [
-        FaultKind::SlowDisk,
-        FaultKind::Stall,
-        FaultKind::Pause,
-        FaultKind::Suspend,
-    ];
-    let has_slow_reads = had(&stops_reads, usual) || had(FaultKind::FULL_DISKS, usual);
     let delivery = plan.latency_max() + STEP;
     let may_reply_late = had(&FaultKind::disruptive(), RECONNECT);
     Tolerance {
@@ -202,6 +202,5 @@ fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> To
         delivery,
         // The ReadIndex round in progress, the leader's own round, and the reply.
         unstored_reply: 5 * delivery + COMMIT_TIMEOUT * u32::from(may_reply_late),
-        disk_read: (!has_slow_reads).then_some(Duration::from_millis(30)),
     }
 }

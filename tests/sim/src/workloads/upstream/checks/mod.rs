@@ -19,6 +19,12 @@ use super::{
     history::{Change, Fetch, KeyHistory, Read, ReadMode, Response, Role, Write},
     profiles::{Profile, SOFT_TIMEOUT},
 };
+use crate::world::Access;
+
+/// The longest local read.
+const DISK_READ: Duration = Duration::from_millis(30);
+/// A routed read may connect to a holder whose replica has just left, and then to another.
+const ROUTED_MESSAGES: u32 = 8;
 
 pub(super) struct Checker<'a> {
     pub(super) profile: Profile,
@@ -37,8 +43,6 @@ pub(super) struct Tolerance {
     pub(super) delivery: Duration,
     /// The longest time for a leader to confirm its leadership and deliver an unstored value.
     pub(super) unstored_reply: Duration,
-    /// The longest local read; `None` if the disk is faulty.
-    pub(super) disk_read: Option<Duration>,
 }
 
 /// A fetch or Set that may have produced an answer. A value has several if it was revalidated.
@@ -75,6 +79,22 @@ impl Checker<'_> {
         self.history.fetches.iter().filter(is_raced).count() as u64
     }
 
+    /// Returns a counter for each read that must get a stored value, or is exempt from that.
+    pub(super) fn stored_reads(&self) -> impl Iterator<Item = &'static str> {
+        let reads = self.history.reads.iter();
+        let first = self.first_value();
+        let counter = move |read: &Read| match read.access {
+            Access::NotReady => "stored_reads.exempt.not_ready",
+            Access::StalledNode => "stored_reads.exempt.stalled_node",
+            Access::NoHolder => "routed_reads.exempt.no_holder",
+            _ if first.is_none_or(|first| read.applied < first) => "stored_reads.exempt.not_stored",
+            Access::DisturbedHolder => "routed_reads.exempt.disturbed_holder",
+            Access::Routed => "routed_reads.checked",
+            Access::Local => "stored_reads.local",
+        };
+        reads.filter(|it| self.accepts_stored(it)).map(counter)
+    }
+
     /// P5: one fetch at a time per term, or per node in failover mode, and none by any other node.
     fn check_fetches(&self) -> Result<(), String> {
         let fetches = &self.history.fetches;
@@ -100,7 +120,8 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// P2, P3 and P7: a replica that has a value serves it without delay, whatever else has failed.
+    /// P2, P3 and P7: a replica that has a value serves it without delay, whatever else has failed, and
+    /// also through a node that reaches it.
     fn check_availability(&self, read: &Read) -> Result<(), String> {
         if read.consistency != Consistency::Local {
             return Ok(());
@@ -112,30 +133,36 @@ impl Checker<'_> {
         if read.is_failing_over && lacks_leader {
             return Err("a node in failover mode did not fetch for itself".to_owned());
         }
-        let has_value = read.applied.zip(self.first_value());
-        if !self.profile.retains_values()
-            || has_value.is_none_or(|(applied, first)| applied < first)
-            || matches!(read.mode, ReadMode::NoCache | ReadMode::MaxAge(_))
-        {
+        let has_value = self.first_value().is_some_and(|at| at <= read.applied);
+        if !has_value || !self.accepts_stored(read) {
             return Ok(());
         }
-        let Some(disk_read) = (self.tolerance)(read.start, read.end).disk_read else {
-            return Ok(());
+        let may_wait = self.profile.stale_while_revalidate < self.profile.stale_if_error;
+        let has_timed_out = read.result.as_ref().is_err_and(|it| it == reason::DEADLINE);
+        let limit = match read.access {
+            Access::Local => DISK_READ + SOFT_TIMEOUT * u32::from(may_wait),
+            // The wait for the upstream begins again if the replica leaves.
+            Access::Routed => {
+                let delivery = (self.tolerance)(read.start, read.end).delivery;
+                DISK_READ + 2 * SOFT_TIMEOUT + ROUTED_MESSAGES * delivery
+            }
+            Access::DisturbedHolder if !has_timed_out => Duration::MAX,
+            _ => return Ok(()),
         };
         if read.answer().is_none_or(|answer| answer.value.is_none()) {
             return Err("a stored value was not served".to_owned());
         }
-        let may_wait = self.profile.stale_while_revalidate < self.profile.stale_if_error;
-        let limit = disk_read
-            + if may_wait {
-                SOFT_TIMEOUT
-            } else {
-                Duration::ZERO
-            };
         if read.end - read.start > limit {
             return Err(format!("a read of a stored value took more than {limit:?}"));
         }
         Ok(())
+    }
+
+    /// Returns true if any value that the key has had answers the read.
+    fn accepts_stored(&self, read: &Read) -> bool {
+        self.profile.retains_values()
+            && read.consistency == Consistency::Local
+            && !matches!(read.mode, ReadMode::NoCache | ReadMode::MaxAge(_))
     }
 
     /// Returns the earliest revision at which the key is known to have had a value.

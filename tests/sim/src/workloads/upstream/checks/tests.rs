@@ -38,7 +38,8 @@ fn history() -> KeyHistory {
         mode: ReadMode::Plain,
         start: ms(800),
         end: ms(800),
-        applied: Some(2),
+        access: Access::Local,
+        applied: 2,
         is_failing_over: false,
         result: Ok((answer, 2)),
     };
@@ -74,7 +75,6 @@ fn check_with(commit: Duration, edit: impl FnOnce(&mut KeyHistory)) -> Result<()
         commit,
         delivery: ms(5),
         unstored_reply: ms(25),
-        disk_read: Some(ms(10)),
     };
     let checker = Checker {
         profile: PROFILES[0],
@@ -225,4 +225,22 @@ fn stored_value_is_served_at_once() {
         failed.result = Err(reason::UPSTREAM_FAILED.to_owned());
         history.reads.push(failed);
     });
+}
+
+#[test]
+fn routed_read_gets_a_stored_value_while_a_holder_is_reachable() {
+    let routed = |access, took, error: Option<&str>| {
+        check(|history| {
+            let mut read = history.reads[0].clone();
+            (read.access, read.start) = (access, read.end - ms(took));
+            read.result = error.map_or(read.result, |error| Err(error.to_owned()));
+            history.reads.push(read);
+        })
+    };
+    assert_eq!(routed(Access::Routed, 270, None), Ok(()));
+    assert!(routed(Access::Routed, 271, None).is_err());
+    assert!(routed(Access::Routed, 0, Some(reason::DEADLINE)).is_err());
+    assert_eq!(routed(Access::DisturbedHolder, 500, None), Ok(()));
+    assert!(routed(Access::DisturbedHolder, 0, Some(reason::NO_LEADER)).is_err());
+    assert_eq!(routed(Access::NoHolder, 0, Some(reason::NO_LEADER)), Ok(()));
 }
