@@ -177,6 +177,8 @@ impl ReplicaServer {
         &self,
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::AppendResponse>, Status> {
+        #[cfg(holdfast_sim)]
+        simulate_call("Append")?;
         let message = request.into_inner();
         let replica = self.raft_replica(message.header.as_ref())?;
         let arrived_at = replica.monotonic();
@@ -221,6 +223,8 @@ impl ReplicaServer {
         &self,
         request: Request<Streaming<wire::BeatRequest>>,
     ) -> Result<Response<BeatStream>, Status> {
+        #[cfg(holdfast_sim)]
+        simulate_call("Beat")?;
         let local = self.local.clone();
         let requests = request.into_inner();
         let responses = requests.map(move |message| heartbeats::answer(&local, &message?));
@@ -332,6 +336,8 @@ impl ReplicaServer {
         &self,
         request: Request<Streaming<wire::InstallSnapshotRequest>>,
     ) -> Result<Response<wire::InstallSnapshotResponse>, Status> {
+        #[cfg(holdfast_sim)]
+        simulate_call("InstallSnapshot")?;
         let mut parts = request.into_inner();
         let Some(Part::Header(header)) = parts.message().await?.and_then(|message| message.part)
         else {
@@ -613,4 +619,10 @@ fn append_request(
             .map_err(missing)?,
         leader_commit: commit.map(log_id_from),
     })
+}
+
+#[cfg(holdfast_sim)]
+fn simulate_call(method: &'static str) -> Result<(), Status> {
+    let is_accepted = crate::runtime::sim::host().accepts_call(method);
+    (is_accepted.then_some(())).ok_or_else(|| Status::unimplemented(method))
 }

@@ -1,4 +1,4 @@
-//! Accessors for the simulation's liveness and placement checks.
+//! Accessors for the simulation's checks and scenarios.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -46,6 +46,23 @@ impl Replicas {
     /// Returns the voters that a change in progress leads to.
     pub fn next_voters(&self, shard: ShardId) -> Option<BTreeSet<u64>> {
         self.replica(shard)?.group().next_voters()
+    }
+
+    /// Returns true if the connection for Beats to `peer` has just failed.
+    pub fn finds_unreachable(&self, peer: u64) -> bool {
+        self.peers().is_some_and(|peers| peers.is_unreachable(peer))
+    }
+
+    /// Offers the leadership of shard 0 to a voter, as balancing does. Returns the new leader.
+    pub async fn offer_leadership(&self, to: u64) -> Option<u64> {
+        self.first()?.offer_leadership(to).await
+    }
+
+    /// Suspends or resumes apply in a shard.
+    pub fn hold_apply(&self, shard: ShardId, is_held: bool) {
+        if let Some(replica) = self.replica(shard) {
+            replica.state().hold(is_held);
+        }
     }
 
     pub fn has_state(&self, shard: ShardId) -> bool {

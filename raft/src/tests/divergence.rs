@@ -9,7 +9,7 @@ use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 use tokio::time::timeout;
 
 use super::group::{
-    Node, PATIENCE, formed, formed_of, leader_of, nodes, patience, set, stop, value,
+    Node, PATIENCE, formed, formed_of, leader_of, nodes, patience, set, stop, until, value,
 };
 use crate::{Clock, Replica, consensus::types::vote_to};
 
@@ -205,5 +205,23 @@ async fn held_state_defers_committed_entries() {
     follower.state().hold(false);
     timeout(PATIENCE, reads_it()).await.expect("it goes on");
     drop((leads, follower));
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_shard_repairs_a_diverged_follower() {
+    let (nodes, leader) = formed(3).await;
+    let replicas: Vec<_> = nodes.iter().map(Node::replica).collect();
+    let sum = |node: usize| replicas[node].state().applied_record().hash_sum;
+    let odd = (leader + 1) % 3;
+    replicas[odd].state().spoil(42);
+    assert_ne!(sum(odd), sum(leader));
+    for node in &nodes {
+        node.replicas().clock().advance(Duration::from_secs(150));
+    }
+    let is_repaired = || sum(odd) == sum(leader) && !replicas[odd].is_diverged();
+    until("the repair", is_repaired).await;
+    assert_eq!(sum(odd), sum((leader + 2) % 3));
+    drop(replicas);
     stop(nodes).await;
 }

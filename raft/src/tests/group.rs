@@ -140,13 +140,9 @@ impl Running {
 
 impl Node {
     pub(super) async fn start(&mut self) {
-        self.start_with(Clock::system()).await;
-    }
-
-    pub(super) async fn start_with(&mut self, clock: Clock) {
         let listener = bind(self.address).await;
         let (options, stores) = (self.options.clone(), self.stores.clone());
-        let replicas = Replicas::open(options, stores, clock, Arc::new(())).await;
+        let replicas = Replicas::open(options, stores, Clock::system(), Arc::new(())).await;
         let replicas = replicas.expect("opens");
         self.running = Some(Running::start(replicas, listener, self.calls.clone()));
     }

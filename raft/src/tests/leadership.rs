@@ -2,16 +2,51 @@
 
 use std::time::Duration;
 
-use holdfast_proto::peer::{Header, Vote};
+use holdfast_proto::peer::{Header, ShardBeat, Vote};
 
 use super::group::{
-    PATIENCE, formed, formed_of, leader_of, nodes, patience, set, stop, value, write_on,
+    PATIENCE, formed, formed_of, leader_of, nodes, patience, set, stop, until, value, write_on,
 };
 use crate::{
     ReadRequirement,
     state::record,
     storage::{LogBatch, LogMark, Stores},
 };
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_acknowledges_only_the_leader_of_its_stored_vote() {
+    let (mut nodes, leader) = formed(2).await;
+    let (id, follower) = (
+        nodes[leader].replica().node_id(),
+        nodes[1 - leader].replica(),
+    );
+    until("the follower has stored its vote", || {
+        follower.campaign().vote().committed
+    })
+    .await;
+    // Alone, the follower cannot win a pre-vote, so its vote stays.
+    nodes[leader].stop().await;
+    let term = follower.term();
+    let is_acknowledged = |from: u64, term: u64| {
+        let header = Header {
+            from,
+            ..Default::default()
+        };
+        let beat = ShardBeat {
+            term,
+            ..Default::default()
+        };
+        follower.beats().answer(&header, &beat).is_some()
+    };
+    assert!(is_acknowledged(id, term));
+    assert!(!is_acknowledged(id, term - 1), "a deposed leader");
+    assert!(
+        !is_acknowledged(id, term + 1),
+        "a vote that it has not stored"
+    );
+    assert!(!is_acknowledged(id + 7, term), "another node");
+    stop(nodes).await;
+}
 
 /// A round that proves who leads asks followers with messages of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

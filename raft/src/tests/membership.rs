@@ -321,7 +321,7 @@ async fn delayed_hello_does_not_retire_a_voter_with_a_complete_log() {
     }]);
     let set_delay = |delay| {
         for node in [voter, judge] {
-            uplinks[node].state.lock().delay = delay;
+            *uplinks[node].delay.lock() = delay;
         }
     };
     set_delay(Duration::from_millis(700));

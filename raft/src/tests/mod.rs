@@ -1,8 +1,6 @@
 //! Crate-level tests: openraft's storage suite on both engines, and whole clusters in one process.
 
 mod backup;
-mod beats;
-mod broken_links;
 #[cfg(all(feature = "rocksdb", target_os = "linux"))]
 mod crash;
 mod divergence;
@@ -11,7 +9,6 @@ mod forwarding;
 mod full_disk;
 mod golden;
 mod group;
-mod leader_removal;
 mod leadership;
 mod lifecycle;
 mod link;
@@ -22,9 +19,4 @@ mod quiet;
 #[cfg(feature = "rocksdb")]
 mod recovery;
 mod settle;
-mod slow_links;
-mod stuck;
 mod suite;
-mod ticks;
-mod unreachable;
-mod wall_clocks;

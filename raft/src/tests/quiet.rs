@@ -1,5 +1,5 @@
 //! Tests that a restarted replica does not vote until any lease that it granted before the restart
-//! has expired, and that a sole voter does not wait for that.
+//! has expired.
 
 // The memory engine keeps no vote across a restart.
 #![cfg(feature = "rocksdb")]
@@ -7,12 +7,11 @@
 use std::sync::Arc;
 
 use holdfast_proto::peer::{
-    LogId, PreVoteRequest, SetPace, Vote, VoteRequest, command::Op,
-    replica_service_server::ReplicaService,
+    LogId, PreVoteRequest, Vote, VoteRequest, replica_service_server::ReplicaService,
 };
 use tonic::{Code, Request};
 
-use super::group::{leader_of, nodes, stop, write_on};
+use super::group::{leader_of, nodes};
 use crate::{Clock, Replicas, cluster::replica_server::ReplicaServer};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -84,23 +83,4 @@ async fn restarted_node_withholds_votes_for_two_leases() {
         .into_inner();
     assert!(answer.vote.is_some_and(|vote| vote.term >= 1));
     replicas.close().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sole_voter_campaigns_without_waiting_for_leases() {
-    let mut nodes = nodes(1, 1, 1);
-    nodes[0].options.discover.clear();
-    nodes[0].start().await;
-    nodes[0].member().await;
-    let slow = SetPace {
-        sync_ms: 2_000,
-        round_trip_ms: 0,
-    };
-    write_on(&nodes[0].replica(), Op::SetPace(slow)).await;
-    nodes[0].stop().await;
-
-    nodes[0].start().await;
-    leader_of(&nodes).await;
-    assert!(nodes[0].replica().campaign().is_quiet());
-    stop(nodes).await;
 }

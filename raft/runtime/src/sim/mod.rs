@@ -48,6 +48,9 @@ pub trait Host {
 
     /// Decides whether the node refuses the Raft messages of shard 0, so that its map falls behind.
     fn refuses_first_shard(&self) -> bool;
+
+    /// Counts a peer's call, and decides whether the node implements its method.
+    fn accepts_call(&self, method: &'static str) -> bool;
 }
 
 /// A membership entry of a Raft group.

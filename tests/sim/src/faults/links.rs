@@ -37,6 +37,12 @@ impl World {
         self.network().block(from, to);
     }
 
+    /// Closes the connections that `from` makes to `to`. Those in the other direction still work.
+    pub(crate) fn refuse_dials(self, from: NodeId, to: NodeId) {
+        self.begin_fault(FaultKind::BrokenLink, &[from, to], "the first cannot dial");
+        self.network().refuse_dials(from, to);
+    }
+
     pub(crate) fn delay(self, a: NodeId, b: NodeId, one_way: Duration) {
         self.delay_one_way(a, b, one_way);
         self.delay_one_way(b, a, one_way);

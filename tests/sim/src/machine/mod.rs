@@ -8,9 +8,11 @@ mod network;
 mod node;
 mod scheduler;
 mod stream;
+mod uplink;
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeMap,
     fs, io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     ops::RangeInclusive,
@@ -54,6 +56,9 @@ struct Hardware {
     lost_power: Cell<bool>,
     has_small_buffers: Cell<bool>,
     refuses_first_shard: Cell<bool>,
+    has_beats: Cell<bool>,
+    /// The peers' calls, by method.
+    calls: RefCell<BTreeMap<&'static str, usize>>,
     publish_hooks: RefCell<Vec<Rc<dyn Fn()>>>,
 }
 
@@ -69,6 +74,8 @@ impl Machine {
             lost_power: Cell::new(false),
             has_small_buffers: Cell::new(false),
             refuses_first_shard: Cell::new(false),
+            has_beats: Cell::new(true),
+            calls: RefCell::default(),
             publish_hooks: RefCell::default(),
         }))
     }
@@ -138,6 +145,16 @@ impl Machine {
         self.0.refuses_first_shard.get()
     }
 
+    /// Makes the node refuse new streams of Beats, as an earlier release does.
+    pub(crate) fn disable_beats(&self) {
+        self.0.has_beats.set(false);
+    }
+
+    /// Returns how often peers have called `Append`, `Beat` or `InstallSnapshot`.
+    pub(crate) fn calls(&self, method: &str) -> usize {
+        self.0.calls.borrow().get(method).copied().unwrap_or(0)
+    }
+
     /// Runs `hook` after each key that a replica on this machine publishes, in the middle of a batch.
     pub(crate) fn on_publish(&self, hook: impl Fn() + 'static) {
         self.0.publish_hooks.borrow_mut().push(Rc::new(hook));
@@ -153,7 +170,7 @@ impl Machine {
         (0..usize::from(u8::MAX)).find(|&index| Self::ip(index) == address.ip())
     }
 
-    fn data_dir(&self) -> PathBuf {
+    pub(crate) fn data_dir(&self) -> PathBuf {
         format!("machine-{}", self.0.index).into()
     }
 }
@@ -193,6 +210,11 @@ impl Host for Hardware {
 
     fn refuses_first_shard(&self) -> bool {
         self.refuses_first_shard.get()
+    }
+
+    fn accepts_call(&self, method: &'static str) -> bool {
+        *self.calls.borrow_mut().entry(method).or_default() += 1;
+        method != "Beat" || self.has_beats.get()
     }
 
     fn key_published(&self) {

@@ -16,6 +16,7 @@ use super::{
     determinism::now,
     draw_millis,
     stream::{Endpoint, Stream},
+    uplink::Uplink,
 };
 
 const BACKLOG: usize = 1024;
@@ -29,6 +30,7 @@ pub(crate) struct Network(pub(super) Arc<Mutex<State>>);
 pub(super) struct State {
     random: StdRng,
     links: BTreeMap<(usize, usize), Link>,
+    pub(super) uplinks: BTreeMap<usize, Uplink>,
     /// The machines without power, which neither send nor refuse anything.
     pub(super) unpowered: Vec<usize>,
     listeners: BTreeMap<SocketAddr, mpsc::Sender<(TcpStream, SocketAddr)>>,
@@ -42,6 +44,7 @@ pub(super) struct State {
 struct Link {
     latency: RangeInclusive<Duration>,
     is_blocked: bool,
+    refuses_dials: bool,
     /// When the link was last blocked, unblocked or reset.
     changed_at: Option<Duration>,
 }
@@ -51,6 +54,7 @@ impl Network {
         Self(Arc::new(Mutex::new(State {
             random: StdRng::seed_from_u64(seed),
             links: BTreeMap::new(),
+            uplinks: BTreeMap::new(),
             unpowered: Vec::new(),
             listeners: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -69,8 +73,22 @@ impl Network {
         self.0.lock().link(from, to).set_blocked(true);
     }
 
+    /// Resets the connections that `from` has dialled to `to`, and refuses new ones until `unblock`.
+    pub(crate) fn refuse_dials(&self, from: usize, to: usize) {
+        let mut state = self.0.lock();
+        state.link(from, to).refuses_dials = true;
+        let connections = state.connections.values_mut();
+        let dialled = connections.filter(|[near, far]| (near.machine, far.machine) == (from, to));
+        dialled.flatten().for_each(Endpoint::reset);
+    }
+
+    pub(crate) fn uplink<T>(&self, machine: usize, access: impl FnOnce(&mut Uplink) -> T) -> T {
+        access(self.0.lock().uplinks.entry(machine).or_default())
+    }
+
     pub(crate) fn unblock(&self, from: usize, to: usize) {
         let mut state = self.0.lock();
+        state.link(from, to).refuses_dials = false;
         if !state.link(from, to).set_blocked(false) {
             return;
         }
@@ -135,6 +153,7 @@ impl Network {
             tokio::time::sleep(SYN_INTERVAL).await;
         }
         let listener = self.0.lock().listeners.get(&address).cloned();
+        let listener = listener.filter(|_| !self.0.lock().link(from, to).refuses_dials);
         let slot = listener.and_then(|listener| listener.try_reserve_owned().ok());
         let slot = slot.ok_or(io::ErrorKind::ConnectionRefused)?;
         let id = self.0.lock().open(from, to);
@@ -185,6 +204,7 @@ impl State {
         self.links.entry((from, to)).or_insert(Link {
             latency: Duration::ZERO..=Duration::from_millis(1),
             is_blocked: false,
+            refuses_dials: false,
             changed_at: None,
         })
     }

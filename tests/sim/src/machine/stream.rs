@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::{
     determinism::{now, wake_at},
     network::{Network, State},
+    uplink::{TURN_BYTES, Uplink},
 };
 
 const DIALLER: usize = 0;
@@ -31,6 +32,10 @@ pub(super) struct Endpoint {
     pub(super) machine: usize,
     /// Segments in order, each with its earliest time of arrival.
     incoming: VecDeque<(Duration, Segment)>,
+    /// Whether the first segment has had its turn on a limited uplink.
+    has_had_turn: bool,
+    /// Whether data was lost, so that no later data arrives.
+    has_gap: bool,
     reader: Option<Waker>,
     is_reset: bool,
     is_dropped: bool,
@@ -79,6 +84,18 @@ impl Stream {
             state.digest.update(&arrival.as_millis().to_le_bytes());
             state.digest.update(data);
         }
+        if let Some(uplink) = state.uplinks.get(&from) {
+            let is_limited = uplink.bytes_per_second.is_some();
+            let is_lost = matches!(&segment, Segment::Data(data) if uplink.is_lost(data));
+            let (_, other) = self.ends(state);
+            other.has_gap |= is_lost;
+            match segment {
+                Segment::Data(_) if other.has_gap => return Ok(()),
+                // A reset discards what still waits for the uplink.
+                Segment::Reset if is_limited => other.incoming.clear(),
+                _ => {}
+            }
+        }
         if !is_dropped {
             self.ends(state).1.receive(arrival, segment);
         } else if state.connects(from, to) {
@@ -95,6 +112,8 @@ impl Endpoint {
         Self {
             machine,
             incoming: VecDeque::new(),
+            has_had_turn: false,
+            has_gap: false,
             reader: None,
             is_reset: false,
             is_dropped: false,
@@ -110,6 +129,22 @@ impl Endpoint {
     pub(super) fn reset(&mut self) {
         self.is_reset = true;
         self.wake();
+    }
+
+    /// Delays the next few bytes until the sender's uplink has carried them.
+    fn take_turn(&mut self, uplink: &mut Uplink) {
+        if !self.has_had_turn
+            && let Some((arrival, Segment::Data(data))) = self.incoming.front_mut()
+            && let bytes = data.len().min(TURN_BYTES)
+            && let Some(sent_at) = uplink.transmit(bytes, now())
+        {
+            let rest = (*arrival, data.split_off(bytes));
+            *arrival = sent_at.max(*arrival);
+            self.has_had_turn = true;
+            if !rest.1.is_empty() {
+                self.incoming.insert(1, (rest.0, Segment::Data(rest.1)));
+            }
+        }
     }
 
     fn receive(&mut self, arrival: Duration, segment: Segment) {
@@ -132,6 +167,11 @@ impl AsyncRead for Stream {
         let (own, other) = self.ends(state);
         let (from, to) = (other.machine, own.machine);
         let is_blocked = state.is_blocked(from, to);
+        if let Some(uplink) = state.uplinks.get_mut(&from)
+            && let Some(ends) = state.connections.get_mut(&self.connection)
+        {
+            ends[self.side].take_turn(uplink);
+        }
         let (own, _) = self.ends(state);
         if own.is_reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
@@ -149,6 +189,7 @@ impl AsyncRead for Stream {
                 buffer.put_slice(&data.split_to(data.len().min(buffer.remaining())));
                 if data.is_empty() {
                     own.incoming.pop_front();
+                    own.has_had_turn = false;
                 }
                 Poll::Ready(Ok(()))
             }

@@ -12,6 +12,7 @@ use super::{
     NODES, TIMEOUT, all_but, leader, ms,
     requests::{answer, get, get_request, read, set, set_request, succeeded},
     script, transfer,
+    wall_clocks::ensure_true_time,
 };
 use crate::{
     machine::Freeze,
@@ -56,6 +57,12 @@ pub(super) async fn slow_clock_and_absent_voter(world: World) -> anyhow::Result<
     let (slow, absent) = (all_but(leader)[0], all_but(leader)[1]);
     world.set_clock(slow, -60_000);
     world.kill(&[absent]).await;
+    for (from, to) in [(leader, slow), (slow, leader)] {
+        sleep(ABSENCE).await;
+        ensure_true_time(world, from).await?;
+        transfer(world, from, to).await?;
+        ensure_true_time(world, from).await?;
+    }
     sleep(ABSENCE).await;
     succeeded(set(world, leader, set_request("lock", Some(SHORT_TTL))).await)?;
     let began = world.time();
@@ -68,7 +75,7 @@ pub(super) async fn slow_clock_and_absent_voter(world: World) -> anyhow::Result<
         lived.abs_diff(SHORT_TTL) <= ERROR_MAX,
         "a TTL of {SHORT_TTL:?} lasted {lived:?}"
     );
-    Ok(())
+    ensure_true_time(world, absent).await
 }
 
 /// Freezes a follower and then the leader, each while a value expires. They resume before their
@@ -257,7 +264,7 @@ async fn time_advances(world: World) -> anyhow::Result<()> {
 }
 
 /// Returns how far the time by which a node judges expiry is ahead of the node's wall clock.
-async fn ahead_of_clock_ms(world: World, node: NodeId) -> anyhow::Result<i64> {
+pub(super) async fn ahead_of_clock_ms(world: World, node: NodeId) -> anyhow::Result<i64> {
     let ahead = world.on(node, |node| async move {
         let now = node.replicas.replica(0).map_or(0, |replica| replica.now());
         Ok(now.cast_signed() - node.clock.wall_ms().cast_signed())
@@ -265,7 +272,7 @@ async fn ahead_of_clock_ms(world: World, node: NodeId) -> anyhow::Result<i64> {
     succeeded(ahead.await)
 }
 
-async fn restart_all(world: World) {
+pub(super) async fn restart_all(world: World) {
     for node in NODES {
         world.stop(node).await;
     }

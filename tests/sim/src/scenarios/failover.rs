@@ -1,17 +1,20 @@
 //! With distant voters or slow disks, a cluster keeps a running leader and replaces a killed one
 //! within a bound.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use anyhow::ensure;
-use futures::future::try_join_all;
+use futures::future::{join, try_join_all};
 use holdfast_proto::v1::Consistency;
 use tokio::time::sleep;
 
 use super::{
-    NODES, all_but, leader, ms,
+    NODES, TIMEOUT, all_but, first_replica, leader, ms,
     requests::{answer, get, get_request, read, set, set_request, succeeded},
-    script,
+    script, transfer,
     writers::Writers,
 };
 use crate::world::{NodeId, Script, Setup, World};
@@ -86,6 +89,27 @@ pub(super) async fn slow_disks(
     writers.during(4, steps).await
 }
 
+/// The target dies after it has agreed to take over. The other voters wait out its head start.
+pub(super) fn transfer_to_a_dead_voter(setup: &mut Setup, world: World) -> Script {
+    setup.plan.latency = ms(20);
+    script(world, async move {
+        let old = leader(world).await;
+        let (replica, dead) = (first_replica(world, old)?, all_but(old)[0]);
+        sleep(IDLE).await;
+        let (term, began) = (replica.term(), world.time());
+        let elect = async {
+            sleep(ms(30)).await;
+            world.crash(&[dead]).await;
+            let is_elected = || replica.leader().is_some_and(|leader| leader.term > term);
+            world.until("an election", TIMEOUT, is_elected).await;
+            world.time() - began
+        };
+        let (_, took) = join(transfer(world, old, dead), elect).await;
+        ensure!(took >= ms(1_000), "a leader was elected after {took:?}");
+        timed_write(world, old, "after").await.map(drop)
+    })
+}
+
 /// Kills the leader, checks that writes resume within `gap_max`, and returns the killed node.
 async fn kill_leader(world: World, writers: &Writers, gap_max: Duration) -> anyhow::Result<NodeId> {
     let killed = leader(world).await;
@@ -97,14 +121,16 @@ async fn kill_leader(world: World, writers: &Writers, gap_max: Duration) -> anyh
     Ok(killed)
 }
 
-async fn without_an_election(
+pub(super) async fn without_an_election(
     world: World,
     steps: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
     let term = || {
         let nodes = NODES.into_iter().filter_map(|node| world.node(node));
-        let terms = nodes.filter_map(|node| Some(node.replicas.replica(0)?.term()));
-        terms.max()
+        let replicas = nodes.flat_map(|node| node.replicas.held().to_vec());
+        // Sorted, so that each shard keeps its highest term.
+        let terms = BTreeSet::from_iter(replicas.map(|it| (it.shard(), it.term())));
+        BTreeMap::from_iter(terms)
     };
     let before = term();
     steps.await?;

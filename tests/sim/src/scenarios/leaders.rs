@@ -85,7 +85,7 @@ fn led(world: World) -> [usize; 3] {
     })
 }
 
-async fn until_led(world: World, wanted: [usize; 3]) {
+pub(super) async fn until_led(world: World, wanted: [usize; 3]) {
     let what = format!("the nodes lead {wanted:?} shards");
     world.until(&what, TIMEOUT, || led(world) == wanted).await;
 }

@@ -7,11 +7,15 @@ use futures::future::try_join_all;
 use tokio::time::sleep;
 
 use super::{
-    NODES, all_but, leader, ms,
+    NODES, TIMEOUT, all_but,
+    failover::without_an_election,
+    first_replica, leader,
+    leaders::until_led,
+    ms,
     placement::place,
-    requests::{set, set_request, succeeded},
+    requests::{read, set, set_request, succeeded},
     script,
-    targets::{SHARD, move_to, pause_planner, request, until_placed},
+    targets::{SHARD, id_of, move_to, pause_planner, request, until_placed},
     transfer,
 };
 use crate::world::{NodeId, Script, Setup, World};
@@ -19,22 +23,70 @@ use crate::world::{NodeId, Script, Setup, World};
 /// Longer than balancing waits before it gives shards to a voter.
 const OBSERVED_FOR: Duration = Duration::from_secs(10);
 
-pub(super) async fn leader_loses_a_follower(world: World) -> anyhow::Result<()> {
+#[derive(Clone, Copy)]
+pub(super) enum LinkFault {
+    Hangs,
+    Closes,
+}
+
+/// Writes are not retried. They begin once the follower has noticed the fault.
+pub(super) async fn leader_loses_a_follower(world: World, fault: LinkFault) -> anyhow::Result<()> {
     let old = leader(world).await;
     let (cut_off, hub) = (all_but(old)[0], all_but(old)[1]);
-    world.break_link(old, cut_off);
+    succeeded(set(world, cut_off, set_request("before", None)).await)?;
+    let (id, replica) = (id_of(world, old)?, first_replica(world, cut_off)?);
+    match fault {
+        LinkFault::Hangs => world.break_link(old, cut_off),
+        LinkFault::Closes => world.refuse_dials(cut_off, old),
+    }
+    let has_noticed = || {
+        replica.leader().is_none_or(|leader| leader.id != id)
+            || (world.node(cut_off)).is_some_and(|it| it.replicas.finds_unreachable(id))
+    };
+    world
+        .until("the follower notices", ms(1_000), has_noticed)
+        .await;
+    write_through(world, cut_off).await?;
     world.check_liveness().await;
     keeps_leading(world, hub).await
 }
 
-pub(super) fn voter_returns_without_a_link(setup: &mut Setup, world: World) -> Script {
+pub(super) fn voter_returns_without_a_link(
+    setup: &mut Setup,
+    world: World,
+    fault: LinkFault,
+) -> Script {
     setup.plan.shards = 3;
     script(world, async move {
+        until_led(world, [1, 1, 1]).await;
         world.stop(0).await;
-        world.break_link(0, 2);
+        match fault {
+            LinkFault::Hangs => world.break_link(0, 2),
+            LinkFault::Closes => {
+                world.refuse_dials(0, 2);
+                world.refuse_dials(2, 0);
+            }
+        }
         world.start(0).await;
+        until_led(world, [0, 3, 0]).await;
         world.check_liveness().await;
-        keeps_leading(world, 1).await
+        without_an_election(world, keeps_leading(world, 1)).await?;
+        world.heal();
+        until_led(world, [1, 1, 1]).await;
+        Ok(())
+    })
+}
+
+pub(super) fn preferred_voter_misses_a_learner(setup: &mut Setup, world: World) -> Script {
+    const LEARNER: NodeId = 3;
+    setup.plan.learners = 1;
+    (setup.plan.regions, setup.plan.leader_region) = (vec![0, 1, 1, 1], Some(0));
+    script(world, async move {
+        until_led(world, [1, 0, 0]).await;
+        world.refuse_dials(0, LEARNER);
+        let has_moved = || world.leader(0).is_some_and(|leader| leader != 0);
+        world.until("another leader", TIMEOUT, has_moved).await;
+        write_through(world, LEARNER).await
     })
 }
 
@@ -73,6 +125,13 @@ pub(super) fn hub_misses_another_node(setup: &mut Setup, world: World) -> Script
         ensure!(leading == Some(hub), "{leading:?} leads");
         Ok(())
     })
+}
+
+async fn write_through(world: World, node: NodeId) -> anyhow::Result<()> {
+    succeeded(set(world, node, set_request("after", None)).await)?;
+    let written = read(world, node, "after").await?;
+    ensure!(written.value.is_some(), "n{node} lacks its write");
+    Ok(())
 }
 
 /// Checks that writes through all nodes succeed, and that `hub` leads all shards in the end.

@@ -1,16 +1,17 @@
 //! Scenarios in which a node joins or leaves while other work is in progress.
 
-use std::{cell::Cell, rc::Rc};
+use std::{cell::Cell, rc::Rc, sync::Arc};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures::{FutureExt as _, future::join};
 use holdfast_proto::{
     SlotRule,
     v1::{self, txn_op::Op},
 };
+use holdfast_raft::Replica;
 
-use super::{TIMEOUT, leader, ms, script};
+use super::{TIMEOUT, first_replica, leader, ms, script, transfer};
 use crate::world::{Node, Script, Setup, World};
 
 /// Reads atomically during each publication on a joining node, whose shards catch up one by one.
@@ -95,6 +96,46 @@ pub(super) fn join_during_leader_removal(setup: &mut Setup, world: World) -> Scr
             group.is_some_and(|group| group.voters().len() + group.learners().len() > JOINERS)
         };
         world.until("the new members", TIMEOUT, has_all).await;
+        Ok(())
+    })
+}
+
+/// The leader of two voters loses its messages just as it appends the membership that excludes it.
+pub(super) fn interrupted_removal(
+    setup: &mut Setup,
+    world: World,
+    shards: u16,
+    restarts: bool,
+) -> Script {
+    (setup.plan.voters, setup.plan.shards, setup.plan.latency) = (2, shards, ms(30));
+    script(world, async move {
+        transfer(world, 0, 0).await?;
+        let (removed, survivor) = (first_replica(world, 0)?, first_replica(world, 1)?);
+        let id = removed.node_id();
+        let interrupt = async {
+            let is_excluded = || !removed.voters().contains(&id);
+            world.until("the membership", TIMEOUT, is_excluded).await;
+            world.partition(&[0]);
+            world.reset_connections(0);
+            let is_cut = || survivor.leader().is_none();
+            world.until("the link fails", TIMEOUT, is_cut).await;
+        };
+        tokio::select! {
+            result = world.remove_member(0, 0) => bail!("the removal ended with {result:?}"),
+            () = interrupt => ensure!(survivor.voters().contains(&id), "the change is complete"),
+        }
+        if restarts {
+            join(world.stop(0), world.stop(1)).await;
+        }
+        world.end_all_faults().await;
+        let is_removed = || {
+            let leads_alone = |it: &Arc<Replica>| {
+                it.leads().is_some() && it.voters().len() + it.learners().len() == 1
+            };
+            (world.node(0)).is_some_and(|it| it.replicas.why_retired().is_some())
+                && (world.node(1)).is_some_and(|it| it.replicas.held().iter().all(leads_alone))
+        };
+        world.until("the removal", TIMEOUT, is_removed).await;
         Ok(())
     })
 }

@@ -1,5 +1,6 @@
 //! Named scenarios: scripted faults with exact limits on simulated time.
 
+mod beats;
 mod clocks;
 mod disks;
 mod failover;
@@ -15,300 +16,146 @@ mod recovery;
 mod removals;
 mod requests;
 mod returns;
+mod stuck;
 mod targets;
+mod ticks;
+mod uplinks;
 mod upstreams;
+mod wall_clocks;
 mod write_pause;
 mod writers;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use self::write_pause::LeaderFault;
+use anyhow::Context as _;
+use holdfast_raft::Replica;
+
+use self::{links::LinkFault, wall_clocks::MINUTE_MS, write_pause::LeaderFault};
 use crate::{
     machine::Freeze,
     world::{NodeId, Scenario, Script, UpstreamHealth, World},
 };
 
-pub(crate) const ROUTINE: &[Scenario] = &[
-    Scenario {
-        name: "voters_80_ms_apart_fail_over",
-        build: |setup, world| failover::distant_voters(setup, world, ms(80)),
-    },
-    Scenario {
-        name: "voters_150_ms_apart_fail_over",
-        build: |setup, world| failover::distant_voters(setup, world, ms(150)),
-    },
-    Scenario {
-        name: "voters_300_ms_apart_fail_over",
-        build: |setup, world| failover::distant_voters(setup, world, ms(300)),
-    },
-    Scenario {
-        name: "follower_700_ms_away_reconnects",
-        build: |_, world| script(world, failover::distant_follower_reconnects(world)),
-    },
-    Scenario {
-        name: "syncs_of_400_ms_fail_over_within_6_s",
-        build: |_, world| script(world, failover::slow_disks(world, ms(400), ms(6_000))),
-    },
+/// Lists scenarios as `name => module::function(arguments)`. The function first takes the [`Setup`] and
+/// the [`World`], and returns the script. One that is marked `.await` takes no setup, and is the script.
+///
+/// [`Setup`]: crate::world::Setup
+macro_rules! scenarios {
+    ($($name:ident => $module:ident::$function:ident $arguments:tt $(.$mark:tt)?,)*) => {
+        &[$(Scenario {
+            name: stringify!($name),
+            build: scenarios!(@build $module::$function $arguments $($mark)?),
+        }),*]
+    };
+    (@build $module:ident::$function:ident($($argument:expr),*)) => {
+        |setup, world| $module::$function(setup, world, $($argument),*)
+    };
+    (@build $module:ident::$function:ident($($argument:expr),*) await) => {
+        |_, world| script(world, $module::$function(world, $($argument),*))
+    };
+}
+
+pub(crate) const ROUTINE: &[Scenario] = scenarios! {
+    voters_80_ms_apart_fail_over => failover::distant_voters(ms(80)),
+    voters_150_ms_apart_fail_over => failover::distant_voters(ms(150)),
+    voters_300_ms_apart_fail_over => failover::distant_voters(ms(300)),
+    follower_700_ms_away_reconnects => failover::distant_follower_reconnects().await,
+    syncs_of_400_ms_fail_over_within_6_s => failover::slow_disks(ms(400), ms(6_000)).await,
     // After the election timeout come six syncs in a row, and each may wait for another.
-    Scenario {
-        name: "syncs_of_1_s_fail_over_within_16_s",
-        build: |_, world| script(world, failover::slow_disks(world, ms(1_000), ms(16_000))),
-    },
-    Scenario {
-        name: "write_pause_after_a_leader_is_killed",
-        build: |_, world| {
-            script(
-                world,
-                write_pause::measure(world, LeaderFault::Kill, ms(700)),
-            )
-        },
-    },
-    Scenario {
-        name: "write_pause_after_a_leader_loses_power",
-        build: |_, world| {
-            script(
-                world,
-                write_pause::measure(world, LeaderFault::PowerLoss, ms(1_000)),
-            )
-        },
-    },
+    syncs_of_1_s_fail_over_within_16_s => failover::slow_disks(ms(1_000), ms(16_000)).await,
+    write_pause_after_a_leader_is_killed => write_pause::measure(LeaderFault::Kill, ms(700)).await,
+    write_pause_after_a_leader_loses_power => write_pause::measure(LeaderFault::PowerLoss, ms(1_000)).await,
     // A commit that needs the disk waits until the leader gives up after 2 s, and for an election.
-    Scenario {
-        name: "write_pause_while_a_leaders_disk_stalls",
-        build: |_, world| {
-            script(
-                world,
-                write_pause::measure(world, LeaderFault::Stall, ms(3_200)),
-            )
-        },
-    },
-    Scenario {
-        name: "past_stall_does_not_slow_a_failover",
-        build: |_, world| script(world, write_pause::after_a_past_stall(world, ms(1_000))),
-    },
-    Scenario {
-        name: "failover_does_not_wait_for_a_slow_voter",
-        build: write_pause::slow_voter_and_longer_log,
-    },
-    Scenario {
-        name: "sole_voter_leads_at_once_after_a_stall",
-        build: write_pause::sole_voter_restarts,
-    },
-    Scenario {
-        name: "leadership_leaves_a_broken_link",
-        build: |_, world| script(world, links::leader_loses_a_follower(world)),
-    },
-    Scenario {
-        name: "balancing_avoids_a_broken_link",
-        build: links::voter_returns_without_a_link,
-    },
-    Scenario {
-        name: "leaving_voter_leads_across_a_broken_link",
-        build: links::hub_is_leaving,
-    },
-    Scenario {
-        name: "links_to_a_shards_own_voters_count_first",
-        build: links::hub_misses_another_node,
-    },
-    Scenario {
-        name: "failed_sync_during_a_start_loses_nothing",
-        build: |_, world| script(world, disks::failed_sync_during_a_start(world)),
-    },
-    Scenario {
-        name: "nearly_full_follower_catches_up",
-        build: disks::nearly_full_follower,
-    },
-    Scenario {
-        name: "writes_resume_after_a_follower_had_no_space",
-        build: disks::full_follower_of_two_voters,
-    },
-    Scenario {
-        name: "leaders_spread_again_after_a_restart",
-        build: leaders::spread_after_a_restart,
-    },
-    Scenario {
-        name: "leaders_spread_within_the_preferred_region",
-        build: leaders::spread_within_the_preferred_region,
-    },
-    Scenario {
-        name: "manual_transfer_suspends_balancing",
-        build: leaders::manual_transfer_suspends_balancing,
-    },
-    Scenario {
-        name: "stopping_node_hands_over_every_shard",
-        build: leaders::stopping_node_hands_over,
-    },
-    Scenario {
-        name: "one_clock_a_year_ahead_is_ignored",
-        build: |setup, world| clocks::one_wrong_clock(setup, world, clocks::YEAR_MS),
-    },
-    Scenario {
-        name: "one_clock_a_year_behind_is_ignored",
-        build: |setup, world| clocks::one_wrong_clock(setup, world, -clocks::YEAR_MS),
-    },
-    Scenario {
-        name: "one_slow_clock_is_ignored_while_a_voter_is_absent",
-        build: |_, world| script(world, clocks::slow_clock_and_absent_voter(world)),
-    },
-    Scenario {
-        name: "paused_node_knows_that_it_is_behind",
-        build: |_, world| script(world, clocks::frozen_node(world, Freeze::Process)),
-    },
-    Scenario {
-        name: "suspended_node_knows_that_it_is_behind",
-        build: |_, world| script(world, clocks::frozen_node(world, Freeze::System)),
-    },
-    Scenario {
-        name: "paused_virtual_machine_knows_that_it_is_behind",
-        build: |_, world| script(world, clocks::frozen_node(world, Freeze::Hypervisor)),
-    },
-    Scenario {
-        name: "time_advances_after_all_clocks_were_a_year_ahead",
-        build: |setup, world| clocks::all_clocks_corrected(setup, world, clocks::YEAR_MS),
-    },
-    Scenario {
-        name: "time_advances_after_all_clocks_were_an_hour_ahead",
-        build: |setup, world| clocks::all_clocks_corrected(setup, world, clocks::HOUR_MS),
-    },
-    Scenario {
-        name: "value_that_expired_during_an_outage_is_never_served",
-        build: |_, world| script(world, clocks::expiry_during_an_outage(world)),
-    },
-    Scenario {
-        name: "linearizable_read_after_a_partition_uses_the_leaders_time",
-        build: clocks::read_on_a_replica_that_ran_ahead,
-    },
-    Scenario {
-        name: "isolated_node_serves_reads_and_states_its_lag",
-        build: partitions::isolated_node,
-    },
-    Scenario {
-        name: "isolated_node_ends_its_writes_in_flight",
-        build: |_, world| script(world, partitions::write_in_flight(world)),
-    },
-    Scenario {
-        name: "forwarded_write_follows_a_leader_transfer",
-        build: |_, world| script(world, forwarding::writes_during_transfers(world)),
-    },
-    Scenario {
-        name: "routed_write_with_a_lost_response_is_applied_once",
-        build: forwarding::lost_response,
-    },
-    Scenario {
-        name: "routed_writes_outlast_a_rolling_restart",
-        build: forwarding::rolling_restart,
-    },
-    Scenario {
-        name: "forwarded_read_shows_whole_transactions",
-        build: upstreams::transaction_during_a_forwarded_read,
-    },
-    Scenario {
-        name: "late_duplicate_does_not_revive_a_voided_lease",
-        build: leases::late_duplicate,
-    },
-    Scenario {
-        name: "max_age_holds_for_a_miss_on_a_lagging_follower",
-        build: upstreams::max_age_on_a_lagging_follower,
-    },
-    Scenario {
-        name: "max_age_holds_for_a_miss_that_the_leader_answers",
-        build: upstreams::max_age_on_a_forwarded_miss,
-    },
-    Scenario {
-        name: "no_cache_read_that_the_leader_answers_fetches_once",
-        build: upstreams::no_cache_on_a_forwarded_miss,
-    },
-    Scenario {
-        name: "age_includes_the_wait_for_the_commit",
-        build: upstreams::late_commit,
-    },
-    Scenario {
-        name: "no_cache_read_gets_no_old_value_after_a_failed_fetch",
-        build: |setup, world| {
-            upstreams::no_cache_during_invalidations(setup, world, UpstreamHealth::Hung)
-        },
-    },
-    Scenario {
-        name: "no_cache_read_gets_no_old_value_after_fenced_fetches",
-        build: |setup, world| {
-            upstreams::no_cache_during_invalidations(setup, world, UpstreamHealth::Slow(ms(300)))
-        },
-    },
-    Scenario {
-        name: "no_cache_read_gets_no_value_that_was_set_before_it",
-        build: upstreams::no_cache_after_a_set,
-    },
-    Scenario {
-        name: "atomic_read_on_a_joining_node_shows_whole_transactions",
-        build: members::atomic_read_while_joining,
-    },
-    Scenario {
-        name: "removed_leader_adds_no_member",
-        build: members::join_during_leader_removal,
-    },
-    Scenario {
-        name: "cluster_grows_to_9_nodes_and_shrinks_to_5",
-        build: |setup, world| placement::grow_and_shrink(setup, world, 9, 6),
-    },
-    Scenario {
-        name: "losing_one_of_three_zones_loses_nothing",
-        build: placement::zone_loss,
-    },
-    Scenario {
-        name: "isolated_region_reads_every_shard",
-        build: placement::isolated_region,
-    },
-    Scenario {
-        name: "reads_leave_a_frozen_holder",
-        build: placement::frozen_holder,
-    },
-    Scenario {
-        name: "stalled_destination_neither_serves_nor_votes",
-        build: moves::stalled_destination,
-    },
-    Scenario {
-        name: "late_report_does_not_end_a_newer_move",
-        build: moves::late_mark_placed,
-    },
-    Scenario {
-        name: "former_holder_restarts_as_a_member",
-        build: moves::former_holder_restarts,
-    },
-    Scenario {
-        name: "emptied_replica_elects_no_stale_voter",
-        build: returns::stale_candidate,
-    },
-    Scenario {
-        name: "emptied_replica_does_not_elect_itself",
-        build: returns::former_sole_voter,
-    },
-    Scenario {
-        name: "earlier_map_deletes_no_voter",
-        build: returns::earlier_map,
-    },
-    Scenario {
-        name: "promotion_keeps_a_member_that_was_just_emptied",
-        build: removals::late_promotion,
-    },
-    Scenario {
-        name: "add_reports_a_removal_that_it_cannot_cancel",
-        build: removals::late_add,
-    },
-    Scenario {
-        name: "learner_leaves_a_cluster_that_lacks_voters",
-        build: removals::learner_of_two_voters,
-    },
-    Scenario {
-        name: "recovered_shard_repeats_no_index_or_version",
-        build: recovery::from_the_last_replica,
-    },
-];
+    write_pause_while_a_leaders_disk_stalls => write_pause::measure(LeaderFault::Stall, ms(3_200)).await,
+    past_stall_does_not_slow_a_failover => write_pause::after_a_past_stall(ms(1_000)).await,
+    failover_does_not_wait_for_a_slow_voter => write_pause::slow_voter_and_longer_log(),
+    sole_voter_leads_at_once_after_a_stall => write_pause::sole_voter_restarts(),
+    transfer_to_a_dead_voter_ends_in_an_election => failover::transfer_to_a_dead_voter(),
+    idle_shards_need_no_heartbeats => beats::idle_shards(),
+    peers_without_beats_get_heartbeats => beats::peers_without_beats().await,
+    idle_shard_ticks_rarely_and_keeps_time => ticks::idle_shard(),
+    leadership_leaves_a_broken_link => links::leader_loses_a_follower(LinkFault::Hangs).await,
+    balancing_avoids_a_broken_link => links::voter_returns_without_a_link(LinkFault::Hangs),
+    leadership_leaves_a_node_that_a_follower_cannot_dial => links::leader_loses_a_follower(LinkFault::Closes).await,
+    balancing_avoids_a_refused_link => links::voter_returns_without_a_link(LinkFault::Closes),
+    reaching_a_learner_outranks_the_leader_region => links::preferred_voter_misses_a_learner(),
+    leaving_voter_leads_across_a_broken_link => links::hub_is_leaving(),
+    links_to_a_shards_own_voters_count_first => links::hub_misses_another_node(),
+    follower_catches_up_from_the_log_at_one_mbit => uplinks::catch_up(0),
+    follower_catches_up_from_a_snapshot_at_one_mbit => uplinks::catch_up(1),
+    cancelled_snapshot_stops_using_the_link => uplinks::cancelled_snapshot(),
+    leader_on_a_slow_link_keeps_its_term => uplinks::large_write_on_the_leader().await,
+    large_value_crosses_a_followers_slow_link_once => uplinks::large_write_on_a_follower(),
+    leader_that_cannot_replicate_returns_only_on_request => uplinks::blocked_leader().await,
+    leader_without_a_successor_resumes_with_its_link => uplinks::blocked_leader_of_two(),
+    member_that_receives_no_entries_is_reported => uplinks::blocked_learner(),
+    stuck_follower_withdraws_until_it_has_caught_up => stuck::one_follower().await,
+    nodes_stay_ready_while_all_are_stuck => stuck::all_nodes(),
+    failed_sync_during_a_start_loses_nothing => disks::failed_sync_during_a_start().await,
+    nearly_full_follower_catches_up => disks::nearly_full_follower(),
+    writes_resume_after_a_follower_had_no_space => disks::full_follower_of_two_voters(),
+    leaders_spread_again_after_a_restart => leaders::spread_after_a_restart(),
+    leaders_spread_within_the_preferred_region => leaders::spread_within_the_preferred_region(),
+    manual_transfer_suspends_balancing => leaders::manual_transfer_suspends_balancing(),
+    stopping_node_hands_over_every_shard => leaders::stopping_node_hands_over(),
+    one_clock_a_year_ahead_is_ignored => clocks::one_wrong_clock(clocks::YEAR_MS),
+    one_clock_a_year_behind_is_ignored => clocks::one_wrong_clock(-clocks::YEAR_MS),
+    one_slow_clock_is_ignored_while_a_voter_is_absent => clocks::slow_clock_and_absent_voter().await,
+    restart_without_a_voter_ignores_a_slow_clock => wall_clocks::restart_with_a_known_error(-MINUTE_MS).await,
+    restart_without_a_voter_ignores_a_fast_clock => wall_clocks::restart_with_a_known_error(MINUTE_MS).await,
+    restart_without_a_voter_ignores_a_reset_clock => wall_clocks::restart_without_a_voter(-clocks::HOUR_MS).await,
+    clock_jump_adds_to_the_lag_until_the_next_proof => wall_clocks::jump_adds_to_the_lag(),
+    first_stamp_includes_a_pause_of_all_machines => wall_clocks::all_machines_paused().await,
+    leader_that_missed_a_pause_takes_its_followers_time => wall_clocks::leader_missed_a_pause(),
+    paused_node_knows_that_it_is_behind => clocks::frozen_node(Freeze::Process).await,
+    suspended_node_knows_that_it_is_behind => clocks::frozen_node(Freeze::System).await,
+    paused_virtual_machine_knows_that_it_is_behind => clocks::frozen_node(Freeze::Hypervisor).await,
+    time_advances_after_all_clocks_were_a_year_ahead => clocks::all_clocks_corrected(clocks::YEAR_MS),
+    time_advances_after_all_clocks_were_an_hour_ahead => clocks::all_clocks_corrected(clocks::HOUR_MS),
+    value_that_expired_during_an_outage_is_never_served => clocks::expiry_during_an_outage().await,
+    linearizable_read_after_a_partition_uses_the_leaders_time => clocks::read_on_a_replica_that_ran_ahead(),
+    isolated_node_serves_reads_and_states_its_lag => partitions::isolated_node(),
+    isolated_node_ends_its_writes_in_flight => partitions::write_in_flight().await,
+    requests_do_not_wait_for_an_unreachable_leader => partitions::unreachable_leader().await,
+    forwarded_write_follows_a_leader_transfer => forwarding::writes_during_transfers().await,
+    routed_write_with_a_lost_response_is_applied_once => forwarding::lost_response(),
+    routed_writes_outlast_a_rolling_restart => forwarding::rolling_restart(),
+    forwarded_read_shows_whole_transactions => upstreams::transaction_during_a_forwarded_read(),
+    late_duplicate_does_not_revive_a_voided_lease => leases::late_duplicate(),
+    max_age_holds_for_a_miss_on_a_lagging_follower => upstreams::max_age_on_a_lagging_follower(),
+    max_age_holds_for_a_miss_that_the_leader_answers => upstreams::max_age_on_a_forwarded_miss(),
+    no_cache_read_that_the_leader_answers_fetches_once => upstreams::no_cache_on_a_forwarded_miss(),
+    age_includes_the_wait_for_the_commit => upstreams::late_commit(),
+    no_cache_read_gets_no_old_value_after_a_failed_fetch =>
+        upstreams::no_cache_during_invalidations(UpstreamHealth::Hung),
+    no_cache_read_gets_no_old_value_after_fenced_fetches =>
+        upstreams::no_cache_during_invalidations(UpstreamHealth::Slow(ms(300))),
+    no_cache_read_gets_no_value_that_was_set_before_it => upstreams::no_cache_after_a_set(),
+    atomic_read_on_a_joining_node_shows_whole_transactions => members::atomic_read_while_joining(),
+    removed_leader_adds_no_member => members::join_during_leader_removal(),
+    interrupted_removal_of_a_leader_completes => members::interrupted_removal(1, false),
+    interrupted_removal_completes_in_every_shard => members::interrupted_removal(3, false),
+    interrupted_removal_completes_after_a_restart => members::interrupted_removal(1, true),
+    cluster_grows_to_9_nodes_and_shrinks_to_5 => placement::grow_and_shrink(9, 6),
+    losing_one_of_three_zones_loses_nothing => placement::zone_loss(),
+    isolated_region_reads_every_shard => placement::isolated_region(),
+    reads_leave_a_frozen_holder => placement::frozen_holder(),
+    stalled_destination_neither_serves_nor_votes => moves::stalled_destination(),
+    late_report_does_not_end_a_newer_move => moves::late_mark_placed(),
+    former_holder_restarts_as_a_member => moves::former_holder_restarts(),
+    emptied_replica_elects_no_stale_voter => returns::stale_candidate(),
+    emptied_replica_does_not_elect_itself => returns::former_sole_voter(),
+    earlier_map_deletes_no_voter => returns::earlier_map(),
+    promotion_keeps_a_member_that_was_just_emptied => removals::late_promotion(),
+    add_reports_a_removal_that_it_cannot_cancel => removals::late_add(),
+    learner_leaves_a_cluster_that_lacks_voters => removals::learner_of_two_voters(),
+    recovered_shard_repeats_no_index_or_version => recovery::from_the_last_replica(),
+};
 
 /// The scenarios that take too long for every test run.
-const ON_REQUEST: &[Scenario] = &[Scenario {
-    name: "cluster_grows_to_30_nodes_and_shrinks_to_5",
-    build: |setup, world| placement::grow_and_shrink(setup, world, 30, 20),
-}];
+const ON_REQUEST: &[Scenario] = scenarios! {
+    cluster_grows_to_30_nodes_and_shrinks_to_5 => placement::grow_and_shrink(30, 20),
+};
 
 pub(crate) fn all() -> impl Iterator<Item = &'static Scenario> {
     ROUTINE.iter().chain(ON_REQUEST)
@@ -341,6 +188,12 @@ async fn leader(world: World) -> NodeId {
         let is_elected = || world.leader(0).is_some();
         world.until("a leader", TIMEOUT, is_elected).await;
     }
+}
+
+/// Returns a running node's replica of shard 0, for its getters.
+fn first_replica(world: World, node: NodeId) -> anyhow::Result<Arc<Replica>> {
+    let replica = world.node(node).and_then(|up| up.replicas.replica(0));
+    replica.with_context(|| format!("n{node} is not running"))
 }
 
 fn all_but(node: NodeId) -> Vec<NodeId> {

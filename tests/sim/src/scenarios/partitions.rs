@@ -11,7 +11,7 @@ use holdfast_proto::{
 use tokio::time::sleep;
 
 use super::{
-    TIMEOUT, all_but, leader, ms,
+    NODES, TIMEOUT, all_but, first_replica, leader, ms,
     requests::{MAX_STALENESS, answer, get, get_request, set, set_request, succeeded},
     script,
 };
@@ -58,6 +58,31 @@ pub(super) async fn write_in_flight(world: World) -> anyhow::Result<()> {
         sleep(TIMEOUT).await;
     }
     Ok(())
+}
+
+/// Slow disks lengthen the lease, so the follower still knows a leader after the others have died.
+pub(super) async fn unreachable_leader(world: World) -> anyhow::Result<()> {
+    let leader = leader(world).await;
+    let node = all_but(leader)[0];
+    let replica = first_replica(world, node)?;
+    (NODES.into_iter()).for_each(|node| world.slow_disk(node, Some(ms(1_000))));
+    while replica.pace().sync < ms(1_000) {
+        _ = set(world, node, set_request(KEY, None)).await;
+    }
+    world.kill(&all_but(node)).await;
+    sleep(ms(2_000)).await;
+    ensure!(replica.leader().is_some(), "n{node} knows no leader");
+
+    let bounded = get(world, node, get_request(KEY, Consistency::Bounded)).await;
+    is_behind(&bounded)?;
+    ensure!(bounded.end.time == bounded.start.time, "{bounded:?} waited");
+    let write = world.request(node, ms(200), |cache, call| async move {
+        cache.set(set_request(KEY, None), &call).await.map(drop)
+    });
+    match write.await.result {
+        Err(failure) if failure.is_not_applied() && failure.reason() == reason::NO_LEADER => Ok(()),
+        other => bail!("expected NO_LEADER and no effect, not {other:?}"),
+    }
 }
 
 async fn isolate(world: World, node: NodeId) -> anyhow::Result<()> {

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use bytes::Bytes;
 use holdfast_proto::{
     limits::DEADLINE_DEFAULT,
     v1::{Answer, Consistency, GetRequest, GetResponse, SetRequest, SetResponse},
 };
 
-use crate::world::{NodeId, Reply, World};
+use crate::world::{NodeId, Reply, World, node_name};
 
 /// Returns a Set whose value is its key.
 pub(super) fn set_request(key: &str, ttl: Option<Duration>) -> SetRequest {
@@ -65,6 +65,21 @@ pub(super) async fn get(world: World, node: NodeId, request: GetRequest) -> Repl
 pub(super) async fn read(world: World, node: NodeId, key: &str) -> anyhow::Result<Answer> {
     let reply = get(world, node, get_request(key, Consistency::Linearizable)).await;
     Ok(answer(&succeeded(reply)?))
+}
+
+/// Checks that the cluster's status on `via` reports a problem of `node`.
+pub(super) async fn ensure_problem(
+    world: World,
+    via: NodeId,
+    node: NodeId,
+    text: &str,
+) -> anyhow::Result<()> {
+    let status = world.on(via, |via| async move { Ok(via.replicas.status().await) });
+    let mut nodes = succeeded(status.await)?.nodes;
+    nodes.retain(|listed| listed.name == node_name(node));
+    let mut problems = nodes.iter().flat_map(|listed| &listed.problems);
+    ensure!(problems.any(|it| it.contains(text)), "{nodes:?}");
+    Ok(())
 }
 
 pub(super) fn answer(response: &GetResponse) -> Answer {
