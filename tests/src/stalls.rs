@@ -11,30 +11,13 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{bail, ensure};
 use holdfast_raft::Clock;
-use tracing::warn;
-
-use crate::cluster::Cluster;
 
 const SLEEP: Duration = Duration::from_millis(10);
-/// From here on a node may have stood still for a lease, which is 300 ms at least.
-const LEASE_AT_RISK: Duration = Duration::from_millis(100);
-/// A shorter stall does not excuse a missed time limit.
-const TIMING_AT_RISK: Duration = Duration::from_millis(50);
-/// A check fails if the machine disturbs this many rounds in a row.
-const ROUNDS: usize = 4;
 
 /// Measures scheduling stalls until it is dropped.
 pub struct Stalls {
     longest_ms: Arc<AtomicU64>,
-}
-
-/// A measured duration, and the machine's longest stall during the measurement.
-#[derive(Debug)]
-pub struct Timing {
-    pub took: Duration,
-    pub stall: Duration,
 }
 
 impl Stalls {
@@ -57,49 +40,4 @@ impl Stalls {
     pub fn longest(&self) -> Duration {
         Duration::from_millis(self.longest_ms.load(Ordering::Relaxed))
     }
-}
-
-/// Checks that no election happens during the operation. Retries if one coincides with a machine
-/// stall, because replacing an unresponsive leader is correct.
-pub async fn keeps_its_leader(
-    cluster: &Cluster,
-    mut goes_on: impl AsyncFnMut() -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    cluster.use_production_lease();
-    for _ in 0..ROUNDS {
-        let (stalls, terms) = (Stalls::watch(), cluster.terms().await?);
-        goes_on().await?;
-        if cluster.terms().await? == terms {
-            return Ok(());
-        }
-        let stall = stalls.longest();
-        ensure!(
-            stall >= LEASE_AT_RISK,
-            "a leader was elected though none was gone, and nothing stood still for over {stall:?}"
-        );
-        warn!("once more: the machine stood still for {stall:?}");
-    }
-    bail!("a leader was elected in each of {ROUNDS} rounds, though none was gone")
-}
-
-/// Checks a measurement against a fixed limit. One that misses it during a machine stall is
-/// discarded and repeated, a few times at most.
-pub async fn takes_at_most(
-    limit: Duration,
-    mut measure: impl AsyncFnMut() -> anyhow::Result<Timing>,
-) -> anyhow::Result<()> {
-    let mut discarded = Vec::new();
-    for _ in 0..ROUNDS {
-        let timing = measure().await?;
-        if timing.took <= limit {
-            return Ok(());
-        }
-        ensure!(
-            timing.stall >= TIMING_AT_RISK,
-            "exceeded {limit:?} on a calm machine: {timing:?}"
-        );
-        warn!(?timing, "discarding a measurement: the machine stalled");
-        discarded.push(timing);
-    }
-    bail!("exceeded {limit:?} in each of {ROUNDS} rounds: {discarded:?}")
 }

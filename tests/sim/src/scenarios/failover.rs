@@ -17,7 +17,10 @@ use super::{
     script, transfer,
     writers::Writers,
 };
-use crate::world::{NodeId, Script, Setup, World};
+use crate::{
+    machine::Freeze,
+    world::{NodeId, Script, Setup, World},
+};
 
 /// Several times the longest leader lease.
 const IDLE: Duration = Duration::from_secs(5);
@@ -57,6 +60,60 @@ pub(super) async fn distant_follower_reconnects(world: World) -> anyhow::Result<
     let value = answer(&succeeded(reply)?).value;
     ensure!(value.is_some(), "n{follower} has not caught up");
     Ok(())
+}
+
+/// Checks that a read does not wait for the round of another reader.
+pub(super) fn far_reads(setup: &mut Setup, world: World, round_trip: Duration) -> Script {
+    const READERS: u32 = 8;
+    setup.plan.latency = round_trip / 2;
+    script(world, async move {
+        sleep(IDLE).await;
+        let follower = all_but(leader(world).await)[0];
+        timed_write(world, follower, "key").await?;
+        let readers = (0..READERS).map(|reader| async move {
+            sleep(round_trip * reader / READERS).await;
+            let mut took = Vec::new();
+            for _ in 0..5 {
+                let began = world.time();
+                ensure!(read(world, follower, "key").await?.value.is_some());
+                took.push(world.time() - began);
+            }
+            Ok(took)
+        });
+        let mut took = try_join_all(readers).await?.concat();
+        took.sort_unstable();
+        let is_one_trip = took[0] >= round_trip && took[took.len() / 2] <= round_trip * 3 / 2;
+        ensure!(is_one_trip, "reads took {took:?}");
+        Ok(())
+    })
+}
+
+/// A follower is frozen several times, then its disk is slow, and then it hangs.
+pub(super) async fn troubled_follower(world: World) -> anyhow::Result<()> {
+    let leader = leader(world).await;
+    let follower = all_but(leader)[0];
+    let write_and_wait = async |pause| {
+        timed_write(world, leader, "key").await?;
+        sleep(pause).await;
+        anyhow::Ok(())
+    };
+    let troubles = async {
+        for seconds in 1..=5 {
+            world.freeze(follower, Freeze::Process);
+            write_and_wait(Duration::from_secs(seconds)).await?;
+            world.resume(follower);
+            write_and_wait(Duration::from_secs(1)).await?;
+        }
+        world.slow_disk(follower, Some(ms(700)));
+        write_and_wait(IDLE).await?;
+        world.slow_disk(follower, None);
+        world.stall_disk(follower, true);
+        write_and_wait(IDLE * 2).await?;
+        world.stall_disk(follower, false);
+        write_and_wait(IDLE).await?;
+        read(world, follower, "key").await.map(drop)
+    };
+    without_an_election(world, troubles).await
 }
 
 pub(super) async fn slow_disks(

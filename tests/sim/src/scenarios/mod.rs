@@ -60,6 +60,9 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     voters_150_ms_apart_fail_over => failover::distant_voters(ms(150)),
     voters_300_ms_apart_fail_over => failover::distant_voters(ms(300)),
     follower_700_ms_away_reconnects => failover::distant_follower_reconnects().await,
+    far_linearizable_read_takes_one_round_trip => failover::far_reads(ms(200)),
+    troubled_follower_causes_no_election => failover::troubled_follower().await,
+    syncs_of_150_ms_fail_over_within_3_s => failover::slow_disks(ms(150), ms(3_000)).await,
     syncs_of_400_ms_fail_over_within_6_s => failover::slow_disks(ms(400), ms(6_000)).await,
     // After the election timeout come six syncs in a row, and each may wait for another.
     syncs_of_1_s_fail_over_within_16_s => failover::slow_disks(ms(1_000), ms(16_000)).await,

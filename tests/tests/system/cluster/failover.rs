@@ -7,7 +7,7 @@ use holdfast_client::Consistency;
 use holdfast_tests::{
     cluster::Cluster,
     reads::Readers,
-    stalls::{Stalls, keeps_its_leader},
+    stalls::Stalls,
     writes::{Writes, Written},
 };
 use rand::RngExt;
@@ -158,12 +158,11 @@ async fn graceful_leader_stop_loses_no_writes() -> anyhow::Result<()> {
     written.check(&cluster.client(leader)).await
 }
 
-/// A follower that was frozen deposes nobody when it wakes, and catches up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn paused_follower_catches_up_without_an_election() -> anyhow::Result<()> {
+async fn frozen_follower_catches_up() -> anyhow::Result<()> {
     let cluster = processes().start().await?;
     for round in 0..PAUSES {
-        keeps_its_leader(&cluster, async || a_follower_sleeps(&cluster, round).await).await?;
+        a_follower_sleeps(&cluster, round).await?;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use holdfast_tests::{cluster::Cluster, slow_disk::SlowDisk, stalls::keeps_its_leader};
+use holdfast_tests::{cluster::Cluster, slow_disk::SlowDisk};
 use parking_lot::Mutex;
 use tracing::info;
 
@@ -64,8 +64,7 @@ async fn lagging_voter_is_unhealthy() -> anyhow::Result<()> {
     cluster.ready(ill).await?;
     all_is_well(&cluster).await?;
 
-    // One voter's trouble does not cost the cluster its leader.
-    keeps_its_leader(&cluster, async || is_ill(&cluster, ill, &disk).await).await?;
+    is_ill(&cluster, ill, &disk).await?;
     cluster.stop().await
 }
 
@@ -90,12 +89,5 @@ async fn is_ill(cluster: &Cluster, ill: usize, disk: &SlowDisk) -> anyhow::Resul
     health_says(cluster, ill, "its disk is slow: a log sync takes").await?;
     disk.wait(Duration::ZERO)?;
     all_is_well(cluster).await?;
-
-    // Elected meanwhile, it must not lead when it falls ill once more.
-    let leader = cluster.leader().await?;
-    if leader == ill {
-        let client = cluster.client(leader);
-        client.cluster().transfer_leader(None).await?;
-    }
     Ok(())
 }
