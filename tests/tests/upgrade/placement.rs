@@ -1,26 +1,33 @@
-//! An earlier release refuses a cluster with placement or the `redis` slot rule, and harms none of its data.
+//! An earlier release serves a cluster with placement or the `redis` slot rule if it has that feature.
+//! Otherwise it refuses the cluster, and harms none of its data.
 
 use std::{fs, process::Command};
 
 use anyhow::ensure;
-use holdfast_proto::SlotRule;
+use holdfast_proto::{Feature, SlotRule};
 use holdfast_tests::cluster::{Cluster, Programs, until};
 
-use super::{TODAY, earlier, setup};
+use super::{TODAY, earlier, level_of, replace, setup};
 
 const SHARDS: u32 = 4;
 const KEYS: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn earlier_release_refuses_a_cluster_with_placement() -> anyhow::Result<()> {
+async fn earlier_release_serves_or_refuses_placement() -> anyhow::Result<()> {
     let cluster = three_of_four(SlotRule::WholeKey).await?;
     succeed(&cluster, &["placement", "set", "--replicas", "3"])?;
+    if is_in_earlier(Feature::Placement).await? {
+        return check_service(cluster).await;
+    }
     check_refusals(cluster, "uses placement", "upgrade this node").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn earlier_release_refuses_a_cluster_with_the_redis_rule() -> anyhow::Result<()> {
+async fn earlier_release_serves_or_refuses_the_redis_rule() -> anyhow::Result<()> {
     let cluster = three_of_four(SlotRule::Redis).await?;
+    if is_in_earlier(Feature::RedisSlots).await? {
+        return check_service(cluster).await;
+    }
     check_refusals(cluster, "uses the slot rule `redis`", "record has format 3").await
 }
 
@@ -37,6 +44,20 @@ async fn three_of_four(rule: SlotRule) -> anyhow::Result<Cluster> {
         cluster.client(0).set(format!("k{number}"), "v").await?;
     }
     Ok(cluster)
+}
+
+async fn is_in_earlier(feature: Feature) -> anyhow::Result<bool> {
+    Ok(feature.is_in(level_of(earlier()?).await? as u32))
+}
+
+/// Checks that the release opens a member's data directory, and joins as a new member.
+async fn check_service(mut cluster: Cluster) -> anyhow::Result<()> {
+    let (member, joining) = (2, 3);
+    replace(&mut cluster, member, earlier()?).await?;
+    check_keys(&cluster, member).await?;
+    cluster.start_node(joining).await?;
+    cluster.ready(joining).await?;
+    check_keys(&cluster, joining).await
 }
 
 /// Checks what the release logs when it tries to join, and to open a member's data directory.
@@ -71,8 +92,12 @@ async fn check_refusals(mut cluster: Cluster, on_join: &str, on_open: &str) -> a
     cluster.use_programs(TODAY);
     cluster.start_node(member).await?;
     cluster.ready(member).await?;
+    check_keys(&cluster, member).await
+}
+
+async fn check_keys(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     for number in 0..KEYS {
-        let found = cluster.client(member).get(format!("k{number}")).await?;
+        let found = cluster.client(node).get(format!("k{number}")).await?;
         assert_eq!(found.value_str(), Some("v"));
     }
     Ok(())
