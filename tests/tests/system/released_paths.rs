@@ -45,7 +45,7 @@ use holdfast_node::{
         Policy as _, Priority as _, Read as _, Refresh as _, Window as _,
     },
     ready::{Check as _, Checks as _, Readiness as _},
-    refresh::{Failure as _, FetchOutcome as _, Need as _, Refresher as _},
+    refresh::{Failure as _, FetchOutcome as _, Need as _, Need::Anew as _, Refresher as _},
     rules::{CurrentRules as _, Rules as _},
     secret::{Secret as _, Secrets as _},
     serve::{Limits as _, ListenError as _},

@@ -168,7 +168,7 @@ impl KeyRead<'_> {
             Wait::SoftTimeout(live, permit) => self.wait_soft_timeout(live, policy, permit).await,
             Wait::Refetch(live) => {
                 let required = FetchRequirement {
-                    need: Need::Revalidation,
+                    need: Need::Anew,
                     known: live,
                     falls_back: false,
                 };
@@ -212,7 +212,7 @@ impl KeyRead<'_> {
         policy: &Policy,
     ) -> Result<WaitOutcome, Error> {
         let required = FetchRequirement {
-            need: Need::Revalidation,
+            need: Need::Anew,
             falls_back: live.is_some(),
             known: live,
         };
@@ -381,7 +381,7 @@ impl KeyRead<'_> {
                 let fallback = self.on_failure(policy, required, fenced, false, began);
                 return fallback.await;
             }
-            need = Need::Revalidation;
+            need = Need::Anew;
         }
         Ok(WaitOutcome::Absent)
     }
@@ -417,7 +417,7 @@ impl KeyRead<'_> {
             need = if is_committing || is_retry {
                 Need::Newest
             } else {
-                Need::Revalidation
+                Need::Anew
             };
             is_retry = true;
         }

@@ -78,17 +78,13 @@ pub enum Need {
     /// Accepts a stored value that is not due, without calling the upstream.
     IfDue,
     /// Requires a response from the upstream. A call that is already in flight counts.
-    Revalidation,
+    Anew,
     /// Requires a full fetch that starts after this request, for an explicit refresh or a change
     /// notification. Ignores the key's backoff, but not a pause or an open breaker.
     Newest,
 }
 
 impl Need {
-    #[doc(hidden)]
-    #[expect(non_upper_case_globals, reason = "the released name of a variant")]
-    pub const Anew: Self = Self::Revalidation;
-
     /// Returns false if the flight skipped the upstream for a reason that this need overrides. The
     /// flight decided that before the caller joined it, so another flight has to run.
     pub(crate) fn is_met_by(self, outcome: &FetchOutcome, is_called: bool) -> bool {
@@ -192,8 +188,8 @@ mod tests {
     fn forced_refresh_rejects_an_unfetched_commit() {
         let committed = FetchOutcome::Committed { revision: 7 };
         assert!(Need::IfDue.is_met_by(&committed, false));
-        assert!(Need::Revalidation.is_met_by(&committed, true));
-        assert!(!Need::Revalidation.is_met_by(&committed, false));
+        assert!(Need::Anew.is_met_by(&committed, true));
+        assert!(!Need::Anew.is_met_by(&committed, false));
         // Else it would ask for ever what is refused at once.
         for refused in [
             FetchOutcome::NoPolicy,
@@ -201,7 +197,7 @@ mod tests {
             FetchOutcome::NotLeading,
             FetchOutcome::TimedOut,
         ] {
-            assert!(Need::Revalidation.is_met_by(&refused, false), "{refused:?}");
+            assert!(Need::Anew.is_met_by(&refused, false), "{refused:?}");
         }
     }
 
@@ -211,7 +207,7 @@ mod tests {
         assert!(!Need::Newest.is_met_by(&failed(FailureClass::Connect), false));
         assert!(Need::Newest.is_met_by(&failed(FailureClass::Connect), true));
         assert!(Need::Newest.is_met_by(&failed(FailureClass::Refused), false));
-        assert!(Need::Revalidation.is_met_by(&failed(FailureClass::Connect), false));
+        assert!(Need::Anew.is_met_by(&failed(FailureClass::Connect), false));
     }
 
     #[test]

@@ -449,7 +449,7 @@ mod tests {
 
     #[test]
     fn delayed_result_is_not_shared_with_a_later_caller_that_needs_a_new_one() {
-        for need in [Need::IfDue, Need::Revalidation, Need::Newest] {
+        for need in [Need::IfDue, Need::Anew, Need::Newest] {
             let link = link();
             let mut waiters = [0, 0, 400].map(|at_ms| request(&link, need, at_ms));
             link.answered(FetchResponse {
@@ -465,7 +465,7 @@ mod tests {
     #[test]
     fn only_the_first_request_outlives_its_waiters() {
         let link = link();
-        let waiters = [0, 1, 2].map(|at_ms| request(&link, Need::Revalidation, at_ms));
+        let waiters = [0, 1, 2].map(|at_ms| request(&link, Need::Anew, at_ms));
         assert_eq!(link.pending.lock().len(), 3);
         drop(waiters);
         let accepted = ready(Ok::<_, Status>(stream::pending::<Result<(), Status>>()));

@@ -154,7 +154,7 @@ impl FollowerStream {
         } else if question.newest {
             Need::Newest
         } else {
-            Need::Revalidation
+            Need::Anew
         };
         let call = ProxyRequest::decode(&question.proxy_request).map(ProxyCall::new);
         async move {

@@ -698,7 +698,7 @@ impl Flight {
         if self.is_forced.load(Ordering::Relaxed) {
             Need::Newest
         } else if self.needs_revalidation.load(Ordering::Relaxed) {
-            Need::Revalidation
+            Need::Anew
         } else {
             Need::IfDue
         }
@@ -713,7 +713,7 @@ impl Flight {
         }
         match need {
             Need::IfDue => {}
-            Need::Revalidation => self.needs_revalidation.store(true, Ordering::Relaxed),
+            Need::Anew => self.needs_revalidation.store(true, Ordering::Relaxed),
             Need::Newest => self.is_forced.store(true, Ordering::Relaxed),
         }
     }

@@ -76,7 +76,7 @@ impl GapRecovery {
                 // A new gap does not interrupt a pass, or frequent gaps would starve the last keys.
                 let progress = self.pass(end).await;
                 if progress != Progress::Blocked {
-                    end.need = Need::Revalidation;
+                    end.need = Need::Anew;
                 }
                 tokio::time::sleep(RETRY_MIN).await;
                 let retry = async {
