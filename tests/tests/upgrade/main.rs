@@ -334,6 +334,7 @@ async fn a_node_that_is_behind_takes_the_snapshot_of_another_version() -> anyhow
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_nodes_of_both_versions_form_one_cluster() -> anyhow::Result<()> {
     let earlier = earlier()?;
+    let common_level = level_of(earlier).await?;
     for _ in 0..FORMATIONS_MAX {
         let mut cluster = setup(earlier).configure()?;
         cluster.start_node(0).await?;
@@ -344,6 +345,9 @@ async fn empty_nodes_of_both_versions_form_one_cluster() -> anyhow::Result<()> {
         for node in 0..cluster.len() {
             cluster.ready(node).await?;
             cluster.client(node).set("k", "v").await?;
+        }
+        for node in [1, 2] {
+            assert_eq!(cluster.metric(node, LEVEL, &[]).await?, common_level);
         }
         let is_todays = [1, 2].map(|node| cluster.log_of(node).contains("proposing to form"));
         cluster.stop().await?;
