@@ -190,11 +190,13 @@ impl LeaderWatcher {
         self.leadership.leads.send_replace(term);
     }
 
-    /// Raises a new shard to its founders' level, and returns whether it is there. This precedes `leads`,
+    /// Raises a new shard to its founders' level, and returns false if that fails. This precedes `leads`,
     /// so that no fetch begins at a lower level.
     async fn reach_founding_level(&self) -> bool {
-        let level = self.founding_level;
-        if self.state.applied_record().feature_level >= level {
+        let (level, applied) = (self.founding_level, self.state.applied_record());
+        // The founders are the log's first entry. A later member may support less than they do.
+        let has_other_members = applied.membership_log_id.is_some_and(|id| id.index > 0);
+        if applied.feature_level >= level || has_other_members {
             return true;
         }
         let raise = Op::RaiseFeatureLevel(RaiseFeatureLevel { level });
