@@ -69,8 +69,11 @@ impl Campaign {
         diverged: Arc<AtomicBool>,
     ) -> Self {
         let quiet_until = if log.has_vote() {
+            // A test's long lease must not keep a returning replica from taking a transfer.
+            let mut pace = leader_clock.pace();
+            pace.min_lease = Duration::ZERO;
             // Two leases, to allow for clock drift.
-            leader_clock.monotonic() + leader_clock.pace().lease() * 2
+            leader_clock.monotonic() + pace.lease() * 2
         } else {
             Duration::ZERO
         };
