@@ -43,11 +43,13 @@ pub fn replay(target: &str, entry_point: fn(&[u8]) -> bool) {
     // A binary that was built in another checkout must read the files of this one.
     let manifest_dir = std::env::var("CARGO_MANIFEST_DIR");
     let manifest_dir = manifest_dir.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
-    let directory = Path::new(&manifest_dir)
-        .join("../tests/fuzz/seeds")
-        .join(target);
+    let mut directories = Path::new(&manifest_dir)
+        .ancestors()
+        .map(|it| it.join("tests/fuzz/seeds").join(target));
+    let directory = directories.find(|it| it.is_dir());
+    let directory = directory.expect("the target has seed inputs");
     let (mut accepted, mut rejected) = (0, 0);
-    for entry in fs::read_dir(directory).expect("the target has seed inputs") {
+    for entry in fs::read_dir(directory).expect("the seed inputs can be listed") {
         let entry = entry.expect("the seed inputs can be listed");
         let input = fs::read(entry.path()).expect("a seed input can be read");
         let name = entry.file_name().to_string_lossy().into_owned();
