@@ -167,7 +167,7 @@ async fn abandoned_joint_configuration_is_completed() {
         let metrics = metrics.borrow_watched();
         metrics.membership_config.log_id().map(|id| id.index())
     };
-    // Asked once and dropped: the first of its two steps is committed, and nobody takes the second.
+    // The request is dropped after its first step commits, so no caller runs the second.
     let replica = nodes[leader].replica();
     let (before, me) = (changes(&replica), replica.node_id());
     let gone = replica.voters().into_iter().find(|&voter| voter != me);

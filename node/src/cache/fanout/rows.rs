@@ -46,7 +46,7 @@ const RANGE_BYTES: usize = 64 << 10;
 /// The storage reads after which a holder's chunk ends, as it may among deleted entries.
 const RANGE_READS_MAX: usize = 32;
 
-/// What a page reads from each shard, and the parts that read it.
+/// The rows that a page reads from each shard, and the parts that read them.
 pub(super) struct RowQuery {
     pub(super) router: Router,
     pub(super) gate: Arc<ConsistencyGate>,
