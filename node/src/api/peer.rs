@@ -185,6 +185,7 @@ impl PeerServer {
         Ok(Response::new(ReportUpstreamsResponse {
             header: Some(replica.reply()),
             upstreams: self.refresher.stats().statuses(),
+            proxies: self.refresher.stats().proxy_reports(),
         }))
     }
 

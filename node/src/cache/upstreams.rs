@@ -11,8 +11,8 @@ use futures::future::{join_all, try_join_all};
 use holdfast_proto::{
     limits::UPSTREAM_NAME_BYTES_MAX,
     peer::{
-        PauseUpstream, ReportUpstreamsRequest, ShareTokenRequest, UpstreamNames, command::Op,
-        outcome,
+        PauseUpstream, ReportUpstreamsRequest, ReportUpstreamsResponse, ShareTokenRequest,
+        UpstreamNames, command::Op, outcome,
     },
     timeline::{Millis, timestamp},
     v1::{self, BreakerState, UpstreamState},
@@ -32,6 +32,7 @@ use crate::{
     policy::rules::CurrentRules,
     refresh::{GateState, Refresher},
     request::Call,
+    telemetry::metrics::protection,
 };
 
 /// A node that does not respond in time is left out.
@@ -101,10 +102,14 @@ impl UpstreamAdmin {
             listed.probe_at = probe_at.and_then(timestamp);
         }
         let mut reports = self.refresher.stats().statuses();
+        let mut proxies = self.refresher.stats().proxy_reports();
         let mut unreachable = Vec::new();
         for (node, response) in others? {
             match response {
-                Some(upstreams) => reports.extend(upstreams),
+                Some(response) => {
+                    reports.extend(response.upstreams);
+                    proxies.extend(response.proxies);
+                }
                 None => unreachable.push(node),
             }
         }
@@ -118,6 +123,7 @@ impl UpstreamAdmin {
         }
         for listed in upstreams.values_mut() {
             listed.nodes.sort_by(|one, other| one.node.cmp(&other.node));
+            listed.proxies = protection::of_upstream(&listed.name, &proxies);
             // Only leaders call upstreams, and an unreachable node may have led until just now.
             let has_succeeded = listed.nodes.iter().any(|at| at.last_success.is_some());
             let is_uncertain = lacks_leader || (!unreachable.is_empty() && !has_succeeded);
@@ -155,7 +161,7 @@ impl UpstreamAdmin {
         &self,
         replica: &Replica,
         call: &Call,
-    ) -> Result<Vec<(u64, Option<Vec<v1::UpstreamAtNode>>)>, Error> {
+    ) -> Result<Vec<(u64, Option<ReportUpstreamsResponse>)>, Error> {
         let peers = self.router.require_peers()?;
         let deadline = call.deadline.at_most(REPORT_TIMEOUT);
         let me = peers.identity().node_id;
@@ -166,7 +172,7 @@ impl UpstreamAdmin {
             async move {
                 let request = ReportUpstreamsRequest::default();
                 let response = peers.call(header, deadline, request).await;
-                (member.id, response.ok().map(|response| response.upstreams))
+                (member.id, response.ok())
             }
         });
         Ok(join_all(calls).await)

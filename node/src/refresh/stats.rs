@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
+    peer::ProxyReport,
     timeline::{FOREVER, timestamp},
     v1,
 };
@@ -80,6 +81,20 @@ impl UpstreamStats<'_> {
                         }
                     }),
                 }
+            })
+            .collect()
+    }
+
+    /// Returns the recent responses of this node's HTTP proxies.
+    pub(crate) fn proxy_reports(&self) -> Vec<ProxyReport> {
+        let rules = self.node.rules.load();
+        let now = self.node.replicas.clock().monotonic();
+        let proxies = rules.policy_set().node.proxies.iter();
+        proxies
+            .map(|proxy| ProxyReport {
+                name: proxy.name.to_string(),
+                upstream: proxy.upstream.to_string(),
+                samples: self.node.metrics.proxy_samples(&proxy.name, now),
             })
             .collect()
     }

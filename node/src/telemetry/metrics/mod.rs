@@ -8,8 +8,10 @@ mod durations;
 mod eviction;
 mod failover;
 mod placement;
+pub(crate) mod protection;
 pub(crate) mod proxy;
 mod tallies;
+mod unprotected;
 pub(crate) mod upstream;
 
 use std::{sync::OnceLock, time::Duration};
@@ -28,7 +30,7 @@ use prometheus_client::{
 
 use self::{
     durations::DurationHistogram, eviction::EvictionFamilies, failover::FailoverFamilies,
-    placement::PlacementFamilies, proxy::ProxyFamily, upstream::UpstreamFamilies,
+    placement::PlacementFamilies, proxy::ProxyFamilies, upstream::UpstreamFamilies,
 };
 pub(crate) use self::{tallies::Tally, upstream::UpstreamMetrics};
 use super::methods::Method;
@@ -118,7 +120,7 @@ pub struct Metrics {
     evictions: EvictionFamilies,
     failover: FailoverFamilies,
     placement: PlacementFamilies,
-    proxies: ProxyFamily,
+    proxies: ProxyFamilies,
     stale_served: Histogram,
     pub(crate) reads_routed: Counter,
     pub(crate) log_written: Counter,
@@ -212,7 +214,7 @@ impl Metrics {
             evictions: EvictionFamilies::register(&mut add),
             failover: FailoverFamilies::register(&mut add),
             placement: PlacementFamilies::register(&mut add),
-            proxies: ProxyFamily::register(&mut add),
+            proxies: ProxyFamilies::register(&mut add),
             stale_served: add.seconds(
                 "stale_served",
                 "Time past the end of its TTL at which a stale value was served",

@@ -1,11 +1,20 @@
 //! The metrics of HTTP proxies.
 
+use std::{collections::BTreeMap, time::Duration};
+
+use holdfast_proto::peer::ProxySample;
+use parking_lot::Mutex;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family},
 };
 
-use super::{Metrics, Registrar};
+pub(crate) use super::unprotected::Unprotected;
+use super::{
+    Metrics, Registrar,
+    protection::{ByCause, PROTECTED, ResponseHistory},
+    unprotected::CAUSES,
+};
 
 /// The labels of [`ProxyOutcome`], in its order.
 const OUTCOMES: [&str; 6] = ["hit", "stale", "fetched", "passed", "write", "failed"];
@@ -23,45 +32,109 @@ pub(crate) enum ProxyOutcome {
 }
 
 /// The counters of one proxy.
-pub(crate) struct ProxyCounters([Counter; OUTCOMES.len()]);
+#[derive(Debug, Clone)]
+pub(crate) struct ProxyCounters {
+    requests: [Counter; OUTCOMES.len()],
+    responses: ByCause<Counter>,
+}
 
 #[derive(Debug)]
-pub(super) struct ProxyFamily(Family<ProxyLabels, Counter>);
+pub(super) struct ProxyFamilies {
+    requests: Family<RequestLabels, Counter>,
+    responses: Family<ResponseLabels, Counter>,
+    by_name: Mutex<BTreeMap<String, (ProxyCounters, ResponseHistory)>>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ProxyLabels {
+struct RequestLabels {
     proxy: String,
     outcome: &'static str,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ResponseLabels {
+    proxy: String,
+    unprotected: &'static str,
+    setting: &'static str,
+}
+
 impl Metrics {
     pub(crate) fn proxy(&self, name: &str) -> ProxyCounters {
-        ProxyCounters(OUTCOMES.map(|outcome| {
-            let labels = ProxyLabels {
-                proxy: name.to_owned(),
-                outcome,
-            };
-            self.proxies.0.get_or_create(&labels).clone()
-        }))
+        let mut by_name = self.proxies.by_name.lock();
+        let create = || (self.proxies.counters(name), ResponseHistory::default());
+        let (counters, _) = by_name.entry(name.to_owned()).or_insert_with(create);
+        counters.clone()
+    }
+
+    /// Ends an interval in the history of each proxy's responses. `now` is monotonic.
+    pub(crate) fn sample_proxies(&self, now: Duration) {
+        for (counters, history) in self.proxies.by_name.lock().values_mut() {
+            history.sample(counters.response_totals(), now);
+        }
+    }
+
+    /// Returns a proxy's recent responses on this node. `now` is monotonic.
+    pub(crate) fn proxy_samples(&self, name: &str, now: Duration) -> Vec<ProxySample> {
+        match self.proxies.by_name.lock().get(name) {
+            Some((counters, history)) => history.report(counters.response_totals(), now),
+            None => Vec::new(),
+        }
     }
 }
 
 impl ProxyCounters {
     pub(crate) fn count(&self, outcome: ProxyOutcome) {
-        self.0[outcome as usize].inc();
+        self.requests[outcome as usize].inc();
+    }
+
+    /// Counts a read that got an origin's response. Without a `cause`, it would survive an outage.
+    pub(crate) fn count_protection(&self, cause: Option<Unprotected>) {
+        self.responses[cause.map_or(CAUSES.len(), |cause| cause as usize)].inc();
     }
 
     /// Returns the number of requests by outcome.
     pub(crate) fn totals(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        OUTCOMES.into_iter().zip(self.0.iter().map(Counter::get))
+        let counts = self.requests.iter().map(Counter::get);
+        OUTCOMES.into_iter().zip(counts)
+    }
+
+    fn response_totals(&self) -> ByCause<u64> {
+        self.responses.each_ref().map(Counter::get)
     }
 }
 
-impl ProxyFamily {
+impl ProxyFamilies {
     pub(super) fn register(add: &mut Registrar) -> Self {
-        Self(add.plain(
-            "proxy_requests",
-            "Requests to an HTTP proxy, by how they were answered",
-        ))
+        Self {
+            requests: add.plain(
+                "proxy_requests",
+                "Requests to an HTTP proxy, by how they were answered",
+            ),
+            responses: add.plain(
+                "proxy_responses",
+                "Responses to reads of an HTTP proxy, by why they would not survive an outage (or none) and the setting that helps",
+            ),
+            by_name: Mutex::default(),
+        }
+    }
+
+    fn counters(&self, name: &str) -> ProxyCounters {
+        let requests = OUTCOMES.map(|outcome| {
+            let proxy = name.to_owned();
+            let labels = RequestLabels { proxy, outcome };
+            self.requests.get_or_create_owned(&labels)
+        });
+        let responses = std::array::from_fn(|index| {
+            let cause = CAUSES.get(index);
+            self.responses.get_or_create_owned(&ResponseLabels {
+                proxy: name.to_owned(),
+                unprotected: cause.map_or(PROTECTED, |cause| cause.label),
+                setting: cause.map_or("", |cause| cause.setting),
+            })
+        });
+        ProxyCounters {
+            requests,
+            responses,
+        }
     }
 }
