@@ -162,7 +162,8 @@ pub use ops::{
         outcome::{TxnOutcome, TxnResult},
     },
     upstreams::{
-        BreakerState, Preview, Previewed, Upstream, UpstreamAtNode, UpstreamState, Upstreams,
+        BreakerState, Preview, Previewed, ProxyProtection, UnprotectedCause, Upstream,
+        UpstreamAtNode, UpstreamState, Upstreams,
     },
     watch::{Cause, Event, Subject, Watch, WatchStream, Watched},
     write::{Delete, Invalidate, Set, Touch},

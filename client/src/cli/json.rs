@@ -13,9 +13,9 @@ use serde::Serialize;
 
 use crate::{
     Answer, AtomicRead, ClusterStatus, Done, Event, Found, Incremented, Inspection, LastError,
-    MatchedPolicy, NodeStatus, PlacementPlan, PlacementStatus, Preview, Refreshed, Replica, Role,
-    Scanned, Scope, ShardMove, ShardPlan, ShardStatus, Stored, StoredEntry, Subject, Token, Ttl,
-    Watched, ZoneRisk,
+    MatchedPolicy, NodeStatus, PlacementPlan, PlacementStatus, Preview, ProxyProtection, Refreshed,
+    Replica, Role, Scanned, Scope, ShardMove, ShardPlan, ShardStatus, Stored, StoredEntry, Subject,
+    Token, Ttl, UnprotectedCause, Watched, ZoneRisk,
 };
 
 /// A response type that has an API message.
@@ -146,6 +146,11 @@ messages! {
     risk: ZoneRisk => ZoneRisk { region, zone, shards }
     plan: PlacementPlan => SetPlacementResponse { created, deleted, copied_bytes, shards }
     shard: ShardPlan => ShardPlan { shard, voters, learners }
+    proxy: ProxyProtection => ProxyProtection {
+        name, responses, unprotected, causes,
+        idle: proxy.idle.and_then(|idle| idle.try_into().ok()),
+    }
+    cause: UnprotectedCause => UnprotectedCause { cause, responses, explanation, remedy }
 }
 
 /// Implements [`ToWire`] for the types of fields.

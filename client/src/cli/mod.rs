@@ -20,6 +20,7 @@ mod lease;
 mod output;
 mod paths;
 mod placement;
+mod protection;
 mod recover;
 mod replace;
 mod retention;

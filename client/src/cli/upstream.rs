@@ -10,6 +10,7 @@ use super::{
     failure::{Failure, print_stderr},
     json,
     output::{self, Output, OutputFormat, safe},
+    protection,
 };
 use crate::{Client, Previewed, Upstream, UpstreamAtNode};
 
@@ -17,7 +18,7 @@ use crate::{Client, Previewed, Upstream, UpstreamAtNode};
 pub(super) enum UpstreamCommand {
     /// List the upstreams and their state
     List,
-    /// Show an upstream's state and its activity on each node
+    /// Show an upstream's state, its activity on each node, and its proxies' unprotected responses
     Show { name: String },
     /// Stop fetching from an upstream until it is resumed
     Pause { name: String },
@@ -39,6 +40,7 @@ struct UpstreamJson<'a> {
     breaker: &'static str,
     probe_at: Option<String>,
     nodes: Vec<AtNodeJson<'a>>,
+    proxies: Vec<json::Object>,
 }
 
 #[derive(Serialize)]
@@ -66,6 +68,7 @@ impl<'a> From<&'a Upstream> for UpstreamJson<'a> {
             breaker: upstream.breaker.as_str(),
             probe_at: upstream.probe_at.map(json::instant),
             nodes: upstream.nodes.iter().map(AtNodeJson::from).collect(),
+            proxies: upstream.proxies.iter().map(json::object).collect(),
         }
     }
 }
@@ -190,6 +193,11 @@ fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
                     ("last failure", failure),
                     ("cause", at.last_failure_cause.as_deref().map(safe)),
                 ]);
+            }
+            for proxy in &upstream.proxies {
+                fields.push(("proxy", Some(safe(&proxy.name))));
+                fields.push(("unprotected", Some(protection::summary(proxy))));
+                fields.extend(protection::causes(proxy).map(|line| ("", Some(line))));
             }
             output.fields(&fields)
         }

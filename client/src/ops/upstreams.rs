@@ -66,6 +66,36 @@ pub struct Upstream {
     pub state: UpstreamState,
     /// The last failure of a node whose calls mostly fail, unless it concerns only its key.
     pub ongoing_failure: Option<LastError>,
+    /// The HTTP proxies in front of the upstream. Older nodes do not send them.
+    pub proxies: Vec<ProxyProtection>,
+}
+
+/// How many of an HTTP proxy's responses would not survive an outage of its upstream. Covers all
+/// responding nodes, and the five minutes up to the proxy's last response.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ProxyProtection {
+    pub name: String,
+    /// The number of reads that got a response of the origin, including those in `unprotected`.
+    pub responses: u64,
+    pub unprotected: u64,
+    /// Divides `unprotected`. The most frequent cause comes first.
+    pub causes: Vec<UnprotectedCause>,
+    /// The time since the last response, to within 10 seconds.
+    pub idle: Option<Duration>,
+}
+
+/// One reason why a proxy's responses would not survive an outage.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct UnprotectedCause {
+    /// A stable name, such as `no_store`.
+    pub cause: String,
+    pub responses: u64,
+    /// Explains the cause to an operator.
+    pub explanation: String,
+    /// Names the setting that helps, or says that there is none.
+    pub remedy: String,
 }
 
 /// The health of an upstream, which can fail while its breaker is closed.
@@ -243,6 +273,25 @@ impl From<v1::Upstream> for Upstream {
             paused: upstream.paused,
             probe_at: upstream.probe_at.and_then(answer::instant),
             nodes: upstream.nodes.into_iter().map(Into::into).collect(),
+            proxies: upstream.proxies.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<v1::ProxyProtection> for ProxyProtection {
+    fn from(proxy: v1::ProxyProtection) -> Self {
+        let causes = proxy.causes.into_iter().map(|it| UnprotectedCause {
+            cause: it.cause,
+            responses: it.responses,
+            explanation: it.explanation,
+            remedy: it.remedy,
+        });
+        Self {
+            name: proxy.name,
+            responses: proxy.responses,
+            unprotected: proxy.unprotected,
+            causes: causes.collect(),
+            idle: proxy.idle.and_then(|idle| idle.try_into().ok()),
         }
     }
 }

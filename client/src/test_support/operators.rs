@@ -138,6 +138,23 @@ pub(crate) fn upstream(name: &str) -> v1::Upstream {
     }
 }
 
+/// Returns the proxy `api`, whose unprotected responses all set a cookie.
+pub(crate) fn proxy(unprotected: u64, responses: u64) -> v1::ProxyProtection {
+    let cause = v1::UnprotectedCause {
+        cause: "cookie".to_owned(),
+        responses: unprotected,
+        explanation: "It sets a cookie.".to_owned(),
+        remedy: "Set `fallback: all`.".to_owned(),
+    };
+    v1::ProxyProtection {
+        name: "api".to_owned(),
+        responses,
+        unprotected,
+        causes: Vec::from_iter((unprotected > 0).then_some(cause)),
+        idle: None,
+    }
+}
+
 #[tonic::async_trait]
 impl ClusterService for Service {
     type WatchMembersStream = BoxStream<'static, Result<v1::WatchMembersResponse, Status>>;

@@ -17,9 +17,11 @@ pub(super) use self::nagios::report as report_to_nagios;
 use super::{
     Outcome,
     failure::{Failure, print_stderr},
+    json,
     output::{Output, OutputFormat, safe},
+    protection,
 };
-use crate::{Client, Error};
+use crate::{Client, Error, ProxyProtection};
 
 #[derive(Debug, Args)]
 pub(super) struct CheckArguments {
@@ -55,6 +57,8 @@ struct Report {
 struct ReportJson<'a> {
     status: &'static str,
     findings: &'a [Finding],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unprotected_proxies: Vec<json::Object>,
 }
 
 pub(super) async fn check(
@@ -121,31 +125,49 @@ impl Report {
     fn healthy_summary(&self) -> String {
         verdict::healthy_summary(&self.status, &self.upstreams)
     }
+
+    /// Returns the proxies with responses that would not survive an outage. They are not findings,
+    /// because an operator may have chosen to follow the origin's headers.
+    fn unprotected_proxies(&self) -> Vec<ProxyProtection> {
+        let proxies = self.upstreams.iter().flat_map(|it| &it.proxies);
+        let unprotected = proxies.filter(|proxy| proxy.unprotected > 0);
+        unprotected.cloned().map(Into::into).collect()
+    }
 }
 
 fn print(report: &Report, output: &mut Output) -> io::Result<()> {
     let severity = report.severity().as_str();
+    let proxies = report.unprotected_proxies();
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&ReportJson {
             status: severity,
             findings: &report.findings,
+            unprotected_proxies: proxies.iter().map(json::object).collect(),
         }),
         OutputFormat::Raw => output.line(severity),
-        OutputFormat::Table if report.findings.is_empty() => {
-            output.line(&format!("OK        {}", report.healthy_summary()))
+        OutputFormat::Table => {
+            let mut line = |label: &str, text: &str| output.line(&format!("{label:8}  {text}"));
+            if report.findings.is_empty() {
+                line(severity, &report.healthy_summary())?;
+            }
+            for finding in &report.findings {
+                line(finding.severity.as_str(), &safe(&finding.problem))?;
+                line("", &safe(&finding.advice))?;
+            }
+            for proxy in &proxies {
+                let (name, summary) = (safe(&proxy.name), protection::summary(proxy));
+                line("NOTE", &format!("proxy {name}: {summary}"))?;
+                protection::causes(proxy).try_for_each(|cause| line("", &cause))?;
+            }
+            Ok(())
         }
-        OutputFormat::Table => report.findings.iter().try_for_each(|finding| {
-            let severity = finding.severity.as_str();
-            output.line(&format!("{severity:8}  {}", safe(&finding.problem)))?;
-            output.line(&format!("{:8}  {}", "", safe(&finding.advice)))
-        }),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_support::operators::{node, status, upstream};
+    use crate::test_support::operators::{node, proxy, status, upstream};
 
     /// Returns a report with an unresponsive voter and a paused upstream.
     pub(super) fn degraded() -> Report {
@@ -182,6 +204,33 @@ mod tests {
         assert_eq!(lines.len(), 4, "{text}");
         assert_eq!(lines[0], "WARNING   voter c: it does | not answer");
         assert!(lines[1].starts_with("          "), "{text}");
+    }
+
+    #[test]
+    fn unprotected_responses_are_a_note_and_no_finding() {
+        let mut proxied = upstream("profiles");
+        proxied.proxies = vec![proxy(0, 7), proxy(1, 4)];
+        let report = Report::new(status(), vec![proxied], 1_000);
+        assert_eq!(report.severity(), Severity::Ok);
+        assert_eq!(nagios::line(&report), nagios::line(&healthy()));
+        assert_eq!(
+            printed(&report, OutputFormat::Table),
+            printed(&healthy(), OutputFormat::Table)
+                + "NOTE      proxy api: 25% of recent responses (1 of 4) would not survive an outage\n"
+                + "          25% cookie: It sets a cookie. Set `fallback: all`.\n"
+        );
+        let json = printed(&report, OutputFormat::Json);
+        let cause = serde_json::json!({
+            "cause": "cookie", "responses": 1,
+            "explanation": "It sets a cookie.", "remedy": "Set `fallback: all`.",
+        });
+        let proxy = serde_json::json!({
+            "name": "api", "responses": 4, "unprotected": 1, "causes": [cause], "idle_ms": null,
+        });
+        assert_eq!(
+            serde_json::from_str::<serde_json::Value>(&json).unwrap(),
+            serde_json::json!({"status": "OK", "findings": [], "unprotected_proxies": [proxy]})
+        );
     }
 
     #[test]

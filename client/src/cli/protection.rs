@@ -1,0 +1,63 @@
+//! Describes the responses of an HTTP proxy that would not survive an outage, for `check` and
+//! `upstream show`.
+
+use std::time::Duration;
+
+use super::output::{self, safe};
+use crate::ProxyProtection;
+
+/// After this long without a response, the summary says how old it is.
+const QUIET_AFTER: Duration = Duration::from_secs(60);
+
+/// Returns a line such as `25% of recent responses (1 of 4) would not survive an outage`.
+pub(super) fn summary(proxy: &ProxyProtection) -> String {
+    let (unprotected, all) = (proxy.unprotected, proxy.responses);
+    if all == 0 {
+        return "no responses yet".to_owned();
+    }
+    let share = percent(unprotected, all);
+    let quiet = proxy.idle.filter(|&idle| idle >= QUIET_AFTER);
+    let age = quiet.map_or_else(String::new, |idle| {
+        format!("; the last was {} ago", output::time(idle))
+    });
+    format!("{share} of recent responses ({unprotected} of {all}) would not survive an outage{age}")
+}
+
+/// Returns a line for each cause, with its share of all responses and its remedy.
+pub(super) fn causes(proxy: &ProxyProtection) -> impl Iterator<Item = String> {
+    proxy.causes.iter().map(|it| {
+        let share = percent(it.responses, proxy.responses);
+        let (cause, explanation, remedy) = (&it.cause, &it.explanation, &it.remedy);
+        safe(&format!("{share} {cause}: {explanation} {remedy}"))
+    })
+}
+
+/// Formats a share so that only none reads 0%, and only all reads 100%.
+fn percent(part: u64, all: u64) -> String {
+    match part.saturating_mul(100) / all.max(1) {
+        0 if part > 0 => "<1%".to_owned(),
+        percent => format!("{percent}%"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_support::operators::proxy;
+
+    #[test]
+    fn summary_tells_rare_from_none_and_old_from_current() {
+        let of = |unprotected, all| ProxyProtection::from(proxy(unprotected, all));
+        assert_eq!(summary(&of(0, 0)), "no responses yet");
+        for (unprotected, share) in [(0, "0% "), (1, "<1% "), (999, "99% "), (1000, "100% ")] {
+            let text = summary(&of(unprotected, 1000));
+            assert!(
+                text.starts_with(share) && text.ends_with("outage"),
+                "{text}"
+            );
+        }
+        let mut quiet = of(1, 4);
+        quiet.idle = Some(Duration::from_secs(7200));
+        assert!(summary(&quiet).ends_with("; the last was 2h ago"));
+    }
+}
