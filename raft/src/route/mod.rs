@@ -108,6 +108,22 @@ impl Route {
         }
     }
 
+    /// Returns the monotonic time since which no holder has responded, unless the shard serves here.
+    #[doc(hidden)]
+    pub fn unserved_since(&self) -> Option<Duration> {
+        match self.local() {
+            Some(_) => None,
+            None => self.remote.unserved_since(),
+        }
+    }
+
+    /// Returns the time that has passed since [`Self::unserved_since`].
+    #[doc(hidden)]
+    pub fn unserved_for(&self) -> Option<Duration> {
+        let since = self.unserved_since()?;
+        Some(self.peers.clock().monotonic().saturating_sub(since))
+    }
+
     /// Returns the latest report of the other holder that is furthest ahead. It is about a second
     /// old, or older if no holder responds.
     pub fn report(&self) -> Option<Arc<ShardReport>> {

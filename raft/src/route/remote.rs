@@ -31,6 +31,8 @@ struct HolderTable {
     by_node: BTreeMap<u64, Holder>,
     leaderless_since: Option<Duration>,
     unreachable_since: Option<Duration>,
+    /// Unlike `unreachable_since`, it also runs while only replicas without the data respond.
+    unserved_since: Option<Duration>,
 }
 
 /// Another node's replica.
@@ -60,6 +62,7 @@ impl RemoteShard {
                 by_node: BTreeMap::new(),
                 leaderless_since: Some(now),
                 unreachable_since: None,
+                unserved_since: None,
             }),
             holders: ArcSwap::from_pointee(Arc::from([])),
             furthest: ArcSwapOption::empty(),
@@ -115,6 +118,10 @@ impl RemoteShard {
         Some(now.saturating_sub(since.filter(|_| is_cut_off)?))
     }
 
+    pub(super) fn unserved_since(&self) -> Option<Duration> {
+        self.known.lock().unserved_since
+    }
+
     /// Records a node's replica, or with `None` that it has none.
     pub(super) fn record(&self, node: u64, holder: Option<Holder>, now: Duration) {
         let mut known = self.known.lock();
@@ -157,6 +164,8 @@ impl RemoteShard {
         known.leaderless_since = since(leader.is_none(), known.leaderless_since);
         let is_unreachable = known.responding().next().is_none();
         known.unreachable_since = since(is_unreachable, known.unreachable_since);
+        let is_unserved = !known.responding().any(|report| report.is_serving);
+        known.unserved_since = since(is_unserved, known.unserved_since);
         let has_lasted = |since: Option<Duration>, time| since.is_some_and(|at| now >= at + time);
         let is_cut_off = has_lasted(known.leaderless_since, LEADER_WAIT_MAX)
             || has_lasted(known.unreachable_since, CUT_OFF_AFTER);
@@ -246,5 +255,21 @@ mod tests {
         shard.silence(1, 4 * SECOND);
         assert_eq!(shard.cut_off_for(4 * SECOND), Some(2 * SECOND));
         assert_eq!(*shard.holders(), [1], "a silent holder is still tried");
+    }
+
+    #[test]
+    fn only_a_serving_holder_ends_an_outage() {
+        let shard = RemoteShard::new(Duration::ZERO);
+        shard.record(1, holder(1, 2, false), SECOND);
+        assert_eq!(shard.unserved_since(), None);
+        shard.silence(1, 2 * SECOND);
+        let arriving = Holder {
+            report: Arc::default(),
+            rank: HolderRank::default(),
+        };
+        shard.record(2, Some(arriving), 3 * SECOND);
+        assert_eq!(shard.unserved_since(), Some(2 * SECOND));
+        shard.record(1, holder(0, 0, false), 4 * SECOND);
+        assert_eq!(shard.unserved_since(), None);
     }
 }
