@@ -13,7 +13,7 @@ use super::{
     lease::Leases,
     read::{
         ReadPath, atomic::AtomicReads, forward::ConsistencyGate, freshness::Evaluator,
-        hits::HitReader, remote::RemoteReads,
+        hits::HitReader, remote::RemoteReads, unheld::UnheldReads,
     },
     refresh::ManualRefresh,
     relay::{CallHandler, Relay},
@@ -86,7 +86,8 @@ impl Cache {
                 &router, &tokens, &rules, &gate, &evaluator, &relay, &writes, &metrics,
             );
             let hits = HitReader::new(&router, &rules, &refresher);
-            let remote = RemoteReads::new(&router, &refresher, &relay, &metrics);
+            let unheld = UnheldReads::new(&router, &rules, &refresher, &gate, &evaluator);
+            let remote = RemoteReads::new(&router, &refresher, &relay, &unheld, &metrics);
             let reads = ReadPath::new(
                 &router, &tokens, &rules, &refresher, &gate, &evaluator, &hits, &remote, &leases,
             );

@@ -1,9 +1,9 @@
 //! The parts of the node that the refresh engine runs on. They hold none of its state.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
-use holdfast_proto::timeline::Millis;
-use holdfast_raft::{Clock, Membership, Replica, Replicas, task::Tasks};
+use holdfast_proto::{ShardId, timeline::Millis};
+use holdfast_raft::{Clock, Membership, Replica, Replicas, Route, task::Tasks};
 use tokio::sync::watch;
 
 use crate::{
@@ -21,6 +21,13 @@ pub(crate) struct NodeContext {
     pub(super) reloaded: watch::Sender<()>,
     /// Signals a reload, a replica that opens or closes, and a change in leadership or failover mode.
     pub(super) reconfigured: watch::Sender<()>,
+}
+
+/// One period of failover mode for a shard that this node does not hold. It ends when a holder responds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct UnheldOutage {
+    pub(super) shard: ShardId,
+    pub(super) since: Duration,
 }
 
 impl NodeContext {
@@ -49,6 +56,48 @@ impl NodeContext {
         })
     }
 
+    /// Like `is_failing_over`, for a key that is read on its own replica or on a [stand-in](Self::stand_in).
+    #[inline]
+    pub(crate) fn is_key_failing_over(&self, replica: &Replica, key: &[u8]) -> bool {
+        match self.stands_in_for(replica, key) {
+            Some(route) => self.unheld_outage(route).is_some(),
+            None => self.is_failing_over(replica),
+        }
+    }
+
+    /// Returns the shard's outage, if this node serves it in failover mode without a replica.
+    pub(crate) fn unheld_outage(&self, route: &Route) -> Option<UnheldOutage> {
+        let delay = self.rules.load().policy_set().node.failover.after?;
+        let (shard, since) = (route.shard(), route.unserved_since()?);
+        let has_lasted = self.replicas.clock().monotonic() >= since + delay;
+        has_lasted.then_some(UnheldOutage { shard, since })
+    }
+
+    pub(super) fn unheld_outages(&self) -> Vec<UnheldOutage> {
+        let routes = self.replicas.routes().iter();
+        routes.filter_map(|it| self.unheld_outage(it)).collect()
+    }
+
+    /// Returns shard 0's replica if this node fetches the key in failover mode without holding its shard.
+    /// That replica has the time and the upstreams' state, and finds every key of another shard absent.
+    /// A proxy passes its reads through instead.
+    pub(crate) fn stand_in(&self, key: &[u8]) -> Option<&Arc<Replica>> {
+        self.unheld_outage(self.replicas.route(key)?)?;
+        let rules = self.rules.load();
+        let is_fetched = rules.policy(key).is_some() && rules.policy_set().proxy_of(key).is_none();
+        self.replicas.first().filter(|_| is_fetched)
+    }
+
+    /// Returns the key's route if `replica` only stands in for its shard.
+    #[inline]
+    pub(super) fn stands_in_for(&self, replica: &Replica, key: &[u8]) -> Option<&Route> {
+        if replica.shard() != 0 || !self.replicas.is_placed() {
+            return None;
+        }
+        let shard = self.replicas.slot_table()?.shard_of(key);
+        self.replicas.route_to(shard).filter(|_| shard != 0)
+    }
+
     pub(super) fn has_upstreams(&self) -> bool {
         self.rules.load().upstreams().next().is_some()
     }
@@ -57,6 +106,12 @@ impl NodeContext {
     #[inline]
     pub(super) fn replica_of(&self, key: &[u8]) -> Option<Cow<'_, Arc<Replica>>> {
         self.replicas.route(key)?.local()
+    }
+
+    /// Like `replica_of`, or else the key's [stand-in](Self::stand_in).
+    pub(super) fn replica_or_stand_in(&self, key: &[u8]) -> Option<Cow<'_, Arc<Replica>>> {
+        let local = self.replica_of(key);
+        local.or_else(|| self.stand_in(key).map(Cow::Borrowed))
     }
 
     /// Like `replica_of`, or else shard 0's, which also has the time and the upstreams' state.

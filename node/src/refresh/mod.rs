@@ -9,12 +9,12 @@
 //! - `proxy` carries the requests of HTTP proxies to flights, and limits those that pass through.
 //! - `runway` estimates when values expire while their upstream is not called.
 //! - `tokens` carries the upstreams' OAuth 2 tokens between nodes.
-//! - `failover` lets a node that has long had no leader fetch into a local overlay.
+//! - `failover` lets a node that has long had no leader, or reached no holder, fetch into a local overlay.
 //!
 //! Outside failover mode, only the leader of a key's shard calls the upstream, with at most one flight
 //! per key and term. A fetch that fails, or that a newer change overtakes, leaves the stored value
-//! unchanged. All queues and waits are bounded. A node that does not hold a key's shard never fetches
-//! the key: it only reports reads and invalidations to the leader.
+//! unchanged. All queues and waits are bounded. A node that does not hold a key's shard only reports
+//! reads and invalidations to the leader, again outside failover mode.
 
 mod breaker;
 mod context;

@@ -6,6 +6,7 @@
 //! resume (asynchronous)                     └─► leader
 //! ```
 //! A key whose shard this node does not hold is pending too, and `remote` has a holder run both stages.
+//! If none responds, `unheld` answers it in failover mode.
 //!
 //! A pending key continues from the stage at which it stopped, so it is validated and counted once.
 //! This file has the first stage, which begins with `hits`, and `resume` has the second.
@@ -23,6 +24,7 @@ pub(crate) mod remote_hits;
 mod resume;
 pub(super) mod session;
 pub(crate) mod storage;
+pub(super) mod unheld;
 mod wait;
 
 use std::sync::Arc;

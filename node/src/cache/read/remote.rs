@@ -29,6 +29,7 @@ use super::{
     options::ReadOptions,
     provenance::{FetchStatus, ForwardReason, Provenance},
     storage::UNRESERVED_BYTES,
+    unheld::UnheldReads,
 };
 use crate::{
     cache::{
@@ -80,6 +81,7 @@ part! {
         router: Router,
         refresher: Arc<Refresher>,
         relay: Arc<Relay>,
+        unheld: Arc<UnheldReads>,
         metrics: Arc<Metrics>,
     }
 }
@@ -113,6 +115,14 @@ impl RemoteReads {
         deadline: &Deadline,
     ) -> Result<Option<(v1::GetResponse, Provenance)>, Error> {
         let (route, proxy) = (self.router.route_of(&request.key)?, ProxyCall::current());
+        if self.unheld.skips_holders(route, proxy.is_some()) {
+            let read = Box::pin(self.unheld.get(route, request, deadline)).await;
+            // A holder that has returned in the meantime answers instead.
+            if route.unserved_since().is_some() {
+                let (response, provenance) = read?;
+                return Ok(Some((get.complete(response)?, provenance)));
+            }
+        }
         let proxy_request = proxy.as_ref().map(|proxy| proxy.request.encode());
         let relayed = Request::Get(RelayedGet {
             request: Some(request.clone()),
@@ -147,11 +157,7 @@ impl RemoteReads {
         if let Some(answer) = &mut response.answer {
             detach_value(answer);
         }
-        if !get.revisions.is_empty() {
-            let token = Token::decode(&response.token)?.unwrap_or_default();
-            response.token = token.with_other_shards(&get.revisions).encode();
-        }
-        Ok(Some((response, provenance)))
+        Ok(Some((get.complete(response)?, provenance)))
     }
 
     /// Asks for the parts that have no response yet, all at once.
@@ -215,18 +221,30 @@ impl RemoteReads {
             part.response = Some(Err(Error::not_here(part.shard)));
             return;
         };
-        if !is_reserved {
-            self.metrics.reads_routed.inc_by(part.indexes.len() as u64);
-        }
         let keys = part.indexes.iter().map(|&index| batch.keys[index].clone());
+        let (keys, deadline) = (Vec::from_iter(keys), &batch.call.deadline);
+        if self.unheld.skips_holders(route, false) {
+            let read = Box::pin(
+                self.unheld
+                    .batch_get(route, &keys, &batch.options, deadline),
+            )
+            .await;
+            if route.unserved_since().is_some() {
+                part.response = Some(read.map(Response::BatchGet));
+                return;
+            }
+        }
+        if !is_reserved {
+            self.metrics.reads_routed.inc_by(keys.len() as u64);
+        }
         let request = Request::BatchGet(RelayedBatchGet {
-            read: Some(batch.options.peer_request(keys.collect())),
+            read: Some(batch.options.peer_request(keys)),
             is_atomic: batch.is_atomic,
             allows_overlay: batch.options.fetch.allows_overlay,
             value_bytes_max: bytes_max as u64,
             is_reserved,
         });
-        part.response = Some(self.relay.call(route, request, &batch.call.deadline).await);
+        part.response = Some(self.relay.call(route, request, deadline).await);
     }
 
     /// Counts answers that holders gave as served.
@@ -246,6 +264,15 @@ impl RemoteGet {
             revisions,
             value_bytes: 0,
         }
+    }
+
+    /// Adds the other shards' watch positions to the response's token.
+    fn complete(&self, mut response: v1::GetResponse) -> Result<v1::GetResponse, Error> {
+        if !self.revisions.is_empty() {
+            let token = Token::decode(&response.token)?.unwrap_or_default();
+            response.token = token.with_other_shards(&self.revisions).encode();
+        }
+        Ok(response)
     }
 }
 

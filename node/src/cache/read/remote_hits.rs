@@ -123,8 +123,11 @@ impl RemoteHits {
         self.calls.iter().map(|call| &call.answers.token)
     }
 
-    /// Returns the call that takes the keys of a shard that this node does not hold.
+    /// Returns the call that takes the keys of a shard that this node does not hold, if a holder responds.
     fn call_for(&mut self, route: &Route) -> Option<usize> {
+        if route.unserved_since().is_some() {
+            return None;
+        }
         let holder = *route.holders().first()?;
         let known = self.calls.iter().position(|call| call.holder == holder);
         let call = known.unwrap_or(self.calls.len());

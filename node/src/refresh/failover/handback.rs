@@ -19,7 +19,7 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Replica, ScanContent, View};
 
-use super::{CHECK_INTERVAL, Failover, outdated::Observation};
+use super::{CHECK_INTERVAL, Failover, outdated::Observation, overlay::Owner};
 use crate::refresh::{COMMIT_TIMEOUT, ReadTracker, commit, covering_prefixes, invalidate_if};
 
 /// Maximum concurrent commands, which are batched into shared commits.
@@ -78,7 +78,8 @@ impl Handback<'_> {
     /// Hands back one overlay entry ahead of its turn, for a reader that would otherwise depend on the
     /// upstream. Returns the revision of the stale value.
     pub(crate) async fn hand_back_key(&self, replica: &Replica, key: &Key) -> Option<Revision> {
-        let fetched_in = self.failover.overlay.get(key)?.changed();
+        let owner = Owner::Replica(replica.shard());
+        let fetched_in = self.failover.overlay.get(owner, key)?.changed();
         let term = replica.leader()?.term;
         self.return_entry(replica, key, term).await;
         catch_up(replica).await?;
@@ -125,7 +126,8 @@ impl Handback<'_> {
     /// Commits an overlay entry. If it is refused, the entry that it differs from counts as superseded.
     async fn return_entry(&self, replica: &Replica, key: &Key, term: u64) {
         let has_policy = self.failover.node.rules.load().policy(key).is_some();
-        let Some(own) = self.failover.overlay.get(key).filter(|_| has_policy) else {
+        let owner = Owner::Replica(replica.shard());
+        let Some(own) = self.failover.overlay.get(owner, key).filter(|_| has_policy) else {
             return;
         };
         let Ok(stored) = replica.peek(key).await else {

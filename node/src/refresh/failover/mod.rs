@@ -4,6 +4,10 @@
 //! overlay instead of the log, and so do the circuit breaker's verdicts. An overlay entry hides the
 //! stored one only while the mode lasts and the shard stays at the revision of its fetch, so it never
 //! hides a later write. When a leader returns, the node hands its results back.
+//!
+//! A shard that the node does not hold enters the mode after as long without a response from a holder.
+//! Its reads and flights then run on a [stand-in](NodeContext::stand_in). Their results belong to that
+//! outage alone. No revision orders them against the shard's writes, so they are never handed back.
 
 pub(super) mod handback;
 mod notices;
@@ -22,13 +26,18 @@ use holdfast_raft::{Replica, View, task};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
-use self::{outdated::OutdatedEntries, overlay::Overlay};
-use super::{Breakers, FetchQueues, NodeContext};
+use self::{
+    outdated::OutdatedEntries,
+    overlay::{Overlay, Owner},
+};
+use super::{Breakers, FetchQueues, NodeContext, context::UnheldOutage};
 
 /// The term of a flight in failover mode. Every leader's term is higher, so its flights take over.
 pub(super) const NO_TERM: u64 = 0;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often an idle node with placement looks for shards whose holders are silent.
+const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// By default, the overlay takes the memory limit divided by this.
 const OVERLAY_SHARE: usize = 32;
 
@@ -56,10 +65,20 @@ impl Failover {
     /// Returns the overlay's entry for a key, which takes the place of the stored one. It may have
     /// expired.
     pub(crate) fn overlaid(&self, replica: &Replica, key: &Key) -> Option<View> {
+        if let Some(route) = self.node.stands_in_for(replica, key) {
+            let owner = Owner::Unheld(self.node.unheld_outage(route)?);
+            // The stand-in's writes are to other keys, so the entry is current at each of its revisions.
+            let view = self.overlay.get(owner, key)?;
+            let view = view.changed_in(replica.applied().revision);
+            return Some(match self.notified_since(replica, key, &view) {
+                Some(at) => view.invalidated(at),
+                None => view,
+            });
+        }
         if !self.node.is_failing_over(replica) {
             return None;
         }
-        let view = self.overlay.get(key)?;
+        let view = self.overlay.get(Owner::Replica(replica.shard()), key)?;
         (view.changed() == replica.applied().revision)
             .then(|| self.with_known_changes(replica, key, view))
     }
@@ -96,7 +115,12 @@ impl Failover {
     /// Puts an entry into the overlay. Returns false if it is larger than the whole overlay.
     pub(super) fn put_in_overlay(&self, replica: &Replica, key: &Key, view: View) -> bool {
         let (overlay, revision) = (&self.overlay, view.changed());
-        let is_kept = overlay.insert(replica.shard(), key, view, self.overlay_bytes_max());
+        let insert = |owner| overlay.insert(owner, key, view, self.overlay_bytes_max());
+        if let Some(route) = self.node.stands_in_for(replica, key) {
+            let outage = self.node.unheld_outage(route);
+            return outage.map(Owner::Unheld).is_none_or(insert);
+        }
+        let is_kept = insert(Owner::Replica(replica.shard()));
         // Last, so that an entry that arrives just after its shard's handback gets another.
         self.note_outage(replica, revision);
         is_kept
@@ -109,15 +133,28 @@ impl Failover {
         }
     }
 
+    /// Drops the flights and the entries of the outages that have ended.
+    fn forget_unheld_except(&self, lasting: &[UnheldOutage], queues: &FetchQueues) {
+        // The readers of the other outages start their flights again.
+        let leader = self.node.replicas.first().and_then(|first| first.leader());
+        queues.end_flights(0, leader.filter(|it| it.is_self).map(|it| it.term));
+        self.overlay.retain(|owner| match owner {
+            Owner::Replica(_) => true,
+            Owner::Unheld(outage) => lasting.contains(&outage),
+        });
+    }
+
     /// Reports shards that enter or leave the mode.
     pub(super) async fn follow_mode(&self, queues: &FetchQueues, breakers: &Breakers) {
-        let mut active = BTreeSet::new();
+        let (mut active, mut unheld) = (BTreeSet::new(), Vec::new());
         let mut reconfigured = self.node.reconfigured.subscribe();
         loop {
             task::until_next(CHECK_INTERVAL).await;
             reconfigured.mark_unchanged();
             let delay = self.node.rules.load().policy_set().node.failover.after;
-            let mut lacks_leader = false;
+            let follows_routes = delay.is_some() && self.node.replicas.is_placed();
+            let mut routes = self.node.replicas.routes().iter();
+            let mut lacks_leader = follows_routes && routes.any(|it| it.unserved_since().is_some());
             let was_active = std::mem::take(&mut active);
             for replica in self.node.replicas.held().iter() {
                 lacks_leader |= replica.watch_leader().borrow().is_none();
@@ -128,6 +165,11 @@ impl Failover {
                     active.insert(replica.shard());
                 }
             }
+            let were_unheld = std::mem::replace(&mut unheld, self.node.unheld_outages());
+            if were_unheld.iter().any(|outage| !unheld.contains(outage)) {
+                self.forget_unheld_except(&unheld, queues);
+            }
+            active.extend(unheld.iter().map(|outage| outage.shard));
             for &shard in active.difference(&was_active) {
                 tracing::warn!(
                     shard,
@@ -150,7 +192,10 @@ impl Failover {
             let bytes = self.overlay.bytes();
             self.node.metrics.failover_overlay_bytes(bytes);
             if !lacks_leader && active.is_empty() {
-                let _ = reconfigured.changed().await;
+                tokio::select! {
+                    _ = reconfigured.changed() => {}
+                    () = task::until_next(ROUTE_CHECK_INTERVAL), if follows_routes => {}
+                }
             }
         }
     }

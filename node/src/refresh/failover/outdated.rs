@@ -17,7 +17,11 @@ use super::{
     Failover,
     notices::{NoticeTable, Subject},
 };
-use crate::{policy::millis, refresh::ROUNDING_MS, upstream::UpstreamEvent};
+use crate::{
+    policy::millis,
+    refresh::ROUNDING_MS,
+    upstream::{Upstream, UpstreamEvent},
+};
 
 /// A leader may have failed to apply the notifications of this long before its loss.
 const UNAPPLIED_MS: Millis = 5_000;
@@ -81,6 +85,33 @@ impl Outage {
     }
 }
 
+impl OutdatedEntries {
+    /// Returns the times of the notifications that came after an entry's fetch, and may concern it.
+    fn notifications_of(
+        &self,
+        shard: ShardId,
+        key: &Key,
+        view: &View,
+        upstream: &Upstream,
+        follows_gaps: bool,
+    ) -> impl Iterator<Item = Millis> {
+        let (notices, may_be_notified) = (&self.notices, upstream.has_notifications());
+        let of_key = [
+            notices.notified_at(shard, Subject::Key(key)),
+            notices.dropped_at(shard).filter(|_| may_be_notified),
+            notices
+                .subscribed_at(shard, upstream.name())
+                .filter(|_| follows_gaps),
+        ];
+        let of_tags = view
+            .tags()
+            .map(move |tag| notices.notified_at(shard, Subject::Tag(tag)));
+        let fetched_at = view.timeline().fetched_at;
+        let notified = of_key.into_iter().chain(of_tags).flatten();
+        notified.filter(move |&at| fetched_at <= after(at, ROUNDING_MS))
+    }
+}
+
 impl Failover {
     /// Returns `view` as invalidated if this node knows that it is outdated.
     #[inline]
@@ -105,6 +136,9 @@ impl Failover {
 
     /// Records that the upstream no longer has the value that is stored for `key`.
     pub(crate) fn note_superseded(&self, replica: &Replica, key: &Key, revision: Revision) {
+        if self.node.stands_in_for(replica, key).is_some() {
+            return;
+        }
         self.note_outage(replica, revision);
         let at = replica.now();
         self.add_superseded(replica, key, Observation { revision, at });
@@ -165,30 +199,27 @@ impl Failover {
         let upstream = rules.upstream(&rules.policy(key)?.upstream)?;
         let (shard, is_failing_over) = (replica.shard(), self.node.is_failing_over(replica));
         let outdated = self.outdated.read();
-        let (notices, outage) = (&outdated.notices, outdated.outages.get(&shard)?);
+        let outage = outdated.outages.get(&shard)?;
         if view.changed() > outage.revision {
             return None;
         }
-        let may_be_notified = upstream.has_notifications();
         // A leader recovers from its own gaps, and leaves clients' values alone too.
         let follows_gaps = is_failing_over && view.origin() == Origin::Fetched;
-        let of_key = [
-            notices.notified_at(shard, Subject::Key(key)),
-            notices.dropped_at(shard).filter(|_| may_be_notified),
-            notices
-                .subscribed_at(shard, upstream.name())
-                .filter(|_| follows_gaps),
-        ];
-        let of_tags = view
-            .tags()
-            .map(|tag| notices.notified_at(shard, Subject::Tag(tag)));
-        let fetched_at = view.timeline().fetched_at;
-        let notified = of_key.into_iter().chain(of_tags).flatten();
-        let notified =
-            notified.filter(|&at| at >= outage.since && fetched_at <= after(at, ROUNDING_MS));
+        let notified = outdated.notifications_of(shard, key, view, upstream, follows_gaps);
+        let notified = notified.filter(|&at| at >= outage.since);
         let is_stored = view.version() != 0;
         let superseded = outage.superseded_at(key, view).filter(|_| is_stored);
         notified.chain(superseded).min()
+    }
+
+    /// Like `outdated_since`, for an entry of a shard that this node does not hold. Its notifications
+    /// are recorded for the stand-in.
+    pub(super) fn notified_since(&self, first: &Replica, key: &Key, view: &View) -> Option<Millis> {
+        let rules = self.node.rules.load();
+        let upstream = rules.upstream(&rules.policy(key)?.upstream)?;
+        let outdated = self.outdated.read();
+        let notified = outdated.notifications_of(first.shard(), key, view, upstream, true);
+        notified.min()
     }
 
     /// Returns whether any shard is in failover mode, or not handed back yet.

@@ -10,11 +10,20 @@ use holdfast_proto::{Key, ShardId};
 use holdfast_raft::View;
 use parking_lot::RwLock;
 
+use crate::refresh::context::UnheldOutage;
+
 /// An entry's record and its slots in both tables, which may be half empty.
 const ENTRY_OVERHEAD_BYTES: usize = 640;
 
 #[derive(Default)]
 pub(super) struct Overlay(RwLock<OverlayTable>);
+
+/// What an entry was fetched for. No other owner sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owner {
+    Replica(ShardId),
+    Unheld(UnheldOutage),
+}
 
 #[derive(Default)]
 struct OverlayTable {
@@ -25,7 +34,7 @@ struct OverlayTable {
 }
 
 struct OverlayEntry {
-    shard: ShardId,
+    owner: Owner,
     view: View,
     bytes: usize,
     /// Whether it was read since eviction last passed it.
@@ -33,22 +42,22 @@ struct OverlayEntry {
 }
 
 impl Overlay {
-    pub(super) fn get(&self, key: &Key) -> Option<View> {
+    pub(super) fn get(&self, owner: Owner, key: &Key) -> Option<View> {
         let table = self.0.read();
-        let entry = table.entries.get(key)?;
+        let entry = table.entries.get(key).filter(|it| it.owner == owner)?;
         entry.is_read.store(true, Ordering::Relaxed);
         Some(entry.view.clone())
     }
 
     /// Adds or replaces an entry, and evicts down to `bytes_max`. Returns false, and changes nothing,
     /// if the entry alone is larger.
-    pub(super) fn insert(&self, shard: ShardId, key: &Key, view: View, bytes_max: usize) -> bool {
+    pub(super) fn insert(&self, owner: Owner, key: &Key, view: View, bytes_max: usize) -> bool {
         let bytes = size_of_entry(key, &view);
         if bytes > bytes_max {
             return false;
         }
         let entry = OverlayEntry {
-            shard,
+            owner,
             view,
             bytes,
             is_read: AtomicBool::new(true),
@@ -70,20 +79,25 @@ impl Overlay {
             table
                 .entries
                 .get(*key)
-                .is_some_and(|entry| entry.shard == shard)
+                .is_some_and(|entry| entry.owner == Owner::Replica(shard))
         };
         table.order.iter().filter(is_own).cloned().collect()
     }
 
-    /// Drops the entries of all other shards, and releases their memory.
+    /// Drops the entries of the replicas of all other shards.
     pub(super) fn retain_shards(&self, is_kept: impl Fn(ShardId) -> bool) {
+        self.retain(|owner| !matches!(owner, Owner::Replica(shard) if !is_kept(shard)));
+    }
+
+    /// Drops the entries of all other owners, and releases their memory.
+    pub(super) fn retain(&self, is_kept: impl Fn(Owner) -> bool) {
         let mut table = self.0.write();
         let OverlayTable {
             entries,
             order,
             bytes,
         } = &mut *table;
-        entries.retain(|_, entry| is_kept(entry.shard));
+        entries.retain(|_, entry| is_kept(entry.owner));
         order.retain(|key| entries.contains_key(key));
         *bytes = entries.values().map(|entry| entry.bytes).sum();
         entries.shrink_to_fit();
@@ -121,6 +135,8 @@ fn size_of_entry(key: &Key, view: &View) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use holdfast_proto::peer::EntryRecord;
 
     use super::*;
@@ -131,7 +147,11 @@ mod tests {
 
     fn insert(overlay: &Overlay, shard: ShardId, name: &str, bytes: usize) -> bool {
         let view = View::with_value(&EntryRecord::default(), &vec![0; bytes]);
-        overlay.insert(shard, &key(name), view, BYTES_MAX)
+        overlay.insert(Owner::Replica(shard), &key(name), view, BYTES_MAX)
+    }
+
+    fn get(overlay: &Overlay, shard: ShardId, name: &str) -> Option<View> {
+        overlay.get(Owner::Replica(shard), &key(name))
     }
 
     #[test]
@@ -141,11 +161,11 @@ mod tests {
             assert!(insert(&overlay, 0, name, 10_000));
         }
         for n in 0..2 {
-            assert!(overlay.get(&key("hot")).is_some());
+            assert!(get(&overlay, 0, "hot").is_some());
             assert!(insert(&overlay, 0, &format!("new {n}"), 10_000));
             assert!((30_000..=BYTES_MAX).contains(&overlay.bytes()));
         }
-        let is_kept = |name: &str| overlay.get(&key(name)).is_some();
+        let is_kept = |name: &str| get(&overlay, 0, name).is_some();
         assert_eq!(
             ["a", "b", "c", "hot"].map(is_kept),
             [false, false, false, true]
@@ -159,7 +179,7 @@ mod tests {
         let bytes = overlay.bytes();
         assert!(insert(&overlay, 0, "k", 200));
         assert!(!insert(&overlay, 0, "k", BYTES_MAX));
-        assert_eq!(overlay.get(&key("k")).unwrap().value_len(), 200);
+        assert_eq!(get(&overlay, 0, "k").unwrap().value_len(), 200);
         assert_eq!(overlay.bytes(), bytes + 100);
     }
 
@@ -168,8 +188,23 @@ mod tests {
         let overlay = Overlay::default();
         assert!(insert(&overlay, 0, "a", 100) && insert(&overlay, 1, "b", 100));
         overlay.retain_shards(|shard| shard == 1);
-        assert!(overlay.get(&key("a")).is_none() && overlay.get(&key("b")).is_some());
+        assert!(get(&overlay, 0, "a").is_none() && get(&overlay, 1, "b").is_some());
         overlay.retain_shards(|_| false);
         assert_eq!(overlay.bytes(), 0);
+    }
+
+    #[test]
+    fn entry_of_an_outage_is_hidden_from_replicas_and_later_outages() {
+        let outage = |seconds| {
+            let since = Duration::from_secs(seconds);
+            Owner::Unheld(UnheldOutage { shard: 1, since })
+        };
+        let overlay = Overlay::default();
+        let view = View::with_value(&EntryRecord::default(), b"v");
+        assert!(overlay.insert(outage(5), &key("k"), view, BYTES_MAX));
+        assert!(get(&overlay, 1, "k").is_none() && overlay.keys_of(1).is_empty());
+        assert!(overlay.get(outage(9), &key("k")).is_none());
+        overlay.retain_shards(|_| false);
+        assert!(overlay.get(outage(5), &key("k")).is_some());
     }
 }

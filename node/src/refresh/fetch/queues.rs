@@ -92,7 +92,8 @@ impl FetchQueues {
         let led = replicas
             .filter(|replica| replica.leads().is_some() || self.node.is_failing_over(replica));
         let shards = self.node.replicas.data_shards().len();
-        let share = LimitShare::new(led.count() as u32, shards as u32);
+        let fetched = led.count() + self.node.unheld_outages().len();
+        let share = LimitShare::new(fetched as u32, shards as u32);
         let rules = self.node.rules.load();
         let per_node = &rules.policy_set().node.per_node_upstreams;
         for upstream in rules.upstreams() {

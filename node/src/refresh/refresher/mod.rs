@@ -196,12 +196,13 @@ impl Refresher {
         if self.is_refreshing(key, policy) {
             return true;
         }
-        let Some(replica) = &self.node.replica_of(key) else {
+        let Some(replica) = &self.node.replica_or_stand_in(key) else {
             return false;
         };
         if self.breakers.is_failing(replica, key, None, policy) {
             return false;
         }
+        let has_fetcher = self.has_fetcher(replica, key);
         let key = own_key(key).unwrap_or_else(|| key.clone());
         let (this, policy) = (self.clone(), policy.clone());
         let fetch = async move {
@@ -210,7 +211,7 @@ impl Refresher {
         };
         let fetch = Trace::here().within(fetch);
         self.node.tasks.spawn_apart("fetch behind", fetch);
-        self.has_fetcher(replica)
+        has_fetcher
     }
 
     /// Runs `work` in the background until the node stops. Returns false if too many such tasks are
@@ -255,7 +256,7 @@ impl Refresher {
     /// `None` if no node can fetch it, the key or its upstream is known to fail, the key's fetch is
     /// already older than the soft timeout, or the upstream is slow.
     pub(crate) fn soft_wait(&self, key: &Key, view: &View, policy: &Policy) -> Option<SoftWait> {
-        let replica = &self.node.replica_of(key)?;
+        let replica = &self.node.replica_or_stand_in(key)?;
         if policy.soft_timeout.is_zero() {
             return None;
         }
@@ -269,12 +270,12 @@ impl Refresher {
         }
         let permit = self.queues.get(&policy.upstream).soft_wait()?;
         // Last, because it takes Raft's lock. A reader that gets here waits anyway, or there are no writes.
-        self.has_fetcher(replica).then_some(permit)
+        self.has_fetcher(replica, key).then_some(permit)
     }
 
-    /// Returns whether some node fetches the shard's keys: a leader, or this one in failover mode.
-    fn has_fetcher(&self, replica: &Replica) -> bool {
-        replica.leader().is_some() || self.node.is_failing_over(replica)
+    /// Returns whether some node fetches the key: a leader, or this one in failover mode.
+    fn has_fetcher(&self, replica: &Replica, key: &Key) -> bool {
+        replica.leader().is_some() || self.node.is_key_failing_over(replica, key)
     }
 
     /// Applies reloaded rules.
@@ -375,6 +376,9 @@ impl Refresher {
         allows_overlay: bool,
     ) -> FetchReport {
         let Some(replica) = &self.node.replica_of(key) else {
+            if allows_overlay {
+                return Box::pin(self.fetch_unheld(key, policy, deadline, need)).await;
+            }
             return FetchOutcome::NotLeading.into();
         };
         let handback = self.handback();
@@ -425,6 +429,28 @@ impl Refresher {
             }
             replica.next_leader(deadline).await;
         }
+    }
+
+    /// Fetches a key whose shard this node does not hold, for as long as it is in failover mode.
+    async fn fetch_unheld(
+        &self,
+        key: &Key,
+        policy: &Policy,
+        deadline: &Deadline,
+        need: Need,
+    ) -> FetchReport {
+        let call_started = CancellationToken::new();
+        while let Some(first) = self.node.stand_in(key) {
+            let request = FlightRequest::new(key, first, NO_TERM, need);
+            let report = self.flights.join(request, policy, deadline, &call_started);
+            let report = report.await;
+            // A new leader of shard 0 ends the flights on its replica.
+            if report.outcome != FetchOutcome::NotLeading || deadline.has_passed() {
+                return report;
+            }
+            first.next_leader(deadline).await;
+        }
+        FetchOutcome::NotLeading.into()
     }
 
     /// Starts the tasks of each replica that is or becomes open.

@@ -102,9 +102,12 @@ pub(super) fn in_failover(local: &LocalNode) -> bool {
         return false;
     };
     let serving = local.serving();
+    let routes = local.opened().map(|opened| opened.routes.all());
+    let unheld = routes.unwrap_or_default().iter();
     let mut outages = serving
         .iter()
-        .filter_map(|replica| replica.leaderless_for());
+        .filter_map(|replica| replica.leaderless_for())
+        .chain(unheld.filter_map(|route| route.unserved_for()));
     local.why_retired().is_none() && outages.any(|outage| outage >= after)
 }
 

@@ -5,6 +5,7 @@ mod cli;
 mod clients;
 mod disks;
 mod eviction;
+mod failover;
 mod moves;
 mod proxy;
 mod recovery;

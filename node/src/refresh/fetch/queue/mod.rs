@@ -40,6 +40,7 @@ use crate::{
     access_times::own_key,
     refresh::{
         breaker::gate::UpstreamGate,
+        failover::NO_TERM,
         status_map::{StatusGuard, StatusMap},
     },
     telemetry::{metrics::UpstreamMetrics, trace::Trace},
@@ -440,10 +441,10 @@ impl FetchQueue {
         self.count(&flights);
     }
 
-    /// Returns the keys of a shard whose flights have already called the upstream.
+    /// Returns the keys of a shard whose leader's flights have already called the upstream.
     pub(crate) fn called_keys(&self, shard: ShardId) -> Vec<Key> {
         let flights = self.flights.lock();
-        let all = flights.all();
+        let all = flights.all().filter(|flight| flight.term != NO_TERM);
         all.filter(|flight| flight.replica.shard() == shard && flight.reporter.is_called())
             .map(|flight| flight.key.clone())
             .collect()

@@ -73,6 +73,13 @@ impl View {
         self
     }
 
+    /// Returns the view as if its last change had been at `revision`.
+    #[doc(hidden)]
+    pub fn changed_in(mut self, revision: Revision) -> Self {
+        self.head.changed = revision;
+        self
+    }
+
     /// Returns the record with the effects of barriers, for loading into a transaction's overlay.
     pub fn record(&self) -> EntryRecord {
         EntryRecord {

@@ -163,21 +163,24 @@ impl OriginClient {
     fn begin(&self, key: &str) -> CallGuard<'_> {
         let world = self.origin.world;
         let node = world.node(self.node).expect("a node that fetches is up");
-        let replica = node.replicas.replica(world.shard_of(key.as_bytes()));
-        let replica = replica.expect("a node that fetches has the key's shard");
-        let leaderless = replica.leaderless_for().zip(world.plan().failover_after);
-        let role = if leaderless.is_some_and(|(leaderless, after)| leaderless >= after) {
+        let shard = world.shard_of(key.as_bytes());
+        let replica = node.replicas.replica(shard);
+        let leaderless = replica.as_ref().and_then(|it| it.leaderless_for());
+        let route = node.replicas.route_to(shard);
+        let outage = leaderless.max(route.and_then(|it| it.unserved_for()));
+        let outage = outage.zip(world.plan().failover_after);
+        let role = if outage.is_some_and(|(outage, after)| outage >= after) {
             world.count("upstream.failover_fetches");
             Role::Failover
         } else {
-            let term = replica.leads();
+            let term = replica.as_ref().and_then(|it| it.leads());
             term.map_or(Role::Follower, |term| Role::Leader { term })
         };
         let fetch = Fetch {
             key: key.to_owned(),
             node: self.node,
             role,
-            revision: replica.applied().revision,
+            revision: replica.map_or(0, |it| it.applied().revision),
             start: world.time(),
             end: None,
             commit_end: None,
