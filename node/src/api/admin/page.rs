@@ -47,6 +47,7 @@ const FILES: &[(&str, &str, &str)] = files![
     "overview/feed.js" SCRIPT,
     "overview/nodes.js" SCRIPT,
     "overview/placement.js" SCRIPT,
+    "overview/protection.js" SCRIPT,
     "overview/proxies.js" SCRIPT,
     "overview/rates.js" SCRIPT,
     "overview/upstreams.js" SCRIPT,

@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail, ensure};
 use holdfast_raft::task::blocking;
 use holdfast_tests::{
     cluster::{Cluster, Setup, free_ports, http_get},
-    origin::{Behaviour, Origin},
+    origin::{Answer, Behaviour, Origin},
     tools::{outcome, tool},
     web::{Web, header},
 };
@@ -137,6 +137,24 @@ async fn browser_shows_the_placement() -> anyhow::Result<()> {
     let cluster = setup.cluster_keys("replicas: 3").start().await?;
     let mut script = script("placement.py", &cluster, 0);
     script.args(["4", "3"]);
+    run(script).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn browser_shows_unprotected_responses() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text("kept"));
+    let unstored = |_: &str, _| Answer::text("once").header("cache-control", "no-store");
+    origin.respond_at("/unstored", Behaviour::compute(unstored));
+    let (url, proxy) = (origin.url(""), free_ports(1)?[0]);
+    let setup = in_process().in_memory().nodes(1, 1).extra(format!(
+        "upstreams: {{api: {{http: {{url: '{url}'}}}}}}
+proxies: {{api: {{listen: '{proxy}', upstream: api}}}}"
+    ));
+    let cluster = setup.start().await?;
+    let mut script = script("protection.py", &cluster, 0);
+    script.arg(format!("http://{proxy}"));
     run(script).await?;
     cluster.stop().await
 }

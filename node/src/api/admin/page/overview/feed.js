@@ -85,6 +85,19 @@ const SAMPLES_MAX = 150;
  * @property {string} kind
  * @property {string} state
  * @property {UpstreamAtNode[]} nodes
+ * @property {ProxyProtection[]} [proxies]
+ *
+ * @typedef {object} ProxyProtection
+ * @property {string} name
+ * @property {number} responses
+ * @property {number} unprotected
+ * @property {UnprotectedCause[]} causes
+ * @property {number | null} idle_ms
+ *
+ * @typedef {object} UnprotectedCause
+ * @property {number} responses
+ * @property {string} explanation
+ * @property {string} remedy
  *
  * @typedef {object} UpstreamAtNode
  * @property {string} node

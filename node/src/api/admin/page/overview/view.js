@@ -5,6 +5,7 @@ import { element, round } from "../dom.js";
 import { percent } from "../format.js";
 import { nodeTable } from "./nodes.js";
 import { placementSection } from "./placement.js";
+import { proxyProtection } from "./protection.js";
 import { proxyTable } from "./proxies.js";
 import { average, hitRatio } from "./rates.js";
 import { upstreamTable } from "./upstreams.js";
@@ -20,6 +21,9 @@ export function overview(feed) {
   const [figures, nodes, upstreams] = [element("div"), element("div"), element("div")];
   const proxies = element("div");
   const proxySection = element("div", { hidden: true }, element("h2", {}, "Proxies on this node"), proxies);
+  const protection = element("div");
+  const protectionSection = element("section", { hidden: true, "aria-label": "Outage protection" },
+    element("h2", {}, "Outage protection"), protection);
   const shards = element("div");
   const shardSection = element("section", { hidden: true, "aria-label": "Placement" }, element("h2", {}, "Placement"), shards);
   const times = () => feed.samples.map((sample) => sample.at / 1000);
@@ -33,6 +37,7 @@ export function overview(feed) {
     element("h2", {}, "Nodes"), nodes,
     shardSection,
     element("h2", {}, "Upstreams"), upstreams,
+    protectionSection,
     proxySection,
     element("div", { class: "charts" }, ...charts.map((one) => one.place)));
   return {
@@ -46,6 +51,9 @@ export function overview(feed) {
       shardSection.hidden = !cluster.placement;
       if (cluster.placement) replace(shards, placementSection(cluster, cluster.placement));
       replace(upstreams, upstreamTable(feed.latest));
+      const allProxies = feed.latest.upstream_status.upstreams.flatMap((upstream) => upstream.proxies ?? []);
+      protectionSection.hidden = allProxies.length === 0;
+      replace(protection, element("div", {}, ...allProxies.map(proxyProtection)));
       proxySection.hidden = !feed.latest.proxies?.length;
       replace(proxies, proxyTable(feed.latest.proxies ?? []));
       for (const one of charts) one.update();
