@@ -93,8 +93,8 @@ impl Evaluator {
     ) -> Result<v1::Answer, Stage> {
         shard.local_keys += 1;
         let (now, (policy, source)) = (shard.now, rules.policy_set().sourced(key));
-        let is_failing_over =
-            policy.is_some() && self.refresher.context().is_failing_over(&shard.replica);
+        let node = self.refresher.context();
+        let is_failing_over = policy.is_some() && node.is_key_failing_over(&shard.replica, key);
         let uses_overlay = is_failing_over && fetch.allows_overlay;
         let may_fetch = uses_overlay || !is_failing_over;
         let view = self.current_view(&shard.replica, key, view, uses_overlay);

@@ -184,7 +184,8 @@ impl KeyRead<'_> {
 
     /// Returns whether the read is served in failover mode, and may see the overlay.
     fn uses_overlay(&self) -> bool {
-        self.options.fetch.allows_overlay && self.refresher.context().is_failing_over(self.replica)
+        let node = self.refresher.context();
+        self.options.fetch.allows_overlay && node.is_key_failing_over(self.replica, self.key)
     }
 
     /// Returns the overlay's entry for the key, if the read may see it.

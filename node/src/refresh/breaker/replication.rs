@@ -140,7 +140,10 @@ impl Breakers {
         {
             self.keep_verdict(queue, verdict);
         }
-        for replica in replicas.iter().filter(|replica| replica.leads().is_some()) {
+        // A node that fetches for shards that it does not hold may lead none.
+        let fetches_unheld = first.is_some() && !self.node.unheld_outages().is_empty();
+        let writes = |replica: &&Arc<Replica>| fetches_unheld || replica.leads().is_some();
+        for replica in replicas.iter().filter(writes) {
             self.write_verdict(queue, first.unwrap_or(replica), verdict);
             if first.is_some() {
                 break;

@@ -104,9 +104,9 @@ impl Failover {
     }
 
     /// Returns whether this node may still run a flight of `term`.
-    pub(super) fn may_fetch_in(&self, replica: &Replica, term: u64) -> bool {
+    pub(super) fn may_fetch_in(&self, replica: &Replica, key: &Key, term: u64) -> bool {
         if term == NO_TERM {
-            self.node.is_failing_over(replica)
+            self.node.is_key_failing_over(replica, key)
         } else {
             replica.leads() == Some(term)
         }

@@ -126,7 +126,7 @@ impl FetchAttempt<'_> {
         response: &CallResult,
     ) -> FlightResult {
         let (key, replica) = (&self.flight.key, &self.flight.replica);
-        if !self.node.is_failing_over(replica) {
+        if !self.node.is_key_failing_over(replica, key) {
             return FetchOutcome::NotLeading.into();
         }
         let is_changed = self.stored.is_some_and(|previous| match response.body {

@@ -138,7 +138,7 @@ impl Flights {
         view: &View,
         policy: &Policy,
     ) -> Option<Failure> {
-        let replica = &self.node.replica_of(key)?;
+        let replica = &self.node.replica_or_stand_in(key)?;
         let queue = self.queues.get(&policy.upstream);
         if queue.in_flight.read(key).is_none()
             && !self.breakers.is_failing(replica, key, Some(view), policy)

@@ -106,7 +106,7 @@ impl RunningFlight<'_> {
         let started = flight.begin_attempt();
         let stored = flights.failover.entry_to_refresh(replica, key, flight.term);
         let stored = match stored.await {
-            Ok(stored) if flights.failover.may_fetch_in(replica, flight.term) => stored,
+            Ok(stored) if flights.failover.may_fetch_in(replica, key, flight.term) => stored,
             // Leadership may have lapsed only briefly, and nothing else would request the key again.
             Ok(_) => {
                 queue.give_back(flight);

@@ -98,6 +98,9 @@ impl ChangeListener {
             }
             let replicas = match &event {
                 UpstreamEvent::Changed(key) => {
+                    if let Some(first) = self.node.stand_in(key) {
+                        self.failover.add_notice(upstream.name(), first, &event);
+                    }
                     Vec::from_iter(self.node.replica_of(key).map(|it| it.into_owned()))
                 }
                 _ => self.node.replicas.held().to_vec(),
