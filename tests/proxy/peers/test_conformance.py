@@ -46,7 +46,8 @@ def test_holdfast_passes_as_many_required_tests_as_the_better_peer(start, stack,
     # Both peers have the settings with which the suite publishes their results.
     location = f"proxy_pass http://127.0.0.1:{origin}; proxy_cache cache; proxy_cache_revalidate on;"
     http, user = "proxy_cache_path cache keys_zone=cache:8m;", "user root;" if os.geteuid() == 0 else ""
-    (tmp_path / "nginx.conf").write_text(NGINX.format(user=user, workers=1, http=http, port=nginx, location=location))
+    config = NGINX.format(user=user, processes="worker_processes 1", http=http, port=nginx, location=location)
+    (tmp_path / "nginx.conf").write_text(config)
     commands = {
         origin: ["node", "--input-type=module", "-e", SERVE],
         nginx: ["nginx", "-p", tmp_path, "-e", "stderr", "-c", tmp_path / "nginx.conf"],
