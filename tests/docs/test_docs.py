@@ -107,6 +107,8 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
     binaries = Path(os.environ["HOLDFAST_BIN"]).resolve()
     for name in ("holdfast", "holdfastd"):
         assert os.access(binaries / name, os.X_OK), f"{binaries} has no {name}"
+    # The README's commands start in a checkout.
+    (tmp_path / "deploy").symlink_to(ROOT / "deploy")
     with contextlib.closing(Shell(tmp_path, binaries)) as session:
         yield session
 
