@@ -20,9 +20,13 @@ pub(super) fn respond(request: &Parts, stored: StoredResponse) -> Response<Body>
         mut body,
         ..
     } = stored;
-    if status.is_success() && is_not_modified(&request.headers, &headers) {
+    if matches!(request.method, Method::GET | Method::HEAD)
+        && status.is_success()
+        && is_not_modified(&request.headers, &headers)
+    {
         status = StatusCode::NOT_MODIFIED;
         headers.remove(header::CONTENT_ENCODING);
+        remove_checksums(&mut headers);
     } else if status == StatusCode::OK
         && let Some(range) = requested_range(request, &headers, body.len())
     {
@@ -37,8 +41,7 @@ pub(super) fn respond(request: &Parts, stored: StoredResponse) -> Response<Body>
             format!("bytes */{length}")
         } else {
             (status, body) = (StatusCode::PARTIAL_CONTENT, body.slice(range.clone()));
-            headers.remove("content-digest");
-            headers.remove("content-md5");
+            remove_checksums(&mut headers);
             format!("bytes {}-{}/{length}", range.start, range.end - 1)
         };
         if let Ok(shown) = HeaderValue::try_from(shown) {
@@ -53,6 +56,21 @@ pub(super) fn respond(request: &Parts, stored: StoredResponse) -> Response<Body>
     let mut response = Response::new(Body::new(Full::new(body)));
     (*response.status_mut(), *response.headers_mut()) = (status, headers);
     response
+}
+
+/// Removes the checksums that a client would compare with the bytes that it receives.
+fn remove_checksums(headers: &mut HeaderMap) {
+    let checksums = headers.keys().filter(|name| {
+        let name = name.as_str();
+        name.starts_with("x-amz-checksum-")
+            || matches!(
+                name,
+                "content-digest" | "content-md5" | "x-ms-content-crc64"
+            )
+    });
+    for name in checksums.cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
 }
 
 fn is_not_modified(request: &HeaderMap, response: &HeaderMap) -> bool {
@@ -117,4 +135,26 @@ fn opaque(tag: &[u8]) -> &[u8] {
 
 fn date(value: Option<&HeaderValue>) -> Option<SystemTime> {
     httpdate::parse_http_date(value?.to_str().ok()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_get_and_head_select() {
+        let value = Bytes::from("GET / HTTP/1.1\r\n\r\nHTTP/1.1 200\r\netag: \"1\"\r\n\r\nbody");
+        for (method, name, text, status) in [
+            ("GET", "if-none-match", "\"1\"", 304),
+            ("HEAD", "if-none-match", "\"1\"", 304),
+            ("POST", "if-none-match", "\"1\"", 200),
+            ("GET", "range", "bytes=1-2", 206),
+            ("POST", "range", "bytes=1-2", 200),
+        ] {
+            let request = http::Request::builder().method(method).header(name, text);
+            let (head, ()) = request.body(()).unwrap().into_parts();
+            let response = respond(&head, StoredResponse::decode(&value).unwrap());
+            assert_eq!(response.status().as_u16(), status, "{method} {name}");
+        }
+    }
 }
