@@ -20,6 +20,9 @@ use http::{
     header::{self, HeaderValue},
 };
 
+#[cfg(any(test, fuzzing))]
+#[doc(hidden)]
+pub use self::aws::fuzz::aws_request;
 use self::{
     aws::AwsSigner,
     hawk::{Hawk, SignedBody, SignedRequest, Signer},

@@ -1,12 +1,21 @@
 //! Signs requests with AWS Signature Version 4, using static keys or those of an assumed role.
 
-use std::time::{Duration, UNIX_EPOCH};
+mod checksum;
+mod chunked;
+#[cfg(any(test, fuzzing))]
+pub(super) mod fuzz;
+mod inbound;
+
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_credential_types::Credentials;
 use aws_sigv4::{
     http_request::{
-        PayloadChecksumKind, PercentEncodingMode, SignableBody, SignableRequest, SigningSettings,
-        UriPathNormalizationMode, sign,
+        PayloadChecksumKind, PercentEncodingMode, SignableBody, SignableRequest,
+        SigningInstructions, SigningSettings, UriPathNormalizationMode, sign,
     },
     sign::v4,
 };
@@ -16,17 +25,22 @@ use http::HeaderValue;
 use percent_encoding::{percent_decode_str, percent_encode};
 
 use super::{
-    secret,
+    Auth, secret,
     sts::{AssumedRole, WebIdentity},
 };
 use crate::{
     FetchFailed, Parts,
-    http::{HttpSpec, InvalidHttp, failure, request::OriginRequest},
+    http::{Http, HttpSpec, InvalidHttp, failure, request::OriginRequest},
     template::{ENCODED_PATH, TextTemplate},
 };
 
 /// The signer sets these, so those of a caller or of an earlier signature must not be signed.
-const GENERATED: [&str; 3] = ["x-amz-date", "x-amz-content-sha256", "x-amz-security-token"];
+const GENERATED: [&str; 3] = [DATE, PAYLOAD_HASH, SESSION_TOKEN];
+const DATE: &str = "x-amz-date";
+const PAYLOAD_HASH: &str = "x-amz-content-sha256";
+const SESSION_TOKEN: &str = "x-amz-security-token";
+/// The signing names of S3's own API. `s3tables` and `s3vectors` are ordinary services.
+const S3_SERVICES: [&str; 4] = ["s3", "s3-object-lambda", "s3-outposts", "s3express"];
 
 /// The settings of `auth.aws`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,6 +73,14 @@ pub(in crate::http) struct AwsSigner {
 enum KeySource {
     Static(Credentials),
     Role(Box<AssumedRole>),
+}
+
+impl Http {
+    /// Returns whether `auth.aws` signs for S3's own API.
+    #[doc(hidden)]
+    pub fn is_s3(&self) -> bool {
+        matches!(&self.auth, Some(Auth::Aws(signer)) if signer.is_s3())
+    }
 }
 
 impl AwsSigner {
@@ -111,11 +133,17 @@ impl AwsSigner {
     }
 
     fn sign_with(&self, keys: Credentials, now_ms: u64, request: &mut OriginRequest) -> Option<()> {
+        // Under a hash of the framed body, S3 would store the framing.
+        if !request.method.is_safe() && chunked::is_framed(&request.headers) {
+            return None;
+        }
         let mut settings = SigningSettings::default();
-        if self.service.starts_with("s3") {
+        if self.is_s3() || matches!(self.service.as_str(), "aoss" | "glacier") {
             settings.payload_checksum_kind = PayloadChecksumKind::XAmzSha256;
-            settings.percent_encoding_mode = PercentEncodingMode::Single;
-            settings.uri_path_normalization_mode = UriPathNormalizationMode::Disabled;
+        }
+        if self.is_s3() {
+            // It makes S3 append an MD5 to the object, which only the Java SDK would remove.
+            request.headers.remove("x-amz-te");
             // S3 verifies the signature against its own encoding of the object's name.
             let name: Vec<u8> = percent_decode_str(request.url.path()).collect();
             let path = percent_encode(&name, ENCODED_PATH).to_string();
@@ -128,23 +156,21 @@ impl AwsSigner {
         for name in GENERATED {
             request.headers.remove(name);
         }
-        let identity = keys.into();
-        let params = v4::SigningParams::builder()
-            .identity(&identity)
-            .region(&self.region)
-            .name(&self.service)
-            .time(UNIX_EPOCH + Duration::from_millis(now_ms))
-            .settings(settings);
-        let params = params.build().ok()?.into();
         let signed = request.headers.iter().filter_map(|(name, value)| {
             let name = name.as_str();
             let is_signed = name.starts_with("x-amz-")
                 || matches!(name, "host" | "content-type" | "content-md5");
-            Some((name, value.to_str().ok().filter(|_| is_signed)?))
+            Some((
+                name,
+                str::from_utf8(value.as_bytes())
+                    .ok()
+                    .filter(|_| is_signed)?,
+            ))
         });
         let (method, body) = (request.method.as_str(), SignableBody::Bytes(&request.body));
         let signable = SignableRequest::new(method, request.url.as_str(), signed, body).ok()?;
-        let (instructions, _) = sign(signable, &params).ok()?.into_parts();
+        let now = UNIX_EPOCH + Duration::from_millis(now_ms);
+        let (instructions, _) = self.signature(keys, now, settings, signable)?;
         for header in instructions.into_parts().0 {
             let mut value = HeaderValue::from_str(header.value()).ok()?;
             value.set_sensitive(true);
@@ -152,43 +178,31 @@ impl AwsSigner {
         }
         Some(())
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn authorization(service: &str, url: &str) -> Option<String> {
-        let key = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
-        let keys = Credentials::new("AKIDEXAMPLE", key, None, None, "test");
-        let signer = AwsSigner {
-            region: "us-east-1".into(),
-            service: service.into(),
-            keys: KeySource::Static(keys.clone()),
-            clock: Clock::system(),
-        };
-        let mut request = OriginRequest {
-            method: http::Method::GET,
-            url: url.parse().unwrap(),
-            raw_target: None,
-            headers: Default::default(),
-            body: Default::default(),
-        };
-        signer.sign_with(keys, 1_440_938_160_000, &mut request)?;
-        Some(request.headers["authorization"].to_str().unwrap().into())
+    /// Returns the headers that sign `request`, and the signature itself.
+    fn signature(
+        &self,
+        keys: Credentials,
+        time: SystemTime,
+        mut settings: SigningSettings,
+        request: SignableRequest<'_>,
+    ) -> Option<(SigningInstructions, String)> {
+        if self.is_s3() {
+            settings.percent_encoding_mode = PercentEncodingMode::Single;
+            settings.uri_path_normalization_mode = UriPathNormalizationMode::Disabled;
+        }
+        let identity = keys.into();
+        let params = v4::SigningParams::builder()
+            .identity(&identity)
+            .region(&self.region)
+            .name(&self.service)
+            .time(time)
+            .settings(settings);
+        let params = params.build().ok()?.into();
+        Some(sign(request, &params).ok()?.into_parts())
     }
 
-    /// `get-vanilla` of AWS's signing test suite.
-    #[test]
-    fn signature_matches_the_published_vector() {
-        let signed = authorization("service", "https://example.amazonaws.com/").unwrap();
-        let expected = "5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31";
-        assert!(signed.ends_with(expected), "{signed}");
-    }
-
-    #[test]
-    fn object_name_cannot_leave_its_prefix() {
-        assert!(authorization("s3", "https://s3.example/public/a%2Fb").is_some());
-        assert!(authorization("s3", "https://s3.example/public/..%2Fb").is_none());
+    fn is_s3(&self) -> bool {
+        S3_SERVICES.contains(&self.service.as_str())
     }
 }
