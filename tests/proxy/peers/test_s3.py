@@ -1,13 +1,23 @@
 """A private SeaweedFS bucket works through `auth.aws`, behind the proxy and as an ordinary upstream."""
 
+import io
 import json
 import os
+from functools import partial
 
+import boto3
+import pytest
+import trustme
 from api import call, until
+from botocore.exceptions import ClientError
 from harness.process import free_ports, spawn
 
+AUTH = {"aws": {"region": "us-east-1", "access_key_id": "id", "secret_access_key": "${secret:key}"}}
 
-def test_private_bucket(start, stack, tmp_path):
+
+@pytest.fixture
+def weed(stack, tmp_path):
+    """Returns the server and its URL. The file `key` holds its secret key."""
     identity = {"name": "holdfast", "credentials": [{"accessKey": "id", "secretKey": "key"}], "actions": ["Admin"]}
     (tmp_path / "s3.json").write_text(json.dumps({"identities": [identity]}))
     (tmp_path / "key").write_text("key\n")
@@ -18,14 +28,16 @@ def test_private_bucket(start, stack, tmp_path):
     command += ["-volume.max=32", *(f"{name}={port}" for name, port in zip(names, ports, strict=True))]
     server = stack.enter_context(spawn(command, tmp_path / "weed.log", is_graceful=False))
     server.wait_until_ready(lambda: call(ports[0], "/bucket/a").status == 403)
+    return server, f"http://127.0.0.1:{ports[0]}"
 
-    url = f"http://127.0.0.1:{ports[0]}"
-    auth = {"aws": {"region": "us-east-1", "access_key_id": "id", "secret_access_key": "${secret:key}"}}
+
+def test_private_bucket(start, weed, tmp_path):
+    server, url = weed
     node, *_ = start(
-        {"url": url, "auth": auth},
+        {"url": url, "auth": AUTH},
         nodes=3,
         secrets={"key": {"file": str(tmp_path / "key")}},
-        upstreams={"objects": {"http": {"url": url + "/bucket/{1:path}", "auth": auth}}},
+        upstreams={"objects": {"http": {"url": url + "/bucket/{1:path}", "auth": AUTH}}},
         policies=[{"match": "object/*", "upstream": "objects"}],
     )
     port, large = node.proxy_port, os.urandom(3 << 20)
@@ -43,3 +55,59 @@ def test_private_bucket(start, stack, tmp_path):
     assert call(port, "/bucket/plain", Cookie="own").status == 403
     server.process.kill()
     assert call(port, "/bucket/plain", Cache_Control="max-age=0").body == b"new"
+
+
+# Over TLS, boto3 sends its uploads as `aws-chunked`.
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_boto3_changes_only_its_endpoint(start, weed, tmp_path, monkeypatch, scheme):
+    server, url = weed
+    authority, config = trustme.CA(), {"secrets": {"key": {"file": str(tmp_path / "key")}}}
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    if scheme == "https":
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "node.pem")
+        config["tls"] = {"client": {"cert": str(tmp_path / "node.pem"), "key": str(tmp_path / "node.pem")}}
+    node, *_ = start({"url": url, "auth": AUTH}, nodes=3, policy_defaults={"ttl": "1h"}, **config)
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca.pem"))
+    client = partial(boto3.Session().client, "s3", "us-east-1", aws_access_key_id="id", aws_secret_access_key="key")
+    endpoint = f"{scheme}://127.0.0.1:{node.proxy_port}"
+    direct, s3 = client(endpoint_url=url), client(endpoint_url=endpoint)
+
+    def read(key, through=s3, **options):
+        return through.get_object(Bucket="bucket", Key=key, **options)["Body"].read()
+
+    def listed():
+        return [it["Key"] for it in s3.list_objects_v2(Bucket="bucket", Prefix="dir/a b")["Contents"]]
+
+    s3.create_bucket(Bucket="bucket")
+    name = "dir/a b+c=é"
+    for body in (b"", b"0123456789"):
+        s3.put_object(Bucket="bucket", Key=name, Body=body, Metadata={"a": "b"})
+        assert read(name) == read(name, direct) == body
+    assert listed() == [name]
+    with pytest.raises(ClientError, match="SignatureDoesNotMatch"):
+        read(name, client(endpoint_url=endpoint, aws_secret_access_key="wrong"))
+
+    for key in ("parts", "deleted"):
+        s3.put_object(Bucket="bucket", Key=key, Body=b"old")
+        assert read(key) == b"old"
+    large, downloaded = os.urandom(9 << 20), io.BytesIO()
+    s3.upload_fileobj(io.BytesIO(large), "bucket", "parts")
+    assert direct.head_object(Bucket="bucket", Key="parts")["ETag"].endswith('-2"')
+    s3.download_fileobj("bucket", "parts", downloaded)
+    assert downloaded.getvalue() == large
+    s3.delete_objects(Bucket="bucket", Delete={"Objects": [{"Key": "deleted"}]})
+    with pytest.raises(s3.exceptions.NoSuchKey):
+        read("deleted")
+
+    def check_reads():
+        assert read(name) == b"0123456789"
+        assert read(name, Range="bytes=2-5") == b"2345"
+        head = s3.head_object(Bucket="bucket", Key=name)
+        assert (head["ContentLength"], list(head["Metadata"].values())) == (10, ["b"])
+        assert "ContentEncoding" not in head
+        assert listed() == [name]
+
+    check_reads()
+    server.process.kill()
+    check_reads()
