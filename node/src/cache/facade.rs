@@ -21,7 +21,7 @@ use super::{
     txn::{EntryLoader, turns::Turns},
     upstreams::UpstreamAdmin,
     watch::Watches,
-    write::{WritePath, pause::WritePauses, propagation::Propagation},
+    write::{WritePath, pause::WritePauses, propagation::Propagation, purge::Purges},
 };
 use crate::{
     error::Error,
@@ -44,7 +44,7 @@ pub struct Cache {
     turns: Arc<Turns>,
     pauses: Arc<WritePauses>,
     writes: Arc<WritePath>,
-    propagation: Arc<Propagation>,
+    purges: Arc<Purges>,
     leases: Arc<Leases>,
     hits: Arc<HitReader>,
     remote: Arc<RemoteReads>,
@@ -81,7 +81,10 @@ impl Cache {
             let evaluator = Evaluator::new(&rules, &refresher, &metrics);
             let loader = EntryLoader::new(&router, &rules, &relay);
             let pauses = WritePauses::new(&router);
-            let writes = WritePath::new(&router, &tokens, &rules, &refresher, &pauses, &loader);
+            let purges = Purges::new(&router, &tokens, &refresher, &Propagation::new(&router));
+            let writes = WritePath::new(
+                &router, &tokens, &rules, &refresher, &pauses, &loader, &purges,
+            );
             let leases = Leases::new(
                 &router, &tokens, &rules, &gate, &evaluator, &relay, &writes, &metrics,
             );
@@ -96,9 +99,10 @@ impl Cache {
             Self {
                 leaders: LeaderHints::new(&router),
                 turns: Turns::new(&router),
-                propagation: Propagation::new(&router),
                 atomic: AtomicReads::new(&router, &evaluator, &reads, &writes),
-                refreshes: ManualRefresh::new(&router, &tokens, &rules, &refresher, &gate, &relay),
+                refreshes: ManualRefresh::new(
+                    &router, &tokens, &rules, &refresher, &gate, &relay, &purges,
+                ),
                 upstreams: UpstreamAdmin::new(&router, &rules, &refresher, &fanout),
                 watches: Watches::new(&router, &rules, &gate, metrics),
                 router,
@@ -110,6 +114,7 @@ impl Cache {
                 loader,
                 pauses,
                 writes,
+                purges,
                 leases,
                 hits,
                 remote,
@@ -256,7 +261,7 @@ impl Cache {
         pub(crate) turns: Turns,
         pub(crate) pauses: Arc<WritePauses>,
         pub(crate) writes: WritePath,
-        pub(crate) propagation: Propagation,
+        pub(crate) purges: Arc<Purges>,
         pub(crate) hits: HitReader,
         pub(crate) remote: RemoteReads,
         pub(crate) reads: ReadPath,

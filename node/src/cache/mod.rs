@@ -61,7 +61,11 @@ pub(crate) use self::{
     lease::assign_lease_id,
     read::{Lookup, PendingRead, ReadBatch},
     txn::{ExpiryCondition, Speculation, Txn, TxnMark, TxnOp},
-    write::{Mutation, WriteOrder, WriteResult, pause::WritePause},
+    write::{
+        Mutation, WriteOrder, WriteResult,
+        pause::WritePause,
+        purge::{Purge, PurgeEffect, PurgeTarget},
+    },
 };
 
 /// How long a newly bootstrapped cluster may take to learn its members' feature level.

@@ -1,15 +1,23 @@
 //! Refresh: refetches stored entries in full on request, whether or not they are fresh.
 //!
-//! The nodes that hold the target's shards do the work, one after another.
+//! The nodes that hold the target's shards do the work, one after another. The holder of a proxy's URL
+//! also has the URL's variants refreshed.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, future::select_all, stream};
+use futures::{
+    FutureExt as _, StreamExt as _,
+    future::{join, select_all},
+    stream,
+};
 use holdfast_proto::{
     Key, Revision, ShardId, Token,
     limits::FETCH_TIMEOUT_MAX,
-    peer::{RelayedRefresh, RelayedRefreshResult, key_call::Request, key_reply::Response},
+    peer::{
+        Invalidate, RelayedRefresh, RelayedRefreshResult, command::Op, key_call::Request,
+        key_reply::Response, outcome,
+    },
     reason, v1,
 };
 use holdfast_raft::{Deadline, Replica, Route, ScanContent};
@@ -20,16 +28,20 @@ use super::{
     relay::{Relay, unexpected_response},
     router::{Router, tokens::SessionTokens},
     target::Target,
+    write::purge::{Purge, PurgeEffect, PurgeTarget, Purges, variants},
 };
 use crate::{
     error::Error,
     policy::rules::CurrentRules,
-    refresh::{Failure, FetchOutcome, Need, Refresher},
+    refresh::{FetchOutcome, Need, Refresher},
     request::Call,
+    upstream::http::reverse::key::url_of_variant,
 };
 
 /// The maximum number of fetches that one request has in flight.
 const FETCH_CONCURRENCY: usize = 64;
+/// The maximum number of shards that refresh a URL's variants at once.
+const VARIANT_SHARD_CONCURRENCY: usize = 8;
 /// Records per storage read.
 const SCAN_ROWS: usize = 4_096;
 
@@ -38,7 +50,7 @@ struct RefreshTotals {
     keys: u64,
     refreshed: u64,
     failed: u64,
-    last: Option<Failure>,
+    last: Option<v1::LastError>,
     /// The last commit in each shard. The leader has it; this node may not have it yet.
     committed: BTreeMap<ShardId, Revision>,
 }
@@ -48,16 +60,36 @@ impl RefreshTotals {
         match outcome {
             FetchOutcome::Committed { revision } => {
                 self.refreshed += 1;
-                let last = self.committed.entry(shard).or_default();
-                *last = revision.max(*last);
+                self.add_commit(shard, revision);
             }
             FetchOutcome::Unstored { .. } => self.refreshed += 1,
             FetchOutcome::Failed(failure) => {
                 self.failed += 1;
-                self.last = Some(failure);
+                self.last = Some(last_error(failure));
             }
             _ => self.failed += 1,
         }
+    }
+
+    /// Adds one shard's variants to the totals of their URL. It remains one key, which fails if any of
+    /// them does.
+    fn add_variants(&mut self, variants: v1::RefreshResponse) {
+        if variants.failed > 0 {
+            (self.refreshed, self.failed) = (0, 1);
+            self.last = self.last.take().or(variants.last_error);
+        }
+        if variants.refreshed > 0
+            && let Ok(Some(token)) = Token::decode(&variants.token)
+        {
+            for (shard, revision) in token.seen() {
+                self.add_commit(shard, revision);
+            }
+        }
+    }
+
+    fn add_commit(&mut self, shard: ShardId, revision: Revision) {
+        let last = self.committed.entry(shard).or_default();
+        *last = revision.max(*last);
     }
 }
 
@@ -104,6 +136,7 @@ part! {
         refresher: Arc<Refresher>,
         gate: Arc<ConsistencyGate>,
         relay: Arc<Relay>,
+        purges: Arc<Purges>,
     }
 }
 
@@ -239,7 +272,7 @@ impl ManualRefresh {
             keys: count.keys,
             refreshed: count.refreshed,
             failed: count.failed,
-            last_error: count.last.map(last_error),
+            last_error: count.last,
             replica: Some(replica),
             token: token.encode(),
         })
@@ -255,19 +288,67 @@ impl ManualRefresh {
             let message = "no policy matches this key, so it has no upstream to refresh from";
             return Err(Error::field("key", message));
         }
-        let mut count = RefreshTotals {
-            keys: 1,
-            ..RefreshTotals::default()
-        };
+        let mut count = RefreshTotals::default();
         if wait {
-            count.add(self.clone().refetch(key, deadline.clone()).await);
+            count = self.refetch_with_variants(key, deadline).await;
         } else {
             let (this, deadline) = (self.clone(), self.long_deadline());
             self.run_in_background(async move {
-                this.refetch(key, deadline).await;
+                this.refetch_with_variants(key, &deadline).await;
             })?;
         }
-        Ok(count)
+        Ok(RefreshTotals { keys: 1, ..count })
+    }
+
+    async fn refetch_with_variants(
+        self: &Arc<Self>,
+        key: Key,
+        deadline: &Deadline,
+    ) -> RefreshTotals {
+        let mut shards = Vec::new();
+        let variants = variants::of_key(key.as_bytes(), &self.rules.load());
+        if let Some(PurgeTarget::Prefix(prefix)) = variants {
+            // The response must not be late because of a shard that does not respond.
+            let deadline = deadline.at_most(deadline.left() / 8 * 7);
+            for shard in self.router.data_shards() {
+                let refresh = self.refresh_variants(shard, prefix.clone(), deadline.clone());
+                shards.push(refresh.boxed());
+            }
+        }
+        let variants = stream::iter(shards).buffer_unordered(VARIANT_SHARD_CONCURRENCY);
+        let own = self.clone().refetch(key, deadline.clone());
+        let (outcome, variants) = join(own, variants.collect::<Vec<_>>().boxed()).await;
+        let mut count = RefreshTotals::default();
+        count.add(outcome);
+        for variants in variants.into_iter().flatten() {
+            count.add_variants(variants);
+        }
+        count
+    }
+
+    /// Refreshes a URL's variants in one shard. If the shard is unavailable, they become stale once it
+    /// returns.
+    async fn refresh_variants(
+        &self,
+        shard: ShardId,
+        prefix: Key,
+        deadline: Deadline,
+    ) -> Option<v1::RefreshResponse> {
+        let request = v1::RefreshRequest {
+            target: Some(v1::refresh_request::Target::Prefix(prefix.clone().into())),
+            wait: true,
+        };
+        if self.router.route_to(shard)?.leader().is_some()
+            && let Ok(response) = self.refresh_shards(&request, vec![shard], &deadline).await
+        {
+            return Some(response);
+        }
+        let purge = Purge {
+            target: PurgeTarget::Prefix(prefix),
+            effect: PurgeEffect::Invalidate,
+        };
+        self.purges.defer(shard, &[purge], None);
+        None
     }
 
     /// Counts the keys, then fetches them in a task that outlives the request.
@@ -335,11 +416,31 @@ impl ManualRefresh {
         deadline: &Deadline,
         mut on_outcome: impl FnMut((ShardId, FetchOutcome)),
     ) {
-        let fetches = stream::iter(keys).map(|key| self.clone().refetch(key, deadline.clone()));
+        let fetches = stream::iter(keys).map(|key| self.clone().renew(key, deadline.clone()));
         let mut outcomes = fetches.buffer_unordered(FETCH_CONCURRENCY);
         while let Some(outcome) = outcomes.next().await {
             on_outcome(outcome);
         }
+    }
+
+    /// Like [`Self::refetch`], but invalidates a proxy's entry for one caller, who alone can fetch it.
+    async fn renew(self: Arc<Self>, key: Key, deadline: Deadline) -> (ShardId, FetchOutcome) {
+        let is_per_caller = url_of_variant(&key).is_some_and(|url| {
+            key[url.len()..].starts_with(b"#u")
+                && self.rules.load().policy_set().proxy_of(url).is_some()
+        });
+        let Some(route) = self.router.route(&key).filter(|_| is_per_caller) else {
+            return self.clone().refetch(key, deadline).await;
+        };
+        let op = Op::Invalidate(Invalidate { key: key.into() });
+        let written = Box::pin(route.write(op, None, &deadline)).await;
+        let outcome = match written.map(|written| written.result) {
+            Ok(Some(outcome::Result::Done(done))) => FetchOutcome::Committed {
+                revision: done.revision,
+            },
+            _ => FetchOutcome::NotLeading,
+        };
+        (route.shard(), outcome)
     }
 
     /// Fetches a key, and returns its shard with the outcome.

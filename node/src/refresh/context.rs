@@ -135,7 +135,7 @@ impl NodeContext {
     }
 
     /// Spawns a task outside the caller's span, which is cancelled when the node stops.
-    pub(super) fn spawn(
+    pub(crate) fn spawn(
         &self,
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,

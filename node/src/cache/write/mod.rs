@@ -6,6 +6,7 @@ mod forward;
 mod mutation;
 pub(super) mod pause;
 pub(super) mod propagation;
+pub(super) mod purge;
 pub(super) mod set;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use tracing::Instrument as _;
 pub(crate) use self::mutation::{Mutation, WriteResult};
 use self::{
     pause::WritePauses,
+    purge::{Purges, variants},
     set::{CheckedSet, CheckedTouch},
 };
 use super::{
@@ -84,6 +86,7 @@ part! {
         refresher: Arc<Refresher>,
         pauses: Arc<WritePauses>,
         loader: Arc<EntryLoader>,
+        purges: Arc<Purges>,
     }
 }
 
@@ -100,12 +103,18 @@ impl WritePath {
             Box::pin(pause::wait(pauses, deadline)).await;
         }
         let rules = self.rules.load_full();
-        if self.needs_leader_policies(&mutations, &rules)
+        let variants = variants::of_batch(&mutations, &rules);
+        let mut results = if self.needs_leader_policies(&mutations, &rules)
             || mutations.iter().any(|write| self.needs_emulation(write))
         {
-            return Box::pin(self.write_each(mutations, order, &rules, deadline)).await;
+            Box::pin(self.write_each(mutations, order, &rules, deadline)).await
+        } else {
+            self.commit(mutations, &rules, deadline).await
+        };
+        if !variants.is_empty() {
+            Box::pin(self.purges.purge_variants(variants, &mut results, deadline)).await;
         }
-        self.commit(mutations, &rules, deadline).await
+        results
     }
 
     /// Returns the shard of a mutation that can join a batch without delaying it. Other mutations span

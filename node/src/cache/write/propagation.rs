@@ -37,10 +37,10 @@ part! {
 }
 
 impl Propagation {
-    /// Returns whether the replicas that serve this node have applied what `token` requires.
-    pub(crate) async fn wait_for(&self, token: &Token) -> bool {
+    /// Returns the shards in which the replica that serves this node lacks what `token` requires.
+    pub(super) async fn wait_for(&self, token: &Token) -> Vec<ShardId> {
         let Ok(peers) = self.router.require_peers() else {
-            return false;
+            return token.seen().map(|(shard, _)| shard).collect();
         };
         let clock = self.router.clock();
         let deadline = clock.deadline(CONFIRM_TIMEOUT);
@@ -58,7 +58,9 @@ impl Propagation {
             lagging.retain(|_, until| clock.monotonic() < *until);
             others.retain(|id| *id != peers.identity().node_id && !lagging.contains_key(id));
         }
-        let probes = self.key_of_each_shard();
+        let mut probes = self.key_of_each_shard();
+        // Another shard may be unavailable, which must not make its holders count as lagging.
+        probes.retain(|shard, _| token.revision(*shard) > 0);
         let (peers, deadline, read, probes) = (&peers, &deadline, &read, &probes);
         let confirmations = others.into_iter().map(|id| async move {
             let read = ReadRequest {
@@ -82,6 +84,7 @@ impl Propagation {
             self.lagging.lock().insert(id, until);
         });
         join_all(confirmations).await;
+        let mut unapplied = Vec::new();
         for route in self.router.routes() {
             let revision = token.revision(route.shard());
             let is_applied = match route.local() {
@@ -92,10 +95,10 @@ impl Propagation {
                 }
             };
             if !is_applied {
-                return false;
+                unapplied.push(route.shard());
             }
         }
-        true
+        unapplied
     }
 
     /// Returns the keys of the shards that a member serves.

@@ -1,21 +1,21 @@
-//! The HTTP proxy on a node that does not hold a URL's shard.
+//! The HTTP proxy on a node that does not hold a URL's shard, and while a shard is unavailable.
 
-use std::{fs::OpenOptions, io::Write as _};
+use std::{fs::OpenOptions, io::Write as _, time::Duration};
 
+use anyhow::Context as _;
 use holdfast_tests::{
-    cluster::free_ports,
+    cluster::{Cluster, free_ports},
     origin::{Answer, Behaviour, Origin},
     web::{Web, header},
 };
 
-use super::{placed, remote_key, until_settled};
+use super::{holders, placed, remote_key, shard_of, until_settled};
 use crate::in_process;
 
 const NODES: usize = 5;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proxy_serves_urls_of_other_nodes() -> anyhow::Result<()> {
-    let origin = Origin::start().await?;
+/// Starts a cluster with a proxy for `origin`, and returns a client of each node's proxy.
+async fn start_proxied(origin: &Origin) -> anyhow::Result<(Cluster, Vec<Web>)> {
     let upstream = format!(
         "upstreams: {{api: {{http: {{url: \"{}\"}}}}}}",
         origin.url("/")
@@ -32,9 +32,16 @@ async fn proxy_serves_urls_of_other_nodes() -> anyhow::Result<()> {
         )?;
     }
     cluster.start_together(&Vec::from_iter(0..NODES)).await?;
+    Ok((cluster, ports.into_iter().map(Web::new).collect()))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn proxy_serves_urls_of_other_nodes() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let (cluster, proxies) = start_proxied(&origin).await?;
     let status = until_settled(&cluster, 0).await?;
     cluster.ready(0).await?;
-    let web = Web::new(ports[0]);
+    let web = proxies[0].clone();
     let path = |prefix| remote_key(&cluster, &status, 0, prefix).replacen("api", "", 1);
     let counted = |control: &'static str| {
         Behaviour::compute(move |_, call| {
@@ -94,5 +101,83 @@ async fn proxy_serves_urls_of_other_nodes() -> anyhow::Result<()> {
     let failed = web.get(&failing).await?;
     assert_eq!(failed.status(), 503);
     assert_eq!(failed.body(), "origin is down");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_is_retried_only_in_the_unavailable_shard() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let (mut cluster, proxies) = start_proxied(&origin).await?;
+    let status = until_settled(&cluster, 0).await?;
+    let holders = |shard| holders(&cluster, &status, shard);
+    let down = 1;
+    let working = (2..status.shards).find(|&shard| holders(shard) != holders(down));
+    let working = working.context("all shards have the same holders")?;
+    let mut stopped = holders(down);
+    stopped.sort_by_key(|node| holders(working).contains(node));
+    stopped.truncate(2);
+    let live = Vec::from_iter((0..NODES).filter(|node| !stopped.contains(node)));
+    let path_in = |shard| {
+        let mut paths = (0..10_000).map(|number| format!("/{number}"));
+        let path = paths.find(|path| shard_of(&status, &format!("api{path}")) == shard);
+        path.context("no path belongs to the shard")
+    };
+    let (path, down_path) = (path_in(working)?, path_in(down)?);
+    let respond = |body: &'static str| {
+        let answer = Answer::text(body).header("cache-control", "max-age=600");
+        origin.respond(Behaviour::Answer(answer));
+    };
+    let all_hit = async |path: &str, body: &str| {
+        for &node in &live {
+            let response = proxies[node].get(path).await;
+            if !response
+                .is_ok_and(|it| header(&it, "cache-status").contains("hit") && it.body() == body)
+            {
+                return false;
+            }
+        }
+        true
+    };
+    respond("old");
+    let is_cached = async || all_hit(&path, "old").await && all_hit(&down_path, "old").await;
+    cluster.until("both URLs are cached", is_cached).await?;
+
+    for &node in &stopped {
+        cluster.stop_node(node).await?;
+    }
+    let (writer, wire) = (&proxies[live[0]], cluster.wire(live[0])?);
+    let key = format!("api{path}");
+    let is_deleted = async || wire.delete(&key, None).await.is_ok();
+    cluster
+        .until("a URL of the working shard is deleted", is_deleted)
+        .await?;
+    let is_cached = async || all_hit(&path, "old").await;
+    cluster.until("the URL is cached again", is_cached).await?;
+
+    respond("new");
+    for path in [&path, &down_path] {
+        assert!(writer.put(path, "new").await?.status().is_success());
+        assert_eq!(writer.get(path).await?.body(), "new");
+    }
+    let is_cached = async || all_hit(&path, "new").await;
+    cluster
+        .until("the written URL is cached", is_cached)
+        .await?;
+    let calls = origin.calls_of(&path);
+    // This outlasts a whole attempt in the unavailable shard.
+    for _ in 0..20 {
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        assert!(all_hit(&path, "new").await);
+        assert_eq!(writer.get(&down_path).await?.body(), "new");
+    }
+    assert_eq!(origin.calls_of(&path), calls);
+
+    cluster.start_together(&stopped).await?;
+    let is_cached = async || all_hit(&down_path, "new").await;
+    cluster
+        .until("the other shard has the write", is_cached)
+        .await?;
+    assert!(all_hit(&path, "new").await);
+    assert_eq!(origin.calls_of(&path), calls);
     cluster.stop().await
 }

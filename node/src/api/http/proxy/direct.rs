@@ -126,7 +126,7 @@ impl Proxy {
             let upstream = &request.settings.upstream;
             calls.call(upstream, &request.http, &call, deadline).await
         } else {
-            self.write(request, call, operation.clone()).await
+            self.write(request, call, operation.clone(), false).await
         }
     }
 }

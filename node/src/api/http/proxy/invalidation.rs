@@ -2,45 +2,46 @@
 //!
 //! A write runs in a task of its own, so a caller that disconnects cannot skip this step.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use holdfast_proto::{
-    Key, Token,
-    v1::{self, delete_request, invalidate_request},
-};
+use holdfast_proto::Key;
+use http::Method;
 use tokio::sync::oneshot;
 
 use super::{ProxiedRequest, Proxy};
 use crate::{
-    cache::{Mutation, WriteOrder},
+    cache::{Purge, PurgeEffect, PurgeTarget},
     error::Error,
     request::Operation,
-    upstream::http::reverse::{DirectCall, DirectResponse, key, links},
+    upstream::http::{
+        Http,
+        reverse::{DirectCall, DirectResponse, key, links},
+    },
 };
 
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long a node without a quorum keeps trying.
+/// How long a write's purges wait for this node to join a cluster.
 const RETRIES_FOR: Duration = Duration::from_secs(600);
-/// The most writes of one proxy whose invalidations are being retried.
+/// The most writes of one proxy that wait for that.
 pub(super) const RETRYING_MAX: usize = 1024;
 
-/// The URLs that one write has changed, or may have.
-struct OutdatedUrls {
-    keys: Vec<Key>,
-    /// Otherwise the origin did not respond, and its last good responses only become stale.
-    is_certain: bool,
-    committed: Option<Token>,
+/// The keys that one write has changed, or may have.
+struct OutdatedKeys<'a> {
+    proxy: &'a str,
+    targets: BTreeSet<PurgeTarget>,
 }
 
 impl Proxy {
-    /// Sends a write, and returns its response once the URLs are invalidated or that has failed once.
+    /// Sends a write, and returns its response once each shard has purged the URLs or has failed to.
+    ///
+    /// With `keeps_stale`, the responses become stale instead of being deleted, and so do those to the
+    /// same path with any query.
     pub(super) async fn write(
         self: &Arc<Self>,
         request: &ProxiedRequest,
         call: DirectCall,
         operation: Arc<Operation>,
+        keeps_stale: bool,
     ) -> Result<DirectResponse, Error> {
         let (proxy, url) = (self.clone(), request.access.key.clone());
         let (settings, http) = (request.settings.clone(), request.http.clone());
@@ -50,31 +51,41 @@ impl Proxy {
             let calls = proxy.node.refresher.direct_calls();
             let deadline = &operation.call().deadline;
             let called = calls.call(&settings.upstream, &http, &call, deadline);
-let result = stop.run_until_cancelled(called).await.unwrap_or_else(|| Err(stopping()));
-            let mut urls = OutdatedUrls {
-                keys: vec![url],
-                is_certain: result.is_ok(), committed: None,
-            };
-            match &result {
-                Ok(response) if response.status.as_u16() < 400 => {
-                    for target in links::named_targets(&response.headers, &call.target) {
-                        let plain = http
-                            .credentials
-                            .split_query(&target, &settings.credential_parameters)
-                            .map_or(target, |(plain, _)| plain);
-                        urls.keys.push(key::of_target(&proxy.name, &plain));
-                    }
-                    urls.keys.dedup();
+            let result = stop.run_until_cancelled(called).await;
+            let result = result.unwrap_or_else(|| Err(stopping()));
+            let effect = match &result {
+                Ok(response) if response.status.as_u16() < 400 && keeps_stale => {
+                    PurgeEffect::Supersede
                 }
-                Err(error) if !error.is_not_applied() => {}
+                Ok(response) if response.status.as_u16() < 400 => PurgeEffect::Delete,
+                // The origin may be down, so its last good responses stay in service.
+                Err(error) if !error.is_not_applied() => PurgeEffect::Invalidate,
                 _ => return drop(respond.send(result)),
+            };
+            let mut outdated = OutdatedKeys::new(&proxy.name);
+            outdated.add_url(url);
+            if keeps_stale {
+                outdated.add_path(split_target(&call.target).0);
             }
-            let is_applied = proxy.invalidate(&mut urls).await;
+            if is_s3(&http) {
+                outdated.add_s3_write(&call.method, &call.target);
+            }
+            if let Ok(response) = &result {
+                for target in links::named_targets(&response.headers, &call.target) {
+                    let plain = http
+                        .credentials
+                        .split_query(&target, &settings.credential_parameters)
+                        .map_or(target, |(plain, _)| plain);
+                    outdated.add_url(key::of_target(&proxy.name, &plain));
+                }
+            }
+            let purges = outdated.into_purges(effect);
+            let mut is_published = proxy.publish(&purges).await;
             drop((respond.send(result), call, operation));
-            if !is_applied {
-                stop.run_until_cancelled(proxy.retry(&mut urls)).await;
+            if !is_published {
+                is_published = stop.run_until_cancelled(proxy.retry(&purges)).await == Some(true);
             }
-            if urls.committed.is_none() {
+            if !is_published {
                 tracing::warn!(
                     proxy = &*proxy.name,
                     "cannot invalidate a URL after a write; its old response is served until the next refresh"
@@ -84,79 +95,141 @@ let result = stop.run_until_cancelled(called).await.unwrap_or_else(|| Err(stoppi
         response.await.map_err(|_| stopping())?
     }
 
-    async fn retry(&self, urls: &mut OutdatedUrls) {
+    /// Returns false if this node does not belong to a cluster.
+    async fn publish(&self, purges: &[Purge]) -> bool {
+        Box::pin(self.cache.purges().publish(purges)).await.is_ok()
+    }
+
+    async fn retry(&self, purges: &[Purge]) -> bool {
         let deadline = self.node.replicas.clock().deadline(RETRIES_FOR);
         let permit = self.retrying.try_acquire();
         while permit.is_ok() && !deadline.has_passed() {
             tokio::time::sleep(RETRY_PAUSE).await;
-            if self.invalidate(urls).await {
-                return;
+            if self.publish(purges).await {
+                return true;
             }
         }
+        false
+    }
+}
+
+impl<'a> OutdatedKeys<'a> {
+    fn new(proxy: &'a str) -> Self {
+        let targets = BTreeSet::new();
+        Self { proxy, targets }
     }
 
-    /// Returns whether this node has applied the invalidation. Until then, it passes reads of the URLs
-    /// through.
-    async fn invalidate(&self, urls: &mut OutdatedUrls) -> bool {
-        if urls.committed.is_none() {
-            match self.commit(urls).await {
-                Ok(token) => urls.committed = token,
-                Err(error) => tracing::debug!(%error, "cannot invalidate a URL yet"),
-            }
-        }
-        let is_applied = match &urls.committed {
-            Some(token) => Box::pin(self.cache.propagation().wait_for(token)).await,
-            None => false,
+    fn add_url(&mut self, url: Key) {
+        self.targets.extend(PurgeTarget::variants_of(&url));
+        self.targets.insert(PurgeTarget::Key(url));
+    }
+
+    /// Adds a path with any query, or none.
+    fn add_path(&mut self, path: &str) {
+        self.add_url(key::of_target(self.proxy, path));
+        self.add_prefix(&format!("{path}?"));
+    }
+
+    /// Adds the URLs that begin with `start`. The keys of long URLs agree up to their digest.
+    fn add_prefix(&mut self, start: &str) {
+        let key = key::of_target(self.proxy, start);
+        let digest_mark = key.iter().position(|byte| *byte == b'#');
+        let length = digest_mark.map_or(key.len(), |mark| mark + 1);
+        let prefix = Key::new(key.as_bytes().slice(..length));
+        self.targets.extend(prefix.map(PurgeTarget::Prefix));
+    }
+
+    /// Adds what a write to S3 changes besides its own URL.
+    fn add_s3_write(&mut self, method: &Method, target: &str) {
+        let (path, query) = split_target(target);
+        let has = |name| {
+            let mut parameters = query.split('&');
+            parameters.any(|parameter| parameter.split('=').next() == Some(name))
         };
-        let state = self.node.refresher.proxies();
-        for key in urls.keys.iter().filter(|_| urls.is_certain) {
-            state.set_outdated(key, !is_applied);
+        let is_post = method == Method::POST;
+        // Until an upload is completed, only the list of its parts changes.
+        if has("uploads") || (has("uploadId") && !is_post) {
+            return self.add_prefix(&format!("{path}?"));
         }
-        is_applied
+        // DeleteObjects and a form's upload name their objects in the body.
+        if is_post && (has("delete") || query.is_empty()) {
+            self.add_prefix(&format!("{}/", path.trim_end_matches('/')));
+        }
+        // The listings are at the root if the base URL names the bucket, which any host name may do.
+        let bucket = path.split('/').nth(1).unwrap_or_default();
+        for path in [path, "/", &format!("/{bucket}"), &format!("/{bucket}/")] {
+            self.add_path(path);
+        }
     }
 
-    async fn commit(&self, urls: &OutdatedUrls) -> Result<Option<Token>, Error> {
-        let mutations = urls
-            .keys
-            .iter()
-            .flat_map(|key| mutations(key, urls.is_certain))
-            .collect();
-        let deadline = self.node.replicas.clock().deadline(COMMIT_TIMEOUT);
-        let mut all: Option<Token> = None;
-        let writes = self.cache.writes();
-        for written in Box::pin(writes.write_batch(mutations, WriteOrder::Any, &deadline)).await {
-            let token = written?.token;
-            all.get_or_insert_with(|| token.clone()).merge(&token);
-        }
-        Ok(all)
+    fn into_purges(self, effect: PurgeEffect) -> Vec<Purge> {
+        let targets = self.targets.into_iter();
+        targets.map(|target| Purge { target, effect }).collect()
     }
+}
+
+fn is_s3(_: &Http) -> bool {
+    false
+}
+
+/// Returns a target's path and query.
+fn split_target(target: &str) -> (&str, &str) {
+    target.split_once('?').unwrap_or((target, ""))
 }
 
 fn stopping() -> Error {
     Error::not_ready(Some("this node is stopping".into())).maybe_applied()
 }
 
-/// Returns the mutations for a URL's own key and for its variants.
-fn mutations(url: &Key, deletes: bool) -> [Mutation; 2] {
-    let (key, prefix) = (
-        url.as_bytes().clone(),
-        Bytes::from(key::variant_prefix(url)),
-    );
-    if deletes {
-        use delete_request::Target;
-        [Target::Key(key), Target::Prefix(prefix)].map(|target| {
-            Mutation::Delete(v1::DeleteRequest {
-                target: Some(target),
-                ..Default::default()
-            })
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn s3_write_outdates(write: &str, read: &str) -> bool {
+        let (method, target) = write.split_once(' ').unwrap();
+        let mut outdated = OutdatedKeys::new("api");
+        outdated.add_s3_write(&method.parse::<Method>().unwrap(), target);
+        let read = key::of_target("api", read);
+        outdated.targets.iter().any(|target| match target {
+            PurgeTarget::Key(key) => *key == read,
+            PurgeTarget::Prefix(prefix) => read.starts_with(prefix),
         })
-    } else {
-        use invalidate_request::Target;
-        [Target::Key(key), Target::Prefix(prefix)].map(|target| {
-            Mutation::Invalidate(v1::InvalidateRequest {
-                target: Some(target),
-                ..Default::default()
-            })
-        })
+    }
+
+    #[test]
+    fn s3_write_outdates_its_object_and_the_listings() {
+        for (write, read, is_outdated) in [
+            ("PUT /b/k", "/b/k?tagging", true),
+            ("PUT /b/k", "/b?list-type=2", true),
+            ("PUT /b/k", "/b/?prefix=k", true),
+            ("PUT /b/k", "/b", true),
+            ("PUT /b/k", "/b/k2", false),
+            ("PUT /b/k", "/c?list-type=2", false),
+            ("PUT /dir/k", "/?list-type=2", true),
+            ("DELETE /b/k?versionId=1", "/b/k", true),
+            ("POST /b/k?uploads", "/b/k", false),
+            ("PUT /b/k?partNumber=1&uploadId=u", "/b/k", false),
+            ("PUT /b/k?partNumber=1&uploadId=u", "/b/k?uploadId=u", true),
+            ("DELETE /b/k?uploadId=u", "/b/k", false),
+            ("POST /b/k?uploadId=u", "/b/k", true),
+            ("POST /b/k?uploadId=u", "/b/other", false),
+            ("POST /b?delete", "/b/dir/k", true),
+            ("POST /b/?delete=", "/b/dir/k", true),
+            ("POST /b?delete", "/b2/k", false),
+            ("POST /?delete", "/dir/k", true),
+            ("POST /b", "/b/k", true),
+        ] {
+            let found = s3_write_outdates(write, read);
+            assert_eq!(found, is_outdated, "{write} and GET {read}");
+        }
+    }
+
+    #[test]
+    fn s3_write_outdates_a_long_name_with_any_query() {
+        for length in 940..970 {
+            let path = format!("/b/{}", "k".repeat(length));
+            let (write, read) = (format!("PUT {path}"), format!("{path}?versionId=1"));
+            assert!(s3_write_outdates(&write, &read), "{length}");
+        }
     }
 }

@@ -1,0 +1,299 @@
+//! Deletes or invalidates a proxy's outdated responses, which may be in any shard.
+//!
+//! ```text
+//! purges ─► one log entry per shard ─┬─► committed
+//!                                    └─► the shard's backlog ─► one task retries it
+//! ```
+//! Each shard succeeds or fails on its own, so an unavailable one neither fails the caller nor makes
+//! another shard repeat a purge. A shard has a backlog exactly while its task runs.
+
+mod backlog;
+pub(in crate::cache) mod variants;
+
+use std::{
+    collections::HashMap,
+    slice,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::future::join_all;
+use holdfast_proto::{
+    Key, Revision, Scope, ShardId, Token,
+    limits::ENTRY_COMMANDS_MAX,
+    peer::{AddBarrier, Delete, Invalidate, command::Op},
+};
+use holdfast_raft::{Deadline, Route};
+use parking_lot::RwLock;
+
+use self::backlog::Backlog;
+use super::{mutation_outcome, propagation::Propagation};
+use crate::{
+    cache::{
+        fanout::require_barriers,
+        router::{Router, tokens::SessionTokens},
+    },
+    error::Error,
+    refresh::Refresher,
+    upstream::http::reverse::key,
+};
+
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time from the start of a failed attempt to the next.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RETRIES_FOR: Duration = Duration::from_secs(600);
+/// The purges that all backlogs hold together, unless that leaves a shard less than one log entry.
+const BACKLOGS_MAX: usize = 16_384;
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Purge {
+    pub(crate) target: PurgeTarget,
+    pub(crate) effect: PurgeEffect,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) enum PurgeTarget {
+    Key(Key),
+    /// Ends with `/`, `?` or `#`.
+    Prefix(Key),
+}
+
+/// Each effect includes the one before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PurgeEffect {
+    /// The responses become stale.
+    Invalidate,
+    /// This node does not serve them until their shard has applied that.
+    Supersede,
+    Delete,
+}
+
+part! {
+    /// Commits purges, and retries them in the shards that fail.
+    pub(crate) struct Purges {
+        router: Router,
+        tokens: Arc<SessionTokens>,
+        refresher: Arc<Refresher>,
+        propagation: Arc<Propagation>,
+        /// Spares readers the lock while there is no backlog.
+        has_backlog: AtomicBool = AtomicBool::new(false),
+        /// The purges that each shard has yet to commit or apply.
+        backlogs: RwLock<HashMap<ShardId, Backlog>> = RwLock::default(),
+    }
+}
+
+impl PurgeTarget {
+    /// Returns `None` for a key that is too long to have variants.
+    pub(crate) fn variants_of(url: &Key) -> Option<Self> {
+        Key::new(key::variant_prefix(url)).ok().map(Self::Prefix)
+    }
+}
+
+impl Purge {
+    fn op(&self) -> Op {
+        let deletes = self.effect == PurgeEffect::Delete;
+        match self.target.clone() {
+            PurgeTarget::Key(key) if deletes => Op::Delete(Delete { key: key.into() }),
+            PurgeTarget::Key(key) => Op::Invalidate(Invalidate { key: key.into() }),
+            PurgeTarget::Prefix(prefix) => Op::AddBarrier(AddBarrier {
+                scope: Some(Scope::Prefix(prefix.into()).into()),
+                deletes,
+            }),
+        }
+    }
+}
+
+impl Purges {
+    /// Commits purges, and waits briefly until the members have applied them. Fails only if this node
+    /// does not belong to a cluster.
+    pub(crate) async fn publish(self: &Arc<Self>, purges: &[Purge]) -> Result<(), Error> {
+        let deadline = self.router.clock().deadline(COMMIT_TIMEOUT);
+        let token = self.commit(purges, &deadline).await?;
+        for shard in self.propagation.wait_for(&token).await {
+            let mut unapplied = self.for_shard(shard, purges);
+            unapplied.retain(|purge| purge.effect > PurgeEffect::Invalidate);
+            self.defer(shard, &unapplied, Some(token.revision(shard)));
+        }
+        Ok(())
+    }
+
+    /// Returns whether this node must not serve the stored response of `key`, because the key's shard
+    /// has not applied its purge.
+    #[inline]
+    pub(crate) fn is_outdated(&self, key: &Key) -> bool {
+        self.has_backlog.load(Ordering::Acquire)
+            && self.router.route(key).is_some_and(|route| {
+                let backlogs = self.backlogs.read();
+                let backlog = backlogs.get(&route.shard());
+                backlog.is_some_and(|backlog| backlog.supersedes(key))
+            })
+    }
+
+    /// Adds purges to a shard's backlog. `committed` is their revision, if they only have to be applied.
+    pub(in crate::cache) fn defer(
+        self: &Arc<Self>,
+        shard: ShardId,
+        purges: &[Purge],
+        committed: Option<Revision>,
+    ) {
+        if purges.is_empty() {
+            return;
+        }
+        let expires_at = self.router.clock().monotonic() + RETRIES_FOR;
+        let mut backlogs = self.backlogs.write();
+        let is_new = !backlogs.contains_key(&shard);
+        let share = BACKLOGS_MAX / self.router.data_shards().len().max(1);
+        let backlog = backlogs.entry(shard).or_default();
+        for purge in purges {
+            backlog.add(purge, committed, expires_at, share.max(ENTRY_COMMANDS_MAX));
+        }
+        self.has_backlog.store(true, Ordering::Release);
+        drop(backlogs);
+        if is_new {
+            let node = self.refresher.context();
+            node.spawn("retry purges", self.clone().retry(shard));
+        }
+    }
+
+    /// Makes one attempt in each shard, and defers what fails. The token covers the rest.
+    async fn commit(
+        self: &Arc<Self>,
+        purges: &[Purge],
+        deadline: &Deadline,
+    ) -> Result<Token, Error> {
+        let epoch = self.router.require_peers()?.identity().epoch;
+        let routes = self.router.data_routes()?;
+        let mut commits = Vec::with_capacity(routes.len());
+        for route in routes {
+            commits.push(self.commit_shard(route, purges, deadline));
+        }
+        let revisions = join_all(commits).await;
+        let mut token = Token::new(epoch);
+        for (route, revision) in routes.iter().zip(revisions) {
+            if let Some(revision) = revision {
+                token.merge(&self.tokens.write_token(epoch, route.shard(), revision));
+            }
+        }
+        Ok(token)
+    }
+
+    /// Returns the revision of the last purge that was committed.
+    async fn commit_shard(
+        self: &Arc<Self>,
+        route: &Route,
+        purges: &[Purge],
+        deadline: &Deadline,
+    ) -> Option<Revision> {
+        let shard = route.shard();
+        let mut purges = self.for_shard(shard, purges);
+        let is_stalled = (self.backlogs.read().get(&shard)).is_some_and(|it| it.is_stalled);
+        let mut revisions = Vec::new();
+        if !is_stalled {
+            revisions = self.send(route, &purges, deadline).await;
+        }
+        let mut results = revisions.iter();
+        purges.retain(|_| results.next().is_none_or(Option::is_none));
+        self.defer(shard, &purges, None);
+        revisions.into_iter().flatten().max()
+    }
+
+    fn for_shard(&self, shard: ShardId, purges: &[Purge]) -> Vec<Purge> {
+        let applies = |purge: &&Purge| match &purge.target {
+            PurgeTarget::Key(key) => self.router.route(key).map(Route::shard) == Some(shard),
+            PurgeTarget::Prefix(_) => true,
+        };
+        purges.iter().filter(applies).cloned().collect()
+    }
+
+    /// Returns the revision of each purge, or `None` if it failed.
+    async fn send(
+        &self,
+        route: &Route,
+        purges: &[Purge],
+        deadline: &Deadline,
+    ) -> Vec<Option<Revision>> {
+        let is_supported = require_barriers(slice::from_ref(route), deadline).await;
+        if is_supported.is_err() {
+            return vec![None; purges.len()];
+        }
+        let mut revisions = Vec::with_capacity(purges.len());
+        for chunk in purges.chunks(ENTRY_COMMANDS_MAX) {
+            let commands = chunk.iter().map(|purge| (purge.op(), None)).collect();
+            let outcomes = route.write_batch(commands, deadline).await;
+            for (purge, outcome) in chunk.iter().zip(outcomes) {
+                let done = outcome.ok().and_then(|it| mutation_outcome(it).ok());
+                if let PurgeTarget::Key(key) = &purge.target
+                    && purge.effect != PurgeEffect::Delete
+                    && done.is_some_and(|done| done.existed)
+                {
+                    self.refresher.refresh_invalidated(key);
+                }
+                revisions.push(done.map(|done| done.revision));
+            }
+        }
+        revisions
+    }
+
+    /// Works off a shard's backlog, one log entry at a time.
+    async fn retry(self: Arc<Self>, shard: ShardId) {
+        let clock = self.router.clock();
+        while let Some(purges) = self.next_attempt(shard) {
+            let interval = clock.deadline(RETRY_INTERVAL);
+            let revisions = match self.router.route_to(shard) {
+                Some(route) => {
+                    let deadline = clock.deadline(COMMIT_TIMEOUT);
+                    self.send(route, &purges, &deadline).await
+                }
+                None => vec![None; purges.len()],
+            };
+            let has_failed = revisions.contains(&None);
+            let committed = self.backlogs.write().get_mut(&shard).and_then(|backlog| {
+                backlog.is_stalled = has_failed && interval.has_passed();
+                backlog.record(&purges, &revisions);
+                backlog.last_committed()
+            });
+            if let Some(revision) = committed
+                && self.is_applied(shard, revision).await
+                && let Some(backlog) = self.backlogs.write().get_mut(&shard)
+            {
+                backlog.remove_applied(revision);
+            }
+            if has_failed || purges.is_empty() {
+                tokio::time::sleep(interval.left()).await;
+            }
+        }
+    }
+
+    /// Returns the purges to send next, or `None` once the backlog is empty and has been removed.
+    fn next_attempt(&self, shard: ShardId) -> Option<Vec<Purge>> {
+        let mut backlogs = self.backlogs.write();
+        let backlog = backlogs.get_mut(&shard)?;
+        let abandoned = backlog.expire(self.router.clock().monotonic());
+        if abandoned > 0 {
+            tracing::warn!(
+                shard,
+                abandoned,
+                "cannot remove a proxy's outdated responses; they are served until their next refresh"
+            );
+        }
+        if !backlog.is_empty() {
+            return Some(backlog.take_queued(ENTRY_COMMANDS_MAX));
+        }
+        backlogs.remove(&shard);
+        self.has_backlog
+            .store(!backlogs.is_empty(), Ordering::Release);
+        None
+    }
+
+    async fn is_applied(&self, shard: ShardId, revision: Revision) -> bool {
+        let Ok(peers) = self.router.require_peers() else {
+            return false;
+        };
+        let epoch = peers.identity().epoch;
+        let token = self.tokens.write_token(epoch, shard, revision);
+        self.propagation.wait_for(&token).await.is_empty()
+    }
+}
