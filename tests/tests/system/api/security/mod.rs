@@ -246,15 +246,16 @@ async fn untrusted_certificates_are_rejected_and_logged() -> anyhow::Result<()> 
         .replace("['*.peers.test']", "['*.peers.test', jobs.test]");
     std::fs::write(&file, stranger)?;
     cluster.start_node(3).await?;
-    until("the cluster says who came", async || {
+    until("a member logs the peer's name", async || {
         (0..3).any(|node| {
             cluster
                 .log_of(node)
                 .contains("the certificate has jobs.test")
         })
     })
-    .await?;
-    until("he says that he is refused", async || {
+    .await
+    .with_context(|| cluster.log_of(0) + &cluster.log_of(3))?;
+    until("the peer logs its refusal", async || {
         cluster.log_of(3).contains("CertificateUnknown")
     })
     .await
