@@ -308,12 +308,27 @@ cluster:
 ##       ## Whether methods other than GET and HEAD pass through. They need a write grant, and invalidate their URL.
 ##       allow_writes: false
 ##       ## Request headers that hold a caller's own credential, besides Authorization, Cookie and names such as X-Api-Key.
-##       ## Such a request passes through uncached.
+##       ## Such a request passes through uncached, unless `per_caller` is set.
 ##       credential_headers: []
 ##       ## The same for query parameters, besides names such as access_token and api_key.
 ##       credential_parameters: []
 ##       ## Response headers to discard before a response is cached, such as a CDN's set-cookie.
 ##       drop_headers: []
+##       ## Keeps the last response for outages, whatever its cache headers say: none, public or all. `all` includes
+##       ## no-store, private and cookie-setting responses, and serves them to every caller that shares the cache.
+##       fallback: none
+##       ## Gives each caller's own credential a separate, encrypted cache.
+##       per_caller: false
+##       ## Paths of GraphQL endpoints. Their queries are cached, and everything else is a write.
+##       graphql: []
+##       ## Paths at which every POST is a read. Its response is cached by the request's body.
+##       post_reads: []
+##       ## Query parameters that are left out of the key and of the fetch, such as utm_*.
+##       ignore_parameters: []
+##       ## Paths that are never cached, such as /live/*.
+##       bypass: []
+##       ## Statuses that remove the stored response instead of counting as an outage, such as 403 and 451.
+##       withdraw_on: []
 
 ## Defaults for all policies. Accepts every policy key except match, upstream, leases, warm, tags and
 ## max_bytes. Its `eviction` and `max_value_bytes` also apply to keys that match no policy.

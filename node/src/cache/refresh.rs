@@ -35,7 +35,6 @@ use crate::{
     policy::rules::CurrentRules,
     refresh::{FetchOutcome, Need, Refresher},
     request::Call,
-    upstream::http::reverse::key::url_of_variant,
 };
 
 /// The maximum number of fetches that one request has in flight.
@@ -425,10 +424,7 @@ impl ManualRefresh {
 
     /// Like [`Self::refetch`], but invalidates a proxy's entry for one caller, who alone can fetch it.
     async fn renew(self: Arc<Self>, key: Key, deadline: Deadline) -> (ShardId, FetchOutcome) {
-        let is_per_caller = url_of_variant(&key).is_some_and(|url| {
-            key[url.len()..].starts_with(b"#u")
-                && self.rules.load().policy_set().proxy_of(url).is_some()
-        });
+        let is_per_caller = self.rules.load().policy_set().is_callers(&key);
         let Some(route) = self.router.route(&key).filter(|_| is_per_caller) else {
             return self.clone().refetch(key, deadline).await;
         };

@@ -220,6 +220,7 @@ fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> Explic
             || fields.has("stale_while_revalidate"),
         stale_if_error: inherited.stale_if_error || fields.has("stale_if_error"),
         on_not_found: inherited.on_not_found || fields.has("on_not_found"),
+        max_value_bytes: inherited.max_value_bytes || fields.has("max_value_bytes"),
         min_recheck_interval: inherited.min_recheck_interval,
     }
 }

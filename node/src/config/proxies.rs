@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use http::HeaderName;
+use http::{HeaderName, StatusCode};
 
 use super::{
     Listen,
@@ -14,13 +14,18 @@ use super::{
     upstreams::{DeclaredUpstreams, needed},
 };
 use crate::{
-    policy::{Policy, glob::Glob, proxy::ProxySettings},
+    policy::{
+        Policy,
+        glob::Glob,
+        proxy::{Patterns, ProxySettings},
+    },
     request::auth::Access,
     upstream::{
         Spec,
         http::{
             HttpSpec, Verb,
             auth::{AuthSpec, hawk::ResponseSigning},
+            reverse::Fallback,
         },
         template::UrlTemplate,
     },
@@ -33,7 +38,20 @@ pub(super) const PROXY: SectionKeys = SectionKeys::new(&[
     "credential_headers",
     "credential_parameters",
     "drop_headers",
+    "fallback",
+    "per_caller",
+    "graphql",
+    "post_reads",
+    "ignore_parameters",
+    "bypass",
+    "withdraw_on",
 ]);
+
+const FALLBACKS: &[(&str, Fallback)] = &[
+    ("none", Fallback::None),
+    ("public", Fallback::Public),
+    ("all", Fallback::All),
+];
 
 /// Requests and fetches search the list.
 const PROXIES_MAX: usize = 64;
@@ -76,23 +94,29 @@ pub(super) fn proxies(
         });
         taken.extend(listen);
         let upstream = needed(&mut fields, "upstream", |name| upstream(name, upstreams));
-        let allows_writes = fields.boolean("allow_writes").unwrap_or(false);
-        let credential_headers = header_names(&mut fields, "credential_headers");
-        let parameters = fields.texts("credential_parameters");
-        let drop_headers = header_names(&mut fields, "drop_headers");
-        proxies.extend(
-            listen
-                .zip(upstream)
-                .map(|(listen, upstream)| ProxySettings {
-                    name: name.into(),
-                    listen,
-                    upstream,
-                    allows_writes,
-                    credential_headers,
-                    credential_parameters: parameters.into_iter().map(|name| name.value).collect(),
-                    drop_headers,
-                }),
-        );
+        // The other settings are checked even if these are wrong.
+        let is_complete = listen.is_some() && upstream.is_some();
+        let parameters = fields.texts("credential_parameters").into_iter();
+        let statuses = fields.integers("withdraw_on", 300..=599).into_iter();
+        let proxy = ProxySettings {
+            name: name.into(),
+            listen: listen.unwrap_or(([127, 0, 0, 1], 0).into()),
+            upstream: upstream.unwrap_or_default(),
+            allows_writes: fields.boolean("allow_writes").unwrap_or(false),
+            credential_headers: header_names(&mut fields, "credential_headers"),
+            credential_parameters: parameters.map(|name| name.value).collect(),
+            drop_headers: header_names(&mut fields, "drop_headers"),
+            fallback: fields.choice("fallback", FALLBACKS).unwrap_or_default(),
+            is_per_caller: fields.boolean("per_caller").unwrap_or(false),
+            graphql: patterns(&mut fields, "graphql", path_pattern),
+            post_reads: patterns(&mut fields, "post_reads", path_pattern),
+            ignore_parameters: patterns(&mut fields, "ignore_parameters", pattern),
+            bypass: patterns(&mut fields, "bypass", path_pattern),
+            withdraw_on: statuses
+                .filter_map(|it| StatusCode::from_u16(it.value.try_into().ok()?).ok())
+                .collect(),
+        };
+        proxies.extend(is_complete.then_some(proxy));
     }
     // Their order in the file must not change the hash of the policies.
     proxies.sort_by(|one, other| one.name.cmp(&other.name));
@@ -222,4 +246,28 @@ fn header_names(fields: &mut Fields<'_>, key: &str) -> Vec<HeaderName> {
         }
     }
     names
+}
+
+fn patterns(
+    fields: &mut Fields<'_>,
+    key: &str,
+    parse: fn(&str) -> Result<Glob, String>,
+) -> Patterns {
+    let (name, problems) = (fields.full(key), fields.problems);
+    let texts = fields.texts(key).into_iter();
+    let parsed = texts.filter_map(|text| problems.check(&text.place, &name, parse(&text.value)));
+    Patterns(parsed.collect())
+}
+
+fn pattern(text: &str) -> Result<Glob, String> {
+    Glob::parse(text).map_err(|error| format!("`{text}` is not a valid pattern: {error}"))
+}
+
+fn path_pattern(text: &str) -> Result<Glob, String> {
+    if !text.starts_with(['/', '*']) || text.contains('?') {
+        return Err(format!(
+            "`{text}` is not a path: begin it with `/`, after the upstream's base URL, and leave out any query"
+        ));
+    }
+    pattern(text)
 }

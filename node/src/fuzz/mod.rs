@@ -4,10 +4,13 @@
 
 mod cache_control;
 mod glob;
+mod proxy;
 mod template;
 mod token;
 
-pub use self::{cache_control::cache_control, glob::glob, template::template, token::token};
+pub use self::{
+    cache_control::cache_control, glob::glob, proxy::proxy, template::template, token::token,
+};
 pub use crate::{
     api::http::fuzz::rest,
     config::fuzz::config,
@@ -25,6 +28,7 @@ mod tests {
         replay("cache_control", cache_control);
         replay("glob", glob);
         replay("lua", lua);
+        replay("proxy", proxy);
         replay("resp", resp);
         replay("rest", rest);
         replay("template", template);

@@ -514,7 +514,7 @@ impl FromIterator<Policy> for Policies {
                     != default.stale_while_revalidate,
                 stale_if_error: policy.stale_if_error != default.stale_if_error,
                 on_not_found: policy.on_not_found != default.on_not_found,
-                min_recheck_interval: Duration::ZERO,
+                ..ExplicitSettings::default()
             };
             (policy, explicit, Retention::default())
         });

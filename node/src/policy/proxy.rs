@@ -2,10 +2,27 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use http::HeaderName;
+use holdfast_proto::{
+    Key,
+    limits::VALUE_BYTES_MAX,
+    peer::Directives,
+    timeline::{Millis, Phase},
+};
+use holdfast_raft::View;
+use http::{HeaderMap, HeaderName, StatusCode, header};
+use url::form_urlencoded;
 
-use super::Policies;
-use crate::upstream::http::reverse::key;
+use super::{ExplicitSettings, OriginHeaders, Policies, Policy, glob::Glob};
+use crate::upstream::http::{
+    Http,
+    reverse::{
+        Fallback, ProxyRequest, Restriction, StoredResponse, fields, graphql, is_copy, key,
+        split_query,
+    },
+};
+
+/// The largest request body that is cached, or parsed as GraphQL. Its entry holds it, for refreshes.
+pub(crate) const READ_BODY_BYTES_MAX: usize = 256 << 10;
 
 /// One entry of `proxies`.
 #[derive(Debug, Clone)]
@@ -18,8 +35,31 @@ pub(crate) struct ProxySettings {
     pub(crate) credential_headers: Vec<HeaderName>,
     /// The same for query parameters.
     pub(crate) credential_parameters: Vec<String>,
-    /// Headers to discard from the responses to the upstream's credential, before they are judged.
+    /// Headers to discard from the responses that may be cached, before they are judged.
     pub(crate) drop_headers: Vec<HeaderName>,
+    pub(crate) fallback: Fallback,
+    pub(crate) is_per_caller: bool,
+    pub(crate) graphql: Patterns,
+    pub(crate) post_reads: Patterns,
+    pub(crate) ignore_parameters: Patterns,
+    pub(crate) bypass: Patterns,
+    pub(crate) withdraw_on: Vec<StatusCode>,
+}
+
+/// Patterns for paths, or for the names of query parameters.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Patterns(pub(crate) Vec<Glob>);
+
+impl Patterns {
+    pub(crate) fn matches(&self, text: &[u8]) -> bool {
+        self.0.iter().any(|pattern| pattern.matches(text))
+    }
+
+    /// Matches the path of a request target, so that no query can supply the end of a pattern.
+    pub(crate) fn matches_path(&self, target: impl AsRef<[u8]>) -> bool {
+        let mut parts = target.as_ref().split(|byte| matches!(byte, b'?' | b'#'));
+        !self.0.is_empty() && parts.next().is_some_and(|path| self.matches(path))
+    }
 }
 
 impl ProxySettings {
@@ -27,6 +67,133 @@ impl ProxySettings {
         let rest = key.strip_prefix(self.name.as_bytes());
         rest.is_some_and(|rest| rest.starts_with(b"/"))
     }
+
+    /// Returns a target without its credentials and ignored parameters, or `None` if it has neither.
+    pub(crate) fn plain_target(&self, http: &Http, target: &str) -> Option<String> {
+        let is_left_out = |name: &str, _: &str| {
+            self.is_credential_parameter(http, name)
+                || self.ignore_parameters.matches(name.as_bytes())
+        };
+        split_query(target, is_left_out).map(|(plain, _)| plain)
+    }
+
+    /// Returns the key of a target's URL.
+    pub(crate) fn url_key(&self, http: &Http, target: &str) -> Key {
+        let plain = self.plain_target(http, target);
+        key::of_target(&self.name, plain.as_deref().unwrap_or(target))
+    }
+
+    pub(crate) fn is_credential_header(&self, http: &Http, name: &HeaderName) -> bool {
+        http.credentials.is_credential(name) || self.credential_headers.contains(name)
+    }
+
+    pub(crate) fn is_credential_parameter(&self, http: &Http, name: &str) -> bool {
+        let named = &self.credential_parameters;
+        http.credentials.is_credential_parameter(name, named)
+    }
+
+    /// Returns whether the configuration names credentials, which an earlier one may have stored.
+    pub(crate) fn names_credentials(&self, http: &Http) -> bool {
+        !self.credential_headers.is_empty()
+            || !self.credential_parameters.is_empty()
+            || http.credentials.added_names().next().is_some()
+    }
+
+    /// Returns whether a response was stored for a request with what is now a credential.
+    pub(crate) fn holds_credential(&self, http: &Http, stored: &StoredResponse) -> bool {
+        let request = self.names_credentials(http).then(|| stored.request());
+        request
+            .flatten()
+            .is_some_and(|it| self.has_credential(http, &it))
+    }
+
+    /// Returns whether the part of a request that would be stored has a credential that the configuration names.
+    pub(crate) fn has_credential(&self, http: &Http, request: &ProxyRequest) -> bool {
+        let is_parameter = |name: &str, _: &str| {
+            let mut named = self.credential_parameters.iter();
+            named.any(|it| it.eq_ignore_ascii_case(name))
+                || http.credentials.added_names().any(|it| it == name)
+        };
+        let mut names = request.headers.keys();
+        names.any(|name| self.is_credential_header(http, name))
+            || split_query(&request.target, is_parameter).is_some()
+    }
+
+    /// Returns whether the body of a POST to this target can make it a read.
+    pub(crate) fn may_read_by_post(&self, target: &str) -> bool {
+        self.graphql.matches_path(target) || self.post_reads.matches_path(target)
+    }
+
+    /// Returns whether a GET, or a POST of `body`, changes nothing at the origin.
+    pub(crate) fn is_read(&self, target: &str, headers: &HeaderMap, body: Option<&[u8]>) -> bool {
+        let query = target.split_once('?').map(|(_, query)| query);
+        match body {
+            Some(body) if fields::overrides_method(headers) || names_method(query, body) => false,
+            _ if !self.graphql.matches_path(target) => {
+                body.is_none() || self.post_reads.matches_path(target)
+            }
+            None => query.is_none_or(graphql::is_query_string),
+            Some(body) => {
+                let types: Vec<_> = headers.get_all(header::CONTENT_TYPE).iter().collect();
+                // Some servers prefer the URL's document to the body's.
+                query.is_none()
+                    && body.len() <= READ_BODY_BYTES_MAX
+                    && !headers.contains_key(header::CONTENT_ENCODING)
+                    && matches!(types[..], [only] if only.to_str().is_ok_and(|it| graphql::is_query(it, body)))
+            }
+        }
+    }
+
+    /// Returns whether a key belongs to a GraphQL endpoint.
+    pub(crate) fn is_graphql(&self, key: &[u8]) -> bool {
+        self.graphql.matches_path(&key[self.name.len()..])
+    }
+
+    /// Returns the size of the largest response that is stored under `policy`.
+    pub(crate) fn value_bytes_max(&self, policy: &Policy, explicit: ExplicitSettings) -> u64 {
+        if self.fallback == Fallback::None || explicit.max_value_bytes {
+            policy.max_value_bytes
+        } else {
+            VALUE_BYTES_MAX as u64
+        }
+    }
+
+    /// Returns whether the settings still allow a copy, which earlier ones may have kept.
+    pub(crate) fn allows_copy(&self, key: &[u8], copy: &StoredResponse, policy: &Policy) -> bool {
+        let honours_origin = policy.origin == OriginHeaders::Honour;
+        let restriction = Restriction::of(&copy.headers, honours_origin, key::is_callers(key));
+        self.fallback.keeps(restriction)
+    }
+
+    /// Returns whether an entry is served only while the origin fails: it is a copy, it would have
+    /// expired without `fallback`, or a GraphQL write may have outdated it.
+    pub(crate) fn is_for_outages(
+        &self,
+        key: &[u8],
+        view: &View,
+        policy: &Policy,
+        now: Millis,
+    ) -> bool {
+        let limits_stale = |stored: Directives| {
+            let control = stored.cache_control.unwrap_or_default();
+            let is_limited = control.must_revalidate
+                || control.has_s_maxage
+                || control.stale_if_error_ms.is_some();
+            stored.ends_in_ms.is_some() || (is_limited && policy.origin == OriginHeaders::Honour)
+        };
+        let is_extended =
+            || self.fallback != Fallback::None && view.directives().is_some_and(limits_stale);
+        is_copy(view.content_type())
+            || (view.phase(now) == Phase::StaleOnError && (self.is_graphql(key) || is_extended()))
+    }
+}
+
+/// Returns whether a POST has the field `_method`, by which Rails, Laravel and others override its method.
+fn names_method(query: Option<&str>, body: &[u8]) -> bool {
+    let in_form = |form: &[u8]| form_urlencoded::parse(form).any(|(name, _)| name == "_method");
+    in_form(query.unwrap_or_default().as_bytes())
+        || in_form(body)
+        || body.windows(9).any(|text| text == b"\"_method\"")
 }
 
 impl Policies {
@@ -39,11 +206,39 @@ impl Policies {
             .find(|proxy| proxy.owns(key))
     }
 
+    /// Returns whether a key is a proxy's entry for one caller.
+    pub(crate) fn is_callers(&self, key: &[u8]) -> bool {
+        key::is_callers(key) && self.proxy_of(key).is_some()
+    }
+
     /// Returns the part of a key that patterns see, so that all variants of a URL share its policy.
     #[inline]
     pub(super) fn without_variant<'k>(&self, key: &'k [u8]) -> &'k [u8] {
         let url = key::url_of_variant(key);
         url.filter(|url| self.proxy_of(url).is_some())
             .unwrap_or(key)
+    }
+}
+
+#[cfg(test)]
+impl ProxySettings {
+    /// Returns the proxy `api` with the default settings.
+    pub(crate) fn example() -> Self {
+        Self {
+            name: "api".into(),
+            listen: ([127, 0, 0, 1], 0).into(),
+            upstream: "api".into(),
+            allows_writes: false,
+            credential_headers: Vec::new(),
+            credential_parameters: Vec::new(),
+            drop_headers: Vec::new(),
+            fallback: Fallback::None,
+            is_per_caller: false,
+            graphql: Patterns::default(),
+            post_reads: Patterns::default(),
+            ignore_parameters: Patterns::default(),
+            bypass: Patterns::default(),
+            withdraw_on: Vec::new(),
+        }
     }
 }

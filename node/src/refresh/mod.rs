@@ -104,13 +104,17 @@ async fn commit(replica: &Replica, op: Op) -> CommitResult {
 
 /// Builds a transaction that invalidates a key if it meets `condition`.
 fn invalidate_if(key: &Key, condition: Condition) -> Op {
+    let invalidate = peer::Invalidate {
+        key: key.as_bytes().clone(),
+    };
+    write_if(key, condition, txn_op::Op::Invalidate(invalidate))
+}
+
+fn write_if(key: &Key, condition: Condition, op: txn_op::Op) -> Op {
     let (key, condition) = (key.as_bytes().clone(), Some(condition));
-    let op = Some(txn_op::Op::Invalidate(peer::Invalidate {
-        key: key.clone(),
-    }));
     Op::Txn(peer::Txn {
         compare: vec![TxnCompare { key, condition }],
-        then: vec![peer::TxnOp { op }],
+        then: vec![peer::TxnOp { op: Some(op) }],
         ..peer::Txn::default()
     })
 }

@@ -16,6 +16,7 @@ pub struct ExplicitSettings {
     pub stale_while_revalidate: bool,
     pub stale_if_error: bool,
     pub on_not_found: bool,
+    pub max_value_bytes: bool,
     /// How long a fetch satisfies `no_cache` and `network_first` reads. Zero unless it is set.
     pub min_recheck_interval: Duration,
 }

@@ -375,9 +375,9 @@ groups:
       # ---- upstreams and refreshes ----
 
       - record: holdfast:upstream_failures:ratio
-        # 304, 404 and 410 are valid responses.
+        # 304, 404 and 410 are valid responses, and a proxy's callers cause their own errors.
         expr: |
-          sum by (cluster, namespace, job, upstream) (rate(holdfast_upstream_calls_total{code!~"2..|304|404|410"}[5m]))
+          sum by (cluster, namespace, job, upstream) (rate(holdfast_upstream_calls_total{code!~"2..|304|404|410|caller_error"}[5m]))
           /
           sum by (cluster, namespace, job, upstream) (rate(holdfast_upstream_calls_total[5m]))
 

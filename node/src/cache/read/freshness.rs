@@ -16,8 +16,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use holdfast_proto::{
     Key,
-    peer::TxnOpResult,
-    timeline::{Millis, Phase},
+    peer::{FailureRecord, TxnOpResult},
+    timeline::{Millis, Phase, after},
     v1,
 };
 use holdfast_raft::{Replica, View};
@@ -39,6 +39,7 @@ use crate::{
     },
     refresh::{Refresher, is_due},
     telemetry::metrics::Metrics,
+    upstream::http::reverse::is_copy,
 };
 
 part! {
@@ -129,7 +130,7 @@ impl Evaluator {
                 Wait::NetworkFirst(live)
             }
             (Some(live), Some(policy))
-                if is_past_revalidation && self.must_revalidate(key, &live, policy) =>
+                if is_past_revalidation && self.must_revalidate(rules, key, &live, policy, now) =>
             {
                 Wait::Revalidation(live)
             }
@@ -173,11 +174,26 @@ impl Evaluator {
     }
 
     /// Returns whether the origin forbids serving this stale value and is not known to be failing.
-    fn must_revalidate(&self, key: &Key, view: &View, policy: &Policy) -> bool {
-        view.directives()
-            .is_some_and(|stored| directives::must_revalidate(&stored, policy))
-            && view.failure().is_none()
-            && self.refresher.breakers().restriction(key, policy).is_none()
+    fn must_revalidate(
+        &self,
+        rules: &Rules,
+        key: &Key,
+        view: &View,
+        policy: &Policy,
+        now: Millis,
+    ) -> bool {
+        let proxy = rules.policy_set().proxy_of(key);
+        let is_required = if proxy.is_some_and(|it| it.is_for_outages(key, view, policy, now)) {
+            // Nothing retries such an entry in the background, so its failure may be long past.
+            !view
+                .failure()
+                .is_some_and(|failure| is_hanging(&failure, policy, now))
+        } else {
+            let stored = view.directives();
+            stored.is_some_and(|it| directives::must_revalidate(&it, policy))
+                && view.failure().is_none()
+        };
+        is_required && self.refresher.breakers().restriction(key, policy).is_none()
     }
 
     /// Returns the upstream status of a key that has a value. `due` means past its refresh point.
@@ -263,7 +279,8 @@ impl Evaluator {
             |policy| is_due(view, policy, now),
         );
         let fresh_until = view.timeline().fresh_until;
-        if now >= fresh_until {
+        // A proxy reads its copy for outages without serving it.
+        if now >= fresh_until && !is_copy(view.content_type()) {
             let past = Duration::from_millis(now - fresh_until);
             self.metrics.served_stale(past);
         }
@@ -309,4 +326,16 @@ fn may_recheck(rules: &Rules, key: &Key, live: Option<&View>, now: Millis) -> bo
     };
     let interval = rules.policy_set().explicit(key).min_recheck_interval;
     now.saturating_sub(checked_at) >= millis(interval)
+}
+
+/// Returns whether a key's fetches have timed out of late, so that a read should not wait for the next.
+/// The log has only every failure whose count is a power of two.
+fn is_hanging(failure: &FailureRecord, policy: &Policy, now: Millis) -> bool {
+    let until_next_record = millis(
+        policy
+            .hard_timeout
+            .saturating_mul(2)
+            .saturating_mul(failure.count),
+    );
+    failure.class() == v1::FailureClass::Timeout && now < after(failure.at_ms, until_next_record)
 }

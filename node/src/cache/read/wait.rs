@@ -406,6 +406,7 @@ impl KeyRead<'_> {
             let report = self.fetch(policy, need, deadline).await;
             let is_committing = match &report.outcome {
                 FetchOutcome::Committed { .. } => false,
+                outcome if outcome.is_marker() => return report,
                 FetchOutcome::Unstored { class, .. } => *class == FailureClass::Unspecified,
                 _ => return report,
             };

@@ -108,6 +108,10 @@ impl fmt::Display for Banner {
         }
         if let Some((origin, proxy)) = proxy {
             writeln!(f, "\nInstead of {origin}, use the base URL http://{proxy}")?;
+            writeln!(
+                f,
+                "With `fallback: public`, it serves the last public response in an outage, whatever its cache headers say."
+            )?;
         }
         write!(
             f,

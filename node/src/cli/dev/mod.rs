@@ -34,6 +34,7 @@ use crate::{
     config::{Config, ConfigError, Engine, Overrides, Place},
     net::{BoundSocket, ListenError, resources},
     server::{Node, StartError, resident_target},
+    upstream::http::reverse::Fallback,
 };
 
 const PORTS_PER_NODE: u16 = 10;
@@ -81,7 +82,7 @@ pub struct Arguments {
     /// Fetch matching keys from a URL, such as 'user/*=http://127.0.0.1:8000/users/{1}'
     #[arg(long, value_name = "GLOB=URL", value_parser = parse_upstream)]
     upstream: Vec<UpstreamArgument>,
-    /// Put a caching proxy in front of the HTTP API at this base URL, on each node's client port + 3
+    /// Put a caching proxy in front of the HTTP API at this base URL, on each node's client port + 3. It uses `fallback: public`
     #[arg(long, value_name = "URL")]
     proxy: Option<String>,
 }
@@ -324,6 +325,9 @@ impl Arguments {
         let mut config = load(self.config.as_deref(), &overrides)?;
         // The file's proxies, too, need another port on each node.
         for proxy in config.policies.node.proxies.iter_mut().map(Arc::make_mut) {
+            if self.proxy.is_some() && &*proxy.name == PROXY && proxy.fallback == Fallback::None {
+                proxy.fallback = Fallback::Public;
+            }
             let port = proxy.listen.port();
             if port != 0 {
                 proxy

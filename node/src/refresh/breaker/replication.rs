@@ -59,6 +59,21 @@ impl Breakers {
         })
     }
 
+    /// Returns the record that applies to a key.
+    pub(crate) fn key_record(
+        &self,
+        replica: &Replica,
+        key: &Key,
+        policy: &Policy,
+    ) -> Option<UpstreamRecord> {
+        let record = self.upstream_record(replica, &policy.upstream)?;
+        if self.node.rules.load().policy_set().is_callers(key) {
+            without_hold(record)
+        } else {
+            Some(record)
+        }
+    }
+
     /// Returns whether the upstream is paused or its breaker is open, as this node sees it.
     pub(crate) fn is_suspended(&self, queue: &FetchQueue, replica: &Replica, now: Millis) -> bool {
         let record = self.upstream_record(replica, queue.upstream());
@@ -76,7 +91,7 @@ impl Breakers {
     /// Returns a failure if the key's upstream is paused, or its breaker is open or half open.
     pub(crate) fn restriction(&self, key: &Key, policy: &Policy) -> Option<Failure> {
         let replica = &self.node.replica_or_first(key)?;
-        let record = self.upstream_record(replica, &policy.upstream)?;
+        let record = self.key_record(replica, key, policy)?;
         self.queues
             .get(&policy.upstream)
             .gate
@@ -102,7 +117,7 @@ impl Breakers {
         view: Option<&View>,
         policy: &Policy,
     ) -> bool {
-        let record = self.upstream_record(replica, &policy.upstream);
+        let record = self.key_record(replica, key, policy);
         let now = replica.now();
         let (record, queue) = (record.as_ref(), self.queues.get(&policy.upstream));
         queue.gate.closed_by(key, view, record, now).is_some() || !queue.gate.has_probe(record, now)
@@ -227,4 +242,13 @@ impl Breakers {
             }
         });
     }
+}
+
+/// Returns the record for a proxy's caller with its own credentials. A hold is due to the quota of the
+/// upstream's credentials, which that caller does not use.
+pub(in crate::refresh) fn without_hold(record: UpstreamRecord) -> Option<UpstreamRecord> {
+    (record.paused || record.probe_at_ms != 0).then_some(UpstreamRecord {
+        held_until_ms: 0,
+        ..record
+    })
 }

@@ -8,7 +8,7 @@ use holdfast_proto::{
     v1::FailureClass,
 };
 
-use crate::refresh::Failure;
+use crate::{refresh::Failure, upstream::http::reverse::UNSHARED_TYPE};
 
 /// The outcome that a fetch reports to its waiters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -163,6 +163,22 @@ impl From<fetch_response::Result> for FetchOutcome {
 }
 
 impl FetchOutcome {
+    /// Returns the outcome that tells a proxy's callers to use a response of their own.
+    pub(crate) fn marker(started: Revision) -> Self {
+        Self::Unstored {
+            value: Bytes::new(),
+            content_type: UNSHARED_TYPE.to_owned(),
+            tags: Vec::new(),
+            started,
+            class: FailureClass::NoStore,
+        }
+    }
+
+    /// A marker holds no response, so it is never too old for a waiter.
+    pub(crate) fn is_marker(&self) -> bool {
+        matches!(self, Self::Unstored { content_type, .. } if content_type == UNSHARED_TYPE)
+    }
+
     fn refused(refused: &FetchRefused) -> Self {
         match refused.class() {
             _ if refused.not_leader => Self::NotLeading,

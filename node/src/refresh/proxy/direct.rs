@@ -9,8 +9,9 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     error::{Error, UpstreamFailure},
     refresh::{
-        Breakers, FetchQueue, FetchQueues, Flights, NodeContext, breaker::hold::hold_if_requested,
-        fetch::flight::PACE_EVERY,
+        Breakers, FetchQueue, FetchQueues, Flights, NodeContext,
+        breaker::{hold::hold_if_requested, replication::without_hold},
+        fetch::flight::{PACE_EVERY, proxied::is_callers_error},
     },
     telemetry::metrics::upstream::CallOutcome,
     upstream::{
@@ -43,7 +44,10 @@ impl DirectCalls<'_> {
     ) -> Result<DirectResponse, Error> {
         let queue = self.queues.get(upstream);
         if let Some(first) = self.node.replicas.replica(0) {
-            let (record, now) = (self.breakers.upstream_record(&first, upstream), first.now());
+            let (mut record, now) = (self.breakers.upstream_record(&first, upstream), first.now());
+            if call.identity == Identity::Caller {
+                record = record.and_then(without_hold);
+            }
             if let Some(failure) = queue.gate.suspended(record.as_ref(), now) {
                 let wait = Duration::from_millis(failure.next_attempt_ms.saturating_sub(now));
                 return Err(error(upstream, failure.class, Some(wait)).not_applied());
@@ -85,14 +89,12 @@ impl DirectCalls<'_> {
             })?;
         let failed =
             FetchFailed::from_status(response.status.as_u16().into(), response.retry_after);
-        let outcome = if failed.status < 400 {
-            CallOutcome::Value
+        if is_callers_error(&failed, true, call.identity == Identity::Caller) {
+            queue.metrics.called(CallOutcome::CallersError, took);
+        } else if failed.status < 400 {
+            queue.metrics.called(CallOutcome::Value, took);
         } else {
-            CallOutcome::Failed(&failed)
-        };
-        queue.metrics.called(outcome, took);
-        // A caller who has used up a quota of their own must not stop the others.
-        if call.identity == Identity::Upstream {
+            queue.metrics.called(CallOutcome::Failed(&failed), took);
             hold_if_requested(self.node, &queue, &failed).await;
         }
         Ok(response)
@@ -104,7 +106,7 @@ impl DirectCalls<'_> {
         F: Future<Output = ()> + Send + 'static,
     {
         let work = Box::pin(work(self.node.tasks.stopping().clone()));
-        self.node.tasks.spawn("proxied write", work);
+        self.node.tasks.spawn("proxy", work);
     }
 
     async fn wait_for_rate(&self, queue: &Arc<FetchQueue>) {

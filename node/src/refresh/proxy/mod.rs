@@ -9,7 +9,7 @@ mod recent;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use self::recent::RecentKeys;
 use super::{Failure, FetchOutcome};
-use crate::upstream::http::reverse::{ProxyRequest, UNSHARED_TYPE};
+use crate::upstream::http::reverse::ProxyRequest;
 
 tokio::task_local! {
     static CURRENT: Option<Arc<ProxyCall>>;
@@ -36,10 +36,10 @@ pub(crate) struct ProxyState {
     waiting: Mutex<HashMap<Key, BTreeMap<u64, Arc<ProxyCall>>>>,
     /// The origin's error response, for keys whose last fetch ended with one.
     errors: RecentKeys,
-    /// Keys whose reads pass through, because they are too large to store.
+    /// The markers of the keys whose reads pass through, because their responses have to be streamed.
     bypassed: RecentKeys,
-    /// URLs that a write has changed, and whose invalidation this node has not applied.
-    outdated: RecentKeys,
+    /// Removes all responses of a URL, which may be in any shard.
+    on_withdrawal: OnceLock<Box<dyn Fn(Key) + Send + Sync>>,
 }
 
 /// Offers a call to its key's flight until it is dropped.
@@ -83,8 +83,8 @@ impl ProxyState {
         Self {
             waiting: Mutex::default(),
             errors: RecentKeys::new(clock.clone()),
-            outdated: RecentKeys::new(clock.clone()),
             bypassed: RecentKeys::new(clock.clone()),
+            on_withdrawal: OnceLock::new(),
         }
     }
 
@@ -97,17 +97,24 @@ impl ProxyState {
         self.errors.set(key, response);
     }
 
-    /// Returns whether a read of `key`, which is `url` or one of its variants, must go to the origin.
-    pub(crate) fn must_pass_through(&self, key: &[u8], url: &[u8]) -> bool {
-        self.bypassed.get(key).is_some() || self.outdated.get(url).is_some()
+    /// Returns the marker of a key whose response was streamed a moment ago.
+    pub(crate) fn streamed(&self, key: &[u8]) -> Option<Bytes> {
+        self.bypassed.get(key)
     }
 
-    pub(crate) fn set_too_large(&self, key: &[u8]) {
-        self.bypassed.set(key, Some(b""));
+    pub(crate) fn set_streamed(&self, key: &[u8], marker: &[u8]) {
+        self.bypassed.set(key, Some(marker));
     }
 
-    pub(crate) fn set_outdated(&self, url: &[u8], is_outdated: bool) {
-        self.outdated.set(url, is_outdated.then_some(b""));
+    pub(crate) fn on_withdrawal(&self, remove: impl Fn(Key) + Send + Sync + 'static) {
+        self.on_withdrawal.get_or_init(|| Box::new(remove));
+    }
+
+    /// Reports that the origin has withdrawn a response that has other variants.
+    pub(super) fn withdraw_url(&self, url: Key) {
+        if let Some(remove) = self.on_withdrawal.get() {
+            remove(url);
+        }
     }
 
     /// Offers the current task's call, if it has one.
@@ -144,9 +151,7 @@ impl Drop for WaitingCall<'_> {
 
 /// Turns the marker of an unshared response into a failure, for a reader that is not a proxy's caller.
 pub(super) fn hide_marker(outcome: &mut FetchOutcome, now: impl FnOnce() -> Millis) {
-    if matches!(outcome, FetchOutcome::Unstored { content_type, .. } if content_type == UNSHARED_TYPE)
-        && ProxyCall::current().is_none()
-    {
+    if outcome.is_marker() && ProxyCall::current().is_none() {
         *outcome = FetchOutcome::Failed(Failure::unstored(FailureClass::NoStore, 1, now()));
     }
 }

@@ -153,6 +153,7 @@ impl LeaderLinks {
         let report = deadline.limit(reported).await;
         let times = report.as_ref().ok().and_then(|report| report.times);
         let outcome = match report.map(|report| report.outcome) {
+            Ok(outcome) if outcome.is_marker() => outcome,
             // The key changed after the shared request was sent, so the value may be too old for this reader.
             Ok(FetchOutcome::Unstored { ref tags, .. })
                 if replica.changed_since(key, tags, requested_at).await =>

@@ -4,6 +4,7 @@ pub(super) mod changes;
 mod cursor;
 pub(super) mod due;
 pub(super) mod extend;
+mod forbidden;
 pub(super) mod outdated;
 mod overdue;
 mod wakeups;

@@ -17,21 +17,26 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Replica, ScanContent, View};
 
-use super::extend::{PAGE_ENTRIES, PAGE_PAUSE, RETRY_DELAY};
+use super::{
+    extend::{PAGE_ENTRIES, PAGE_PAUSE, RETRY_DELAY},
+    forbidden::{delete_forbidden, describe_restrictions},
+};
 use crate::refresh::{COMMIT_TIMEOUT, NodeContext, catch_up, invalidate_if};
 
-/// Scans each replica once it serves, and again whenever the sources change.
+/// Scans each replica once it serves, and again whenever the sources or the proxies' restrictions change.
 pub(crate) async fn follow_sources(node: &NodeContext) {
     if !node.wait_for_membership().await {
         return;
     }
     let mut reconfigured = node.reconfigured.subscribe();
-    let mut hash = None;
+    let mut scanned_for = None;
     let mut scanned: HashMap<ShardId, Weak<Replica>> = HashMap::new();
     loop {
         reconfigured.mark_unchanged();
-        let current = node.rules.load().sources_hash();
-        if hash.replace(current) != Some(current) {
+        let rules = node.rules.load_full();
+        let current = (rules.sources_hash(), describe_restrictions(&rules));
+        drop(rules);
+        if scanned_for.replace(current.clone()) != Some(current) {
             scanned.clear();
         }
         let mut is_complete = true;
@@ -70,6 +75,7 @@ async fn invalidate_in_shard(node: &NodeContext, replica: &Replica) -> io::Resul
                 .scan(prefix.clone(), from, PAGE_ENTRIES, ScanContent::Records)
                 .await?;
             invalidate_other_sources(node, replica, &page.entries).await?;
+            delete_forbidden(&node.rules.load_full(), replica, &page.entries).await?;
             next = page.next;
             if next.is_some() {
                 tokio::time::sleep(PAGE_PAUSE).await;

@@ -9,7 +9,7 @@ use prometheus_client::{
 };
 
 use super::{Buckets, LATENESS_SECONDS, RUNWAY_SECONDS, Registrar, UPSTREAM_SECONDS};
-use crate::upstream::{Content, FetchFailed, Fetched};
+use crate::upstream::FetchFailed;
 
 /// The series of all upstreams.
 #[derive(Debug)]
@@ -43,6 +43,8 @@ pub(crate) struct UpstreamMetrics {
 pub(crate) enum CallOutcome<'a> {
     Value,
     Unchanged,
+    /// With a 4xx that a proxy's caller has caused.
+    CallersError,
     Failed(&'a FetchFailed),
 }
 
@@ -132,6 +134,10 @@ impl UpstreamMetrics {
         match ended {
             CallOutcome::Value => _ = self.values.inc(),
             CallOutcome::Unchanged => _ = self.unchanged.inc(),
+            CallOutcome::CallersError => {
+                let labels = CallLabels::new(&self.upstream, "caller_error");
+                self.calls.get_or_create(&labels).inc();
+            }
             CallOutcome::Failed(failed) => {
                 let code = match failed.status {
                     0 => failed.to_string(),
@@ -150,19 +156,6 @@ impl UpstreamMetrics {
         self.lateness.observe(late.as_secs_f64());
         if let Some(runway) = runway {
             self.runway.observe(runway.as_secs_f64());
-        }
-    }
-}
-
-impl<'a> From<&'a Result<Fetched, FetchFailed>> for CallOutcome<'a> {
-    fn from(called: &'a Result<Fetched, FetchFailed>) -> Self {
-        match called {
-            Ok(Fetched {
-                content: Content::Unchanged,
-                ..
-            }) => Self::Unchanged,
-            Ok(_) => Self::Value,
-            Err(failed) => Self::Failed(failed),
         }
     }
 }

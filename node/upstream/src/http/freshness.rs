@@ -73,6 +73,23 @@ pub(super) fn cache_directives(headers: &HeaderMap, times: ExchangeTimes) -> Dir
     }
 }
 
+/// Like [`cache_directives`], for one caller's cache. There `s-maxage` only stands in for a missing `max-age`.
+pub(super) fn private_directives(headers: &HeaderMap, times: ExchangeTimes) -> Directives {
+    let (mut directives, control) = (cache_directives(headers, times), CacheControl::of(headers));
+    if let Some(stored) = &mut directives.cache_control {
+        let max_age = control.max_age.filter(|_| !control.no_cache);
+        stored.max_age_ms = max_age.map(millis).or(stored.max_age_ms);
+        stored.has_s_maxage = false;
+    }
+    directives
+}
+
+/// Returns whether the origin allows a stale response only after it has been asked.
+pub fn forbids_stale(headers: &HeaderMap) -> bool {
+    let control = CacheControl::of(headers);
+    control.must_revalidate || control.no_cache || control.shared_max_age.is_some()
+}
+
 /// Narrows `limit` to the freshness of one more redirect. A permanent one without a lifetime does
 /// not expire (RFC 9110 §15.4.2).
 pub(super) fn add_redirect(

@@ -104,6 +104,8 @@ pub struct Http {
     config_hash: u64,
     secrets: Arc<Secrets>,
     client: Client,
+    /// For fetches with a caller's own credentials. It presents no client certificate.
+    callers_client: Client,
     direct: DirectClients,
     #[doc(hidden)]
     pub credentials: ConfiguredCredentials,
@@ -190,6 +192,7 @@ impl Http {
             headers,
             secrets: secrets.clone(),
             // One connection for each call that may run at once.
+            callers_client: Client::new(name, dialer.anonymous(), limits.max_concurrent, shared),
             client: Client::new(name, dialer, limits.max_concurrent, shared),
             workers: shared.workers.clone(),
             own_listeners: shared.own_listeners.clone(),
@@ -203,10 +206,11 @@ impl Http {
     /// remaining time.
     async fn with_failover<'a, F: Future<Output = FetchResult>>(
         &'a self,
+        auth: Option<&Auth>,
         fetch: impl Fn(&'a UrlTemplate) -> F,
     ) -> FetchResult {
         let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
-        if let Some(auth) = &self.auth {
+        if let Some(auth) = auth {
             // Get credentials first, so that an issuer's outage does not mark a URL as down.
             let ready = tokio::time::timeout(deadline.left(), Box::pin(auth.ready())).await;
             ready.map_err(|_| {
@@ -308,7 +312,8 @@ impl Http {
         for _ in 0..=REDIRECTS_MAX {
             let auth = self.auth.as_ref().filter(|_| is_at_home);
             let known = known.filter(|known| Some(known.source) == source);
-            let exchange = Box::pin(self.exchange(&request, &policy, auth, known)).await?;
+            let exchange = self.exchange(&self.client, &request, &policy, auth, known);
+            let exchange = Box::pin(exchange).await?;
             let (response, connection) = &exchange.answered;
             let status = response.status();
             if !response::is_redirect(status) {
@@ -356,6 +361,7 @@ impl Http {
     /// says nothing of the stored one, so the request is then repeated in full.
     async fn exchange(
         &self,
+        client: &Client,
         request: &OriginRequest,
         policy: &AddressPolicy,
         auth: Option<&Auth>,
@@ -367,7 +373,8 @@ impl Http {
                 freshness::make_conditional(known, &mut sent.headers);
             }
             let requested_ms = self.clock.wall_ms();
-            let (answered, proof) = Box::pin(self.send_authorized(&mut sent, policy, auth)).await?;
+            let (answered, proof) =
+                Box::pin(Self::send_authorized(client, &mut sent, policy, auth)).await?;
             let times = ExchangeTimes {
                 requested_ms,
                 received_ms: self.clock.wall_ms(),
@@ -382,23 +389,23 @@ impl Http {
                     times,
                 });
             }
-            self.client.drain(answered).await;
+            client.drain(answered).await;
             known = None;
         }
     }
 
     /// Sends one request. If the origin rejects its credentials, retries once with new ones.
     async fn send_authorized(
-        &self,
+        client: &Client,
         request: &mut OriginRequest,
         policy: &AddressPolicy,
         auth: Option<&Auth>,
     ) -> Result<(OpenResponse, Option<Credentials>), FetchFailed> {
         let Some(auth) = auth else {
-            return Ok((self.client.send(request, policy).await?, None));
+            return Ok((client.send(request, policy).await?, None));
         };
         let proof = auth.authorize(request).await?;
-        let answered = self.client.send(request, policy).await?;
+        let answered = client.send(request, policy).await?;
         let response = &answered.0;
         if !matches!(
             response.status(),
@@ -412,8 +419,8 @@ impl Http {
         let Some(another) = another else {
             return Ok((answered, Some(proof)));
         };
-        self.client.drain(answered).await;
-        let answered = self.client.send(request, policy).await?;
+        client.drain(answered).await;
+        let answered = client.send(request, policy).await?;
         if let (Credentials::Token(token), StatusCode::FORBIDDEN) = (&another, answered.0.status())
         {
             token.mark_forbidden_when_new();
@@ -564,7 +571,9 @@ impl Source for Http {
 
     fn fetch_with_directives<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
-            let fetched = self.with_failover(|url| self.fetch_url(url, &params)).await;
+            let fetched = self
+                .with_failover(self.auth.as_ref(), |url| self.fetch_url(url, &params))
+                .await;
             if let Err(failed) = &fetched {
                 let span = request_span();
                 span.record("error.type", field::display(failed));

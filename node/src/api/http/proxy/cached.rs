@@ -1,287 +1,261 @@
-//! Answers a shareable GET or HEAD through the read path.
+//! Answers a read through the cache, by the [`step`] for what it finds there.
+//!
+//! If the cache cannot answer, the read goes to the origin. If the origin then fails, a stored entry
+//! that the read has passed over is served after all.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use holdfast_proto::{Key, reason, v1};
-use holdfast_raft::InMemory;
-use http::{
-    HeaderValue, StatusCode,
-    header::{AGE, CACHE_CONTROL, IF_MATCH, IF_UNMODIFIED_SINCE},
-};
+use holdfast_proto::{reason, v1};
+use http::{HeaderValue, StatusCode, header::AGE};
 use serde_json::Map;
 
-use super::{CACHE_STATUS, ProxiedRequest, ProxiedResponse, Proxy, origin_status, selection};
+use super::{
+    CACHE_STATUS, ProxiedRequest, ProxiedResponse, Proxy,
+    lookup::{Entry, EntryLookup},
+    selection,
+    step::{Fault, Found, Step, origin_status, step},
+};
 use crate::{
-    api::{
-        dispatch::{Read, Reader},
-        http::{headers::CacheControl, problem, rest::write_cache_status},
-    },
-    cache::read::provenance::{FetchStatus, Provenance},
+    api::http::{headers::CacheControl, problem, rest::write_cache_status},
+    cache::read::provenance::{FetchStatus, ForwardReason, Provenance},
     error::Error,
-    refresh::ProxyCall,
-    request::Operation,
-    telemetry::{metrics::proxy::ProxyOutcome, trace::Trace},
-    upstream::http::reverse::{
-        ProxyRequest, RESPONSE_TYPE, StoredResponse, UNSHARED_STREAM, UNSHARED_TYPE, fields,
+    request::{Operation, Permit},
+    telemetry::{
+        metrics::proxy::{ProxyOutcome, Unprotected},
+        trace::Trace,
     },
+    upstream::http::reverse::{Fallback, StoredResponse, UNSHARED_LARGE, UNSHARED_SLOW, withdraws},
 };
 
-/// The URL's key, its variant, a newer response, and the stored one if that fetch fails.
-const READS_MAX: usize = 4;
-/// A read's time beyond the policy's `hard_timeout`.
-const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
-
-/// The reads of one request.
-struct CachedRead<'a> {
-    proxy: &'a Proxy,
+/// One read of a request whose treatment is the cache.
+pub(super) struct CachedRead<'a> {
+    proxy: &'a Arc<Proxy>,
     request: &'a ProxiedRequest,
     trace: &'a Trace,
-    /// A plain hit does not need it.
-    call: OnceLock<Arc<ProxyCall>>,
+    control: CacheControl,
+    lookup: EntryLookup<'a>,
 }
 
-/// The result of one Get.
-struct KeyAnswer {
-    answer: v1::Answer,
-    provenance: Provenance,
-    operation: Option<Arc<Operation>>,
-}
-
-impl Proxy {
-    /// Returns `None` if the request has to be passed through.
-    pub(super) async fn read(
-        &self,
-        request: &ProxiedRequest,
-        trace: &Trace,
-    ) -> Result<Option<ProxiedResponse>, Error> {
-        let headers = &request.head.headers;
-        let control = CacheControl::of(headers);
-        // Only an origin can evaluate these preconditions (RFC 9111 §4.3.2).
-        let needs_origin = headers.contains_key(IF_MATCH)
-            || headers.contains_key(IF_UNMODIFIED_SINCE)
-            || fields::members(headers, CACHE_CONTROL)
-                .any(|it| it.eq_ignore_ascii_case(b"no-store"));
-        let mut found = None;
-        if !needs_origin {
-            let read = CachedRead {
-                proxy: self,
-                request,
-                trace,
-                call: OnceLock::new(),
-            };
-            found = read.run(&control).await?;
+impl<'a> CachedRead<'a> {
+    pub(super) fn new(
+        proxy: &'a Arc<Proxy>,
+        request: &'a ProxiedRequest,
+        trace: &'a Trace,
+    ) -> Self {
+        Self {
+            proxy,
+            request,
+            trace,
+            control: CacheControl::of(&request.head.headers),
+            lookup: EntryLookup::new(proxy, request, trace),
         }
-        Ok(found.or_else(|| control.only_if_cached.then(not_cached)))
     }
-}
 
-impl CachedRead<'_> {
-    async fn run(&self, control: &CacheControl) -> Result<Option<ProxiedResponse>, Error> {
-        let url = &self.request.access.key;
-        let state = self.proxy.node.refresher.proxies();
-        let mut first = self.peek(url);
-        let variant = first
+    /// `upload` holds the capacity of the request's body.
+    pub(super) async fn run(mut self, upload: Option<Operation>) -> Result<ProxiedResponse, Error> {
+        // A body that waits for a fetch must not take the slot of a request that the cache answers.
+        let parked = upload
             .as_ref()
-            .and_then(|(_, first)| self.other_variant(first));
-        if variant.is_some() {
-            // It leads to the variants, so it must not be evicted before them.
-            self.proxy.node.refresher.note_read(url, false);
-            first = None;
+            .and_then(|it| it.call().permit())
+            .map(Permit::park);
+        let get = requested_get(&self.control);
+        let (mut found, mut entry) = self.find(&get, false).await;
+        let passed_over = found;
+        if step(found, !get.no_cache && !get.only_if_cached) == Step::Fetch {
+            let fetch = v1::GetRequest {
+                no_cache: true,
+                ..Default::default()
+            };
+            (found, entry) = Box::pin(self.find(&fetch, found != Found::Unusable)).await;
         }
-        let mut key = variant.unwrap_or_else(|| url.clone());
-        let mut get = v1::GetRequest {
-            only_if_cached: control.only_if_cached,
+        drop(parked);
+        let entry = match (step(found, false), entry) {
+            (Step::Serve, Ok(entry)) => return self.serve(entry),
+            (_, entry) => entry,
+        };
+        let has_fallback = match (passed_over, found) {
+            (_, Found::Copy { .. } | Found::Unconfirmed)
+            | (Found::Copy { .. }, Found::Failure(_)) => true,
+            (Found::Copy { .. }, Found::Unshared) => true,
+            (_, Found::Unshared) => self.request.settings.is_graphql(&self.request.access.key),
+            (Found::Failure(_), _) => {
+                (get.no_cache || get.max_age.is_some()) && self.may_fall_back()
+            }
+            _ => false,
+        };
+        Box::pin(self.without_cache(found, entry, has_fallback, upload)).await
+    }
+
+    async fn find(
+        &mut self,
+        get: &v1::GetRequest,
+        has_copy: bool,
+    ) -> (Found, Result<Entry, Error>) {
+        let entry = self.lookup.find(get, has_copy).await;
+        let found = match &entry {
+            Ok(entry) => {
+                let has_fallback = self.request.settings.fallback != Fallback::None;
+                entry.found(
+                    self.control.max_stale.filter(|_| !get.no_cache),
+                    has_fallback && !get.only_if_cached,
+                )
+            }
+            Err(error) => Found::Failure(Fault::of(error)),
+        };
+        (found, entry)
+    }
+
+    /// Answers a read that has found no response to serve.
+    async fn without_cache(
+        mut self,
+        found: Found,
+        entry: Result<Entry, Error>,
+        has_fallback: bool,
+        upload: Option<Operation>,
+    ) -> Result<ProxiedResponse, Error> {
+        if self.control.only_if_cached {
+            return entry.map(|_| not_cached());
+        }
+        let streamed = match entry.as_ref().ok().and_then(Entry::marker) {
+            Some(UNSHARED_LARGE) => Some(Unprotected::TooLarge),
+            Some(UNSHARED_SLOW) => Some(Unprotected::Streamed),
+            _ => None,
+        };
+        // An entry holds buffer space, which must not wait for the origin.
+        let error = entry.err();
+        if let (Found::Failure(fault), true) = (found, has_fallback)
+            && fault != Fault::Cluster
+            && let Some(stored) = self
+                .fall_back(fault, error.as_ref().and_then(origin_status))
+                .await
+        {
+            return Ok(stored);
+        }
+        let proxied = match (self.relayed(error.as_ref()), step(found, false), error) {
+            (Some(relayed), ..) => relayed,
+            (None, Step::RelayOrFail, Some(error)) => return Err(error),
+            (None, ..) if has_fallback && streamed.is_none() => {
+                return self.pass_or_fall_back(upload).await;
+            }
+            (None, ..) => {
+                self.trace
+                    .clone()
+                    .within(self.proxy.pass(self.request, upload, None))
+                    .await?
+            }
+        };
+        let (status, headers) = (proxied.response.status(), proxied.response.headers());
+        let cause = match found {
+            Found::Nothing | Found::Failure(Fault::Cluster) => Some(Unprotected::Other),
+            _ => streamed.or_else(|| self.request.exposure_of_unshared(status, headers)),
+        };
+        self.proxy.count_protection(status, cause);
+        Ok(proxied)
+    }
+
+    /// Passes the request through, but waits no longer than a fetch before it serves the stored entry.
+    async fn pass_or_fall_back(
+        &mut self,
+        upload: Option<Operation>,
+    ) -> Result<ProxiedResponse, Error> {
+        let (proxy, request) = (self.proxy, self.request);
+        let pass = proxy.pass(request, upload, Some(request.hard_timeout()));
+        let passed = self.trace.clone().within(pass).await;
+        let status = passed.as_ref().ok().map(|it| it.response.status());
+        let withdraw_on = &request.settings.withdraw_on;
+        if status.is_some_and(|status| withdraws(status, withdraw_on, request.caller.is_some())) {
+            proxy.withdraw(self.lookup.key()).await;
+        } else if let Some(fault) = status.map_or(Some(Fault::Outage), Fault::of_status) {
+            return self.fall_back(fault, status).await.map_or(passed, Ok);
+        } else if let Some(status) = status {
+            proxy.count_protection(status, None);
+        }
+        passed
+    }
+
+    /// Serves the stored entry in place of a response with `status`, if the fault allows that.
+    async fn fall_back(
+        &mut self,
+        fault: Fault,
+        status: Option<StatusCode>,
+    ) -> Option<ProxiedResponse> {
+        let stored = v1::GetRequest {
+            only_if_cached: true,
             ..Default::default()
         };
-        get.no_cache = !get.only_if_cached && (control.no_cache || control.max_age == Some(0));
-        let max_age = control.max_age.filter(|seconds| *seconds > 0);
-        get.max_age =
-            max_age.and_then(|seconds| Duration::from_secs(seconds.min(1 << 31)).try_into().ok());
-        let mut failed = None;
-        for _ in 0..READS_MAX {
-            if state.must_pass_through(&key, url) {
-                break;
-            }
-            let found = match self.get(&key, &get).await {
-                Ok(found) => found,
-                Err(error) if failed.is_none() && self.may_fall_back(&get, control) => {
-                    failed = Some(error);
-                    get = v1::GetRequest {
-                        only_if_cached: true,
-                        ..Default::default()
-                    };
-                    continue;
-                }
-                Err(error) => return self.relay(&key, failed.unwrap_or(error)),
-            };
-            let Some(value) = &found.answer.value else {
-                break;
-            };
-            if found.answer.content_type == UNSHARED_TYPE {
-                if value == UNSHARED_STREAM && !found.answer.stored {
-                    state.set_too_large(&key);
-                }
-                return Ok(self.unstored(self.call().take_private_response()));
-            }
-            let response = match first.take() {
-                Some((version, response)) if version == found.answer.version => Some(response),
-                _ => {
-                    let response = StoredResponse::decode(value)
-                        .filter(|_| found.answer.content_type == RESPONSE_TYPE);
-                    if let Some(variant) = response.as_ref().and_then(|it| self.other_variant(it)) {
-                        key = variant;
-                        continue;
-                    }
-                    response
-                }
-            };
-            let stale_ms = found
-                .answer
-                .ttl_ms
-                .map_or(0, |ttl| ttl.min(0).unsigned_abs());
-            let is_too_stale = control
-                .max_stale
-                .is_some_and(|most| stale_ms > most.saturating_mul(1000));
-            match response {
-                Some(response) if !is_too_stale || get.no_cache => {
-                    return Ok(Some(self.stored(response, found)));
-                }
-                _ if get.no_cache || get.only_if_cached => break,
-                // Also replaces a value that a client has Set, and that is no response.
-                _ => get.no_cache = true,
-            }
+        let (found, entry) = self.find(&stored, false).await;
+        let mut entry = entry.ok().filter(|_| fault.allows(found))?;
+        if found != Found::Response {
+            // A copy's own lifetime only paces its rewrites.
+            entry.answer.set_state(v1::State::StaleOnError);
+            entry.answer.ttl_ms = None;
+            let status = status.map(|status| status.as_u16().into());
+            entry.provenance =
+                Provenance::Upstream(ForwardReason::Stale, FetchStatus::Failed { status });
         }
-        failed.map_or(Ok(None), |error| self.relay(&key, error))
+        entry.answer.refresh_due = false;
+        self.serve(entry).ok()
     }
 
-    fn call(&self) -> &Arc<ProxyCall> {
-        let request = self.request;
-        self.call.get_or_init(|| {
-            ProxyCall::new(ProxyRequest::new(&request.target, &request.head.headers))
-        })
+    /// Returns whether the stored response is served if a newer one, which the caller asked for, cannot be
+    /// fetched. Against `no-cache`, that takes `fallback` or an explicit `stale_if_error`.
+    fn may_fall_back(&self) -> bool {
+        let ProxiedRequest {
+            rules,
+            access,
+            settings,
+            ..
+        } = self.request;
+        !self.control.no_cache
+            || settings.fallback != Fallback::None
+            || rules.policy_set().explicit(&access.key).stale_if_error
     }
 
-    /// Returns a response that is in this node's memory, with its version. Unlike a Get, this never waits for a
-    /// variant that the caller does not need.
-    fn peek(&self, key: &Key) -> Option<(u64, StoredResponse)> {
-        match self.proxy.node.replicas.route(key)?.local()?.in_memory(key) {
-            InMemory::Found(view) if view.content_type() == RESPONSE_TYPE => {
-                Some((view.version(), StoredResponse::decode(&view.value()?)?))
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns the key of the variant that the request needs, unless that is `response`.
-    fn other_variant(&self, response: &StoredResponse) -> Option<Key> {
-        let request = &response.varies().then(|| self.call())?.request;
-        (!response.matches(request))
-            .then(|| response.variant_key(&self.request.access.key, request))
-    }
-
-    async fn get(&self, key: &Key, options: &v1::GetRequest) -> Result<KeyAnswer, Error> {
-        let (cache, admission) = (&*self.proxy.cache, &self.request.admission);
-        let mut get = v1::GetRequest {
-            key: key.as_bytes().clone(),
-            ..options.clone()
-        };
-        if !get.only_if_cached {
-            get.set_fetch_on_miss(v1::FetchOnMiss::Sync);
-        }
-        let read = Reader::new(cache, admission).get_accepted(get, self.trace)?;
-        let pending = match read {
-            Read::Ready(answer) => {
-                return Ok(KeyAnswer {
-                    answer,
-                    provenance: Provenance::Cache,
-                    operation: None,
-                });
-            }
-            Read::Pending(pending) => pending,
-        };
-        let policy = self.request.rules.policy(key);
-        let timeout =
-            policy.map(|policy| admission.elapsed() + policy.hard_timeout + TIMEOUT_MARGIN);
-        let call = pending.read().map(|_| self.call().clone());
-        let wait = async {
-            pending
-                .wait(cache, admission.clone(), timeout)
-                .await?
-                .buffer(cache)
-                .await
-        };
-        let wait = Box::pin(self.trace.clone().within(ProxyCall::scope(call, wait)));
-        let (response, provenance, operation) = wait.await?;
-        Ok(KeyAnswer {
-            answer: response.answer.unwrap_or_default(),
+    fn serve(&self, entry: Entry) -> Result<ProxiedResponse, Error> {
+        let Entry {
+            answer,
             provenance,
-            operation: Some(operation),
-        })
-    }
-
-    /// Returns whether the stored response is served if a newer one, which the caller asked for,
-    /// cannot be fetched. Against `no-cache`, that takes an explicit `stale_if_error`.
-    fn may_fall_back(&self, get: &v1::GetRequest, control: &CacheControl) -> bool {
-        let explicit = self
-            .request
-            .rules
-            .policy_set()
-            .explicit(&self.request.access.key);
-        (get.no_cache || get.max_age.is_some()) && (!control.no_cache || explicit.stale_if_error)
-    }
-
-    /// Returns the origin's own response to a failed fetch.
-    fn relay(&self, key: &Key, error: Error) -> Result<Option<ProxiedResponse>, Error> {
-        let Some(class) = error.metadata(reason::CLASS) else {
-            return Err(error);
-        };
-        let shared = || {
-            let state = self.proxy.node.refresher.proxies();
-            state.error_response(key).filter(|_| class != "TIMEOUT")
-        };
-        let response = self.unstored(self.call().take_private_response().or_else(shared));
-        // The origin has responded, but to another caller, or the leader did not have the request.
-        let needs_own_call = matches!(
-            class,
-            "STATUS" | "NO_STORE" | "REFUSED" | "CONTENT_TYPE" | "EMPTY"
-        );
-        // Such calls would defeat the key's backoff.
-        let is_outage =
-            origin_status(&error).is_some_and(|status| status.is_server_error() || status == 429);
-        if response.is_some() || (needs_own_call && !is_outage) {
-            Ok(response)
-        } else {
-            Err(error)
+            response,
+            operation,
+        } = entry;
+        let mut response = response
+            .ok_or_else(|| Error::internal("an entry has no response", &self.proxy.name))?;
+        if self.request.caller.is_some() && !self.control.only_if_cached {
+            let (key, request) = (self.lookup.key(), &self.lookup.call().request);
+            self.proxy
+                .refresh_ahead(key, &answer, request, self.request.hard_timeout());
         }
-    }
-
-    fn stored(&self, mut response: StoredResponse, found: KeyAnswer) -> ProxiedResponse {
+        let cause = self.request.exposure_of_stored(&answer, response.status);
+        self.proxy.count_protection(response.status, cause);
         let mut status = String::with_capacity(64);
-        write_cache_status(&mut status, &found.answer, found.provenance);
+        write_cache_status(&mut status, &answer, provenance);
         if let Ok(status) = HeaderValue::try_from(status) {
             response.headers.append(CACHE_STATUS, status);
         }
-        response
-            .headers
-            .insert(AGE, (found.answer.age_ms / 1000).into());
-        ProxiedResponse {
+        response.headers.insert(AGE, (answer.age_ms / 1000).into());
+        Ok(ProxiedResponse {
             response: selection::respond(&self.request.head, response),
-            outcome: match (found.provenance, found.answer.state()) {
+            outcome: match (provenance, answer.state()) {
                 (Provenance::Upstream(_, FetchStatus::Succeeded), _) => ProxyOutcome::Fetched,
                 (_, v1::State::Fresh) => ProxyOutcome::Hit,
                 _ => ProxyOutcome::Stale,
             },
-            operation: found.operation,
-        }
+            operation,
+        })
     }
 
-    fn unstored(&self, encoded: Option<Bytes>) -> Option<ProxiedResponse> {
-        let response = StoredResponse::decode(&encoded?);
-        let mut response = response.filter(|response| self.other_variant(response).is_none())?;
+    /// Returns the origin's response to this caller's fetch, or its last error response for all callers.
+    fn relayed(&self, error: Option<&Error>) -> Option<ProxiedResponse> {
+        let shared = || {
+            error?
+                .metadata(reason::CLASS)
+                .filter(|class| *class != "TIMEOUT")?;
+            let state = self.proxy.node.refresher.proxies();
+            state.error_response(self.lookup.key())
+        };
+        let encoded = self.lookup.call().take_private_response().or_else(shared)?;
+        let response = StoredResponse::decode(&encoded);
+        let mut response = response.filter(|it| self.lookup.other_variant(it).is_none())?;
         response
             .headers
             .append(CACHE_STATUS, HeaderValue::from_static("Holdfast; fwd=miss"));
@@ -296,8 +270,20 @@ impl CachedRead<'_> {
     }
 }
 
+/// Translates a request's directives into the options of a Get.
+fn requested_get(control: &CacheControl) -> v1::GetRequest {
+    let max_age = control.max_age.filter(|seconds| *seconds > 0);
+    v1::GetRequest {
+        only_if_cached: control.only_if_cached,
+        no_cache: !control.only_if_cached && (control.no_cache || control.max_age == Some(0)),
+        max_age: max_age
+            .and_then(|seconds| Duration::from_secs(seconds.min(1 << 31)).try_into().ok()),
+        ..Default::default()
+    }
+}
+
 /// RFC 9111 §5.2.1.7.
-fn not_cached() -> ProxiedResponse {
+pub(super) fn not_cached() -> ProxiedResponse {
     let detail = "The request has `only-if-cached`, and no stored response satisfies it.";
     ProxiedResponse {
         response: problem::problem(

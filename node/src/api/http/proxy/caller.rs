@@ -1,61 +1,113 @@
 //! Sorts a request's credentials into Holdfast's, the upstream's and the caller's own.
 
-use std::sync::Arc;
-
-use http::{HeaderValue, header::PROXY_AUTHORIZATION, request::Parts};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use http::{HeaderMap, header::PROXY_AUTHORIZATION};
 
 use crate::{
-    net::Caller,
     policy::proxy::ProxySettings,
-    request::{Admission, Operations},
-    upstream::http::{Http, reverse::Identity},
+    request::Operations,
+    upstream::http::{
+        Http,
+        reverse::{CallerCredentials, split_query},
+    },
 };
 
-/// Identifies the client, and removes the credentials that must not be forwarded or stored.
-/// `has_own` says whether the query holds a credential of the caller's.
-pub(super) fn identify(
-    head: &mut Parts,
-    mut has_own: bool,
-    settings: &ProxySettings,
-    http: &Http,
-    operations: &Arc<Operations>,
-) -> (Admission, Identity) {
-    let token = head.headers.remove(PROXY_AUTHORIZATION);
-    let mut token = token.map(|value| value.as_bytes().to_vec());
-    let (mut removed, mut of_upstream) = (Vec::new(), Vec::new());
-    for (name, value) in &head.headers {
-        if !http.credentials.is_credential(name) && !settings.credential_headers.contains(name) {
-            continue;
-        }
-        if let Some(found) = holdfast_token(value, operations) {
-            token.get_or_insert(found);
-            removed.push(name.clone());
-        } else if http.credentials.includes(name, value) {
-            of_upstream.push(name.clone());
-        } else {
-            has_own = true;
-        }
-    }
-    let identity = if has_own {
-        Identity::Caller
-    } else {
-        removed.append(&mut of_upstream);
-        Identity::Upstream
-    };
-    for name in removed {
-        head.headers.remove(name);
-    }
-    let caller = head.extensions.get::<Caller>().cloned();
-    (operations.admission(caller, token.as_deref()), identity)
+/// The credentials of one request.
+pub(super) struct RequestCredentials<'a> {
+    pub(super) settings: &'a ProxySettings,
+    pub(super) http: &'a Http,
+    pub(super) headers: &'a mut HeaderMap,
+    pub(super) target: &'a mut String,
 }
 
-/// Returns a client's token as an `Authorization` value. An SDK sends it in its API's form, such as
-/// `token SECRET` or the bare secret.
-fn holdfast_token(value: &HeaderValue, operations: &Operations) -> Option<Vec<u8>> {
-    let value = value.as_bytes();
+impl RequestCredentials<'_> {
+    /// Removes Holdfast's token, and returns it as an `Authorization` value. Also returns whether other
+    /// credentials remain.
+    pub(super) fn take_token(self, operations: &Operations) -> (Option<Vec<u8>>, bool) {
+        let Self {
+            settings,
+            http,
+            headers,
+            target,
+        } = self;
+        let token = headers.remove(PROXY_AUTHORIZATION);
+        let mut token = token.map(|value| value.as_bytes().to_vec());
+        let mut has_others = false;
+        let mut is_token = |value: &[u8]| {
+            let found = holdfast_token(value, operations);
+            has_others |= found.is_none();
+            found.map(|found| _ = token.get_or_insert(found)).is_some()
+        };
+        let mut removed = Vec::new();
+        for (name, value) in &*headers {
+            if settings.is_credential_header(http, name) && is_token(value.as_bytes()) {
+                removed.push(name.clone());
+            }
+        }
+        for name in removed {
+            headers.remove(name);
+        }
+        let split = split_query(target, |name, value| {
+            settings.is_credential_parameter(http, name) && is_token(value.as_bytes())
+        });
+        if let Some((rest, _)) = split {
+            *target = rest;
+        }
+        (token, has_others)
+    }
+
+    /// Returns the caller's own credentials. If it has only the upstream's, removes those instead.
+    pub(super) fn take_own(self) -> Option<CallerCredentials> {
+        let Self {
+            settings,
+            http,
+            headers,
+            target,
+        } = self;
+        let (mut found, mut has_own) = (HeaderMap::new(), false);
+        for (name, value) in &*headers {
+            if settings.is_credential_header(http, name) {
+                has_own |= !http.credentials.includes(name, value);
+                found.append(name, value.clone());
+            }
+        }
+        let split = split_query(target, |name, value| {
+            let is_credential = settings.is_credential_parameter(http, name);
+            has_own |= is_credential && !http.credentials.has_parameter(name, value);
+            is_credential
+        });
+        if has_own {
+            let query = split.map(|(_, query)| query).unwrap_or_default();
+            return Some(CallerCredentials::new(found, query));
+        }
+        for name in found.keys() {
+            headers.remove(name);
+        }
+        if let Some((rest, _)) = split {
+            *target = rest;
+        }
+        None
+    }
+}
+
+/// Returns a client's token as an `Authorization` value. An SDK sends it in its API's form: bare, after
+/// a word such as `token`, or as the password or the only user name of `Basic`.
+fn holdfast_token(value: &[u8], operations: &Operations) -> Option<Vec<u8>> {
     if operations.knows_token(value) {
         return Some(value.to_vec());
     }
-    let bearer = [b"Bearer ", value.rsplit(|byte| *byte == b' ').next()?].concat();
-    operations.knows_token(&bearer).then_some(bearer)
+    let known =
+        |secret: &[u8]| Some([b"Bearer ", secret].concat()).filter(|it| operations.knows_token(it));
+    let last = value.rsplit(|byte| *byte == b' ').next()?;
+    known(last).or_else(|| {
+        value
+            .get(..6)
+            .filter(|scheme| scheme.eq_ignore_ascii_case(b"basic "))?;
+        let pair = STANDARD.decode(last).ok()?;
+        known(
+            pair.splitn(2, |byte| *byte == b':')
+                .filter(|part| !part.is_empty())
+                .last()?,
+        )
+    })
 }

@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::stream;
 use holdfast_proto::{reason, v1::FailureClass};
-use http::{HeaderValue, Response, request::Parts};
-use http_body::{Body as _, Frame};
+use http::{HeaderValue, Method, Response, request::Parts};
+use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::body::Incoming;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -24,17 +24,19 @@ use crate::{
     },
 };
 
-/// The buffers of one streamed response, on both connections.
-pub(super) const STREAM_BYTES: usize = 1 << 20;
-/// A response takes a stream permit once it exceeds this size. The number of requests in flight
-/// bounds the others.
+/// The most that one chunk of a streamed response is charged, which is above what hyper reads at once.
+pub(super) const CHUNK_BYTES_MAX: usize = 1 << 20;
+/// The start of a response is not charged. The number of requests in flight bounds those bytes.
 const SMALL_BODY_BYTES: usize = 16 << 10;
+/// A chunk counts this many times, for the buffer that it was read into and the one that is filling.
+const CHUNK_WEIGHT: usize = 2;
 /// Covers the upload and the wait for the response's head.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// These make an origin read or write a second URL, which neither the base path nor a grant limits.
-const SECOND_TARGETS: [&str; 4] = [
+const SECOND_TARGETS: [&str; 5] = [
     "destination",
     "x-amz-copy-source",
+    "x-amz-rename-source",
     "x-goog-copy-source",
     "x-ms-copy-source",
 ];
@@ -52,20 +54,49 @@ pub(super) fn check_write(head: &Parts) -> Result<(), Error> {
     }
 }
 
+/// Reads the request's body. The operation holds its capacity, and has recorded nothing unless it fails.
+pub(super) async fn receive(
+    request: &mut ProxiedRequest,
+    body: Incoming,
+) -> Result<Operation, Error> {
+    let method = method_of(request.access.is_write);
+    let operation = Arc::new(Operation::start(
+        request.admission.clone(),
+        method,
+        Some(TIMEOUT),
+    )?);
+    let mut upload = AdmittedRequest {
+        operation: operation.clone(),
+        head: request.head.clone(),
+        body: Box::pin(RequestBody::new(body, Some(operation.clone()))),
+    };
+    let received = operation.in_time_with_request(upload.body("body")).await;
+    request.body = received
+        .flatten()
+        .inspect_err(|error| request.record_failure(error))?;
+    drop(upload);
+    Arc::into_inner(operation).ok_or_else(|| Error::internal("an upload is still in use", "proxy"))
+}
+
 impl Proxy {
+    /// Waits for the response's head for `timeout`, or else for a minute.
     pub(super) async fn pass(
         self: &Arc<Self>,
         request: &ProxiedRequest,
-        body: Incoming,
+        upload: Option<Operation>,
+        timeout: Option<Duration>,
     ) -> Result<ProxiedResponse, Error> {
         let method = method_of(request.access.is_write);
-        let mut operation = Operation::start(request.admission.clone(), method, Some(TIMEOUT))?;
+        let mut operation = match upload {
+            Some(operation) => operation,
+            None => Operation::start(request.admission.clone(), method, Some(TIMEOUT))?,
+        };
         operation.add(RequestInfo::of(method, &request.access), 0)?;
         let operation = Arc::new(operation);
-        let called = Box::pin(self.call(request, body, &operation)).await;
+        let called = Box::pin(self.call(request, &operation, timeout.unwrap_or(TIMEOUT))).await;
         operation.ended(called.as_ref().map_or_else(Error::code, |_| Code::Ok), "");
         let mut origin = called?;
-        if request.identity == Identity::Upstream {
+        if request.caller.is_none() || request.settings.is_per_caller {
             for name in &request.settings.drop_headers {
                 origin.headers.remove(name);
             }
@@ -95,38 +126,33 @@ impl Proxy {
     async fn call(
         self: &Arc<Self>,
         request: &ProxiedRequest,
-        body: Incoming,
         operation: &Arc<Operation>,
+        timeout: Duration,
     ) -> Result<DirectResponse, Error> {
         let mut call = DirectCall {
             method: request.head.method.clone(),
             target: request.target.clone(),
             headers: request.head.headers.clone(),
-            body: Bytes::new(),
-            identity: request.identity,
+            body: request.body.clone(),
+            identity: match request.caller {
+                Some(_) => Identity::Caller,
+                None => Identity::Upstream,
+            },
+            // OPTIONS needs a write grant, but outdates nothing.
+            is_write: request.access.is_write && request.head.method != Method::OPTIONS,
         };
         call.headers.extend(trace::headers());
-        if !body.is_end_stream() {
-            let mut upload = AdmittedRequest {
-                operation: operation.clone(),
-                head: request.head.clone(),
-                body: Box::pin(RequestBody::new(body, Some(operation.clone()))),
-            };
-            call.body = operation
-                .in_time_with_request(upload.body("body"))
-                .await??;
-        }
         // A slow origin must not take the slots of the requests that the cache answers.
         let parked = operation.call().permit().map(Permit::park).transpose();
         let _parked =
             parked.map_err(|_| overloaded("too many requests are waiting").not_applied())?;
-        let deadline = &operation.call().deadline;
-        if call.method.is_safe() {
+        let deadline = &operation.call().deadline.at_most(timeout);
+        if !call.is_write {
             let calls = self.node.refresher.direct_calls();
             let upstream = &request.settings.upstream;
             calls.call(upstream, &request.http, &call, deadline).await
         } else {
-            self.write(request, call, operation.clone(), false).await
+            self.write(request, call, operation.clone()).await
         }
     }
 }
@@ -137,7 +163,18 @@ struct BodyRelay {
     operation: Arc<Operation>,
     sent_bytes: usize,
     streams: Arc<Semaphore>,
-    permit: Option<OwnedSemaphorePermit>,
+}
+
+/// A chunk that is charged until the caller's connection has sent it, so that an idle stream costs nothing.
+struct ChargedChunk {
+    chunk: Bytes,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for ChargedChunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.chunk
+    }
 }
 
 impl BodyRelay {
@@ -146,14 +183,17 @@ impl BodyRelay {
         if let Some(permit) = self.operation.call().permit() {
             permit.note_progress();
         }
-        if self.permit.is_none() && self.sent_bytes > SMALL_BODY_BYTES {
-            let permit = tokio::time::timeout(TIMEOUT, self.streams.clone().acquire_owned()).await;
-            self.permit = permit.map_err(|_| FailureClass::Overloaded)?.ok();
-        }
-        let Some(chunk) = self.origin.chunk().await? else {
+        let Some(mut chunk) = self.origin.chunk().await? else {
             return Ok(None);
         };
         self.sent_bytes = self.sent_bytes.saturating_add(chunk.len());
+        if self.sent_bytes > SMALL_BODY_BYTES {
+            let bytes = (chunk.len() * CHUNK_WEIGHT).min(CHUNK_BYTES_MAX) as u32;
+            let permit = self.streams.clone().acquire_many_owned(bytes);
+            let permit = tokio::time::timeout(TIMEOUT, permit).await;
+            let _permit = permit.map_err(|_| FailureClass::Overloaded)?.ok();
+            chunk = Bytes::from_owner(ChargedChunk { chunk, _permit });
+        }
         Ok(Some((Frame::data(chunk), self)))
     }
 }
@@ -164,7 +204,6 @@ fn streamed(origin: DirectResponse, streams: Arc<Semaphore>, operation: Arc<Oper
         operation,
         sent_bytes: 0,
         streams,
-        permit: None,
     };
     Body::new(StreamBody::new(stream::try_unfold(relay, BodyRelay::next)))
 }

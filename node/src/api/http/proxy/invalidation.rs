@@ -10,13 +10,11 @@ use tokio::sync::oneshot;
 
 use super::{ProxiedRequest, Proxy};
 use crate::{
-    cache::{Purge, PurgeEffect, PurgeTarget},
+    cache::{Cache, Purge, PurgeEffect, PurgeTarget},
     error::Error,
+    refresh::Refresher,
     request::Operation,
-    upstream::http::{
-        Http,
-        reverse::{DirectCall, DirectResponse, key, links},
-    },
+    upstream::http::reverse::{DirectCall, DirectResponse, key, links},
 };
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -34,17 +32,17 @@ struct OutdatedKeys<'a> {
 impl Proxy {
     /// Sends a write, and returns its response once each shard has purged the URLs or has failed to.
     ///
-    /// With `keeps_stale`, the responses become stale instead of being deleted, and so do those to the
-    /// same path with any query.
+    /// A GraphQL write may change the response to any query. Those only become stale, so that they remain
+    /// for an outage.
     pub(super) async fn write(
         self: &Arc<Self>,
         request: &ProxiedRequest,
         call: DirectCall,
         operation: Arc<Operation>,
-        keeps_stale: bool,
     ) -> Result<DirectResponse, Error> {
         let (proxy, url) = (self.clone(), request.access.key.clone());
         let (settings, http) = (request.settings.clone(), request.http.clone());
+        let keeps_stale = settings.is_graphql(&url);
         let (respond, response) = oneshot::channel();
         let calls = self.node.refresher.direct_calls();
         calls.run_detached(|stop| async move {
@@ -67,16 +65,12 @@ impl Proxy {
             if keeps_stale {
                 outdated.add_path(split_target(&call.target).0);
             }
-            if is_s3(&http) {
+            if http.is_s3() {
                 outdated.add_s3_write(&call.method, &call.target);
             }
             if let Ok(response) = &result {
                 for target in links::named_targets(&response.headers, &call.target) {
-                    let plain = http
-                        .credentials
-                        .split_query(&target, &settings.credential_parameters)
-                        .map_or(target, |(plain, _)| plain);
-                    outdated.add_url(key::of_target(&proxy.name, &plain));
+                    outdated.add_url(settings.url_key(&http, &target));
                 }
             }
             let purges = outdated.into_purges(effect);
@@ -95,6 +89,16 @@ impl Proxy {
         response.await.map_err(|_| stopping())?
     }
 
+    /// Deletes the entry of a request that passed through, and that the origin has turned down.
+    pub(super) async fn withdraw(&self, key: &Key) {
+        let target = PurgeTarget::Key(key.clone());
+        self.publish(&[Purge {
+            target,
+            effect: PurgeEffect::Delete,
+        }])
+        .await;
+    }
+
     /// Returns false if this node does not belong to a cluster.
     async fn publish(&self, purges: &[Purge]) -> bool {
         Box::pin(self.cache.purges().publish(purges)).await.is_ok()
@@ -110,6 +114,23 @@ impl Proxy {
             }
         }
         false
+    }
+}
+
+/// Returns a function that deletes a URL and its variants in the background.
+pub(super) fn url_remover(cache: &Arc<Cache>, refresher: &Arc<Refresher>) -> impl Fn(Key) + use<> {
+    let (cache, refresher) = (Arc::downgrade(cache), Arc::downgrade(refresher));
+    move |url| {
+        let Some((cache, refresher)) = cache.upgrade().zip(refresher.upgrade()) else {
+            return;
+        };
+        let mut outdated = OutdatedKeys::new("");
+        outdated.add_url(url);
+        let purges = outdated.into_purges(PurgeEffect::Delete);
+        refresher.context().spawn("withdraw URL", async move {
+            // A node that has fetched belongs to a cluster.
+            let _ = cache.purges().publish(&purges).await;
+        });
     }
 }
 
@@ -166,10 +187,6 @@ impl<'a> OutdatedKeys<'a> {
         let targets = self.targets.into_iter();
         targets.map(|target| Purge { target, effect }).collect()
     }
-}
-
-fn is_s3(_: &Http) -> bool {
-    false
 }
 
 /// Returns a target's path and query.

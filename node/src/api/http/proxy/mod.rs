@@ -1,21 +1,27 @@
 //! The caching reverse proxy: a front end on the read path, for clients that only change their base URL.
 //!
 //! ```text
-//! guards ─► caller ─► grant ─┬─ shareable GET or HEAD ─► cached ─► stored response ─► selection
-//!                            │                             │ cannot be shared
-//!                            ├─ any other read ────────► direct
-//!                            └─ write ─────────────────► direct ─► invalidation
+//! guards ─► grant ─► body ─► caller ─► treatment ─┬─ cache ─► cached ─► lookup ─► step ─► selection
+//!                                                 │             │ the cache cannot answer
+//!                                                 ├─ pass ──► direct
+//!                                                 └─ write ─► direct ─► invalidation
 //! ```
-//! A request with credentials of its own neither reads nor fills the cache.
+//! A request with credentials of its own neither reads nor fills the shared cache.
 
+mod ahead;
 mod cached;
 mod caller;
 mod direct;
 mod invalidation;
+mod lookup;
+mod protection;
 mod selection;
+mod step;
+mod treatment;
 
-use std::{convert::Infallible, sync::Arc};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use holdfast_proto::{Key, reason};
 use http::{
     HeaderValue, Method as Verb, Request, Response, StatusCode,
@@ -29,7 +35,14 @@ use serde_json::Map;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 
-use super::{SANDBOX_POLICY, is_cross_origin, problem, rest::CACHE_STATUS};
+use self::{
+    ahead::CallerRefreshes,
+    cached::{CachedRead, not_cached},
+    caller::RequestCredentials,
+    step::origin_status,
+    treatment::{RequestParts, Treatment, treatment},
+};
+use super::{SANDBOX_POLICY, headers::CacheControl, is_cross_origin, problem, rest::CACHE_STATUS};
 use crate::{
     api::{layer::ResponseBody, usage::UsageSources},
     cache::Cache,
@@ -37,18 +50,18 @@ use crate::{
     net::Caller,
     policy::{proxy::ProxySettings, rules::Rules},
     request::{
-        Admission, Operation,
+        Admission, Operation, RequestInfo,
         auth::{ClientRequest, Permission, Subject},
     },
     telemetry::{
         self,
         methods::Method,
-        metrics::proxy::{ProxyCounters, ProxyOutcome},
+        metrics::proxy::{ProxyCounters, ProxyOutcome, Unprotected},
         trace::Trace,
     },
     upstream::http::{
         Http,
-        reverse::{Identity, key, links},
+        reverse::{CallerCredentials, key, links},
     },
 };
 
@@ -57,8 +70,9 @@ pub(crate) struct Proxy {
     name: Arc<str>,
     cache: Arc<Cache>,
     node: UsageSources,
-    /// One permit for each streamed response, shared by the node's proxies.
+    /// One permit for each byte that streamed responses may buffer, shared by the node's proxies.
     streams: Arc<Semaphore>,
+    refreshes: CallerRefreshes,
     /// One permit for each write whose invalidation is being retried.
     retrying: Semaphore,
     counters: ProxyCounters,
@@ -66,12 +80,17 @@ pub(crate) struct Proxy {
 
 /// A request that has been charged and authorized.
 struct ProxiedRequest {
-    /// Without Holdfast's credentials, and without the upstream's unless `identity` is the caller's.
+    /// Without Holdfast's credentials, and without the upstream's unless the caller has its own.
     head: Parts,
     /// The path and query for the origin.
     target: String,
+    /// The target without credentials and ignored parameters, if it has any.
+    plain: Option<String>,
+    body: Bytes,
     access: UrlAccess,
-    identity: Identity,
+    /// Whether credentials other than Holdfast's have yet to be sorted.
+    has_credentials: bool,
+    caller: Option<CallerCredentials>,
     admission: Admission,
     rules: Arc<Rules>,
     settings: Arc<ProxySettings>,
@@ -99,14 +118,17 @@ impl Proxy {
         cache: &Arc<Cache>,
         node: &UsageSources,
     ) -> Vec<Arc<Self>> {
-        let streams = node.replicas.memory_budget().responses / direct::STREAM_BYTES;
-        let streams = Arc::new(Semaphore::new(streams.max(1)));
+        let remover = invalidation::url_remover(cache, &node.refresher);
+        node.refresher.proxies().on_withdrawal(remover);
+        let bytes = node.replicas.memory_budget().responses;
+        let streams = Arc::new(Semaphore::new(bytes.max(direct::CHUNK_BYTES_MAX)));
         let proxy = |name: Arc<str>| Self {
             counters: node.operations.metrics().proxy(&name),
             name,
             cache: cache.clone(),
             node: node.clone(),
             streams: streams.clone(),
+            refreshes: CallerRefreshes::default(),
             retrying: Semaphore::new(invalidation::RETRYING_MAX),
         };
         names.into_iter().map(proxy).map(Arc::new).collect()
@@ -135,22 +157,22 @@ impl Proxy {
         let trace = Trace::of_client(&head.headers, || {
             telemetry::request::span(method_of(is_write(&head)).rpc().unwrap_or_default())
         });
-        let request = trace
+        let mut request = trace
             .enter(|| self.admit(head))
             .map_err(|refusal| *refusal)?;
-        let mut cached = None;
-        if request.identity == Identity::Upstream
-            && !request.access.is_write
-            && body.is_end_stream()
-        {
-            cached = self.read(&request, &trace).await.map_err(failure)?;
+        let mut upload = None;
+        if !body.is_end_stream() {
+            let received = Box::pin(trace.clone().within(direct::receive(&mut request, body)));
+            upload = Some(received.await.map_err(failure)?);
         }
-        let mut proxied = match cached {
-            Some(cached) => cached,
-            None => Box::pin(trace.within(self.pass(&request, body)))
-                .await
-                .map_err(failure)?,
+        let treatment = trace
+            .enter(|| request.decide())
+            .map_err(|refusal| *refusal)?;
+        let proxied = match treatment {
+            Treatment::Cache => CachedRead::new(self, &request, &trace).run(upload).await,
+            _ => Box::pin(trace.within(self.pass_uncached(&request, upload, treatment))).await,
         };
+        let mut proxied = proxied.map_err(failure)?;
         let headers = proxied.response.headers_mut();
         links::localize(headers, || own_origin(&request.head));
         // A script in the origin's page would have this origin, and with it the upstream's credential.
@@ -160,6 +182,27 @@ impl Proxy {
         Ok(proxied)
     }
 
+    async fn pass_uncached(
+        self: &Arc<Self>,
+        request: &ProxiedRequest,
+        upload: Option<Operation>,
+        treatment: Treatment,
+    ) -> Result<ProxiedResponse, Error> {
+        let cause = match treatment {
+            Treatment::Pass(_) if CacheControl::of(&request.head.headers).only_if_cached => {
+                return Ok(not_cached());
+            }
+            Treatment::Pass(cause) => cause,
+            _ => request.is_unlisted_graphql().then_some(Unprotected::Post),
+        };
+        let proxied = self.pass(request, upload, None).await?;
+        if cause.is_some() {
+            self.count_protection(proxied.response.status(), cause);
+        }
+        Ok(proxied)
+    }
+
+    /// Checks all that the head of a request shows.
     fn admit(&self, mut head: Parts) -> Result<ProxiedRequest, Box<Response<Body>>> {
         let rules = self.cache.rules();
         let mut proxies = rules.policy_set().node.proxies.iter();
@@ -172,10 +215,9 @@ impl Proxy {
             ))
             .into());
         };
-        let is_write = is_write(&head);
         // The response to a TRACE would show the upstream's credential.
         let is_never_allowed = |name| head.method.as_str().eq_ignore_ascii_case(name);
-        if is_write
+        if is_write(&head)
             && ["CONNECT", "TRACE", "TRACK"]
                 .into_iter()
                 .any(is_never_allowed)
@@ -189,52 +231,122 @@ impl Proxy {
             )
             .into());
         }
-        if is_write && !settings.allows_writes {
-            return Err(problem::not_allowed(&[Verb::GET, Verb::HEAD]).into());
-        }
         // The authority of an absolute target is ignored, like `Host`.
         let mut target = match head.uri.query() {
             Some(query) => [head.uri.path(), "?", query].concat(),
             None => head.uri.path().to_owned(),
         };
-        let split = http
-            .credentials
-            .split_query(&target, &settings.credential_parameters);
-        let has_own_query = split
-            .as_ref()
-            .is_some_and(|(_, is_upstreams)| !is_upstreams);
-        let operations = &self.node.operations;
-        let (admission, identity) =
-            caller::identify(&mut head, has_own_query, settings, http, operations);
-        let method = method_of(is_write);
-        let checked = key::check_target(&target).map_err(|why| Error::field("path", why));
-        let checked = checked.and_then(|()| {
-            if is_write {
-                direct::check_write(&head)
-            } else {
-                Ok(())
-            }
-        });
-        checked.map_err(|error| problem::of(admission.reject(method, error)))?;
-        let key = key::of_target(
-            &self.name,
-            split.as_ref().map_or(&target, |(plain, _)| plain),
-        );
-        if let (Some((plain, _)), Identity::Upstream) = (split, identity) {
-            target = plain;
+        // In S3, a dot is part of the object's name.
+        if !http.is_s3() {
+            target = key::without_dots(target);
+        }
+        let may_be_read =
+            !is_write(&head) || (head.method == Verb::POST && settings.may_read_by_post(&target));
+        if !may_be_read && !settings.allows_writes {
+            return Err(writes_not_allowed());
+        }
+        let credentials = RequestCredentials {
+            settings,
+            http,
+            headers: &mut head.headers,
+            target: &mut target,
+        };
+        let (token, has_credentials) = credentials.take_token(&self.node.operations);
+        let caller = head.extensions.get::<Caller>().cloned();
+        let admission = self.node.operations.admission(caller, token.as_deref());
+        if let Err(why) = key::check_target(&target) {
+            let error = admission.reject(method_of(!may_be_read), Error::field("path", why));
+            return Err(problem::of(error).into());
+        }
+        let plain = settings.plain_target(http, &target);
+        let key = key::of_target(&self.name, plain.as_deref().unwrap_or(&target));
+        // For a client that may only write, no POST is a read.
+        let is_write = !may_be_read
+            || (is_write(&head) && settings.allows_writes && !admission.may_read(&key));
+        if is_write {
+            let checked = direct::check_write(&head);
+            checked.map_err(|error| problem::of(admission.reject(method_of(true), error)))?;
         }
         let access = UrlAccess { key, is_write };
-        admission.accept(method, &access).map_err(problem::of)?;
+        admission
+            .accept(method_of(is_write), &access)
+            .map_err(problem::of)?;
         Ok(ProxiedRequest {
             head,
             target,
+            plain,
+            body: Bytes::new(),
             access,
-            identity,
+            has_credentials,
+            caller: None,
             admission,
             settings: settings.clone(),
             http: http.clone(),
             rules,
         })
+    }
+}
+
+impl ProxiedRequest {
+    fn plain_target(&self) -> &str {
+        self.plain.as_deref().unwrap_or(&self.target)
+    }
+
+    fn hard_timeout(&self) -> Duration {
+        let policy = self.rules.policy(&self.access.key);
+        policy.map_or(Duration::ZERO, |policy| policy.hard_timeout)
+    }
+
+    /// Records a request that fails before it has an operation that would.
+    fn record_failure(&self, error: &Error) {
+        let method = method_of(self.access.is_write);
+        let info = || RequestInfo::of(method, &self.access);
+        self.admission
+            .recorder()
+            .record(method, error.code(), "", None, info);
+    }
+
+    /// Sorts the credentials of a complete request, and chooses its treatment. A request that was admitted
+    /// as a read, but turns out to be a write, is checked again.
+    fn decide(&mut self) -> Result<Treatment, Box<Response<Body>>> {
+        if let Err(why) = self.http.accept_aws_request(&mut self.head, &mut self.body) {
+            let error = Error::field("body", why);
+            self.record_failure(&error);
+            return Err(problem::of(error).into());
+        }
+        if self.has_credentials {
+            let credentials = RequestCredentials {
+                settings: &self.settings,
+                http: &self.http,
+                headers: &mut self.head.headers,
+                target: &mut self.target,
+            };
+            self.caller = credentials.take_own();
+        }
+        if self.access.is_write {
+            return Ok(Treatment::Write);
+        }
+        let parts = RequestParts {
+            method: &self.head.method,
+            target: self.plain_target(),
+            headers: &self.head.headers,
+            body: &self.body,
+            caller: self.caller.as_ref(),
+        };
+        let treatment = treatment(&self.settings, &parts);
+        if treatment == Treatment::Write {
+            if !self.settings.allows_writes {
+                return Err(writes_not_allowed());
+            }
+            self.access.is_write = true;
+            let authorized = self.admission.authorize(method_of(true), &self.access);
+            authorized.map_err(problem::of)?;
+            let checked = direct::check_write(&self.head);
+            checked
+                .inspect_err(|error| self.record_failure(error))
+                .map_err(problem::of)?;
+        }
+        Ok(treatment)
     }
 }
 
@@ -265,6 +377,10 @@ fn method_of(is_write: bool) -> &'static Method {
     }
 }
 
+fn writes_not_allowed() -> Box<Response<Body>> {
+    problem::not_allowed(&[Verb::GET, Verb::HEAD]).into()
+}
+
 /// Builds the response for an error, with a gateway's status if the origin gave no response.
 fn failure(error: Error) -> Response<Body> {
     let status = match error.metadata(reason::CLASS) {
@@ -273,10 +389,6 @@ fn failure(error: Error) -> Response<Body> {
         Some(_) => origin_status(&error).unwrap_or(StatusCode::BAD_GATEWAY),
     };
     problem::with_status(error, status)
-}
-
-fn origin_status(error: &Error) -> Option<StatusCode> {
-    error.metadata(reason::STATUS)?.parse().ok()
 }
 
 /// Returns the scheme and host at which the caller reached the proxy, or nothing if it named no host.

@@ -11,7 +11,7 @@ use holdfast_proto::{
 };
 use holdfast_raft::View;
 
-use super::call::{CallResult, FetchedBody};
+use super::call::{CallFailure, CallResult, FetchedBody};
 use crate::{
     policy::{
         ExplicitSettings, Policy, directives, millis, proxy::ProxySettings, source::SourceHash,
@@ -80,9 +80,15 @@ impl FetchAttempt<'_> {
         stored.directives().is_some() || !self.has_directives()
     }
 
+    pub(super) fn value_bytes_max(&self) -> u64 {
+        let of_proxy = |proxy: &ProxySettings| proxy.value_bytes_max(self.policy, self.explicit);
+        let bytes = self.proxy.map_or(self.policy.max_value_bytes, of_proxy);
+        bytes.min(VALUE_BYTES_MAX as u64)
+    }
+
     /// Returns why the result may not be stored, if so.
     pub(super) fn refusal(&self, response: &CallResult) -> Option<FailureClass> {
-        let bytes_max = self.policy.max_value_bytes.min(VALUE_BYTES_MAX as u64);
+        let bytes_max = self.value_bytes_max();
         match &response.body {
             _ if response.control.no_store => Some(FailureClass::NoStore),
             FetchedBody::Nothing if self.policy.negative_ttl.is_zero() => {
@@ -183,6 +189,7 @@ impl FetchAttempt<'_> {
         if !has_validators {
             lifetime.keep_ms = 0;
         }
+        self.adjust_lifetime(&mut lifetime, response);
         lifetime
     }
 
@@ -213,7 +220,7 @@ impl FetchAttempt<'_> {
             self.note_first_unstored(class, response.bytes());
             return None;
         }
-        let failed = class.into();
+        let failed = FetchFailed::from(class);
         self.failed(failed, &cause::describe(&failed)).to_log
     }
 
@@ -267,19 +274,21 @@ impl FetchAttempt<'_> {
         }
     }
 
-    pub(super) fn failed(&self, failed: FetchFailed, cause: &str) -> FlightResult {
+    pub(super) fn failed(&self, failure: impl Into<CallFailure>, cause: &str) -> FlightResult {
+        let CallFailure { failed, is_callers } = failure.into();
         let now = self.flight.replica.now();
         let (gate, key) = (&self.queue.gate, &self.flight.key);
         let is_owed = |stored| gate.failures.owes_full_fetch(key, stored);
         let owes_full_fetch =
             self.flight.need() == Need::Newest || self.stored.is_some_and(is_owed);
-        let recorded = gate.failed(key, self.live, self.policy, &failed, now, rand::random());
+        let policy = self.backoff_policy(now);
+        let recorded = gate.failed(key, self.live, &policy, &failed, now, rand::random());
         if owes_full_fetch {
             gate.failures.owe_full_fetch(key);
         }
         let failure = recorded.failure;
         let wait_ms = failure.next_attempt_ms.saturating_sub(now);
-        if let Some(suppressed) = gate.may_warn(now) {
+        if !is_callers && let Some(suppressed) = gate.may_warn(now) {
             tracing::warn!(
                 upstream = &**self.queue.upstream(),
                 key = self.policy.shown(key),

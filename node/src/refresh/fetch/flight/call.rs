@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use holdfast_proto::{
     content_hash,
     limits::FETCH_TIMEOUT_MAX,
@@ -23,10 +23,10 @@ use crate::{
             tags,
         },
     },
-    telemetry::trace,
+    telemetry::{metrics::upstream::CallOutcome, trace},
     upstream::{
         CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Value,
-        http::reverse::{UNSHARED_NO_STORE, UNSHARED_TYPE},
+        http::reverse::{UNSHARED_NO_STORE, UNSHARED_TYPE, is_copy},
     },
 };
 
@@ -46,6 +46,25 @@ pub(super) struct CallResult {
     pub(super) answered_at: Millis,
     /// It may come from a replica that lacks a notified change.
     pub(super) may_lag: bool,
+    /// It is a proxy's copy for outages, which no waiter gets.
+    pub(super) is_copy: bool,
+}
+
+/// A failed upstream call.
+#[derive(Clone, Copy)]
+pub(super) struct CallFailure {
+    pub(super) failed: FetchFailed,
+    /// A proxy's caller has caused it, so it does not count against the upstream.
+    pub(super) is_callers: bool,
+}
+
+impl<T: Into<FetchFailed>> From<T> for CallFailure {
+    fn from(failed: T) -> Self {
+        Self {
+            failed: failed.into(),
+            is_callers: false,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -85,7 +104,7 @@ impl FetchAttempt<'_> {
         &self,
         matched: &Matched<'_>,
         proxies: &ProxyState,
-    ) -> Result<CallResult, FetchFailed> {
+    ) -> Result<CallResult, CallFailure> {
         let (flight, upstream, clock) = (self.flight, self.upstream, &self.node.clock);
         // A key with invalid tags is refused without a call, like one that yields no valid URL.
         let policy_tags = matched.tags(&flight.key).ok_or(FailureClass::Refused)?;
@@ -107,7 +126,7 @@ impl FetchAttempt<'_> {
         };
         let call = match self.proxy {
             Some(proxy) => self.fetch_proxied(proxies, proxy, params).boxed(),
-            None => upstream.fetch_with_directives(params).boxed(),
+            None => upstream.fetch_with_directives(params).err_into().boxed(),
         };
         let result = tokio::time::timeout(FETCH_TIMEOUT_MAX, call.instrument(span)).await;
         let result = result.unwrap_or(Err(FailureClass::Timeout.into()));
@@ -115,13 +134,19 @@ impl FetchAttempt<'_> {
         let http_directives = result.as_ref().ok().and_then(|(_, directives)| *directives);
         let result = result.map(|(fetched, _)| fetched);
         let latency = clock.monotonic().saturating_sub(began);
-        self.queue.metrics.called((&result).into(), latency);
+        let outcome = match &result {
+            Ok(fetched) if fetched.content == Content::Unchanged => CallOutcome::Unchanged,
+            Ok(_) => CallOutcome::Value,
+            Err(failure) if failure.is_callers => CallOutcome::CallersError,
+            Err(failure) => CallOutcome::Failed(&failure.failed),
+        };
+        self.queue.metrics.called(outcome, latency);
         // Log time may run slow. The fetch must not appear to begin earlier than it did, or the
         // read that triggered it would count as a read of the new value.
         let answered_at = flight.replica.now();
         let took = latency.min(Duration::from_millis(answered_at.saturating_sub(began_at)));
         let mut fetched = match result {
-            Err(failed) if !may_lag && self.accepts_not_found(&failed) => {
+            Err(failure) if !may_lag && self.accepts_not_found(&failure.failed) => {
                 return Ok(CallResult {
                     tags: policy_tags,
                     took,
@@ -142,6 +167,8 @@ impl FetchAttempt<'_> {
             http_directives.unwrap_or_else(|| directives::from_cache_directives(&fetched.said));
         let (directives, control, pause) =
             self.resolve_directives(&fetched, received, requested_ms, began_at);
+        let is_copy = self.proxy.is_some()
+            && matches!(&fetched.content, Content::Value(value) if is_copy(&value.content_type));
         let (body, tags) = self.body_and_tags(fetched, policy_tags, known.is_some(), may_lag)?;
         self.queue.record_latency(latency);
         Ok(CallResult {
@@ -154,6 +181,7 @@ impl FetchAttempt<'_> {
             took,
             answered_at,
             may_lag,
+            is_copy,
         })
     }
 

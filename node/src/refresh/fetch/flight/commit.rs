@@ -44,7 +44,7 @@ impl FetchAttempt<'_> {
             result => {
                 let result = result.map_or_else(|error| error.to_string(), describe_rejection);
                 tracing::warn!(%result, "cannot delete a value that its upstream withdrew");
-                return Some(self.failed(class.into(), "the withdrawn value could not be deleted"));
+                return Some(self.failed(class, "the withdrawn value could not be deleted"));
             }
         };
         self.queue.gate.failures.forget(&self.flight.key);

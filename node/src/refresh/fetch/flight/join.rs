@@ -63,7 +63,7 @@ impl Flights {
             };
             let found = found.map(|view| self.node.rules.load().judge(key, view, now));
             let live = found.as_ref().filter(|view| view.is_live(now));
-            let record = self.breakers.upstream_record(replica, &policy.upstream);
+            let record = self.breakers.key_record(replica, key, policy);
             if let Some(outcome) =
                 outcome_without_fetch(&queue, key, policy, live, record.as_ref(), now, need)
                 && let Some(outcome) = request.validate(outcome, requested_at).await
@@ -136,6 +136,7 @@ impl FlightRequest<'_> {
         requested_at: Revision,
     ) -> Option<FetchOutcome> {
         match outcome {
+            _ if outcome.is_marker() => Some(outcome),
             // The key changed between the commit and the request, and may be gone.
             FetchOutcome::Committed { revision }
                 if requested_at > revision

@@ -5,7 +5,7 @@ mod call;
 mod commit;
 mod group;
 mod join;
-mod proxied;
+pub(in crate::refresh) mod proxied;
 mod run;
 
 use std::{sync::Arc, time::Duration};
@@ -27,6 +27,7 @@ use crate::{
         AccessTimes, Breakers, Failover, Failure, FetchQueues, NodeContext, ProxyState,
         failover::NO_TERM, is_due,
     },
+    upstream::http::reverse::key::is_callers,
 };
 
 /// How often calls that wait for their upstream's rate limit are polled.
@@ -106,7 +107,15 @@ impl Flights {
         let now = replica.now();
         let due_since = match replica.in_memory(key) {
             InMemory::Found(view) => {
-                let view = self.node.rules.load().judge(key, view, now);
+                let rules = self.node.rules.load();
+                let view = rules.judge(key, view, now);
+                // A background fetch lacks a caller's credentials, and no read would use its result.
+                let needs_caller = rules.policy_set().proxy_of(key).is_some_and(|proxy| {
+                    is_callers(key) || proxy.is_for_outages(key, &view, policy, now)
+                });
+                if needs_caller && need == Need::IfDue && cause != FetchCause::Always {
+                    return;
+                }
                 let may_be_fetched = view.is_live(now) || cause == FetchCause::Always;
                 let record = self.breakers.upstream_record(replica, &policy.upstream);
                 let (live, record) = (Some(&view), record.as_ref());

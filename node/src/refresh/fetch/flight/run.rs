@@ -11,17 +11,19 @@
 
 use std::sync::Arc;
 
-use holdfast_proto::{Key, Revision, peer::command::Op};
+use holdfast_proto::{Key, Revision, peer::command::Op, timeline::Millis, v1::FailureClass};
 use holdfast_raft::View;
 
 use super::{
     Flights,
     attempt::{FetchAttempt, FlightResult},
+    call::CallResult,
     outcome_without_fetch,
 };
 use crate::{
     policy::{Matched, rules::Rules},
     refresh::{
+        Failure,
         breaker::{gate::BreakerPermit, hold::hold_if_requested},
         commit,
         failover::NO_TERM,
@@ -31,7 +33,10 @@ use crate::{
         },
         scheduler::extend::extend_if_reloaded,
     },
-    upstream::{Upstream, cause},
+    upstream::{
+        Upstream, cause,
+        http::reverse::{is_copy, key},
+    },
 };
 
 /// A flight gives up on a key that changes during each of this many attempts.
@@ -126,7 +131,14 @@ impl RunningFlight<'_> {
             return Some(outcome.into());
         }
         let (policy, need) = (matched.policy, flight.need());
-        let record = flights.breakers.upstream_record(replica, &policy.upstream);
+        let proxy = rules.policy_set().proxy_of(key);
+        if proxy.is_some()
+            && flights.proxies.first_call(key).is_none()
+            && let Some(outcome) = outcome_without_caller(key, live, need, now)
+        {
+            return Some(outcome.into());
+        }
+        let record = flights.breakers.key_record(replica, key, policy);
         let record = record.as_ref();
         if let Some(outcome) = outcome_without_fetch(queue, key, policy, live, record, now, need) {
             return Some(outcome.into());
@@ -152,7 +164,7 @@ impl RunningFlight<'_> {
             policy,
             explicit: rules.policy_set().explicit(key),
             source: rules.source(key),
-            proxy: rules.policy_set().proxy_of(key),
+            proxy,
             started,
             stored: stored.as_ref(),
             live,
@@ -171,7 +183,9 @@ impl RunningFlight<'_> {
         let (flights, queue, flight) = (self.flights, self.queue, self.flight);
         let call = Box::pin(attempt.call(matched, &flights.proxies));
         let (result, causes) = cause::capture(call).await;
-        if let Some(verdict) = permit.finish(result.as_ref().err(), &causes, flight.replica.now()) {
+        let fault = result.as_ref().err().filter(|failure| !failure.is_callers);
+        let fault = fault.map(|failure| failure.failed);
+        if let Some(verdict) = permit.finish(fault.as_ref(), &causes, flight.replica.now()) {
             flights.breakers.replicate_verdict(queue, verdict);
         }
         if flight.term == NO_TERM {
@@ -183,12 +197,23 @@ impl RunningFlight<'_> {
         }
         let response = match result {
             Ok(response) => response,
-            Err(failed) => {
-                hold_if_requested(&flights.node, queue, &failed).await;
-                return Some(attempt.failed(failed, &causes.of(&failed)));
+            Err(failure) => {
+                if let Some(fault) = &fault {
+                    hold_if_requested(&flights.node, queue, fault).await;
+                }
+                return Some(attempt.failed(failure, &causes.of(&failure.failed)));
             }
         };
         attempt.note_no_store(&response);
+        if response.is_copy {
+            return Some(Box::pin(self.keep_copy(attempt, &response)).await);
+        }
+        if attempt.is_rewrite_too_soon(&response)
+            && let Some(outcome) = attempt.unstored(&response, FailureClass::Unspecified).await
+        {
+            queue.gate.failures.forget(&flight.key);
+            return Some(response.report(outcome).into());
+        }
         if flight.term == NO_TERM {
             return Some(attempt.store_in_overlay(&flights.failover, &response));
         }
@@ -210,8 +235,37 @@ impl RunningFlight<'_> {
                 attempt.withdraw(&response, class).await
             }
             CommitOutcome::Unstored(class) => attempt.hand_over(&response, class).await,
+            // Any write fences all queries of its endpoint, so another attempt would fare no better.
+            CommitOutcome::Fenced if attempt.proxy.is_some_and(|it| it.is_graphql(&flight.key)) => {
+                Some(
+                    response
+                        .report(FetchOutcome::marker(attempt.started))
+                        .into(),
+                )
+            }
             CommitOutcome::Fenced => None,
         }
+    }
+
+    /// Lets the waiters go, and then stores a proxy's copy for outages, unless it has a recent one.
+    async fn keep_copy(
+        &mut self,
+        attempt: &FetchAttempt<'_>,
+        response: &CallResult,
+    ) -> FlightResult {
+        let report = response.report(FetchOutcome::marker(attempt.started));
+        self.queue.gate.failures.forget(&self.flight.key);
+        if !attempt.has_recent_copy() {
+            self.flight.reporter.report(report.clone());
+            if self.flight.term == NO_TERM {
+                attempt.store_in_overlay(&self.flights.failover, response);
+            } else {
+                let _room = self.queue.reserve_commit_budget(response.bytes()).await;
+                self.release_slot();
+                attempt.store_copy(response).await;
+            }
+        }
+        report.into()
     }
 
     /// Returns the outcome of a flight that makes no further attempt.
@@ -297,5 +351,24 @@ fn outcome_if_unwanted(
         Some(view) => is_unread.then(|| FetchOutcome::Committed {
             revision: view.changed(),
         }),
+    }
+}
+
+/// Returns the outcome of a flight for a proxy's key, if it needs a caller's request and has none.
+fn outcome_without_caller(
+    key: &Key,
+    live: Option<&View>,
+    need: Need,
+    now: Millis,
+) -> Option<FetchOutcome> {
+    let is_callers = key::is_callers(key);
+    match live {
+        Some(view) if need == Need::IfDue && (is_callers || is_copy(view.content_type())) => {
+            Some(FetchOutcome::Committed {
+                revision: view.changed(),
+            })
+        }
+        _ => is_callers
+            .then(|| FetchOutcome::Failed(Failure::unstored(FailureClass::Refused, 0, now))),
     }
 }

@@ -19,6 +19,13 @@ const HEADER_ENDINGS: [&str; 10] = [
     "jwt",
     "assertion",
 ];
+/// These end like a credential, but only make a request repeatable or confirm a setting.
+const EXEMPT_ENDINGS: [&str; 4] = [
+    "idempotency-key",
+    "x-amz-client-token",
+    "x-amzn-client-token",
+    "x-amz-bucket-object-lock-token",
+];
 const PARAMETERS: [&str; 11] = [
     "access_token",
     "api-key",
@@ -37,7 +44,7 @@ const PARAMETERS: [&str; 11] = [
 #[derive(Default)]
 pub struct ConfiguredCredentials {
     pub(super) headers: HeaderMap,
-    /// The headers that contain a secret.
+    /// The headers that contain a secret, and whose names do not show that.
     secret_names: Vec<HeaderName>,
     parameters: Vec<(String, String)>,
 }
@@ -51,9 +58,9 @@ impl ConfiguredCredentials {
                 && let Ok(text) = template.fill(&[], &[], secrets)
                 && let Ok(mut value) = HeaderValue::try_from(text)
             {
-                found
-                    .secret_names
-                    .extend(template.secrets().next().map(|_| name.clone()));
+                if template.secrets().next().is_some() && !found.is_credential(&name) {
+                    found.secret_names.push(name.clone());
+                }
                 value.set_sensitive(true);
                 found.headers.insert(name, value);
             }
@@ -72,7 +79,10 @@ impl ConfiguredCredentials {
     pub fn is_credential(&self, name: &HeaderName) -> bool {
         let text = name.as_str();
         let is_named = HEADER_ENDINGS.iter().any(|ending| text.ends_with(ending));
-        (is_named && !text.ends_with("idempotency-key")) || self.secret_names.contains(name)
+        let is_exempt = || {
+            text.starts_with("x-amz-meta-") || EXEMPT_ENDINGS.iter().any(|it| text.ends_with(it))
+        };
+        (is_named && !is_exempt()) || self.secret_names.contains(name)
     }
 
     /// Returns whether the upstream would send this very credential.
@@ -81,30 +91,33 @@ impl ConfiguredCredentials {
         own.is_some_and(|own| without_scheme(own).ct_eq(without_scheme(value)).into())
     }
 
-    /// Returns `target` without the credentials in its query, and whether all of them are the
-    /// upstream's. Returns `None` if it has none. `named` are more parameters that count.
-    pub fn split_query(&self, target: &str, named: &[String]) -> Option<(String, bool)> {
-        let mut are_own = true;
-        let rest = without_parameters(target, |name, value| {
-            let is_credential = self.parameters.iter().any(|(own, _)| own == name)
-                || PARAMETERS
-                    .into_iter()
-                    .chain(named.iter().map(String::as_str))
-                    .any(|known| name.eq_ignore_ascii_case(known));
-            are_own &= !is_credential || self.has_parameter(name, value);
-            is_credential
-        })?;
-        Some((rest, are_own))
+    /// Returns the headers and parameters that count as credentials because the upstream sends them.
+    pub fn added_names(&self) -> impl Iterator<Item = &str> {
+        let parameters = self.parameters.iter().map(|(name, _)| name.as_str());
+        self.secret_names
+            .iter()
+            .map(HeaderName::as_str)
+            .chain(parameters)
+    }
+
+    /// Returns whether a query parameter holds a credential. `named` are more names that count.
+    pub fn is_credential_parameter(&self, name: &str, named: &[String]) -> bool {
+        let mut known = PARAMETERS
+            .into_iter()
+            .chain(named.iter().map(String::as_str));
+        self.parameters.iter().any(|(own, _)| own == name)
+            || known.any(|known| name.eq_ignore_ascii_case(known))
     }
 
     /// Removes the upstream's parameters from a URL in which the origin has repeated them.
     pub(super) fn redact(&self, url: &str) -> String {
         let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
-        let rest = without_parameters(url, |name, value| self.has_parameter(name, value));
-        [rest.as_deref().unwrap_or(url), fragment].concat()
+        let split = split_query(url, |name, value| self.has_parameter(name, value));
+        [split.as_ref().map_or(url, |(rest, _)| rest), fragment].concat()
     }
 
-    fn has_parameter(&self, name: &str, value: &str) -> bool {
+    /// Returns whether the upstream would send this very parameter.
+    pub fn has_parameter(&self, name: &str, value: &str) -> bool {
         let mut named = self.parameters.iter().filter(|(own, _)| own == name);
         named.any(|(_, own)| own.as_bytes().ct_eq(value.as_bytes()).into())
     }
@@ -128,14 +141,21 @@ fn without_scheme(value: &HeaderValue) -> &[u8] {
     bare("bearer ").or_else(|| bare("token ")).unwrap_or(value)
 }
 
-/// Keeps the other parameters as they are written. Returns `None` if none is removed.
-fn without_parameters(url: &str, mut removes: impl FnMut(&str, &str) -> bool) -> Option<String> {
+/// Returns a URL without the parameters that `removes` accepts, and those as a query of their own. All
+/// stay as they are written. Returns `None` if none is removed.
+pub fn split_query(
+    url: &str,
+    mut removes: impl FnMut(&str, &str) -> bool,
+) -> Option<(String, String)> {
     let (path, query) = url.split_once('?')?;
-    let mut pairs: Vec<&str> = query.split('&').collect();
-    let count = pairs.len();
-    pairs.retain(|pair| {
-        !form_urlencoded::parse(pair.as_bytes()).any(|(name, value)| removes(&name, &value))
+    let (removed, kept): (Vec<&str>, Vec<&str>) = query.split('&').partition(|pair| {
+        form_urlencoded::parse(pair.as_bytes()).any(|(name, value)| removes(&name, &value))
     });
-    let separator = if pairs.is_empty() { "" } else { "?" };
-    (pairs.len() < count).then(|| [path, separator, &pairs.join("&")].concat())
+    let separator = if kept.is_empty() { "" } else { "?" };
+    (!removed.is_empty()).then(|| {
+        (
+            [path, separator, &kept.join("&")].concat(),
+            removed.join("&"),
+        )
+    })
 }

@@ -36,6 +36,8 @@ pub struct DirectCall {
     pub headers: HeaderMap,
     pub body: Bytes,
     pub identity: Identity,
+    /// It may change something, so it is sent at most once.
+    pub is_write: bool,
 }
 
 /// A response whose body is unread.
@@ -99,7 +101,7 @@ impl Http {
         base: &UrlTemplate,
         call: &DirectCall,
     ) -> Result<DirectResponse, FetchFailed> {
-        let is_write = !call.method.is_safe();
+        let is_write = call.is_write;
         let mut headers =
             fields::end_to_end(&call.headers, |name| fields::is_forwarded(name, is_write));
         fields::join_cookies(&mut headers);

@@ -1,45 +1,63 @@
-//! Fetches a response that all callers may share, and decides whether it is a value.
+//! Fetches a response for a proxy's key, and carries out the [`Verdict`] on it.
 //!
-//! | The response | The fetch | Who gets it |
+//! | Verdict | The fetch | Who gets the response |
 //! |--|--|--|
-//! | May be stored (RFC 9111 §3) | Returns it | All callers |
-//! | Is an error | Fails, so the stored one stays | The caller; all callers in an outage |
-//! | May not be stored | Returns a marker, which withdraws the stored one | The caller |
-//! | Is too large, or an event stream | Returns a marker too | None: each makes a direct call |
+//! | `Store` | Returns it | All callers |
+//! | `Copy` | Returns the copy | The caller; all callers in an outage |
+//! | `Withdraw` | Returns a marker | The caller |
+//! | `Fail` | Fails | The caller; all callers if it reports an outage |
+//! | Too large, too slow, or an event stream | Returns a marker | None: each makes a direct call |
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use holdfast_proto::{limits::TAG_BYTES_MAX, peer::Directives, v1::FailureClass};
+use holdfast_proto::{
+    peer::{Directives, Validators},
+    v1::FailureClass,
+};
+use holdfast_runtime::clock::Deadline;
 use http::{
-    StatusCode,
+    Method, StatusCode,
     header::{self, HeaderMap, HeaderName, HeaderValue},
 };
 use http_body::Body as _;
 use parking_lot::Mutex;
+use url::Url;
 
-use super::{Identity, ProxyRequest, RESPONSE_TYPE, StoredResponse, fields, links};
+use super::{
+    Identity, ProxyRequest, Restriction, StoreRules, StoredResponse, caller::SEAL_BYTES, fields,
+    graphql, links, message::entry_type, verdict::Verdict,
+};
 use crate::{
     CacheDirectives, Content, FetchFailed, FetchParams, FetchResult, Fetched, Value, body,
     coding::Coding,
     directives::millis,
     http::{
         Http,
-        client::OpenResponse,
+        client::{Client, OpenResponse},
         failure,
         freshness::{self, ExchangeTimes},
         redirect::AddressPolicy,
-        reported, response,
+        reported,
+        request::OriginRequest,
+        response,
     },
     template::UrlTemplate,
 };
 
 /// The content type of the marker that waiters get instead of a response that they cannot share.
 pub const UNSHARED_TYPE: &str = "application/vnd.holdfast.unshared";
-/// The marker's value if the response has to be streamed.
-pub const UNSHARED_STREAM: &[u8] = b"stream";
+/// The marker's value if the response is too large to store.
+pub const UNSHARED_LARGE: &[u8] = b"stream";
+/// The marker's value if the response is an event stream, or its body arrives slowly.
+pub const UNSHARED_SLOW: &[u8] = b"slow";
 /// The marker's value if `origin: ignore` would have stored the response.
 pub const UNSHARED_NO_STORE: &[u8] = b"no-store";
+/// The share of `fetch_timeout` before its end at which a body counts as slow. The marker has to reach
+/// the waiters before their own timeout, which is usually the same.
+const SLOW_MARGIN_SHARE: u32 = 8;
+/// Stands for the validators of an encrypted response, which its entry must not reveal.
+const HIDDEN_ETAG: &str = "sealed";
 /// A 304 cannot change how the stored body is read (RFC 9111 §3.2).
 const OF_THE_BODY: [&str; 5] = [
     "content-digest",
@@ -56,23 +74,11 @@ pub struct SharedFetch<'a> {
     /// The response that `params.known` validates.
     pub stored: Option<&'a StoredResponse>,
     pub rules: StoreRules<'a>,
+    pub drop_headers: &'a [HeaderName],
+    /// A response with `errors` is not stored.
+    pub is_graphql: bool,
     /// Receives the response, unless that is the value.
     pub unstored: Mutex<Option<Unstored>>,
-}
-
-/// The settings and the state that decide whether a response is stored.
-pub struct StoreRules<'a> {
-    pub bytes_max: u64,
-    pub tags_max: usize,
-    pub honours_origin: bool,
-    pub negative_ttl: Duration,
-    /// A response that is no error is stored, and may still be served.
-    pub has_good_response: bool,
-    /// That response is no redirect either.
-    pub has_success: bool,
-    /// A 404 or 410 does not replace that response.
-    pub keeps_old: bool,
-    pub drop_headers: &'a [HeaderName],
 }
 
 /// An encoded response that is not stored.
@@ -83,37 +89,59 @@ pub enum Unstored {
     Error(Bytes),
 }
 
+/// Returns a marker as the result of a fetch. It withdraws the stored response.
+pub fn unshared(marker: &'static [u8]) -> (Fetched, Option<Directives>) {
+    let fetched = Fetched {
+        content: Content::Value(Value {
+            body: Bytes::from_static(marker),
+            content_type: UNSHARED_TYPE.to_owned(),
+        }),
+        said: CacheDirectives::default(),
+        validators: None,
+    };
+    (fetched, None)
+}
+
 impl Http {
     #[doc(hidden)]
     pub async fn fetch_shared(&self, fetch: &SharedFetch<'_>) -> FetchResult {
-        self.with_failover(|base| self.fetch_below(base, fetch))
+        let timeout = self.spec.bounds.fetch_timeout;
+        let slow_at = self.clock.deadline(timeout - timeout / SLOW_MARGIN_SHARE);
+        let auth = self
+            .auth
+            .as_ref()
+            .filter(|_| fetch.request.caller.is_none());
+        self.with_failover(auth, |base| self.fetch_below(base, fetch, &slow_at))
             .await
     }
 
-    async fn fetch_below(&self, base: &UrlTemplate, fetch: &SharedFetch<'_>) -> FetchResult {
-        let mut headers = fetch.request.headers.clone();
-        headers.extend(fetch.params.headers.clone());
-        let (request, base) =
-            self.request_below(base, &fetch.request.target, headers, Identity::Upstream)?;
+    async fn fetch_below(
+        &self,
+        base: &UrlTemplate,
+        fetch: &SharedFetch<'_>,
+        slow_at: &Deadline,
+    ) -> FetchResult {
+        let (request, base) = self.request_of(base, fetch)?;
         // Without the query, which may hold a secret.
         let mut location = base.clone();
         location.set_query(None);
         let source = self.source(&location);
-        let known = fetch.stored.and(fetch.params.known);
-        let known = known.filter(|known| known.source == source);
-        let exchange = self.exchange(
-            &request,
-            &AddressPolicy::Configured,
-            self.auth.as_ref(),
-            known,
-        );
+        let is_known = fetch.params.known.is_some_and(|it| it.source == source);
+        let stored = fetch.stored.filter(|_| is_known);
+        let known = stored.and_then(|stored| freshness::validators(&stored.headers, source));
+        let (client, auth) = match fetch.request.caller {
+            None => (&self.client, self.auth.as_ref()),
+            Some(_) => (&self.callers_client, None),
+        };
+        let policy = &AddressPolicy::Configured;
+        let exchange = self.exchange(client, &request, policy, auth, known.as_ref());
         let exchange = Box::pin(exchange).await?;
         let (received, times) = (&exchange.answered.0, exchange.times);
 
         // An earlier endpoint may have left its error.
         *fetch.unstored.lock() = None;
         let mut headers = fields::end_to_end(received.headers(), |name| {
-            name != header::CONTENT_LENGTH && !fetch.rules.drop_headers.contains(name)
+            name != header::CONTENT_LENGTH && !fetch.drop_headers.contains(name)
         });
         links::generalize(&mut headers, &request, &base, &self.credentials);
         let now = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(times.received_ms));
@@ -121,39 +149,79 @@ impl Http {
             headers.entry(header::DATE).or_insert(now);
         }
         let mut response = StoredResponse {
-            request: fetch.request.encode(),
+            request: fetch.request.encode_stored(),
             status: received.status(),
             headers,
             body: Bytes::new(),
         };
         let is_confirmed = exchange.is_conditional && response.status == StatusCode::NOT_MODIFIED;
-        if let Some(stored) = fetch.stored.filter(|_| is_confirmed) {
-            self.client.drain(exchange.answered).await;
-            return Ok(fetch.value_of(&updated(stored, response.headers), times, source));
+        if let Some(stored) = stored.filter(|_| is_confirmed) {
+            client.drain(exchange.answered).await;
+            let response = updated(stored, response.headers);
+            // The stored response is no error, whatever it once replaced.
+            let rules = StoreRules {
+                previous: Default::default(),
+                ..fetch.rules
+            };
+            let verdict = rules.verdict(response.status, &response.headers, times);
+            return Ok(fetch.value_of(verdict, response, times, source));
         }
-        let mut failed = fetch.failure_of(&response, times);
+        let mut verdict = fetch
+            .rules
+            .verdict(response.status, &response.headers, times);
+        let mut failed = (verdict == Verdict::Fail).then(|| {
+            let delay =
+                response::retry_after(response.status, &response.headers, times.received_ms);
+            FetchFailed::from_status(response.status.as_u16().into(), delay)
+        });
+        if failed.is_none() && response.content_type().starts_with("text/event-stream") {
+            return Ok(unshared(UNSHARED_SLOW));
+        }
         let is_close_delimited = response::is_close_delimited(received);
-        match self
-            .read_whole(exchange.answered, &response, fetch.rules.bytes_max)
-            .await
-        {
-            Ok(body) => response.body = body,
-            Err(unread) if failed.is_none() && unread.class == FailureClass::TooLarge => {
-                return Ok(unshared(UNSHARED_STREAM));
+        let read = self.read_whole(client, exchange.answered, &response, fetch.rules.bytes_max);
+        // While a good response is stored, a slow body is an outage like any other.
+        let may_stream =
+            failed.is_none() && (verdict == Verdict::Withdraw || !fetch.rules.previous.is_good());
+        let read = if may_stream {
+            // A late head alone does not make the body slow.
+            let grace = self.spec.bounds.fetch_timeout / SLOW_MARGIN_SHARE / 2;
+            self.clock
+                .deadline(slow_at.left().max(grace))
+                .limit(read)
+                .await
+        } else {
+            Ok(read.await)
+        };
+        match read {
+            Ok(Ok(body)) => response.body = body,
+            Ok(Err(unread)) if failed.is_none() && unread.class == FailureClass::TooLarge => {
+                return Ok(unshared(UNSHARED_LARGE));
             }
-            Err(unread) => return Err(failed.unwrap_or(unread)),
+            Ok(Err(_)) if verdict == Verdict::Withdraw && !response.status.is_success() => {
+                return Ok(unshared(b""));
+            }
+            Ok(Err(unread)) => return Err(failed.unwrap_or(unread)),
+            Err(_) => return Ok(unshared(UNSHARED_SLOW)),
         }
         if response.status.is_success() && failed.is_none() {
-            failed = self.reported_error(&response, is_close_delimited).await?;
+            let reported = self.reported_error(&response, is_close_delimited, fetch.is_graphql);
+            match reported.await? {
+                // The query may be at fault, so this alone does not count against the upstream.
+                Some(_) if fetch.is_graphql && !fetch.rules.previous.is_good() => {
+                    verdict = Verdict::Withdraw;
+                }
+                cause => failed = cause.map(|cause| failure(FailureClass::Malformed, cause)),
+            }
         }
         let Some(failed) = failed else {
-            return Ok(fetch.value_of(&response, times, source));
+            return Ok(fetch.value_of(verdict, response, times, source));
         };
         // A redirect or client error may be due to this caller's headers.
         let is_general = !(300..500).contains(&failed.status)
             || failed.status == 429
             || failed.retry_after.is_some();
-        *fetch.unstored.lock() = Some(if is_general && !is_private(&response.headers) {
+        let restriction = Restriction::of(&response.headers, true, fetch.rules.is_private_cache);
+        *fetch.unstored.lock() = Some(if is_general && restriction.is_none() {
             Unstored::Error(response.encode())
         } else {
             Unstored::Private(response.encode())
@@ -161,22 +229,50 @@ impl Http {
         Err(failed)
     }
 
+    /// Builds the request below one of the base URLs, and returns that URL with it.
+    fn request_of(
+        &self,
+        base: &UrlTemplate,
+        fetch: &SharedFetch<'_>,
+    ) -> Result<(OriginRequest, Url), FetchFailed> {
+        let (mut target, mut headers) =
+            (fetch.request.target.clone(), fetch.request.headers.clone());
+        headers.extend(fetch.params.headers.clone());
+        let mut identity = Identity::Upstream;
+        if let Some(caller) = &fetch.request.caller {
+            identity = Identity::Caller;
+            headers.extend(caller.headers.clone());
+            fields::join_cookies(&mut headers);
+            if !caller.query.is_empty() {
+                target.push(if target.contains('?') { '&' } else { '?' });
+                target.push_str(&caller.query);
+            }
+        }
+        let (mut request, base) = self.request_below(base, &target, headers, identity)?;
+        if let Some(body) = &fetch.request.body {
+            (request.method, request.body) = (Method::POST, body.clone());
+        }
+        Ok((request, base))
+    }
+
     /// Fails with `TooLarge` if the body has to be streamed.
     async fn read_whole(
         &self,
+        client: &Client,
         (received, connection): OpenResponse,
         head: &StoredResponse,
         bytes_max: u64,
     ) -> Result<Bytes, FetchFailed> {
         let bytes_max = bytes_max.min(self.spec.bounds.max_body_bytes);
         let declared = received.body().size_hint().exact();
-        if declared > Some(bytes_max) || head.content_type().starts_with("text/event-stream") {
+        if declared > Some(bytes_max) {
             return Err(FailureClass::TooLarge.into());
         }
         response::check_transfer_coding(received.headers())?;
         let allows_abrupt_end =
             response::check_framing(&received, &self.spec)? && body::is_json(head.content_type());
         let reserve_bytes = declared.unwrap_or(bytes_max);
+        // Both clients draw on this one's budget.
         let read = self.client.read(
             received.into_body(),
             bytes_max,
@@ -184,17 +280,18 @@ impl Http {
             allows_abrupt_end,
         );
         let (body, _) = read.await?;
-        self.client.keep(connection);
+        client.keep(connection);
         Ok(body)
     }
 
-    /// Returns the error that `fail_if` finds in the body. Fails if the body is visibly truncated.
+    /// Returns the error that the body reports. Fails if the body is visibly truncated.
     async fn reported_error(
         &self,
         response: &StoredResponse,
         is_close_delimited: bool,
-    ) -> Result<Option<FetchFailed>, FetchFailed> {
-        let is_checked = is_close_delimited || self.spec.fail_if().is_some();
+        is_graphql: bool,
+    ) -> Result<Option<String>, FetchFailed> {
+        let is_checked = is_close_delimited || is_graphql || self.spec.fail_if().is_some();
         let Some(coding) = Coding::of(&response.headers).filter(|_| is_checked) else {
             return Ok(None);
         };
@@ -210,95 +307,91 @@ impl Http {
             if is_close_delimited && body::is_truncated_json(&body) {
                 return Err(FailureClass::Incomplete);
             }
+            if is_graphql && graphql::has_errors(&body) {
+                return Ok(Some(
+                    "the GraphQL response has `errors`, or is not JSON".to_owned(),
+                ));
+            }
             Ok(reported::error(&spec, &body))
         });
-        let cause = checked.await.map_err(|_| FailureClass::Malformed)??;
-        Ok(cause.map(|cause| failure(FailureClass::Malformed, cause)))
+        Ok(checked.await.map_err(|_| FailureClass::Malformed)??)
     }
 }
 
 impl SharedFetch<'_> {
-    /// Returns the failure that a response's status stands for, if any.
-    fn failure_of(&self, response: &StoredResponse, times: ExchangeTimes) -> Option<FetchFailed> {
-        let StoredResponse {
-            status, headers, ..
-        } = response;
-        let rules = &self.rules;
-        let has_lifetime = || {
-            rules.honours_origin && freshness::parse(headers, times).lifetime > Some(Duration::ZERO)
-        };
-        let is_failure = match status.as_u16() {
-            404 | 410 => rules.has_good_response && rules.keeps_old,
-            ..200 | 206 | 304 | 401 | 403 | 407 | 408 | 429 | 500.. => true,
-            400.. => rules.has_good_response || !has_lifetime(),
-            // As to a maintenance or login page.
-            302 | 303 | 307 => rules.has_success && !has_lifetime(),
-            _ => false,
-        };
-        let delay = response::retry_after(*status, headers, times.received_ms);
-        is_failure.then(|| FetchFailed::from_status(status.as_u16().into(), delay))
-    }
-
-    /// Returns the response as a value, or a marker if it may not be stored.
+    /// Returns the value that stands for a response: the response itself, its copy or a marker.
     fn value_of(
         &self,
-        response: &StoredResponse,
+        verdict: Verdict,
+        mut response: StoredResponse,
         times: ExchangeTimes,
         source: u64,
     ) -> (Fetched, Option<Directives>) {
-        let (rules, headers) = (&self.rules, &response.headers);
-        let caching = CacheDirectives {
-            tags: tags(headers),
-            ..freshness::parse(headers, times)
-        };
-        let mut directives = freshness::cache_directives(headers, times);
-        let has_lifetime = rules.honours_origin && caching.lifetime.is_some();
-        let is_cacheable = match response.status.as_u16() {
-            404 | 410 if !has_lifetime => {
-                directives.ends_in_ms = Some(millis(rules.negative_ttl));
-                !rules.negative_ttl.is_zero()
-            }
-            200 | 203 | 204 | 300 | 301 | 308 => true,
-            302 | 307 => has_lifetime || !rules.honours_origin,
-            _ => {
-                let mut directives = fields::members(headers, header::CACHE_CONTROL);
-                has_lifetime && !directives.any(|it| it.eq_ignore_ascii_case(b"must-understand"))
-            }
-        };
-        // Without one of its tags, a response would outlive that tag's invalidation.
-        let tags_fit = caching.tags.len() <= rules.tags_max
-            && caching.tags.iter().all(|tag| tag.len() <= TAG_BYTES_MAX);
-        let body = response.encode();
-        let is_storable = is_cacheable
-            && !is_private(headers)
-            && tags_fit
-            && body.len() as u64 <= rules.bytes_max;
-        if !is_storable || (caching.no_store && rules.honours_origin) {
-            *self.unstored.lock() = Some(Unstored::Private(body));
-            return unshared(if is_storable { UNSHARED_NO_STORE } else { b"" });
+        let (rules, caller) = (&self.rules, self.request.caller.as_ref());
+        let mut body = response.encode();
+        let fits = (body.len() + caller.map_or(0, |_| SEAL_BYTES)) as u64 <= rules.bytes_max;
+        let is_copy = verdict == Verdict::Copy;
+        if verdict != Verdict::Store || !fits {
+            *self.unstored.lock() = Some(Unstored::Private(body.clone()));
         }
-        let fetched = Fetched {
+        if !fits || !(is_copy || verdict == Verdict::Store) {
+            let restriction = Restriction::of(&response.headers, true, rules.is_private_cache);
+            let is_no_store = fits && restriction == Some(Restriction::NoStore);
+            return unshared(if is_no_store { UNSHARED_NO_STORE } else { b"" });
+        }
+        let cookies = ["set-cookie", "set-cookie2"];
+        if is_copy
+            && cookies
+                .map(|name| response.headers.remove(name))
+                .iter()
+                .any(Option::is_some)
+        {
+            // It stays recognizable as a response that only `fallback: all` keeps.
+            let mark = HeaderValue::from_static("no-cache=\"set-cookie\"");
+            response.headers.append(header::CACHE_CONTROL, mark);
+            body = response.encode();
+        }
+        let mut fetched = Fetched {
             content: Content::Value(Value {
-                body,
-                content_type: RESPONSE_TYPE.to_owned(),
+                body: match caller {
+                    Some(caller) => caller.seal(self.params.key, &body),
+                    None => body,
+                },
+                content_type: entry_type(caller.is_some(), is_copy).to_owned(),
             }),
-            said: caching,
-            validators: freshness::validators(headers, source),
+            said: CacheDirectives::default(),
+            validators: None,
         };
-        (fetched, Some(directives))
+        let headers = &response.headers;
+        if !is_copy {
+            fetched.said = freshness::parse(headers, times);
+            fetched.validators = self.validators(headers, source);
+        }
+        fetched.said.tags = fields::tags(headers);
+        let mut directives = match caller {
+            Some(_) => freshness::private_directives(headers, times),
+            None => freshness::cache_directives(headers, times),
+        };
+        let has_lifetime = rules.honours_origin && fetched.said.lifetime.is_some();
+        if matches!(response.status.as_u16(), 404 | 410) && !has_lifetime {
+            directives.ends_in_ms = Some(millis(rules.negative_ttl));
+        }
+        (fetched, (!is_copy).then_some(directives))
     }
-}
 
-fn unshared(marker: &'static [u8]) -> (Fetched, Option<Directives>) {
-    let fetched = Fetched {
-        content: Content::Value(Value {
-            body: Bytes::from_static(marker),
-            content_type: UNSHARED_TYPE.to_owned(),
-        }),
-        said: CacheDirectives::default(),
-        validators: None,
-    };
-    (fetched, None)
+    fn validators(&self, headers: &HeaderMap, source: u64) -> Option<Validators> {
+        // For a POST, a matching validator gives 412 instead of 304 (RFC 9110 §13.2.2).
+        let found =
+            freshness::validators(headers, source).filter(|_| self.request.body.is_none())?;
+        Some(match self.request.caller {
+            None => found,
+            Some(_) => Validators {
+                etag: HIDDEN_ETAG.to_owned(),
+                last_modified: String::new(),
+                source,
+            },
+        })
+    }
 }
 
 /// Applies the headers of a 304 to the stored response.
@@ -310,31 +403,4 @@ fn updated(stored: &StoredResponse, mut headers: HeaderMap) -> StoredResponse {
     response.headers.remove(header::AGE);
     response.headers.extend(headers);
     response
-}
-
-/// Returns whether any part of a response is meant for one caller. No policy overrides this.
-fn is_private(headers: &HeaderMap) -> bool {
-    let lines = headers.get_all(header::CACHE_CONTROL).iter();
-    let mut directives =
-        lines.flat_map(|line| freshness::directives(&String::from_utf8_lossy(line.as_bytes())));
-    headers.contains_key(header::SET_COOKIE)
-        || fields::members(headers, header::VARY)
-            .any(|name| name == b"*" || HeaderName::from_bytes(name).is_err())
-        || directives.any(|(name, fields)| {
-            name.starts_with("private") || (name == "no-cache" && fields.is_some())
-        })
-}
-
-fn tags(headers: &HeaderMap) -> Vec<String> {
-    let lines = headers.get_all("surrogate-key").iter();
-    let keys = lines.flat_map(|line| line.as_bytes().split(u8::is_ascii_whitespace));
-    let tags = keys
-        .filter(|key| !key.is_empty())
-        .chain(fields::members(headers, "cache-tag"));
-    let mut tags: Vec<String> = tags
-        .map(|tag| String::from_utf8_lossy(tag).into())
-        .collect();
-    tags.sort_unstable();
-    tags.dedup();
-    tags
 }

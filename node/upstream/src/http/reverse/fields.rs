@@ -11,6 +11,27 @@ pub fn members(headers: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<It
         .filter(|member| !member.is_empty())
 }
 
+/// Returns the tags that `Surrogate-Key` and `Cache-Tag` list.
+pub(super) fn tags(headers: &HeaderMap) -> Vec<String> {
+    let lines = headers.get_all("surrogate-key").iter();
+    let keys = lines.flat_map(|line| line.as_bytes().split(u8::is_ascii_whitespace));
+    let tags = keys
+        .filter(|key| !key.is_empty())
+        .chain(members(headers, "cache-tag"));
+    let mut tags: Vec<String> = tags
+        .map(|tag| String::from_utf8_lossy(tag).into())
+        .collect();
+    tags.sort_unstable();
+    tags.dedup();
+    tags
+}
+
+/// Returns whether a request asks the origin to take it for another method.
+pub fn overrides_method(headers: &HeaderMap) -> bool {
+    let mut names = headers.keys();
+    names.any(|name| is_forwarded(name, true) && !is_forwarded(name, false))
+}
+
 /// Copies the end-to-end fields (RFC 9110 §7.6.1) that `keeps` accepts.
 pub(super) fn end_to_end(headers: &HeaderMap, keeps: impl Fn(&HeaderName) -> bool) -> HeaderMap {
     let listed: Vec<&[u8]> = members(headers, header::CONNECTION).collect();
@@ -50,6 +71,7 @@ pub(super) fn is_shared(name: &HeaderName) -> bool {
             | "baggage"
             | "x-request-id"
             | "x-correlation-id"
+            | "idempotency-key"
     );
     !is_of_one_call && !name.as_str().starts_with("if-") && is_forwarded(name, false)
 }

@@ -3,6 +3,8 @@
 //! ```text
 //! api/users?page=2            the first response for a URL, whose `Vary` selects among the others
 //! api/users?page=2#DIGEST     the response for other values of the varied headers
+//! api/search#pDIGEST          the response to one body of a POST
+//! api/user#uDIGEST            the encrypted response to one caller's own credentials
 //! api/search?q=aaa…#~DIGEST   a URL that is too long for a key
 //! ```
 //! No target contains `#`, so no caller can name a digest.
@@ -16,6 +18,23 @@ use ring::digest::{SHA256, digest};
 const DIGEST_CHARS: usize = 32;
 /// Leaves room for both digests.
 const PLAIN_BYTES_MAX: usize = KEY_BYTES_MAX - 2 * DIGEST_CHARS - 3;
+
+/// These take the place of a digest's first character, which is otherwise hexadecimal.
+pub(super) const POST_MARK: u8 = b'p';
+pub(super) const CALLER_MARK: u8 = b'u';
+
+/// Removes the `.` segments of a target's path, as an origin would (RFC 3986 §5.2.4).
+pub fn without_dots(target: String) -> String {
+    let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
+    if !path.contains("/.") {
+        return target;
+    }
+    let mut segments: Vec<&str> = path.split('/').filter(|it| *it != ".").collect();
+    if path.ends_with("/.") {
+        segments.push("");
+    }
+    segments.join("/") + query
+}
 
 /// Refuses a target that an origin could resolve to a place outside the base path.
 pub fn check_target(target: &str) -> Result<(), &'static str> {
@@ -43,16 +62,30 @@ pub fn of_target(proxy: &str, target: &str) -> Key {
     if key.len() > PLAIN_BYTES_MAX {
         key.truncate(key.floor_char_boundary(PLAIN_BYTES_MAX));
         key.push_str("#~");
-        key.push_str(&hex_digest(target.as_bytes()));
+        key.push_str(&hex(digest(&SHA256, target.as_bytes()).as_ref()));
     }
     Key::new(key).expect("a target is not empty, and was cut to fit")
 }
 
 /// Returns the key of a variant. `url` is the result of [`of_target`].
-pub(super) fn of_variant(url: &Key, selection: &[u8]) -> Key {
+pub(super) fn of_digest(url: &Key, mark: Option<u8>, digest: &[u8]) -> Key {
     let mut key = variant_prefix(url);
-    key.extend_from_slice(hex_digest(selection).as_bytes());
+    key.extend(
+        mark.into_iter()
+            .chain(hex(digest).bytes())
+            .take(DIGEST_CHARS),
+    );
     Key::new(key).expect("the key of a URL leaves room for a digest")
+}
+
+/// Returns whether a proxy's key belongs to one caller.
+pub fn is_callers(key: &[u8]) -> bool {
+    mark(key) == Some(CALLER_MARK)
+}
+
+pub(super) fn mark(key: &[u8]) -> Option<u8> {
+    let first = key[url_of_variant(key)?.len() + 1];
+    [POST_MARK, CALLER_MARK].contains(&first).then_some(first)
 }
 
 /// Returns the prefix of all variants of a URL.
@@ -77,9 +110,9 @@ fn has_dot_segment(path: &[u8]) -> bool {
         })
 }
 
-fn hex_digest(text: &[u8]) -> String {
+fn hex(digest: &[u8]) -> String {
     let mut hex = String::with_capacity(DIGEST_CHARS);
-    for byte in &digest(&SHA256, text).as_ref()[..DIGEST_CHARS / 2] {
+    for byte in &digest[..DIGEST_CHARS / 2] {
         let _ = write!(hex, "{byte:02x}");
     }
     hex
@@ -88,6 +121,10 @@ fn hex_digest(text: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn of_variant(url: &Key, selection: &[u8]) -> Key {
+        of_digest(url, None, digest(&SHA256, selection).as_ref())
+    }
 
     #[test]
     fn targets_cannot_climb() {
@@ -118,6 +155,18 @@ mod tests {
             "/%",
         ] {
             assert_eq!(check_target(target), Ok(()), "{target}");
+        }
+    }
+
+    #[test]
+    fn single_dots_are_resolved() {
+        for (target, expected) in [
+            ("/a/./././b?c=/./", "/a/b?c=/./"),
+            ("/./a/.?b", "/a/?b"),
+            ("/.", "/"),
+            ("/.well-known/.././a", "/.well-known/../a"),
+        ] {
+            assert_eq!(without_dots(target.to_owned()), expected);
         }
     }
 

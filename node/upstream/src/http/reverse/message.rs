@@ -1,7 +1,7 @@
 //! The value of a proxy's key: the request that refreshes it, then the response, as HTTP/1.1 text.
 //!
-//! The body is the rest of the value, and keeps its content coding. A client can Set any value, so
-//! decoding trusts nothing.
+//! The response's body is the rest of the value, and keeps its content coding. A client can Set any
+//! value, so decoding trusts nothing.
 
 use bytes::Bytes;
 use holdfast_proto::Key;
@@ -9,20 +9,35 @@ use http::{
     StatusCode,
     header::{self, HeaderMap, HeaderName, HeaderValue},
 };
+use ring::digest::{SHA256, digest};
 
-use super::{fields, key};
+use super::{CallerCredentials, fields, key};
 
 /// The content type of a stored response. Another format needs another type.
 pub const RESPONSE_TYPE: &str = "application/vnd.holdfast.response";
+const COPY_TYPE: &str = "application/vnd.holdfast.copy";
+const SEALED_RESPONSE_TYPE: &str = "application/vnd.holdfast.sealed-response";
+const SEALED_COPY_TYPE: &str = "application/vnd.holdfast.sealed-copy";
 /// Several times what hyper accepts, and far below the capacity of a `HeaderMap`.
 const FIELDS_MAX: usize = 1024;
 const USUAL_FIELDS: usize = 12;
+/// The headers that give a POST's body its meaning. Origins do not list them in `Vary`.
+static POST_SELECTORS: [HeaderName; 4] = [
+    header::CONTENT_TYPE,
+    header::CONTENT_ENCODING,
+    HeaderName::from_static("soapaction"),
+    HeaderName::from_static("x-amz-target"),
+];
 
-/// A GET whose response all callers may share. It has no credentials.
+/// A read whose response may be stored. Any credentials are in `caller`.
 #[derive(Debug, Clone)]
 pub struct ProxyRequest {
     pub target: String,
-    pub(super) headers: HeaderMap,
+    pub headers: HeaderMap,
+    /// The body of a POST. Without one, the request is a GET.
+    pub body: Option<Bytes>,
+    /// Set if the response belongs to this caller's own cache.
+    pub caller: Option<CallerCredentials>,
 }
 
 /// An origin's complete response.
@@ -35,8 +50,22 @@ pub struct StoredResponse {
     pub body: Bytes,
 }
 
+/// Returns whether an entry of this content type is served only while the origin fails.
+pub fn is_copy(content_type: &str) -> bool {
+    matches!(content_type, COPY_TYPE | SEALED_COPY_TYPE)
+}
+
+pub(super) fn entry_type(is_sealed: bool, is_copy: bool) -> &'static str {
+    match (is_sealed, is_copy) {
+        (false, false) => RESPONSE_TYPE,
+        (false, true) => COPY_TYPE,
+        (true, false) => SEALED_RESPONSE_TYPE,
+        (true, true) => SEALED_COPY_TYPE,
+    }
+}
+
 impl ProxyRequest {
-    /// Takes the fields of a caller's request from which the credentials have been removed.
+    /// Creates a GET from the fields of a caller's request.
     pub fn new(target: &str, received: &HeaderMap) -> Self {
         let mut headers = fields::end_to_end(received, fields::is_shared);
         // Two codings, instead of one variant for each way to write the list.
@@ -49,22 +78,113 @@ impl ProxyRequest {
         Self {
             target: target.to_owned(),
             headers,
+            body: None,
+            caller: None,
         }
     }
 
+    /// Makes this a request of one caller, and removes its credentials from the headers that are stored.
+    pub fn set_caller(&mut self, caller: CallerCredentials) {
+        for name in caller.headers.keys() {
+            self.headers.remove(name);
+        }
+        self.caller = Some(caller);
+    }
+
+    /// Returns the key of the request's first response, whose `Vary` selects among the others.
+    pub fn key(&self, url: &Key) -> Key {
+        self.key_of(url, b"")
+    }
+
+    /// Returns whether `key` is one that this request can fill.
+    pub fn is_for(&self, proxy: &str, key: &[u8]) -> bool {
+        self.mark() == key::mark(key)
+            && key::of_target(proxy, &self.target)[..] == *key::url_of_variant(key).unwrap_or(key)
+    }
+
+    /// Encodes the request for a peer. An earlier release decodes only a GET without credentials, and
+    /// so cannot take another request for one that all callers share.
     pub fn encode(&self) -> Bytes {
-        head(format!("GET {} HTTP/1.1", self.target), &self.headers).into()
+        let Some(caller) = &self.caller else {
+            return self.encode_stored();
+        };
+        let credentials = head(format!("CALLER {}", caller.query), &caller.headers);
+        [&credentials[..], &self.encode_stored()].concat().into()
     }
 
     pub fn decode(text: &Bytes) -> Option<Self> {
-        let mut rest = &text[..];
-        let target = line(&mut rest)?
-            .strip_prefix(b"GET ")?
-            .strip_suffix(b" HTTP/1.1")?;
-        Some(Self::new(
-            str::from_utf8(target).ok()?,
-            &read_fields(text, &mut rest)?,
-        ))
+        let Some(mut rest) = text.strip_prefix(b"CALLER ") else {
+            return Self::read(text, &mut &text[..]);
+        };
+        let query = str::from_utf8(line(&mut rest)?).ok()?.to_owned();
+        let caller = Some(CallerCredentials::new(read_fields(text, &mut rest)?, query));
+        Some(Self {
+            caller,
+            ..Self::read(text, &mut rest)?
+        })
+    }
+
+    /// Leaves out the caller's credentials.
+    pub(super) fn encode_stored(&self) -> Bytes {
+        let Some(body) = &self.body else {
+            return head(format!("GET {} HTTP/1.1", self.target), &self.headers).into();
+        };
+        let mut headers = self.headers.clone();
+        headers.insert(header::CONTENT_LENGTH, body.len().into());
+        let head = head(format!("POST {} HTTP/1.1", self.target), &headers);
+        [&head[..], body].concat().into()
+    }
+
+    fn read(text: &Bytes, rest: &mut &[u8]) -> Option<Self> {
+        let first = str::from_utf8(line(rest)?).ok()?;
+        let (method, target) = first.strip_suffix(" HTTP/1.1")?.split_once(' ')?;
+        let headers = read_fields(text, rest)?;
+        let body = match method {
+            "GET" => None,
+            "POST" => {
+                let length = headers.get(header::CONTENT_LENGTH)?.to_str().ok()?;
+                Some(text.slice_ref(rest.split_off(..length.parse().ok()?)?))
+            }
+            _ => return None,
+        };
+        Some(Self {
+            body,
+            ..Self::new(target, &headers)
+        })
+    }
+
+    fn mark(&self) -> Option<u8> {
+        let of_caller = self.caller.as_ref().map(|_| key::CALLER_MARK);
+        of_caller.or(self.body.as_ref().map(|_| key::POST_MARK))
+    }
+
+    fn key_of(&self, url: &Key, selection: &[u8]) -> Key {
+        let mut variant = selection.to_vec();
+        if let Some(body) = &self.body {
+            // No selection contains an empty line.
+            variant.extend_from_slice(b"\n\n");
+            variant.extend(self.values(&POST_SELECTORS));
+            variant.extend_from_slice(digest(&SHA256, body).as_ref());
+        }
+        match &self.caller {
+            Some(caller) => key::of_digest(url, self.mark(), &caller.digest(url, &variant)),
+            None if variant.is_empty() => url.clone(),
+            None => key::of_digest(url, self.mark(), digest(&SHA256, &variant).as_ref()),
+        }
+    }
+
+    /// Lists the values of these headers, each name on a line.
+    fn values(&self, names: &[HeaderName]) -> Vec<u8> {
+        let mut values = Vec::new();
+        for name in names {
+            values.extend_from_slice(name.as_ref());
+            for line in self.headers.get_all(name) {
+                values.extend_from_slice(b", ");
+                values.extend_from_slice(line.as_bytes());
+            }
+            values.push(b'\n');
+        }
+        values
     }
 }
 
@@ -74,9 +194,28 @@ impl StoredResponse {
         [&self.request[..], &head, &self.body].concat().into()
     }
 
+    /// Decodes the entry of `key`. A caller with credentials gets only what they have encrypted.
+    pub fn of_entry(
+        key: &[u8],
+        (content_type, value): (&str, &Bytes),
+        caller: Option<&CallerCredentials>,
+    ) -> Option<Self> {
+        match (content_type, caller) {
+            (RESPONSE_TYPE | COPY_TYPE, None) => Self::decode(value),
+            (SEALED_RESPONSE_TYPE | SEALED_COPY_TYPE, Some(caller)) => {
+                Self::decode(&caller.open(key, value)?)
+            }
+            _ => None,
+        }
+    }
+
     pub fn decode(value: &Bytes) -> Option<Self> {
         let mut rest = &value[..];
-        while !line(&mut rest)?.is_empty() {}
+        if rest.starts_with(b"POST ") {
+            ProxyRequest::read(value, &mut rest)?;
+        } else {
+            while !line(&mut rest)?.is_empty() {}
+        }
         let request = value.slice(..value.len() - rest.len());
         let status = StatusCode::from_bytes(line(&mut rest)?.strip_prefix(b"HTTP/1.1 ")?).ok();
         Some(Self {
@@ -87,9 +226,9 @@ impl StoredResponse {
         })
     }
 
-    /// Returns the request that the origin answered.
+    /// Returns the request that the origin answered, without any credentials.
     pub fn request(&self) -> Option<ProxyRequest> {
-        ProxyRequest::decode(&self.request)
+        ProxyRequest::read(&self.request, &mut &self.request[..])
     }
 
     pub fn content_type(&self) -> &str {
@@ -113,7 +252,7 @@ impl StoredResponse {
 
     /// Returns the key of the variant of `url` that answers `request`.
     pub fn variant_key(&self, url: &Key, request: &ProxyRequest) -> Key {
-        key::of_variant(url, &self.selection(request))
+        request.key_of(url, &self.selection(request))
     }
 
     /// Lists the request's values of the varied headers. A coded body varies even if the origin
@@ -128,16 +267,7 @@ impl StoredResponse {
         );
         names.sort_by(|one, other| one.as_str().cmp(other.as_str()));
         names.dedup();
-        let mut selection = Vec::new();
-        for name in names {
-            selection.extend_from_slice(name.as_ref());
-            for line in request.headers.get_all(name) {
-                selection.extend_from_slice(b", ");
-                selection.extend_from_slice(line.as_bytes());
-            }
-            selection.push(b'\n');
-        }
-        selection
+        request.values(&names)
     }
 }
 
@@ -194,6 +324,65 @@ mod tests {
         assert_eq!(request.encode(), response.request);
         assert_eq!(response.selection(&request), b"accept-language, de\n");
         assert!(!response.matches(&ProxyRequest::new("/a?b", &HeaderMap::new())));
+    }
+
+    fn post(body: &'static str, token: Option<&str>) -> ProxyRequest {
+        let credentials = |token: &str| {
+            let headers = HeaderMap::from_iter([(header::AUTHORIZATION, token.parse().unwrap())]);
+            CallerCredentials::new(headers, "api_key=k".to_owned())
+        };
+        ProxyRequest {
+            body: Some(body.into()),
+            caller: token.map(credentials),
+            ..ProxyRequest::new("/a", &HeaderMap::new())
+        }
+    }
+
+    #[test]
+    fn stored_post_does_not_change() {
+        let request = "POST /a HTTP/1.1\r\naccept-encoding: identity\r\ncontent-length: 18\r\n\r\n\r\n\r\nHTTP/1.1 500\r\n";
+        let sent = post("\r\n\r\nHTTP/1.1 500\r\n", Some("token"));
+        assert_eq!(sent.encode_stored(), request);
+        let value = Bytes::from(format!("{request}HTTP/1.1 200\r\n\r\nbody"));
+        let response = StoredResponse::decode(&value).unwrap();
+        assert_eq!(
+            (response.status, &response.body[..]),
+            (StatusCode::OK, &b"body"[..])
+        );
+        assert_eq!(response.request().unwrap().body, sent.body);
+        let url = key::of_target("api", "/a");
+        assert_eq!(
+            &post("b", None).key(&url)[..],
+            b"api/a#p5cec8028b1f44c477c91b14f7b8f567"
+        );
+    }
+
+    #[test]
+    fn each_body_and_caller_has_its_own_key_on_every_node() {
+        let (url, get) = (
+            key::of_target("api", "/a"),
+            ProxyRequest::new("/a", &HeaderMap::new()),
+        );
+        let requests = [
+            get,
+            post("", None),
+            post("a", None),
+            post("a", Some("1")),
+            post("a", Some("2")),
+        ];
+        let keys = requests.each_ref().map(|request| request.key(&url));
+        assert_eq!(
+            std::collections::HashSet::from(keys.clone()).len(),
+            keys.len()
+        );
+        for (request, key) in requests.iter().zip(&keys) {
+            assert_eq!(
+                ProxyRequest::decode(&request.encode()).unwrap().key(&url),
+                *key
+            );
+            assert!(request.is_for("api", key));
+        }
+        assert!(!requests[2].is_for("api", &url) && !requests[2].is_for("api", &keys[3]));
     }
 
     #[test]

@@ -4,24 +4,33 @@
 //! A *shared fetch* is a flight like any other, whose value is a whole response. A *direct call*
 //! passes one caller's request through. Neither follows redirects, and neither leaves the base URL.
 
+mod caller;
 mod credentials;
 mod direct;
 mod fetch;
 pub mod fields;
+pub mod graphql;
 pub mod key;
 pub mod links;
 mod message;
+mod verdict;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, header::HOST};
 use url::{Position, Url};
 
-pub(super) use self::{credentials::ConfiguredCredentials, direct::DirectClients};
 pub use self::{
+    caller::CallerCredentials,
+    credentials::split_query,
     direct::{DirectCall, DirectResponse},
-    fetch::{SharedFetch, StoreRules, UNSHARED_NO_STORE, UNSHARED_STREAM, UNSHARED_TYPE, Unstored},
-    message::{ProxyRequest, RESPONSE_TYPE, StoredResponse},
+    fetch::{
+        SharedFetch, UNSHARED_LARGE, UNSHARED_NO_STORE, UNSHARED_SLOW, UNSHARED_TYPE, Unstored,
+        unshared,
+    },
+    message::{ProxyRequest, RESPONSE_TYPE, StoredResponse, is_copy},
+    verdict::{Fallback, Previous, Restriction, StoreRules, is_answer, withdraws},
 };
+pub(super) use self::{credentials::ConfiguredCredentials, direct::DirectClients};
 use super::{Http, auth::Auth, refused, request::OriginRequest};
 use crate::{
     FetchFailed,

@@ -1,0 +1,231 @@
+//! Tells GraphQL queries from requests that may change something, and finds errors in responses.
+//!
+//! Servers differ in which of two conflicting inputs they obey, so a request with any part that is not
+//! understood here is no query.
+
+use apollo_parser::{
+    Parser,
+    cst::{Definition, OperationDefinition},
+};
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+use serde_json::{Map, Value};
+use url::form_urlencoded;
+
+/// The same as `serde_json`'s limit for the body around the document.
+const NESTING_MAX: usize = 128;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct GraphqlRequest {
+    query: String,
+    operation_name: Option<String>,
+    #[serde(rename = "variables")]
+    _variables: Option<Value>,
+    extensions: Option<Map<String, Value>>,
+}
+
+#[derive(Deserialize)]
+struct GraphqlResponse {
+    errors: Option<Vec<IgnoredAny>>,
+}
+
+/// Returns whether a POST's body is certainly a query, or a batch of them.
+pub fn is_query(content_type: &str, body: &[u8]) -> bool {
+    let content_type = content_type.to_ascii_lowercase().replace([' ', '"'], "");
+    match content_type.trim_end_matches(";charset=utf-8") {
+        "application/json" => batch::<GraphqlRequest>(body)
+            .is_some_and(|batch| !batch.is_empty() && batch.iter().all(GraphqlRequest::is_query)),
+        "application/graphql" => str::from_utf8(body).is_ok_and(|text| selects_query(text, "")),
+        _ => false,
+    }
+}
+
+/// Returns whether the query string of a GET has no document, or one that is certainly a query.
+pub fn is_query_string(query: &str) -> bool {
+    let values = |wanted: &str| -> Vec<_> {
+        let pairs = form_urlencoded::parse(query.as_bytes());
+        let named = pairs.filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
+        named.map(|(_, value)| value).collect()
+    };
+    match (&values("query")[..], &values("operationName")[..]) {
+        ([], _) => true,
+        ([document], []) => selects_query(document, ""),
+        ([document], [name]) => selects_query(document, name),
+        _ => false,
+    }
+}
+
+/// Returns whether a response has errors, or is no GraphQL response at all.
+pub(super) fn has_errors(body: &[u8]) -> bool {
+    let has_errors = |it: &GraphqlResponse| it.errors.as_ref().is_some_and(|it| !it.is_empty());
+    batch(body).is_none_or(|batch| batch.iter().any(has_errors))
+}
+
+impl GraphqlRequest {
+    fn is_query(&self) -> bool {
+        // A server may run the persisted operation instead of the document.
+        let mut extensions = self.extensions.iter().flat_map(Map::keys);
+        !extensions.any(|name| name.to_ascii_lowercase().contains("persisted"))
+            && selects_query(
+                &self.query,
+                self.operation_name.as_deref().unwrap_or_default(),
+            )
+    }
+}
+
+/// Parses one JSON object, or a list of them.
+fn batch<T: DeserializeOwned>(json: &[u8]) -> Option<Vec<T>> {
+    if json.trim_ascii_start().starts_with(b"[") {
+        serde_json::from_slice(json).ok()
+    } else {
+        serde_json::from_slice(json).ok().map(|one| vec![one])
+    }
+}
+
+/// Returns whether the document is valid, and each operation that `name` can select is a query. An
+/// empty name can select any.
+fn selects_query(document: &str, name: &str) -> bool {
+    let tree = Parser::new(document).recursion_limit(NESTING_MAX).parse();
+    if tree.errors().next().is_some() {
+        return false;
+    }
+    let is_selected = |operation: &OperationDefinition| {
+        name.is_empty() || operation.name().is_some_and(|own| &*own.text() == name)
+    };
+    let mut is_found = false;
+    for definition in tree.document().definitions() {
+        match definition {
+            Definition::OperationDefinition(operation) if is_selected(&operation) => {
+                let kind = operation.operation_type();
+                if kind.is_some_and(|kind| kind.query_token().is_none()) {
+                    return false;
+                }
+                is_found = true;
+            }
+            Definition::OperationDefinition(_) | Definition::FragmentDefinition(_) => {}
+            _ => return false,
+        }
+    }
+    is_found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_certain_queries_are_reads() {
+        let both = "query Q { a } mutation M { b }";
+        let named = |name: &str| format!(r#"{{"query": "{both}", "operationName": {name}}}"#);
+        for (body, expected) in [
+            (r#"{"query": "{ a }"}"#, true),
+            (
+                r#"{"query": "query Q($i: ID) { a(i: $i) { ...F } } fragment F on A { b }", "variables": {"i": 1}}"#,
+                true,
+            ),
+            (
+                r##"{"query": "# mutation\n{ mutation(a: \"} mutation {\") }", "operationName": null}"##,
+                true,
+            ),
+            (
+                r#"{"query": "{ a }", "extensions": {"clientLibrary": {}}}"#,
+                true,
+            ),
+            (r#"[{"query": "{ a }"}, {"query": "{ b }"}]"#, true),
+            (&named(r#""Q""#), true),
+            (&named(r#""M""#), false),
+            (&named(r#""X""#), false),
+            (&named("null"), false),
+            (
+                r#"{"query": "query Q { a } mutation Q { b }", "operationName": "Q"}"#,
+                false,
+            ),
+            (r##"{"query": "# query\n, mutation { a }"}"##, false),
+            (r#"{"query": "\u006dutation { a }"}"#, false),
+            (r#"{"query": "subscription { a }"}"#, false),
+            (r#"{"query": "{ a"}"#, false),
+            (r#"{"query": "type A { b: ID } { a }"}"#, false),
+            (r#"{"query": ""}"#, false),
+            (r#"{"query": "{ a }", "query": "mutation { a }"}"#, false),
+            (r#"{"query": "{ a }", "Query": "mutation { a }"}"#, false),
+            (r#"{"query": "{ a }", "documentId": "1"}"#, false),
+            (
+                r#"{"query": "{ a }", "extensions": {"persistedQuery": {}}}"#,
+                false,
+            ),
+            (
+                r#"[{"query": "{ a }"}, {"query": "mutation { b }"}]"#,
+                false,
+            ),
+            ("[]", false),
+        ] {
+            assert_eq!(
+                is_query("application/json", body.as_bytes()),
+                expected,
+                "{body}"
+            );
+        }
+    }
+
+    #[test]
+    fn content_type_must_leave_no_doubt() {
+        let body = br#"{"query": "{ a }"}"#;
+        assert!(is_query("Application/JSON; charset=\"UTF-8\"", body));
+        assert!(is_query("application/graphql", b"{ a }"));
+        for other in [
+            "",
+            "application/x-www-form-urlencoded",
+            "application/json; charset=utf-7",
+        ] {
+            assert!(!is_query(other, body), "{other}");
+        }
+    }
+
+    #[test]
+    fn deep_nesting_is_no_query() {
+        for (levels, expected) in [(100, true), (129, false), (50_000, false)] {
+            let nested =
+                |open: &str, close: &str| open.repeat(levels) + "1" + &close.repeat(levels);
+            for document in [
+                "{a".repeat(levels) + &"}".repeat(levels),
+                format!("{{a(b: {})}}", nested("[", "]")),
+                format!("{{a(b: {})}}", nested("{c: ", "}")),
+                format!("query($a: {}) {{a}}", nested("[", "]").replace('1', "ID")),
+            ] {
+                let found = is_query("application/graphql", document.as_bytes());
+                assert_eq!(found, expected, "{levels} of {}", &document[..12]);
+            }
+            let body = format!(r#"{{"query": "{{a}}", "variables": {}}}"#, nested("[", "]"));
+            assert_eq!(is_query("application/json", body.as_bytes()), expected);
+        }
+    }
+
+    #[test]
+    fn get_may_not_hide_a_mutation() {
+        for (query, expected) in [
+            ("extensions=hash", true),
+            ("query=%7Ba%7D", true),
+            ("query=mutation%7Ba%7D", false),
+            ("query={a}&query=mutation{a}", false),
+            ("query=query+Q{a}mutation+M{a}&operationName=M", false),
+        ] {
+            assert_eq!(is_query_string(query), expected, "{query}");
+        }
+    }
+
+    #[test]
+    fn errors_are_found_in_any_response_of_a_batch() {
+        for (body, expected) in [
+            (r#"{"data": {"errors": [1]}, "errors": []}"#, false),
+            (r#"[{"data": 1, "errors": null}]"#, false),
+            (r#"{"data": 1, "errors": [{}]}"#, true),
+            (r#"[{"data": 1}, {"errors": [{}]}]"#, true),
+            ("<h1>Maintenance</h1>", true),
+        ] {
+            assert_eq!(has_errors(body.as_bytes()), expected, "{body}");
+        }
+    }
+}

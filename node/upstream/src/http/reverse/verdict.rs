@@ -1,0 +1,268 @@
+//! Decides what becomes of an origin's response, from its head alone (RFC 9111 §3).
+
+use std::time::Duration;
+
+use holdfast_proto::limits::TAG_BYTES_MAX;
+use http::{
+    StatusCode,
+    header::{self, HeaderMap, HeaderName},
+};
+
+use super::fields;
+use crate::http::freshness::{self, ExchangeTimes};
+
+/// What becomes of a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It is stored, and answers later requests.
+    Store,
+    /// It goes to one caller, and a copy is kept for outages.
+    Copy,
+    /// It goes to one caller, and the stored response is removed.
+    Withdraw,
+    /// The fetch has failed, so the stored response stays.
+    Fail,
+}
+
+/// A proxy's `fallback`: the responses that it keeps for outages, whatever their headers say.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Fallback {
+    #[default]
+    None,
+    Public,
+    All,
+}
+
+/// The header that reserves a response for the request that caused it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Restriction {
+    NoStore,
+    Private,
+    Cookie,
+}
+
+/// The entry that a response would replace.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Previous {
+    #[default]
+    Absent,
+    /// A stored error, or an entry that may no longer be served.
+    Other,
+    Redirect,
+    Success,
+}
+
+/// The settings and the state that decide whether a response is stored.
+#[derive(Clone, Copy)]
+pub struct StoreRules<'a> {
+    pub bytes_max: u64,
+    pub tags_max: usize,
+    pub honours_origin: bool,
+    pub negative_ttl: Duration,
+    pub previous: Previous,
+    /// A 404 or 410 does not replace a good response.
+    pub keeps_old: bool,
+    pub fallback: Fallback,
+    pub withdraw_on: &'a [StatusCode],
+    /// The entry belongs to one caller.
+    pub is_private_cache: bool,
+}
+
+impl Fallback {
+    /// Returns whether a response that is not reused is kept for outages.
+    pub fn keeps(self, restriction: Option<Restriction>) -> bool {
+        self == Self::All || (self == Self::Public && restriction.is_none())
+    }
+}
+
+impl Restriction {
+    /// No policy overrides a cookie or `private`.
+    pub fn of(headers: &HeaderMap, honours_origin: bool, is_private_cache: bool) -> Option<Self> {
+        let lines = headers.get_all(header::CACHE_CONTROL).iter();
+        let directives: Vec<_> = lines
+            .flat_map(|line| freshness::directives(&String::from_utf8_lossy(line.as_bytes())))
+            .collect();
+        let is_private = |(name, fields): &(String, Option<String>)| {
+            (name.starts_with("private") && !is_private_cache)
+                || (name == "no-cache" && fields.is_some())
+        };
+        let matches_nothing = |name: &[u8]| name == b"*" || HeaderName::from_bytes(name).is_err();
+        if headers.contains_key(header::SET_COOKIE) {
+            Some(Self::Cookie)
+        } else if directives.iter().any(is_private)
+            || fields::members(headers, header::VARY).any(matches_nothing)
+        {
+            Some(Self::Private)
+        } else {
+            let has_no_store = directives.iter().any(|(name, _)| name == "no-store");
+            (honours_origin && has_no_store).then_some(Self::NoStore)
+        }
+    }
+}
+
+impl Previous {
+    /// Returns whether it is a response that is no error, and may still be served.
+    pub fn is_good(self) -> bool {
+        matches!(self, Self::Redirect | Self::Success)
+    }
+}
+
+/// Returns whether a status removes the stored response instead of counting as a failure.
+pub fn withdraws(status: StatusCode, withdraw_on: &[StatusCode], is_private_cache: bool) -> bool {
+    withdraw_on.contains(&status) || (is_private_cache && matches!(status.as_u16(), 401 | 403))
+}
+
+impl StoreRules<'_> {
+    pub(super) fn verdict(
+        &self,
+        status: StatusCode,
+        headers: &HeaderMap,
+        times: ExchangeTimes,
+    ) -> Verdict {
+        if withdraws(status, self.withdraw_on, self.is_private_cache) {
+            return match self.previous {
+                Previous::Absent => Verdict::Fail,
+                _ => Verdict::Withdraw,
+            };
+        }
+        let lifetime = freshness::parse(headers, times).lifetime;
+        let lifetime = lifetime.filter(|_| self.honours_origin);
+        if self.is_failure(status, lifetime > Some(Duration::ZERO)) {
+            return Verdict::Fail;
+        }
+        // Without one of its tags, a response would outlive that tag's invalidation.
+        let tags = fields::tags(headers);
+        if tags.len() > self.tags_max || tags.iter().any(|tag| tag.len() > TAG_BYTES_MAX) {
+            return Verdict::Withdraw;
+        }
+        let restriction = Restriction::of(headers, self.honours_origin, self.is_private_cache);
+        if restriction.is_none() && self.is_cacheable(status, headers, lifetime.is_some()) {
+            Verdict::Store
+        } else if self.fallback.keeps(restriction) && is_answer(status) {
+            Verdict::Copy
+        } else {
+            Verdict::Withdraw
+        }
+    }
+
+    fn is_failure(&self, status: StatusCode, is_fresh: bool) -> bool {
+        match status.as_u16() {
+            404 | 410 => self.previous.is_good() && self.keeps_old,
+            ..200 | 206 | 304 | 401 | 403 | 407 | 408 | 429 | 500.. => true,
+            400.. => self.previous.is_good() || !is_fresh,
+            // As to a maintenance or login page.
+            302 | 303 | 307 => self.previous == Previous::Success && !is_fresh,
+            _ => false,
+        }
+    }
+
+    fn is_cacheable(&self, status: StatusCode, headers: &HeaderMap, has_lifetime: bool) -> bool {
+        match status.as_u16() {
+            404 | 410 if !has_lifetime => !self.negative_ttl.is_zero(),
+            200 | 203 | 204 | 300 | 301 | 308 => true,
+            302 | 307 => has_lifetime || !self.honours_origin,
+            _ => {
+                let mut directives = fields::members(headers, header::CACHE_CONTROL);
+                has_lifetime && !directives.any(|it| it.eq_ignore_ascii_case(b"must-understand"))
+            }
+        }
+    }
+}
+
+/// Returns whether a status describes the resource, rather than a fault of the request or the origin.
+pub fn is_answer(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 200..400 | 404 | 410)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Verdict::*, *};
+
+    const RULES: StoreRules<'_> = StoreRules {
+        bytes_max: 1 << 20,
+        tags_max: 2,
+        honours_origin: true,
+        negative_ttl: Duration::from_secs(5),
+        previous: Previous::Absent,
+        keeps_old: false,
+        fallback: Fallback::None,
+        withdraw_on: &[StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS],
+        is_private_cache: false,
+    };
+
+    fn verdict(rules: StoreRules<'_>, status: u16, field: &str) -> Verdict {
+        let field = field.split_once(": ");
+        let field = field.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+        let times = ExchangeTimes {
+            requested_ms: 0,
+            received_ms: 0,
+        };
+        rules.verdict(
+            status.try_into().unwrap(),
+            &HeaderMap::from_iter(field),
+            times,
+        )
+    }
+
+    #[test]
+    fn fallback_copies_what_it_may_not_reuse() {
+        for (status, field, expected) in [
+            (200, "", [Store, Store, Store]),
+            (200, "cache-control: no-cache", [Store, Store, Store]),
+            (404, "", [Store, Store, Store]),
+            (302, "cache-control: max-age=9", [Store, Store, Store]),
+            (302, "", [Withdraw, Copy, Copy]),
+            (200, "cache-control: no-store", [Withdraw, Withdraw, Copy]),
+            (404, "cache-control: private", [Withdraw, Withdraw, Copy]),
+            (
+                200,
+                "cache-control: no-cache=\"a\"",
+                [Withdraw, Withdraw, Copy],
+            ),
+            (200, "set-cookie: a=b", [Withdraw, Withdraw, Copy]),
+            (200, "vary: *", [Withdraw, Withdraw, Copy]),
+            (200, "cache-tag: a, b, c", [Withdraw; 3]),
+            (400, "cache-control: private, max-age=9", [Withdraw; 3]),
+            (400, "", [Fail; 3]),
+            (503, "cache-control: max-age=9", [Fail; 3]),
+        ] {
+            let found = [Fallback::None, Fallback::Public, Fallback::All]
+                .map(|fallback| verdict(StoreRules { fallback, ..RULES }, status, field));
+            assert_eq!(found, expected, "{status} {field}");
+        }
+    }
+
+    #[test]
+    fn stored_response_changes_the_verdict_on_an_error() {
+        for (status, field, expected) in [
+            (404, "", [Store, Store, Store]),
+            (400, "cache-control: max-age=9", [Store, Store, Fail]),
+            (302, "", [Withdraw, Withdraw, Fail]),
+            (403, "", [Fail, Fail, Fail]),
+            (451, "cache-control: max-age=9", [Fail, Withdraw, Withdraw]),
+        ] {
+            let found = [Previous::Absent, Previous::Other, Previous::Success]
+                .map(|previous| verdict(StoreRules { previous, ..RULES }, status, field));
+            assert_eq!(found, expected, "{status} {field}");
+        }
+    }
+
+    #[test]
+    fn private_cache_stores_private_responses_until_a_denial() {
+        let rules = StoreRules {
+            is_private_cache: true,
+            previous: Previous::Success,
+            ..RULES
+        };
+        for (status, field, expected) in [
+            (200, "cache-control: private", Store),
+            (200, "cache-control: private, no-store", Withdraw),
+            (200, "set-cookie: a=b", Withdraw),
+            (401, "", Withdraw),
+            (403, "", Withdraw),
+            (429, "", Fail),
+        ] {
+            assert_eq!(verdict(rules, status, field), expected, "{status} {field}");
+        }
+    }
+}
