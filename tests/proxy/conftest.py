@@ -45,6 +45,14 @@ def api():
         yield origin
 
 
+@pytest.fixture(scope="module")
+def start_for_module(api, tmp_path_factory):
+    """Starts a cluster in front of `api` for one file's tests, which redefine `nodes` with it."""
+    with ExitStack() as opened:
+        directory = tmp_path_factory.mktemp("cluster")
+        yield lambda http, **settings: opened.enter_context(_proxied(directory, {"url": api.url} | http, **settings))
+
+
 @pytest.fixture(scope="session")
 def nodes(api, tmp_path_factory):
     """Three nodes with two shards. Tests share them, so each uses paths of its own."""

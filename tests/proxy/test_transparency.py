@@ -93,7 +93,7 @@ def test_revalidation_updates_the_headers(api, port):
     api.routes["/v1/counted"] = (304, {"X-Left": "8"}, b"")
     response = call(port, "/counted", Cache_Control="no-cache")
     assert (response.body, response.headers["X-Left"], response.headers["X-Kept"]) == (b"body", "8", "1")
-    assert api.seen("/v1/counted")[1].headers["If-None-Match"] == '"e"'
+    assert api.seen("/v1/counted")[-1].headers["If-None-Match"] == '"e"'
 
 
 @pytest.mark.parametrize("headers", [{}, {"Cookie": "a"}])
