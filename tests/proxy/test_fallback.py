@@ -192,3 +192,28 @@ def test_policy_can_turn_the_fallback_off(api, port):
     time.sleep(0.5)
     api.routes["/off"] = DOWN
     assert call(port, "/off").status == 503
+
+
+@pytest.mark.parametrize("control", ["no-cache", "no-store"])
+def test_hanging_origin_is_an_outage(start, own_api, control):
+    timeouts = {"upstream": {"fetch_timeout": "2s"}, "policy_defaults": {"hard_timeout": "2s"}}
+    [node] = start({"url": own_api.url}, proxy={"fallback": "all"}, **timeouts)
+    own_api.routes["/a"] = (200, {"Cache-Control": control}, b"good")
+    call(node.proxy_port, "/a")
+    until(lambda: has_entry(node, "/a"))
+    own_api.routes["/a"] = lambda _: time.sleep(60)
+    assert [call(node.proxy_port, "/a").body for _ in range(4)] == [b"good"] * 4
+
+
+def test_full_quota_refuses_only_the_copy(start, own_api):
+    policy = {"match": "api/*", "max_bytes": "16KiB", "eviction": "never"}
+    [node] = start({"url": own_api.url}, proxy={"fallback": "all"}, policies=[policy])
+    own_api.routes["/a"] = lambda request: (200, {"Cache-Control": "no-store"}, request.target.encode() * 1000)
+    numbers = itertools.count()
+
+    def is_refused():
+        target = f"/a?{next(numbers)}"
+        assert call(node.proxy_port, target).body == target.encode() * 1000
+        return any(node.samples("commits_total", "failed"))
+
+    until(is_refused)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import time
 
 import pytest
@@ -125,3 +126,15 @@ def test_quotas_of_callers_are_separate(start, own_api):
     assert call(node.proxy_port, "/a").body == b"slow down"
     assert call(node.proxy_port, "/a?held").status == 503
     assert call(node.proxy_port, "/a?again", **BOB).status == 200
+
+
+def test_entry_outlives_a_frozen_leader(start, own_api):
+    follower, _, leader = start({"url": own_api.url}, proxy={"per_caller": True}, nodes=3)
+    own_api.routes["/user"] = echo(BRIEF)
+    stored(follower.proxy_port, "/user", **ADA)
+    leader.process.send_signal(signal.SIGSTOP)
+    assert call(follower.proxy_port, "/user", **BOB).body == b"token bob /user"
+    own_api.routes["/user"] = (200, BRIEF, b"new")
+    until(lambda: call(follower.proxy_port, "/user", **ADA).body == b"new")
+    own_api.close()
+    assert call(follower.proxy_port, "/user", **ADA).body == b"new"
