@@ -1,4 +1,4 @@
-//! Writes that a node forwards while leadership moves, or whose response is lost.
+//! Requests that a node forwards while leadership moves, or whose response is lost.
 
 use anyhow::{Context as _, ensure};
 use holdfast_proto::reason;
@@ -97,6 +97,25 @@ pub(super) fn rolling_restart(setup: &mut Setup, world: World) -> Script {
             world.kill(&[leading]).await;
             world.start(leading).await;
             world.settle().await;
+        }
+        Ok(())
+    })
+}
+
+/// A node without the shard loses its link to each holder in turn, just before a read.
+pub(super) fn read_past_a_lost_holder(setup: &mut Setup, world: World) -> Script {
+    place(setup, 4, 1);
+    script(world, async move {
+        pause_planner(world, true).await?;
+        let node = (0..4).find(|&node| !holds(world, node, SHARD));
+        let node = node.context("every node holds the shard")?;
+        succeeded(set(world, node, set_request("key", None)).await)?;
+        for holder in (0..4).filter(|&holder| holder != node).cycle().take(6) {
+            world.settle().await;
+            world.cut(holder, node);
+            let answer = read(world, node, "key").await?;
+            ensure!(answer.value.is_some(), "a read without n{holder} missed");
+            world.heal();
         }
         Ok(())
     })

@@ -123,6 +123,7 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     forwarded_write_follows_a_leader_transfer => forwarding::writes_during_transfers().await,
     routed_write_with_a_lost_response_is_applied_once => forwarding::lost_response(),
     routed_writes_outlast_a_rolling_restart => forwarding::rolling_restart(),
+    routed_read_moves_on_to_a_reachable_holder => forwarding::read_past_a_lost_holder(),
     forwarded_read_shows_whole_transactions => upstreams::transaction_during_a_forwarded_read(),
     late_duplicate_does_not_revive_a_voided_lease => leases::late_duplicate(),
     max_age_holds_for_a_miss_on_a_lagging_follower => upstreams::max_age_on_a_lagging_follower(),
