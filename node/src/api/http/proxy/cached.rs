@@ -73,10 +73,10 @@ impl<'a> CachedRead<'a> {
             (Step::Serve, Ok(entry)) => return self.serve(entry),
             (_, entry) => entry,
         };
+        // Whether an entry may be stored that the read would get if the origin fails.
         let has_fallback = match (passed_over, found) {
             (_, Found::Copy { .. } | Found::Unconfirmed)
-            | (Found::Copy { .. }, Found::Failure(_)) => true,
-            (Found::Copy { .. }, Found::Unshared) => true,
+            | (Found::Copy { .. }, Found::Failure(_) | Found::Unshared) => true,
             (_, Found::Unshared) => self.request.settings.is_graphql(&self.request.access.key),
             (Found::Failure(_), _) => {
                 (get.no_cache || get.max_age.is_some()) && self.may_fall_back()
@@ -93,13 +93,10 @@ impl<'a> CachedRead<'a> {
     ) -> (Found, Result<Entry, Error>) {
         let entry = self.lookup.find(get, has_copy).await;
         let found = match &entry {
-            Ok(entry) => {
-                let has_fallback = self.request.settings.fallback != Fallback::None;
-                entry.found(
-                    self.control.max_stale.filter(|_| !get.no_cache),
-                    has_fallback && !get.only_if_cached,
-                )
-            }
+            Ok(entry) => entry.found(
+                self.control.max_stale.filter(|_| !get.no_cache),
+                self.request.settings.fallback != Fallback::None && !get.only_if_cached,
+            ),
             Err(error) => Found::Failure(Fault::of(error)),
         };
         (found, entry)

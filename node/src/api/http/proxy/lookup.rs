@@ -226,7 +226,8 @@ impl<'a> EntryLookup<'a> {
 
 impl Entry {
     /// Classifies the entry, for a request that accepts it up to `max_stale` seconds past its lifetime.
-    pub(super) fn found(&self, max_stale: Option<u64>, has_fallback: bool) -> Found {
+    /// `is_extended` means that `fallback` keeps entries beyond what the origin allows.
+    pub(super) fn found(&self, max_stale: Option<u64>, is_extended: bool) -> Found {
         let (answer, state) = (&self.answer, self.answer.state());
         let stale_ms = answer.ttl_ms.map_or(0, |ttl| ttl.min(0).unsigned_abs());
         match &self.response {
@@ -241,7 +242,7 @@ impl Entry {
             }
             Some(response)
                 if state == v1::State::StaleOnError
-                    && self.is_unconfirmed(response, has_fallback) =>
+                    && self.is_unconfirmed(response, is_extended) =>
             {
                 Found::Unconfirmed
             }
@@ -250,7 +251,7 @@ impl Entry {
     }
 
     /// Returns whether the origin forbids this stale response, and is not known to be failing.
-    fn is_unconfirmed(&self, response: &StoredResponse, has_fallback: bool) -> bool {
+    fn is_unconfirmed(&self, response: &StoredResponse, is_extended: bool) -> bool {
         let is_error = response.status.is_client_error();
         // A follower learns of a failure from its own fetch before it does from the log.
         let status = match self.provenance {
@@ -264,9 +265,9 @@ impl Entry {
             ),
             Some(408 | 429) => false,
             // A denial counts as an outage, unless `withdraw_on` lists it.
-            Some(401 | 403 | 451) => has_fallback && is_error,
+            Some(401 | 403 | 451) => is_extended && is_error,
             Some(status) => {
-                has_fallback && (300..500).contains(&status) && !matches!(status, 404 | 410)
+                is_extended && (300..500).contains(&status) && !matches!(status, 404 | 410)
             }
         };
         is_not_failing && (is_error || forbids_stale(&response.headers))
