@@ -18,7 +18,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 640;
 #[derive(Default)]
 pub(super) struct Overlay(RwLock<OverlayTable>);
 
-/// What an entry was fetched for. No other owner sees it.
+/// The replica or shard outage that an overlay entry belongs to. Entries are visible only to their owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Owner {
     Replica(ShardId),

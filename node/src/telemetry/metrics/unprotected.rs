@@ -19,7 +19,7 @@ macro_rules! causes {
     };
 }
 
-/// What operators are told about one [`Unprotected`].
+/// The labels and advice that describe one [`Unprotected`] variant.
 pub(super) struct Cause {
     /// A stable name, which peers also exchange.
     pub(super) label: &'static str,

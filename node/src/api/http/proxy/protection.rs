@@ -14,7 +14,7 @@ use crate::{
 const WINDOW_MIN_MS: Millis = 600_000;
 
 impl Proxy {
-    /// Counts a response, unless it is an error, which nobody would miss in an outage.
+    /// Records whether a response is protected from an outage. Error responses are not counted.
     pub(super) fn count_protection(&self, status: StatusCode, cause: Option<Unprotected>) {
         if is_answer(status) {
             self.counters.count_protection(cause);

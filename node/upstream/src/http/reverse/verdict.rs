@@ -11,7 +11,7 @@ use http::{
 use super::fields;
 use crate::http::freshness::{self, ExchangeTimes};
 
-/// What becomes of a response.
+/// The caching decision for an origin response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// It is stored, and answers later requests.

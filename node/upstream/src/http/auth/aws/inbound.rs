@@ -24,11 +24,11 @@ use super::{
     chunked::{self, SignatureChain},
 };
 
-/// As at S3.
+/// The maximum clock skew of a signed request, the same as in S3.
 const SKEW_MAX: Duration = Duration::from_secs(15 * 60);
 /// `aws_sigv4` panics if escaping, which can triple a target, takes it beyond 64 KiB.
 const TARGET_BYTES_MAX: usize = 20 << 10;
-/// These describe one attempt of one call, so a refresh must not repeat them.
+/// Headers that identify one attempt of a request. A refresh must not repeat them.
 const OF_ONE_CALL: [&str; 4] = [
     "amz-sdk-invocation-id",
     "amz-sdk-request",
