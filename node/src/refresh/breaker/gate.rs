@@ -246,6 +246,15 @@ impl UpstreamGate {
             retry_after: failed.retry_after.max(backoff),
             ..*failed
         };
+        // The breaker spaces its probes. Their keys are often the most read, and a growing backoff would
+        // keep them stale long after the outage.
+        let policy = match settings {
+            Some(_) if self.breaker.lock().has_opened() => &Policy {
+                retry_multiplier: 1.0,
+                ..policy.clone()
+            },
+            _ => policy,
+        };
         let recorded = self.failures.note(key, view, policy, &failed, now, random);
         RecordedFailure {
             is_logged: recorded.is_logged && self.logged.lock().may_log(now),

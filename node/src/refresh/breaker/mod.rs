@@ -7,7 +7,7 @@
 //!    ▲                                                        │        ▲
 //!    └──── 3 probes succeeded ──── half open: 3 calls at once ◄────────┘ a probe failed
 //! ```
-//! It stays open for a quarter of the outage so far, so readers recover soon after a short outage.
+//! It stays open for a tenth of the outage so far, so readers recover soon after a short outage.
 //!
 //! A few broken keys must not deny healthy ones, so a key's repeated failures neither open nor reopen
 //! the breaker. If only a few keys are requested and all of them fail, the upstream may still be down:
@@ -58,7 +58,7 @@ pub(crate) enum BreakerVerdict {
 /// The minimum open time, unless the configured maximum is shorter.
 const OPEN_MIN: Duration = Duration::from_secs(1);
 /// The breaker stays open for the outage so far divided by this.
-const OPEN_SHARE: u32 = 4;
+const OPEN_SHARE: u32 = 10;
 /// Bounds the linear search for suspects when `calls` is set very high.
 const SUSPECTS_MAX: u32 = 1_000;
 
@@ -95,7 +95,7 @@ pub(crate) struct Breaker {
 #[derive(Debug, Default)]
 struct FailingKeys {
     /// The second of the last failure, by key hash.
-    seconds: HashMap<u64, u64>,
+    seconds: HashMap<KeyHash, u64>,
     pruned_at_second: u64,
 }
 
@@ -256,6 +256,11 @@ impl Breaker {
         };
     }
 
+    /// Returns whether this node's last verdict opened the breaker.
+    pub(crate) fn has_opened(&self) -> bool {
+        self.opened_at.is_some()
+    }
+
     /// Returns the minimum backoff of a failed key while every call fails and the breaker is not open.
     pub(crate) fn key_backoff(&self, settings: &BreakerSettings, now: Millis) -> Option<Duration> {
         Some(open_for(settings, elapsed(self.all_failing_since?, now)))
@@ -272,7 +277,7 @@ impl Breaker {
         let window = settings.window.as_secs().max(1);
         self.tally.add(failed, window, now);
         if !failed {
-            self.failing_keys.seconds.remove(&key.0);
+            self.failing_keys.seconds.remove(&key);
             return None;
         }
         let total = self.tally.total(window, now);
@@ -309,8 +314,8 @@ impl FailingKeys {
             self.seconds
                 .retain(|_, at| *at <= second && *at + window > second);
         }
-        if self.seconds.len() < enough || self.seconds.contains_key(&key.0) {
-            self.seconds.insert(key.0, second);
+        if self.seconds.len() < enough || self.seconds.contains_key(&key) {
+            self.seconds.insert(key, second);
         }
         self.seconds.len() >= enough
     }
@@ -481,7 +486,7 @@ mod tests {
             let open = open_for(&SETTINGS, Duration::from_secs(failing_for));
             open.as_secs()
         };
-        assert_eq!([0, 4, 12, 40, 4_000].map(seconds), [1, 1, 3, 10, 10]);
+        assert_eq!([0, 10, 30, 100, 4_000].map(seconds), [1, 1, 3, 10, 10]);
         let short = BreakerSettings {
             open: Duration::from_millis(100),
             ..SETTINGS
