@@ -138,6 +138,7 @@ impl PeerServer {
             read_before_at_ms,
             read_at_ms,
             due_at_ms,
+            read_before_rates,
         } = request.into_inner();
         let replica = self.checked(header.as_ref())?;
         let report = ReadReport {
@@ -149,7 +150,12 @@ impl PeerServer {
             return Err(Status::unavailable("this node is not the shard's leader"));
         }
         let reads = self.refresher.reads();
-        reads.receive_access_times(replica.shard(), &read_before, &read_before_at_ms);
+        reads.receive_access_times(
+            replica.shard(),
+            &read_before,
+            &read_before_at_ms,
+            &read_before_rates,
+        );
         reads.receive_report(report);
         Ok(Response::new(ReportReadsResponse {
             header: Some(replica.reply()),

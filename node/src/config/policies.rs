@@ -142,7 +142,7 @@ pub(super) fn policies(
     let mut inherited = explicit_settings(&defaults, ExplicitSettings::default());
     read_recheck_interval(&mut defaults, &mut inherited);
     let default_retention = retention(&mut defaults, Retention::default());
-    let defaults = parameters(defaults, &Policy::new(Glob::default(), ""));
+    let defaults = parameters(defaults, &Policy::new(Glob::default(), ""), &mut inherited);
     if let Some(item) = items.get(POLICIES_MAX) {
         problems.add(
             &item.place,
@@ -221,7 +221,7 @@ fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> Explic
         stale_if_error: inherited.stale_if_error || fields.has("stale_if_error"),
         on_not_found: inherited.on_not_found || fields.has("on_not_found"),
         max_value_bytes: inherited.max_value_bytes || fields.has("max_value_bytes"),
-        min_recheck_interval: inherited.min_recheck_interval,
+        ..inherited
     }
 }
 
@@ -374,7 +374,14 @@ fn policy(
     let spec = upstream
         .as_ref()
         .and_then(|name| upstreams.get(&name.value)?.1);
-    let parameters = parameters(fields, &defaults_for(spec, defaults, *explicit));
+    let threshold_place = fields.place_of("eager_refresh_threshold");
+    let has_threshold = fields.has("eager_refresh_threshold");
+    let parameters = parameters(fields, &defaults_for(spec, defaults, *explicit), explicit);
+    let is_fetched = upstream.as_ref().is_some_and(|it| !it.value.is_empty());
+    if is_fetched && has_threshold && explicit.refreshes_by_rate {
+        let reason = "`eager_refresh_threshold` cannot be combined with `refresh: by_rate`, which refreshes as late as is safe; remove it, or set `refresh: on_access`";
+        problems.add(&threshold_place, reason);
+    }
     if let Some(upstream) = upstream.as_ref().filter(|_| is_own_maximum) {
         let bytes = parameters.max_value_bytes;
         check_max_value_bytes(bytes, &value_place, upstream, upstreams, problems);
@@ -393,14 +400,14 @@ fn policy(
 }
 
 /// Parses the settings that `policy_defaults` also accepts, falling back to `default`.
-fn parameters(mut fields: Fields<'_>, default: &Policy) -> Policy {
+fn parameters(mut fields: Fields<'_>, default: &Policy, explicit: &mut ExplicitSettings) -> Policy {
     let wanted = wanted(&mut fields, default);
     let times = PolicyDurations::read(&mut fields, default);
     times.check(fields.problems);
     let error_ttl = fields.duration("error_ttl", Duration::ZERO..=DAY);
     let negative_ttl = fields.duration("negative_ttl", Duration::ZERO..=YEAR);
     let max_value_bytes = fields.size("max_value_bytes", 1..=VALUE_BYTES_MAX as u64);
-    let (refresh, eager_refresh_threshold) = refresh_ahead(&mut fields, default);
+    let (refresh, eager_refresh_threshold) = refresh_ahead(&mut fields, default, explicit);
     let placeholder = fields.text("placeholder").map(|text| text.value.into());
     let retry_base = if times.retry_base.is_default() {
         default.retry_base
@@ -505,25 +512,34 @@ fn wanted(fields: &mut Fields<'_>, default: &Policy) -> AcceptRules {
 }
 
 /// Reads `refresh` and `eager_refresh_threshold`, which must agree.
-fn refresh_ahead(fields: &mut Fields<'_>, default: &Policy) -> (Refresh, f64) {
+fn refresh_ahead(
+    fields: &mut Fields<'_>,
+    default: &Policy,
+    explicit: &mut ExplicitSettings,
+) -> (Refresh, f64) {
     let choices = [
-        ("on_access", Refresh::OnAccess),
-        ("always", Refresh::Always),
-        ("never", Refresh::Never),
+        ("on_access", (Refresh::OnAccess, false)),
+        ("by_rate", (Refresh::OnAccess, true)),
+        ("always", (Refresh::Always, false)),
+        ("never", (Refresh::Never, false)),
     ];
     let problems = fields.problems;
     let place = fields.place_of("eager_refresh_threshold");
     let own_threshold = fields.number("eager_refresh_threshold", 0.0..=1.0);
     let refresh = fields.choice("refresh", &choices);
     let is_said = refresh.is_some() || own_threshold.is_some();
-    let refresh = refresh.unwrap_or(default.refresh);
+    let (refresh, by_rate) = refresh.unwrap_or((default.refresh, explicit.refreshes_by_rate));
+    explicit.refreshes_by_rate = by_rate;
     let threshold = own_threshold.unwrap_or(default.eager_refresh_threshold);
     if refresh == Refresh::Never && own_threshold.is_some_and(|own| own != 0.0) {
         let reason = "`eager_refresh_threshold` cannot be combined with `refresh: never`; remove one of them";
         problems.add(&place, reason);
     }
-    if is_said && refresh == Refresh::Always && threshold == 0.0 {
-        let reason = "`eager_refresh_threshold: 0` disables the refresh that `refresh: always` requires; remove one of them";
+    if is_said && (refresh == Refresh::Always || by_rate) && threshold == 0.0 {
+        let mode = if by_rate { "by_rate" } else { "always" };
+        let reason = format!(
+            "`eager_refresh_threshold: 0` disables the refresh that `refresh: {mode}` requires; remove one of them"
+        );
         problems.add(&place, reason);
     }
     (refresh, threshold)

@@ -176,9 +176,10 @@ mod tests {
             has_failure: false,
             is_negative: false,
         };
-        let access = read.map(|(idle, interval)| Access {
-            at: NOW - idle,
-            interval,
+        let access = read.map(|(idle, interval)| {
+            let mut access = Access::unread(NOW - idle);
+            access.interval = interval;
+            access
         });
         let refresh = Refresh::OnAccess;
         Rank::of(&entry, eviction, refresh, is_protected, || access, NOW)

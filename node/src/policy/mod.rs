@@ -10,6 +10,7 @@ pub mod glob;
 mod prefix_index;
 pub(crate) mod proxy;
 pub(crate) mod redis;
+pub(crate) mod refresh_point;
 pub mod rules;
 pub(crate) mod source;
 pub(crate) mod write;
@@ -29,19 +30,12 @@ use self::{
     accept::AcceptRules,
     glob::{Captures, Glob},
     prefix_index::PrefixIndex,
+    refresh_point::RefreshPoint,
     source::SourceHash,
     write::WriteRules,
 };
 pub(crate) use crate::upstream::directives::{ExplicitSettings, millis};
 use crate::upstream::{CacheDirectives, secret::Secrets, template::TextTemplate};
-
-/// A refresh starts at least this many average fetch latencies before the value goes stale, to
-/// allow for a slow fetch and a retry. The lead is capped at half the lifetime, or a slower
-/// upstream would be called more often.
-const FETCH_TIMES_AHEAD: u32 = 4;
-/// The range of its lifetime in which a value loaded by a miss is first refreshed, so that keys
-/// loaded together do not come due together.
-const FIRST_REFRESH: std::ops::Range<f64> = 0.3..0.8;
 
 /// The configured policies, in matching order.
 #[derive(Clone)]
@@ -247,7 +241,7 @@ impl Eviction {
 /// Which values are refreshed ahead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refresh {
-    /// Those that were read since their last refresh.
+    /// Those that were read since their last refresh. The configuration's `by_rate` narrows this.
     OnAccess,
     /// All values.
     Always,
@@ -587,6 +581,22 @@ impl Policy {
         usual_fetch: Duration,
         after_miss: bool,
     ) -> Lifetime {
+        self.lifetime_with(
+            RefreshPoint::Early { after_miss },
+            caching,
+            random,
+            usual_fetch,
+        )
+    }
+
+    /// Like [`Self::lifetime`], with any refresh point.
+    pub(crate) fn lifetime_with(
+        &self,
+        point: RefreshPoint,
+        caching: &CacheDirectives,
+        random: f64,
+        usual_fetch: Duration,
+    ) -> Lifetime {
         let random = random.clamp(0.0, 1.0);
         let life = caching.lifetime.unwrap_or(self.ttl);
         // Not `clamp`, which panics if the bounds contradict each other.
@@ -608,8 +618,7 @@ impl Policy {
             }
         };
         let age_ms = millis(caching.age);
-        let mut refresh_after_ms =
-            self.refresh_after(remaining_ms, random, usual_fetch, after_miss);
+        let mut refresh_after_ms = self.refresh_after(point, remaining_ms, random, usual_fetch);
         let mut min_refresh_interval_ms = millis(self.min_refresh_interval);
         // The interval is also a lower bound on freshness. Where that could outlast the source's
         // limit, the refresh point enforces the interval instead.
@@ -633,10 +642,21 @@ impl Policy {
 
     /// Computes the lifetime of a cached "not found".
     pub fn negative_lifetime(&self, random: f64, usual_fetch: Duration) -> Lifetime {
+        let point = RefreshPoint::Early { after_miss: false };
+        self.negative_lifetime_with(point, random, usual_fetch)
+    }
+
+    /// Like [`Self::negative_lifetime`], with any refresh point.
+    pub(crate) fn negative_lifetime_with(
+        &self,
+        point: RefreshPoint,
+        random: f64,
+        usual_fetch: Duration,
+    ) -> Lifetime {
         let fresh_ms = scaled(self.negative_ttl, 1.0 - self.ttl_jitter * random);
         Lifetime {
             fresh_ms,
-            refresh_after_ms: self.refresh_after(fresh_ms, random, usual_fetch, false),
+            refresh_after_ms: self.refresh_after(point, fresh_ms, random, usual_fetch),
             stale_while_revalidate_ms: millis(self.negative_ttl),
             stale_if_error_ms: 0,
             min_refresh_interval_ms: millis(self.min_refresh_interval),
@@ -679,30 +699,6 @@ impl Policy {
         // `grown` may be infinite, never NaN: the base is not 0 and the multiplier at least 1.
         let delay = grown.min(self.retry_cap.as_secs_f64());
         Duration::from_secs_f64(delay * (0.5 + 0.5 * random.clamp(0.0, 1.0)))
-    }
-
-    fn is_refreshed_ahead(&self) -> bool {
-        self.eager_refresh_threshold != 0.0 && self.refresh != Refresh::Never
-    }
-
-    fn refresh_after(
-        &self,
-        fresh_ms: Millis,
-        random: f64,
-        usual_fetch: Duration,
-        after_miss: bool,
-    ) -> Millis {
-        if !self.is_refreshed_ahead() {
-            return FOREVER;
-        }
-        let share = if after_miss {
-            FIRST_REFRESH.start + (FIRST_REFRESH.end - FIRST_REFRESH.start) * random
-        } else {
-            self.eager_refresh_threshold
-        };
-        let eager = scaled(Duration::from_millis(fresh_ms), share);
-        let lead = millis(usual_fetch.saturating_mul(FETCH_TIMES_AHEAD)).min(fresh_ms / 2);
-        eager.min(fresh_ms - lead)
     }
 }
 

@@ -4,7 +4,7 @@
 //! - `scheduler` decides which keys the leader refreshes, and when.
 //! - `fetch` queues and runs *flights*, one shared fetch per key, and commits their results.
 //! - `breaker` holds back calls to failing upstreams and keys.
-//! - `reads` records reads, and reports a follower's to the leader.
+//! - `reads` records reads, and reports a follower's to the leader. `demand` draws conclusions from them.
 //! - `remote` carries followers' fetch requests to the leader.
 //! - `proxy` carries the requests of HTTP proxies to flights, and limits those that pass through.
 //! - `runway` estimates when values expire while their upstream is not called.
@@ -18,6 +18,7 @@
 
 mod breaker;
 mod context;
+pub(crate) mod demand;
 mod failover;
 mod fetch;
 mod proxy;

@@ -19,6 +19,8 @@ pub struct ExplicitSettings {
     pub max_value_bytes: bool,
     /// How long a fetch satisfies `no_cache` and `network_first` reads. Zero unless it is set.
     pub min_recheck_interval: Duration,
+    /// `refresh: by_rate`, which narrows `on_access`.
+    pub refreshes_by_rate: bool,
 }
 
 /// Part of the policy hash, so a newer setting shows only if it is used.
@@ -30,6 +32,9 @@ impl std::fmt::Debug for ExplicitSettings {
             .field("on_not_found", &self.on_not_found);
         if !self.min_recheck_interval.is_zero() {
             text.field("min_recheck_interval", &self.min_recheck_interval);
+        }
+        if self.refreshes_by_rate {
+            text.field("refreshes_by_rate", &true);
         }
         text.finish()
     }

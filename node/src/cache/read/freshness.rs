@@ -246,7 +246,8 @@ impl Evaluator {
             let failure = view.failure();
             let is_held_back = failure.is_some_and(|failure| now < failure.next_attempt_ms);
             let due = is_due(view, policy, now);
-            self.refresher.note_read(key, due && !is_held_back);
+            let reads = self.refresher.reads();
+            reads.note_served(key, view, due && !is_held_back);
             if due && uses_overlay {
                 // Failures in failover mode are not recorded in the entry.
                 let flights = self.refresher.flights();

@@ -135,7 +135,7 @@ impl KeyRead<'_> {
         let answer = match outcome {
             WaitOutcome::Stored(view, FetchStatus::Succeeded) => {
                 // A value can be stale on arrival. That is no error, and no reason to fetch it again.
-                self.refresher.note_read(key, false);
+                self.refresher.reads().note_served(key, &view, false);
                 let mut answer = self.evaluator.stored_answer(key, &view, now, policy);
                 if answer.state() == v1::State::StaleOnError {
                     answer.set_state(v1::State::Stale);

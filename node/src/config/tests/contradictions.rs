@@ -46,6 +46,11 @@ fn times_that_contradict_each_other_are_refused_where_one_was_set() {
             "cannot be combined with `refresh: never`",
         ),
         (
+            two("refresh: by_rate", "eager_refresh_threshold: 0.5"),
+            9,
+            "cannot be combined with `refresh: by_rate`",
+        ),
+        (
             two("refresh: always", "eager_refresh_threshold: 0"),
             9,
             "`eager_refresh_threshold: 0` disables the refresh",

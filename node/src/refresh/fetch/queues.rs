@@ -7,19 +7,28 @@ use holdfast_proto::{Key, ShardId};
 use holdfast_raft::Replica;
 
 use super::queue::FetchQueue;
-use crate::{policy::Policy, refresh::NodeContext, upstream::LimitShare};
+use crate::{
+    policy::Policy,
+    refresh::{AccessTimes, NodeContext},
+    upstream::LimitShare,
+};
 
 type QueueMap = HashMap<String, Arc<FetchQueue>>;
 
 pub(crate) struct FetchQueues {
     node: Arc<NodeContext>,
+    access_times: Arc<AccessTimes>,
     by_upstream: ArcSwap<QueueMap>,
 }
 
 impl FetchQueues {
-    pub(crate) fn new(node: Arc<NodeContext>) -> Self {
+    pub(crate) fn new(node: Arc<NodeContext>, access_times: Arc<AccessTimes>) -> Self {
         let by_upstream = ArcSwap::default();
-        Self { node, by_upstream }
+        Self {
+            node,
+            access_times,
+            by_upstream,
+        }
     }
 
     /// Returns an upstream's queue, which is created on first use.
@@ -31,6 +40,7 @@ impl FetchQueues {
             upstream,
             self.node.metrics.upstream(upstream),
             self.node.clock.clone(),
+            self.access_times.clone(),
             self.node.replicas.memory_budget().requests,
         );
         if let Some(upstream) = self.node.rules.load().upstream(upstream) {

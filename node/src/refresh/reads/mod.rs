@@ -18,7 +18,7 @@ use tokio::sync::{Mutex, mpsc};
 
 use super::{AccessTimes, Flights, NodeContext, ROUNDING_MS, Scheduler, fetch::queue::FetchCause};
 use crate::{
-    access_times::{KeyHash, own_key},
+    access_times::{KeyHash, ReadScale, own_key},
     policy::rules::Rules,
 };
 
@@ -77,7 +77,7 @@ impl ReadTracker {
     #[inline]
     pub(crate) fn note_use(&self, key: &Key, view: &View) {
         if self.may_evict(view) {
-            self.note_read(key, false);
+            self.note_read(key, false, ReadScale::Unscored);
         }
     }
 
@@ -94,7 +94,12 @@ impl ReadTracker {
         if has_upstream || self.may_evict(view) {
             let hashed = KeyHash::of(key);
             if !self.access_times.is_repeated(hashed, false) {
-                self.record_read(replica, hashed, key, false, now);
+                let scale = if has_upstream {
+                    ReadScale::of(view)
+                } else {
+                    ReadScale::Unscored
+                };
+                self.record_read(replica, hashed, key, false, now, scale);
             }
         }
     }
@@ -104,7 +109,12 @@ impl ReadTracker {
         view.origin() == Origin::Fetched || self.evicts_client_values.load(Ordering::Relaxed)
     }
 
-    pub(super) fn note_read(&self, key: &Key, due: bool) {
+    /// Records a read of an entry whose key has an upstream. `due` requests its refresh.
+    pub(crate) fn note_served(&self, key: &Key, view: &View, due: bool) {
+        self.note_read(key, due, ReadScale::of(view));
+    }
+
+    pub(super) fn note_read(&self, key: &Key, due: bool, scale: ReadScale) {
         let (times, hashed) = (&self.access_times, KeyHash::of(key));
         if times.is_repeated(hashed, due) {
             return;
@@ -116,17 +126,25 @@ impl ReadTracker {
         // round to the same millisecond.
         let at = |now: Millis| now.saturating_sub(if due { ROUNDING_MS } else { 0 });
         match &route.local() {
-            Some(replica) => self.record_read(replica, hashed, key, due, at(replica.now())),
-            None => times.try_report(hashed, key, due, at(self.node.now())),
+            Some(replica) => self.record_read(replica, hashed, key, due, at(replica.now()), scale),
+            None => times.try_report(hashed, key, due, at(self.node.now()), scale),
         }
     }
 
-    fn record_read(&self, replica: &Replica, hashed: KeyHash, key: &[u8], due: bool, at: Millis) {
+    fn record_read(
+        &self,
+        replica: &Replica,
+        hashed: KeyHash,
+        key: &[u8],
+        due: bool,
+        at: Millis,
+        scale: ReadScale,
+    ) {
         if replica.leads().is_none() {
-            self.access_times.try_report(hashed, key, due, at);
+            self.access_times.try_report(hashed, key, due, at, scale);
             return;
         }
-        self.access_times.try_record(hashed, at);
+        self.access_times.try_record(hashed, at, scale);
         if due
             && let Some(key) = own_key(key)
             && self.hints.try_send(key).is_err()

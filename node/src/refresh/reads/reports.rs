@@ -11,13 +11,13 @@ use std::{
 };
 
 use holdfast_proto::{Key, ShardId, peer::ReportReadsRequest, timeline::Millis};
-use holdfast_raft::{Leader, task};
+use holdfast_raft::{InMemory, Leader, task};
 
 use super::{LastReport, ReadTracker};
 use crate::{
-    access_times::{KeyHash, ReadReport},
-    policy::Refresh,
-    refresh::fetch::queue::FetchCause,
+    access_times::{Access, KeyHash, ReadReport, ReadScale},
+    policy::{Refresh, millis},
+    refresh::{Need, fetch::queue::FetchCause},
 };
 
 /// The batching interval for due keys.
@@ -27,7 +27,7 @@ const WITHOUT_UPSTREAMS_EVERY: Duration = Duration::from_millis(100);
 /// The batching interval for read keys.
 const READ_EVERY: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Access times per message: about 800 KiB.
+/// Access times per message: about 900 KiB.
 const TIMES_MAX: usize = 50_000;
 /// Keys per message: a few MiB even with the longest keys.
 const KEYS_MAX: usize = 4_000;
@@ -86,23 +86,45 @@ impl ReadTracker {
             };
             // A report may be late, and the key refreshed since.
             let read_at = replica.now().min(*read_at);
-            self.access_times.record(KeyHash::of(key), read_at);
+            let Some(policy) = rules.policy(key) else {
+                let hashed = KeyHash::of(key);
+                return self
+                    .access_times
+                    .record(hashed, read_at, ReadScale::Unscored);
+            };
+            let scale = match replica.in_memory(key) {
+                InMemory::Found(view) => ReadScale::of(&view),
+                InMemory::Absent | InMemory::Unknown => ReadScale::Assumed(millis(policy.ttl)),
+            };
+            self.access_times.record(KeyHash::of(key), read_at, scale);
             // A key that was not due when it was read may have become due in transit.
-            if rules
-                .policy(key)
-                .is_some_and(|policy| due || policy.refresh != Refresh::Never)
-            {
-                self.flights.request_refresh(key, FetchCause::Requested);
-            }
+            let cause = match policy.refresh {
+                _ if due => FetchCause::Requested,
+                Refresh::Never => return,
+                _ if rules.policy_set().explicit(key).refreshes_by_rate => FetchCause::Due,
+                _ => FetchCause::Requested,
+            };
+            self.flights
+                .request_refresh_with(policy, &replica, key, cause, Need::IfDue);
         };
         report.read.iter().for_each(|read| apply(read, false));
         report.due.iter().for_each(|read| apply(read, true));
     }
 
     /// Records another node's access times from before this node led the shard.
-    pub(crate) fn receive_access_times(&self, shard: ShardId, hashes: &[u64], read_at: &[Millis]) {
-        let times = hashes.iter().zip(read_at).take(TIMES_MAX);
-        times.for_each(|(&hash, &at)| self.access_times.record(KeyHash(hash), at));
+    pub(crate) fn receive_access_times(
+        &self,
+        shard: ShardId,
+        hashes: &[u64],
+        read_at: &[Millis],
+        rates: &[u32],
+    ) {
+        // Earlier releases send no rates.
+        let rates = rates.iter().chain(std::iter::repeat(&0));
+        for ((&hash, &at), &rate) in hashes.iter().zip(read_at).zip(rates).take(TIMES_MAX) {
+            let access = Access::from_peer(at, rate);
+            self.access_times.merge(KeyHash(hash), access);
+        }
         if !hashes.is_empty() {
             self.scheduler.request_rescan(shard);
         }
@@ -159,7 +181,7 @@ impl ReadTracker {
     /// tags, a key's hash does not give its shard, so a leader gets the times of all keys. If it has just
     /// received them for another shard (`is_repeat`), one is enough to mark this shard as reported.
     async fn send_access_times(&self, shard: ShardId, leader: Leader, is_repeat: bool) -> bool {
-        let mut times: Vec<(KeyHash, Millis)> = Vec::new();
+        let mut times: Vec<(KeyHash, Access)> = Vec::new();
         for time in self.access_times.all().flatten() {
             match self.node.replicas.shard_of_hash(time.0.0) {
                 Some(owner) if owner != shard => {}
@@ -174,7 +196,8 @@ impl ReadTracker {
             let times = times.chunks(TIMES_MAX).nth(part).unwrap_or_default();
             let message = ReportReadsRequest {
                 read_before: times.iter().map(|(key, _)| key.0).collect(),
-                read_before_at_ms: times.iter().map(|&(_, at)| at).collect(),
+                read_before_at_ms: times.iter().map(|(_, access)| access.at).collect(),
+                read_before_rates: times.iter().map(|(_, it)| it.peer_rate()).collect(),
                 ..Default::default()
             };
             policy_hash = self.send(shard, leader, message).await;

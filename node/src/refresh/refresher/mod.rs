@@ -30,7 +30,7 @@ use super::{
     stats::UpstreamStats,
 };
 use crate::{
-    access_times::own_key,
+    access_times::{ReadScale, own_key},
     eviction::{Evictor, FetchStatus},
     policy::{
         Policy,
@@ -82,7 +82,7 @@ impl Refresher {
             reloaded: watch::Sender::new(()),
             reconfigured: watch::Sender::new(()),
         });
-        let queues = Arc::new(FetchQueues::new(node.clone()));
+        let queues = Arc::new(FetchQueues::new(node.clone(), times.clone()));
         let breakers = Arc::new(Breakers::new(node.clone(), queues.clone()));
         let failover = Arc::new(Failover::new(node.clone()));
         let flights = Flights::new(&node, &queues, &breakers, &failover, &times, &proxies);
@@ -231,7 +231,7 @@ impl Refresher {
     /// Never blocks, and is bounded and deduplicated.
     #[inline]
     pub fn note_read(&self, key: &Key, due: bool) {
-        self.reads.note_read(key, due);
+        self.reads.note_read(key, due, ReadScale::UNKNOWN);
     }
 
     /// Refreshes an invalidated key even if it has no readers, or its next reader would get the old

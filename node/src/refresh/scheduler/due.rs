@@ -5,7 +5,7 @@
 //! index:   overdue when this node began to lead │ due since
 //! read:    over 10 s (`overdue.rs`)             │ at their due time, each once
 //! ```
-//! A key is refreshed at its refresh point if it was read since its last refresh or its policy says
+//! A key is refreshed at its refresh point if it has had enough reads (`demand.rs`) or its policy says
 //! `always`; any other key costs one check. The work per poll is bounded. Only invalidations write rows
 //! behind the cursor. For a single key, the node that handled the request triggers the refresh. For a
 //! bulk invalidation, the replica reports the earliest such row and the keys count as overdue, as do
@@ -13,7 +13,7 @@
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, ShardId, timeline::Millis};
+use holdfast_proto::{Key, ShardId, timeline::Millis, v1::Origin};
 use holdfast_raft::{InMemory, Replica, task};
 use parking_lot::Mutex;
 
@@ -26,7 +26,7 @@ use crate::{
     policy::{Policy, Refresh, rules::Rules},
     refresh::{
         AccessTimes, Breakers, FetchQueues, Flights, GateState, Need, NodeContext,
-        fetch::queue::FetchCause,
+        demand::is_wanted, fetch::queue::FetchCause,
     },
 };
 
@@ -335,8 +335,10 @@ impl Scheduler {
         while more && rows_read < ROWS_PER_POLL {
             let due = state.due.rows(replica, now, ROWS).await?;
             rows_read += due.len();
-            due.iter()
-                .for_each(|(_, key)| self.refresh_if_due(&rules, replica, key));
+            for (_, key) in &due {
+                self.count_if_unused(&rules, replica, key);
+                self.refresh_if_due(&rules, replica, key);
+            }
             more = state.due.advance(now, ROWS, due);
         }
         self.schedule_rescans(&rules, replica, state, now);
@@ -464,16 +466,33 @@ impl Scheduler {
         let policy = rules.policy(key)?;
         let cause = match policy.refresh {
             Refresh::Always => Some(FetchCause::Always),
-            Refresh::OnAccess => self.is_read(replica, key).then_some(FetchCause::Due),
+            Refresh::OnAccess => self
+                .is_wanted(rules, replica, key)
+                .then_some(FetchCause::Due),
             Refresh::Never => None,
         };
         Some((policy, cause?))
     }
 
-    /// Returns whether the key was read since its last refresh, using only in-memory state.
-    fn is_read(&self, replica: &Replica, key: &Key) -> bool {
+    /// Counts a fetched value that has come due without a read.
+    fn count_if_unused(&self, rules: &Rules, replica: &Replica, key: &Key) {
+        if let Some(policy) = rules.policy(key)
+            && let InMemory::Found(view) = replica.in_memory(key)
+            && view.origin() == Origin::Fetched
+            && view.failure().is_none()
+            && !self.access_times.was_read_since(key, &view)
+        {
+            self.queues.get(&policy.upstream).metrics.refresh_unused();
+        }
+    }
+
+    /// Returns whether the key has had enough reads, using only in-memory state.
+    fn is_wanted(&self, rules: &Rules, replica: &Replica, key: &Key) -> bool {
         match replica.in_memory(key) {
-            InMemory::Found(view) => self.access_times.was_read_since(key, &view),
+            InMemory::Found(view) => {
+                let settings = rules.policy_set().explicit(key);
+                is_wanted(&self.access_times, key, &view, settings, replica.now())
+            }
             InMemory::Absent => false,
             // The flight checks the entry on disk.
             InMemory::Unknown => self.access_times.read_at(key).is_some(),

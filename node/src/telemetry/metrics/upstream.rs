@@ -18,6 +18,8 @@ pub(super) struct UpstreamFamilies {
     flights_joined: Family<UpstreamLabel, Counter>,
     flights_refused: Family<UpstreamLabel, Counter>,
     calls: Family<CallLabels, Counter>,
+    fetches: Family<ReasonLabels, Counter>,
+    unused: Family<UpstreamLabel, Counter>,
     call_duration: Family<UpstreamLabel, Histogram, Buckets>,
     lateness: Family<UpstreamLabel, Histogram, Buckets>,
     runway: Family<UpstreamLabel, Histogram, Buckets>,
@@ -33,6 +35,9 @@ pub(crate) struct UpstreamMetrics {
     calls: Family<CallLabels, Counter>,
     values: Counter,
     unchanged: Counter,
+    /// In the order of [`FetchReason::ALL`].
+    fetches: [Counter; FetchReason::ALL.len()],
+    unused: Counter,
     call_duration: Histogram,
     lateness: Histogram,
     runway: Histogram,
@@ -48,6 +53,26 @@ pub(crate) enum CallOutcome<'a> {
     Failed(&'a FetchFailed),
 }
 
+/// Why a key was fetched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FetchReason {
+    Miss,
+    /// A reader found the value due or stale.
+    Read,
+    /// The leader refreshed it without a new read.
+    Scheduled,
+    Invalidated,
+    /// A request, a policy or the origin required a call, whatever was stored.
+    Forced,
+    Warm,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ReasonLabels {
+    upstream: String,
+    cause: &'static str,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct UpstreamLabel {
     pub(crate) upstream: String,
@@ -58,6 +83,12 @@ struct CallLabels {
     upstream: String,
     /// A status, or the class of a failure in lower case.
     code: String,
+}
+
+impl FetchReason {
+    /// The label of each reason, in the order of their declaration.
+    pub(crate) const ALL: [&str; 6] =
+        ["miss", "read", "scheduled", "invalidated", "forced", "warm"];
 }
 
 impl UpstreamFamilies {
@@ -76,6 +107,11 @@ impl UpstreamFamilies {
             calls: add.plain(
                 "upstream_calls",
                 "Calls to upstreams by status or failure class",
+            ),
+            fetches: add.plain("upstream_fetches", "Keys fetched from upstreams, by cause"),
+            unused: add.plain(
+                "refreshes_unused",
+                "Fetched values that came due again without a read",
             ),
             call_duration: add.seconds(
                 "upstream_call_duration",
@@ -110,6 +146,12 @@ impl UpstreamFamilies {
             calls: self.calls.clone(),
             values: calls("200"),
             unchanged: calls("304"),
+            fetches: FetchReason::ALL.map(|cause| {
+                let upstream = upstream.to_owned();
+                self.fetches
+                    .get_or_create_owned(&ReasonLabels { upstream, cause })
+            }),
+            unused: self.unused.get_or_create_owned(&label),
             call_duration: self.call_duration.get_or_create_owned(&label),
             lateness: self.lateness.get_or_create_owned(&label),
             runway: self.runway.get_or_create_owned(&label),
@@ -128,6 +170,14 @@ impl UpstreamMetrics {
 
     pub(crate) fn flight_refused(&self) {
         self.flights_refused.inc();
+    }
+
+    pub(crate) fn fetch_began(&self, reason: FetchReason) {
+        self.fetches[reason as usize].inc();
+    }
+
+    pub(crate) fn refresh_unused(&self) {
+        self.unused.inc();
     }
 
     pub(crate) fn called(&self, ended: CallOutcome<'_>, took: Duration) {

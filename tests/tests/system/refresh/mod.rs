@@ -11,6 +11,7 @@ pub(crate) mod negative;
 pub(crate) mod origin_headers;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod overdue;
+mod read_rates;
 pub(crate) mod rejected_values;
 pub(crate) mod rules;
 #[cfg(feature = "rocksdb")]

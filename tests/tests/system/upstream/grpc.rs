@@ -40,6 +40,32 @@ fn shop(loader: &Loader, grpc: &str, upstream: &str, policy: &str) -> String {
     )
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refreshes_by_rate_are_collected_into_one_call() -> anyhow::Result<()> {
+    const KEYS: usize = 5;
+    let loader = Loader::start()?;
+    loader.respond(|request| Ok(value(request.key.clone())));
+    let policy = ", ttl: 1h, refresh: by_rate";
+    let cluster = cluster(shop(&loader, "", ", batch_size: 50", policy)).await?;
+    let client = cluster.client(0);
+    let keys: Vec<_> = (0..KEYS).map(|n| format!("order/{n}")).collect();
+    for key in &keys {
+        stored(&client, key).await?;
+    }
+    cluster.advance(Duration::from_secs(3_601)).await?;
+    // The reads are further apart than the upstream's own wait for a batch.
+    for key in &keys {
+        assert_eq!(client.get(key.as_str()).await?.answer.state, State::Stale);
+        tokio::time::sleep(Duration::from_millis(150)).await;
+    }
+    assert_eq!(loader.calls().len(), KEYS);
+    cluster.advance(Duration::from_secs(60)).await?;
+    let is_called = async || loader.calls().len() > KEYS;
+    cluster.until("the batch leaves", is_called).await?;
+    assert_eq!(loader.last_call()?.requests.len(), KEYS);
+    cluster.stop().await
+}
+
 pub(crate) async fn cluster(extra: String) -> anyhow::Result<Cluster> {
     in_process().nodes(1, 1).extra(extra).start().await
 }

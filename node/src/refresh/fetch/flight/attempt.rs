@@ -6,7 +6,7 @@ use holdfast_proto::{
     Feature, Revision,
     limits::VALUE_BYTES_MAX,
     peer::{self, CommitFetch, commit_fetch},
-    timeline::Millis,
+    timeline::{Millis, after},
     v1::{FailureClass, Origin},
 };
 use holdfast_raft::View;
@@ -14,7 +14,10 @@ use holdfast_raft::View;
 use super::call::{CallFailure, CallResult, FetchedBody};
 use crate::{
     policy::{
-        ExplicitSettings, Policy, directives, millis, proxy::ProxySettings, source::SourceHash,
+        ExplicitSettings, Policy, directives, millis,
+        proxy::ProxySettings,
+        refresh_point::{RefreshPoint, is_same_expiry},
+        source::SourceHash,
     },
     refresh::{
         NodeContext,
@@ -157,7 +160,8 @@ impl FetchAttempt<'_> {
             }
             FetchedBody::Nothing => {
                 let latency = self.queue.average_latency();
-                let lifetime = self.policy.negative_lifetime(rand::random(), latency);
+                let (point, random) = self.refresh_point(false);
+                let lifetime = self.policy.negative_lifetime_with(point, random, latency);
                 let tags = if self.flight.replica.has_barriers() {
                     response.tags.clone()
                 } else {
@@ -174,10 +178,46 @@ impl FetchAttempt<'_> {
         }
     }
 
+    /// Returns the policy's refresh point, and the random number for the lifetime's jitter.
+    fn refresh_point(&self, after_miss: bool) -> (RefreshPoint, f64) {
+        if !self.explicit.refreshes_by_rate {
+            return (RefreshPoint::Early { after_miss }, rand::random());
+        }
+        let is_batched = self.upstream.limits().batch.keys > 1;
+        // Jitter costs calls, and once is enough to spread keys that were loaded together.
+        let is_refetched = self.live.is_some_and(|it| it.origin() == Origin::Fetched);
+        let random = if is_refetched { 0.0 } else { rand::random() };
+        (RefreshPoint::Late { is_batched }, random)
+    }
+
+    /// Returns whether the source gives the response the same expiry as the stored value, as a CDN or a
+    /// fixed `Expires` does.
+    fn repeats_expiry(&self, response: &CallResult) -> Option<bool> {
+        let (policy, live) = (self.policy, self.live?);
+        let stored = policy.heeded(directives::resolve(
+            &live.directives()?,
+            policy,
+            self.explicit,
+        ));
+        let began_at = response.answered_at.saturating_sub(millis(response.took));
+        let fetched_at = began_at.saturating_sub(millis(response.control.age));
+        let new = after(fetched_at, policy.source_lifetime(&response.control)?);
+        let old_lifetime = stored.lifetime.unwrap_or(policy.ttl);
+        let old_lifetime = stored
+            .ends_in
+            .map_or(old_lifetime, |it| it.min(old_lifetime));
+        let old = after(live.timeline().fetched_at, millis(old_lifetime));
+        let elapsed = began_at.saturating_sub(live.changed_at());
+        Some(is_same_expiry(old, new, elapsed))
+    }
+
     fn lifetime(&self, response: &CallResult, has_validators: bool) -> peer::Lifetime {
-        let (policy, is_first) = (self.policy, self.live.is_none());
-        let latency = self.queue.average_latency();
-        let mut lifetime = policy.lifetime(&response.control, rand::random(), latency, is_first);
+        let (point, random) = match self.repeats_expiry(response) {
+            Some(true) => (RefreshPoint::AtExpiry, 0.0),
+            _ => self.refresh_point(self.live.is_none()),
+        };
+        let (policy, latency) = (self.policy, self.queue.average_latency());
+        let mut lifetime = policy.lifetime_with(point, &response.control, random, latency);
         if let Some(pause) = response.pause {
             directives::pace(&mut lifetime, response.control.age, pause, self.policy);
         }

@@ -71,6 +71,7 @@ impl Flights {
                 return outcome.into();
             }
             let rank = policy.rank(live.map_or(FetchCause::Miss, |_| FetchCause::Requested));
+            let request = live.map_or(request, |view| request.replacing(view));
             let Some(mut waiter) = self.join_queue(&queue, request, rank, None) else {
                 return FetchOutcome::Overloaded.into();
             };

@@ -1,6 +1,7 @@
 //! Starts flights. A flight is the one fetch of a key that all its waiters share.
 
 mod attempt;
+mod background;
 mod call;
 mod commit;
 mod group;
@@ -27,7 +28,6 @@ use crate::{
         AccessTimes, Breakers, Failover, Failure, FetchQueues, NodeContext, ProxyState,
         failover::NO_TERM, is_due,
     },
-    upstream::http::reverse::key::is_callers,
 };
 
 /// How often calls that wait for their upstream's rate limit are polled.
@@ -94,52 +94,6 @@ impl Flights {
         }
     }
 
-    /// Like `request_refresh`, for a caller that has the policy and the replica.
-    pub(crate) fn request_refresh_with(
-        self: &Arc<Self>,
-        policy: &Policy,
-        replica: &Arc<Replica>,
-        key: &Key,
-        cause: FetchCause,
-        need: Need,
-    ) {
-        let queue = self.queues.get(&policy.upstream);
-        let now = replica.now();
-        let due_since = match replica.in_memory(key) {
-            InMemory::Found(view) => {
-                let rules = self.node.rules.load();
-                let view = rules.judge(key, view, now);
-                // A background fetch lacks a caller's credentials, and no read would use its result.
-                let needs_caller = rules.policy_set().proxy_of(key).is_some_and(|proxy| {
-                    is_callers(key) || proxy.is_for_outages(key, &view, policy, now)
-                });
-                if needs_caller && need == Need::IfDue && cause != FetchCause::Always {
-                    return;
-                }
-                let may_be_fetched = view.is_live(now) || cause == FetchCause::Always;
-                let record = self.breakers.upstream_record(replica, &policy.upstream);
-                let (live, record) = (Some(&view), record.as_ref());
-                let skipped =
-                    || outcome_without_fetch(&queue, key, policy, live, record, now, need);
-                if !may_be_fetched || !is_due(&view, policy, now) || skipped().is_some() {
-                    return;
-                }
-                view.timeline().due_at()
-            }
-            // The key was deleted. Its next reader fetches it.
-            InMemory::Absent => return,
-            // The flight checks the entry on disk.
-            InMemory::Unknown => 0,
-        };
-        // Leadership may have lapsed only briefly, and the due cursor has already passed the key.
-        let Some(term) = replica.leads() else {
-            return queue.pass_over(replica.shard(), due_since);
-        };
-        // If the queue is full, the key is found again in the due index.
-        let request = FlightRequest::new(key, replica, term, need);
-        self.join_queue(&queue, request, policy.rank(cause), Some(due_since));
-    }
-
     /// Refreshes a due value into the overlay, in the background. Returns the key's last failure.
     pub(crate) fn refresh_into_overlay(
         self: &Arc<Self>,
@@ -152,7 +106,7 @@ impl Flights {
         if queue.in_flight.read(key).is_none()
             && !self.breakers.is_failing(replica, key, Some(view), policy)
         {
-            let request = FlightRequest::new(key, replica, NO_TERM, Need::IfDue);
+            let request = FlightRequest::new(key, replica, NO_TERM, Need::IfDue).replacing(view);
             let rank = policy.rank(FetchCause::Requested);
             self.join_queue(&queue, request, rank, Some(view.timeline().due_at()));
         }
@@ -204,18 +158,24 @@ impl Flights {
         }
     }
 
-    /// Starts queued flights as rate limits allow, since no other event would start them.
+    /// Starts queued flights as rate limits allow, and collected refreshes when their time is up.
     pub(crate) async fn pace(self: &Arc<Self>) {
         let mut every = task::every(PACE_EVERY);
         loop {
             let queues = Arc::clone(&self.queues.all());
             // Do not poll while there are no flights.
-            if queues.values().all(|queue| queue.is_idle()) {
+            if queues
+                .values()
+                .all(|queue| queue.is_idle() && queue.collector.is_empty())
+            {
                 self.joined.notified().await;
                 continue;
             }
             every.tick().await;
             for queue in queues.values() {
+                if let Some(batch) = queue.collector.take_due(self.node.clock.monotonic()) {
+                    self.start_collected(batch);
+                }
                 self.reserve_calls(queue);
                 self.run_flights(queue, queue.ready_flights());
             }

@@ -21,11 +21,12 @@ use super::{
     outcome_without_fetch,
 };
 use crate::{
-    policy::{Matched, rules::Rules},
+    policy::{ExplicitSettings, Matched, rules::Rules},
     refresh::{
         Failure,
         breaker::{gate::BreakerPermit, hold::hold_if_requested},
         commit,
+        demand::is_wanted,
         failover::NO_TERM,
         fetch::{
             outcome::{CommitOutcome, FetchOutcome, Need},
@@ -33,6 +34,7 @@ use crate::{
         },
         scheduler::extend::extend_if_reloaded,
     },
+    telemetry::metrics::upstream::FetchReason,
     upstream::{
         Upstream, cause,
         http::reverse::{is_copy, key},
@@ -126,7 +128,8 @@ impl RunningFlight<'_> {
         let stored = stored.map(|view| rules.judge(key, view, now));
         let live = stored.as_ref().filter(|stored| stored.is_live(now));
         let may_be_absent = flight.may_be_absent(stored.is_some());
-        let is_unread = live.is_some_and(|view| self.is_unread(view));
+        let explicit = rules.policy_set().explicit(key);
+        let is_unread = live.is_some_and(|view| self.is_unread(view, explicit, now));
         if let Some(outcome) = outcome_if_unwanted(live, may_be_absent, is_unread) {
             return Some(outcome.into());
         }
@@ -153,6 +156,7 @@ impl RunningFlight<'_> {
             return Some(self.give_up().await.into());
         }
         self.begin_call();
+        queue.metrics.fetch_began(self.reason(live));
         if need == Need::Newest {
             upstream.cut_backoff_short();
         }
@@ -162,7 +166,7 @@ impl RunningFlight<'_> {
             queue,
             upstream,
             policy,
-            explicit: rules.policy_set().explicit(key),
+            explicit,
             source: rules.source(key),
             proxy,
             started,
@@ -284,13 +288,24 @@ impl RunningFlight<'_> {
         }
     }
 
-    /// Returns whether only the scheduler wants the flight, for a read that preceded the value's fetch.
-    /// It cannot tell that for an entry that is not in memory.
-    fn is_unread(&self, live: &View) -> bool {
+    /// Returns whether only the scheduler wants the flight, and the key has had too few reads. The
+    /// scheduler cannot tell that for an entry that is not in memory, or foresee it for a queued one.
+    fn is_unread(&self, live: &View, explicit: ExplicitSettings, now: Millis) -> bool {
         let (access_times, key) = (&self.flights.access_times, &self.flight.key);
         self.cause == FetchCause::Due
             && !self.flight.reporter.has_waiters()
-            && !access_times.was_read_since(key, live)
+            && !is_wanted(access_times, key, live, explicit, now)
+    }
+
+    fn reason(&self, live: Option<&View>) -> FetchReason {
+        match self.cause {
+            FetchCause::Miss => FetchReason::Miss,
+            FetchCause::Warm => FetchReason::Warm,
+            _ if self.flight.need() != Need::IfDue => FetchReason::Forced,
+            _ if live.is_some_and(View::is_invalidated) => FetchReason::Invalidated,
+            FetchCause::Requested => FetchReason::Read,
+            FetchCause::Due | FetchCause::Always => FetchReason::Scheduled,
+        }
     }
 
     /// Marks the start of an upstream call. The first uses the flight's initial slot; a retry takes one.

@@ -5,9 +5,13 @@
 //! last waiter leaves. When a refresh is refused or dropped, the queue records its due time so that
 //! the scheduler can find it again.
 
+mod backlog;
+mod collector;
 mod gaps;
 mod reservation;
 mod slots;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::HashMap,
@@ -19,27 +23,30 @@ use std::{
 };
 
 use holdfast_proto::{Key, Revision, ShardId, timeline::Millis};
-use holdfast_raft::{Clock, Replica};
+use holdfast_raft::{Clock, Replica, View};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
+pub(crate) use self::{
+    collector::CollectedKeys,
+    gaps::was_fetched_before,
+    slots::{FetchCause, FetchRank},
+};
 use self::{
+    collector::RefreshCollector,
     gaps::NotificationGaps,
     reservation::ReservationState,
     slots::{SlotAdmission, Slots},
-};
-pub(crate) use self::{
-    gaps::was_fetched_before,
-    slots::{FetchCause, FetchRank},
 };
 use super::{
     outcome::{FetchOutcome, Need},
     waiter::{FetchWaiter, ProgressReporter},
 };
 use crate::{
-    access_times::own_key,
+    access_times::{AccessTimes, own_key},
     refresh::{
         breaker::gate::UpstreamGate,
+        demand::{Demand, ValueAge},
         failover::NO_TERM,
         status_map::{StatusGuard, StatusMap},
     },
@@ -71,6 +78,7 @@ pub(crate) struct FetchQueue {
     /// The estimated first expiry of a value, while the upstream is not called.
     pub(in crate::refresh) idle_end: Mutex<Option<Millis>>,
     pub(in crate::refresh) gaps: NotificationGaps,
+    pub(in crate::refresh) collector: RefreshCollector,
     /// When each key's fetch began, on the monotonic clock. Includes fetches forwarded to the leader.
     pub(in crate::refresh) in_flight: Arc<StatusMap<Duration>>,
     /// One permit for each reader of this node that waits for this upstream.
@@ -133,6 +141,7 @@ pub(crate) struct FlightRequest<'a> {
     /// The term in which this node leads, or `NO_TERM` in failover mode.
     pub(crate) term: u64,
     pub(crate) need: Need,
+    replaced: ValueAge,
 }
 
 impl<'a> FlightRequest<'a> {
@@ -142,7 +151,14 @@ impl<'a> FlightRequest<'a> {
             replica,
             term,
             need,
+            replaced: ValueAge::UNKNOWN,
         }
+    }
+
+    /// Names the stored value, whose age and lifetime decide the flight's place in the queue.
+    pub(crate) fn replacing(self, view: &View) -> Self {
+        let replaced = ValueAge::of(view);
+        Self { replaced, ..self }
     }
 }
 
@@ -153,6 +169,7 @@ pub(crate) struct Flight {
     pub(crate) term: u64,
     pub(crate) trace: Trace,
     due_since: Option<Millis>,
+    replaced: ValueAge,
     /// A reader missed the key, so it is fetched even if nothing is stored.
     is_missed: AtomicBool,
     /// The key is being warmed, so it is fetched even without a reader.
@@ -187,8 +204,8 @@ pub(crate) struct ReadyFlight {
     pub(crate) cause: FetchCause,
 }
 
-#[derive(Default)]
 struct FlightTable {
+    access_times: Arc<AccessTimes>,
     by_key: HashMap<Key, KeyClaim>,
     slots: Slots,
     /// Per shard, the earliest due time of a refresh that was refused or dropped.
@@ -207,6 +224,7 @@ impl FetchQueue {
         upstream: &str,
         metrics: UpstreamMetrics,
         clock: Clock,
+        access_times: Arc<AccessTimes>,
         commit_bytes: usize,
     ) -> Arc<Self> {
         let commit_units = (commit_bytes / COMMIT_UNIT_BYTES).clamp(1, COMMITS_MAX);
@@ -216,6 +234,7 @@ impl FetchQueue {
             metrics,
             idle_end: Mutex::default(),
             gaps: NotificationGaps::default(),
+            collector: RefreshCollector::default(),
             in_flight: Arc::default(),
             readers: Semaphore::new(READERS_MAX),
             commits: Semaphore::new(commit_units),
@@ -225,7 +244,12 @@ impl FetchQueue {
             next_probe_ms: AtomicU64::new(0),
             average_latency_us: AtomicU64::new(0),
             count: AtomicU64::new(0),
-            flights: Mutex::default(),
+            flights: Mutex::new(FlightTable {
+                access_times,
+                by_key: HashMap::new(),
+                slots: Slots::default(),
+                passed_over: HashMap::new(),
+            }),
             reservation: Mutex::default(),
         })
     }
@@ -331,13 +355,15 @@ impl FetchQueue {
             if need == Need::Newest && !waits {
                 flight.is_notified.store(true, Ordering::Relaxed);
             }
-            flights.slots.promote(key, rank, now);
+            let demand = flight.demand(&flights.access_times, waits);
+            flights.slots.promote(key, rank, demand, now);
             return (waits.then(|| self.waiter(&flight)), flights.ready(now));
         }
         flights.end(key, &FetchOutcome::NotLeading);
         let flight = new_flight();
         flight.add_request(rank.cause, need);
-        let ready = flights.start(flight.clone(), rank, now, &self.in_flight);
+        let demand = flight.demand(&flights.access_times, waits);
+        let ready = flights.start(flight.clone(), rank, demand, now, &self.in_flight);
         self.count(&flights);
         let Some(ready) = ready else {
             self.metrics.flight_refused();
@@ -543,11 +569,12 @@ impl FlightTable {
         &mut self,
         flight: Arc<Flight>,
         rank: FetchRank,
+        demand: Demand,
         now: Duration,
         in_flight: &Arc<StatusMap<Duration>>,
     ) -> Option<Vec<ReadyFlight>> {
         let mut ready = Vec::new();
-        match self.slots.enter(&flight.key, rank, now) {
+        match self.slots.enter(&flight.key, rank, demand, now) {
             SlotAdmission::Refused => {
                 self.give_back(&flight);
                 return None;
@@ -592,16 +619,14 @@ impl FlightTable {
     }
 
     fn ready(&mut self, now: Duration) -> Vec<ReadyFlight> {
-        while let Some(key) = self.slots.expired(now) {
-            if let Some(flight) = self.of(&key).cloned() {
-                self.give_back(&flight);
-            }
-            self.end(&key, &FetchOutcome::Overloaded);
-        }
         let mut ready = Vec::new();
-        while let Some((key, FetchRank { cause, .. })) = self.slots.next(now) {
-            match self.of(&key) {
-                Some(flight) => ready.push(ReadyFlight {
+        let demand_of = |key: &Key| {
+            let demand = |claim: &KeyClaim| claim.flight.demand(&self.access_times, false);
+            self.by_key.get(key).map(demand).unwrap_or_default()
+        };
+        while let Some((key, FetchRank { cause, .. })) = self.slots.next(now, demand_of) {
+            match self.by_key.get(&key) {
+                Some(KeyClaim { flight, .. }) => ready.push(ReadyFlight {
                     flight: flight.clone(),
                     cause,
                 }),
@@ -634,6 +659,7 @@ impl Flight {
                 }),
             },
             due_since,
+            replaced: request.replaced,
             is_missed: AtomicBool::new(false),
             is_warm: AtomicBool::new(false),
             refreshes_always: AtomicBool::new(false),
@@ -657,6 +683,15 @@ impl Flight {
     /// Resolves once `end` has been called, even if that was earlier. Resolves only once.
     pub(crate) async fn ended(&self) {
         self.stop.notified().await;
+    }
+
+    /// Returns the present demand for the flight. `is_joined` means that a caller is about to wait for it.
+    fn demand(&self, times: &AccessTimes, is_joined: bool) -> Demand {
+        // Other waiters accept the stored value.
+        if self.need() != Need::IfDue && (is_joined || self.reporter.has_waiters()) {
+            return Demand::AWAITED;
+        }
+        self.replaced.demand(&self.key, times, self.replica.now())
     }
 
     fn is_missed(&self) -> bool {

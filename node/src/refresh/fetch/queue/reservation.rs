@@ -90,7 +90,8 @@ impl FetchQueue {
         }
         let (first, quota) = (&account.first, account.quota);
         let ahead = quota.calls.saturating_mul(RESERVED_AHEAD_MS) / quota.period_ms.max(1);
-        let wanted = self.flights.lock().slots.calls_wanted(now);
+        let spare = account.spare_calls(&mut state, now);
+        let wanted = self.flights.lock().slots.calls_wanted(now, spare);
         let wanted = if wanted > 0 { wanted.max(ahead) } else { 0 };
         if !first.supports(Feature::CallReservations) {
             // Older leaders pace themselves by their share, so this one does too.
@@ -142,6 +143,19 @@ impl CallAccount {
         state.unreserved.advance(quota, now);
         ledger.merge(&state.unreserved);
         ledger
+    }
+
+    /// Returns how many calls may go to refreshes that nobody waits for. While the upstream has misses,
+    /// half of the burst is kept for them.
+    fn spare_calls(&self, state: &mut ReservationState, now: Duration) -> u64 {
+        let last_miss_at = self.queue.flights.lock().slots.last_miss_at;
+        let period = Duration::from_millis(self.quota.period_ms);
+        let has_misses = last_miss_at.is_some_and(|at| now.saturating_sub(at) < period);
+        if !has_misses || !self.first.supports(Feature::CallReservations) {
+            return u64::MAX;
+        }
+        let available = self.ledger(state, self.quota).available(self.quota);
+        available.saturating_sub(self.quota.burst / 2)
     }
 
     /// Returns how many calls to ask for now. A used-up quota causes no log entries.

@@ -1,25 +1,32 @@
-//! Last-read times of keys, and the intervals between their reads. The leader uses them for refreshes
-//! and eviction, followers report them, and every node sends the times to a new leader.
+//! Last-read times of keys, and how often they are read. The leader uses them for refreshes and
+//! eviction, followers report their reads, and every node sends its records to a new leader.
 //!
 //! The read path locks at most once per key and tick, never blocks, and does not allocate for a
 //! known key. Memory is bounded. A read may be dropped under lock contention or when memory is
 //! full; the key is then not refreshed until a reader finds it due.
 
+mod rate;
+
 use std::{
     collections::HashMap,
+    hash::{BuildHasher as _, RandomState},
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use bytes::Bytes;
+use foldhash::fast::FixedState;
 use holdfast_proto::{Key, timeline::Millis};
 use holdfast_raft::View;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::rate::ReadScore;
+pub(crate) use self::rate::{ReadRate, ReadScale};
+
 const STRIPES: usize = 64;
 /// The size of a hash table bucket that holds a key's hash and its `PackedAccess`.
-const BUCKET_BYTES: usize = 17;
+const BUCKET_BYTES: usize = size_of::<(KeyHash, PackedAccess)>() + 1;
 /// Reads that are closer together are one read, seen by two nodes or at two stages.
 const SAME_READ_MS: Millis = 20;
 /// Maximum keys of each kind (read, due) that a stripe holds for the next report.
@@ -32,7 +39,8 @@ const RECENT_LOW_BITS: u64 = 0xffff;
 const QUEUED: u64 = 1 << 63;
 
 /// A key's hash. Colliding keys share an access time, which costs at most an extra refresh.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[repr(C, packed(2))]
 pub(crate) struct KeyHash(pub(crate) u64);
 
 /// The time of a key's last read, and how often it is read.
@@ -41,11 +49,18 @@ pub(crate) struct Access {
     pub(crate) at: Millis,
     /// The moving average of the time between reads; `None` after a single read.
     pub(crate) interval: Option<Millis>,
+    score: ReadScore,
 }
 
-/// The [`QUEUED`] bit, 47 bits of time, and the leading 16 bits of the interval as a float.
 #[derive(Clone, Copy)]
-struct PackedAccess(u64);
+#[repr(C, packed(2))]
+struct PackedAccess {
+    /// The [`QUEUED`] bit, 47 bits of time, and the leading 16 bits of the interval as a float.
+    word: u64,
+    score: ReadScore,
+}
+
+type AccessMap = HashMap<KeyHash, PackedAccess, FixedState>;
 
 pub(crate) struct AccessTimes {
     tick: AtomicU64,
@@ -71,14 +86,12 @@ impl ReadReport {
     }
 }
 
-#[derive(Default)]
 struct Stripe {
     /// Keys per generation.
     generation_max: usize,
-    /// By key hash.
-    current: HashMap<u64, PackedAccess>,
+    current: AccessMap,
     /// The previous generation, dropped when `current` is full.
-    previous: HashMap<u64, PackedAccess>,
+    previous: AccessMap,
     read: PendingReads,
     due: PendingReads,
 }
@@ -103,31 +116,64 @@ impl KeyHash {
 }
 
 impl Access {
-    fn and_read(mut self, at: Millis) -> Self {
+    /// Returns a record without a rate.
+    pub(crate) fn unread(at: Millis) -> Self {
+        Self::from_peer(at, 0)
+    }
+
+    /// Decodes another node's record. `rate` is its [`Self::peer_rate`].
+    pub(crate) fn from_peer(at: Millis, rate: u32) -> Self {
+        let interval = f32::from_bits(rate & !0xffff) as Millis;
+        Self {
+            at,
+            interval: (interval > 0).then_some(interval),
+            score: ReadScore(rate as u16),
+        }
+    }
+
+    /// Encodes the interval and the score.
+    pub(crate) fn peer_rate(&self) -> u32 {
+        let interval = self.interval.unwrap_or(0) as f32;
+        interval.to_bits() & !0xffff | u32::from(self.score.0)
+    }
+
+    fn and_read(mut self, at: Millis, scale: ReadScale) -> Self {
         let gap = at.abs_diff(self.at);
         if gap >= SAME_READ_MS {
             let average = |interval: Millis| interval - interval / 4 + gap / 4;
             self.interval = Some(self.interval.map_or(gap, average));
         }
+        self.score = self.score.and_read(self.at, at, scale);
         self.at = self.at.max(at);
         self
     }
+
+    /// Combines two nodes' records. They may include the same reads, so the higher rate counts.
+    fn merged(self, other: Self) -> Self {
+        let at = self.at.max(other.at);
+        let score = |access: Self| access.score.after(at - access.at);
+        Self {
+            at,
+            interval: self.interval.into_iter().chain(other.interval).min(),
+            score: score(self).higher(score(other)),
+        }
+    }
 }
 
-impl From<Access> for PackedAccess {
-    fn from(access: Access) -> Self {
-        let interval = access.interval.unwrap_or(0) as f32;
-        Self(access.at.min(u64::MAX >> 17) << 16 | u64::from(interval.to_bits() >> 16))
+impl PackedAccess {
+    fn new(access: Access, queued: u64) -> Self {
+        let at = access.at.min(u64::MAX >> 17);
+        Self {
+            word: queued | at << 16 | u64::from(access.peer_rate() >> 16),
+            score: access.score,
+        }
     }
 }
 
 impl From<PackedAccess> for Access {
-    fn from(PackedAccess(packed): PackedAccess) -> Self {
-        let interval = f32::from_bits((packed as u32) << 16) as Millis;
-        Self {
-            at: (packed & !QUEUED) >> 16,
-            interval: (interval > 0).then_some(interval),
-        }
+    fn from(PackedAccess { word, score }: PackedAccess) -> Self {
+        let rate = (word as u32) << 16 | u32::from(score.0);
+        Self::from_peer((word & !QUEUED) >> 16, rate)
     }
 }
 
@@ -136,9 +182,14 @@ impl AccessTimes {
     pub(crate) fn new(bytes_max: usize) -> Self {
         // A hash table has a power of two of buckets, and fills seven eighths of them.
         let buckets = (bytes_max / (2 * STRIPES * BUCKET_BYTES)).max(8);
+        // Clients choose the keys, and can compute their hashes, so the tables need a secret.
+        let hasher = FixedState::with_seed(RandomState::new().hash_one(()));
         let stripe = || Stripe {
             generation_max: (1 << buckets.ilog2()) / 8 * 7,
-            ..Stripe::default()
+            current: AccessMap::with_hasher(hasher.clone()),
+            previous: AccessMap::with_hasher(hasher.clone()),
+            read: PendingReads::default(),
+            due: PendingReads::default(),
         };
         Self {
             tick: AtomicU64::new(1),
@@ -196,23 +247,36 @@ impl AccessTimes {
     }
 
     /// Records a local read. Never blocks.
-    pub(crate) fn try_record(&self, key: KeyHash, at: Millis) {
+    pub(crate) fn try_record(&self, key: KeyHash, at: Millis, scale: ReadScale) {
         match self.stripes[key.stripe()].try_lock() {
-            Some(mut stripe) => _ = stripe.record(key, at),
+            Some(mut stripe) => _ = stripe.record(key, at, scale),
             None => self.drop_one(),
         }
     }
 
     /// Records a read on another node. May block.
-    pub(crate) fn record(&self, key: KeyHash, at: Millis) {
-        self.stripes[key.stripe()].lock().record(key, at);
+    pub(crate) fn record(&self, key: KeyHash, at: Millis, scale: ReadScale) {
+        self.stripes[key.stripe()].lock().record(key, at, scale);
+    }
+
+    /// Adds another node's record of a key. May block.
+    pub(crate) fn merge(&self, key: KeyHash, other: Access) {
+        let mut stripe = self.stripes[key.stripe()].lock();
+        stripe.update(key, other.at, |own| own.merged(other));
     }
 
     /// Records a local read and queues it for the next report to the leader. Never blocks.
-    pub(crate) fn try_report(&self, hashed: KeyHash, key: &[u8], due: bool, at: Millis) {
+    pub(crate) fn try_report(
+        &self,
+        hashed: KeyHash,
+        key: &[u8],
+        due: bool,
+        at: Millis,
+        scale: ReadScale,
+    ) {
         let is_kept = self.stripes[hashed.stripe()]
             .try_lock()
-            .is_some_and(|mut stripe| stripe.report(hashed, key, due, at));
+            .is_some_and(|mut stripe| stripe.report(hashed, key, due, at, scale));
         if !is_kept {
             self.drop_one();
         }
@@ -231,9 +295,10 @@ impl AccessTimes {
     /// refreshed even if nobody reads it.
     pub(crate) fn report_due(&self, key: &[u8], at: Millis) {
         let hashed = KeyHash::of(key);
-        let is_kept = self.stripes[hashed.stripe()]
-            .lock()
-            .report(hashed, key, true, at);
+        let is_kept =
+            self.stripes[hashed.stripe()]
+                .lock()
+                .report(hashed, key, true, at, ReadScale::UNKNOWN);
         self.note_activity();
         if !is_kept {
             self.drop_one();
@@ -266,12 +331,18 @@ impl AccessTimes {
             .is_some_and(|read_at| read_at >= view.timeline().fetched_at)
     }
 
+    /// Returns the read rate of a key that has this entry.
+    pub(crate) fn rate(&self, key: &Key, view: &View, now: Millis) -> ReadRate {
+        let access = self.access(KeyHash::of(key));
+        access.map_or_else(ReadRate::default, |it| it.rate(ReadScale::of(view), now))
+    }
+
     pub(crate) fn access(&self, key: KeyHash) -> Option<Access> {
         self.stripes[key.stripe()].lock().access(key)
     }
 
-    /// Returns all access times, one stripe at a time so that no lock is held for long.
-    pub(crate) fn all(&self) -> impl Iterator<Item = Vec<(KeyHash, Millis)>> {
+    /// Returns all records, one stripe at a time so that no lock is held for long.
+    pub(crate) fn all(&self) -> impl Iterator<Item = Vec<(KeyHash, Access)>> {
         self.stripes.iter().map(|stripe| {
             let stripe = stripe.lock();
             let older = stripe
@@ -279,8 +350,7 @@ impl AccessTimes {
                 .iter()
                 .filter(|(key, _)| !stripe.current.contains_key(key));
             let all = stripe.current.iter().chain(older);
-            all.map(|(&key, &read)| (KeyHash(key), Access::from(read).at))
-                .collect()
+            all.map(|(&key, &read)| (key, read.into())).collect()
         })
     }
 
@@ -300,32 +370,43 @@ impl AccessTimes {
 
 impl Stripe {
     fn access(&self, key: KeyHash) -> Option<Access> {
-        let known = self.current.get(&key.0);
-        Some((*known.or_else(|| self.previous.get(&key.0))?).into())
+        let known = self.current.get(&key);
+        Some((*known.or_else(|| self.previous.get(&key))?).into())
     }
 
     /// Records a read, and returns whether the key is known to be in the next report.
-    fn record(&mut self, key: KeyHash, at: Millis) -> bool {
-        if let Some(known) = self.current.get_mut(&key.0) {
-            let queued = known.0 & QUEUED;
-            *known = Access::from(*known).and_read(at).into();
-            known.0 |= queued;
+    fn record(&mut self, key: KeyHash, at: Millis, scale: ReadScale) -> bool {
+        self.update(key, at, |access| access.and_read(at, scale))
+    }
+
+    /// Changes a key's record, which begins at `at` if it is new. Returns the same as `record`.
+    #[inline]
+    fn update(&mut self, key: KeyHash, at: Millis, change: impl FnOnce(Access) -> Access) -> bool {
+        if let Some(known) = self.current.get_mut(&key) {
+            let queued = known.word & QUEUED;
+            *known = PackedAccess::new(change((*known).into()), queued);
             return queued != 0;
         }
-        let access = match self.previous.get(&key.0) {
-            Some(&known) => Access::from(known).and_read(at),
-            None => Access { at, interval: None },
-        };
+        let known = self.previous.get(&key).copied();
+        let access = change(known.map_or_else(|| Access::unread(at), Access::from));
         if self.current.len() >= self.generation_max {
-            self.previous = std::mem::take(&mut self.current);
+            let empty = AccessMap::with_hasher(self.current.hasher().clone());
+            self.previous = std::mem::replace(&mut self.current, empty);
         }
-        self.current.insert(key.0, access.into());
+        self.current.insert(key, PackedAccess::new(access, 0));
         false
     }
 
     /// Returns false if the key does not fit in the next report.
-    fn report(&mut self, hashed: KeyHash, key: &[u8], due: bool, at: Millis) -> bool {
-        let is_queued = self.record(hashed, at);
+    fn report(
+        &mut self,
+        hashed: KeyHash,
+        key: &[u8],
+        due: bool,
+        at: Millis,
+        scale: ReadScale,
+    ) -> bool {
+        let is_queued = self.record(hashed, at, scale);
         if due {
             return self.due.insert_copy(key, at);
         }
@@ -333,8 +414,8 @@ impl Stripe {
             return true;
         }
         let is_kept = self.read.insert_copy(key, at);
-        if is_kept && let Some(known) = self.current.get_mut(&hashed.0) {
-            known.0 |= QUEUED;
+        if is_kept && let Some(known) = self.current.get_mut(&hashed) {
+            known.word |= QUEUED;
         }
         is_kept
     }
@@ -342,12 +423,12 @@ impl Stripe {
     /// Moves the queued reads to `reads`, each with its key's last read time.
     fn take_reads(&mut self, reads: &mut Vec<(Key, Millis)>) {
         for (key, queued_at) in self.read.0.drain() {
-            let hashed = KeyHash::of(&key).0;
+            let hashed = KeyHash::of(&key);
             let known = self.current.get_mut(&hashed);
             let at = known
                 .or_else(|| self.previous.get_mut(&hashed))
                 .map_or(0, |known| {
-                    known.0 &= !QUEUED;
+                    known.word &= !QUEUED;
                     Access::from(*known).at
                 });
             reads.push((key, at.max(queued_at)));
@@ -385,6 +466,7 @@ mod tests {
     use super::*;
 
     const BYTES_MAX: usize = 2 << 20;
+    const SCALE: ReadScale = ReadScale::Lifetime(8_000);
 
     fn hashed(n: usize) -> KeyHash {
         KeyHash::of(&n.to_be_bytes())
@@ -405,11 +487,11 @@ mod tests {
     fn latest_read_wins_in_any_order() {
         let times = AccessTimes::new(BYTES_MAX);
         assert_eq!(times.read_at(&1usize.to_be_bytes()), None);
-        times.try_record(hashed(1), 2_000);
-        times.record(hashed(1), 1_000);
+        times.try_record(hashed(1), 2_000, SCALE);
+        times.record(hashed(1), 1_000, SCALE);
         assert_eq!(times.read_at(&1usize.to_be_bytes()), Some(2_000));
-        times.try_report(hashed(2), &2usize.to_be_bytes(), false, 3_000);
-        let mut all: Vec<_> = times.all().flatten().map(|(_, at)| at).collect();
+        times.try_report(hashed(2), &2usize.to_be_bytes(), false, 3_000, SCALE);
+        let mut all: Vec<_> = times.all().flatten().map(|(_, it)| it.at).collect();
         all.sort_unstable();
         assert_eq!(all, [2_000, 3_000]);
     }
@@ -418,7 +500,7 @@ mod tests {
     fn interval_follows_separate_reads_only() {
         let times = AccessTimes::new(BYTES_MAX);
         let after = |at: Millis| {
-            times.record(hashed(1), 1_800_000_000_000 + at);
+            times.record(hashed(1), 1_800_000_000_000 + at, SCALE);
             times.access(hashed(1)).unwrap().interval
         };
         assert_eq!([0, 5].map(after), [None, None]);
@@ -429,11 +511,24 @@ mod tests {
     }
 
     #[test]
+    fn rate_survives_repeated_handovers() {
+        let [old, new] = [BYTES_MAX; 2].map(AccessTimes::new);
+        (1..40).for_each(|second| old.record(hashed(1), second * 1_000, SCALE));
+        new.record(hashed(1), 30_000, SCALE);
+        let sent = old.access(hashed(1)).unwrap();
+        for _ in 0..3 {
+            new.merge(hashed(1), Access::from_peer(sent.at, sent.peer_rate()));
+            assert_eq!(new.access(hashed(1)), Some(sent));
+        }
+        assert!(sent.rate(SCALE, 40_000).expects_read());
+    }
+
+    #[test]
     fn invalidated_key_is_reported_despite_recent_read() {
         let times = AccessTimes::new(BYTES_MAX);
         let key = 1usize.to_be_bytes();
         assert!(!times.is_repeated(hashed(1), true));
-        times.try_report(hashed(1), &key, true, 1);
+        times.try_report(hashed(1), &key, true, 1, SCALE);
         assert_eq!(times.take_report(false).due.len(), 1);
         assert!(times.is_repeated(hashed(1), true));
         times.report_due(&key, 2);
@@ -445,10 +540,11 @@ mod tests {
         // Other keys push this one into the older generation, and then out of the table.
         for others in [0, BYTES_MAX / 32, BYTES_MAX / 4] {
             let (times, key) = (AccessTimes::new(BYTES_MAX), usize::MAX.to_be_bytes());
-            let read = |at| times.try_report(hashed(usize::MAX), &key, false, at);
+            let read = |at| times.try_report(hashed(usize::MAX), &key, false, at, SCALE);
             for start in [1_000, 2_000] {
                 read(start);
-                (0..others).for_each(|n| times.record(hashed(start as usize * others + n), 1));
+                (0..others)
+                    .for_each(|n| times.record(hashed(start as usize * others + n), 1, SCALE));
                 read(start + 100);
                 read(start + 200);
                 let expected = (own_key(&key).unwrap(), start + 200);
@@ -462,7 +558,7 @@ mod tests {
     fn access_times_are_bounded_and_keep_newest() {
         let times = AccessTimes::new(BYTES_MAX);
         let many = BYTES_MAX / 4;
-        (0..many).for_each(|n| times.record(hashed(n), 1));
+        (0..many).for_each(|n| times.record(hashed(n), 1, SCALE));
         assert!((BYTES_MAX / 4..=BYTES_MAX).contains(&times.bytes()));
         assert!((many - 1000..many).all(|n| times.read_at(&n.to_be_bytes()).is_some()));
         assert!(times.read_at(&0usize.to_be_bytes()).is_none());
@@ -473,8 +569,8 @@ mod tests {
         let times = AccessTimes::new(BYTES_MAX);
         for n in 0..3 * STRIPES * REPORTED_MAX {
             let key = n.to_be_bytes();
-            times.try_report(KeyHash::of(&key), &key, false, 1);
-            times.try_report(KeyHash::of(&key), &key, n % 2 == 0, 1);
+            times.try_report(KeyHash::of(&key), &key, false, 1, SCALE);
+            times.try_report(KeyHash::of(&key), &key, n % 2 == 0, 1, SCALE);
         }
         assert!(times.dropped() > 0);
         let soon = times.take_report(false);
