@@ -197,7 +197,7 @@ cluster:
 #     ## the shards that it leads, and at least one call. With `node`, each node gets them in full.
 #     limits_per: cluster
 #     ## The breaker opens when, within `window`, `share` of the calls failed (no connection, timeout, 5xx, 429) for at least
-#     ## `calls` different keys. It stays open for a quarter of the outage so far (1s to `open`), then admits `probes` calls
+#     ## `calls` different keys. It stays open for a tenth of the outage so far (1s to `open`), then admits `probes` calls
 #     ## at a time until that many have succeeded. Fewer keys never open it: if `calls` calls fail and none succeeds, only
 #     ## those keys back off for that long. `holdfast refresh` ignores a key's backoff, but not an open
 #     ## breaker, which `holdfast upstream resume` closes. `breaker: off` disables it. Retry-After on a 429 or 403 holds
@@ -333,6 +333,7 @@ cluster:
 ## Defaults for all policies. Accepts every policy key except match, upstream, leases, warm, tags and
 ## max_bytes. Its `eviction` and `max_value_bytes` also apply to keys that match no policy.
 # policy_defaults:
+#   refresh: by_rate
 #   stale_if_error: 30d
 
 ## Rules for the keys that match a pattern. The first match wins.
@@ -358,12 +359,14 @@ cluster:
 #     ## Shortens each lifetime by a random fraction up to this one (0 to 1), so that keys do not expire together.
 #     ttl_jitter: 0.1
 #     ## The fraction of the lifetime after which a refresh is due, 0 to 1. 0 disables refresh-ahead.
-#     eager_refresh_threshold: 0.8
+#     ## Not for `refresh: by_rate`, which refreshes as late as is safe.
+#     # eager_refresh_threshold: 0.8
 #     ## The minimum time between refreshes of a key.
 #     min_refresh_interval: 1s
-#     ## Which keys are refreshed ahead. on_access: those read since their last refresh. always: all. never: none; a key
-#     ## is refreshed only when a read finds it stale.
-#     refresh: on_access
+#     ## Which keys are refreshed ahead. by_rate: those that are expected to be read in their next lifetime.
+#     ## on_access: those read since their last refresh. always: all. never: none; a key is refreshed only when a read
+#     ## finds it stale. Default: on_access.
+#     refresh: by_rate
 #     ## high, normal or low. Decides which fetches go first when the upstream is saturated.
 #     priority: normal
 #     ## Keys to fetch when the cluster starts, before any read. They must match the pattern. Default: none.

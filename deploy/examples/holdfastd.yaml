@@ -6,4 +6,4 @@ upstreams:
     batch_size: 100
 
 policies:
-  - {match: price/*, upstream: shop}
+  - {match: price/*, upstream: shop, refresh: by_rate}

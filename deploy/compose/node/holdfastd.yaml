@@ -26,3 +26,4 @@ policies:
   - match: user/*
     upstream: demo
     ttl: 10s
+    refresh: by_rate

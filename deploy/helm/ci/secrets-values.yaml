@@ -21,7 +21,7 @@ config:
         url: https://orders.{{ .Release.Namespace }}.svc/{key}
         headers: {x-api-key: "${secret:orders_token}"}
   policies:
-    - {match: "order/*", upstream: orders}
+    - {match: "order/*", upstream: orders, refresh: by_rate}
 ingress:
   enabled: true
   className: nginx
