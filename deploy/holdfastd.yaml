@@ -200,9 +200,11 @@ cluster:
 #     ## `calls` different keys. It stays open for a tenth of the outage so far (1s to `open`), then admits `probes` calls
 #     ## at a time until that many have succeeded. Fewer keys never open it: if `calls` calls fail and none succeeds, only
 #     ## those keys back off for that long. `holdfast refresh` ignores a key's backoff, but not an open
-#     ## breaker, which `holdfast upstream resume` closes. `breaker: off` disables it. Retry-After on a 429 or 403 holds
-#     ## back all calls like an open breaker, even with `breaker: off`, for at most 24h.
+#     ## breaker, which `holdfast upstream resume` closes. `breaker: off` disables it.
 #     breaker: {share: 0.5, calls: 20, window: 10s, open: 10s, probes: 3}
+#     ## What Retry-After on a 429 or 403 delays. `upstream` holds back all calls like an open breaker, even with
+#     ## `breaker: off`, for at most 24h. `key` delays only that key, for APIs that limit each tenant or resource.
+#     retry_after: upstream
 #     ## For grpc, postgres and redis: the keys per call, and how long the first key waits for a batch to fill (five
 #     ## times as long if no reader is waiting). `max_concurrent` and `rate_limit` then count calls, not keys.
 #     # batch_size: 100

@@ -3,10 +3,12 @@
 import json
 import signal
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from api import FRESH, call, stored, until
+from api import FRESH, Api, call, stored, until
+from harness.holdfast import Node
 from harness.process import restart
 
 VARIED = {"Cache-Control": "max-age=1", "Vary": "X-Language"}
@@ -140,3 +142,25 @@ def test_only_the_upstreams_retry_after_holds_all_callers(start, own_api):
         assert held.status == 503
         assert int(held.headers["Retry-After"]) > 500
     assert len(own_api.requests) == 2
+
+
+@pytest.mark.parametrize("status", [403, 429])
+def test_retry_after_key_delays_only_the_key(start: Callable[..., list[Node]], own_api: Api, status: int) -> None:
+    [node] = start({"url": own_api.url}, upstream={"retry_after": "key"})
+    own_api.routes["/a"] = (status, {"Retry-After": "600"}, b"slow down")
+    own_api.routes["/b"] = (200, FRESH, b"b")
+    assert [call(node.proxy_port, "/a", method).status for method in ("PUT", "GET")] == [status] * 2
+    assert int(call(node.client_port, "/v1/kv/api/a").headers["Retry-After"]) > 100
+    assert len(own_api.seen("/a")) == 2
+    assert [call(node.proxy_port, "/b", method).status for method in ("GET", "PUT")] == [200] * 2
+
+
+def test_reload_to_retry_after_key_lifts_a_hold(start: Callable[..., list[Node]], own_api: Api) -> None:
+    [node] = start({"url": own_api.url}, upstream={"retry_after": "upstream"})
+    own_api.routes["/a"] = (429, {"Retry-After": "600"}, b"slow down")
+    own_api.routes["/b"] = (200, FRESH, b"b")
+    assert [call(node.proxy_port, path).status for path in ("/a", "/b")] == [429, 503]
+    path = node.data_dir.with_suffix(".yaml")
+    path.write_text(path.read_text().replace('"retry_after": "upstream"', '"retry_after": "key"'))
+    node.process.send_signal(signal.SIGHUP)
+    until(lambda: call(node.proxy_port, "/b").status == 200)

@@ -172,6 +172,7 @@ pub(super) fn read(
     policies.node.slot_rule = slot_rule;
     policies.node.placement = placement;
     policies.node.per_node_upstreams = declared.per_node();
+    policies.node.retry_after = declared.retry_after();
     policies.node.failover =
         failover::failover(top.section("failover", &failover::FAILOVER), memory_limit);
     let (redis, master_names) = redis::redis(top.section("redis", &redis::REDIS));

@@ -95,6 +95,15 @@ pub(crate) struct NodeSettings {
     pub(crate) placement: PlacementSettings,
     /// The upstreams with `limits_per: node`.
     pub(crate) per_node_upstreams: std::collections::BTreeSet<String>,
+    /// The `retry_after` of each upstream that sets it.
+    pub(crate) retry_after: std::collections::BTreeMap<String, RetryAfterScope>,
+}
+
+/// What the `Retry-After` of a 429 or 403 delays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RetryAfterScope {
+    Upstream,
+    Key,
 }
 
 /// The placement settings in the `cluster` section of the configuration.

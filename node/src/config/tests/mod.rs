@@ -19,7 +19,10 @@ use std::{ffi::OsString, path::PathBuf};
 use tempfile::TempDir;
 
 use super::*;
-use crate::{policy::Window, upstream::http::HttpSpec};
+use crate::{
+    policy::{RetryAfterScope, Window},
+    upstream::http::HttpSpec,
+};
 
 /// A directory with a configuration file in it.
 struct Fixture {
@@ -327,6 +330,16 @@ fn upstream_limits_are_per_cluster_unless_set() {
     assert!(!load(&with("cluster")).limits_per_node("u"));
     assert!(load(&with("node")).limits_per_node("u"));
     refusals::refused(&with("shard"), 5, "`cluster` or `node`");
+}
+
+#[test]
+fn retry_after_is_recorded_only_if_set() {
+    let with = |scope: &str| format!("{UPSTREAM}    retry_after: {scope}\n");
+    let scope = |yaml: &str| load(yaml).policies.node.retry_after.get("u").copied();
+    assert_eq!(scope(UPSTREAM), None);
+    assert_eq!(scope(&with("upstream")), Some(RetryAfterScope::Upstream));
+    assert_eq!(scope(&with("key")), Some(RetryAfterScope::Key));
+    refusals::refused(&with("tenant"), 5, "`upstream` or `key`");
 }
 
 #[test]

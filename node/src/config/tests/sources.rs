@@ -46,6 +46,7 @@ fn credentials_limits_and_names_keep_the_source() {
         (HTTP, "secret:one", "secret:two"),
         (HTTP, "inline", "rotated"),
         (HTTP, "max_concurrent: 8", "fetch_timeout: 9s"),
+        (HTTP, "max_concurrent: 8", "retry_after: key"),
         (HTTP, "ttl: 1h", "ttl: 2h"),
         (HTTP, "users", "renamed"),
         (HTTP, "select: [a]", "select: [a], method: GET"),

@@ -41,7 +41,7 @@ use super::{
     tree::{Key, Tree},
 };
 use crate::{
-    policy::{Policy, source::SourceHash},
+    policy::{Policy, RetryAfterScope, source::SourceHash},
     upstream::{Batch, Bounds, BreakerSettings, Limits, Rate, Spec},
 };
 
@@ -63,6 +63,7 @@ pub(super) const UPSTREAM: SectionKeys = SectionKeys {
         "limits_per",
         "max_backlog",
         "breaker",
+        "retry_after",
         "batch_size",
         "batch_buffer_timeout",
     ],
@@ -128,6 +129,7 @@ struct DeclaredUpstream {
     limits: Limits,
     /// Whether the limits apply to each node instead of the cluster.
     is_per_node: bool,
+    retry_after: Option<RetryAfterScope>,
     /// The settings that determine the upstream's responses, without credentials and limits.
     definition: String,
 }
@@ -186,6 +188,14 @@ impl DeclaredUpstreams {
             .collect()
     }
 
+    /// Returns the `retry_after` of each upstream that sets it.
+    pub(super) fn retry_after(&self) -> BTreeMap<String, RetryAfterScope> {
+        self.0
+            .iter()
+            .filter_map(|declared| Some((declared.name.value.clone(), declared.retry_after?)))
+            .collect()
+    }
+
     pub(super) fn into_upstreams(self) -> Vec<Upstream> {
         self.0
             .into_iter()
@@ -231,6 +241,11 @@ pub(super) fn upstreams(
         }
         let scopes = [("cluster", false), ("node", true)];
         let is_per_node = fields.choice("limits_per", &scopes).unwrap_or(false);
+        let scopes = [
+            ("upstream", RetryAfterScope::Upstream),
+            ("key", RetryAfterScope::Key),
+        ];
+        let retry_after = fields.choice("retry_after", &scopes);
         let (spec, limits) = upstream(&name, &place, fields, region, secrets, problems);
         declared.1.insert(name.clone(), declared.0.len());
         let name = Located { value: name, place };
@@ -239,6 +254,7 @@ pub(super) fn upstreams(
             spec,
             limits,
             is_per_node,
+            retry_after,
             definition,
         });
     }

@@ -2,6 +2,7 @@
 //!
 //! The node that gets the response obeys it at once, and keeps the hold in memory until shard 0 has
 //! committed it. From then on it binds every node and later leader, and `upstream resume` can end it.
+//! A node on which the upstream has `retry_after: key` neither starts nor obeys a hold.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -19,6 +20,7 @@ use tokio::sync::oneshot;
 
 use super::later;
 use crate::{
+    policy::RetryAfterScope,
     refresh::{COMMIT_TIMEOUT, FetchQueue, FetchQueues, NodeContext},
     upstream::FetchFailed,
 };
@@ -43,7 +45,7 @@ pub(crate) fn held_until(
     let first = node.replicas.first()?;
     let record = first.upstream(upstream);
     let until = local.max(record.map_or(0, |record| record.held_until_ms));
-    (until != 0 && first.now() < until).then_some(until)
+    (until != 0 && first.now() < until && may_hold(node, upstream)).then_some(until)
 }
 
 /// Holds back the queue's upstream if `failed` asks for that.
@@ -54,7 +56,7 @@ pub(crate) async fn hold_if_requested(
 ) {
     let delay = failed.retry_after.unwrap_or_default().min(HOLD_MAX);
     let is_throttled = failed.class == FailureClass::Status && matches!(failed.status, 403 | 429);
-    if !is_throttled || delay.is_zero() {
+    if !is_throttled || delay.is_zero() || !may_hold(node, queue.upstream()) {
         return;
     }
     let Some(first) = node.replicas.first().cloned() else {
@@ -81,6 +83,11 @@ pub(crate) async fn hold_if_requested(
     if commits_soon {
         let _ = tokio::time::timeout(COMMIT_WAIT, replicated).await;
     }
+}
+
+fn may_hold(node: &NodeContext, upstream: &str) -> bool {
+    let rules = node.rules.load();
+    rules.policy_set().node.retry_after.get(upstream) != Some(&RetryAfterScope::Key)
 }
 
 /// Clears the local hold once it is replicated or has ended.
