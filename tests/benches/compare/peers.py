@@ -36,10 +36,17 @@ http {{
     }}
 }}
 """
-NGINX_CACHE_PATH = "proxy_cache_path cache keys_zone=cache:8m inactive=30d;"
+NGINX_CACHE_HTTP = """
+    proxy_cache_path cache keys_zone=cache:{mib}m inactive=30d;
+    upstream origin {{ server 127.0.0.1:{origin}; keepalive 64; }}
+"""
+# A MiB of the zone holds about 8,000 keys.
+NGINX_ZONE_MIB, NGINX_KEYS_PER_MIB = 8, 7_000
 NGINX_OPEN_FILES = "open_file_cache max=100;"
 NGINX_CACHE = """
-    proxy_pass http://127.0.0.1:{origin};
+    proxy_pass http://origin;
+    proxy_http_version 1.1;
+    proxy_set_header Connection "";
     proxy_cache cache;
     proxy_cache_valid 200 {ttl}s;
     proxy_cache_lock on;
@@ -96,19 +103,21 @@ def etcd(settings: Settings) -> Iterator[Service]:
 
 
 def nginx_cache(
-    settings: Settings, origin_port: int, ttl_seconds: int, *, keep_files_open: bool = False
+    settings: Settings, origin_port: int, ttl_seconds: int, *, keep_files_open: bool = False, keys: int = 0
 ) -> AbstractContextManager[Service]:
     """`keep_files_open` makes hits cheaper, but hides a refreshed file for a while."""
-    http = NGINX_CACHE_PATH + (NGINX_OPEN_FILES if keep_files_open else "")
-    return _nginx(settings, "worker_processes auto", http, NGINX_CACHE.format(origin=origin_port, ttl=ttl_seconds))
+    http = NGINX_CACHE_HTTP.format(origin=origin_port, mib=NGINX_ZONE_MIB + keys // NGINX_KEYS_PER_MIB)
+    http += NGINX_OPEN_FILES if keep_files_open else ""
+    return _nginx(settings, "worker_processes auto", http, NGINX_CACHE.format(ttl=ttl_seconds))
 
 
 def single_process_nginx(
     settings: Settings, origin_port: int, launcher: Sequence[str]
 ) -> AbstractContextManager[Service]:
     """A cache without worker processes, so that one process has all of its CPU time and instructions."""
-    location = NGINX_CACHE.format(origin=origin_port, ttl=TTL_SECONDS)
-    return _nginx(settings, "master_process off", NGINX_CACHE_PATH + NGINX_OPEN_FILES, location, launcher)
+    location = NGINX_CACHE.format(ttl=TTL_SECONDS)
+    http = NGINX_CACHE_HTTP.format(origin=origin_port, mib=NGINX_ZONE_MIB) + NGINX_OPEN_FILES
+    return _nginx(settings, "master_process off", http, location, launcher)
 
 
 def nginx_origin(settings: Settings) -> AbstractContextManager[Service]:

@@ -42,6 +42,12 @@ class Build:
     def has_proxies(self) -> bool:
         return b"proxies:" in subprocess.check_output([self.server, "default-config"])
 
+    def accepts(self, config: Mapping[str, object], directory: Path) -> bool:
+        with scratch(directory) as root:
+            path = root / "holdfastd.yaml"
+            path.write_text(json.dumps(config))
+            return subprocess.run([self.server, "check-config", path], capture_output=True).returncode == 0
+
 
 @dataclass(frozen=True)
 class Node(Server):

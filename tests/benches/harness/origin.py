@@ -3,18 +3,32 @@
 import asyncio
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 
 
 class Origin:
-    """Responds to every request with `body()` after the delay, with status 200 if `is_up` and otherwise 503."""
+    """Responds to every request with `body()` after the delay, with status 200 if `is_up` and otherwise 503.
 
-    def __init__(self, body: Callable[[], bytes | memoryview], delay_seconds: float = 0) -> None:
-        self._body, self._delay_seconds = body, delay_seconds
+    `headers()` returns whole lines to add. With `etag`, a request that names it gets 304.
+    """
+
+    def __init__(
+        self,
+        body: Callable[[], bytes | memoryview],
+        delay_seconds: float = 0,
+        *,
+        headers: Callable[[], bytes] = bytes,
+        etag: bytes = b"",
+    ) -> None:
+        self._body, self._headers, self._etag = body, headers, etag
+        self.delay_seconds = delay_seconds
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         self.calls = 0
+        self.not_modified = 0
+        self.first_call_at: float | None = None
         self.is_up = True
 
     async def start(self) -> asyncio.Server:
@@ -43,9 +57,17 @@ class Origin:
             while True:
                 head = await reader.readuntil(b"\r\n\r\n")
                 self.calls += 1
-                await asyncio.sleep(self._delay_seconds)
-                status, body = b"200 OK" if self.is_up else b"503 Service Unavailable", self._body()
-                writer.write(b"HTTP/1.1 %s\r\ncontent-length: %d\r\n\r\n%s" % (status, len(body), body))
+                self.first_call_at = self.first_call_at or time.monotonic()
+                await asyncio.sleep(self.delay_seconds)
+                writer.write(self._respond(head))
                 await writer.drain()
                 if b"HTTP/1.0\r\n" in head:
                     return
+
+    def _respond(self, request: bytes) -> bytes:
+        headers = self._headers() + (b"etag: %s\r\n" % self._etag if self._etag else b"")
+        if self.is_up and self._etag and self._etag in request:
+            self.not_modified += 1
+            return b"HTTP/1.1 304 Not Modified\r\n%s\r\n" % headers
+        status, body = b"200 OK" if self.is_up else b"503 Service Unavailable", self._body()
+        return b"HTTP/1.1 %s\r\n%scontent-length: %d\r\n\r\n%s" % (status, headers, len(body), body)
