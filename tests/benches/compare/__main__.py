@@ -14,21 +14,25 @@ from harness.report import BenchmarkError, progress
 from harness.units import count
 from harness.valkey import resp_program
 
-from . import page
+from . import page, trace
 from .comparison import Comparison
-from .parts import PARTS, QUICK_PARTS
+from .parts import DEFAULT_PARTS, PARTS, QUICK_PARTS
 from .settings import BASELINE, HOLDFAST, RELEASE, Settings
 from .waves.rows import rows
 
 # Keys, rounds and seconds per run.
 DEFAULT_SIZES = (400_000, 3, 2)
 QUICK_SIZES = (50_000, 3, 1)
+TRACE_HELP = (
+    "replay lines of `seconds key`, or of `key` at rate=N a second; also takes ttl=60, warm-up=0, latency=0.2 "
+    "(all in seconds) and speed=1; repeat it to replay several files at once"
+)
 
 
 def main() -> int:
     options, settings = parse_options(sys.argv[1:])
     launcher.refuse_busy_machine(options)
-    parts = {name: PARTS[name] for name in options.parts or (QUICK_PARTS if options.quick else PARTS)}
+    parts = {name: PARTS[name] for name in options.parts or (QUICK_PARTS if options.quick else DEFAULT_PARTS)}
     # Fail now rather than after the first parts.
     try:
         for suffix in ("server", "benchmark"):
@@ -59,6 +63,7 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
     add("--parts", nargs="+", choices=PARTS, metavar="PART", help=f"what to run: {', '.join(PARTS)}")
     names = list(rows(DEFAULT_SIZES[0]))
     add("--loads", nargs="+", choices=names, metavar="LOAD", help=f"rows of costs and instructions: {', '.join(names)}")
+    add("--trace", nargs="+", action="append", default=[], metavar=("FILE", "NAME=N"), help=TRACE_HELP)
     for index, (flag, meaning) in enumerate([("--keys", "keys"), ("--rounds", "rounds"), ("--seconds", "run length")]):
         add(flag, type=count, metavar="N", help=f"{meaning} ({DEFAULT_SIZES[index]}; quick: {QUICK_SIZES[index]})")
     launcher.add_options(parser)
@@ -76,6 +81,16 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
         options.parts = options.parts or ["costs"]
         if not {"costs", "instructions"} & set(options.parts):
             parser.error("--loads selects rows of costs and instructions; add one of them to --parts")
+    traces = []
+    for file, *words in options.trace:
+        try:
+            traces.append(trace.load(file, words))
+        except argparse.ArgumentTypeError as error:
+            parser.error(f"--trace {file}: {error}")
+    if traces:
+        options.parts = [*(options.parts or ()), "traces"]
+    elif "traces" in (options.parts or ()):
+        parser.error("the traces part needs a file; name one with --trace")
     if options.page and not options.page.parent.is_dir():
         parser.error(f"{options.page.parent} is not a directory")
 
@@ -90,6 +105,7 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
         seconds=options.seconds or seconds,
         keys=options.keys or keys,
         loads=tuple(options.loads or ()),
+        traces=tuple(traces),
     )
     if options.parts or options.quick or options.allow_busy:
         options.page = None

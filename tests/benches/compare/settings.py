@@ -6,6 +6,8 @@ from pathlib import Path
 from harness.holdfast import Build
 from harness.units import MIB
 
+from .trace import Trace
+
 HOLDFAST = "Holdfast"
 BASELINE = "Baseline"
 RELEASE = "Earlier release"
@@ -29,3 +31,4 @@ class Settings:
     keys: int
     # The rows of the `costs` and `instructions` parts. If empty, each part runs its default rows.
     loads: tuple[str, ...]
+    traces: tuple[Trace, ...]

@@ -5,7 +5,8 @@ from dataclasses import dataclass
 
 from ..comparison import Comparison
 from ..settings import Settings
-from . import atomic, costs, idle, instructions, origin, proxy, refresh, shards, startup, storage, throughput
+from . import atomic, costs, idle, instructions, proxy, refresh, shards, startup, storage, throughput
+from .origin import outage, saturation, traces, unchanged
 
 
 @dataclass(frozen=True)
@@ -28,6 +29,10 @@ PARTS = {
     "atomic": Part(atomic.run),
     "startup": Part(startup.run),
     "proxy": Part(proxy.run, programs=("wrk", "nginx")),
-    "origin": Part(origin.run, peers=("nginx", "varnishd")),
+    "unchanged": Part(unchanged.run),
+    "origin": Part(outage.run, peers=("nginx", "varnishd")),
+    "saturation": Part(saturation.run),
+    "traces": Part(traces.run, peers=("nginx",)),
 }
+DEFAULT_PARTS = [name for name in PARTS if name not in ("saturation", "traces")]
 QUICK_PARTS = ["idle", "throughput", "shards", "refresh"]

@@ -1,0 +1,166 @@
+"""Sends the same reads to several caches, each read when it is due, even if earlier ones have not completed."""
+
+import asyncio
+import itertools
+import random
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from harness.report import BenchmarkError, progress
+
+from .caches import INSTANCES, THREE_NGINX, UNDER_TEST, Cache, restart_all
+from .client import Client
+
+WAITED_SECONDS = 0.15
+LATE_SECONDS = 0.05
+
+
+class Read(NamedTuple):
+    # From the start of the phase.
+    seconds: float
+    key: int
+    instance: int
+
+
+@dataclass
+class Counts:
+    """What happened to one cache in one phase."""
+
+    reads: int = 0
+    waited: int = 0
+    stale: int = 0
+    failed: int = 0
+    calls: int = 0
+    first_call_seconds: float | None = None
+
+    @property
+    def stale_share(self) -> float:
+        return self.stale / self.reads
+
+
+@dataclass
+class Phase:
+    """A list of reads, and their results once it has run."""
+
+    name: str
+    reads: Sequence[Read]
+    is_origin_up: bool = True
+    ends_with_restart: bool = False
+    # By the cache's name.
+    counts: dict[str, Counts] = field(default_factory=dict)
+    late_reads: int = 0
+
+    def header(self) -> list[str]:
+        ratio = ["Against three nginx"] if THREE_NGINX in self.counts else []
+        return ["Cache", "Origin calls", *ratio, "Waited", "Stale", "Failed"]
+
+    def rows(self) -> Iterator[list[str]]:
+        for name, counts in self.counts.items():
+            ratio = "".join(f"{calls:.3f}" for calls in self.against_nginx("calls", name))
+            shares = (f"{count / counts.reads:.1%}" for count in (counts.waited, counts.stale, counts.failed))
+            yield [name, f"{counts.calls:,}", *([ratio] if THREE_NGINX in self.counts else []), *shares]
+
+    def against_nginx(self, count: str, name: str = UNDER_TEST) -> list[float]:
+        """Returns the ratio of a cache's count to that of three nginx, or nothing if there is no such ratio."""
+        ours, theirs = (getattr(self.counts.get(cache), count, None) for cache in (name, THREE_NGINX))
+        return [ours / theirs] if ours is not None and theirs else []
+
+    def stale_percent(self) -> list[float]:
+        """Returns the stale reads of the cache under test, if it ran."""
+        return [100 * counts.stale_share for name, counts in self.counts.items() if name == UNDER_TEST]
+
+    def check_served(self) -> None:
+        for name, counts in self.counts.items():
+            if counts.failed > counts.reads / 2:
+                raise BenchmarkError(f"most reads of {name} failed while its origin was up ({self.name})")
+
+
+class Zipf:
+    """Evenly spaced reads with Zipf exponent 1, each for a random instance."""
+
+    def __init__(self, keys: int, per_second: int) -> None:
+        self._rng, self._per_second = random.Random(0), per_second
+        self._weights = list(itertools.accumulate(1 / rank for rank in range(1, keys + 1)))
+
+    def reads(self, seconds: int) -> list[Read]:
+        reads = []
+        for number in range(seconds * self._per_second):
+            [key] = self._rng.choices(range(len(self._weights)), cum_weights=self._weights)
+            reads.append(Read(number / self._per_second, key, self._rng.randrange(INSTANCES)))
+        return reads
+
+
+def drive(runs: Sequence[tuple[Sequence[Cache], Sequence[Phase]]], stack: ExitStack) -> None:
+    """Runs each list of phases against its caches, all lists at the same time. `stack` owns restarted servers."""
+
+    async def run_all() -> None:
+        await asyncio.gather(*(_run(caches, phases, stack) for caches, phases in runs))
+
+    asyncio.run(run_all())
+
+
+def describe(phases: Sequence[Phase]) -> str:
+    """Explains the columns, and how punctual the reads were."""
+    late = sum(phase.late_reads for phase in phases) / sum(len(phase.reads) for phase in phases)
+    return (
+        f"A read waited if its value is newer than the read, or if it took over {WAITED_SECONDS * 1000:.0f} ms. It is "
+        f"stale if its value is older than the TTL.\nThe generator sent {late:.1%} of the reads more than "
+        f"{LATE_SECONDS * 1000:.0f} ms late; a large share means that the machine was overloaded."
+    )
+
+
+async def _run(caches: Sequence[Cache], phases: Sequence[Phase], stack: ExitStack) -> None:
+    clients = [
+        [Client(port, cache.ttl_seconds, cache.origin.delay_seconds + LATE_SECONDS) for port in cache.ports]
+        for cache in caches
+    ]
+
+    def disconnect() -> None:
+        for client in itertools.chain.from_iterable(clients):
+            client.disconnect()
+
+    with ExitStack() as sockets:
+        sockets.callback(disconnect)
+        for cache in caches:
+            sockets.enter_context(closing(await cache.origin.start()))
+        for phase in phases:
+            progress(f"In front of an origin: {phase.name}")
+            started = time.monotonic()
+            for cache in caches:
+                cache.origin.is_up = phase.is_origin_up
+                cache.origin.calls, cache.origin.first_call_at = 0, None
+                phase.counts[cache.name] = Counts()
+            await _send(caches, clients, phase, started)
+            if phase.ends_with_restart:
+                # A graceful stop would wait for the connections.
+                disconnect()
+                await asyncio.to_thread(restart_all, caches, stack)
+            for cache in caches:
+                counts, first_call_at = phase.counts[cache.name], cache.origin.first_call_at
+                counts.calls, counts.first_call_seconds = cache.origin.calls, first_call_at and first_call_at - started
+
+
+async def _send(caches: Sequence[Cache], clients: Sequence[Sequence[Client]], phase: Phase, started: float) -> None:
+    """Returns once all reads have completed."""
+    for seconds, key, instance in phase.reads:
+        if (early := started + seconds - time.monotonic()) > 0:
+            await asyncio.sleep(early)
+        phase.late_reads += time.monotonic() - started - seconds > LATE_SECONDS
+        for cache, instances in zip(caches, clients, strict=True):
+            on_value = partial(_count, phase.counts[cache.name], cache.ttl_seconds, time.monotonic())
+            instances[instance % len(instances)].get(key, on_value)
+    # The client ends every read, at the latest with a timeout.
+    while any(counts.reads < len(phase.reads) for counts in phase.counts.values()):
+        await asyncio.sleep(0.01)
+
+
+def _count(counts: Counts, ttl_seconds: float, started: float, created: float | None) -> None:
+    age = 0 if created is None else started - created
+    counts.reads += 1
+    counts.failed += created is None
+    counts.stale += age > ttl_seconds
+    counts.waited += age < 0 or time.monotonic() - started > WAITED_SECONDS

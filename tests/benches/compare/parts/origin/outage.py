@@ -1,0 +1,74 @@
+"""Origin calls, and the reads that wait, are stale or fail, through a restart of the cache and several outages."""
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from statistics import mean
+
+from ...comparison import Comparison, Target
+from ...settings import Settings
+from . import driver
+from .caches import INSTANCES, Testbed, refresh_modes
+from .driver import Counts, Phase, Zipf
+
+READS_PER_SECOND = 200
+KEYS = 500
+TTL_SECONDS = 5
+ORIGIN_SECONDS = 0.2
+PHASE_SECONDS = 15
+# These end at different points of the breaker's open period.
+LATER_OUTAGES_SECONDS = (12, 16, 20, 24)
+
+
+def run(settings: Settings, report: Comparison) -> None:
+    zipf = Zipf(KEYS, READS_PER_SECOND)
+
+    def phase(name: str, seconds: int = PHASE_SECONDS, *, is_up: bool = True, restarts: bool = False) -> Phase:
+        return Phase(f"{name}, {seconds} s", zipf.reads(seconds), is_up, restarts)
+
+    first = _, steady, _, _, recovery = [
+        phase("Cold"),
+        phase("Steady", 2 * PHASE_SECONDS),
+        phase("Outage", is_up=False, restarts=True),
+        phase("Restarted in the outage", is_up=False),
+        phase("Recovery"),
+    ]
+    phases, recoveries = list(first), {f"{2 * PHASE_SECONDS} s and a restart": recovery}
+    for seconds in LATER_OUTAGES_SECONDS:
+        phases += [phase("Outage", seconds, is_up=False), phase("Recovery")]
+        recoveries[f"{seconds} s"] = phases[-1]
+
+    with ExitStack() as stack:
+        testbed = Testbed(settings, stack, TTL_SECONDS, ORIGIN_SECONDS)
+        caches = [testbed.holdfast(build, mode) for build in settings.builds for mode in refresh_modes(settings, build)]
+        caches += [*testbed.nginx(KEYS), testbed.varnish()] if settings.has_peers else []
+        driver.drive([(caches, phases)], stack)
+
+    report.section(
+        "In front of an origin",
+        f"Each of {READS_PER_SECOND} reads per second goes to one of {INSTANCES} instances at random. There are {KEYS} "
+        f"keys, with Zipf exponent 1\nand a TTL of {TTL_SECONDS} s. The origin takes {ORIGIN_SECONDS * 1000:.0f} ms, "
+        f"and responds with 503 in the outage.\n{driver.describe(phases)}",
+        ["Phase", *steady.header()],
+        [[phase.name, *row] for phase in first for row in phase.rows()],
+    )
+    report.section(
+        "Recovery after outages",
+        f"Stale reads in the {PHASE_SECONDS} s after each outage, and in brackets the time until the first origin "
+        "call. Holdfast calls only\nonce its breaker's open period ends, so one recovery alone is a matter of chance.",
+        ["Cache", *(f"After {outage}" for outage in recoveries), "Mean"],
+        [[name, *recovery_cells([phase.counts[name] for phase in recoveries.values()])] for name in recovery.counts],
+    )
+    steady.check_served()
+    calls = steady.against_nginx("calls")
+    report.target("Origin calls with `by_rate`, against three nginx", calls, Target(0.8, is_upper=True))
+    report.target("Stale reads with `by_rate`", steady.stale_percent(), Target(13.5, is_upper=True, unit="%"))
+    stale = [ratio for phase in recoveries.values() for ratio in phase.against_nginx("stale")]
+    report.target("Stale reads in a recovery with `by_rate`, against three nginx", stale, Target(1.0, is_upper=True))
+
+
+def recovery_cells(recoveries: Sequence[Counts]) -> list[str]:
+    cells = []
+    for counts in recoveries:
+        first_call = "no call" if counts.first_call_seconds is None else f"{counts.first_call_seconds:.1f} s"
+        cells.append(f"{counts.stale_share:.1%} ({first_call})")
+    return [*cells, f"{mean(counts.stale_share for counts in recoveries):.1%}"]

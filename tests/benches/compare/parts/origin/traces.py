@@ -1,0 +1,57 @@
+"""Replays the files of `--trace`, all at the same time, each against its own caches."""
+
+import random
+from contextlib import ExitStack
+
+from harness.report import BenchmarkError, progress
+
+from ...comparison import Comparison
+from ...settings import Settings
+from ...trace import Trace
+from . import driver
+from .caches import INSTANCES, Cache, Testbed, refresh_modes
+from .driver import Phase, Read
+
+# nginx limits neither its calls in flight nor how long it serves a stale value.
+UPSTREAM = {"max_concurrent": 512}
+POLICY = {"stale_while_revalidate": "forever"}
+LATE_SHARE_MAX = 0.05
+
+
+def run(settings: Settings, report: Comparison) -> None:
+    with ExitStack() as stack:
+        runs = [(start(settings, stack, trace), split(trace)) for trace in settings.traces]
+        progress(f"the replay takes {max(trace.reads[-1][0] for trace in settings.traces):,.0f} s")
+        driver.drive(runs, stack)
+    measured = [phases[-1] for _, phases in runs]
+    report.section(
+        "Traces",
+        f"Each read goes to one of {INSTANCES} instances at random. The TTL is that after the speed-up, and the "
+        f"warm-up is not counted.\n{driver.describe(measured)}",
+        ["Trace", "Speed", "TTL", "Reads", *measured[0].header()],
+        [
+            [trace.name, f"{trace.speed:g}", f"{trace.ttl_seconds:.3g} s", f"{len(phase.reads):,}", *row]
+            for trace, phase in zip(settings.traces, measured, strict=True)
+            for row in phase.rows()
+        ],
+    )
+    for phase in measured:
+        phase.check_served()
+        if (late := phase.late_reads / len(phase.reads)) > LATE_SHARE_MAX:
+            raise BenchmarkError(f"{late:.0%} of the reads of {phase.name} were late; lower speed= or use fewer traces")
+
+
+def start(settings: Settings, stack: ExitStack, trace: Trace) -> list[Cache]:
+    testbed = Testbed(settings, stack, trace.ttl_seconds, trace.latency_seconds, UPSTREAM, POLICY)
+    caches = [testbed.holdfast(build, refresh_modes(settings, build)[0]) for build in settings.builds]
+    keys = len({key for _, key in trace.reads})
+    # A speed-up would magnify nginx's late expiry.
+    return caches + (testbed.nginx(keys, rounds_expiry=True) if settings.has_peers else [])
+
+
+def split(trace: Trace) -> list[Phase]:
+    """Returns the warm-up and the phase that counts."""
+    rng, warm_up = random.Random(0), trace.warm_up_seconds
+    reads = [Read(seconds, key, rng.randrange(INSTANCES)) for seconds, key in trace.reads]
+    counted = [read._replace(seconds=read.seconds - warm_up) for read in reads if read.seconds >= warm_up]
+    return [Phase(f"{trace.name}, warm-up", reads[: len(reads) - len(counted)]), Phase(trace.name, counted)]

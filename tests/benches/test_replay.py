@@ -1,0 +1,75 @@
+"""Checks how the benchmark reads a trace, and what its driver counts."""
+
+import gzip
+import lzma
+import time
+from argparse import ArgumentTypeError
+from contextlib import ExitStack
+
+import pytest
+from compare import trace
+from compare.parts.origin import traces
+from compare.parts.origin.caches import Cache, new_value
+from compare.parts.origin.driver import Phase, Read, drive
+from harness.origin import Origin
+
+
+@pytest.fixture
+def load(tmp_path):
+    def load(content, options=""):
+        (tmp_path / "trace").write_bytes(content)
+        return trace.load(str(tmp_path / "trace"), options.split())
+
+    return load
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress, lzma.compress])
+def test_keys_are_any_text(load, pack):
+    content = "\ufeff/a b\r\n\r\n12 größe\r\n/a b\r\n".encode()
+    assert load(pack(content), "rate=2").reads == [(0, 0), (0.5, 1), (1, 0)]
+
+
+def test_whole_seconds_are_sorted_and_spread(load):
+    assert load(b"102 c\n100 a\n100\tb\n").reads == [(0, 0), (0.5, 1), (2, 2)]
+    assert load(b"1.5 a\n1.5 b\n2 a\n").reads == [(0, 0), (0, 1), (0.5, 0)]
+
+
+def test_speed_scales_all_times(load):
+    fast = load(b"0 a\n20 b\n50 a\n", "ttl=50 warm-up=10 latency=1 speed=10")
+    assert (fast.ttl_seconds, fast.latency_seconds) == (5, 0.1)
+    assert [[read[:2] for read in phase.reads] for phase in traces.split(fast)] == [[(0, 0)], [(1, 1), (4, 0)]]
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "message"),
+    [
+        (b"\n", "", "no reads"),
+        (b"0 a\n\nnan b\n", "", "line 3 is 'nan b'"),
+        (b"a\nb\n", "", "needs rate="),
+        (b"0 a\n1 b\n", "rate=5", "remove rate="),
+        ("0 a\n".encode("utf-16"), "", "UTF-16"),
+        (lzma.compress(b"0 a\n")[:-4], "", "cannot read"),
+        (gzip.compress(b"0 a\n", mtime=0)[:-4], "", "cannot read"),
+        (b"0 a\n9 b\n", "warm-up=10", "must outlast"),
+        (b"0 a\n9 b\n", "speed=60", "at least 2 s"),
+        (b"0 a\n9 b\n", "speed=0", "above 0"),
+        (b"0 a\n9 b\n", "ttl=5min", "without a sign or a unit"),
+        (b"0 a\n9 b\n", "other.txt", "its own --trace"),
+    ],
+)
+def test_bad_trace_is_refused(load, content, options, message):
+    with pytest.raises(ArgumentTypeError, match=message):
+        load(content, options)
+
+
+def test_driver_counts_each_outcome():
+    # Each origin stands in for its own cache.
+    origins = {"miss": Origin(new_value), "stale": Origin(lambda: b"%f" % (time.monotonic() - 60))}
+    caches = [Cache(name, origin, 5, [], [origin.port]) for name, origin in origins.items()]
+    reads = [Read(number / 50, number, number % 3) for number in range(10)]
+    up, down = Phase("Up", reads), Phase("Down", reads, is_origin_up=False)
+    with ExitStack() as stack:
+        drive([(caches, [up, down])], stack)
+    assert up.counts["miss"].waited == 10
+    outcomes = [(it.reads, it.calls, it.stale, it.failed) for phase in (up, down) for it in phase.counts.values()]
+    assert outcomes == [(10, 10, 0, 0), (10, 10, 10, 0), (10, 10, 0, 10), (10, 10, 0, 10)]
