@@ -47,6 +47,7 @@ use holdfast_raft::{ReadRequirement, Replica, View, WriteError};
 pub(crate) use self::{
     breaker::GateState,
     fetch::{
+        leader_check::fetch_with_leader_check,
         outcome::{FetchReport, FetchTimes},
         queue::SoftWait,
     },

@@ -3,7 +3,7 @@
 //! No wait exceeds the policy's timeout or the request's deadline, and a reader that gets no value
 //! is told why.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -28,7 +28,9 @@ use crate::{
         Policy, millis,
         rules::{CurrentRules, Rules},
     },
-    refresh::{FetchOutcome, FetchReport, FetchTimes, Need, Refresher, SoftWait},
+    refresh::{
+        FetchOutcome, FetchReport, FetchTimes, Need, Refresher, SoftWait, fetch_with_leader_check,
+    },
 };
 
 /// How many fetches a read waits for, if each result is deleted or expires before it can be read.
@@ -340,9 +342,20 @@ impl KeyRead<'_> {
             // The fallback has to reach the client before its deadline.
             wait_deadline = wait_deadline.at_most(self.deadline.left() / 10 * 9);
         }
+        // Whether a timeout is due to the request's deadline rather than the policy's.
+        let is_client_deadline = !wait_deadline.is_before(self.deadline);
         let mut need = required.need;
         for _ in 0..FETCHES_MAX {
-            let fetch = self.fetch_recent(policy, need, start, &wait_deadline);
+            let fetch = pin!(self.fetch_recent(policy, need, start, &wait_deadline));
+            let fetch = fetch_with_leader_check(
+                self.refresher.context(),
+                self.replica,
+                self.key,
+                &policy.upstream,
+                &wait_deadline,
+                is_client_deadline,
+                fetch,
+            );
             let FetchReport { outcome, times } = fetch.instrument(wait_timer.span()).await;
             let revision = match outcome {
                 FetchOutcome::Committed { revision } => revision,
@@ -353,8 +366,6 @@ impl KeyRead<'_> {
                 } => return Ok(WaitOutcome::Unstored(value, content_type, times)),
                 FetchOutcome::NoPolicy => return self.wait_by_new_rules(required).await,
                 failed => {
-                    // Whether a timeout is due to the request's deadline rather than the policy's.
-                    let is_client_deadline = !wait_deadline.is_before(self.deadline);
                     let began = self.wait_began(start);
                     let fallback =
                         self.on_failure(policy, required, failed, is_client_deadline, began);

@@ -2,6 +2,7 @@
 //! same flights run on any node.
 
 pub(super) mod flight;
+pub(super) mod leader_check;
 pub(crate) mod outcome;
 pub(crate) mod queue;
 pub(super) mod queues;

@@ -11,7 +11,10 @@ use crate::{
     refresh::{
         Breakers, FetchQueue, FetchQueues, Flights, NodeContext,
         breaker::{hold::hold_if_requested, replication::without_hold},
-        fetch::flight::{PACE_EVERY, proxied::is_callers_error},
+        fetch::{
+            flight::{PACE_EVERY, proxied::is_callers_error},
+            leader_check::{LeaderCheck, LeaderState},
+        },
     },
     telemetry::metrics::upstream::CallOutcome,
     upstream::{
@@ -58,7 +61,20 @@ impl DirectCalls<'_> {
             self.wait_for_rate(&queue).await;
             slot
         };
-        let Ok(_slot) = deadline.at_most(TURN_TIMEOUT).limit(turn).await else {
+        let turn_deadline = deadline.at_most(TURN_TIMEOUT);
+        let mut quota = LeaderCheck::of_quota(self.node, upstream, &turn_deadline);
+        let turn = tokio::select! {
+            biased;
+            turn = turn_deadline.limit(turn) => turn,
+            never = quota.probe() => match never {},
+        };
+        let Ok(_slot) = turn else {
+            if quota.state() != LeaderState::Live {
+                let message = format!(
+                    "no leader can reserve a call under the `rate_limit` of upstream `{upstream}`; retry later"
+                );
+                return Err(Error::new(reason::NO_LEADER, message).not_applied());
+            }
             let message = format!(
                 "upstream `{upstream}` is at its `rate_limit` or `max_concurrent`; retry later"
             );

@@ -162,7 +162,7 @@ impl LeaderLinks {
             }
             Ok(outcome) => outcome,
             Err(_) if waiter.is_called() => FetchOutcome::TimedOut,
-            // The leader has accepted the stream, so the timeout is due to the fetch.
+            // The leader has queued the fetch or is silent. `LeaderCheck` tells which.
             Err(_) if link.stream.is_open() => FetchOutcome::Overloaded,
             Err(_) => FetchOutcome::NotLeading,
         };
