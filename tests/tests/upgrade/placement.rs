@@ -14,9 +14,10 @@ const KEYS: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn earlier_release_serves_or_refuses_placement() -> anyhow::Result<()> {
-    let cluster = three_of_four(SlotRule::WholeKey).await?;
+    let is_supported = is_in_earlier(Feature::Placement).await?;
+    let cluster = three_of_four(SlotRule::WholeKey, is_supported).await?;
     succeed(&cluster, &["placement", "set", "--replicas", "3"])?;
-    if is_in_earlier(Feature::Placement).await? {
+    if is_supported {
         return check_service(cluster).await;
     }
     check_refusals(cluster, "uses placement", "upgrade this node").await
@@ -24,17 +25,21 @@ async fn earlier_release_serves_or_refuses_placement() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn earlier_release_serves_or_refuses_the_redis_rule() -> anyhow::Result<()> {
-    let cluster = three_of_four(SlotRule::Redis).await?;
-    if is_in_earlier(Feature::RedisSlots).await? {
+    let is_supported = is_in_earlier(Feature::RedisSlots).await?;
+    let cluster = three_of_four(SlotRule::Redis, is_supported).await?;
+    if is_supported {
         return check_service(cluster).await;
     }
     check_refusals(cluster, "uses the slot rule `redis`", "record has format 3").await
 }
 
-async fn three_of_four(rule: SlotRule) -> anyhow::Result<Cluster> {
+/// With `is_mixed`, the third node runs the earlier release, which keeps the cluster at its feature level.
+async fn three_of_four(rule: SlotRule, is_mixed: bool) -> anyhow::Result<Cluster> {
     let setup = setup(TODAY).nodes(4, 3).shards(SHARDS).slot_rule(rule);
     let mut cluster = setup.configure()?;
-    for node in 0..3 {
+    let third = if is_mixed { earlier()? } else { TODAY };
+    for (node, programs) in [(2, third), (0, TODAY), (1, TODAY)] {
+        cluster.use_programs(programs);
         cluster.start_node(node).await?;
     }
     for node in 0..3 {
