@@ -34,6 +34,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".holdfast.peer.v1.EntryRecord.directives")
         .boxed(".holdfast.peer.v1.Fetched.directives")
         .boxed(".holdfast.peer.v1.Revalidated.directives")
+        // Boxed because only a proxy's responses are patched.
+        .boxed(".holdfast.peer.v1.EntryRecord.patch")
+        .boxed(".holdfast.peer.v1.Revalidated.patch")
         // Boxed to keep the common case small: most answers have no error, and most Gets use the
         // `answer` variant.
         .boxed(".holdfast.v1.Answer.last_error")

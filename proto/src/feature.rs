@@ -69,11 +69,13 @@ pub enum Feature {
     RedisSlots,
     /// The shard map: `ChangePlacement`, `MarkPlaced` and `Incomplete` marks.
     Placement,
+    /// `ValuePatch`, and a proxy's responses whose head and body are encrypted apart.
+    ValuePatches,
 }
 
 impl Feature {
     /// The highest feature level that this version supports.
-    pub const LATEST_LEVEL: u32 = Self::Placement.level();
+    pub const LATEST_LEVEL: u32 = Self::ValuePatches.level();
 
     /// Returns the first level that has this feature.
     #[inline]
@@ -102,6 +104,7 @@ impl Feature {
             Self::EarlyExpiryRows | Self::InlineValues => 15,
             Self::RedisSlots => 16,
             Self::Placement => 17,
+            Self::ValuePatches => 18,
         }
     }
 

@@ -44,6 +44,7 @@ mod shard_map;
 pub mod test_support;
 mod token;
 mod upstream_state;
+mod value_patch;
 
 #[doc(hidden)]
 pub use feature::Feature;

@@ -46,6 +46,7 @@ fn log_entries() {
         ("log/commands.10", ops_of_level_10()),
         ("log/hash-commands.14", hash_ops_of_level_14()),
         ("log/commands.17", ops_of_level_17()),
+        ("log/commands.18", ops_of_level_18()),
     ] {
         let commands = peer::LogEntry {
             format: u32::from(record::FORMAT),
@@ -88,6 +89,7 @@ fn the_state() {
     for family in Family::ALL {
         match family {
             Family::Entry => {
+                stored("state/entry-patch.18", &entry_with_patch());
                 stored("state/entry-source.13", &entry_with_source());
                 stored("state/entry.8", &entry_with_directives());
                 let entry = entry_record();
@@ -567,6 +569,7 @@ fn ops_of_level_2() -> Vec<Op> {
             age_ms: 4,
             content_hash: 11,
             directives: None,
+            patch: None,
             validators: Some(validators()),
             source: 0,
         }))),
@@ -1028,6 +1031,7 @@ fn entry_record() -> peer::EntryRecord {
         fetched_by: 2,
         swept_at_ms: 1_800_000_000_006,
         directives: None,
+        patch: None,
         source: 0,
     }
 }
@@ -1036,6 +1040,21 @@ fn entry_with_source() -> peer::EntryRecord {
     peer::EntryRecord {
         source: 0x0102_0304,
         ..entry_record()
+    }
+}
+
+fn entry_with_patch() -> peer::EntryRecord {
+    peer::EntryRecord {
+        patch: Some(Box::new(patch())),
+        ..entry_record()
+    }
+}
+
+fn patch() -> peer::ValuePatch {
+    peer::ValuePatch {
+        prefix_bytes: 2,
+        suffix_bytes: 1,
+        middle: "head".into(),
     }
 }
 
@@ -1175,6 +1194,14 @@ fn shard_map() {
             ..roster()
         },
     );
+}
+
+fn ops_of_level_18() -> Vec<Op> {
+    let revalidated = peer::Revalidated {
+        patch: Some(Box::new(patch())),
+        ..Default::default()
+    };
+    vec![Op::CommitFetch(commit(Fetch::Revalidated(revalidated)))]
 }
 
 fn ops_of_level_17() -> Vec<Op> {

@@ -5,7 +5,7 @@
 //! |-------------|----------------------------------|----------------------------------------------------------|
 //! | `Entry`     | the key                          | `EntryRecord`                                            |
 //! | `Entry`     | the key                          | format 2: length (u16 BE), inline value, `EntryRecord`   |
-//! | `Value`     | the key                          | the value's bytes, unless it is inline                   |
+//! | `Value`     | the key                          | the value before the record's patch, unless it is inline |
 //! | `Due`       | kind, instant (u64 BE), the key  | nothing: the index of scheduled work                     |
 //! | `Due`       | `g`, the tag's length (u16 BE), the tag, the key | nothing: the tag index                   |
 //! | `Barrier`   | `a`, or `p` and the prefix, or `t` and the tag | `BarrierRecord`                            |

@@ -139,6 +139,7 @@ impl FetchAttempt<'_> {
                     content_hash: stored.content_hash(),
                     validators: new.cloned(),
                     directives: response.directives.clone(),
+                    patch: None,
                     source,
                 };
                 let result = commit_fetch::Result::Revalidated(revalidated);

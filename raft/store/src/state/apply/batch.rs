@@ -10,7 +10,7 @@ use holdfast_proto::{
     limits::TOMBSTONE_KEPT,
     peer::{
         AppliedRecord, BarrierRecord, Done, EntryRecord, Fenced, LeaseRecord, LogId, Membership,
-        Outcome, Rejected, RosterRecord, TombstoneRecord, Unchanged, outcome,
+        Outcome, Rejected, RosterRecord, TombstoneRecord, Unchanged, ValuePatch, outcome,
     },
     timeline::{FOREVER, Millis, after},
     v1::ChangeCause,
@@ -45,6 +45,8 @@ use crate::{
 
 /// Commands after which a batch ends, so that memory is bounded and readers see progress.
 const BATCH_COMMANDS: usize = 4_096;
+/// The largest patch that a record keeps. Scans and sweeps read records, so these must stay small.
+const PATCH_BYTES_MAX: usize = 16 << 10;
 
 type DueRows = [(DueKind, Millis); 2];
 
@@ -454,6 +456,38 @@ impl ApplyBatch<'_> {
         &mut self,
         key: &Key,
         old: Option<&ExistingEntry>,
+        mut record: EntryRecord,
+        value: Option<&Bytes>,
+    ) {
+        // A patch lasts as long as the `Value` row that it applies to.
+        let kept = old.filter(|_| value.is_none());
+        record.patch = kept.and_then(|old| old.record.patch.clone());
+        self.put_rows(key, old, record, value);
+    }
+
+    /// Writes an entry whose `value` is the old one after `patch`. If possible, the `Value` row
+    /// stays, and the record holds the difference from it.
+    pub(super) fn put_patched(
+        &mut self,
+        key: &Key,
+        old: &ExistingEntry,
+        mut record: EntryRecord,
+        value: &Bytes,
+        patch: &ValuePatch,
+    ) {
+        let keeps_row = old.has_value_row() && !record::fits_inline(&record);
+        record.patch = patch
+            .after(old.record.patch.as_deref().unwrap_or(patch), value)
+            .filter(|patch| keeps_row && patch.middle.len() <= PATCH_BYTES_MAX)
+            .map(Box::new);
+        self.put_rows(key, Some(old), record, Some(value));
+    }
+
+    #[inline]
+    fn put_rows(
+        &mut self,
+        key: &Key,
+        old: Option<&ExistingEntry>,
         record: EntryRecord,
         value: Option<&Bytes>,
     ) {
@@ -474,7 +508,8 @@ impl ApplyBatch<'_> {
         };
         let old_tags = old.map_or(&[][..], |old| &old.record.tags);
         self.move_tag_rows(key, old_tags, &record.tags);
-        let writes_value = value.is_some() || !entry.has_value_row(&record);
+        let writes_value =
+            (value.is_some() && record.patch.is_none()) || !entry.has_value_row(&record);
         let old = old.map(|old| &old.record);
         self.usage.replace(key, old, &record, writes_value);
         self.entries.insert(key.clone(), Some(entry));
@@ -491,7 +526,11 @@ impl ApplyBatch<'_> {
         if !Feature::InlineValues.is_in(self.applied.feature_level) || !record::fits_inline(record)
         {
             let entry = Entry::split(key, record, Some(value));
-            self.effects.put_split(key, &entry);
+            if record.patch.is_some() {
+                self.effects.put(Family::Entry, key, record::encode(record));
+            } else {
+                self.effects.put_split(key, &entry);
+            }
             return entry;
         }
         let entry = Entry::hashed(key, record, value);

@@ -465,7 +465,7 @@ impl ApplyBatch<'_> {
                 Ok(self.store_fetched(&key, old.as_ref(), fetched, commit.fetched_by))
             }
             Some(commit_fetch::Result::Revalidated(revalidated)) => {
-                Ok(self.revalidate(&key, old.as_ref(), revalidated, commit.fetched_by))
+                self.revalidate(&key, old.as_ref(), revalidated, commit.fetched_by)
             }
             Some(commit_fetch::Result::NotFound(not_found)) => {
                 Ok(self.store_negative(&key, old.as_ref(), not_found, commit.fetched_by))
@@ -548,9 +548,16 @@ impl ApplyBatch<'_> {
         old: Option<&ExistingEntry>,
         new: &Revalidated,
         fetched_by: u64,
-    ) -> Outcome {
+    ) -> Result<Outcome, ApplyError> {
         let Some(old) = old.filter(|old| old.record.content_hash == new.content_hash) else {
-            return self.fenced();
+            return Ok(self.fenced());
+        };
+        let patched = match new.patch.as_deref() {
+            Some(patch) => match patch.apply(&self.value(key, Some(old))?) {
+                Some(value) => Some((patch, value)),
+                None => return Ok(self.fenced()),
+            },
+            None => None,
         };
         let existed = self.live(Some(old)).is_some();
         let timeline = Timeline::from_lifetime(
@@ -578,9 +585,20 @@ impl ApplyBatch<'_> {
             fetched_by,
             ..at(timeline)
         };
-        self.put_entry(key, Some(old), record, None);
+        if let Some((patch, value)) = patched {
+            let record = EntryRecord {
+                version: record.changed,
+                size_bytes: value.len() as u64,
+                content_hash: content_hash(&value),
+                validators: new.validators.clone().map(Box::new),
+                ..record
+            };
+            self.put_patched(key, old, record, &value, patch);
+        } else {
+            self.put_entry(key, Some(old), record, None);
+        }
         self.emit_key_change(ChangeCause::Refresh, key, Some(old));
-        self.done(existed)
+        Ok(self.done(existed))
     }
 
     /// Replaces any existing entry with a negative one. The leader decides whether that is allowed.

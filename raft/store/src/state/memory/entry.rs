@@ -10,7 +10,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes};
 use holdfast_proto::{
     Revision, content_hash,
-    peer::{Directives, EntryRecord, FailureRecord, Validators},
+    peer::{Directives, EntryRecord, FailureRecord, Validators, ValuePatch},
     timeline::{FOREVER, Millis, Timeline},
     v1::Origin,
 };
@@ -48,7 +48,9 @@ const VALIDATORS: u64 = 1 << 11;
 const CONTENT_TYPE: u64 = 1 << 19;
 const TAGS: u64 = 1 << 10;
 const DIRECTIVES: u64 = 1 << 21;
-const TEXTS: [u64; 5] = [FAILURE, VALIDATORS, CONTENT_TYPE, TAGS, DIRECTIVES];
+/// Packed without its middle if the entry has the value, which contains it.
+const PATCH: u64 = 1 << 23;
+const TEXTS: [u64; 6] = [FAILURE, VALIDATORS, CONTENT_TYPE, TAGS, DIRECTIVES, PATCH];
 const NEGATIVE: u64 = 1 << 20;
 /// The value would fit inline, but has a `Value` row because it was written below feature level 15.
 const SPLIT: u64 = 1 << 22;
@@ -135,7 +137,7 @@ impl Entry {
         packed.put_slice(key);
         packed.put_slice(bytes);
         let is_hashed_again = has_its_hash && bytes.len() <= REHASH_BYTES_MAX;
-        pack_record(record, bytes, is_hashed_again, is_split, &mut packed);
+        pack_record(record, value, is_hashed_again, is_split, &mut packed);
         Self(PackedEntry::from_header_and_slice((), &packed))
     }
 }
@@ -147,7 +149,7 @@ fn has_hash_of(record: &EntryRecord, value: &[u8]) -> bool {
 
 fn pack_record(
     record: &EntryRecord,
-    value: &[u8],
+    value: Option<&[u8]>,
     is_hashed_again: bool,
     is_split: bool,
     packed: &mut Vec<u8>,
@@ -190,7 +192,7 @@ fn pack_record(
         ),
         (
             SIZE,
-            record.size_bytes != value.len() as u64,
+            record.size_bytes != value.map_or(0, <[u8]>::len) as u64,
             record.size_bytes,
         ),
         (
@@ -220,6 +222,7 @@ fn pack_record(
         )
         | marked(TAGS, !record.tags.is_empty())
         | marked(DIRECTIVES, record.directives.is_some())
+        | marked(PATCH, record.patch.is_some())
         | marked(SPLIT, is_split)
         | marked(NEGATIVE, record.is_negative);
 
@@ -253,6 +256,13 @@ fn pack_record(
     }
     if let Some(directives) = &record.directives {
         pack_text(&directives.encode_to_vec(), packed);
+    }
+    if let Some(patch) = &record.patch {
+        let mut patch = ValuePatch::clone(patch);
+        if value.is_some() {
+            patch.middle.clear();
+        }
+        pack_text(&patch.encode_to_vec(), packed);
     }
 }
 
@@ -404,6 +414,7 @@ impl Entry {
             swept_at_ms: head.swept_at,
             source: head.source,
             directives: self.directives(&head).map(Box::new),
+            patch: self.patch(&head).map(Box::new),
         }
     }
 
@@ -433,6 +444,14 @@ impl Entry {
 
     pub(crate) fn directives(&self, head: &EntryHead) -> Option<Directives> {
         self.message(head, DIRECTIVES)
+    }
+
+    fn patch(&self, head: &EntryHead) -> Option<ValuePatch> {
+        let patch: ValuePatch = self.message(head, PATCH)?;
+        match self.parts().1 {
+            Some(value) => patch.yielding(value),
+            None => Some(patch),
+        }
     }
 
     fn message<M: Message + Default>(&self, head: &EntryHead, mark: u64) -> Option<M> {
@@ -586,6 +605,23 @@ mod tests {
             let changed = entry.with_record(&later);
             prop_assert_eq!((changed.record(), changed.value()), (later, Some(Bytes::from(value))));
         }
+    }
+
+    #[test]
+    fn patch_shares_the_bytes_of_the_value() {
+        let value = [[1; 1_000], [7; 1_000]].concat();
+        let plain = EntryRecord {
+            size_bytes: 2_000,
+            ..Default::default()
+        };
+        let patched = EntryRecord {
+            patch: Some(Box::new(ValuePatch::between(&[7; 1_000], &value))),
+            ..plain.clone()
+        };
+        let entry = Entry::new(b"k", &patched, &value);
+        assert_eq!(entry.record(), patched);
+        assert_eq!(Entry::without_value(b"k", &patched).record(), patched);
+        assert!(entry.len() <= Entry::new(b"k", &plain, &value).len() + 8);
     }
 
     #[test]

@@ -300,7 +300,8 @@ pub(super) fn joined(
     Ok((content_hash(value) == record.content_hash).then(|| Entry::hashed(key, record, value)))
 }
 
-/// Combines a record and a `Value` row; `None` if the row is missing or does not match.
+/// Combines a record and a `Value` row, and applies the record's patch; `None` if the row is missing
+/// or does not match.
 pub(super) fn with_value_row(
     key: &[u8],
     record: &EntryRecord,
@@ -309,9 +310,13 @@ pub(super) fn with_value_row(
     let Some(value_row) = value_row else {
         return Ok(None);
     };
-    let value = record::decode_value(&value_row)?;
-    let is_intact = content_hash(&value) == record.content_hash;
-    Ok(is_intact.then(|| Entry::split(key, record, Some(&value[..]))))
+    let stored = record::decode_value(&value_row)?;
+    let value = match &record.patch {
+        Some(patch) => patch.apply(&stored),
+        None => Some(stored),
+    };
+    let intact = value.filter(|value| content_hash(value) == record.content_hash);
+    Ok(intact.map(|value| Entry::split(key, record, Some(&value[..]))))
 }
 
 /// Like `joined`, but reads the `Value` row if the entry has one.

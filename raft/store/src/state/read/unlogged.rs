@@ -49,7 +49,11 @@ impl View {
             }
             commit_fetch::Result::Revalidated(new) => {
                 let previous = previous?;
-                let validators = new.validators.clone().or_else(|| previous.validators());
+                let (value, validators) = match &new.patch {
+                    Some(patch) => (patch.apply(&previous.value()?), None),
+                    None => (previous.value(), previous.validators()),
+                };
+                let validators = new.validators.clone().or(validators);
                 let record = EntryRecord {
                     content_type: previous.content_type().to_owned(),
                     tags: previous.tags().to_vec(),
@@ -58,7 +62,7 @@ impl View {
                     source: new.source,
                     ..record(new.took_ms, new.age_ms, new.lifetime)
                 };
-                (record, Some(previous.value()?))
+                (record, Some(value?))
             }
             commit_fetch::Result::NotFound(not_found) => {
                 let record = EntryRecord {

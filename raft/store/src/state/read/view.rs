@@ -86,6 +86,7 @@ impl View {
             changed: self.head.changed,
             refresh_at_ms: self.head.timeline.refresh_at,
             fresh_until_ms: self.head.timeline.fresh_until,
+            patch: None,
             ..self.entry.record()
         }
     }

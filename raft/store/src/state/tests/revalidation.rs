@@ -55,6 +55,7 @@ fn revalidated(value: &str) -> peer::Revalidated {
         content_hash: content_hash(value.as_bytes()),
         validators: None,
         directives: None,
+        patch: None,
         source: 0,
     }
 }

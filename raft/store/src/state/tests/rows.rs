@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Key, Scope,
+    Key, Scope, content_hash,
     peer::{self, command::Op},
     timeline::FOREVER,
 };
@@ -280,6 +280,95 @@ async fn record_changes_keep_value_layout_and_residence() {
             assert!(!has_row(&state, Family::Value));
         }
     }
+}
+
+fn value_row(state: &State) -> Option<Vec<u8>> {
+    let row = state.generation().store.get(Family::Value, b"k").unwrap()?;
+    Some(record::decode_value(&row).unwrap().into())
+}
+
+/// Returns the value, after checking that the store and a reader agree on it.
+fn value(state: &State) -> Vec<u8> {
+    let stored = read_entry(state.generation().store.as_ref(), b"k").unwrap();
+    let value = state.get(&key()).unwrap().unwrap().value();
+    assert_eq!(stored.unwrap().value(), value);
+    value.unwrap().into()
+}
+
+/// Revalidates the value `old` with a patch.
+fn apply_patch(state: &Arc<State>, old: &[u8], patch: peer::ValuePatch) {
+    let revalidated = peer::Revalidated {
+        lifetime: Some(lifetime(1_000)),
+        content_hash: content_hash(old),
+        patch: Some(Box::new(patch)),
+        ..Default::default()
+    };
+    let commit = peer::CommitFetch {
+        key: "k".into(),
+        fetch_started_revision: state.applied().revision,
+        term: 1,
+        result: Some(peer::commit_fetch::Result::Revalidated(revalidated)),
+        fetched_by: 1,
+    };
+    apply(state, 1_100, Op::CommitFetch(commit));
+}
+
+#[tokio::test]
+async fn patches_leave_the_value_row_until_an_overwrite() {
+    for residence in Residence::ALL {
+        let state = written_at(15, 4_000);
+        let mut old = vec![7; 4_000];
+        for (range, middle) in [(500..510, "shorter"), (100..100, "added"), (900..990, "")] {
+            let mut new = old.clone();
+            new.splice(range, middle.bytes());
+            residence.arrange(&state).await;
+            apply_patch(&state, &old, peer::ValuePatch::between(&old, &new));
+            assert_eq!(value(&state), new);
+            let view = state.get(&key()).unwrap().unwrap();
+            assert_eq!(view.version(), state.applied().revision);
+            assert_eq!(view.size_bytes(), new.len() as u64);
+
+            residence.arrange(&state).await;
+            apply(
+                &state,
+                1_100,
+                Op::Invalidate(peer::Invalidate { key: "k".into() }),
+            );
+            assert_eq!(value(&state), new);
+            assert_eq!(value_row(&state), Some(vec![7; 4_000]));
+            old = new;
+        }
+        residence.arrange(&state).await;
+        apply(&state, 1_100, set(3_000, 1_000));
+        assert_stored(&state, 15, 3_000);
+    }
+}
+
+#[tokio::test]
+async fn small_value_or_large_patch_is_written_whole() {
+    for (bytes, new_bytes) in [(10, 20), (1_023, 1_024), (1_024, 1_023), (2_000, 20_000)] {
+        for residence in Residence::ALL {
+            let state = written_at(15, bytes);
+            let (old, new) = (vec![7; bytes], vec![7; new_bytes]);
+            residence.arrange(&state).await;
+            apply_patch(&state, &old, peer::ValuePatch::between(&old, &new));
+            assert_stored(&state, 15, new_bytes);
+            assert_eq!(value_row(&state), (new_bytes > 1_023).then_some(new));
+        }
+    }
+}
+
+#[tokio::test]
+async fn patch_that_does_not_fit_changes_nothing() {
+    let state = written_at(15, 2_000);
+    let patch = peer::ValuePatch {
+        prefix_bytes: 1_000,
+        suffix_bytes: 1_001,
+        middle: "new".into(),
+    };
+    apply_patch(&state, &[7; 2_000], patch);
+    assert_eq!(state.applied().revision, 1);
+    assert_stored(&state, 15, 2_000);
 }
 
 #[tokio::test]

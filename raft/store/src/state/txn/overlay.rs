@@ -261,6 +261,7 @@ impl Overlay {
         let mut record = EntryRecord {
             fetched_by: 0,
             swept_at_ms: 0,
+            patch: None,
             ..live.clone()
         };
         let value_bytes = if get.with_value { record.size_bytes } else { 0 };
