@@ -114,7 +114,8 @@ impl FetchAttempt<'_> {
     }
 
     /// Builds the commit's payload and its metric label. An unchanged value only gets a new
-    /// lifetime. The value has aged by `waited` since the upstream's response.
+    /// lifetime, and a proxy's unchanged response also its new head. The value has aged by `waited`
+    /// since the upstream's response.
     pub(super) fn result(
         &self,
         response: &CallResult,
@@ -128,8 +129,9 @@ impl FetchAttempt<'_> {
         let took_ms = millis(response.took.saturating_add(waited));
         let age_ms = millis(response.control.age);
         let source = self.source.stored(self.flight.replica.feature_level());
-        match &response.body {
-            FetchedBody::Same(stored) => {
+        let patched = self.stored.filter(|_| response.patch.is_some());
+        match (&response.body, patched) {
+            (FetchedBody::Same(stored), _) | (_, Some(stored)) => {
                 let new = response.validators.as_ref();
                 let new = new.filter(|&new| known.as_ref() != Some(new));
                 let revalidated = peer::Revalidated {
@@ -139,13 +141,13 @@ impl FetchAttempt<'_> {
                     content_hash: stored.content_hash(),
                     validators: new.cloned(),
                     directives: response.directives.clone(),
-                    patch: None,
+                    patch: response.patch.clone().map(Box::new),
                     source,
                 };
                 let result = commit_fetch::Result::Revalidated(revalidated);
                 (result, "revalidated")
             }
-            FetchedBody::New(value) => {
+            (FetchedBody::New(value), None) => {
                 let fetched = peer::Fetched {
                     value: value.body.clone(),
                     content_type: value.content_type.clone(),
@@ -159,7 +161,7 @@ impl FetchAttempt<'_> {
                 };
                 (commit_fetch::Result::Fetched(fetched), "stored")
             }
-            FetchedBody::Nothing => {
+            (FetchedBody::Nothing, None) => {
                 let latency = self.queue.average_latency();
                 let (point, random) = self.refresh_point(false);
                 let lifetime = self.policy.negative_lifetime_with(point, random, latency);

@@ -6,14 +6,14 @@ use futures::{FutureExt as _, TryFutureExt as _};
 use holdfast_proto::{
     content_hash,
     limits::FETCH_TIMEOUT_MAX,
-    peer::{Directives, Validators},
+    peer::{Directives, Validators, ValuePatch},
     timeline::Millis,
     v1::FailureClass,
 };
 use holdfast_raft::View;
 use tracing::Instrument as _;
 
-use super::attempt::FetchAttempt;
+use super::{attempt::FetchAttempt, proxied::Revalidation};
 use crate::{
     policy::{Matched, OnNotFound, Window, accept::PreviousValue, directives, millis},
     refresh::{
@@ -34,6 +34,8 @@ use crate::{
 #[derive(Default)]
 pub(super) struct CallResult {
     pub(super) body: FetchedBody,
+    /// Turns the stored value into `body`, if only the head of a proxy's response has changed.
+    pub(super) patch: Option<ValuePatch>,
     pub(super) control: CacheDirectives,
     /// The least time until a refresh, if an old `Date` has used up most of the lifetime.
     pub(super) pause: Option<Duration>,
@@ -124,8 +126,11 @@ impl FetchAttempt<'_> {
             known: known.as_ref(),
             is_waited_for: flight.reporter.has_waiters(),
         };
+        let mut revalidation = Revalidation::default();
         let call = match self.proxy {
-            Some(proxy) => self.fetch_proxied(proxies, proxy, params).boxed(),
+            Some(proxy) => self
+                .fetch_proxied(proxies, proxy, params, &mut revalidation)
+                .boxed(),
             None => upstream.fetch_with_directives(params).err_into().boxed(),
         };
         let result = tokio::time::timeout(FETCH_TIMEOUT_MAX, call.instrument(span)).await;
@@ -136,6 +141,7 @@ impl FetchAttempt<'_> {
         let latency = clock.monotonic().saturating_sub(began);
         let outcome = match &result {
             Ok(fetched) if fetched.content == Content::Unchanged => CallOutcome::Unchanged,
+            Ok(_) if revalidation.is_confirmed => CallOutcome::Unchanged,
             Ok(_) => CallOutcome::Value,
             Err(failure) if failure.is_callers => CallOutcome::CallersError,
             Err(failure) => CallOutcome::Failed(&failure.failed),
@@ -172,6 +178,9 @@ impl FetchAttempt<'_> {
         let (body, tags) = self.body_and_tags(fetched, policy_tags, known.is_some(), may_lag)?;
         self.queue.record_latency(latency);
         Ok(CallResult {
+            patch: revalidation
+                .patch
+                .filter(|_| self.is_patchable(&body, &tags)),
             body,
             control,
             pause,
@@ -258,6 +267,14 @@ impl FetchAttempt<'_> {
             Some(stored) => Ok((FetchedBody::Same(stored.clone()), tags)),
             None => Ok((FetchedBody::New(value), tags)),
         }
+    }
+
+    /// Returns whether `body` is new, but has the content type and tags that a revalidation keeps.
+    fn is_patchable(&self, body: &FetchedBody, tags: &[String]) -> bool {
+        let (FetchedBody::New(value), Some(stored)) = (body, self.stored) else {
+            return false;
+        };
+        stored.content_type() == value.content_type && stored.tags().to_vec() == tags
     }
 
     /// Returns whether the value is known or suspected to have changed. Validators can miss a change,

@@ -13,7 +13,7 @@ use holdfast_raft::{InMemory, View};
 use super::{
     attempt::{FetchAttempt, FlightResult},
     call::{CallResult, FetchedBody},
-    group::{CommitGroups, GROUP_DELAY, GROUP_FLIGHTS_MIN},
+    group::{CommitGroups, GROUP_DELAY, GROUP_FLIGHTS_MIN, GROUP_PATCH_BYTES_MAX},
 };
 use crate::refresh::{
     Failover, commit,
@@ -76,7 +76,11 @@ impl FetchAttempt<'_> {
         let (result, stored_label) = self.result(response, waited);
         let op = Op::CommitFetch(self.commit(result));
         let mut wait_max = policy.soft_timeout.max(COMMIT_WAIT_MIN);
-        let is_grouped = matches!(response.body, FetchedBody::Same(_))
+        let is_small = match &response.patch {
+            Some(patch) => patch.middle.len() <= GROUP_PATCH_BYTES_MAX,
+            None => matches!(response.body, FetchedBody::Same(_)),
+        };
+        let is_grouped = is_small
             && !flight.reporter.has_waiters()
             && self.queue.flight_count() >= GROUP_FLIGHTS_MIN;
         let mut write = if is_grouped {

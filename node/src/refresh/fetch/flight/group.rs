@@ -24,7 +24,9 @@ use crate::{
 pub(super) const GROUP_DELAY: Duration = Duration::from_millis(25);
 /// Commits are grouped only while their upstream has this many flights.
 pub(super) const GROUP_FLIGHTS_MIN: u64 = 32;
-/// Commands per batch, which fit in one log entry even with long keys.
+/// A revalidation with a larger patch is not grouped.
+pub(super) const GROUP_PATCH_BYTES_MAX: usize = 2 << 10;
+/// Commands per batch, which fit in one log entry even with long keys and patches.
 const BATCH_COMMANDS: usize = 256;
 
 struct GroupedCommit {

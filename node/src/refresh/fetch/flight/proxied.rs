@@ -3,9 +3,11 @@
 
 use std::{borrow::Cow, time::Duration};
 
+use bytes::Bytes;
 use holdfast_proto::{
+    Feature,
     limits::TAGS_MAX,
-    peer::{Directives, Lifetime, command::Op, outcome},
+    peer::{Directives, Lifetime, ValuePatch, command::Op, outcome},
     timeline::{FOREVER, Millis, Phase, after},
     v1::{FailureClass, Origin},
 };
@@ -36,18 +38,28 @@ use crate::{
 /// A copy is rewritten no faster than this many bytes a second, besides `min_refresh_interval`.
 const COPY_BYTES_PER_SECOND: u32 = 256 << 10;
 
+/// How a proxy's response relates to the stored one.
+#[derive(Default)]
+pub(super) struct Revalidation {
+    /// The origin responded with 304.
+    pub(super) is_confirmed: bool,
+    /// Turns the stored value into the new one, if they have the same status and body.
+    pub(super) patch: Option<ValuePatch>,
+}
+
 impl FetchAttempt<'_> {
     pub(super) async fn fetch_proxied(
         &self,
         proxies: &ProxyState,
         proxy: &ProxySettings,
         params: FetchParams<'_>,
+        revalidation: &mut Revalidation,
     ) -> Result<(Fetched, Option<Directives>), CallFailure> {
         let key = params.key;
         let http = self.upstream.http().ok_or(FailureClass::Refused)?;
         let call = proxies.first_call(key);
         let caller = call.as_ref().and_then(|call| call.request.caller.clone());
-        let mut stored = self.stored_response(caller.as_ref()).await;
+        let (mut stored, stored_value) = self.stored_response(caller.as_ref()).await.unzip();
         if stored
             .take_if(|it| proxy.holds_credential(http, it))
             .is_some()
@@ -64,14 +76,18 @@ impl FetchAttempt<'_> {
             params,
             request: &request,
             stored: stored.as_ref().filter(|stored| stored.matches(&request)),
+            stored_value: stored_value.as_deref(),
+            can_patch: self.flight.replica.supports(Feature::ValuePatches),
             rules: self.store_rules(proxy, &request, live),
             drop_headers: &proxy.drop_headers,
             is_graphql: proxy.graphql.matches_path(&request.target)
                 && (request.body.is_some() || request.target.contains('?')),
             unstored: Default::default(),
+            is_confirmed: Default::default(),
         };
         let mut result = http.fetch_shared(&fetch).await;
         let mut unstored = fetch.unstored.into_inner();
+        revalidation.is_confirmed = fetch.is_confirmed.into_inner();
         if let Ok((
             Fetched {
                 content: Content::Value(value),
@@ -88,6 +104,12 @@ impl FetchAttempt<'_> {
                 ),
             }
         {
+            let is_unchanged =
+                |old: &StoredResponse| old.status == response.status && old.body == response.body;
+            if fetch.can_patch && fetch.stored.is_some_and(is_unchanged) {
+                let old = fetch.stored_value;
+                revalidation.patch = old.map(|old| ValuePatch::between(old, &value.body));
+            }
             let is_shared_get = request.caller.is_none() && request.body.is_none();
             if let Err(class) = self.judge(&response, live) {
                 unstored.get_or_insert_with(|| Unstored::Error(response.encode()));
@@ -262,8 +284,11 @@ impl FetchAttempt<'_> {
         }
     }
 
-    /// Reads the response of the entry that the attempt refreshes.
-    async fn stored_response(&self, caller: Option<&CallerCredentials>) -> Option<StoredResponse> {
+    /// Reads the response of the entry that the attempt refreshes, and the value that holds it.
+    async fn stored_response(
+        &self,
+        caller: Option<&CallerCredentials>,
+    ) -> Option<(StoredResponse, Bytes)> {
         let (view, key) = (self.stored?, &self.flight.key);
         let value = match view.value() {
             Some(value) => value,
@@ -273,7 +298,8 @@ impl FetchAttempt<'_> {
                 read.filter(is_same)?.value()?
             }
         };
-        StoredResponse::of_entry(key, (view.content_type(), &value), caller)
+        let response = StoredResponse::of_entry(key, (view.content_type(), &value), caller)?;
+        Some((response, value))
     }
 
     /// Applies the policy's `accept` and `on_empty` to the body of a successful response.

@@ -1,8 +1,13 @@
 //! A caller's own credentials, and the keys that they yield for that caller's entries.
 //!
 //! HKDF-SHA256 derives an entry's name and its AES-256-GCM key from the credentials, so neither can be
-//! found or read without them. The derivation and the layout, a nonce and then the ciphertext, are
-//! stored formats.
+//! found or read without them. The derivation and the layout are stored formats.
+//!
+//! A *part* is a nonce and then the ciphertext. A value is one part, or else the length of its head's part
+//! (u32 BE), that part and the body's part, so that new headers leave the body's bytes as they are. The
+//! body's nonce is the associated data of the head, which binds the two.
+
+use std::borrow::Cow;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
@@ -11,8 +16,11 @@ use ring::{
     hkdf::{HKDF_SHA256, Prk, Salt},
 };
 
-/// The bytes that encryption adds to a value.
-pub(super) const SEAL_BYTES: usize = NONCE_LEN + MAX_TAG_LEN;
+/// The most bytes that encryption adds to a value.
+pub(super) const SEAL_BYTES: usize = size_of::<u32>() + 2 * PART_BYTES;
+const PART_BYTES: usize = NONCE_LEN + MAX_TAG_LEN;
+/// Keeps a body's part from opening as a whole value.
+const BODY_AAD: &[u8] = b"body";
 const SALT: &[u8] = b"holdfast proxy caller 1";
 /// The `Authorization` schemes whose value differs in each request.
 const SIGNING_SCHEMES: [&str; 6] = [
@@ -72,30 +80,41 @@ impl CallerCredentials {
         digest
     }
 
-    /// Encrypts the value of `key`.
+    /// Encrypts the value of `key` as one part.
     pub(super) fn seal(&self, key: &[u8], value: &[u8]) -> Bytes {
-        let nonce: [u8; NONCE_LEN] = rand::random();
-        let mut sealed = Vec::with_capacity(value.len() + SEAL_BYTES);
-        sealed.extend_from_slice(&nonce);
-        sealed.extend_from_slice(value);
-        let nonce = Nonce::assume_unique_for_key(nonce);
-        let text = &mut sealed[NONCE_LEN..];
-        let tag = self
-            .cipher(key)
-            .seal_in_place_separate_tag(nonce, Aad::empty(), text);
-        sealed.extend_from_slice(tag.expect("a value is far below AES-GCM's limit").as_ref());
-        sealed.into()
+        seal_part(&self.cipher(key), b"", value).into()
+    }
+
+    /// Encrypts the head and the body of `key`'s value apart. `previous` is a sealed value of `key`
+    /// with an equal body, whose ciphertext is reused.
+    pub(super) fn seal_apart(
+        &self,
+        key: &[u8],
+        (head, body): (&[u8], &[u8]),
+        previous: Option<&[u8]>,
+    ) -> Bytes {
+        let cipher = self.cipher(key);
+        // The nonce of a value in one part may happen to look like a length.
+        let body = match previous.and_then(parts) {
+            Some((_, sealed)) if sealed.len() == body.len() + PART_BYTES => Cow::Borrowed(sealed),
+            _ => Cow::Owned(seal_part(&cipher, BODY_AAD, body)),
+        };
+        let head = seal_part(&cipher, &body[..NONCE_LEN], head);
+        let length = (head.len() as u32).to_be_bytes();
+        [&length[..], &head[..], &body[..]].concat().into()
     }
 
     /// Returns `None` unless these credentials have sealed the value for `key`.
     pub(super) fn open(&self, key: &[u8], sealed: &[u8]) -> Option<Bytes> {
-        let (nonce, text) = sealed.split_first_chunk()?;
-        let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), text.to_vec());
-        let opened = self
-            .cipher(key)
-            .open_in_place(nonce, Aad::empty(), &mut text);
-        let bytes = opened.ok()?.len();
-        text.truncate(bytes);
+        let (cipher, mut text) = (self.cipher(key), Vec::with_capacity(sealed.len()));
+        let apart = parts(sealed).and_then(|(head, body)| {
+            open_part(&cipher, body.get(..NONCE_LEN)?, head, &mut text)?;
+            open_part(&cipher, BODY_AAD, body, &mut text)
+        });
+        if apart.is_none() {
+            text.clear();
+            open_part(&cipher, b"", sealed, &mut text)?;
+        }
         Some(text.into())
     }
 
@@ -110,6 +129,34 @@ impl std::fmt::Debug for CallerCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("[redacted]")
     }
+}
+
+/// Splits a value that `seal_apart` returned into the parts of its head and its body.
+fn parts(sealed: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = sealed.split_first_chunk()?;
+    rest.split_at_checked(u32::from_be_bytes(*length) as usize)
+}
+
+fn seal_part(cipher: &LessSafeKey, aad: &[u8], text: &[u8]) -> Vec<u8> {
+    let nonce: [u8; NONCE_LEN] = rand::random();
+    let mut part = Vec::with_capacity(text.len() + PART_BYTES);
+    part.extend_from_slice(&nonce);
+    part.extend_from_slice(text);
+    let nonce = Nonce::assume_unique_for_key(nonce);
+    let tag = cipher.seal_in_place_separate_tag(nonce, Aad::from(aad), &mut part[NONCE_LEN..]);
+    part.extend_from_slice(tag.expect("a value is far below AES-GCM's limit").as_ref());
+    part
+}
+
+/// Appends the part's plaintext to `text`.
+fn open_part(cipher: &LessSafeKey, aad: &[u8], part: &[u8], text: &mut Vec<u8>) -> Option<()> {
+    let (nonce, ciphertext) = part.split_first_chunk()?;
+    let (nonce, start) = (Nonce::assume_unique_for_key(*nonce), text.len());
+    text.extend_from_slice(ciphertext);
+    let opened = cipher.open_in_place(nonce, Aad::from(aad), &mut text[start..]);
+    let bytes = opened.ok()?.len();
+    text.truncate(start + bytes);
+    Some(())
 }
 
 #[cfg(test)]
@@ -142,6 +189,27 @@ mod tests {
         }
     }
 
+    #[test]
+    fn body_keeps_its_ciphertext_and_opens_only_with_its_head() {
+        let caller = credentials(&[("authorization", "Bearer a")], "");
+        let seal = |head: &str, previous: Option<&[u8]>| {
+            caller.seal_apart(b"key", (head.as_bytes(), &b"body"[..]), previous)
+        };
+        let first = seal("old ", None);
+        let (head, body) = parts(&first).unwrap();
+        let second = seal("newer ", Some(&first[..]));
+        assert!(second.ends_with(body));
+        assert_eq!(caller.open(b"key", &second).unwrap(), "newer body");
+        let after_one_part = seal("new ", Some(&caller.seal(b"key", b"old body")[..]));
+        assert_eq!(caller.open(b"key", &after_one_part).unwrap(), "new body");
+
+        let other = seal("old ", None);
+        let mixed = [&first[..4], head, parts(&other).unwrap().1].concat();
+        for forged in [&mixed[..], head, body, &first[..first.len() - body.len()]] {
+            assert_eq!(caller.open(b"key", forged), None);
+        }
+    }
+
     /// The vectors come from Python's `cryptography`.
     #[test]
     fn stored_format_does_not_change() {
@@ -154,6 +222,9 @@ mod tests {
             .decode("AAECAwQFBgcICQoLVbylCxf8J8unFcUox9jg1JrCDmaD")
             .unwrap();
         assert_eq!(caller.open(b"key", &sealed).unwrap(), "value");
+        let apart = "AAAAHgABAgMEBQYHCAkKC1W8+Lvyp0gbKgIISYK/JiEDfgwNDg8QERITFBUWFye5x1BB/DWlRymF+7WhLDIjoG0=";
+        let apart = STANDARD.decode(apart).unwrap();
+        assert_eq!(caller.open(b"key", &apart).unwrap(), "value");
     }
 
     #[test]

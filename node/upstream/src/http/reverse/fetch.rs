@@ -8,7 +8,10 @@
 //! | `Fail` | Fails | The caller; all callers if it reports an outage |
 //! | Too large, too slow, or an event stream | Returns a marker | None: each makes a direct call |
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::{Duration, UNIX_EPOCH},
+};
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -25,8 +28,8 @@ use parking_lot::Mutex;
 use url::Url;
 
 use super::{
-    Identity, ProxyRequest, Restriction, StoreRules, StoredResponse, caller::SEAL_BYTES, fields,
-    graphql, links, message::entry_type, verdict::Verdict,
+    CallerCredentials, Identity, ProxyRequest, Restriction, StoreRules, StoredResponse,
+    caller::SEAL_BYTES, fields, graphql, links, message::entry_type, verdict::Verdict,
 };
 use crate::{
     CacheDirectives, Content, FetchFailed, FetchParams, FetchResult, Fetched, Value, body,
@@ -73,12 +76,18 @@ pub struct SharedFetch<'a> {
     pub request: &'a ProxyRequest,
     /// The response that `params.known` validates.
     pub stored: Option<&'a StoredResponse>,
+    /// The value that holds `stored`.
+    pub stored_value: Option<&'a [u8]>,
+    /// The cluster can patch a value, so an unchanged body should keep its bytes when it is encrypted.
+    pub can_patch: bool,
     pub rules: StoreRules<'a>,
     pub drop_headers: &'a [HeaderName],
     /// A response with `errors` is not stored.
     pub is_graphql: bool,
     /// Receives the response, unless that is the value.
     pub unstored: Mutex<Option<Unstored>>,
+    /// Set if the origin has confirmed `stored` with a 304.
+    pub is_confirmed: AtomicBool,
 }
 
 /// An encoded response that is not stored.
@@ -157,6 +166,7 @@ impl Http {
         let is_confirmed = exchange.is_conditional && response.status == StatusCode::NOT_MODIFIED;
         if let Some(stored) = stored.filter(|_| is_confirmed) {
             client.drain(exchange.answered).await;
+            fetch.is_confirmed.store(true, Ordering::Relaxed);
             let response = updated(stored, response.headers);
             // The stored response is no error, whatever it once replaced.
             let rules = StoreRules {
@@ -354,7 +364,7 @@ impl SharedFetch<'_> {
         let mut fetched = Fetched {
             content: Content::Value(Value {
                 body: match caller {
-                    Some(caller) => caller.seal(self.params.key, &body),
+                    Some(caller) => self.seal(caller, &response, &body),
                     None => body,
                 },
                 content_type: entry_type(caller.is_some(), is_copy).to_owned(),
@@ -377,6 +387,19 @@ impl SharedFetch<'_> {
             directives.ends_in_ms = Some(millis(rules.negative_ttl));
         }
         (fetched, (!is_copy).then_some(directives))
+    }
+
+    fn seal(&self, caller: &CallerCredentials, response: &StoredResponse, encoded: &[u8]) -> Bytes {
+        if !self.can_patch {
+            return caller.seal(self.params.key, encoded);
+        }
+        let is_same = self.stored.is_some_and(|it| it.body == response.body);
+        let parts = encoded.split_at(encoded.len() - response.body.len());
+        caller.seal_apart(
+            self.params.key,
+            parts,
+            self.stored_value.filter(|_| is_same),
+        )
     }
 
     fn validators(&self, headers: &HeaderMap, source: u64) -> Option<Validators> {
