@@ -84,7 +84,7 @@ pub(crate) struct ApplyBatch<'a> {
     /// Whether a caller on this node waits for the outcomes.
     pub(super) is_awaited: bool,
     pub(super) entry_budget: EntryBudget,
-    /// The cost of all transactions in this batch.
+    /// The cost of all transactions and patches in this batch, whose commands are smaller than their values.
     pub(super) txn_cost: TxnCost,
     /// The revision of the last transaction that changed several keys.
     pub(super) multi_key_revision: Option<Revision>,
@@ -475,6 +475,7 @@ impl ApplyBatch<'_> {
         value: &Bytes,
         patch: &ValuePatch,
     ) {
+        self.txn_cost.value_bytes += record.size_bytes;
         let keeps_row = old.has_value_row() && !record::fits_inline(&record);
         record.patch = patch
             .after(old.record.patch.as_deref().unwrap_or(patch), value)

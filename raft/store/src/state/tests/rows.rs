@@ -11,7 +11,7 @@ use holdfast_proto::{
 use super::{applied, empty};
 use crate::{
     state::{
-        Generation, State,
+        Committed, CommittedPayload, Generation, State,
         hash::HashSum,
         memory::Lookup,
         read::{read_entry, scan::ScanContent},
@@ -295,8 +295,12 @@ fn value(state: &State) -> Vec<u8> {
     value.unwrap().into()
 }
 
-/// Revalidates the value `old` with a patch.
 fn apply_patch(state: &Arc<State>, old: &[u8], patch: peer::ValuePatch) {
+    apply(state, 1_100, revalidation(old, patch));
+}
+
+/// Returns a revalidation of the value `old` that no earlier change fences.
+fn revalidation(old: &[u8], patch: peer::ValuePatch) -> Op {
     let revalidated = peer::Revalidated {
         lifetime: Some(lifetime(1_000)),
         content_hash: content_hash(old),
@@ -305,12 +309,12 @@ fn apply_patch(state: &Arc<State>, old: &[u8], patch: peer::ValuePatch) {
     };
     let commit = peer::CommitFetch {
         key: "k".into(),
-        fetch_started_revision: state.applied().revision,
+        fetch_started_revision: u64::MAX,
         term: 1,
         result: Some(peer::commit_fetch::Result::Revalidated(revalidated)),
         fetched_by: 1,
     };
-    apply(state, 1_100, Op::CommitFetch(commit));
+    Op::CommitFetch(commit)
 }
 
 #[tokio::test]
@@ -369,6 +373,29 @@ async fn patch_that_does_not_fit_changes_nothing() {
     apply_patch(&state, &[7; 2_000], patch);
     assert_eq!(state.applied().revision, 1);
     assert_stored(&state, 15, 2_000);
+}
+
+#[tokio::test]
+async fn patched_values_end_a_batch() {
+    let old = vec![7; 2 << 20];
+    let state = written_at(15, old.len());
+    let command = peer::Command {
+        op: Some(revalidation(&old, peer::ValuePatch::between(&old, &old))),
+        ..Default::default()
+    };
+    let committed = |index| Committed {
+        log_id: peer::LogId { term: 1, index },
+        payload: CommittedPayload::Decoded(peer::LogEntry {
+            format: 1,
+            stamp_ms: 1_100,
+            commands: vec![command.clone()],
+        }),
+    };
+    let first = state.applied().index + 1;
+    let run: Vec<_> = (first..first + 20).map(committed).collect();
+    // The ninth value exceeds the budget of 16 MiB.
+    assert_eq!(state.apply_batch(&run, false).unwrap().len(), 9);
+    assert_eq!(state.applied().revision, 10);
 }
 
 #[tokio::test]
