@@ -376,6 +376,35 @@ async fn patch_that_does_not_fit_changes_nothing() {
 }
 
 #[tokio::test]
+async fn patch_counts_as_stored_and_then_as_garbage() {
+    for residence in Residence::ALL {
+        let state = written_at(15, 4_000);
+        let patch = |byte: u8| peer::ValuePatch {
+            prefix_bytes: 0,
+            suffix_bytes: 3_000,
+            middle: vec![byte; 1_000].into(),
+        };
+        let stored_bytes = || {
+            state.count_usage(None).unwrap();
+            state.stored_bytes().unwrap()
+        };
+        let unpatched = stored_bytes();
+        apply_patch(&state, &[7; 4_000], patch(1));
+        assert_eq!(stored_bytes(), unpatched + 1_000);
+
+        let (old, removed) = (value(&state), state.removed_bytes());
+        residence.arrange(&state).await;
+        assert_eq!(stored_bytes(), unpatched + 1_000);
+        apply_patch(&state, &old, patch(2));
+        assert_eq!(stored_bytes(), unpatched + 1_000);
+        assert!((1_000..2_000).contains(&(state.removed_bytes() - removed)));
+
+        apply(&state, 1_100, set(4_000, 1_000));
+        assert_eq!(stored_bytes(), unpatched);
+    }
+}
+
+#[tokio::test]
 async fn patched_values_end_a_batch() {
     let old = vec![7; 2 << 20];
     let state = written_at(15, old.len());

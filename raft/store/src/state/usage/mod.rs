@@ -108,14 +108,15 @@ pub(crate) struct UsageTotals {
     allowance: Allowance,
 }
 
-/// Returns the logical size of an entry, with its rows in the tag index.
+/// Returns the logical size of an entry, with its patch and its rows in the tag index.
 pub fn record_bytes(key: &[u8], record: &EntryRecord) -> u64 {
     let copies = if record.is_negative { NEGATIVE_ROWS } else { 1 };
     let tag_bytes = |tag: &String| (2 * tag.len() + key.len() + TAG_OVERHEAD_BYTES) as u64;
     let tags: u64 = record.tags.iter().map(tag_bytes).sum();
+    let patch = record.patch.as_ref().map_or(0, |patch| patch.middle.len());
     entry_bytes(key, record.size_bytes)
         .saturating_mul(copies)
-        .saturating_add(tags)
+        .saturating_add(tags + patch as u64)
 }
 
 /// Returns the size that a policy's quota charges for an entry. It omits index rows, so that the number
