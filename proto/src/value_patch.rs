@@ -6,6 +6,8 @@ use crate::peer::ValuePatch;
 
 /// Values are compared in blocks, which is far faster than byte by byte.
 const BLOCK_BYTES: usize = 32;
+/// The largest patch that a record keeps. Scans and sweeps read records, so these must stay small.
+const PATCH_BYTES_MAX: usize = 16 << 10;
 
 #[doc(hidden)]
 impl ValuePatch {
@@ -25,6 +27,11 @@ impl ValuePatch {
     pub fn apply(&self, old: &[u8]) -> Option<Bytes> {
         let [prefix, _, suffix] = self.split(old)?;
         Some([prefix, &self.middle[..], suffix].concat().into())
+    }
+
+    /// Returns whether an entry's record can keep this patch. Otherwise apply writes the whole value.
+    pub fn fits_record(&self) -> bool {
+        self.middle.len() <= PATCH_BYTES_MAX
     }
 
     /// Returns this patch with the middle that makes it yield `value`.

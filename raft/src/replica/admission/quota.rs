@@ -3,8 +3,8 @@
 //! A write that finds a quota full waits while eviction or compaction may make room. After that, a
 //! new key is refused unless eviction is in progress but slow. Such keys and replacements are
 //! accepted up to a margin above the quota. Commands that store no value, such as deletes and
-//! revalidations, are always accepted. A transaction is refused if any value of either branch is. A
-//! rename counts as a replacement, unless it moves the value into another class.
+//! revalidations without a large patch, are always accepted. A transaction is refused if any value of
+//! either branch is. A rename counts as a replacement, unless it moves the value into another class.
 
 use std::{
     sync::{
@@ -331,6 +331,15 @@ fn each_value<'c>(command: &'c Command, mut each: impl FnMut(NewValue<'c>)) {
             Some(commit_fetch::Result::Fetched(fetched)) => {
                 each(NewValue::new(&commit.key, fetched.value.len()));
             }
+            Some(commit_fetch::Result::Revalidated(revalidated)) => {
+                if let Some(patch) = revalidated.patch.as_deref()
+                    && !patch.fits_record()
+                {
+                    let kept = patch.prefix_bytes.saturating_add(patch.suffix_bytes) as usize;
+                    let size = kept.saturating_add(patch.middle.len());
+                    each(NewValue::new(&commit.key, size));
+                }
+            }
             Some(commit_fetch::Result::NotFound(_)) => each(NewValue::new(&commit.key, 0)),
             _ => {}
         },
@@ -375,7 +384,35 @@ fn each_txn_value<'c>(op: &'c TxnOp, each: &mut impl FnMut(NewValue<'c>)) {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_proto::peer::{CommitFetch, Revalidated, ValuePatch};
+
     use super::*;
+
+    #[test]
+    fn only_a_large_patch_stores_a_value() {
+        for (middle_bytes, expected) in [(100, None), (20_000, Some(20_003))] {
+            let patch = ValuePatch {
+                prefix_bytes: 1,
+                suffix_bytes: 2,
+                middle: vec![7_u8; middle_bytes].into(),
+            };
+            let revalidated = Revalidated {
+                patch: Some(Box::new(patch)),
+                ..Revalidated::default()
+            };
+            let commit = CommitFetch {
+                result: Some(commit_fetch::Result::Revalidated(revalidated)),
+                ..CommitFetch::default()
+            };
+            let command = Command {
+                op: Some(Op::CommitFetch(commit)),
+                ..Command::default()
+            };
+            let mut size = None;
+            each_value(&command, |value| size = Some(value.size));
+            assert_eq!(size, expected);
+        }
+    }
 
     #[test]
     fn applied_evictions_count_as_progress_without_leading() {

@@ -45,8 +45,6 @@ use crate::{
 
 /// Commands after which a batch ends, so that memory is bounded and readers see progress.
 const BATCH_COMMANDS: usize = 4_096;
-/// The largest patch that a record keeps. Scans and sweeps read records, so these must stay small.
-const PATCH_BYTES_MAX: usize = 16 << 10;
 
 type DueRows = [(DueKind, Millis); 2];
 
@@ -479,7 +477,7 @@ impl ApplyBatch<'_> {
         let keeps_row = old.has_value_row() && !record::fits_inline(&record);
         record.patch = patch
             .after(old.record.patch.as_deref().unwrap_or(patch), value)
-            .filter(|patch| keeps_row && patch.middle.len() <= PATCH_BYTES_MAX)
+            .filter(|patch| keeps_row && patch.fits_record())
             .map(Box::new);
         self.put_rows(key, Some(old), record, Some(value));
     }
