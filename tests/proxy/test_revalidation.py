@@ -155,3 +155,19 @@ def test_restart_keeps_the_latest_headers(start: Callable[..., list[Node]], own_
         node.wait_until_ready(node.is_writable)
         response = cached(node.proxy_port, "/a")
         assert (response.body, response.headers["X-Number"]) == (BODY, str(number + 1))
+
+
+def test_sweep_during_the_fetch_costs_no_second_call(start: Callable[..., list[Node]], own_api: Api) -> None:
+    no_windows = {"stale_while_revalidate": "0s", "stale_if_error": "0s"}
+    [node] = start({"url": own_api.url}, policy_defaults=PATIENT | no_windows)
+    own_api.routes["/a"] = (200, {"Cache-Control": "max-age=5"}, BODY)
+    stored(node.proxy_port, "/a")
+
+    def respond_after_the_sweep(_: Request) -> Reply:
+        until(lambda: node.metric("memory_entries") == 0)
+        return 200, FRESH, BODY
+
+    own_api.routes["/a"] = respond_after_the_sweep
+    assert refetch(node.proxy_port, "/a").body == BODY
+    assert cached(node.proxy_port, "/a").headers["Cache-Control"] == FRESH["Cache-Control"]
+    assert len(own_api.seen("/a")) == 2

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The result of an upstream call, after applying the policy.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct CallResult {
     pub(super) body: FetchedBody,
     /// Turns the stored value into `body`, if only the head of a proxy's response has changed.
@@ -69,7 +69,7 @@ impl<T: Into<FetchFailed>> From<T> for CallFailure {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) enum FetchedBody {
     New(Value),
     /// The stored value: the upstream confirmed it, or sent an identical one.

@@ -67,6 +67,27 @@ impl FetchAttempt<'_> {
         response: &CallResult,
         responded_at: Duration,
     ) -> CommitOutcome {
+        let outcome = self.store_once(groups, response, responded_at).await;
+        // A sweep or an eviction during the fetch fences a patch, but not the whole value.
+        let is_entry_gone = matches!(outcome, CommitOutcome::Fenced)
+            && response.patch.is_some()
+            && matches!(self.flight.replica.peek(&self.flight.key).await, Ok(None));
+        if !is_entry_gone {
+            return outcome;
+        }
+        let whole = CallResult {
+            patch: None,
+            ..response.clone()
+        };
+        Box::pin(self.store_once(groups, &whole, responded_at)).await
+    }
+
+    async fn store_once(
+        &self,
+        groups: &CommitGroups,
+        response: &CallResult,
+        responded_at: Duration,
+    ) -> CommitOutcome {
         let (flight, policy) = (self.flight, self.policy);
         if let Some(class) = self.refusal(response) {
             self.node.metrics.commit("unstored");
