@@ -55,9 +55,9 @@ async fn is_in_earlier(feature: Feature) -> anyhow::Result<bool> {
     Ok(feature.is_in(level_of(earlier()?).await? as u32))
 }
 
-/// Checks that the release opens a member's data directory, and joins as a new member.
+/// Checks that the release opens a data directory of the current build, and joins as a new member.
 async fn check_service(mut cluster: Cluster) -> anyhow::Result<()> {
-    let (member, joining) = (2, 3);
+    let (member, joining) = (1, 3);
     replace(&mut cluster, member, earlier()?).await?;
     check_keys(&cluster, member).await?;
     cluster.start_node(joining).await?;
