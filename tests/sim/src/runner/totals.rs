@@ -27,7 +27,7 @@ const MINIMUMS: &[(&str, u64)] = &[
     ("placement.moves", 25),
     ("placement.returns", 10),
 ];
-/// The highest percentage of the shards or reads that each reason may exempt. The name before
+/// The highest percentage of the checks that each reason may exempt. The name before
 /// `.exempt` is the counter of all of them.
 const CEILINGS: &[(&str, u64)] = &[
     ("shards.exempt.no_quorum", 40),
@@ -39,6 +39,12 @@ const CEILINGS: &[(&str, u64)] = &[
     ("stored_reads.exempt.not_stored", 8),
     ("routed_reads.exempt.no_holder", 50),
     ("routed_reads.exempt.disturbed_holder", 70),
+    ("steady_values.exempt.fault", 92),
+    ("steady_values.exempt.new_leader", 15),
+    ("steady_values.exempt.wrong_clock", 20),
+    ("steady_values.exempt.low_rate", 25),
+    ("rare_keys.exempt.delayed_read", 60),
+    ("rare_keys.exempt.no_fresh_value", 40),
 ];
 
 #[derive(Default)]
@@ -122,7 +128,7 @@ impl Totals {
         shortfalls.is_empty() && self.failures.is_empty()
     }
 
-    /// Returns the share of the shards or reads that one reason exempted.
+    /// Returns the share of the checks that one reason exempted.
     fn percent(&self, exemption: &str) -> f64 {
         let (all, _) = exemption.split_once('.').unwrap_or_default();
         100.0 * self.count(exemption) as f64 / self.count(all).max(SAMPLES_MIN) as f64

@@ -13,6 +13,7 @@ mod moves;
 mod partitions;
 mod placement;
 mod recovery;
+mod refreshes;
 mod removals;
 mod requests;
 mod returns;
@@ -135,6 +136,7 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     no_cache_read_gets_no_old_value_after_fenced_fetches =>
         upstreams::no_cache_during_invalidations(UpstreamHealth::Slow(ms(300))),
     no_cache_read_gets_no_value_that_was_set_before_it => upstreams::no_cache_after_a_set(),
+    by_rate_refreshes_only_steadily_read_keys => refreshes::by_rate(),
     atomic_read_on_a_joining_node_shows_whole_transactions => members::atomic_read_while_joining(),
     removed_leader_adds_no_member => members::join_during_leader_removal(),
     interrupted_removal_of_a_leader_completes => members::interrupted_removal(1, false),

@@ -105,6 +105,8 @@ impl FaultKind {
         Self::UpstreamOutage,
     ];
     pub(crate) const CLOCKS: &'static [Self] = &[Self::ClockStep, Self::ClockDrift];
+    /// The kinds that end a process. They last until it has started again.
+    pub(crate) const EXITS: &'static [Self] = &[Self::Crash, Self::Restart];
     pub(crate) const FULL_DISKS: &'static [Self] = &[Self::FullDisk, Self::NearlyFullDisk];
     /// The kinds that make messages arrive late.
     pub(crate) const DELAYS: &'static [Self] = &[
@@ -153,6 +155,25 @@ impl FaultKind {
 }
 
 impl Fault {
+    /// Returns true if the fault is of one of these kinds, and overlapped the interval.
+    pub(crate) fn overlaps(&self, from: Duration, to: Duration, kinds: &[FaultKind]) -> bool {
+        kinds.contains(&self.kind) && self.start.time <= to && self.reaches(from)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn between(kind: FaultKind, node: NodeId, start_ms: u64, end_ms: u64) -> Self {
+        let moment = |ms| Moment {
+            seq: ms,
+            time: Duration::from_millis(ms),
+        };
+        Self {
+            kind,
+            nodes: vec![node],
+            start: moment(start_ms),
+            end: Some(moment(end_ms)),
+        }
+    }
+
     /// Returns true unless the fault ended before `time`.
     pub(super) fn reaches(&self, time: Duration) -> bool {
         self.end.is_none_or(|end| end.time >= time)
@@ -166,7 +187,7 @@ impl World {
 
     /// Returns true if a fault of one of these kinds overlapped the interval.
     pub(crate) fn disturbed(self, from: Duration, to: Duration, kinds: &[FaultKind]) -> bool {
-        self.any_fault(|it| kinds.contains(&it.kind) && it.start.time <= to && it.reaches(from))
+        self.any_fault(|fault| fault.overlaps(from, to, kinds))
     }
 
     pub(super) fn any_fault(self, matches: impl FnMut(&Fault) -> bool) -> bool {

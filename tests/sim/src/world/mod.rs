@@ -31,6 +31,7 @@ pub(crate) use self::{
     history::{Fault, FaultKind, UpstreamHealth},
     hosts::node_name,
     journal::{Journal, Moment},
+    monitor::Election,
     plan::{Placement, Plan},
     setup::{Scenario, Script, Setup, Workload},
 };

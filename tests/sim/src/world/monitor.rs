@@ -1,7 +1,7 @@
 //! Samples the replicas throughout a run. A term has at most one leader, and all replicas have the
 //! same state hash at the same log index, also across restarts.
 
-use std::{cell::RefCell, collections::BTreeMap};
+use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
 use holdfast_raft::Replica;
 
@@ -10,11 +10,18 @@ use super::{Node, NodeId, World};
 /// A hash reads the whole state, so only every this many indexes are compared while clients write.
 const HASH_INTERVAL: u64 = 8;
 
+/// The first moment at which a node led a shard in a term.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Election {
+    pub(crate) node: NodeId,
+    pub(crate) time: Duration,
+}
+
 #[derive(Default)]
 struct Monitor {
     compares_every_index: bool,
     /// By shard and term.
-    leaders: BTreeMap<(u32, u64), NodeId>,
+    elections: BTreeMap<(u32, u64), Election>,
     /// The first hash seen and its node, by shard and index.
     hashes: BTreeMap<(u32, u64), (u64, NodeId)>,
     /// By node and shard.
@@ -49,6 +56,14 @@ impl World {
         });
     }
 
+    /// Returns a shard's elections, in the order of their terms.
+    pub(crate) fn elections(self, shard: u32) -> Vec<Election> {
+        MONITOR.with_borrow(|monitor| {
+            let of_shard = monitor.elections.range((shard, 0)..=(shard, u64::MAX));
+            of_shard.map(|(_, &election)| election).collect()
+        })
+    }
+
     pub(super) fn compare_every_index(self, is_enabled: bool) {
         MONITOR.with_borrow_mut(|monitor| monitor.compares_every_index = is_enabled);
     }
@@ -67,8 +82,13 @@ impl Monitor {
         let (shard, Some(term)) = (replica.shard(), replica.leads()) else {
             return;
         };
-        match self.leaders.insert((shard, term), id) {
+        match self.elections.get(&(shard, term)).map(|it| it.node) {
             None => {
+                let election = Election {
+                    node: id,
+                    time: world.time(),
+                };
+                self.elections.insert((shard, term), election);
                 world.trace(format_args!("n{id} leads shard {shard} in term {term}"));
                 world.count("cluster.elections");
             }

@@ -22,7 +22,7 @@ use crate::world::{Failure, NodeId, ReadProbe, Setup, World};
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 const OVERRUN_MAX: Duration = Duration::from_millis(90);
 const MAX_STALENESS: Duration = Duration::from_millis(500);
-const VALUE_BYTES: usize = 250;
+pub(super) const VALUE_BYTES: usize = 250;
 
 pub(super) struct Group {
     pub(super) profile: Profile,
@@ -42,6 +42,7 @@ pub(super) enum Scope {
 }
 
 impl Group {
+    /// Declares a group whose upstream has a random speed, reliability and limit.
     pub(super) fn declare(setup: &mut Setup, world: World, profile: Profile) -> Self {
         let behaviour = Behaviour {
             latency_max_ms: world.pick(&[20, 150, 400]),
@@ -52,9 +53,20 @@ impl Group {
         };
         let concurrency = world.pick(&["", ", max_concurrent: 4", ", rate_limit: 20/s"]);
         let limits = format!("breaker: {{calls: 3, window: 2s, open: 1s, probes: 2}}{concurrency}");
-        let origin = Origin::declare(setup, world, profile.name, &limits, behaviour);
-        setup.policy(profile.policy());
         let count = if profile.quota.is_some() { 6 } else { 4 };
+        Self::new(setup, world, profile, behaviour, &limits, count)
+    }
+
+    pub(super) fn new(
+        setup: &mut Setup,
+        world: World,
+        profile: Profile,
+        behaviour: Behaviour,
+        limits: &str,
+        count: usize,
+    ) -> Self {
+        let origin = Origin::declare(setup, world, profile.name, limits, behaviour);
+        setup.policy(profile.policy());
         let name = |index| format!("{}{index}", profile.prefix());
         Self {
             profile,

@@ -1,24 +1,26 @@
 //! Reads keys through their upstreams while Sets, Deletes and invalidations race with the fetches.
 //!
 //! A seed runs two of the policies in `profiles`, each with a scripted upstream of its own. `checks`
-//! judges each key's history at the end, once refreshes have been seen to resume.
+//! judges each key's history at the end, once refreshes have been seen to resume. Almost half the
+//! seeds use `refresh: by_rate`, and also run `rates`.
 
 mod checks;
 mod group;
 pub(crate) mod history;
 pub(crate) mod origin;
 mod profiles;
+mod rates;
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use holdfast_proto::v1::{Consistency, State};
 
 use self::{
-    checks::{Checker, Tolerance},
+    checks::{Checker, HAND_OVER, RECONNECT, Tolerance},
     group::{Group, Scope},
     history::{Change, ReadMode, Response},
-    profiles::{PROFILES, Profile},
+    profiles::{PROFILES, Profile, RATED, Refresh},
 };
 use super::key_group::DELAYED_MESSAGE_HOLD;
 use crate::world::{FaultKind, NodeId, Setup, Workload, World};
@@ -31,6 +33,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Upstream {
     groups: [Group; 2],
+    /// The keys of `rates`, if the seed uses `by_rate`.
+    rated: Option<Group>,
 }
 
 impl Workload for Upstream {
@@ -38,6 +42,8 @@ impl Workload for Upstream {
     const MINIMUMS: &'static [(&'static str, u64)] = &[
         ("stored_reads.local", 500),
         ("routed_reads.checked", 5),
+        ("steady_values.checked", 2),
+        ("rare_keys.checked", 2),
         ("upstream.fresh_reads", 500),
         ("upstream.stale_reads", 50),
         ("upstream.not_modified", 20),
@@ -47,8 +53,18 @@ impl Workload for Upstream {
     fn new(setup: &mut Setup, world: World) -> Self {
         let first = world.index(PROFILES.len());
         let second = (first + 1 + world.index(PROFILES.len() - 1)) % PROFILES.len();
-        let groups = [first, second].map(|index| Group::declare(setup, world, PROFILES[index]));
-        Self { groups }
+        // Taken from the plan, which the trace shows, and which costs no random number.
+        let is_by_rate = setup.plan.duration.as_secs() % 5 < 2;
+        let groups = [PROFILES[first], PROFILES[second]].map(|profile| {
+            let profile = if is_by_rate {
+                profile.by_rate()
+            } else {
+                profile
+            };
+            Group::declare(setup, world, profile)
+        });
+        let rated = is_by_rate.then(|| rates::declare(setup, world));
+        Self { groups, rated }
     }
 
     async fn run(&self, world: World) {
@@ -57,12 +73,17 @@ impl Workload for Upstream {
             let writes = world.pick(&[0.05, 0.15, 0.3]);
             (0..CLIENTS_PER_GROUP).map(move |_| client(world, group, writes))
         });
-        join_all(clients).await;
+        if let Some(rated) = &self.rated {
+            // These readers cause about as much work as the client that they replace.
+            join(join_all(clients.skip(1)), rates::run(world, rated)).await;
+        } else {
+            join_all(clients).await;
+        }
     }
 
     async fn verify(&self, world: World) {
         join_all(self.groups.iter().map(|group| recover(world, group))).await;
-        for group in &self.groups {
+        for group in self.groups.iter().chain(&self.rated) {
             let profile = group.profile;
             for (index, key) in group.keys.iter().enumerate() {
                 let history = group.take_history(index);
@@ -79,6 +100,9 @@ impl Workload for Upstream {
                 }
                 if let Err(violation) = checker.check() {
                     world.violation(format_args!("{key}: {violation}"));
+                }
+                if profile.name == RATED.name {
+                    rates::verify(world, key, index, &history);
                 }
             }
         }
@@ -135,7 +159,9 @@ async fn recover(world: World, group: &Group) {
     for (index, key) in group.keys.iter().enumerate() {
         let (node, mode) = (world.any_node(), ReadMode::OnlyIfCached);
         let stored = group.read(node, index, Consistency::Local, mode).await;
-        if group.profile.refreshes_unread && stored.is_some_and(|answer| answer.value.is_some()) {
+        if group.profile.refresh == Refresh::Always
+            && stored.is_some_and(|answer| answer.value.is_some())
+        {
             while refetches(key) < 2 {
                 if world.time() > since + RECOVERY_TIMEOUT {
                     return world.violation(format_args!("{key}: refresh-ahead did not resume"));
@@ -179,10 +205,6 @@ async fn read_new_values(
 
 /// Returns how far the nodes' times may be from true time between `from` and `to`.
 fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> Tolerance {
-    /// After a fault, the leader may take this long to reconnect to its quorum.
-    const RECONNECT: Duration = Duration::from_secs(1);
-    /// A leader with a full disk notices free space only after its attempt to hand over has ended.
-    const HAND_OVER: Duration = Duration::from_secs(4);
     /// A node may see a message only in the step after it arrives.
     const STEP: Duration = Duration::from_millis(1);
     let plan = world.plan();

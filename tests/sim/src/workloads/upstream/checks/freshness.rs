@@ -7,7 +7,7 @@ use holdfast_proto::v1::{Answer, State};
 use super::{Checker, Producer};
 use crate::workloads::upstream::{
     history::{Change, Fetch, Read, ReadMode, Role},
-    profiles::{MIN_REFRESH_INTERVAL, TTL, TTL_JITTER},
+    profiles::{MIN_REFRESH_INTERVAL, TTL_JITTER},
 };
 
 /// The error of a lifetime that is computed from whole milliseconds.
@@ -96,7 +96,7 @@ impl Checker<'_> {
         self.check_lifetime(read, answer.age_ms.saturating_add_signed(ttl_ms), producer)?;
 
         let (while_revalidate, if_error) = match answer.state() {
-            State::Negative => (TTL, Duration::ZERO),
+            State::Negative => (self.profile.ttl, Duration::ZERO),
             _ => (
                 self.profile.stale_while_revalidate,
                 self.profile.stale_if_error,
@@ -131,7 +131,7 @@ impl Checker<'_> {
             .fetch
             .map_or(Duration::ZERO, |_| producer.end - producer.start);
         let commit = (self.tolerance)(producer.start, read.end).commit;
-        TTL.max(took + commit + MIN_REFRESH_INTERVAL) + ROUNDING
+        self.profile.ttl.max(took + commit + MIN_REFRESH_INTERVAL) + ROUNDING
     }
 
     /// Checks the time from a value's fetch until it becomes stale.
@@ -163,10 +163,11 @@ impl Checker<'_> {
                     .revision
                     .is_none_or(|revision| revision > producer.revision)
         });
-        let shortest = TTL.mul_f64(1.0 - TTL_JITTER) - ROUNDING;
+        let ttl = self.profile.ttl;
+        let shortest = ttl.mul_f64(1.0 - TTL_JITTER) - ROUNDING;
         if lifetime > longest || lifetime < shortest && !may_be_invalidated && !may_be_superseded {
             return Err(format!(
-                "the value is fresh for {lifetime:?}, but the TTL is {TTL:?}"
+                "the value is fresh for {lifetime:?}, but the TTL is {ttl:?}"
             ));
         }
         Ok(())

@@ -5,6 +5,7 @@
 //! bound on a read's duration need a tolerance.
 
 mod freshness;
+mod rates;
 #[cfg(test)]
 mod tests;
 
@@ -15,12 +16,17 @@ use holdfast_proto::{
     v1::{Answer, Consistency, State},
 };
 
+pub(super) use self::rates::RateChecker;
 use super::{
     history::{Change, Fetch, KeyHistory, Read, ReadMode, Response, Role, Write},
     profiles::{Profile, SOFT_TIMEOUT},
 };
 use crate::world::Access;
 
+/// After a fault, the leader may take this long to reconnect to its quorum.
+pub(super) const RECONNECT: Duration = Duration::from_secs(1);
+/// A leader with a full disk notices free space only after its attempt to hand over has ended.
+pub(super) const HAND_OVER: Duration = Duration::from_secs(4);
 /// The longest local read.
 const DISK_READ: Duration = Duration::from_millis(30);
 /// A routed read may connect to a holder whose replica has just left, and then to another.

@@ -1,0 +1,94 @@
+//! Which keys `refresh: by_rate` fetches unasked, and when.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use holdfast_proto::v1::{Answer, Consistency, State};
+use tokio::time::sleep;
+
+use super::{
+    all_but, leader, ms,
+    requests::{answer, get, get_request, succeeded},
+    script, transfer,
+};
+use crate::{
+    workloads::upstream::origin::{Behaviour, Origin},
+    world::{NodeId, Script, Setup, World},
+};
+
+const TTL: Duration = ms(4_000);
+/// The fetch time and 150 ms, with room for rounding.
+const LEAD_MAX: Duration = ms(170);
+/// Longer than the lead, so that a refresh that waits for the next read is too late.
+const READ_PAUSE: Duration = ms(700);
+const STEADY: &str = "rated/steady";
+
+/// A follower's reads keep a key fresh across a transfer and the loss of the leader. A new leader's own
+/// count of them would be too low for its first refresh.
+pub(super) fn by_rate(setup: &mut Setup, world: World) -> Script {
+    let behaviour = Behaviour {
+        latency_max_ms: 1,
+        value_bytes: 0,
+        changes: 1.0,
+        irregular: 0.0,
+        allows_no_store: false,
+    };
+    let origin = Origin::declare(setup, world, "origin", "", behaviour);
+    setup.policy(format!(
+        "{{match: 'rated/*', upstream: origin, ttl: {TTL:?}, refresh: by_rate}}"
+    ));
+    script(world, async move {
+        let first = leader(world).await;
+        let (follower, second) = (all_but(first)[0], all_but(first)[1]);
+        local_read(world, follower, "rated/once").await?;
+        for _ in 0..7 {
+            local_read(world, first, "rated/burst").await?;
+            sleep(ms(55)).await;
+        }
+        // The leader learns of one read a second, so it expects one per lifetime after about 6 s.
+        for _ in 0..10 {
+            succeeded(get(world, follower, get_request(STEADY, Consistency::Local)).await)?;
+            sleep(READ_PAUSE).await;
+        }
+        let refresh = async || read_until_refreshed(world, follower, &origin).await;
+        refresh().await.context("under the first leader")?;
+        transfer(world, first, second).await?;
+        refresh().await.context("after a transfer")?;
+        world.kill(&[second]).await;
+        refresh().await.context("after the leader was killed")?;
+        for key in ["rated/once", "rated/burst"] {
+            let fetches = origin.fetches(key).len();
+            ensure!(fetches == 1, "{key} was fetched {fetches} times");
+        }
+        Ok(())
+    })
+}
+
+/// Checks that the key stays fresh until it has a new value, and that this was fetched late.
+async fn read_until_refreshed(world: World, node: NodeId, origin: &Origin) -> anyhow::Result<()> {
+    let old = local_read(world, node, STEADY).await?;
+    let mut new = old.clone();
+    while new.value == old.value {
+        sleep(READ_PAUSE).await;
+        new = local_read(world, node, STEADY).await?;
+    }
+    let fetches = origin.fetches(STEADY);
+    let [.., before, last] = fetches.as_slice() else {
+        anyhow::bail!("the value changed without a refresh");
+    };
+    let interval = last.start - before.start;
+    ensure!(
+        (TTL - LEAD_MAX..TTL).contains(&interval),
+        "the value was refreshed after {interval:?}"
+    );
+    Ok(())
+}
+
+/// Reads a key, and expects a fresh value.
+async fn local_read(world: World, node: NodeId, key: &str) -> anyhow::Result<Answer> {
+    let read = answer(&succeeded(
+        get(world, node, get_request(key, Consistency::Local)).await,
+    )?);
+    ensure!(read.state() == State::Fresh, "{key} is {:?}", read.state());
+    Ok(read)
+}
