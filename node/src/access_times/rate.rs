@@ -67,7 +67,12 @@ impl ReadScale {
         if end == FOREVER || view.origin() == Origin::Plain || view.is_invalidated() {
             return Self::UNKNOWN;
         }
-        Self::Lifetime(end.saturating_sub(timeline.fetched_at))
+        let lifetime = end.saturating_sub(timeline.fetched_at);
+        // A value that is due only at its expiry may have just the rest of a lifetime.
+        if (timeline.fresh_until..FOREVER).contains(&timeline.refresh_at) {
+            return Self::Assumed(lifetime);
+        }
+        Self::Lifetime(lifetime)
     }
 }
 

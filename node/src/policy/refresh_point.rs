@@ -28,8 +28,9 @@ pub(crate) enum RefreshPoint {
     Early { after_miss: bool },
     /// As late as is safe, for `refresh: by_rate`.
     Late { is_batched: bool },
-    /// When it goes stale, because the source has no newer value before that.
-    AtExpiry,
+    /// When it goes stale, because the source has no newer value before that. A `max-age` that counts down
+    /// is rounded down, so it ends up to a second early.
+    AtExpiry { counts_down: bool },
 }
 
 /// Returns how long the background refresh of a value may wait for others to share its call.
@@ -71,7 +72,8 @@ impl Policy {
         let ahead_by = |lead_ms: Millis| fresh_ms - lead_ms.min(fresh_ms / 2);
         match point {
             _ if !self.is_refreshed_ahead() => FOREVER,
-            RefreshPoint::AtExpiry => fresh_ms,
+            RefreshPoint::AtExpiry { counts_down: false } => fresh_ms,
+            RefreshPoint::AtExpiry { counts_down: true } => fresh_ms.saturating_add(1_000),
             RefreshPoint::Late { is_batched } => {
                 let fetch_ms = millis(usual_fetch);
                 let lead_ms = fetch_ms.saturating_add(fetch_ms.max(LATE_MARGIN_MS));

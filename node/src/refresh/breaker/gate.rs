@@ -66,13 +66,17 @@ pub(crate) struct BreakerPermit<'g> {
 
 impl Drop for BreakerPermit<'_> {
     fn drop(&mut self) {
-        if self.attempt.is_some_and(|attempt| attempt.is_probe()) {
+        if self.is_probe() {
             self.gate.probes.ended();
         }
     }
 }
 
 impl BreakerPermit<'_> {
+    pub(crate) fn is_probe(&self) -> bool {
+        self.attempt.is_some_and(|attempt| attempt.is_probe())
+    }
+
     /// Records the result of the call and returns the breaker's verdict, if it reaches one.
     pub(crate) fn finish(
         self,
@@ -245,15 +249,6 @@ impl UpstreamGate {
         let failed = FetchFailed {
             retry_after: failed.retry_after.max(backoff),
             ..*failed
-        };
-        // The breaker spaces its probes. Their keys are often the most read, and a growing backoff would
-        // keep them stale long after the outage.
-        let policy = match settings {
-            Some(_) if self.breaker.lock().has_opened() => &Policy {
-                retry_multiplier: 1.0,
-                ..policy.clone()
-            },
-            _ => policy,
         };
         let recorded = self.failures.note(key, view, policy, &failed, now, random);
         RecordedFailure {

@@ -256,11 +256,6 @@ impl Breaker {
         };
     }
 
-    /// Returns whether this node's last verdict opened the breaker.
-    pub(crate) fn has_opened(&self) -> bool {
-        self.opened_at.is_some()
-    }
-
     /// Returns the minimum backoff of a failed key while every call fails and the breaker is not open.
     pub(crate) fn key_backoff(&self, settings: &BreakerSettings, now: Millis) -> Option<Duration> {
         Some(open_for(settings, elapsed(self.all_failing_since?, now)))

@@ -21,6 +21,7 @@ use crate::{
     },
     refresh::{
         NodeContext,
+        breaker::indicates_outage,
         failover::NO_TERM,
         fetch::{
             outcome::{FetchOutcome, FetchReport, Need},
@@ -45,6 +46,8 @@ pub(super) struct FetchAttempt<'a> {
     /// The HTTP proxy whose key this is.
     pub(super) proxy: Option<&'a ProxySettings>,
     pub(super) started: Revision,
+    /// The call probes an upstream whose breaker is half open.
+    pub(super) is_probe: bool,
     /// The stored entry, even if it is kept only for revalidation.
     pub(super) stored: Option<&'a View>,
     /// The stored entry, if it may be served.
@@ -193,9 +196,9 @@ impl FetchAttempt<'_> {
         (RefreshPoint::Late { is_batched }, random)
     }
 
-    /// Returns whether the source gives the response the same expiry as the stored value, as a CDN or a
-    /// fixed `Expires` does.
-    fn repeats_expiry(&self, response: &CallResult) -> Option<bool> {
+    /// Returns the refresh point if the source gives the response the same expiry as the stored value, as a
+    /// CDN or a fixed `Expires` does.
+    fn repeated_expiry(&self, response: &CallResult) -> Option<RefreshPoint> {
         let (policy, live) = (self.policy, self.live?);
         let stored = policy.heeded(directives::resolve(
             &live.directives()?,
@@ -211,13 +214,16 @@ impl FetchAttempt<'_> {
             .map_or(old_lifetime, |it| it.min(old_lifetime));
         let old = after(live.timeline().fetched_at, millis(old_lifetime));
         let elapsed = began_at.saturating_sub(live.changed_at());
-        Some(is_same_expiry(old, new, elapsed))
+        let max_age = |directives: &peer::Directives| directives.cache_control?.max_age_ms;
+        let ages = max_age(response.directives.as_ref()?).zip(max_age(&live.directives()?));
+        let counts_down = ages.is_some_and(|(new, old)| new < old);
+        is_same_expiry(old, new, elapsed).then_some(RefreshPoint::AtExpiry { counts_down })
     }
 
     fn lifetime(&self, response: &CallResult, has_validators: bool) -> peer::Lifetime {
-        let (point, random) = match self.repeats_expiry(response) {
-            Some(true) => (RefreshPoint::AtExpiry, 0.0),
-            _ => self.refresh_point(self.live.is_none()),
+        let (point, random) = match self.repeated_expiry(response) {
+            Some(point) => (point, 0.0),
+            None => self.refresh_point(self.live.is_none()),
         };
         let (policy, latency) = (self.policy, self.queue.average_latency());
         let mut lifetime = policy.lifetime_with(point, &response.control, random, latency);
@@ -324,7 +330,12 @@ impl FetchAttempt<'_> {
         let is_owed = |stored| gate.failures.owes_full_fetch(key, stored);
         let owes_full_fetch =
             self.flight.need() == Need::Newest || self.stored.is_some_and(is_owed);
-        let policy = self.backoff_policy(now);
+        let mut policy = self.backoff_policy(now);
+        // The breaker spaces its probes. Their keys are often the most read, and a growing backoff would
+        // keep them stale long after the outage.
+        if self.is_probe && indicates_outage(&failed) {
+            policy.to_mut().retry_multiplier = 1.0;
+        }
         let recorded = gate.failed(key, self.live, &policy, &failed, now, rand::random());
         if owes_full_fetch {
             gate.failures.owe_full_fetch(key);

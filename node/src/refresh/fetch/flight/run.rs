@@ -170,6 +170,7 @@ impl RunningFlight<'_> {
             source: rules.source(key),
             proxy,
             started,
+            is_probe: permit.is_probe(),
             stored: stored.as_ref(),
             live,
         };
