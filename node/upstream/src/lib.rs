@@ -449,6 +449,12 @@ impl Upstream {
         self.share().of(self.limits).in_keys()
     }
 
+    /// Returns whether a rate limit applies to batches, which [`Self::limits`] does not show.
+    #[doc(hidden)]
+    pub fn has_paced_batches(&self) -> bool {
+        self.limits.batch.keys > 1 && self.limits.rate.is_some()
+    }
+
     /// Returns the limit per minute or hour, counted in calls.
     #[doc(hidden)]
     pub fn quota(&self) -> Option<CallQuota> {

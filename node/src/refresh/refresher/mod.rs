@@ -193,7 +193,8 @@ impl Refresher {
     /// while the key or its upstream is known to fail, or no node can fetch it.
     pub fn fetch_behind(self: &Arc<Self>, key: &Key, policy: &Policy) -> bool {
         // Two callers may race past this check; they then join the same flight.
-        if self.is_refreshing(key, policy) {
+        if self.is_refreshing(key, policy) && !self.queues.get(&policy.upstream).is_background(key)
+        {
             return true;
         }
         let Some(replica) = &self.node.replica_or_stand_in(key) else {

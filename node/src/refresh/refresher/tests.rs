@@ -377,6 +377,31 @@ async fn only_read_keys_are_refreshed_ahead() {
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn async_miss_promotes_a_queued_refresh() {
+    let (origin, node) = Node::alone(policy()).await;
+    let keys: Vec<_> = (0..30).map(|n| n.to_string()).collect();
+    for text in &keys {
+        node.write(set(text, "old")).await;
+    }
+    origin.lets_through(0);
+    for text in &keys {
+        node.write(invalidate(text)).await;
+        request_refresh(&node, text);
+    }
+    // Refreshes get 24 of the 32 slots.
+    origin.called(24).await;
+    let key = key("29");
+    let delete = peer::Delete {
+        key: key.as_bytes().clone(),
+    };
+    node.write(Op::Delete(delete)).await;
+    assert!(node.refresher.fetch_behind(&key, &node.policy));
+    origin.called(25).await;
+    assert_eq!(origin.calls_of("29"), 1);
+    node.stop().await;
+}
+
 /// The leadership may be lost in the moment in which the breaker opens: then the log never has it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refresh_resumes_after_an_unlogged_breaker_opening() {

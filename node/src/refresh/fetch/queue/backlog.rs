@@ -6,7 +6,6 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, HashMap},
-    time::Duration,
 };
 
 use holdfast_proto::Key;
@@ -27,6 +26,8 @@ pub(super) struct Backlog {
     by_rank: BTreeMap<FetchRank, BTreeMap<Place, QueuedFlight>>,
     places: HashMap<Key, (FetchRank, Place)>,
     arrived: u64,
+    /// The last refresh that left was one that a caller waits for.
+    took_awaited: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,8 +40,18 @@ struct Place {
 #[derive(Debug)]
 struct QueuedFlight {
     key: Key,
-    since: Duration,
     demand: Demand,
+}
+
+impl Place {
+    const FIRST: Self = Self::first_of(f32::INFINITY);
+    /// Follows the flights that a caller waits for.
+    const FIRST_UNAWAITED: Self = Self::first_of(f32::MAX);
+
+    const fn first_of(weight: f32) -> Self {
+        let weight = Reverse(weight.to_bits());
+        Self { weight, arrival: 0 }
+    }
 }
 
 impl Backlog {
@@ -48,20 +59,20 @@ impl Backlog {
         self.places.len()
     }
 
-    pub(super) fn push(&mut self, key: Key, rank: FetchRank, demand: Demand, since: Duration) {
+    pub(super) fn push(&mut self, key: Key, rank: FetchRank, demand: Demand) {
         self.arrived += 1;
-        self.insert(rank, self.arrived, QueuedFlight { key, since, demand });
+        self.insert(rank, self.arrived, QueuedFlight { key, demand });
     }
 
     /// Records a queued flight's new demand, and raises it to `rank` if it is lower.
-    pub(super) fn promote(&mut self, key: &Key, rank: FetchRank, demand: Demand, now: Duration) {
+    pub(super) fn promote(&mut self, key: &Key, rank: FetchRank, demand: Demand) {
         let Some(&(queued_as, place)) = self.places.get(key) else {
             return;
         };
         if queued_as >= rank {
             self.set_demand(queued_as, place, demand);
         } else if let Some(flight) = self.take(queued_as, place) {
-            self.push(flight.key, rank, demand, now);
+            self.push(flight.key, rank, demand);
         }
     }
 
@@ -76,18 +87,9 @@ impl Backlog {
         let ranks = self.by_rank.keys().copied();
         let ranks: Vec<_> = ranks.filter(|it| it.cause != FetchCause::Miss).collect();
         for rank in ranks {
-            for _ in 0..REVIEWED_MAX {
-                let flights = self.by_rank.get_mut(&rank);
-                let Some(mut first) = flights.and_then(BTreeMap::first_entry) else {
-                    break;
-                };
-                let (place, first) = (*first.key(), first.get_mut());
-                let demand = demand_of(&first.key);
-                if demand.weight >= first.demand.weight * DEMAND_TOLERANCE {
-                    first.demand.is_popular = demand.is_popular;
-                    break;
-                }
-                self.set_demand(rank, place, demand);
+            self.review_from(rank, Place::FIRST, &demand_of);
+            if self.took_awaited {
+                self.review_from(rank, Place::FIRST_UNAWAITED, &demand_of);
             }
         }
     }
@@ -98,14 +100,25 @@ impl Backlog {
         ranks.filter_map(|(&rank, flights)| Some((rank, flights.first_key_value()?.1.demand)))
     }
 
-    /// Dequeues the first flight of a rank, or its last if it has more than `last_above`.
-    pub(super) fn pop(&mut self, rank: FetchRank, last_above: usize) -> Option<Key> {
+    /// Dequeues the oldest miss of a rank, or the newest if it has more than `newest_above`.
+    pub(super) fn pop_miss(&mut self, rank: FetchRank, newest_above: usize) -> Option<Key> {
         let flights = self.by_rank.get(&rank)?;
-        let (&place, _) = if flights.len() > last_above {
+        let (&place, _) = if flights.len() > newest_above {
             flights.last_key_value()?
         } else {
             flights.first_key_value()?
         };
+        Some(self.take(rank, place)?.key)
+    }
+
+    /// Dequeues the first refresh of a rank. Awaited ones alternate with those of popular keys, which a
+    /// bulk refresh would otherwise keep stale.
+    pub(super) fn pop_refresh(&mut self, rank: FetchRank) -> Option<Key> {
+        let flights = self.by_rank.get(&rank)?;
+        let unawaited = flights.range(Place::FIRST_UNAWAITED..).next();
+        let popular = unawaited.filter(|(_, it)| self.took_awaited && it.demand.is_popular);
+        let (&place, _) = popular.or_else(|| flights.first_key_value())?;
+        self.took_awaited = place < Place::FIRST_UNAWAITED;
         Some(self.take(rank, place)?.key)
     }
 
@@ -122,25 +135,34 @@ impl Backlog {
     }
 
     pub(super) fn misses(&self) -> usize {
-        self.miss_ranks().map(BTreeMap::len).sum()
+        self.of_cause(FetchCause::Miss).map(BTreeMap::len).sum()
     }
 
-    pub(super) fn oldest_miss(&self) -> Option<Duration> {
-        let firsts = self.miss_ranks().filter_map(BTreeMap::first_key_value);
-        firsts.map(|(_, flight)| flight.since).min()
-    }
-
-    /// Counts the refreshes that a caller waits for, up to `limit`.
+    /// Counts the requested refreshes that a caller waits for, up to `limit`.
     pub(super) fn awaited(&self, limit: usize) -> usize {
-        let is_awaited = |flight: &&QueuedFlight| flight.demand == Demand::AWAITED;
-        let ranks = self.by_rank.values();
-        let awaited = ranks.flat_map(|flights| flights.values().take_while(is_awaited));
+        let requested = self.of_cause(FetchCause::Requested);
+        let awaited = requested.flat_map(|flights| flights.range(..Place::FIRST_UNAWAITED));
         awaited.take(limit).count()
     }
 
-    fn miss_ranks(&self) -> impl Iterator<Item = &BTreeMap<Place, QueuedFlight>> {
+    fn of_cause(&self, cause: FetchCause) -> impl Iterator<Item = &BTreeMap<Place, QueuedFlight>> {
         let ranks = self.by_rank.iter();
-        ranks.filter_map(|(rank, flights)| (rank.cause == FetchCause::Miss).then_some(flights))
+        ranks.filter_map(move |(rank, flights)| (rank.cause == cause).then_some(flights))
+    }
+
+    fn review_from(&mut self, rank: FetchRank, from: Place, demand_of: impl Fn(&Key) -> Demand) {
+        for _ in 0..REVIEWED_MAX {
+            let flights = self.by_rank.get_mut(&rank);
+            let Some((&place, first)) = flights.and_then(|it| it.range_mut(from..).next()) else {
+                return;
+            };
+            let demand = demand_of(&first.key);
+            if demand.weight >= first.demand.weight * DEMAND_TOLERANCE {
+                first.demand.is_popular = demand.is_popular;
+                return;
+            }
+            self.set_demand(rank, place, demand);
+        }
     }
 
     fn set_demand(&mut self, rank: FetchRank, place: Place, demand: Demand) {

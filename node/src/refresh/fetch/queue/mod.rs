@@ -291,6 +291,7 @@ impl FetchQueue {
         }
         upstream.allowance.set_quota(upstream.quota());
         flights.slots.allowance = upstream.allowance.clone();
+        flights.slots.has_paced_batches = upstream.has_paced_batches();
         flights.slots.set_limits(limits);
         flights.slots.set_share(upstream.own_limits());
     }
@@ -356,7 +357,7 @@ impl FetchQueue {
                 flight.is_notified.store(true, Ordering::Relaxed);
             }
             let demand = flight.demand(&flights.access_times, waits);
-            flights.slots.promote(key, rank, demand, now);
+            flights.slots.promote(key, rank, demand);
             return (waits.then(|| self.waiter(&flight)), flights.ready(now));
         }
         flights.end(key, &FetchOutcome::NotLeading);
@@ -370,6 +371,14 @@ impl FetchQueue {
             return (None, Vec::new());
         };
         (waits.then(|| self.waiter(&flight)), ready)
+    }
+
+    /// Returns whether the key has a flight here that no miss has joined, and that may thus wait long.
+    pub(crate) fn is_background(&self, key: &Key) -> bool {
+        self.flights
+            .lock()
+            .of(key)
+            .is_some_and(|it| !it.is_missed())
     }
 
     /// Records a skipped refresh, so that the scheduler rescans the shard from `due_since`.

@@ -28,6 +28,8 @@ const VALID_SHARE: u64 = 60;
 /// A reservation covers at least this much time at the full rate, so that a high limit does not cost
 /// a commit per call.
 const RESERVED_AHEAD_MS: u64 = 100;
+/// The calls that are kept for misses are at most the limit divided by this.
+const MISS_RESERVE_SHARE: u64 = 20;
 /// Bounds the random delay before a node asks for a call that has just become available.
 const CONTENTION_DELAY_MAX_MS: u64 = 1_000;
 
@@ -146,7 +148,7 @@ impl CallAccount {
     }
 
     /// Returns how many calls may go to refreshes that nobody waits for. While the upstream has misses,
-    /// half of the burst is kept for them.
+    /// part of the burst is kept for them.
     fn spare_calls(&self, state: &mut ReservationState, now: Duration) -> u64 {
         let last_miss_at = self.queue.flights.lock().slots.last_miss_at;
         let period = Duration::from_millis(self.quota.period_ms);
@@ -155,7 +157,8 @@ impl CallAccount {
             return u64::MAX;
         }
         let available = self.ledger(state, self.quota).available(self.quota);
-        available.saturating_sub(self.quota.burst / 2)
+        let CallQuota { burst, calls, .. } = self.quota;
+        available.saturating_sub((burst / 2).min(calls / MISS_RESERVE_SHARE))
     }
 
     /// Returns how many calls to ask for now. A used-up quota causes no log entries.

@@ -21,13 +21,12 @@ use crate::{
 
 /// Under a limit per second, a burst may hold this much time's worth of calls, and at least one.
 const BURST: Duration = Duration::from_millis(100);
-/// One call in this many goes to a refresh that a caller waits for, or that the readers of a popular key
-/// have requested. This applies under a rate limit, or when there are too few slots to reserve any.
+/// One call in this many goes to a refresh that a caller waits for. During a flood of misses, some of
+/// which fail anyway, the requested refreshes of popular keys get that share too. It applies under a rate
+/// limit, or when no slots are reserved.
 const SHARE: u32 = 4;
-/// Once a miss has waited this long, only awaited refreshes keep that share.
-const MISS_WAIT_MAX: Duration = Duration::from_secs(1);
-/// If misses are still behind after this long, they alone exceed the limit, and the share applies again.
-const SHARE_PAUSE_MAX: Duration = Duration::from_secs(3);
+/// A flood is judged over at least this long, and this many calls.
+const FLOOD_WINDOW: (Duration, u64) = (Duration::from_secs(2), 8);
 
 /// Why a key is fetched, in ascending order of priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,10 +76,20 @@ pub(crate) struct Slots {
     misses_in_a_row: u32,
     running_misses: usize,
     running_refreshes: usize,
-    /// Since when a miss has always been queued for [`MISS_WAIT_MAX`].
-    misses_behind_since: Option<Duration>,
+    flood: FloodDetector,
+    /// The upstream's batches have a rate limit, so its slots are only places in the next batches.
+    pub(super) has_paced_batches: bool,
     pub(super) last_miss_at: Option<Duration>,
     backlog: Backlog,
+}
+
+/// Tells whether new misses alone need every call.
+#[derive(Debug, Default)]
+struct FloodDetector {
+    since: Duration,
+    misses: u64,
+    calls: u64,
+    is_flooded: bool,
 }
 
 /// Enforces a limit per second.
@@ -122,6 +131,7 @@ impl Slots {
     ) -> SlotAdmission {
         if rank.cause == FetchCause::Miss {
             self.last_miss_at = Some(now);
+            self.flood.misses += 1;
         }
         // Under a rate limit, do not overtake queued flights of the same or a higher rank.
         let is_first = self.limits.rate.is_none() || !self.waits_before(rank);
@@ -137,14 +147,14 @@ impl Slots {
                 None => return SlotAdmission::Refused,
             }
         };
-        self.backlog.push(key.clone(), rank, demand, now);
+        self.backlog.push(key.clone(), rank, demand);
         SlotAdmission::Queued { instead_of }
     }
 
     /// Updates a queued flight's demand, and raises its rank. Call `next` afterwards, since the flight
     /// may now be able to start.
-    pub(crate) fn promote(&mut self, key: &Key, rank: FetchRank, demand: Demand, now: Duration) {
-        self.backlog.promote(key, rank, demand, now);
+    pub(crate) fn promote(&mut self, key: &Key, rank: FetchRank, demand: Demand) {
+        self.backlog.promote(key, rank, demand);
     }
 
     /// Dequeues the next flight that can start, and gives it a slot.
@@ -153,7 +163,6 @@ impl Slots {
         now: Duration,
         demand_of: impl Fn(&Key) -> Demand,
     ) -> Option<(Key, FetchRank)> {
-        let is_share_paused = self.update_share_pause(now);
         let is_free = self
             .backlog
             .heads()
@@ -168,8 +177,8 @@ impl Slots {
                 .filter(|(it, _)| self.is_free_for(it.cause))
         };
         let has_share = |(rank, demand): &(FetchRank, Demand)| {
-            let is_read = rank.cause == FetchCause::Requested && demand.is_popular;
-            *demand == Demand::AWAITED || is_read && !is_share_paused
+            rank.cause == FetchCause::Requested
+                && (*demand == Demand::AWAITED || demand.is_popular && self.flood.is_flooded)
         };
         let refresh = heads().find(has_share);
         let takes_turns = self.limits.rate.is_some() || self.reserved() == 0;
@@ -183,13 +192,12 @@ impl Slots {
         } else {
             0
         };
-        // With more queued misses than slots, the upstream cannot serve them all soon.
-        let newest_above = if is_miss {
-            self.limits.max_concurrent
+        let key = if is_miss {
+            // With more queued misses than slots, the upstream cannot serve them all soon.
+            self.backlog.pop_miss(rank, self.limits.max_concurrent)?
         } else {
-            usize::MAX
+            self.backlog.pop_refresh(rank)?
         };
-        let key = self.backlog.pop(rank, newest_above)?;
         self.take(rank.cause, now);
         Some((key, rank))
     }
@@ -278,15 +286,6 @@ impl Slots {
         highest.is_some_and(|(waits_as, _)| waits_as >= rank)
     }
 
-    /// Returns whether the misses need every call now to catch up.
-    fn update_share_pause(&mut self, now: Duration) -> bool {
-        let oldest = self.backlog.oldest_miss();
-        let is_behind = oldest.is_some_and(|since| now.saturating_sub(since) >= MISS_WAIT_MAX);
-        self.misses_behind_since = is_behind.then(|| self.misses_behind_since.unwrap_or(now));
-        self.misses_behind_since
-            .is_some_and(|since| now.saturating_sub(since) < SHARE_PAUSE_MAX)
-    }
-
     fn is_free_for(&self, cause: FetchCause) -> bool {
         let alike = match cause {
             FetchCause::Miss => self.running_misses,
@@ -299,15 +298,35 @@ impl Slots {
     /// Returns the number of slots reserved for misses, whose readers have no value. As many are
     /// reserved for refreshes, or readers would get STALE from a healthy upstream.
     fn reserved(&self) -> usize {
-        self.limits.max_concurrent / 4
+        if self.has_paced_batches {
+            0
+        } else {
+            self.limits.max_concurrent / 4
+        }
     }
 
     fn take(&mut self, cause: FetchCause, now: Duration) {
         self.pacer.charge(&self.limits, now);
+        self.flood.count_call(now);
         self.before_call += 1;
         match cause {
             FetchCause::Miss => self.running_misses += 1,
             _ => self.running_refreshes += 1,
+        }
+    }
+}
+
+impl FloodDetector {
+    fn count_call(&mut self, now: Duration) {
+        self.calls += 1;
+        let (duration, calls) = FLOOD_WINDOW;
+        if self.calls >= calls && now.saturating_sub(self.since) >= duration {
+            *self = Self {
+                since: now,
+                // Clients that each wait for their last miss send no more than the limit.
+                is_flooded: self.misses + self.calls / 32 >= self.calls,
+                ..Self::default()
+            };
         }
     }
 }

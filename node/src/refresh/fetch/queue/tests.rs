@@ -169,7 +169,7 @@ fn miss_promotes_a_queued_refresh() {
     (0..24).for_each(|n| runs(&mut slots, n, DUE));
     waits(&mut slots, 24, DUE);
     assert_eq!(slots.next(NOW, unread), None);
-    slots.promote(&key(24), MISS, Demand::default(), NOW);
+    slots.promote(&key(24), MISS, Demand::default());
     assert_eq!(slots.next(NOW, unread), Some((key(24), MISS)));
 }
 
@@ -241,44 +241,82 @@ fn a_flood_of_misses_starves_no_refresh_of_few_slots() {
     (0..2).for_each(|n| runs(&mut slots, n, MISS));
     (2..100).for_each(|n| waits(&mut slots, n, MISS));
     slots.enter(&key(100), ASKED, read(5.0), NOW);
-    let mut next = || {
+    let next = |_| {
         slots.leave(FetchCause::Miss);
         slots.next(NOW, |_| read(5.0)).unwrap().1
     };
-    assert_eq!([next(), next(), next(), next()], [MISS, MISS, MISS, ASKED]);
+    // It takes eight calls to recognize the flood.
+    let order: Vec<_> = (0..10).map(next).collect();
+    assert_eq!(order, [&[MISS; 9][..], &[ASKED]].concat());
 }
 
-/// Counts the refreshes among the ten calls of each second, while more misses than that are queued.
-fn refreshes_beside_misses(rank: FetchRank, demand: Demand) -> Vec<usize> {
+/// Offers `misses` a second for 20 s to an upstream that allows 20 calls, beside a backlog of refreshes and
+/// an initial `burst` of misses. Returns the refreshes of the last 5 s, and the misses still queued.
+fn beside_misses(misses: usize, burst: usize, rank: FetchRank, demand: Demand) -> (usize, usize) {
     let mut slots = Slots::default();
-    slots.set_limits(at_rate(10.0));
-    runs(&mut slots, 0, MISS);
-    (1..100).for_each(|n| waits(&mut slots, n, MISS));
-    (100..200).for_each(|n| _ = slots.enter(&key(n), rank, demand, NOW));
-    let mut counts = vec![0; 6];
-    for tenth in 1..60 {
-        let now = NOW + Duration::from_millis(100 * tenth as u64);
-        let (_, started) = slots.next(now, |_| demand).unwrap();
-        assert_eq!(slots.next(now, |_| demand), None);
-        slots.leave(started.cause);
-        counts[tenth / 10] += usize::from(started == rank);
+    slots.set_limits(at_rate(20.0));
+    (0..2).for_each(|n| runs(&mut slots, n, MISS));
+    (10_000..10_500).for_each(|n| _ = slots.enter(&key(n), rank, demand, NOW));
+    let (mut offered, mut started, mut refreshes) = (0, 0, 0);
+    for step in 1..=400 {
+        let now = NOW + Duration::from_millis(50 * step as u64);
+        let (_, next) = slots.next(now, |_| demand).unwrap();
+        slots.leave(next.cause);
+        started += usize::from(next == MISS);
+        refreshes += usize::from(next == rank && step > 300);
+        while offered < burst + misses * step / 20 {
+            offered += 1;
+            slots.enter(&key(100 + offered), MISS, Demand::default(), now);
+        }
     }
-    counts
+    (refreshes, offered - started)
 }
 
 #[test]
-fn only_awaited_and_popular_refreshes_share_the_rate_with_misses() {
-    assert_eq!(refreshes_beside_misses(DUE, read(5.0)), [0; 6]);
-    assert_eq!(refreshes_beside_misses(ASKED, read(0.5)), [0; 6]);
+fn misses_within_the_rate_never_fall_behind() {
+    for burst in [0, 30] {
+        for (rank, demand) in [(DUE, read(5.0)), (DUE, Demand::AWAITED), (ASKED, read(5.0))] {
+            assert_eq!(beside_misses(17, burst, rank, demand), (15, 1));
+        }
+    }
+}
+
+#[test]
+fn only_awaited_and_popular_refreshes_share_the_rate_with_a_flood() {
+    let refreshes = |rank, demand| beside_misses(30, 0, rank, demand).0;
+    assert_eq!(refreshes(DUE, read(5.0)), 0);
+    assert_eq!(refreshes(ASKED, read(0.5)), 0);
+    assert_eq!(refreshes(ASKED, read(5.0)), 25);
+    assert_eq!(refreshes(ASKED, Demand::AWAITED), 25);
+}
+
+#[test]
+fn awaited_refreshes_alternate_with_popular_keys() {
+    let mut slots = full();
+    let demands = [
+        Demand::AWAITED,
+        Demand::AWAITED,
+        Demand::AWAITED,
+        read(5.0),
+        read(0.5),
+    ];
+    for (n, demand) in demands.into_iter().enumerate() {
+        slots.enter(&key(100 + n), ASKED, demand, NOW);
+    }
+    let demand_of = |of: &Key| demands[(0..5).position(|n| key(100 + n) == *of).unwrap()];
+    (0..5).for_each(|_| slots.leave(FetchCause::Miss));
+    let order = std::iter::from_fn(|| Some(slots.next(NOW, demand_of)?.0));
     assert_eq!(
-        refreshes_beside_misses(ASKED, Demand::AWAITED),
-        [2, 2, 3, 2, 3, 2]
+        order.collect::<Vec<_>>(),
+        [100, 103, 101, 102, 104].map(key)
     );
-    // The misses get three seconds to catch up.
-    assert_eq!(
-        refreshes_beside_misses(ASKED, read(5.0)),
-        [2, 0, 0, 0, 2, 3]
-    );
+}
+
+#[test]
+fn misses_may_fill_paced_batches() {
+    let mut slots = Slots::default();
+    slots.has_paced_batches = true;
+    (0..32).for_each(|n| runs(&mut slots, n, MISS));
 }
 
 #[test]
@@ -290,7 +328,7 @@ fn most_read_keys_go_first_within_their_rank() {
         slots.enter(&key(100 + n), rank, read(weight), NOW);
     }
     // One key is read again, and the readers of another are gone.
-    slots.promote(&key(104), ASKED, read(5.0), NOW);
+    slots.promote(&key(104), ASKED, read(5.0));
     let demand_of = |of: &Key| {
         let n = (0..6).position(|n| key(100 + n) == *of).unwrap();
         read([0.5, 9.0, 3.0, 0.1, 5.0, 99.0][n])
