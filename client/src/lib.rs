@@ -162,8 +162,8 @@ pub use ops::{
         outcome::{TxnOutcome, TxnResult},
     },
     upstreams::{
-        BreakerState, Preview, Previewed, ProxyProtection, UnprotectedCause, Upstream,
-        UpstreamAtNode, UpstreamState, Upstreams,
+        BreakerState, HotKey, Preview, Previewed, ProxyProtection, UnprotectedCause, Upstream,
+        UpstreamAtNode, UpstreamState, UpstreamUsage, Upstreams,
     },
     watch::{Cause, Event, Subject, Watch, WatchStream, Watched},
     write::{Delete, Invalidate, Set, Touch},
@@ -173,7 +173,7 @@ pub use transport::{node::InvalidEndpoint, route::Follow, security::Tls};
 pub use types::{
     answer::{
         Answer, Batch, Consistency, Done, Found, Inspection, KeyError, LastError, MatchedPolicy,
-        Page, Replica, Role, Scanned, State, Stored, StoredEntry, Ttl,
+        Page, RefreshForecast, Replica, Role, Scanned, State, Stored, StoredEntry, Ttl,
     },
     lookup::Lookup,
     times::FOREVER,

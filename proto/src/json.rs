@@ -246,7 +246,9 @@ fn node(field: &FieldDescriptor, value: &Field, style: Style) -> JsonValue {
                 };
                 (key, node(field, value, style))
             };
-            return JsonValue::Object(Object(values.iter().map(entry).collect()));
+            let mut entries = Vec::from_iter(values.iter().map(entry));
+            entries.sort_by(|(one, _), (other, _)| one.cmp(other));
+            return JsonValue::Object(Object(entries));
         }
     };
     JsonValue::Scalar(scalar)

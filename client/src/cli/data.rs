@@ -505,7 +505,21 @@ fn inspection_fields(inspection: &Inspection) -> Vec<(&'static str, Option<Strin
     let (tombstone, policy) = (inspection.tombstone_revision, inspection.policy.as_ref());
     fields.push(("tombstone", tombstone.map(|revision| revision.to_string())));
     fields.push(("policy", policy.map(|policy| safe(&policy.pattern))));
+    if let Some(forecast) = &inspection.forecast {
+        fields.push(("read rate", Some(read_rate(forecast.reads_per_hour))));
+        fields.push(("last read", forecast.last_read.map(json::instant)));
+    }
     fields
+}
+
+fn read_rate(per_hour: u64) -> String {
+    match per_hour {
+        0 => "no recent reads".to_owned(),
+        1..600 => format!("about {per_hour} an hour"),
+        600..1_800 => format!("about {} a minute", per_hour / 60),
+        // A follower reports at most one read of a key each second.
+        _ => format!("at least {} a minute", per_hour / 60),
+    }
 }
 
 fn served_by(replica: &Replica) -> String {

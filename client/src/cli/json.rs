@@ -12,10 +12,10 @@ use holdfast_proto::{
 use serde::Serialize;
 
 use crate::{
-    Answer, AtomicRead, ClusterStatus, Done, Event, Found, Incremented, Inspection, LastError,
-    MatchedPolicy, NodeStatus, PlacementPlan, PlacementStatus, Preview, ProxyProtection, Refreshed,
-    Replica, Role, Scanned, Scope, ShardMove, ShardPlan, ShardStatus, Stored, StoredEntry, Subject,
-    Token, Ttl, UnprotectedCause, Watched, ZoneRisk,
+    Answer, AtomicRead, ClusterStatus, Done, Event, Found, HotKey, Incremented, Inspection,
+    LastError, MatchedPolicy, NodeStatus, PlacementPlan, PlacementStatus, Preview, ProxyProtection,
+    RefreshForecast, Refreshed, Replica, Role, Scanned, Scope, ShardMove, ShardPlan, ShardStatus,
+    Stored, StoredEntry, Subject, Token, Ttl, UnprotectedCause, UpstreamUsage, Watched, ZoneRisk,
 };
 
 /// A response type that has an API message.
@@ -91,7 +91,11 @@ messages! {
     refresh: Refreshed => RefreshResponse { keys, refreshed, failed, last_error, replica, token }
     scanned: Scanned => ScanEntry { key, answer, entry: None }
     inspection: Inspection => InspectResponse {
-        replica, token, why, shard, slot, now, entry, tombstone_revision, policy, answer: None,
+        replica, token, why, shard, slot, now, entry, tombstone_revision, policy, forecast,
+        answer: None,
+    }
+    forecast: RefreshForecast => RefreshForecast {
+        reads_per_hour, last_read, will_refresh, reason, from_leader,
     }
     policy: MatchedPolicy => MatchedPolicy { captures, upstream, r#match: policy.pattern.clone() }
     answer: Answer => Answer {
@@ -151,6 +155,12 @@ messages! {
         idle: proxy.idle.and_then(|idle| idle.try_into().ok()),
     }
     cause: UnprotectedCause => UnprotectedCause { cause, responses, explanation, remedy }
+    usage: UpstreamUsage => UpstreamUsage {
+        calls, calls_saved, refreshes_unused, nodes_missing,
+        reads: usage.reads.clone().into_iter().collect(),
+        fetches: usage.fetches.clone().into_iter().collect(),
+    }
+    hot: HotKey => HotKey { key, reads_per_second: hot.reads_per_second }
 }
 
 /// Implements [`ToWire`] for the types of fields.
@@ -400,7 +410,7 @@ mod tests {
                 r#""replica":{"node_id":0,"region":"","role":"unknown","revision":0,"replica_lag_ms":null,"stale":false},"#,
                 r#""token":"AQE","why":[],"shard":0,"slot":0,"now":null,"entry":{"version":0,"changed":0,"origin":"FETCHED","size_bytes":0,"tags":[],"#,
                 r#""fetched_at":null,"refresh_at":null,"fresh_until":null,"stale_until":null,"expires_at":null,"content_hash":0,"in_memory":false,"#,
-                r#""etag":null,"last_modified":null,"kept_until":null,"fetched_by":null},"tombstone_revision":null,"policy":null}"#
+                r#""etag":null,"last_modified":null,"kept_until":null,"fetched_by":null},"tombstone_revision":null,"policy":null,"forecast":null}"#
             )
         );
     }

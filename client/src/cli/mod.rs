@@ -24,6 +24,7 @@ mod protection;
 mod recover;
 mod replace;
 mod retention;
+mod savings;
 mod scale_down;
 mod security;
 mod snapshot;

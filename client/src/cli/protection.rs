@@ -33,7 +33,7 @@ pub(super) fn causes(proxy: &ProxyProtection) -> impl Iterator<Item = String> {
 }
 
 /// Formats a share so that only none reads 0%, and only all reads 100%.
-fn percent(part: u64, all: u64) -> String {
+pub(super) fn percent(part: u64, all: u64) -> String {
     match part.saturating_mul(100) / all.max(1) {
         0 if part > 0 => "<1%".to_owned(),
         percent => format!("{percent}%"),

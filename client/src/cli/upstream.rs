@@ -10,7 +10,7 @@ use super::{
     failure::{Failure, print_stderr},
     json,
     output::{self, Output, OutputFormat, safe},
-    protection,
+    protection, savings,
 };
 use crate::{Client, Previewed, Upstream, UpstreamAtNode};
 
@@ -18,7 +18,8 @@ use crate::{Client, Previewed, Upstream, UpstreamAtNode};
 pub(super) enum UpstreamCommand {
     /// List the upstreams and their state
     List,
-    /// Show an upstream's state, its activity on each node, and its proxies' unprotected responses
+    /// Show an upstream's state, the calls saved, its hottest keys, its activity on each node, and its
+    /// proxies' unprotected responses
     Show { name: String },
     /// Stop fetching from an upstream until it is resumed
     Pause { name: String },
@@ -41,6 +42,10 @@ struct UpstreamJson<'a> {
     probe_at: Option<String>,
     nodes: Vec<AtNodeJson<'a>>,
     proxies: Vec<json::Object>,
+    usage: Option<json::Object>,
+    /// Only `show` has them: a debug bundle includes the list, and must not include keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hot_keys: Option<Vec<json::Object>>,
 }
 
 #[derive(Serialize)]
@@ -69,6 +74,8 @@ impl<'a> From<&'a Upstream> for UpstreamJson<'a> {
             probe_at: upstream.probe_at.map(json::instant),
             nodes: upstream.nodes.iter().map(AtNodeJson::from).collect(),
             proxies: upstream.proxies.iter().map(json::object).collect(),
+            usage: upstream.usage.as_ref().map(json::object),
+            hot_keys: None,
         }
     }
 }
@@ -165,7 +172,10 @@ fn list(upstreams: &[Upstream], output: &mut Output) -> io::Result<()> {
 
 fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&UpstreamJson::from(upstream)),
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&UpstreamJson {
+            hot_keys: Some(upstream.hot_keys.iter().map(json::object).collect()),
+            ..upstream.into()
+        }),
         OutputFormat::Raw => output.line(&state_label(upstream)),
         OutputFormat::Table => {
             let mut fields = vec![
@@ -174,6 +184,8 @@ fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
                 ("state", Some(state_label(upstream))),
                 ("next probe", upstream.probe_at.map(json::instant)),
             ];
+            fields.extend(upstream.usage.iter().flat_map(savings::usage_fields));
+            fields.extend(savings::hot_key_fields(&upstream.hot_keys));
             for at in &upstream.nodes {
                 let in_flight = format!("{} of {}", at.calls_in_flight, at.max_concurrent);
                 let (fetches, requests) = (at.fetches_waiting, at.requests_waiting);

@@ -1,6 +1,9 @@
 //! The admin API for upstreams and policies.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -68,6 +71,40 @@ pub struct Upstream {
     pub ongoing_failure: Option<LastError>,
     /// The HTTP proxies in front of the upstream. Older nodes do not send them.
     pub proxies: Vec<ProxyProtection>,
+    /// Older nodes do not send it.
+    pub usage: Option<UpstreamUsage>,
+    /// Up to 10 of the most read keys, the hottest first. Omits those that this client may not read,
+    /// and those under `redact_keys`.
+    pub hot_keys: Vec<HotKey>,
+}
+
+/// An upstream's reads and calls in the last five minutes, on all responding nodes.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct UpstreamUsage {
+    /// By state, such as `fresh` or `miss`. Omits counts of 0.
+    pub reads: BTreeMap<String, u64>,
+    /// The keys and proxied requests that were sent to the upstream, by cause, such as `miss` or
+    /// `scheduled`. Omits counts of 0.
+    pub fetches: BTreeMap<String, u64>,
+    /// The fetches of one batch are one call.
+    pub calls: u64,
+    /// The reads minus the calls, leaving out a proxy's writes. Negative if the cache adds calls.
+    pub calls_saved: i64,
+    /// The fetched values that came due again without a read.
+    pub refreshes_unused: u64,
+    /// The members that did not report any figures.
+    pub nodes_missing: u32,
+}
+
+/// One of an upstream's most read keys.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct HotKey {
+    /// For a proxy, the key of the URL, which stands for all its variants and callers.
+    pub key: Bytes,
+    /// Estimated from a sample of the last 30 to 60 seconds.
+    pub reads_per_second: f64,
 }
 
 /// How many of an HTTP proxy's responses would not survive an outage of its upstream. Covers all
@@ -274,6 +311,30 @@ impl From<v1::Upstream> for Upstream {
             probe_at: upstream.probe_at.and_then(answer::instant),
             nodes: upstream.nodes.into_iter().map(Into::into).collect(),
             proxies: upstream.proxies.into_iter().map(Into::into).collect(),
+            usage: upstream.usage.map(Into::into),
+            hot_keys: upstream.hot_keys.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<v1::UpstreamUsage> for UpstreamUsage {
+    fn from(usage: v1::UpstreamUsage) -> Self {
+        Self {
+            reads: usage.reads.into_iter().collect(),
+            fetches: usage.fetches.into_iter().collect(),
+            calls: usage.calls,
+            calls_saved: usage.calls_saved,
+            refreshes_unused: usage.refreshes_unused,
+            nodes_missing: usage.nodes_missing,
+        }
+    }
+}
+
+impl From<v1::HotKey> for HotKey {
+    fn from(hot: v1::HotKey) -> Self {
+        Self {
+            key: hot.key,
+            reads_per_second: hot.reads_per_second,
         }
     }
 }

@@ -197,6 +197,25 @@ pub struct Inspection {
     pub tombstone_revision: Option<Revision>,
     /// The matching policy, if any.
     pub policy: Option<MatchedPolicy>,
+    /// `None` if the key has no upstream. Older nodes do not send it.
+    pub forecast: Option<RefreshForecast>,
+}
+
+/// How often a key is read, and whether that earns it a refresh.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct RefreshForecast {
+    /// A moving average over about four lifetimes, rounded up. From about one read a second on, it is
+    /// a lower bound.
+    pub reads_per_hour: u64,
+    pub last_read: Option<SystemTime>,
+    /// Whether the leader refreshes the value unasked, judging by the reads so far.
+    pub will_refresh: bool,
+    /// Explains `will_refresh`. It is also a line of [`Inspection::why`].
+    pub reason: String,
+    /// False if the shard's leader did not respond in time. The other fields then reflect only one
+    /// node's reads.
+    pub from_leader: bool,
 }
 
 /// The metadata of a stored entry. A time is `None` if the event never occurs.
@@ -504,6 +523,13 @@ impl Inspection {
             entry: response.entry.map(Into::into),
             tombstone_revision: response.tombstone_revision,
             policy: response.policy.map(Into::into),
+            forecast: response.forecast.map(|forecast| RefreshForecast {
+                reads_per_hour: forecast.reads_per_hour,
+                last_read: forecast.last_read.and_then(instant),
+                will_refresh: forecast.will_refresh,
+                reason: forecast.reason,
+                from_leader: forecast.from_leader,
+            }),
         })
     }
 }

@@ -192,6 +192,7 @@ impl PeerServer {
             header: Some(replica.reply()),
             upstreams: self.refresher.stats().statuses(),
             proxies: self.refresher.stats().proxy_reports(),
+            usage: self.refresher.stats().usage_reports(),
         }))
     }
 

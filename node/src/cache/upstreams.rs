@@ -32,7 +32,7 @@ use crate::{
     policy::rules::CurrentRules,
     refresh::{GateState, Refresher},
     request::Call,
-    telemetry::metrics::protection,
+    telemetry::metrics::{protection, usage},
 };
 
 /// A node that does not respond in time is left out.
@@ -103,12 +103,14 @@ impl UpstreamAdmin {
         }
         let mut reports = self.refresher.stats().statuses();
         let mut proxies = self.refresher.stats().proxy_reports();
+        let mut usages = vec![self.refresher.stats().usage_reports()];
         let mut unreachable = Vec::new();
         for (node, response) in others? {
             match response {
                 Some(response) => {
                     reports.extend(response.upstreams);
                     proxies.extend(response.proxies);
+                    usages.push(response.usage);
                 }
                 None => unreachable.push(node),
             }
@@ -121,7 +123,11 @@ impl UpstreamAdmin {
                 listed.nodes.push(report);
             }
         }
+        let is_visible = |key: &[u8]| call.principal().may_read(key) && !rules.redacts(key);
         for listed in upstreams.values_mut() {
+            let own = Vec::from_iter(usages.iter().filter_map(|node| node.get(&listed.name)));
+            listed.usage = Some(usage::sum(&own, usages.len() + unreachable.len()));
+            listed.hot_keys = usage::hottest(&own, is_visible);
             listed.nodes.sort_by(|one, other| one.node.cmp(&other.node));
             listed.proxies = protection::of_upstream(&listed.name, &proxies);
             // Only leaders call upstreams, and an unreachable node may have led until just now.

@@ -13,9 +13,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     policy::{
         Matched, Policies, Policy,
+        proxy::ProxySettings,
         source::{SourceHash, SourceHistory},
         write::WriteRules,
     },
+    telemetry::metrics::{Metrics, usage::UpstreamReads},
     upstream::{Upstream, Upstreams},
 };
 
@@ -27,6 +29,18 @@ pub struct Rules {
     hash: u64,
     sources_hash: u64,
     history: SourceHistory,
+    /// By the position of a policy. A proxy counts its own reads, since one may take several Gets.
+    policy_reads: Box<[Option<Arc<UpstreamReads>>]>,
+    /// By the position of a proxy.
+    proxy_reads: Box<[Arc<UpstreamReads>]>,
+}
+
+/// The policy of a key with an upstream.
+#[derive(Clone, Copy)]
+pub(crate) struct FetchingPolicy<'a> {
+    pub(crate) policy: &'a Policy,
+    pub(crate) position: usize,
+    pub(crate) source: SourceHash,
 }
 
 /// The current rules. Call `load_full` once per request, or per batch of background work.
@@ -42,11 +56,33 @@ impl Rules {
             hash,
             sources_hash,
             history: SourceHistory::default(),
+            policy_reads: Box::default(),
+            proxy_reads: Box::default(),
         }
     }
 
     pub(crate) fn with_history(self, history: SourceHistory) -> Self {
         Self { history, ..self }
+    }
+
+    /// Resolves the read counters of each policy and proxy, so that no read has to look them up by name.
+    pub(crate) fn with_counters(self, metrics: &Metrics) -> Self {
+        let proxies = &self.policies.node.proxies;
+        let of_policy = |policy: &Policy| {
+            let prefix = policy.pattern.literal_prefix();
+            let is_served_by = |proxy: &Arc<ProxySettings>| {
+                proxy.upstream == policy.upstream
+                    && (proxy.owns(&prefix) || proxy.name.as_bytes().starts_with(&prefix))
+            };
+            let is_counted = policy.has_upstream() && !proxies.iter().any(is_served_by);
+            is_counted.then(|| metrics.upstream_reads(&policy.upstream))
+        };
+        let of_proxy = |proxy: &Arc<ProxySettings>| metrics.upstream_reads(&proxy.upstream);
+        Self {
+            policy_reads: self.policies.iter().map(of_policy).collect(),
+            proxy_reads: proxies.iter().map(of_proxy).collect(),
+            ..self
+        }
     }
 
     /// Returns the rules that replace these at a reload.
@@ -79,6 +115,29 @@ impl Rules {
     /// `None` for a key without upstream.
     pub fn policy(&self, key: &[u8]) -> Option<&Policy> {
         self.policies.of(key)
+    }
+
+    /// Like `policy`, with all that a read needs.
+    #[inline]
+    pub(crate) fn fetching(&self, key: &[u8]) -> Option<FetchingPolicy<'_>> {
+        let position = self.policies.position_in_default_database(key)?;
+        let (policy, sources) = (&self.policies.declared[position], &self.policies.sources);
+        policy.has_upstream().then(|| FetchingPolicy {
+            policy,
+            position,
+            source: sources.get(position).copied().unwrap_or_default(),
+        })
+    }
+
+    /// Returns the counters for the reads under the policy at `position`.
+    #[inline]
+    pub(crate) fn policy_reads(&self, position: usize) -> Option<&UpstreamReads> {
+        self.policy_reads.get(position)?.as_deref()
+    }
+
+    /// Returns the counters for the reads through the proxy at `position`.
+    pub(crate) fn proxy_reads(&self, position: usize) -> Option<&UpstreamReads> {
+        self.proxy_reads.get(position).map(Arc::as_ref)
     }
 
     /// Returns the policy for a value that is made under a lease.

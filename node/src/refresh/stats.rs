@@ -1,9 +1,9 @@
 //! Point-in-time statistics of the upstreams, for metrics and the admin API.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    peer::ProxyReport,
+    peer::{ProxyReport, UpstreamReport},
     timeline::{FOREVER, timestamp},
     v1,
 };
@@ -97,6 +97,12 @@ impl UpstreamStats<'_> {
                 samples: self.node.metrics.proxy_samples(&proxy.name, now),
             })
             .collect()
+    }
+
+    /// Returns this node's recent reads and calls, by upstream.
+    pub(crate) fn usage_reports(&self) -> HashMap<String, UpstreamReport> {
+        let now = self.node.replicas.clock().monotonic();
+        self.node.metrics.upstream_reports(now)
     }
 
     pub(crate) fn backlogs(&self) -> Vec<UpstreamBacklog> {

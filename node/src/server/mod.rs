@@ -240,6 +240,7 @@ impl Node {
 
         let rules = Rules::new(config.policies.clone(), upstreams)
             .with_history(SourceHistory::new(&replicas))
+            .with_counters(&metrics)
             .current();
         let refresher = Refresher::new(
             replicas.clone(),

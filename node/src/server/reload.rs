@@ -62,7 +62,8 @@ impl Node {
             .parts
             .rules
             .load()
-            .reloaded(new.policies.clone(), upstreams);
+            .reloaded(new.policies.clone(), upstreams)
+            .with_counters(&self.parts.metrics);
         self.parts.rules.store(rules.into());
         self.parts.refresher.rules_changed();
         self.parts.apply_security(&new);

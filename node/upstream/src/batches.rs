@@ -100,6 +100,8 @@ struct QueueState {
     has_dispatcher: bool,
     /// On the monotonic clock.
     last_call_at: Option<Duration>,
+    /// See [`Source::take_batched_fetches`].
+    batched_fetches: u64,
 }
 
 #[derive(Debug)]
@@ -180,6 +182,10 @@ impl<S: BatchSource> Source for Batches<S> {
 
     fn lagging_calls(&self) -> u64 {
         self.0.source.lagging_calls()
+    }
+
+    fn take_batched_fetches(&self) -> u64 {
+        std::mem::take(&mut self.0.state.lock().batched_fetches)
     }
 
     fn notification_problem(&self) -> Option<String> {
@@ -284,6 +290,7 @@ impl<S: BatchSource> BatchQueue<S> {
         let mut state = self.state.lock();
         state.queue.retain(|queued| !queued.answer.is_closed());
         let keys = state.queue.len().min(self.limits.batch.keys);
+        state.batched_fetches += keys.saturating_sub(1) as u64;
         let taken = state.queue.drain(..keys).collect();
         state.flush_at = state.queue.iter().map(|queued| queued.flush_at).min();
         taken
@@ -457,6 +464,7 @@ mod tests {
         let keys: Vec<String> = (0..100).map(|n| format!("{}/{n}", name(n))).collect();
         fetch_all(&batches, &keys).await;
         assert_eq!(echo.calls.load(Ordering::SeqCst), 1);
+        assert_eq!([(); 2].map(|()| batches.take_batched_fetches()), [99, 0]);
     }
 
     #[tokio::test]

@@ -165,6 +165,12 @@ pub trait Source: fmt::Debug + Send + Sync {
         0
     }
 
+    /// Returns how many fetches have shared the call of another since this was last called.
+    #[doc(hidden)]
+    fn take_batched_fetches(&self) -> u64 {
+        0
+    }
+
     /// Lets the next fetch retry a dependency that is in backoff, such as a token issuer.
     fn cut_backoff_short(&self) {}
 
@@ -511,6 +517,12 @@ impl Upstream {
     #[doc(hidden)]
     pub fn lagging_calls(&self) -> u64 {
         self.source.lagging_calls()
+    }
+
+    /// See [`Source::take_batched_fetches`].
+    #[doc(hidden)]
+    pub fn take_batched_fetches(&self) -> u64 {
+        self.source.take_batched_fetches()
     }
 
     /// See [`Source::cut_backoff_short`].

@@ -36,6 +36,7 @@ READERS          requests waiting for a fetch
 CALLS/S, FAILED  upstream calls over the last 10 seconds
 OVERDUE          keys with a late refresh, in shards that the node leads
 EVICTED          entries evicted per second, in shards that the node leads
+HOT KEY          the upstreams' most read keys, of those that you may read
 
 To see request rates, pass the nodes' admin addresses: --metrics HOST:PORT,...";
 

@@ -12,15 +12,15 @@ use tokio::time::Instant;
 use super::{Sample, metrics::NodeCounters};
 use crate::{
     BreakerState, ClusterStatus, NodeStatus, ShardStatus, Upstream, UpstreamAtNode, UpstreamState,
-    cli::output::safe,
+    cli::output::{display_bytes, safe},
 };
 
 /// The window over which nodes count upstream calls.
 const CALLS_SECONDS: f64 = 10.0;
 
 pub(super) struct Screen {
-    /// The tables of nodes, shards, upstreams and requests, in this order.
-    pub(super) tables: [Table; 4],
+    /// The tables of nodes, shards, upstreams, requests and hot keys, in this order.
+    pub(super) tables: [Table; 5],
     /// The index of the table that the arrow keys sort.
     pub(super) focus: usize,
     pub(super) shows_help: bool,
@@ -130,14 +130,20 @@ const REQUESTS: &[Column] = &[
     number("OVERDUE", 7),
     number("EVICTED", 7),
 ];
+const HOT_KEYS: &[Column] = &[
+    text("HOT KEY", 0),
+    number("READS/S", 8),
+    text("UPSTREAM", 16),
+];
 
 impl Screen {
     pub(super) fn new() -> Self {
-        let tables = [NODES, SHARDS, UPSTREAMS, REQUESTS].map(|columns| Table {
+        let mut tables = [NODES, SHARDS, UPSTREAMS, REQUESTS, HOT_KEYS].map(|columns| Table {
             columns,
             rows: Vec::new(),
             order: (0, false),
         });
+        tables[4].order = (1, true);
         Self {
             tables,
             focus: 0,
@@ -257,6 +263,7 @@ impl Screen {
         });
         self.tables[1].fill(shards.collect());
         self.tables[2].fill(upstreams.iter().map(upstream_row).collect());
+        self.tables[4].fill(upstreams.iter().flat_map(hot_key_rows).collect());
     }
 
     fn request_row(
@@ -441,6 +448,16 @@ fn upstream_row(upstream: &Upstream) -> Vec<Cell> {
     ]
 }
 
+fn hot_key_rows(upstream: &Upstream) -> impl Iterator<Item = Vec<Cell>> {
+    upstream.hot_keys.iter().map(|hot| {
+        vec![
+            Cell::text(&display_bytes(&hot.key)),
+            Cell::rate(Some(hot.reads_per_second)),
+            Cell::text(&upstream.name),
+        ]
+    })
+}
+
 /// Returns the state's label, and whether it indicates a problem.
 fn state(upstream: &Upstream) -> (&'static str, bool) {
     match upstream.state {
@@ -545,6 +562,25 @@ mod tests {
         assert_eq!(screen.focus, 0, "the empty request table is skipped");
         press(&mut screen, KeyCode::BackTab);
         assert_eq!(screen.focus, 2);
+    }
+
+    #[test]
+    fn hot_keys_of_all_upstreams_are_ranked_and_escaped() {
+        let with_key = |name, key: &'static [u8], reads_per_second| v1::Upstream {
+            hot_keys: vec![v1::HotKey {
+                key: key.into(),
+                reads_per_second,
+            }],
+            ..upstream(name)
+        };
+        let upstreams = vec![with_key("a", b"\x1b[2J", 2.0), with_key("b", b"\xff", 30.0)];
+        let mut screen = Screen::new();
+        screen.update_cluster(status(), upstreams, now());
+        assert_eq!(
+            column(&screen.tables[4], "HOT KEY"),
+            [r"\xff", r"\u{1b}[2J"]
+        );
+        assert_eq!(column(&screen.tables[4], "READS/S"), ["30", "2.0"]);
     }
 
     #[test]

@@ -109,6 +109,7 @@ impl Metrics {
         register_load(&mut add, sources.load);
         super::memory::register(&mut add, sources);
         register_refresh(&mut add, sources.refresher);
+        self.register_upstream_reads(&mut add);
         if let Some(peers) = sources.replicas.peers() {
             register_peers(&mut add, &peers, sources.replicas.disk_quota());
         }

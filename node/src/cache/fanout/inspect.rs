@@ -12,7 +12,7 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Inspected, KeyLease, Replica, View};
 
-use super::query::Query;
+use super::{forecast::forecast, query::Query};
 use crate::{
     cache::{
         Cache, checked_key,
@@ -25,10 +25,13 @@ use crate::{
         router::{Router, tokens::SessionTokens},
     },
     error::Error,
-    policy::{Eviction, Matched, Policies, Policy, Refresh, Retention, rules::CurrentRules},
+    policy::{Eviction, Matched, Policies, Policy, Retention, rules::CurrentRules},
     refresh::{Failure, Refresher},
     request::Call,
 };
+
+/// How long a follower waits for the leader's forecast.
+const FORECAST_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The input to `explain`.
 struct KeyFacts<'a> {
@@ -39,14 +42,33 @@ struct KeyFacts<'a> {
     upstream: Option<&'a UpstreamRecord>,
     /// The key's own failure, as opposed to its upstream's.
     failure: Option<Failure>,
-    /// The last read on this node since it started.
-    read_at: Option<Millis>,
+    /// Why the key will or will not be refreshed.
+    refresh: Option<&'a str>,
     refreshing: bool,
     now: Millis,
 }
 
 impl Cache {
     pub async fn inspect(
+        &self,
+        request: v1::InspectRequest,
+        call: &Call,
+    ) -> Result<v1::InspectResponse, Error> {
+        let key = request.key.clone();
+        let mut response = self.inspect_on_replica(request, call).await?;
+        if let Some(own) = response.forecast.as_mut().filter(|it| !it.from_leader)
+            && let Some(leaders) = Box::pin(self.leaders_forecast(key, call)).await
+        {
+            if let Some(line) = response.why.iter_mut().find(|line| **line == own.reason) {
+                line.clone_from(&leaders.reason);
+            }
+            *own = leaders;
+        }
+        Ok(response)
+    }
+
+    /// Like [`Self::inspect`], but never waits for the leader's forecast.
+    pub(crate) async fn inspect_on_replica(
         &self,
         request: v1::InspectRequest,
         call: &Call,
@@ -58,6 +80,20 @@ impl Cache {
         let answer = self.fanout().query(route, &query, &options, &call.deadline);
         let incomplete = || Error::internal("a holder returned no inspection", "it is missing");
         answer.await?.response.inspected.ok_or_else(incomplete)
+    }
+
+    /// Asks the shard's leader, which alone knows the reads of all nodes.
+    async fn leaders_forecast(&self, key: Bytes, call: &Call) -> Option<v1::RefreshForecast> {
+        let route = self.router().route(&key)?;
+        let leader = route.leader().filter(|leader| !leader.is_self)?;
+        let timeout = FORECAST_TIMEOUT.min(call.deadline.left() / 2);
+        let (query, options) = (Query::Inspect(key), ReadOptions::default());
+        let deadline = call.deadline.at_most(timeout);
+        let answer = self
+            .fanout()
+            .query_holder(route, leader.id, &query, &options, &deadline);
+        let inspected = answer.await.ok()?.ok()?.response.inspected?;
+        inspected.forecast.filter(|forecast| forecast.from_leader)
     }
 }
 
@@ -101,13 +137,15 @@ impl Inspector {
         let (answer, failure) = self.answer(&key, view.as_ref(), policy, now);
         let breakers = self.refresher.breakers();
         let upstream = policy.and_then(|it| breakers.upstream_record(replica, &it.upstream));
+        let (times, is_leader) = (self.refresher.access_times(), replica.leads().is_some());
+        let forecast = forecast(times, &rules, &key, live, is_leader, now);
         let facts = KeyFacts {
             view: view.as_ref(),
             tombstone: tombstone.as_ref(),
             policy,
             upstream: upstream.as_ref(),
             failure,
-            read_at: self.refresher.access_times().read_at(&key),
+            refresh: forecast.as_ref().map(|it| it.reason.as_str()),
             refreshing: answer.refreshing,
             now,
         };
@@ -132,6 +170,7 @@ impl Inspector {
             entry: view.as_ref().map(|view| stored_entry(view, in_memory)),
             tombstone_revision: tombstone.map(|tombstone| tombstone.revision),
             policy: matched.as_ref().map(matched_policy),
+            forecast,
         })
     }
 
@@ -201,14 +240,10 @@ fn explain(facts: &KeyFacts<'_>) -> Vec<String> {
         Some(view) => {
             why.push(phase(view, facts.now));
             why.push(origin(view, facts.policy.is_some()).to_owned());
-            if let Some(policy) = facts.policy
-                && view.is_live(facts.now)
-            {
-                why.push(refresh(view, policy, facts));
-            }
         }
         None => why.push("nothing is stored".into()),
     }
+    why.extend(facts.refresh.map(str::to_owned));
     why.extend(facts.failure.map(|failure| {
         let class = class_name(failure.class);
         let status = if failure.status == 0 { String::new() } else { format!(" {}", failure.status) };
@@ -319,36 +354,6 @@ fn phase(view: &View, now: Millis) -> String {
     }
 }
 
-fn refresh(view: &View, policy: &Policy, facts: &KeyFacts<'_>) -> String {
-    let (timeline, now) = (view.timeline(), facts.now);
-    let is_read = facts.read_at.is_some_and(|at| at >= timeline.fetched_at);
-    match view.is_due(now) {
-        true if policy.refresh == Refresh::Always => {
-            "past its refresh point: the leader will refresh it as soon as possible".into()
-        }
-        true => "past its refresh point: the next read triggers a refresh".into(),
-        false if view.origin() == Origin::Plain => "not refreshed automatically".into(),
-        false if timeline.refresh_at == FOREVER => {
-            format!(
-                "not refreshed ahead of time: a refresh is due when it becomes stale, {}",
-                until(now, timeline.fresh_until)
-            )
-        }
-        false => {
-            let due = until(now, timeline.refresh_at);
-            match (policy.refresh, is_read) {
-                (Refresh::Always, _) => format!("a refresh is due {due}"),
-                (_, true) => {
-                    format!("a refresh is due {due}: the key was read since the last fetch")
-                }
-                (_, false) => format!(
-                    "a refresh is due {due} if the key is read by then; this node has seen no read since the last fetch"
-                ),
-            }
-        }
-    }
-}
-
 fn origin(view: &View, has_upstream: bool) -> &'static str {
     match (view.origin(), has_upstream) {
         _ if view.is_negative() => {
@@ -371,7 +376,7 @@ fn class_name(class: FailureClass) -> &'static str {
     name.strip_prefix("FAILURE_CLASS_").unwrap_or(name)
 }
 
-fn until(now: Millis, instant: Millis) -> String {
+pub(super) fn until(now: Millis, instant: Millis) -> String {
     match instant {
         FOREVER => "at no set time".into(),
         instant if instant <= now => "now".into(),
@@ -396,7 +401,7 @@ mod tests {
             policy: None,
             upstream: None,
             failure: view.failure().map(Failure::from),
-            read_at: None,
+            refresh: None,
             refreshing: false,
             now,
         })
@@ -476,7 +481,7 @@ mod tests {
             policy: None,
             upstream: None,
             failure: None,
-            read_at: None,
+            refresh: None,
             refreshing: false,
             now: 1_000,
         });

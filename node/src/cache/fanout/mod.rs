@@ -7,6 +7,7 @@
 //! Such a request covers each shard that stores keys exactly once, or fails. A holder does not know
 //! the client: the node that received the request authorizes it and filters the results.
 
+mod forecast;
 pub(super) mod inspect;
 mod preview;
 pub(super) mod query;

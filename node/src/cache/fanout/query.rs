@@ -135,7 +135,7 @@ impl Fanout {
     }
 
     /// Returns a holder's answer or final error. Fails if another holder may do better.
-    async fn query_holder(
+    pub(super) async fn query_holder(
         &self,
         route: &Route,
         holder: u64,

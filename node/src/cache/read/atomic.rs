@@ -361,7 +361,8 @@ impl AtomicReads {
         call: &Call,
     ) -> Result<Response, Error> {
         let read = relayed.read.unwrap_or_default();
-        let options = ReadOptions::of_peer(&read, relayed.allows_overlay)?;
+        let mut options = ReadOptions::of_peer(&read, relayed.allows_overlay)?;
+        options.fetch.is_repeat = relayed.is_reserved;
         let (mut batch, keys) = (self.reads.session_batch(), &read.keys);
         let mut response = if relayed.is_atomic {
             let principal = call.principal();

@@ -35,10 +35,10 @@ use crate::{
     error::Error,
     policy::{
         Policy, Read, directives, millis,
-        rules::{CurrentRules, Rules},
+        rules::{CurrentRules, FetchingPolicy, Rules},
     },
     refresh::{Refresher, is_due},
-    telemetry::metrics::Metrics,
+    telemetry::metrics::{Metrics, usage::ReadState},
     upstream::http::reverse::is_copy,
 };
 
@@ -66,16 +66,23 @@ impl Evaluator {
         let (replica, now) = (&*shard.replica, shard.now);
         if fetch.takes_any_fresh_value()
             && let Some(view) = &view
-            && let Some(policy) = plain_hit(&self.refresher, replica, rules, key, view, now)
+            && let Some(fetching) = plain_hit(&self.refresher, replica, rules, key, view, now)
         {
             let reads = self.refresher.reads();
-            reads.note_hit(replica, key, view, policy.is_some(), now);
+            reads.note_hit(replica, key, view, fetching.is_some(), now);
+            if let Some(reads) = fetch.counters(rules, fetching) {
+                reads.count(ReadState::Fresh, key);
+            }
             shard.local_keys += 1;
             shard.require(changed);
-            let status = self.upstream_status(key, false, policy);
+            let status = self.upstream_status(key, false, fetching.map(|it| it.policy));
             return Ok(answer::stored(view, now, status));
         }
-        let evaluated = self.evaluate(shard, rules, fetch, key, view);
+        let fetching = rules.fetching(key);
+        let evaluated = self.evaluate(shard, rules, fetching, fetch, key, view);
+        if let (Some(reads), Ok(answer)) = (fetch.counters(rules, fetching), &evaluated) {
+            reads.count(ReadState::of(answer, false), key);
+        }
         if evaluated.as_ref().is_ok_and(reflects_replica) {
             shard.require(changed);
         }
@@ -88,12 +95,14 @@ impl Evaluator {
         &self,
         shard: &mut ShardRead,
         rules: &Rules,
+        fetching: Option<FetchingPolicy<'_>>,
         fetch: &FetchOptions,
         key: &Key,
         view: Option<View>,
     ) -> Result<v1::Answer, Stage> {
         shard.local_keys += 1;
-        let (now, (policy, source)) = (shard.now, rules.policy_set().sourced(key));
+        let (now, policy) = (shard.now, fetching.map(|it| it.policy));
+        let source = fetching.map(|it| it.source).unwrap_or_default();
         let node = self.refresher.context();
         let is_failing_over = policy.is_some() && node.is_key_failing_over(&shard.replica, key);
         let uses_overlay = is_failing_over && fetch.allows_overlay;

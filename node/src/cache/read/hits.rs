@@ -17,10 +17,11 @@ use smallvec::SmallVec;
 use crate::{
     cache::router::Router,
     policy::{
-        Policy, Read,
-        rules::{CurrentRules, Rules},
+        Read,
+        rules::{CurrentRules, FetchingPolicy, Rules},
     },
     refresh::{Refresher, is_due},
+    telemetry::metrics::usage::ReadState,
 };
 
 /// The keys whose cache misses overlap.
@@ -45,7 +46,8 @@ pub(crate) struct StagedKey<'k> {
 /// A plain hit, or a miss of a key without an upstream.
 pub(crate) struct PlainAnswer {
     pub(crate) view: Option<View>,
-    has_upstream: bool,
+    /// The position of the key's policy, if that has an upstream.
+    policy: Option<usize>,
 }
 
 struct ShardHits<'a> {
@@ -111,21 +113,21 @@ pub(super) fn plain_hit<'r>(
     key: &[u8],
     view: &View,
     now: Millis,
-) -> Option<Option<&'r Policy>> {
+) -> Option<Option<FetchingPolicy<'r>>> {
     if view.phase(now) != Phase::Fresh || view.is_negative() || refresher.failover().has_outage() {
         return None;
     }
-    let (policy, source) = rules.policy_set().sourced(key);
-    let is_plain = match policy {
+    let fetching = rules.fetching(key);
+    let is_plain = match fetching {
         None => !view.is_due(now),
-        Some(policy) => {
+        Some(FetchingPolicy { policy, source, .. }) => {
             policy.read != Read::NetworkFirst
                 && !is_due(view, policy, now)
                 && !source.differs_from(view)
                 && !refresher.context().is_failing_over(replica)
         }
     };
-    is_plain.then_some(policy)
+    is_plain.then_some(fetching)
 }
 
 impl PlainAnswer {
@@ -189,7 +191,7 @@ impl HitBatch<'_> {
                 let policy = plain_hit(refresher, &shard.replica, rules, key, &view, shard.now)?;
                 Some(PlainAnswer {
                     view: Some(view),
-                    has_upstream: policy.is_some(),
+                    policy: policy.map(|it| it.position),
                 })
             }
             InMemory::Absent => {
@@ -197,7 +199,7 @@ impl HitBatch<'_> {
                     || refresher.judged_by(&shard.replica, rules).is_some();
                 (!has_upstream).then_some(PlainAnswer {
                     view: None,
-                    has_upstream,
+                    policy: None,
                 })
             }
             InMemory::Found(_) | InMemory::Unknown => None,
@@ -212,7 +214,7 @@ impl HitBatch<'_> {
         })
     }
 
-    /// Counts an answer as served: for eviction, for refreshes, and in the session.
+    /// Counts an answer as served: for eviction, for refreshes, for its upstream, and in the session.
     #[inline]
     pub(crate) fn accept(&self, staged: &StagedKey<'_>, answer: &PlainAnswer) {
         let (shard, key) = (&self.shards[staged.shard], staged.key);
@@ -220,7 +222,16 @@ impl HitBatch<'_> {
             Some(view) => {
                 shard.memory.count_hit(&staged.probe, key);
                 let reads = self.reader.refresher.reads();
-                reads.note_hit(&shard.replica, key, view, answer.has_upstream, shard.now);
+                reads.note_hit(
+                    &shard.replica,
+                    key,
+                    view,
+                    answer.policy.is_some(),
+                    shard.now,
+                );
+                if let Some(reads) = answer.policy.and_then(|at| self.rules.policy_reads(at)) {
+                    reads.count(ReadState::Fresh, key);
+                }
                 view.changed()
             }
             None => shard.memory.last_removal(key),

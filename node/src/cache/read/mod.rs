@@ -30,7 +30,7 @@ mod wait;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_proto::{Key, Revision, ShardId, Token, timeline::Millis, v1};
+use holdfast_proto::{Key, Revision, ShardId, Token, peer::RelayedGet, timeline::Millis, v1};
 use holdfast_raft::{InMemory, ReadPosition, ReadRequirement, Replica};
 
 pub(super) use self::forward::is_replaying;
@@ -41,7 +41,7 @@ use self::{
     options::{ConsistencyParams, FetchOptions, ReadOptions},
     provenance::{ForwardReason, Provenance},
     remote::{RemoteGet, RemoteRead, RemoteReads},
-    storage::PreloadedKeys,
+    storage::{PreloadedKeys, UNRESERVED_BYTES},
     wait::Wait,
 };
 use super::{
@@ -72,6 +72,8 @@ pub(crate) struct ReadBatch {
     remote: Vec<RemoteRead>,
     /// The answers must show each transaction entirely or not at all.
     is_atomic: bool,
+    /// See [`FetchOptions::is_repeat`].
+    is_repeat: bool,
     pub(crate) preloaded: PreloadedKeys,
 }
 
@@ -342,12 +344,15 @@ impl ReadBatch {
             shards: Vec::new(),
             remote: Vec::new(),
             is_atomic: false,
+            is_repeat: false,
             preloaded: PreloadedKeys::default(),
         }
     }
 
-    /// Prepares the batch for a Get whose response covers no earlier one. The parsed options stay.
-    pub(in crate::cache) fn forget_reads(&mut self) {
+    /// Prepares the batch for another node's Get, whose response covers no earlier one. The parsed options
+    /// stay.
+    pub(in crate::cache) fn begin_relayed(&mut self, get: &RelayedGet) {
+        self.is_repeat = get.value_bytes_max > UNRESERVED_BYTES as u64;
         self.shards.clear();
         if std::mem::take(&mut self.omits_watch_hints) {
             self.set_options(ReadOptions::default());
@@ -381,6 +386,7 @@ impl ReadBatch {
             self.set_options(ReadOptions::parse(ConsistencyParams::from(request))?);
         }
         self.options.fetch = fetch.check()?;
+        self.options.fetch.is_repeat = self.is_repeat;
         Ok(())
     }
 
@@ -409,6 +415,7 @@ impl ReadBatch {
             shards: waiting.map(ShardRead::split_pending).collect(),
             remote: Vec::new(),
             is_atomic: false,
+            is_repeat: self.is_repeat,
             rules: self.rules.clone(),
             options: self.options.clone(),
             session: self.session.clone(),

@@ -14,7 +14,11 @@ use holdfast_raft::{ReadRequirement, Replica, View};
 use crate::{
     cache::times::millis,
     error::Error,
-    policy::{self, Policy},
+    policy::{
+        self, Policy,
+        rules::{FetchingPolicy, Rules},
+    },
+    telemetry::metrics::usage::UpstreamReads,
 };
 
 /// The validated options of a read.
@@ -49,6 +53,8 @@ pub(crate) struct FetchOptions {
     pub(crate) fetch_on_miss: FetchOnMiss,
     /// Whether the consistency level accepts the values that failover mode fetches.
     pub(crate) allows_overlay: bool,
+    /// Another node asks again, now that it has reserved memory for the values.
+    pub(crate) is_repeat: bool,
 }
 
 impl Default for ReadOptions {
@@ -103,6 +109,7 @@ impl FetchOptions {
             fetch_on_miss: FetchOnMiss::try_from(request.fetch_on_miss)
                 .map_err(|_| Error::field("fetch_on_miss", "unknown enum value"))?,
             allows_overlay: allows_overlay(request.consistency()),
+            is_repeat: false,
         })
     }
 
@@ -127,6 +134,17 @@ impl FetchOptions {
     #[inline]
     pub(super) fn takes_any_fresh_value(&self) -> bool {
         self.max_age.is_none() && !self.no_cache && !self.only_if_cached
+    }
+
+    /// Returns the upstream's counters for the read. One that never calls an upstream saves no call.
+    #[inline]
+    pub(super) fn counters<'r>(
+        &self,
+        rules: &'r Rules,
+        fetching: Option<FetchingPolicy<'_>>,
+    ) -> Option<&'r UpstreamReads> {
+        let reads = rules.policy_reads(fetching?.position);
+        reads.filter(|_| !self.only_if_cached && !self.is_repeat)
     }
 
     /// Returns the age beyond which a stored value of a key with an upstream is fetched again.
@@ -220,6 +238,7 @@ impl ReadOptions {
             no_cache: read.no_cache,
             fetch_on_miss: read.fetch_on_miss(),
             allows_overlay,
+            is_repeat: false,
         })
     }
 

@@ -38,6 +38,13 @@ pub(crate) enum FetchStatus {
     Skipped,
 }
 
+impl Provenance {
+    /// Returns whether the read waited for a fetch that succeeded.
+    pub(crate) fn is_fetched(self) -> bool {
+        matches!(self, Self::Upstream(_, FetchStatus::Succeeded))
+    }
+}
+
 impl FetchStatus {
     /// Classifies the fetch of a read that began at `began` and is served the stored value.
     pub(crate) fn of_fallback(outcome: &FetchOutcome, began: Millis) -> Self {

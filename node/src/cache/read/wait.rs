@@ -31,6 +31,7 @@ use crate::{
     refresh::{
         FetchOutcome, FetchReport, FetchTimes, Need, Refresher, SoftWait, fetch_with_leader_check,
     },
+    telemetry::metrics::usage::{ReadState, WaitingRead},
 };
 
 /// How many fetches a read waits for, if each result is deleted or expires before it can be read.
@@ -111,7 +112,9 @@ impl KeyRead<'_> {
         wait: Wait,
         reason: ForwardReason,
     ) -> Result<(WaitResult, Provenance), Error> {
-        let (key, policy) = (self.key, self.rules.policy(self.key));
+        let (key, fetching) = (self.key, self.rules.fetching(self.key));
+        let policy = fetching.map(|it| it.policy);
+        let read = WaitingRead::new(self.options.fetch.counters(self.rules, fetching), key);
         let mut outcome = Box::pin(self.wait(wait, policy)).await?;
         // If the overlay has kept the value, its entry has the age and the lifetime.
         if let WaitOutcome::Unstored(value, ..) = &outcome
@@ -156,8 +159,12 @@ impl KeyRead<'_> {
             }
             WaitOutcome::Absent => answer::miss(self.evaluator.absent_upstream_status(key, policy)),
             WaitOutcome::NoUpstream => answer::miss(UpstreamStatus::default()),
-            WaitOutcome::Leader(response) => return Ok((WaitResult::Leader(response), provenance)),
+            WaitOutcome::Leader(response) => {
+                read.forwarded();
+                return Ok((WaitResult::Leader(response), provenance));
+            }
         };
+        read.settle(ReadState::of(&answer, provenance.is_fetched()));
         Ok((WaitResult::Local(answer), provenance))
     }
 

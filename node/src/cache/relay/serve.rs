@@ -47,7 +47,7 @@ impl Cache {
                     ..
                 },
             )) => {
-                batch.forget_reads();
+                batch.begin_relayed(get);
                 match self.reads().lookup_get(batch, request) {
                     Ok(Lookup::Ready(answer)) => self
                         .reads()

@@ -3,17 +3,10 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, AtomicUsize, Ordering},
+    atomic::{AtomicU64, Ordering},
 };
 
-/// Threads beyond this number share stripes.
-const STRIPES: usize = 32;
-
-static THREADS: AtomicUsize = AtomicUsize::new(0);
-
-thread_local! {
-    static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES;
-}
+use crate::telemetry::stripe::{self, STRIPES};
 
 #[derive(Default)]
 pub(in crate::redis) struct Stats {
@@ -86,7 +79,7 @@ impl Stats {
 
     #[inline]
     fn stripe(&self) -> &Stripe {
-        &self.stripes[STRIPE.with(|stripe| *stripe)]
+        stripe::own(&self.stripes)
     }
 }
 

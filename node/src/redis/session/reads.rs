@@ -247,7 +247,10 @@ impl Session {
             ..Default::default()
         };
         let operation = self.begin(Method::of("/holdfast.v1.CacheService/Inspect"), &request)?;
-        let read = self.resp.cache.inspect(request, operation.call());
+        let read = self
+            .resp
+            .cache
+            .inspect_on_replica(request, operation.call());
         operation.run(Box::pin(read)).await
     }
 

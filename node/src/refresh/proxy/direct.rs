@@ -16,7 +16,7 @@ use crate::{
             leader_check::{LeaderCheck, LeaderState},
         },
     },
-    telemetry::metrics::upstream::CallOutcome,
+    telemetry::metrics::upstream::{CallOutcome, FetchReason},
     upstream::{
         FetchFailed, cause,
         http::{
@@ -80,6 +80,11 @@ impl DirectCalls<'_> {
             );
             return Err(Error::new(reason::OVERLOADED, message).not_applied());
         };
+        queue.metrics.fetch_began(if call.is_write {
+            FetchReason::Write
+        } else {
+            FetchReason::Passed
+        });
         let began = self.node.clock.monotonic();
         let (result, causes) =
             cause::capture(deadline.limit(Box::pin(http.call_directly(call)))).await;

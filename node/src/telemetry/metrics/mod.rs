@@ -13,6 +13,7 @@ pub(crate) mod proxy;
 mod tallies;
 mod unprotected;
 pub(crate) mod upstream;
+pub(crate) mod usage;
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -31,6 +32,7 @@ use prometheus_client::{
 use self::{
     durations::DurationHistogram, eviction::EvictionFamilies, failover::FailoverFamilies,
     placement::PlacementFamilies, proxy::ProxyFamilies, upstream::UpstreamFamilies,
+    usage::UsageHistories,
 };
 pub(crate) use self::{tallies::Tally, upstream::UpstreamMetrics};
 use super::methods::Method;
@@ -115,6 +117,7 @@ pub struct Metrics {
     frequent: [OnceLock<(Counter, DurationHistogram)>; FREQUENT_OUTCOMES.len()],
     reads_waited: Family<WhyLabel, Counter>,
     upstreams: UpstreamFamilies,
+    usage: UsageHistories,
     commits: Family<OutcomeLabel, Counter>,
     leases: Family<OutcomeLabel, Counter>,
     evictions: EvictionFamilies,
@@ -188,6 +191,7 @@ impl Metrics {
         // A scrape lists the metrics in this order.
         Self {
             upstreams: UpstreamFamilies::register(&mut add),
+            usage: UsageHistories::default(),
             requests: add.plain(
                 "requests",
                 "Requests by method, response state and gRPC code",
@@ -293,7 +297,7 @@ impl Metrics {
     pub(crate) fn init_upstreams<'a>(&self, upstreams: impl IntoIterator<Item = &'a str>) {
         upstreams
             .into_iter()
-            .for_each(|upstream| drop(self.upstream(upstream)));
+            .for_each(|upstream| drop(self.upstream_reads(upstream)));
     }
 
     /// Returns the series of one upstream.

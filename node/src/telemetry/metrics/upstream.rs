@@ -19,6 +19,7 @@ pub(super) struct UpstreamFamilies {
     flights_refused: Family<UpstreamLabel, Counter>,
     calls: Family<CallLabels, Counter>,
     fetches: Family<ReasonLabels, Counter>,
+    batched: Family<UpstreamLabel, Counter>,
     unused: Family<UpstreamLabel, Counter>,
     call_duration: Family<UpstreamLabel, Histogram, Buckets>,
     lateness: Family<UpstreamLabel, Histogram, Buckets>,
@@ -37,6 +38,7 @@ pub(crate) struct UpstreamMetrics {
     unchanged: Counter,
     /// In the order of [`FetchReason::ALL`].
     fetches: [Counter; FetchReason::ALL.len()],
+    batched: Counter,
     unused: Counter,
     call_duration: Histogram,
     lateness: Histogram,
@@ -65,6 +67,18 @@ pub(crate) enum FetchReason {
     /// A request, a policy or the origin required a call, whatever was stored.
     Forced,
     Warm,
+    /// A proxy passed a read through.
+    Passed,
+    /// A proxy passed a write through.
+    Write,
+}
+
+/// An upstream's fetches since the node started.
+#[derive(Debug, Default)]
+pub(super) struct FetchTotals {
+    pub(super) by_reason: [u64; FetchReason::ALL.len()],
+    pub(super) batched: u64,
+    pub(super) unused: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -87,8 +101,16 @@ struct CallLabels {
 
 impl FetchReason {
     /// The label of each reason, in the order of their declaration.
-    pub(crate) const ALL: [&str; 6] =
-        ["miss", "read", "scheduled", "invalidated", "forced", "warm"];
+    pub(crate) const ALL: [&str; 8] = [
+        "miss",
+        "read",
+        "scheduled",
+        "invalidated",
+        "forced",
+        "warm",
+        "passed",
+        "write",
+    ];
 }
 
 impl UpstreamFamilies {
@@ -108,7 +130,14 @@ impl UpstreamFamilies {
                 "upstream_calls",
                 "Calls to upstreams by status or failure class",
             ),
-            fetches: add.plain("upstream_fetches", "Keys fetched from upstreams, by cause"),
+            fetches: add.plain(
+                "upstream_fetches",
+                "Keys and proxied requests sent to upstreams, by cause",
+            ),
+            batched: add.plain(
+                "upstream_fetches_batched",
+                "Fetches that shared the call of another; the other fetches are the real calls",
+            ),
             unused: add.plain(
                 "refreshes_unused",
                 "Fetched values that came due again without a read",
@@ -151,6 +180,7 @@ impl UpstreamFamilies {
                 self.fetches
                     .get_or_create_owned(&ReasonLabels { upstream, cause })
             }),
+            batched: self.batched.get_or_create_owned(&label),
             unused: self.unused.get_or_create_owned(&label),
             call_duration: self.call_duration.get_or_create_owned(&label),
             lateness: self.lateness.get_or_create_owned(&label),
@@ -176,8 +206,20 @@ impl UpstreamMetrics {
         self.fetches[reason as usize].inc();
     }
 
+    pub(crate) fn fetches_batched(&self, count: u64) {
+        self.batched.inc_by(count);
+    }
+
     pub(crate) fn refresh_unused(&self) {
         self.unused.inc();
+    }
+
+    pub(super) fn fetch_totals(&self) -> FetchTotals {
+        FetchTotals {
+            by_reason: self.fetches.each_ref().map(Counter::get),
+            batched: self.batched.get(),
+            unused: self.unused.get(),
+        }
     }
 
     pub(crate) fn called(&self, ended: CallOutcome<'_>, took: Duration) {

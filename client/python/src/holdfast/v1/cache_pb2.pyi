@@ -600,7 +600,7 @@ class InspectRequest(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., token: _Optional[bytes] = ..., max_staleness: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., on_behind: _Optional[_Union[OnBehind, str]] = ...) -> None: ...
 
 class InspectResponse(_message.Message):
-    __slots__ = ("answer", "replica", "token", "why", "shard", "slot", "now", "entry", "tombstone_revision", "policy")
+    __slots__ = ("answer", "replica", "token", "why", "shard", "slot", "now", "entry", "tombstone_revision", "policy", "forecast")
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -611,6 +611,7 @@ class InspectResponse(_message.Message):
     ENTRY_FIELD_NUMBER: _ClassVar[int]
     TOMBSTONE_REVISION_FIELD_NUMBER: _ClassVar[int]
     POLICY_FIELD_NUMBER: _ClassVar[int]
+    FORECAST_FIELD_NUMBER: _ClassVar[int]
     answer: Answer
     replica: Replica
     token: bytes
@@ -621,7 +622,22 @@ class InspectResponse(_message.Message):
     entry: StoredEntry
     tombstone_revision: int
     policy: MatchedPolicy
-    def __init__(self, answer: _Optional[_Union[Answer, _Mapping]] = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., why: _Optional[_Iterable[str]] = ..., shard: _Optional[int] = ..., slot: _Optional[int] = ..., now: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., entry: _Optional[_Union[StoredEntry, _Mapping]] = ..., tombstone_revision: _Optional[int] = ..., policy: _Optional[_Union[MatchedPolicy, _Mapping]] = ...) -> None: ...
+    forecast: RefreshForecast
+    def __init__(self, answer: _Optional[_Union[Answer, _Mapping]] = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., why: _Optional[_Iterable[str]] = ..., shard: _Optional[int] = ..., slot: _Optional[int] = ..., now: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., entry: _Optional[_Union[StoredEntry, _Mapping]] = ..., tombstone_revision: _Optional[int] = ..., policy: _Optional[_Union[MatchedPolicy, _Mapping]] = ..., forecast: _Optional[_Union[RefreshForecast, _Mapping]] = ...) -> None: ...
+
+class RefreshForecast(_message.Message):
+    __slots__ = ("reads_per_hour", "last_read", "will_refresh", "reason", "from_leader")
+    READS_PER_HOUR_FIELD_NUMBER: _ClassVar[int]
+    LAST_READ_FIELD_NUMBER: _ClassVar[int]
+    WILL_REFRESH_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    FROM_LEADER_FIELD_NUMBER: _ClassVar[int]
+    reads_per_hour: int
+    last_read: _timestamp_pb2.Timestamp
+    will_refresh: bool
+    reason: str
+    from_leader: bool
+    def __init__(self, reads_per_hour: _Optional[int] = ..., last_read: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., will_refresh: bool = ..., reason: _Optional[str] = ..., from_leader: bool = ...) -> None: ...
 
 class StoredEntry(_message.Message):
     __slots__ = ("version", "changed", "origin", "size_bytes", "tags", "fetched_at", "refresh_at", "fresh_until", "stale_until", "expires_at", "content_hash", "in_memory", "etag", "last_modified", "kept_until", "fetched_by")

@@ -55,13 +55,15 @@ impl ConditionMonitor {
         monitor
     }
 
-    /// Samples the conditions that need a history, and the proxies' responses. Never returns.
+    /// Samples the conditions that need a history, the proxies' responses and the upstreams' usage.
+    /// Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             task::until_next(SAMPLE_EVERY).await;
             self.sample();
             let now = self.node.replicas.clock().monotonic();
             self.node.metrics.sample_proxies(now);
+            self.node.metrics.sample_upstreams(now);
         }
     }
 

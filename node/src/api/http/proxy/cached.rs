@@ -21,7 +21,10 @@ use crate::{
     error::Error,
     request::{Operation, Permit},
     telemetry::{
-        metrics::proxy::{ProxyOutcome, Unprotected},
+        metrics::{
+            proxy::{ProxyOutcome, Unprotected},
+            usage::ReadState,
+        },
         trace::Trace,
     },
     upstream::http::reverse::{Fallback, StoredResponse, UNSHARED_LARGE, UNSHARED_SLOW, withdraws},
@@ -237,6 +240,8 @@ impl<'a> CachedRead<'a> {
                 (_, v1::State::Fresh) => ProxyOutcome::Hit,
                 _ => ProxyOutcome::Stale,
             },
+            read: (!self.control.only_if_cached)
+                .then(|| ReadState::of(&answer, provenance.is_fetched())),
             operation,
         })
     }
@@ -262,6 +267,7 @@ impl<'a> CachedRead<'a> {
         Some(ProxiedResponse {
             response: selection::respond(&self.request.head, response),
             outcome: ProxyOutcome::Fetched,
+            read: Some(ReadState::Miss),
             operation: Some(operation),
         })
     }
@@ -290,6 +296,7 @@ pub(super) fn not_cached() -> ProxiedResponse {
             Map::new(),
         ),
         outcome: ProxyOutcome::Failed,
+        read: None,
         operation: None,
     }
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::stream;
 use holdfast_proto::{reason, v1::FailureClass};
-use http::{HeaderValue, Method, Response, request::Parts};
+use http::{HeaderValue, Response, request::Parts};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::body::Incoming;
@@ -17,7 +17,10 @@ use crate::{
     api::{http::AdmittedRequest, layer::RequestBody},
     error::{Code, Error},
     request::{Operation, Permit, RequestInfo},
-    telemetry::{metrics::proxy::ProxyOutcome, trace},
+    telemetry::{
+        metrics::{proxy::ProxyOutcome, usage::ReadState},
+        trace,
+    },
     upstream::{
         FetchFailed,
         http::reverse::{DirectCall, DirectResponse, Identity},
@@ -119,6 +122,7 @@ impl Proxy {
         Ok(ProxiedResponse {
             response,
             outcome,
+            read: Some(ReadState::Passed),
             operation: Some(operation),
         })
     }
@@ -138,8 +142,7 @@ impl Proxy {
                 Some(_) => Identity::Caller,
                 None => Identity::Upstream,
             },
-            // OPTIONS needs a write grant, but outdates nothing.
-            is_write: request.access.is_write && request.head.method != Method::OPTIONS,
+            is_write: request.changes_origin(),
         };
         call.headers.extend(trace::headers());
         // A slow origin must not take the slots of the requests that the cache answers.

@@ -56,7 +56,10 @@ use crate::{
     telemetry::{
         self,
         methods::Method,
-        metrics::proxy::{ProxyCounters, ProxyOutcome, Unprotected},
+        metrics::{
+            proxy::{ProxyCounters, ProxyOutcome, Unprotected},
+            usage::ReadState,
+        },
         trace::Trace,
     },
     upstream::http::{
@@ -93,6 +96,8 @@ struct ProxiedRequest {
     caller: Option<CallerCredentials>,
     admission: Admission,
     rules: Arc<Rules>,
+    /// The position of `settings` among the proxies of `rules`.
+    position: usize,
     settings: Arc<ProxySettings>,
     http: Arc<Http>,
 }
@@ -107,6 +112,8 @@ struct UrlAccess {
 struct ProxiedResponse {
     response: Response<Body>,
     outcome: ProxyOutcome,
+    /// How it counts among the upstream's reads, if it does.
+    read: Option<ReadState>,
     /// Holds the response's capacity until it is sent.
     operation: Option<Arc<Operation>>,
 }
@@ -172,6 +179,7 @@ impl Proxy {
             Treatment::Cache => CachedRead::new(self, &request, &trace).run(upload).await,
             _ => Box::pin(trace.within(self.pass_uncached(&request, upload, treatment))).await,
         };
+        request.count_read(proxied.as_ref().ok());
         let mut proxied = proxied.map_err(failure)?;
         let headers = proxied.response.headers_mut();
         links::localize(headers, || own_origin(&request.head));
@@ -205,10 +213,10 @@ impl Proxy {
     /// Checks all that the head of a request shows.
     fn admit(&self, mut head: Parts) -> Result<ProxiedRequest, Box<Response<Body>>> {
         let rules = self.cache.rules();
-        let mut proxies = rules.policy_set().node.proxies.iter();
-        let settings = proxies.find(|proxy| proxy.name == self.name);
-        let http = settings.and_then(|settings| rules.upstream(&settings.upstream)?.http());
-        let (Some(settings), Some(http)) = (settings, http) else {
+        let mut proxies = rules.policy_set().node.proxies.iter().enumerate();
+        let found = proxies.find(|(_, proxy)| proxy.name == self.name);
+        let http = found.and_then(|(_, settings)| rules.upstream(&settings.upstream)?.http());
+        let (Some((position, settings)), Some(http)) = (found, http) else {
             return Err(problem::of(Error::internal(
                 "the proxy has no HTTP upstream",
                 &self.name,
@@ -280,6 +288,7 @@ impl Proxy {
             has_credentials,
             caller: None,
             admission,
+            position,
             settings: settings.clone(),
             http: http.clone(),
             rules,
@@ -295,6 +304,26 @@ impl ProxiedRequest {
     fn hard_timeout(&self) -> Duration {
         let policy = self.rules.policy(&self.access.key);
         policy.map_or(Duration::ZERO, |policy| policy.hard_timeout)
+    }
+
+    /// Returns false for OPTIONS, which needs a write grant but outdates nothing.
+    fn changes_origin(&self) -> bool {
+        self.access.is_write && self.head.method != Verb::OPTIONS
+    }
+
+    /// Counts a read for its upstream, given its response unless it has failed.
+    fn count_read(&self, response: Option<&ProxiedResponse>) {
+        let reads = self.rules.proxy_reads(self.position);
+        let state = response.map_or(Some(ReadState::Failed), |it| it.read);
+        match reads.filter(|_| !self.changes_origin()).zip(state) {
+            // The URL of a request that bypasses the cache is no key, and may be private.
+            Some((reads, state @ (ReadState::Passed | ReadState::Failed))) => {
+                reads.count_without_key(state);
+            }
+            // A variant's key would tell callers apart.
+            Some((reads, state)) => reads.count(state, &self.access.key),
+            None => {}
+        }
     }
 
     /// Records a request that fails before it has an operation that would.

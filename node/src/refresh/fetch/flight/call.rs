@@ -147,6 +147,8 @@ impl FetchAttempt<'_> {
             Err(failure) => CallOutcome::Failed(&failure.failed),
         };
         self.queue.metrics.called(outcome, latency);
+        let batched = upstream.take_batched_fetches();
+        self.queue.metrics.fetches_batched(batched);
         // Log time may run slow. The fetch must not appear to begin earlier than it did, or the
         // read that triggered it would count as a read of the new value.
         let answered_at = flight.replica.now();
