@@ -50,6 +50,7 @@ const FILES: &[(&str, &str, &str)] = files![
     "overview/protection.js" SCRIPT,
     "overview/proxies.js" SCRIPT,
     "overview/rates.js" SCRIPT,
+    "overview/savings.js" SCRIPT,
     "overview/upstreams.js" SCRIPT,
     "overview/verdict.js" SCRIPT,
     "overview/view.js" SCRIPT,

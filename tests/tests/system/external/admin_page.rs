@@ -1,6 +1,6 @@
 //! The page under /ui, opened in Chromium. `admin_page.py` clicks through every view, and the scripts
-//! in `admin_page/` cover incidents, keys, access, proxies and placement. They save screenshots in
-//! the directory that `HOLDFAST_SCREENSHOTS` names, if it is set.
+//! in `admin_page/` cover incidents, keys, access, proxies, savings and placement. They save
+//! screenshots in the directory that `HOLDFAST_SCREENSHOTS` names, if it is set.
 
 use std::process::Stdio;
 
@@ -155,6 +155,23 @@ proxies: {{api: {{listen: '{proxy}', upstream: api}}}}"
     let cluster = setup.start().await?;
     let mut script = script("protection.py", &cluster, 0);
     script.arg(format!("http://{proxy}"));
+    run(script).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn browser_shows_saved_calls_and_hot_keys_as_text() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text("fetched"));
+    let extra = users(&origin, "", ", ttl: 1h");
+    let setup = in_process().in_memory().nodes(1, 1).extra(extra);
+    let cluster = setup.start().await?;
+    let key = "user/<img src=x onerror=alert(1)>";
+    for _ in 0..4 {
+        cluster.client(0).get(key).await?;
+    }
+    let mut script = script("savings.py", &cluster, 0);
+    script.arg(key);
     run(script).await?;
     cluster.stop().await
 }

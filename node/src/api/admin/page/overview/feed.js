@@ -86,6 +86,21 @@ const SAMPLES_MAX = 150;
  * @property {string} state
  * @property {UpstreamAtNode[]} nodes
  * @property {ProxyProtection[]} [proxies]
+ * @property {UpstreamUsage | null} [usage]
+ * @property {HotKey[]} [hot_keys]
+ *
+ * @typedef {object} UpstreamUsage
+ * @property {Record<string, number>} reads
+ * @property {Record<string, number>} fetches
+ * @property {number} calls
+ * @property {number} calls_saved
+ * @property {number} refreshes_unused
+ * @property {number} nodes_missing
+ *
+ * @typedef {object} HotKey
+ * @property {string} [key]
+ * @property {string} [key_base64]
+ * @property {number} reads_per_second
  *
  * @typedef {object} ProxyProtection
  * @property {string} name

@@ -8,6 +8,7 @@ import { placementSection } from "./placement.js";
 import { proxyProtection } from "./protection.js";
 import { proxyTable } from "./proxies.js";
 import { average, hitRatio } from "./rates.js";
+import { upstreamSavings } from "./savings.js";
 import { upstreamTable } from "./upstreams.js";
 import { replace } from "./verdict.js";
 
@@ -24,6 +25,9 @@ export function overview(feed) {
   const protection = element("div");
   const protectionSection = element("section", { hidden: true, "aria-label": "Outage protection" },
     element("h2", {}, "Outage protection"), protection);
+  const savings = element("div");
+  const savingsSection = element("section", { hidden: true, "aria-label": "Calls saved" },
+    element("h2", {}, "Calls saved in the last five minutes"), savings);
   const shards = element("div");
   const shardSection = element("section", { hidden: true, "aria-label": "Placement" }, element("h2", {}, "Placement"), shards);
   const times = () => feed.samples.map((sample) => sample.at / 1000);
@@ -37,6 +41,7 @@ export function overview(feed) {
     element("h2", {}, "Nodes"), nodes,
     shardSection,
     element("h2", {}, "Upstreams"), upstreams,
+    savingsSection,
     protectionSection,
     proxySection,
     element("div", { class: "charts" }, ...charts.map((one) => one.place)));
@@ -51,6 +56,9 @@ export function overview(feed) {
       shardSection.hidden = !cluster.placement;
       if (cluster.placement) replace(shards, placementSection(cluster, cluster.placement));
       replace(upstreams, upstreamTable(feed.latest));
+      const allSavings = feed.latest.upstream_status.upstreams.flatMap((upstream) => upstreamSavings(upstream) ?? []);
+      savingsSection.hidden = allSavings.length === 0;
+      replace(savings, element("div", {}, ...allSavings));
       const allProxies = feed.latest.upstream_status.upstreams.flatMap((upstream) => upstream.proxies ?? []);
       protectionSection.hidden = allProxies.length === 0;
       replace(protection, element("div", {}, ...allProxies.map(proxyProtection)));
