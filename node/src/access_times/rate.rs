@@ -63,12 +63,13 @@ impl ReadScale {
             FOREVER => timeline.refresh_at,
             fresh_until => fresh_until,
         };
-        // An invalidation cuts the lifetime short.
-        if end == FOREVER || view.origin() == Origin::Plain || view.is_invalidated() {
+        // An invalidation cuts the lifetime short. `View::is_invalidated` would decode the entry again.
+        let is_invalidated = timeline.refresh_at <= view.changed_at();
+        if end == FOREVER || view.origin() == Origin::Plain || is_invalidated {
             return Self::UNKNOWN;
         }
         let lifetime = end.saturating_sub(timeline.fetched_at);
-        // A value that is due only at its expiry may have just the rest of a lifetime.
+        // A value that is due only at its expiry, as after a bulk invalidation, may have part of a lifetime.
         if (timeline.fresh_until..FOREVER).contains(&timeline.refresh_at) {
             return Self::Assumed(lifetime);
         }

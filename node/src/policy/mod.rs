@@ -31,6 +31,7 @@ use self::{
     glob::{Captures, Glob},
     prefix_index::PrefixIndex,
     refresh_point::RefreshPoint,
+    rules::FetchingPolicy,
     source::SourceHash,
     write::WriteRules,
 };
@@ -344,13 +345,21 @@ impl Policies {
     /// Like `of`, and also returns the fingerprint of what the policy fetches.
     #[inline]
     pub(crate) fn sourced(&self, key: &[u8]) -> (Option<&Policy>, SourceHash) {
-        match self.position_in_default_database(key) {
-            Some(position) if self.declared[position].has_upstream() => {
-                let source = self.sources.get(position).copied().unwrap_or_default();
-                (Some(&self.declared[position]), source)
-            }
-            _ => (None, SourceHash::default()),
-        }
+        let fetching = self.fetching(key);
+        let source = fetching.map(|it| it.source).unwrap_or_default();
+        (fetching.map(|it| it.policy), source)
+    }
+
+    /// Like `of`, with all that a read needs.
+    #[inline]
+    fn fetching(&self, key: &[u8]) -> Option<FetchingPolicy<'_>> {
+        let position = self.position_in_default_database(key)?;
+        let policy = &self.declared[position];
+        policy.has_upstream().then(|| FetchingPolicy {
+            policy,
+            position,
+            source: self.sources.get(position).copied().unwrap_or_default(),
+        })
     }
 
     /// Returns disjoint prefixes that cover the keys with an upstream.

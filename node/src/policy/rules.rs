@@ -120,13 +120,7 @@ impl Rules {
     /// Like `policy`, with all that a read needs.
     #[inline]
     pub(crate) fn fetching(&self, key: &[u8]) -> Option<FetchingPolicy<'_>> {
-        let position = self.policies.position_in_default_database(key)?;
-        let (policy, sources) = (&self.policies.declared[position], &self.policies.sources);
-        policy.has_upstream().then(|| FetchingPolicy {
-            policy,
-            position,
-            source: sources.get(position).copied().unwrap_or_default(),
-        })
+        self.policies.fetching(key)
     }
 
     /// Returns the counters for the reads under the policy at `position`.

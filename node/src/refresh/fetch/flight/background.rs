@@ -137,6 +137,7 @@ impl Flights {
         };
         if batch_keys <= 1
             || refresh.need != Need::IfDue
+            || view.is_invalidated()
             || view.failure().is_some()
             || queue.in_flight.read(key).is_some()
             || self
