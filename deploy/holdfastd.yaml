@@ -428,7 +428,7 @@ cluster:
 #     ## default: the policy matches only keys of Redis database 0, which the other protocols use. all: its eviction,
 #     ## max_bytes and max_value_bytes also apply in databases 1 to 15, and all databases share the quota.
 #     databases: default
-#     ## If true, the log shows a hash of each key instead of the key.
+#     ## If true, the log shows a hash of each key instead of the key, and the lists of hottest keys omit it.
 #     redact_keys: false
 #     ## Tags for the entries, whether fetched or written by a client. {key} and {1} are inserted without encoding.
 #     ## They need no upstream. Default: none.
