@@ -1,7 +1,7 @@
 //! Estimates how often a key is read within a lifetime of its value.
 //!
-//! Time is divided into periods of about an eighth of that lifetime. A key's score counts the periods in
-//! which it was read, and decays over four lifetimes, so one burst of reads does not look like a habit
+//! Time is divided into periods, 5 to 11 in that lifetime. A key's score counts the periods in which
+//! it was read, and decays over 32 of them, so one burst of reads does not look like a habit
 //! (frequency-based renewal: Cohen and Kaplan, INFOCOM 2001).
 
 use holdfast_proto::{
@@ -208,9 +208,9 @@ mod tests {
     }
 
     #[test]
-    fn steady_reads_are_a_habit_within_a_lifetime() {
+    fn steady_reads_are_a_habit_within_two_lifetimes() {
         for lifetime in LIFETIMES {
-            assert!(rate(lifetime, every(0.1, 0.9), 0.9).expects_read());
+            assert!(rate(lifetime, every(0.25, 2.0), 1.9).expects_read());
             let twice = rate(lifetime, every(0.5, 30.0), 29.75);
             assert!(twice.expects_read(), "{lifetime}");
             assert!((1.8..2.2).contains(&twice.per_lifetime), "{twice:?}");

@@ -340,7 +340,7 @@ mod tests {
     const SETTINGS: BreakerSettings = BreakerSettings::DEFAULT;
 
     /// An outage that began at 1 s and may be probed from this instant on.
-    const PROBE_AT: Millis = 60_000;
+    const PROBE_AT: Millis = 120_000;
 
     fn call(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<BreakerVerdict> {
         let probes = ProbeCounter::default();
@@ -405,9 +405,9 @@ mod tests {
         for n in 0..1_000 {
             assert_eq!(call(&mut breaker, n % 19, true, n * 100), None);
         }
-        assert_eq!(breaker.key_backoff(&SETTINGS, 100_000), Some(SETTINGS.open));
-        assert_eq!(call(&mut breaker, 19, false, 100_000), None);
-        assert_eq!(breaker.key_backoff(&SETTINGS, 100_000), None);
+        assert_eq!(breaker.key_backoff(&SETTINGS, 110_000), Some(SETTINGS.open));
+        assert_eq!(call(&mut breaker, 19, false, 110_000), None);
+        assert_eq!(breaker.key_backoff(&SETTINGS, 110_000), None);
     }
 
     #[test]
@@ -418,10 +418,10 @@ mod tests {
             probe(&mut breaker, 1, true, PROBE_AT),
             Some(BreakerVerdict::Opens)
         );
-        assert_eq!(admit(&breaker, 2, &probes, 69_999).err(), Some(70_000));
+        assert_eq!(admit(&breaker, 2, &probes, 129_999).err(), Some(130_000));
         // `upstream resume` removes the record.
-        assert_eq!(breaker.open_until(None, &SETTINGS, 61_000), None);
-        let verdicts = [2, 3, 4].map(|key| probe(&mut breaker, key, false, 70_000));
+        assert_eq!(breaker.open_until(None, &SETTINGS, 121_000), None);
+        let verdicts = [2, 3, 4].map(|key| probe(&mut breaker, key, false, 130_000));
         assert_eq!(verdicts, [None, None, Some(BreakerVerdict::Closes)]);
     }
 
@@ -446,9 +446,9 @@ mod tests {
             Some(BreakerVerdict::Opens)
         );
         let verdicts = [1, 2, 3].map(|key| {
-            assert_eq!(probe(&mut breaker, 0, true, 70_000), None);
-            assert_eq!(breaker.key_backoff(&SETTINGS, 70_000), Some(SETTINGS.open));
-            probe(&mut breaker, key, false, 70_000)
+            assert_eq!(probe(&mut breaker, 0, true, 130_000), None);
+            assert_eq!(breaker.key_backoff(&SETTINGS, 130_000), Some(SETTINGS.open));
+            probe(&mut breaker, key, false, 130_000)
         });
         assert_eq!(verdicts, [None, None, Some(BreakerVerdict::Closes)]);
     }
@@ -466,8 +466,8 @@ mod tests {
     fn suspects_probe_last_and_leave_a_slot() {
         let (mut breaker, probes) = (Breaker::default(), ProbeCounter::default());
         breaker.suspects.extend([0, 1, 2].map(KeyHash));
-        assert_eq!(admit(&breaker, 0, &probes, PROBE_AT).err(), Some(61_000));
-        let admitted = [0, 1, 2, 3, 4].map(|key| admit(&breaker, key, &probes, 61_000).is_ok());
+        assert_eq!(admit(&breaker, 0, &probes, PROBE_AT).err(), Some(121_000));
+        let admitted = [0, 1, 2, 3, 4].map(|key| admit(&breaker, key, &probes, 121_000).is_ok());
         assert_eq!(admitted, [true, true, false, true, false]);
         probes.ended();
         let (key, record) = (KeyHash(2), outage(PROBE_AT));
