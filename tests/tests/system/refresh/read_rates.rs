@@ -27,24 +27,24 @@ async fn refresh_lead(client: &Client, key: &str) -> anyhow::Result<Duration> {
 async fn by_rate_refreshes_only_habits_after_a_transfer() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("v"));
-    let cluster = cluster(users(&origin, "", ", ttl: 100min, refresh: by_rate")).await?;
+    let cluster = cluster(users(&origin, "", ", ttl: 140min, refresh: by_rate")).await?;
     let client = cluster.client(cluster.leader().await?);
     for key in ["user/steady", "user/once", "user/burst"] {
         stored(&client, key).await?;
     }
-    assert_eq!(refresh_lead(&client, "user/steady").await?, 120 * SECOND);
+    assert_eq!(refresh_lead(&client, "user/steady").await?, 168 * SECOND);
     for _ in 0..10 {
         client.get("user/burst").await?;
         sleep(NEXT_TICK).await;
     }
     for _ in 0..18 {
-        cluster.advance(300 * SECOND).await?;
+        cluster.advance(420 * SECOND).await?;
         client.get("user/steady").await?;
         sleep(NEXT_TICK).await;
     }
     let calls = origin.calls();
     client.cluster().transfer_leader(None).await?;
-    cluster.advance(500 * SECOND).await?;
+    cluster.advance(700 * SECOND).await?;
     let is_refreshed = async || {
         let inspected = client.inspect("user/steady").await;
         inspected.is_ok_and(|it| it.answer.age < 100 * SECOND)
@@ -52,7 +52,7 @@ async fn by_rate_refreshes_only_habits_after_a_transfer() -> anyhow::Result<()> 
     cluster
         .until("the habit is refreshed", is_refreshed)
         .await?;
-    cluster.advance(600 * SECOND).await?;
+    cluster.advance(840 * SECOND).await?;
     for key in ["user/once", "user/burst"] {
         assert_eq!(client.inspect(key).await?.answer.state, State::Stale);
     }

@@ -1,3 +1,5 @@
+//! Tests of the order in which queued flights get their slots.
+
 use std::time::Duration;
 
 use holdfast_proto::{Key, peer::CallQuota};

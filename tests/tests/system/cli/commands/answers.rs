@@ -122,7 +122,7 @@ async fn every_command_supports_every_output_format() -> anyhow::Result<()> {
     is(
         "inspect untouched",
         format!(
-            "{{answer: {{{inspected}, ttl_ms: null, upstream: null, version: uint}}, entry: {entry}, now: string, policy: null, replica: {REPLICA}, shard: uint, slot: uint, token: string, tombstone_revision: null, why: [string]}}"
+            "{{answer: {{{inspected}, ttl_ms: null, upstream: null, version: uint}}, entry: {entry}, forecast: null, now: string, policy: null, replica: {REPLICA}, shard: uint, slot: uint, token: string, tombstone_revision: null, why: [string]}}"
         ),
     )
     .await?;
