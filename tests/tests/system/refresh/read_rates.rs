@@ -52,7 +52,7 @@ async fn by_rate_refreshes_only_habits_after_a_transfer() -> anyhow::Result<()> 
     cluster
         .until("the habit is refreshed", is_refreshed)
         .await?;
-    cluster.advance(840 * SECOND).await?;
+    cluster.advance(420 * SECOND).await?;
     for key in ["user/once", "user/burst"] {
         assert_eq!(client.inspect(key).await?.answer.state, State::Stale);
     }
