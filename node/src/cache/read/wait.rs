@@ -307,7 +307,14 @@ impl KeyRead<'_> {
             }
             _ => {}
         }
-        match self.read_local().await? {
+        let stored = match self.read_local().await {
+            // The replica has given up its state during the wait, to make room for a snapshot.
+            Err(error) if error.reason() == reason::NOT_READY => {
+                return Ok(WaitOutcome::Stored(old, failure));
+            }
+            stored => stored?,
+        };
+        match stored {
             Some(view) if view.is_live(self.replica.now()) => {
                 let is_refreshed = is_committed && view.changed() != old.changed();
                 let status = if is_refreshed {
