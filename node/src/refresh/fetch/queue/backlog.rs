@@ -23,15 +23,15 @@ const DISPLACED_SHARE: f32 = 0.5;
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     /// No inner map is empty.
-    by_rank: BTreeMap<FetchRank, BTreeMap<Place, QueuedFlight>>,
-    places: HashMap<Key, (FetchRank, Place)>,
+    by_rank: BTreeMap<FetchRank, BTreeMap<QueuePosition, QueuedFlight>>,
+    places: HashMap<Key, (FetchRank, QueuePosition)>,
     arrived: u64,
     /// The last refresh that left was one that a caller waits for.
     took_awaited: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct QueuePosition {
     /// The bits of the demand's weight, which sort like the number.
     weight: Reverse<u32>,
     arrival: u64,
@@ -43,7 +43,7 @@ struct QueuedFlight {
     demand: Demand,
 }
 
-impl Place {
+impl QueuePosition {
     const FIRST: Self = Self::first_of(f32::INFINITY);
     /// Follows the flights that a caller waits for.
     const FIRST_UNAWAITED: Self = Self::first_of(f32::MAX);
@@ -87,9 +87,9 @@ impl Backlog {
         let ranks = self.by_rank.keys().copied();
         let ranks: Vec<_> = ranks.filter(|it| it.cause != FetchCause::Miss).collect();
         for rank in ranks {
-            self.review_from(rank, Place::FIRST, &demand_of);
+            self.review_from(rank, QueuePosition::FIRST, &demand_of);
             if self.took_awaited {
-                self.review_from(rank, Place::FIRST_UNAWAITED, &demand_of);
+                self.review_from(rank, QueuePosition::FIRST_UNAWAITED, &demand_of);
             }
         }
     }
@@ -115,10 +115,10 @@ impl Backlog {
     /// bulk refresh would otherwise keep stale.
     pub(super) fn pop_refresh(&mut self, rank: FetchRank) -> Option<Key> {
         let flights = self.by_rank.get(&rank)?;
-        let unawaited = flights.range(Place::FIRST_UNAWAITED..).next();
+        let unawaited = flights.range(QueuePosition::FIRST_UNAWAITED..).next();
         let popular = unawaited.filter(|(_, it)| self.took_awaited && it.demand.is_popular);
         let (&place, _) = popular.or_else(|| flights.first_key_value())?;
-        self.took_awaited = place < Place::FIRST_UNAWAITED;
+        self.took_awaited = place < QueuePosition::FIRST_UNAWAITED;
         Some(self.take(rank, place)?.key)
     }
 
@@ -141,16 +141,24 @@ impl Backlog {
     /// Counts the requested refreshes that a caller waits for, up to `limit`.
     pub(super) fn awaited(&self, limit: usize) -> usize {
         let requested = self.of_cause(FetchCause::Requested);
-        let awaited = requested.flat_map(|flights| flights.range(..Place::FIRST_UNAWAITED));
+        let awaited = requested.flat_map(|flights| flights.range(..QueuePosition::FIRST_UNAWAITED));
         awaited.take(limit).count()
     }
 
-    fn of_cause(&self, cause: FetchCause) -> impl Iterator<Item = &BTreeMap<Place, QueuedFlight>> {
+    fn of_cause(
+        &self,
+        cause: FetchCause,
+    ) -> impl Iterator<Item = &BTreeMap<QueuePosition, QueuedFlight>> {
         let ranks = self.by_rank.iter();
         ranks.filter_map(move |(rank, flights)| (rank.cause == cause).then_some(flights))
     }
 
-    fn review_from(&mut self, rank: FetchRank, from: Place, demand_of: impl Fn(&Key) -> Demand) {
+    fn review_from(
+        &mut self,
+        rank: FetchRank,
+        from: QueuePosition,
+        demand_of: impl Fn(&Key) -> Demand,
+    ) {
         for _ in 0..REVIEWED_MAX {
             let flights = self.by_rank.get_mut(&rank);
             let Some((&place, first)) = flights.and_then(|it| it.range_mut(from..).next()) else {
@@ -165,7 +173,7 @@ impl Backlog {
         }
     }
 
-    fn set_demand(&mut self, rank: FetchRank, place: Place, demand: Demand) {
+    fn set_demand(&mut self, rank: FetchRank, place: QueuePosition, demand: Demand) {
         if let Some(flight) = self.take(rank, place) {
             self.insert(rank, place.arrival, QueuedFlight { demand, ..flight });
         }
@@ -177,12 +185,12 @@ impl Backlog {
             flight.demand = Demand::default();
         }
         let weight = Reverse(flight.demand.weight.to_bits());
-        let place = Place { weight, arrival };
+        let place = QueuePosition { weight, arrival };
         self.places.insert(flight.key.clone(), (rank, place));
         self.by_rank.entry(rank).or_default().insert(place, flight);
     }
 
-    fn take(&mut self, rank: FetchRank, place: Place) -> Option<QueuedFlight> {
+    fn take(&mut self, rank: FetchRank, place: QueuePosition) -> Option<QueuedFlight> {
         let flights = self.by_rank.get_mut(&rank)?;
         let taken = flights.remove(&place)?;
         if flights.is_empty() {
