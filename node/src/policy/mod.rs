@@ -100,7 +100,7 @@ pub(crate) struct NodeSettings {
     pub(crate) retry_after: std::collections::BTreeMap<String, RetryAfterScope>,
 }
 
-/// What the `Retry-After` of a 429 or 403 delays.
+/// The scope of the delay that the `Retry-After` of a 429 or 403 requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryAfterScope {
     Upstream,

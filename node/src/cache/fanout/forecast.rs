@@ -17,7 +17,7 @@ use crate::{
 
 const HOUR_MS: f32 = 3_600_000.0;
 
-/// What decides whether a stored value is refreshed.
+/// The inputs of the decision to refresh a stored value.
 struct RefreshFacts<'a> {
     view: &'a View,
     refresh: Refresh,

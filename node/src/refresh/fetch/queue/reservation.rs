@@ -147,7 +147,7 @@ impl CallAccount {
         ledger
     }
 
-    /// Returns how many calls may go to refreshes that nobody waits for. While the upstream has misses,
+    /// Returns how many calls may go to background refreshes. While the upstream has misses,
     /// part of the burst is kept for them.
     fn spare_calls(&self, state: &mut ReservationState, now: Duration) -> u64 {
         let last_miss_at = self.queue.flights.lock().slots.last_miss_at;

@@ -223,7 +223,7 @@ impl Slots {
     }
 
     /// Returns how many more calls would start now if they were reserved. At most `spare` of them go to
-    /// refreshes that nobody waits for.
+    /// background refreshes.
     pub(crate) fn calls_wanted(&self, now: Duration, spare: u64) -> u64 {
         let available = self.allowance.available(now);
         let waiters = self.allowance.waiters().saturating_sub(available);
