@@ -50,7 +50,7 @@ from .txn import Incremented, TxnOutcome, TxnResult
 from .txn_items import TxnCompare, TxnOp
 from .watch import Cause, Event, Watched
 
-__version__ = "0.1.2"
+__version__ = "0.1.3"
 
 __all__ = [
     "FOREVER",
