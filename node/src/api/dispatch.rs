@@ -20,7 +20,7 @@ use crate::{
         },
     },
     error::{Code, Error},
-    request::{Admission, Answered, Operation, Recorder, ReplySpace, RequestInfo},
+    request::{Admission, Answered, Delivery, Operation, Recorder, ReplySpace, RequestInfo},
     telemetry::{methods::Method, trace::Trace},
 };
 
@@ -310,7 +310,7 @@ impl PendingGet {
         timeout: Option<Duration>,
     ) -> Result<(v1::GetResponse, Arc<Operation>), Error> {
         let finished = self.wait(cache, admission, timeout).await?;
-        let (response, _, operation) = finished.buffer(cache).await?;
+        let (response, _, operation) = finished.buffer(cache, Delivery::Copied).await?;
         Ok((response, operation))
     }
 
@@ -397,6 +397,7 @@ impl FinishedGet {
     pub(crate) async fn buffer(
         self,
         cache: &Cache,
+        delivery: Delivery,
     ) -> Result<(v1::GetResponse, Provenance, Arc<Operation>), Error> {
         let (request, operation) = (self.request, self.operation);
         let (call, progress) = (operation.call(), self.progress);
@@ -407,7 +408,7 @@ impl FinishedGet {
             }
         };
         let again = || cache.reads().get(request.clone(), call);
-        let (response, provenance) = operation.run_read_from(read, again).await?;
+        let (response, provenance) = operation.run_read_from(delivery, read, again).await?;
         Ok((response, provenance, operation))
     }
 }
@@ -435,7 +436,9 @@ impl PendingBatchGet {
         let (atomic, call) = (cache.atomic(), operation.call());
         let read = Box::pin(atomic.resume(batch, &request.keys, lookup, call));
         let again = || atomic.batch_get(request.clone(), false, call);
-        let response = operation.run_read_from(read, again).await?;
+        let response = operation
+            .run_read_from(Delivery::Copied, read, again)
+            .await?;
         audit_forbidden(&operation, &request.keys, &response);
         Ok((response, operation))
     }

@@ -10,7 +10,8 @@
 //! connection cannot starve the others.
 //!
 //! A large read reserves `disk_reads` before it reads, then `answers`, and only then releases the
-//! former. Nobody waits in the opposite order, so reads queue but never deadlock.
+//! former. Nobody waits in the opposite order, so reads queue but never deadlock. In both queues,
+//! a request that fits passes one that does not.
 //!
 //! A client that has not read its response long after its deadline is disconnected when its slot or its
 //! buffers are needed. Nothing milder works: without HTTP/2 window, the response is never polled again.
@@ -23,6 +24,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use holdfast_proto::limits::{CLIENT_MESSAGE_BYTES_MAX, DEADLINE_DEFAULT};
 use holdfast_raft::{
     Clock, Deadline,
@@ -33,6 +35,7 @@ use parking_lot::Mutex;
 use super::{
     byte_budget::{ByteBudget, GrowingReservation, QUEUE_TIMEOUT, Reservation},
     permit_holders::{HolderEntry, PermitHolders},
+    shared_values::{SharedValues, ValueId},
     watch_buffers::{WatchBuffers, WatchReservation},
 };
 use crate::{
@@ -47,7 +50,7 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum interval between scans for clients that do not read their responses.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 /// Responses up to this size reserve no buffer space; the number of slots bounds them.
-const SMALL_RESPONSE_BYTES: usize = 16 << 10;
+pub(super) const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 /// The same for the messages of endless streams, which have more slots.
 const SMALL_EVENT_BYTES: usize = 4 << 10;
 /// Larger requests leave a part of the request buffers to smaller ones.
@@ -83,6 +86,8 @@ pub struct Load {
     disk_reads: ByteBudget,
     watches: Arc<WatchBuffers>,
     answers: ByteBudget,
+    /// The values among `answers` that several responses may be sending.
+    shared: SharedValues,
     answers_refused: AtomicU64,
     holders: PermitHolders,
     last_scan_ms: AtomicU64,
@@ -123,6 +128,8 @@ struct Holdings {
     upload: Option<GrowingReservation>,
     read: Reservation,
     answer: Reservation,
+    /// The values that the response sends in place.
+    shared: Vec<ValueId>,
     events: Vec<WatchReservation>,
     /// The extended deadline of a patient operation.
     extension: Option<Deadline>,
@@ -187,8 +194,9 @@ impl Load {
             request_bytes: CapacityPool::of(limits.request_bytes),
             uploads: ByteBudget::new(limits.request_bytes / 2),
             backlogs: ByteBudget::new(limits.request_bytes / 2),
-            disk_reads: ByteBudget::new(disk_read_bytes),
-            answers: ByteBudget::new(limits.answer_bytes),
+            disk_reads: ByteBudget::with_passing(disk_read_bytes, disk_read_bytes / 2),
+            answers: ByteBudget::with_passing(limits.answer_bytes, limits.answer_bytes / 2),
+            shared: SharedValues::default(),
             answers_refused: AtomicU64::new(0),
             holders: PermitHolders::default(),
             last_scan_ms: AtomicU64::new(0),
@@ -496,7 +504,7 @@ impl Permit {
         self.shrink_response(0);
         if !budget.try_cover(&mut self.held.lock().read, bytes) {
             self.release_read();
-            let reserved = Box::pin(self.wait_for(budget, bytes, deadline)).await?;
+            let reserved = Box::pin(self.wait_for(budget, bytes, None, deadline)).await?;
             self.held.lock().read = reserved;
         }
         Ok(())
@@ -529,14 +537,71 @@ impl Permit {
     ) -> Result<(), Full> {
         if self.try_reserve_response(bytes).is_err() {
             self.shrink_response(0);
-            let reserved = Box::pin(self.wait_for(&self.load.answers, bytes, deadline)).await?;
+            let reserved =
+                Box::pin(self.wait_for(&self.load.answers, bytes, None, deadline)).await?;
+            self.held.lock().answer = reserved;
+        }
+        Ok(())
+    }
+
+    /// Adds a value that is sent in place to the response, without waiting.
+    pub(super) fn try_add_value(&self, id: ValueId, value: &Bytes) -> Result<(), Full> {
+        let (answers, shared) = (&self.load.answers, &self.load.shared);
+        if !shared.try_hold((id, value), answers, &mut Reservation::default(), false) {
+            return Err(Full);
+        }
+        self.held.lock().shared.push(id);
+        Ok(())
+    }
+
+    /// Reserves the space for a response that sends only `value`, in place, without waiting. If another
+    /// response is sending the same bytes, `value` becomes that response's buffer.
+    pub(super) fn try_reserve_value(
+        &self,
+        id: ValueId,
+        value: &mut Bytes,
+        has_waited: bool,
+    ) -> Result<(), Full> {
+        let (answers, shared) = (&self.load.answers, &self.load.shared);
+        match shared.buffer(id) {
+            Some(buffer) if buffer.as_ptr() == value.as_ptr() || buffer == *value => {
+                *value = buffer
+            }
+            Some(_) => return self.try_reserve_response(id.bytes),
+            None => {}
+        }
+        let mut held = self.held.lock();
+        let has_turn = has_waited || held.answer.bytes() > 0;
+        if !shared.try_hold((id, &*value), answers, &mut held.answer, has_turn) {
+            return Err(Full);
+        }
+        held.answer = Reservation::default();
+        held.shared.push(id);
+        Ok(())
+    }
+
+    /// Waits until [`Self::try_reserve_value`] is likely to succeed: the permit has space for the value,
+    /// or another response has.
+    pub(super) async fn wait_for_value(
+        &self,
+        id: ValueId,
+        deadline: &Deadline,
+    ) -> Result<(), Full> {
+        let (answers, shared) = (&self.load.answers, &self.load.shared);
+        self.shrink_response(0);
+        if shared.buffer(id).is_some() {
+            self.wait_for(answers, 0, None, deadline).await?;
+        }
+        if shared.buffer(id).is_none() {
+            let reserved = self.wait_for(answers, id.bytes, Some(id), deadline).await?;
             self.held.lock().answer = reserved;
         }
         Ok(())
     }
 
     pub(crate) fn holds_response(&self) -> bool {
-        self.held.lock().answer.bytes() > 0
+        let held = self.held.lock();
+        held.answer.bytes() > 0 || !held.shared.is_empty()
     }
 
     pub(crate) fn shrink_response(&self, bytes: usize) {
@@ -555,7 +620,7 @@ impl Permit {
 
     /// Returns whether a watcher may have to wait for buffer space.
     pub(crate) fn watch_buffers_are_busy(&self) -> bool {
-        self.load.watches.budget().is_half_full()
+        self.load.watches.budget().is_busy()
     }
 
     /// Splits off the reservation for `bytes` of the response, to be held as long as those bytes.
@@ -567,10 +632,12 @@ impl Permit {
         }
     }
 
+    /// Returns an empty reservation once another response has space for `value`.
     async fn wait_for(
         &self,
         budget: &ByteBudget,
         bytes: usize,
+        value: Option<ValueId>,
         deadline: &Deadline,
     ) -> Result<Reservation, Full> {
         let mut reserve = std::pin::pin!(budget.reserve(bytes));
@@ -586,6 +653,9 @@ impl Permit {
             }
             match reserved {
                 Ok(reserved) => return Ok(reserved),
+                Err(_) if value.is_some_and(|id| self.load.shared.buffer(id).is_some()) => {
+                    return Ok(Reservation::default());
+                }
                 Err(_) if !deadline.has_passed() || self.extension().is_some() => {}
                 Err(_) => {
                     self.load.answers_refused.fetch_add(1, Ordering::Relaxed);
@@ -609,6 +679,9 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
+        for id in &self.held.get_mut().shared {
+            self.load.shared.release(*id);
+        }
         self.load
             .request_bytes
             .release(*self.request_bytes.get_mut());

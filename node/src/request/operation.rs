@@ -30,6 +30,7 @@ use super::{
     admission::{Admission, RequestInfo, not_applied},
     auth::{ClientRequest, Principal, Subject},
     capacity::{Full, Permit, STALL_TIMEOUT},
+    shared_values::{Delivery, ValueId},
     waits::{self, Waits},
 };
 use crate::{
@@ -46,6 +47,7 @@ const TIMEOUT_MAX: Duration = FETCH_TIMEOUT_MAX;
 const OPERATOR_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// How many forbidden keys of one BatchGet get a line of their own in the audit log.
 const AUDITED_KEYS_MAX: usize = 10;
+const RESPONSE_BUFFERS_FULL: &str = "response buffers are full; retry later";
 
 /// One request in flight, or one batch of writes. Holds its capacity until it is dropped.
 ///
@@ -141,18 +143,22 @@ impl Operation {
         Some(Arc::new(operation))
     }
 
-    /// Holds buffer space for one more response, in an operation that holds nothing else.
-    pub(super) fn try_add_response(&self, bytes: usize) -> bool {
+    /// Holds one more response of `bytes`, in an operation that holds nothing else, if `reserve` gets its
+    /// buffer space.
+    pub(super) fn try_add_response(
+        &self,
+        bytes: usize,
+        reserve: impl FnOnce(&Permit) -> Result<(), Full>,
+    ) -> bool {
         let budget = self.admission.principal.budget();
         // Only a client's sole response may exceed its limit, so the earlier ones count as others'.
         if !budget.hold(0, bytes) {
             return false;
         }
-        let total = self.held.load(Ordering::Relaxed) + bytes;
         let permit = self.call.permit();
-        let is_reserved = permit.is_none_or(|permit| permit.try_reserve_response(total).is_ok());
+        let is_reserved = permit.is_none_or(|permit| reserve(permit).is_ok());
         if is_reserved {
-            self.held.store(total, Ordering::Relaxed);
+            self.held.fetch_add(bytes, Ordering::Relaxed);
         } else {
             budget.release(bytes);
         }
@@ -294,14 +300,28 @@ impl Operation {
         T: Answered,
         F: Future<Output = Result<T, Error>>,
     {
-        self.run_read_from(Box::pin(read()), read).await
+        self.run_read_as(Delivery::Copied, read).await
     }
 
-    /// Like [`run_read`](Self::run_read), for a read that has begun. If the response buffers are full,
+    /// Like [`run_read`](Self::run_read), for a response that may need no copy of its value.
+    pub(crate) async fn run_read_as<T, F>(
+        self: &Arc<Self>,
+        delivery: Delivery,
+        read: impl Fn() -> F,
+    ) -> Result<T, Error>
+    where
+        T: Answered,
+        F: Future<Output = Result<T, Error>>,
+    {
+        self.run_read_from(delivery, Box::pin(read()), read).await
+    }
+
+    /// Like [`run_read_as`](Self::run_read_as), for a read that has begun. If the response buffers are full,
     /// a response whose values are not reserved is dropped and read `again` once there is space.
     /// Otherwise clients that do not read could pin any amount of memory.
     pub(crate) async fn run_read_from<T, F>(
         self: &Arc<Self>,
+        delivery: Delivery,
         read: impl Future<Output = Result<T, Error>>,
         again: impl FnOnce() -> F,
     ) -> Result<T, Error>
@@ -316,14 +336,21 @@ impl Operation {
             let Some(permit) = self.call.permit() else {
                 return Ok(response);
             };
-            if permit.try_reserve_response(bytes).is_err() {
-                if !permit.holds_read() {
+            if !try_buffer(permit, &mut response, delivery, false) {
+                let shared = shared_value(&mut response, delivery).map(|(id, _)| id);
+                if permit.holds_read() {
+                    self.wait_for_buffers(bytes, shared).await?;
+                } else {
                     drop(response);
-                    self.reserve_response(bytes).await?;
+                    self.wait_for_buffers(bytes, shared).await?;
                     response = Box::pin(again()).await?;
                 }
-                let bytes = response.bytes();
-                self.reserve_response(bytes).await?;
+                if !try_buffer(permit, &mut response, delivery, true) {
+                    let bytes = response.bytes();
+                    self.reserve_response(bytes).await?;
+                    // The response has its space either way, and this lets later ones share it.
+                    try_buffer(permit, &mut response, delivery, true);
+                }
             }
             permit.release_read();
             Ok(response)
@@ -335,6 +362,15 @@ impl Operation {
     pub(crate) async fn reserve_response(&self, bytes: usize) -> Result<(), Error> {
         let reserved = self.call.reserve_response(bytes).await;
         reserved.map_err(|error| not_applied(self.method, error))
+    }
+
+    /// Waits for `bytes` of buffer space, or for the space of a `shared` value.
+    async fn wait_for_buffers(&self, bytes: usize, shared: Option<ValueId>) -> Result<(), Error> {
+        let Some((permit, id)) = self.call.permit().zip(shared) else {
+            return self.reserve_response(bytes).await;
+        };
+        let waited = Box::pin(permit.wait_for_value(id, &self.call.deadline)).await;
+        waited.map_err(|Full| self.overloaded(RESPONSE_BUFFERS_FULL))
     }
 
     /// Runs a request with a streaming response, and records it when the stream ends.
@@ -623,8 +659,7 @@ impl Call {
             return Ok(());
         };
         let reserved = permit.reserve_response(bytes, &self.deadline).await;
-        let message = "response buffers are full; retry later";
-        reserved.map_err(|Full| Error::new(reason::OVERLOADED, message))
+        reserved.map_err(|Full| Error::new(reason::OVERLOADED, RESPONSE_BUFFERS_FULL))
     }
 
     /// Waits until `bytes` of values may be read from disk. They stay reserved until the response has
@@ -637,6 +672,26 @@ impl Call {
         let message = "buffers for disk reads are full; retry later";
         reserved.map_err(|Full| Error::new(reason::OVERLOADED, message))
     }
+}
+
+/// Reserves the buffer space for a response without waiting, and returns whether that succeeded.
+fn try_buffer(
+    permit: &Permit,
+    response: &mut impl Answered,
+    delivery: Delivery,
+    has_waited: bool,
+) -> bool {
+    if let Some((id, value)) = shared_value(response, delivery) {
+        return permit.try_reserve_value(id, value, has_waited).is_ok();
+    }
+    delivery == Delivery::Omitted || permit.try_reserve_response(response.bytes()).is_ok()
+}
+
+/// Returns the value of a response, if other responses may share its buffer.
+fn shared_value(response: &mut impl Answered, delivery: Delivery) -> Option<(ValueId, &mut Bytes)> {
+    let answer = response.sole_answer()?;
+    let value = answer.value.as_mut()?;
+    Some((ValueId::of(delivery, answer.version, value)?, value))
 }
 
 fn bounded(method: &Method, timeout: Option<Duration>) -> Duration {

@@ -2,12 +2,21 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Admission, Operation};
+use bytes::Bytes;
+
+use super::{
+    Admission, Operation,
+    shared_values::{Delivery, ValueId},
+};
 use crate::telemetry::methods::Method;
 
 /// One operation for all replies of a batch. The first large value starts it.
 #[derive(Default)]
-pub(crate) struct ReplySpace(Option<Arc<Operation>>);
+pub(crate) struct ReplySpace {
+    operation: Option<Arc<Operation>>,
+    /// The bytes that no other response shares.
+    own_bytes: usize,
+}
 
 impl ReplySpace {
     /// Reserves `bytes` more without waiting. If this returns false, the read must queue for space.
@@ -17,17 +26,46 @@ impl ReplySpace {
         bytes: usize,
         timeout: Option<Duration>,
     ) -> bool {
-        if self.0.is_none() {
-            let started = Operation::try_start(admission.clone(), Method::GET, timeout);
-            self.0 = started.ok().map(Arc::new);
+        let total = self.own_bytes + bytes;
+        let is_added = self.operation(admission, timeout).is_some_and(|operation| {
+            operation.try_add_response(bytes, |permit| permit.try_reserve_response(total))
+        });
+        if is_added {
+            self.own_bytes = total;
         }
-        self.0
-            .as_ref()
-            .is_some_and(|operation| operation.try_add_response(bytes))
+        is_added
+    }
+
+    /// Like [`Self::try_add`], for a stored value with its version.
+    pub(crate) fn try_add_value(
+        &mut self,
+        admission: &Admission,
+        (version, value): (u64, &Bytes),
+        delivery: Delivery,
+        timeout: Option<Duration>,
+    ) -> bool {
+        let Some(id) = ValueId::of(delivery, version, value) else {
+            return delivery == Delivery::Omitted || self.try_add(admission, value.len(), timeout);
+        };
+        self.operation(admission, timeout).is_some_and(|operation| {
+            operation.try_add_response(value.len(), |permit| permit.try_add_value(id, value))
+        })
     }
 
     /// Returns the operation, which must be kept until the replies are sent.
     pub(crate) fn take(&mut self) -> Option<Arc<Operation>> {
-        self.0.take()
+        std::mem::take(self).operation
+    }
+
+    fn operation(
+        &mut self,
+        admission: &Admission,
+        timeout: Option<Duration>,
+    ) -> Option<&Operation> {
+        if self.operation.is_none() {
+            let started = Operation::try_start(admission.clone(), Method::GET, timeout);
+            self.operation = started.ok().map(Arc::new);
+        }
+        self.operation.as_deref()
     }
 }

@@ -15,6 +15,11 @@ pub trait Answered {
         0
     }
 
+    /// Returns the answer of a response that reads one key.
+    fn sole_answer(&mut self) -> Option<&mut v1::Answer> {
+        None
+    }
+
     /// Returns whether this part is known to end its stream.
     fn is_last(&self) -> bool {
         false
@@ -45,6 +50,10 @@ impl Answered for v1::Answer {
 impl Answered for v1::GetResponse {
     fn state(&self) -> &'static str {
         self.answer.as_ref().map_or("", Answered::state)
+    }
+
+    fn sole_answer(&mut self) -> Option<&mut v1::Answer> {
+        self.answer.as_mut()
     }
 
     fn bytes(&self) -> usize {

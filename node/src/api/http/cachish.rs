@@ -27,6 +27,7 @@ use crate::{
     cache::read::provenance::{FetchStatus, Provenance},
     config::Cachish,
     error::{Code, Error},
+    request::Delivery,
 };
 
 const X_CACHE: HeaderName = HeaderName::from_static("x-cache");
@@ -110,7 +111,8 @@ pub(super) async fn answer(
     }
     let call = admitted.operation.call();
     let read = || handler.cache.reads().get(request.clone(), call);
-    let (response, provenance) = admitted.operation.run_read(read).await?;
+    let operation = &admitted.operation;
+    let (response, provenance) = operation.run_read_as(Delivery::InPlace, read).await?;
     let answer = response.answer.unwrap_or_default();
     let is_fresh = match provenance {
         Provenance::Upstream(_, status) => status == FetchStatus::Succeeded,

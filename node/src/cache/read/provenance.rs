@@ -69,4 +69,8 @@ impl Answered for (v1::GetResponse, Provenance) {
     fn bytes(&self) -> usize {
         self.0.bytes()
     }
+
+    fn sole_answer(&mut self) -> Option<&mut v1::Answer> {
+        self.0.sole_answer()
+    }
 }

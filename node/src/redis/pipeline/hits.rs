@@ -23,7 +23,7 @@ use crate::{
         input::in_place,
         reply::{Protocol, Reply, blob, length},
     },
-    request::{Admission, Recorder, ReplySpace, auth::Subject},
+    request::{Admission, Delivery, Recorder, ReplySpace, auth::Subject},
     telemetry::methods::Method,
 };
 
@@ -217,10 +217,22 @@ impl<'a> HitWriter<'a> {
     fn get(&mut self, key: &StagedKey<'_>) -> Option<()> {
         let answer = self.batch.look_up(key);
         let answer = answer.as_ref()?;
-        self.admit(answer.string_bytes()?, SMALL_VALUE_BYTES)?;
+        if answer.string_bytes()? > SMALL_VALUE_BYTES {
+            self.reserve_value(answer)?;
+        }
+        self.admission.try_charge().then_some(())?;
         self.write(key, answer);
         self.record_get(key.key, answer.view.is_some());
         Some(())
+    }
+
+    /// Reserves space for a large value, which the reply sends in place.
+    fn reserve_value(&mut self, answer: &PlainAnswer) -> Option<()> {
+        let view = answer.view.as_ref()?;
+        let (version, value) = (view.version(), view.value()?);
+        let (space, admission) = (&mut *self.space, self.admission);
+        let has_space = space.try_add_value(admission, (version, &value), Delivery::InPlace, None);
+        has_space.then_some(())
     }
 
     #[inline]

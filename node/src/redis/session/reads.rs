@@ -19,6 +19,7 @@ use crate::{
         plan::{PlanReply, string_reply, type_name},
         reply::Reply,
     },
+    request::Delivery,
     telemetry::{methods::Method, trace::Trace},
 };
 
@@ -115,7 +116,11 @@ impl Session {
             get.repeat(token);
         }
         let is_remote = get.is_remote();
-        let (response, provenance, operation) = get.buffer(&self.resp.cache).await?;
+        let delivery = match reply {
+            ReadReply::Value => Delivery::InPlace,
+            ReadReply::Stored(_) => Delivery::Copied,
+        };
+        let (response, provenance, operation) = get.buffer(&self.resp.cache, delivery).await?;
         if is_remote && provenance == Provenance::Cache {
             relayed.merge(&Token::decode(&response.token)?.unwrap_or_default());
         }

@@ -23,7 +23,7 @@ use crate::{
     },
     error::{Code, Error},
     refresh::ProxyCall,
-    request::{Answered, Operation, ReplySpace, RequestInfo},
+    request::{Answered, Delivery, Operation, ReplySpace, RequestInfo},
     telemetry::{methods, trace::Trace},
     upstream::http::{
         freshness::forbids_stale,
@@ -112,7 +112,8 @@ impl<'a> EntryLookup<'a> {
                 self.keep_first_response();
                 self.key = Cow::Owned(variant);
             }
-            None => self.peeked = first,
+            // A shared response must keep the buffer that its Get is charged for.
+            None => self.peeked = first.filter(|_| self.delivery() != Delivery::InPlace),
         }
     }
 
@@ -184,6 +185,15 @@ impl<'a> EntryLookup<'a> {
         self.request.caller.is_none() && self.request.head.method != Method::POST
     }
 
+    /// A caller's own response is decrypted, and so copied.
+    fn delivery(&self) -> Delivery {
+        match self.request.caller {
+            _ if self.request.head.method == Method::HEAD => Delivery::Omitted,
+            Some(_) => Delivery::Copied,
+            None => Delivery::InPlace,
+        }
+    }
+
     /// The first response leads to the variants, so it must not be evicted before them.
     fn keep_first_response(&self) {
         self.proxy.node.refresher.note_read(&self.key, false);
@@ -204,8 +214,16 @@ impl<'a> EntryLookup<'a> {
         }
         let (response, bytes) = (response.decode()?, view.value_len());
         let mut space = ReplySpace::default();
-        if bytes > SMALL_VALUE_BYTES && !space.try_add(admission, bytes, Some(self.timeout())) {
-            return None;
+        if bytes > SMALL_VALUE_BYTES {
+            let (value, timeout) = (view.value()?, Some(self.timeout()));
+            if !space.try_add_value(
+                admission,
+                (view.version(), &value),
+                self.delivery(),
+                timeout,
+            ) {
+                return None;
+            }
         }
         hits.accept(staged, plain);
         let (timeline, now) = (view.timeline(), hits.now(staged));
@@ -289,7 +307,7 @@ impl<'a> EntryLookup<'a> {
                 Some(_) if has_copy => finished.record_as(Code::Ok),
                 _ => {}
             }
-            finished.buffer(cache).await
+            finished.buffer(cache, self.delivery()).await
         };
         let wait = Box::pin(self.trace.clone().within(ProxyCall::scope(call, wait)));
         let (response, provenance, operation) = wait.await?;

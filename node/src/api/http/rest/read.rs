@@ -28,7 +28,7 @@ use crate::{
     },
     cache::{Cache, read::provenance::Provenance},
     error::Error,
-    request::{Admission, Call},
+    request::{Admission, Call, Delivery},
     telemetry::{self, methods::Method, trace::Trace},
 };
 
@@ -71,7 +71,7 @@ pub(in crate::api::http) fn admit_get(
     let (cache, timeout) = (handler.cache.clone(), timeout_of(&head.headers));
     Box::pin(trace.within(async move {
         let buffered = match get.wait(&cache, admission, timeout).await {
-            Ok(finished) => finished.buffer(&cache).await,
+            Ok(finished) => finished.buffer(&cache, delivery(is_head)).await,
             Err(error) => Err(error),
         };
         Ok(match buffered {
@@ -98,8 +98,9 @@ pub(super) async fn get(
     admitted.authorize(&request)?;
     let call = admitted.operation.call();
     let read = || read(&handler.cache, &request, &control, call);
-    let (response, provenance) = admitted.operation.run_read(read).await?;
     let is_head = head.method == Verb::HEAD;
+    let operation = &admitted.operation;
+    let (response, provenance) = operation.run_read_as(delivery(is_head), read).await?;
     Ok(shown(
         response,
         provenance,
@@ -107,6 +108,14 @@ pub(super) async fn get(
         request.only_if_cached,
         is_head,
     ))
+}
+
+fn delivery(is_head: bool) -> Delivery {
+    if is_head {
+        Delivery::Omitted
+    } else {
+        Delivery::InPlace
+    }
 }
 
 fn parse_get(key: Vec<u8>, head: &Parts, control: &CacheControl) -> Result<v1::GetRequest, Error> {

@@ -1,9 +1,11 @@
-//! A number of bytes that requests reserve in the order of their arrival.
+//! A number of bytes that requests reserve in the order of their arrival, unless it lets them pass.
 //!
 //! A reservation never exceeds the budget, so the largest request always proceeds, if only alone.
 //! Nobody may wait for a budget while holding a [`Reservation`] of it: two such requests could wait for
 //! each other. A request that learns its size gradually uses a [`GrowingReservation`] instead. One of
 //! those at a time may overdraw the budget, and so never waits, finishes, and frees its part.
+
+mod queue;
 
 use std::{
     sync::{
@@ -18,7 +20,10 @@ use holdfast_raft::{
     Clock, Deadline,
     stripe::{StripedArc, StripedHandle},
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+use self::queue::{ByteQueue, Grant};
 
 /// An upload that takes this long stops reserving its declared length. One that is silent for this long
 /// keeps only what has arrived.
@@ -29,7 +34,7 @@ pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct ByteBudget {
     limit: usize,
-    free: StripedArc<Semaphore>,
+    queue: StripedArc<Mutex<ByteQueue>>,
     /// The one permit to exceed the limit.
     overdraft: Arc<Semaphore>,
     /// Counts the waits that ended, which shows whether the queue moves.
@@ -39,9 +44,9 @@ pub(crate) struct ByteBudget {
 /// Bytes of one budget, released on drop. The default is empty.
 #[derive(Debug, Default)]
 pub(crate) struct Reservation {
-    bytes: usize,
-    /// The semaphore that the bytes return to. An owned permit would write its shared reference count.
-    free: Option<StripedHandle<Semaphore>>,
+    grant: Grant,
+    /// The queue that the bytes return to. A plain `Arc` would write its shared reference count.
+    queue: Option<StripedHandle<Mutex<ByteQueue>>>,
 }
 
 /// Bytes of one budget that can grow by waiting. Its user must bound their number.
@@ -49,6 +54,13 @@ pub(crate) struct Reservation {
 pub(crate) struct GrowingReservation {
     reserved: Reservation,
     overdraft: Option<OwnedSemaphorePermit>,
+}
+
+/// A request's place in a queue. Dropping it returns the bytes that the request has not received.
+struct QueuePlace<'a> {
+    queue: &'a Mutex<ByteQueue>,
+    ticket: u64,
+    granted: oneshot::Receiver<Grant>,
 }
 
 /// Returns the most that an upload may reserve after [`UPLOAD_PAUSE`]. It doubles, so that the upload
@@ -59,10 +71,15 @@ pub(crate) fn slow_upload_bytes(received: usize) -> usize {
 
 impl ByteBudget {
     pub(crate) fn new(limit: usize) -> Self {
-        let limit = limit.min(Semaphore::MAX_PERMITS);
+        Self::with_passing(limit, 0)
+    }
+
+    /// Creates a budget in which requests that fit may pass the waiters, with up to `passed_max` bytes.
+    pub(super) fn with_passing(limit: usize, passed_max: usize) -> Self {
+        let queue = ByteQueue::new(limit, passed_max);
         Self {
             limit,
-            free: StripedArc::new(Arc::new(Semaphore::new(limit))),
+            queue: StripedArc::new(Arc::new(Mutex::new(queue))),
             overdraft: Arc::new(Semaphore::new(1)),
             served: AtomicU64::new(0),
         }
@@ -73,11 +90,13 @@ impl ByteBudget {
     }
 
     pub(crate) fn used(&self) -> usize {
-        self.limit.saturating_sub(self.free.available_permits())
+        self.queue.lock().used()
     }
 
-    pub(super) fn is_half_full(&self) -> bool {
-        self.used() > self.limit / 2
+    /// Returns whether more than half of the budget is taken, or a request waits for it.
+    pub(super) fn is_busy(&self) -> bool {
+        let queue = self.queue.lock();
+        queue.used() > self.limit / 2 || queue.has_waiters()
     }
 
     pub(super) fn served(&self) -> u64 {
@@ -90,17 +109,27 @@ impl ByteBudget {
         if missing == 0 {
             return true;
         }
-        let more = self.free.try_acquire_many(permits(missing));
-        more.map(|more| held.merge(self.reservation(more))).is_ok()
+        let Some(more) = self.queue.lock().try_take(missing) else {
+            return false;
+        };
+        held.merge(self.reservation(more));
+        true
     }
 
-    /// Waits for `bytes`.
+    /// Returns whether `held` may stay reserved for a later request, without starving a waiter.
+    pub(super) fn try_prolong(&self, held: &mut Reservation) -> bool {
+        self.queue.lock().try_prolong(&mut held.grant)
+    }
+
+    /// Waits for `bytes`. For none, it waits until the requests before it have theirs.
     pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
-        let wanted = permits(bytes.min(self.limit));
-        // The semaphore is never closed.
-        let reserved = self.free.acquire_many(wanted).await;
+        let grant = match self.take_or_enter(bytes.min(self.limit)) {
+            Ok(grant) => grant,
+            // The queue keeps the sender until it has sent.
+            Err(mut place) => (&mut place.granted).await.unwrap_or_default(),
+        };
         self.served.fetch_add(1, Ordering::Relaxed);
-        reserved.map(|it| self.reservation(it)).unwrap_or_default()
+        self.reservation(grant)
     }
 
     /// Grows `held` to `bytes` without waiting, and returns whether that succeeded. Ends its overdraft
@@ -158,10 +187,22 @@ impl ByteBudget {
         self.try_grow(held, bytes);
     }
 
-    fn reservation(&self, permit: SemaphorePermit<'_>) -> Reservation {
-        let (bytes, free) = (permit.num_permits(), Some(self.free.handle()));
-        permit.forget();
-        Reservation { bytes, free }
+    fn take_or_enter(&self, bytes: usize) -> Result<Grant, QueuePlace<'_>> {
+        let mut queue = self.queue.lock();
+        if let Some(grant) = queue.try_take(bytes) {
+            return Ok(grant);
+        }
+        let (ticket, granted) = queue.enter(bytes);
+        Err(QueuePlace {
+            queue: &self.queue,
+            ticket,
+            granted,
+        })
+    }
+
+    fn reservation(&self, grant: Grant) -> Reservation {
+        let queue = Some(self.queue.handle());
+        Reservation { grant, queue }
     }
 }
 
@@ -177,14 +218,14 @@ impl GrowingReservation {
 
 impl Reservation {
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.grant.bytes
     }
 
     /// Adds a reservation of the same budget.
     pub(crate) fn merge(&mut self, mut other: Self) {
-        if let Some(free) = other.free.take() {
-            self.bytes += other.bytes;
-            self.free = Some(free);
+        if let Some(queue) = other.queue.take() {
+            self.grant.add(other.grant);
+            self.queue = Some(queue);
         }
     }
 
@@ -193,9 +234,10 @@ impl Reservation {
         if self.bytes() <= bytes {
             return std::mem::take(self);
         }
-        self.bytes -= bytes;
-        let free = self.free.clone();
-        Self { bytes, free }
+        Self {
+            grant: self.grant.split(bytes),
+            queue: self.queue.clone(),
+        }
     }
 
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
@@ -205,14 +247,20 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if let Some(free) = &self.free {
-            free.add_permits(self.bytes);
+        if let Some(queue) = &self.queue {
+            queue.lock().release(self.grant);
         }
     }
 }
 
-fn permits(bytes: usize) -> u32 {
-    u32::try_from(bytes).unwrap_or(u32::MAX)
+impl Drop for QueuePlace<'_> {
+    fn drop(&mut self) {
+        let mut queue = self.queue.lock();
+        queue.leave(self.ticket);
+        if let Ok(grant) = self.granted.try_recv() {
+            queue.release(grant);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -250,7 +298,21 @@ mod tests {
         assert_eq!((held.bytes(), budget.used()), (75, 75));
         held.merge(Reservation::default());
         drop(held);
-        assert_eq!(budget.free.available_permits(), 100);
+        assert_eq!(budget.used(), 0);
+    }
+
+    #[tokio::test]
+    async fn cancelled_wait_keeps_nothing() {
+        let budget = ByteBudget::new(100);
+        let held = budget.reserve(100).await;
+        let mut waits = [60, 60].map(|bytes| Box::pin(budget.reserve(bytes)));
+        for wait in &mut waits {
+            assert!(wait.as_mut().now_or_never().is_none());
+        }
+        drop(held);
+        assert_eq!(budget.used(), 60);
+        drop(waits);
+        assert_eq!((budget.used(), budget.is_busy()), (0, false));
     }
 
     #[tokio::test]
