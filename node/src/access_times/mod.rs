@@ -36,6 +36,10 @@ const STRIPES: usize = 64;
 const BUCKET_BYTES: usize = SLOT_BYTES + 1;
 /// Reads that are closer together are one read, seen by two nodes or at two stages.
 const SAME_READ_MS: Millis = 20;
+/// Reads that span less time are one burst, such as a retry, which says nothing about later reads.
+pub(crate) const BURST_MS: Millis = BURST_SECONDS * 1_000;
+/// It must fit into the two bits of a packed span.
+const BURST_SECONDS: u64 = 3;
 /// Maximum keys of each kind (read, due) that a stripe holds for the next report.
 const REPORTED_MAX: usize = 1024;
 /// Size of the lock-free table that deduplicates reads within a tick.
@@ -44,6 +48,9 @@ const RECENT: usize = 4096;
 const RECENT_LOW_BITS: u64 = 0xffff;
 /// Marks an access whose key is in the next report, so that further reads need not look for it there.
 const QUEUED: u64 = 1 << 63;
+const SPAN_SHIFT: u32 = 61;
+/// The latest time that a packed access can hold.
+const AT_MAX: Millis = (1 << (SPAN_SHIFT - 16)) - 1;
 
 /// A key's hash. Colliding keys share an access time, which costs at most an extra refresh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -56,13 +63,15 @@ pub(crate) struct Access {
     pub(crate) at: Millis,
     /// The moving average of the time between reads; `None` after a single read.
     pub(crate) interval: Option<Millis>,
+    /// The seconds from the first read to the last, up to [`BURST_SECONDS`].
+    span: u64,
     score: ReadScore,
 }
 
 #[derive(Clone, Copy)]
 #[repr(C, packed(2))]
 struct PackedAccess {
-    /// The [`QUEUED`] bit, 47 bits of time, and the leading 16 bits of the interval as a float.
+    /// The [`QUEUED`] bit, 2 bits of span, 45 of time, and the leading 16 of the interval as a float.
     word: u64,
     score: ReadScore,
 }
@@ -143,14 +152,20 @@ impl Access {
         Self {
             at,
             interval: (interval > 0).then_some(interval),
+            span: if interval > 0 { BURST_SECONDS } else { 0 },
             score: ReadScore(rate as u16),
         }
     }
 
-    /// Encodes the interval and the score.
+    /// Encodes the score, and the interval unless it is that of a burst.
     pub(crate) fn peer_rate(&self) -> u32 {
-        let interval = self.interval.unwrap_or(0) as f32;
-        interval.to_bits() & !0xffff | u32::from(self.score.0)
+        let interval = self.interval.filter(|_| !self.is_burst());
+        u32::from(packed_interval(interval)) << 16 | u32::from(self.score.0)
+    }
+
+    /// Returns whether all reads of the key were within about [`BURST_MS`].
+    pub(crate) fn is_burst(&self) -> bool {
+        self.span < BURST_SECONDS
     }
 
     fn and_read(mut self, at: Millis, scale: ReadScale) -> Self {
@@ -159,6 +174,8 @@ impl Access {
             let average = |interval: Millis| interval - interval / 4 + gap / 4;
             self.interval = Some(self.interval.map_or(gap, average));
         }
+        let seconds = (at / 1_000).saturating_sub(self.at / 1_000);
+        self.span = (self.span + seconds).min(BURST_SECONDS);
         self.score = self.score.and_read(self.at, at, scale);
         self.at = self.at.max(at);
         self
@@ -171,6 +188,7 @@ impl Access {
         Self {
             at,
             interval: self.interval.into_iter().chain(other.interval).min(),
+            span: self.span.max(other.span),
             score: score(self).higher(score(other)),
         }
     }
@@ -178,9 +196,10 @@ impl Access {
 
 impl PackedAccess {
     fn new(access: Access, queued: u64) -> Self {
-        let at = access.at.min(u64::MAX >> 17);
+        let at = access.at.min(AT_MAX);
+        let interval = u64::from(packed_interval(access.interval));
         Self {
-            word: queued | at << 16 | u64::from(access.peer_rate() >> 16),
+            word: queued | access.span << SPAN_SHIFT | at << 16 | interval,
             score: access.score,
         }
     }
@@ -189,7 +208,10 @@ impl PackedAccess {
 impl From<PackedAccess> for Access {
     fn from(PackedAccess { word, score }: PackedAccess) -> Self {
         let rate = (word as u32) << 16 | u32::from(score.0);
-        Self::from_peer((word & !QUEUED) >> 16, rate)
+        Self {
+            span: (word & !QUEUED) >> SPAN_SHIFT,
+            ..Self::from_peer((word >> 16) & AT_MAX, rate)
+        }
     }
 }
 
@@ -502,6 +524,11 @@ impl DueKeys {
     }
 }
 
+/// Returns the leading 16 bits of an interval as a float.
+fn packed_interval(interval: Option<Millis>) -> u16 {
+    ((interval.unwrap_or(0) as f32).to_bits() >> 16) as u16
+}
+
 /// Copies a key. A request's key may be a slice of the whole message, which must not be kept alive.
 pub(crate) fn own_key(key: &[u8]) -> Option<Key> {
     Key::new(Bytes::copy_from_slice(key)).ok()
@@ -554,6 +581,27 @@ mod tests {
             [1_029, 1_029, 6_149].map(after),
             [1_024, 1_024, 2_048].map(Some)
         );
+    }
+
+    #[test]
+    fn burst_is_no_habit_here_or_on_the_next_leader() {
+        for (gap, reads, is_burst) in [
+            (100, 2, true),
+            (1_000, 2, true),
+            (500, 4, true),
+            (50, 40, true),
+            (50, 61, false),
+            (3_000, 2, false),
+        ] {
+            for start in [1_800_000_000_000, 1_800_000_000_990] {
+                let times = AccessTimes::new(BYTES_MAX);
+                (0..reads).for_each(|n| times.record(hashed(1), start + n * gap, SCALE));
+                let own = times.access(hashed(1)).unwrap();
+                let sent = Access::from_peer(own.at, own.peer_rate());
+                assert_eq!(own.at, start + (reads - 1) * gap);
+                assert_eq!([own.is_burst(), sent.is_burst()], [is_burst; 2], "{own:?}");
+            }
+        }
     }
 
     #[test]

@@ -2,14 +2,15 @@
 //!
 //! Entries go by idle time, longest first. Pure LRU would let keys that are read once displace those
 //! that are read regularly, so a short interval between a key's reads lowers its score. An entry that
-//! is read neither less recently nor less often than another never goes before it.
+//! is read neither less recently nor less often than another never goes before it. A burst of reads
+//! counts as one read once it is over.
 //! Negative entries go before all values, because anyone can create them by reading.
 
 use holdfast_proto::{timeline::Millis, v1::Origin};
 use holdfast_raft::EntryInfo;
 
 use crate::{
-    access_times::Access,
+    access_times::{Access, BURST_MS},
     policy::{Eviction, Refresh},
 };
 
@@ -55,23 +56,26 @@ impl Rank {
         if !is_evictable(entry, eviction, is_protected) {
             return None;
         }
-        let (used_at, interval) = match access() {
-            None => (entry.changed_at, None),
+        let (used_at, interval, is_burst) = match access() {
+            None => (entry.changed_at, None, false),
             // A refresh is not a use.
             Some(read) if is_fetched => {
                 let is_new = now.saturating_sub(entry.changed_at) < REPORT_LAG_MS
                     && refresh != Refresh::Always;
                 let missed_at = if is_new { entry.changed_at } else { 0 };
-                (read.at.max(missed_at), read.interval)
+                (read.at.max(missed_at), read.interval, read.is_burst())
             }
             // A client's write is one.
             Some(read) => {
                 let between = read.at.abs_diff(entry.changed_at);
                 let interval = read.interval.unwrap_or(between);
-                (read.at.max(entry.changed_at), Some(interval))
+                let is_burst = read.is_burst() && between < BURST_MS;
+                (read.at.max(entry.changed_at), Some(interval), is_burst)
             }
         };
-        let score = score(now.saturating_sub(used_at), interval);
+        let idle = now.saturating_sub(used_at);
+        // A burst that has just had a read may be the start of regular reads.
+        let score = score(idle, interval.filter(|_| !is_burst || idle < BURST_MS));
         let tier = usize::from(!is_protected) + usize::from(goes_first);
         Some(Self(tier * TIER_RANKS + logarithm(score)))
     }
@@ -157,6 +161,7 @@ mod tests {
     use holdfast_proto::Key;
 
     use super::*;
+    use crate::access_times::{AccessTimes, KeyHash, ReadScale};
 
     const NOW: Millis = 1_000_000;
 
@@ -166,23 +171,40 @@ mod tests {
         is_protected: bool,
         read: Option<(Millis, Option<Millis>)>,
     ) -> Option<Rank> {
-        let entry = EntryInfo {
+        let access = read.and_then(|(idle, interval)| match interval {
+            None => access_after(&[idle]),
+            Some(interval) => access_after(&[3, 2, 1, 0].map(|n| idle + n * interval)),
+        });
+        let (entry, refresh) = (entry(origin, 500_000), Refresh::OnAccess);
+        Rank::of(&entry, eviction, refresh, is_protected, || access, NOW)
+    }
+
+    /// Ranks an entry that was stored `age` ago, and read at each of `ages`.
+    fn rank_after(origin: Origin, age: Millis, ages: &[Millis]) -> Option<Rank> {
+        let (entry, refresh) = (entry(origin, age), Refresh::OnAccess);
+        let access = || access_after(ages);
+        Rank::of(&entry, Eviction::All, refresh, false, access, NOW)
+    }
+
+    fn entry(origin: Origin, age: Millis) -> EntryInfo {
+        EntryInfo {
             key: Key::new("k").unwrap(),
             bytes: 100,
             quota_bytes: 100,
             origin,
             changed: 1,
-            changed_at: NOW - 500_000,
+            changed_at: NOW - age,
             has_failure: false,
             is_negative: false,
-        };
-        let access = read.map(|(idle, interval)| {
-            let mut access = Access::unread(NOW - idle);
-            access.interval = interval;
-            access
-        });
-        let refresh = Refresh::OnAccess;
-        Rank::of(&entry, eviction, refresh, is_protected, || access, NOW)
+        }
+    }
+
+    fn access_after(ages: &[Millis]) -> Option<Access> {
+        let (times, key) = (AccessTimes::new(1 << 20), KeyHash::of(b"k"));
+        for age in ages {
+            times.record(key, NOW - age, ReadScale::Unscored);
+        }
+        times.access(key)
     }
 
     #[test]
@@ -210,6 +232,32 @@ mod tests {
             fetched(true, Some((10, None))),
         ];
         assert!(order.is_sorted_by(|first, next| first > next), "{order:?}");
+    }
+
+    #[test]
+    fn finished_burst_ranks_like_one_read() {
+        let bursts: [&[Millis]; 4] = [
+            &[6_100, 6_000],
+            &[7_000, 6_000],
+            &[6_200, 6_100, 6_000],
+            &[7_500, 7_000, 6_500, 6_000],
+        ];
+        for origin in [Origin::Fetched, Origin::Set] {
+            let regular = rank_after(origin, 15_000, &[15_000, 10_000, 5_000]);
+            let once = rank_after(origin, 6_000, &[]);
+            assert!(once > regular);
+            for ages in bursts {
+                assert_eq!(rank_after(origin, ages[0], ages), once, "{ages:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn continuing_reads_outlast_a_later_single_read() {
+        let fetched = |ages: &[Millis]| rank_after(Origin::Fetched, 100_000, ages);
+        assert!(fetched(&[1_400, 1_000]) < fetched(&[500]));
+        let steady: Vec<Millis> = (200..300).rev().map(|tenths| tenths * 100).collect();
+        assert!(fetched(&steady) < fetched(&[5_000]));
     }
 
     #[test]
