@@ -7,6 +7,7 @@ mod applications;
 mod counters;
 mod hashes;
 mod placement;
+mod proxy;
 
 use std::path::Path;
 
