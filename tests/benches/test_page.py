@@ -1,5 +1,7 @@
 """Checks what the results page shows, and what a run keeps of the previous page."""
 
+from types import SimpleNamespace
+
 import pytest
 from compare import page
 from compare.comparison import Comparison, Target
@@ -52,3 +54,11 @@ def test_run_replaces_only_the_parts_that_succeeded(monkeypatch: pytest.MonkeyPa
         "\n<!-- part: grpc -->\nOld gRPC\n"
         "\n<!-- part: traces -->\nOld traces\n"
     )
+
+
+def test_head_keeps_the_programs_of_other_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(page, "PEERS", {"sh": "-V", "not-installed": "-V"})
+    monkeypatch.setattr(page, "_version", lambda path, flag: "2.0.0")
+    before = "| valkey-server | 9.1.0 |\n| sh | 1.0.0 |\n\n<!-- part: idle -->\n| Holdfast | 0.5 |\n"
+    head = page.head(SimpleNamespace(uses_valkey=False), before)
+    assert head.endswith("|--|--|\n| valkey-server | 9.1.0 |\n| sh | 2.0.0 |\n")

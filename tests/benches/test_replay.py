@@ -11,6 +11,7 @@ from compare import trace
 from compare.parts.origin import traces
 from compare.parts.origin.caches import Cache, new_value
 from compare.parts.origin.driver import Phase, Read, drive
+from compare.parts.origin.writes import Write
 from harness.origin import Origin
 
 
@@ -73,3 +74,20 @@ def test_driver_counts_each_outcome():
     assert up.counts["miss"].waited == 10
     outcomes = [(it.reads, it.calls, it.stale, it.failed) for phase in (up, down) for it in phase.counts.values()]
     assert outcomes == [(10, 10, 0, 0), (10, 10, 10, 0), (10, 10, 0, 10), (10, 10, 0, 10)]
+
+
+def test_driver_counts_the_reads_of_written_keys() -> None:
+    frozen = new_value()
+    current, cached = Origin(new_value), Origin(new_value)
+    respond = cached.respond
+    # It stands in for a cache that passes writes on, and keeps its first response.
+    hit = b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(frozen), frozen)
+    cached.respond = lambda request: respond(request) if request.startswith(b"POST") else hit
+    caches = [Cache(name, origin, 60, [], [origin.port]) for name, origin in (("current", current), ("cached", cached))]
+    phase = Phase("Writes", [Read(0, 0, 0), Read(2, 0, 0), Read(2, 1, 0)], writes=[Write(0.1, 0, 0)])
+    with ExitStack() as stack:
+        drive([(caches, [phase])], stack)
+    outcomes = [(it.calls, it.written.writes, it.written.reads, it.written.outdated) for it in phase.counts.values()]
+    assert outcomes == [(3, 1, 2, 0), (3, 1, 2, 1)]
+    assert max(phase.counts["current"].written.ages) == 0
+    assert max(phase.counts["cached"].written.ages) >= 2

@@ -34,10 +34,10 @@ TRACE_HELP = (
 def main() -> int:
     options, settings = parse_options(sys.argv[1:])
     launcher.refuse_busy_machine(options)
-    parts = {name: PARTS[name] for name in options.parts or (QUICK_PARTS if options.quick else DEFAULT_PARTS)}
+    parts = {name: PARTS[name] for name in options.parts}
     # Fail now rather than after the first parts.
     try:
-        for suffix in ("server", "benchmark"):
+        for suffix in ("server", "benchmark") if settings.uses_valkey else ():
             resp_program(suffix)
         for part in parts.values():
             for name in part.programs + (part.peers if settings.has_peers else ()):
@@ -48,7 +48,7 @@ def main() -> int:
         sys.exit(str(error))
 
     report = Comparison(baseline=settings.builds[-1].name if settings.builds[1:] else BASELINE)
-    print(page.head(), page.provenance(settings), sep="\n", flush=True)
+    print(page.head(settings), page.provenance(settings), sep="\n", flush=True)
     recorder = page.Recorder(report)
     try:
         launcher.run({name: partial(run_part, name, settings, recorder) for name in parts}, report, options)
@@ -58,14 +58,15 @@ def main() -> int:
         raise
     finally:
         if options.page:
-            write_page(options.page, recorder, list(parts))
+            write_page(options.page, settings, recorder, list(parts))
     return 1 if report.errors else 0
 
 
-def write_page(path: Path, recorder: page.Recorder, parts: Sequence[str]) -> None:
+def write_page(path: Path, settings: Settings, recorder: page.Recorder, parts: Sequence[str]) -> None:
     if blocks := recorder.blocks():
-        head = f"{page.head()}\n{recorder.report.introduction}\n"
-        path.write_text(page.merge(path.read_text() if path.exists() else "", head, blocks, list(PARTS)))
+        before = path.read_text() if path.exists() else ""
+        head = f"{page.head(settings, before)}\n{recorder.report.introduction}\n"
+        path.write_text(page.merge(before, head, blocks, list(PARTS)))
     if missing := " ".join(name for name in parts if name not in blocks):
         progress(f"some parts of {path} were not written; repeat them with --publish --parts {missing}")
 
@@ -73,7 +74,7 @@ def write_page(path: Path, recorder: page.Recorder, parts: Sequence[str]) -> Non
 def run_part(name: str, settings: Settings, recorder: page.Recorder) -> None:
     if not PARTS[name].depends_on_speed:
         settings = replace(settings, builds=[build for build in settings.builds if build.name != PLAIN])
-    recorder.begin(name, settings)
+    recorder.begin(name, replace(settings, uses_valkey=PARTS[name].uses_valkey))
     PARTS[name].run(settings, recorder.report)
 
 
@@ -125,6 +126,10 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
     if options.page and not options.page.parent.is_dir():
         parser.error(f"{options.page.parent} is not a directory")
 
+    if (options.parts and not options.publish) or options.quick or options.allow_busy:
+        options.page = None
+    options.parts = options.parts or (QUICK_PARTS if options.quick else DEFAULT_PARTS)
+
     keys, rounds, seconds = QUICK_SIZES if options.quick else DEFAULT_SIZES
     release = builds.pop(RELEASE, None)
     settings = Settings(
@@ -138,9 +143,8 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
         keys=options.keys or keys,
         loads=tuple(options.loads or ()),
         traces=tuple(traces),
+        uses_valkey=any(PARTS[name].uses_valkey for name in options.parts),
     )
-    if (options.parts and not options.publish) or options.quick or options.allow_busy:
-        options.page = None
     return options, settings
 
 

@@ -61,16 +61,19 @@ def merge(page: str, new_head: str, blocks: Mapping[str, str], order: Sequence[s
     return new_head + "".join(f"\n<!-- part: {part} -->\n{merged[part].strip()}\n" for part in order if part in merged)
 
 
-def head() -> str:
-    commands = {path: "--version" for path in map(resp_program, ("server", "benchmark"))}
+def head(settings: Settings, before: str = "") -> str:
+    """Keeps the programs that the page `before` lists and this run lacks, since its other parts may have used them."""
+    suffixes = ("server", "benchmark") if settings.uses_valkey else ()
+    commands = {path: "--version" for path in map(resp_program, suffixes)}
     commands |= {name: flag for name, flag in PEERS.items() if shutil.which(name)}
-    versions = [[Path(path).name, _version(path, flag)] for path, flag in commands.items()]
+    versions = dict(re.findall(r"(?m)^\| (\S+) \| ([\d.]+) \|$", before.partition("<!-- part:")[0]))
+    versions |= {Path(path).name: _version(path, flag) for path, flag in commands.items()}
     return (
         "# Benchmark results\n\n"
         "[Benchmarks](../benchmarks.md) gives the method and its limits. All servers and load tools shared one\n"
         "machine, so compare ratios rather than absolute figures. Each part comes from one run, which its last line\n"
         f"names. Values have {VALUE_BYTES} bytes, unless a row says otherwise.\n\n"
-        f"{table(['Program', 'Version'], versions)}"
+        f"{table(['Program', 'Version'], versions.items())}"
     )
 
 
@@ -80,8 +83,11 @@ def provenance(settings: Settings) -> str:
     machine = f"{len(os.sched_getaffinity(0))} cores ({model[1] if model else platform.machine()})"
     # make exports the variables of its command line.
     command = "make bench PGO=1" if os.environ.get("PGO") == "1" else "make bench"
+    if "MAKELEVEL" not in os.environ:
+        command = "python3 -m compare"
     plain = " *Without PGO* is the build of `make install`." if settings.builds[-1].name == PLAIN else ""
-    fallback = "" if has_valkey() else "\n**Valkey was not installed, so this run used Redis and its load tool.**"
+    has_redis = settings.uses_valkey and not has_valkey()
+    fallback = "\n**Valkey was not installed, so this run used Redis and its load tool.**" if has_redis else ""
     return (
         f"Measured by `{command}` on {time.strftime('%Y-%m-%d')}, with Holdfast "
         f"{_version(settings.builds[0].server, '--version')} on {machine}.{plain}{fallback}\n"

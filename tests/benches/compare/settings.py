@@ -35,3 +35,5 @@ class Settings:
     # The rows of `waves.rows` to measure. If empty, each part runs its default rows.
     loads: tuple[str, ...]
     traces: tuple[Trace, ...]
+    # Whether Valkey or its load tool takes part.
+    uses_valkey: bool

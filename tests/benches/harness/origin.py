@@ -11,7 +11,8 @@ from contextlib import closing, contextmanager, suppress
 class Origin:
     """Responds to every request with `body()` after the delay, with status 200 if `is_up` and otherwise 503.
 
-    `headers()` returns whole lines to add. With `etag`, a request that names it gets 304.
+    `headers()` returns whole lines to add. With `etag`, a request that names it gets 304. A POST must have no body,
+    and does not count among the calls.
     """
 
     def __init__(
@@ -56,8 +57,9 @@ class Origin:
             writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while True:
                 head = await reader.readuntil(b"\r\n\r\n")
-                self.calls += 1
-                self.first_call_at = self.first_call_at or time.monotonic()
+                if not head.startswith(b"POST "):
+                    self.calls += 1
+                    self.first_call_at = self.first_call_at or time.monotonic()
                 await asyncio.sleep(self.delay_seconds)
                 writer.write(self.respond(head))
                 await writer.drain()

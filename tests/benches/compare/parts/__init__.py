@@ -18,6 +18,7 @@ class Part:
     has_grpc_client: bool = False
     # If not, the build without PGO is left out.
     depends_on_speed: bool = True
+    uses_valkey: bool = True
 
 
 # In the order of the results page.
@@ -36,7 +37,7 @@ PARTS = {
     "startup": Part(startup.run),
     "idle": Part(idle.run, peers=("etcd",)),
     "unchanged": Part(unchanged.run, depends_on_speed=False),
-    "origin": Part(outage.run, peers=("nginx", "varnishd"), depends_on_speed=False),
+    "origin": Part(outage.run, peers=("nginx", "varnishd"), depends_on_speed=False, uses_valkey=False),
     "traces": Part(traces.run, peers=("nginx",), depends_on_speed=False),
     "saturation": Part(saturation.run, depends_on_speed=False),
 }

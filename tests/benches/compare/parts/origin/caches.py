@@ -53,7 +53,7 @@ class Testbed:
             "policies": [{"match": "key/*", "upstream": "origin", **policy}],
         }
         if is_proxy:
-            config["proxies"] = {"key": {"upstream": "origin"}}
+            config["proxies"] = {"key": {"upstream": "origin", "allow_writes": True}}
         nodes = self.stack.enter_context(
             holdfast.running(self.settings.directory, build, config, nodes=INSTANCES)
         ).servers

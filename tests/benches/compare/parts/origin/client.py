@@ -1,4 +1,4 @@
-"""Reads values from one instance of a cache, over persistent connections. Callbacks cost less than a task per read."""
+"""Reads and writes through one instance of a cache, over persistent connections. Callbacks cost less than tasks."""
 
 import asyncio
 import re
@@ -13,7 +13,7 @@ READ_SECONDS_MAX = 6
 IDLE_SECONDS_MAX = 3
 RESPONSE = re.compile(rb"(?is)HTTP/1\.1 200.*?\ncontent-length: (\d+).*?\r\n\r\n([\d.]*)")
 
-# Takes the value, or None if the read failed.
+# Takes the value, or None if the request failed.
 OnValue = Callable[[float | None], None]
 
 
@@ -25,25 +25,31 @@ class Client:
 
     def __init__(self, port: int, ttl_seconds: float, update_seconds: float) -> None:
         self._port, self._ttl_seconds, self._update_seconds = port, ttl_seconds, update_seconds
-        self._waiting: deque[tuple[int, OnValue]] = deque()
+        self._waiting: deque[tuple[bytes, OnValue]] = deque()
         self._connections: WeakSet[_Connection] = WeakSet()
         # Each with the time since which it is idle.
         self._idle: list[tuple[_Connection, float]] = []
         self._connecting: asyncio.Task[None] | None = None
 
     def get(self, key: int, on_value: OnValue) -> None:
-        self._waiting.append((key, on_value))
-        self._dispatch()
+        self._send(b"GET /v1/kv/key/%d HTTP/1.1\r\nhost: cache\r\n\r\n" % key, on_value)
+
+    def post(self, key: int, on_value: OnValue) -> None:
+        self._send(b"POST /v1/kv/key/%d HTTP/1.1\r\nhost: cache\r\ncontent-length: 0\r\n\r\n" % key, on_value)
 
     def disconnect(self) -> None:
         for connection in self._connections:
             connection.transport.close()
 
+    def _send(self, request: bytes, on_value: OnValue) -> None:
+        self._waiting.append((request, on_value))
+        self._dispatch()
+
     def _dispatch(self) -> None:
         while self._waiting and self._idle:
             connection, since = self._idle.pop()
             if time.monotonic() - since < IDLE_SECONDS_MAX and not connection.transport.is_closing():
-                connection.get(*self._waiting.popleft())
+                connection.send(*self._waiting.popleft())
             else:
                 connection.transport.close()
         if self._waiting and not self._connecting:
@@ -79,15 +85,15 @@ class Client:
 
 
 class _Connection(asyncio.Protocol):
-    """Has one read at a time, and calls `on_success` after each. Any failure closes it."""
+    """Has one request at a time, and calls `on_success` after each. Any failure closes it."""
 
     def __init__(self, on_success: Callable[["_Connection", float], None]) -> None:
         self._on_success, self._received = on_success, b""
         self._pending: tuple[OnValue, asyncio.TimerHandle] | None = None
 
-    def get(self, key: int, on_value: OnValue) -> None:
+    def send(self, request: bytes, on_value: OnValue) -> None:
         self._pending = on_value, asyncio.get_running_loop().call_later(READ_SECONDS_MAX, self.transport.abort)
-        self.transport.write(b"GET /v1/kv/key/%d HTTP/1.1\r\nhost: cache\r\n\r\n" % key)
+        self.transport.write(request)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)

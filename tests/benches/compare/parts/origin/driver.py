@@ -1,6 +1,7 @@
 """Sends the same reads to several caches, each read when it is due, even if earlier ones have not completed."""
 
 import asyncio
+import heapq
 import itertools
 import random
 import time
@@ -14,6 +15,7 @@ from harness.report import BenchmarkError, progress
 
 from .caches import INSTANCES, THREE_NGINX, UNDER_TEST, Cache, restart_all
 from .client import Client
+from .writes import Write, WrittenKeys
 
 WAITED_SECONDS = 0.15
 LATE_SECONDS = 0.05
@@ -36,6 +38,7 @@ class Counts:
     failed: int = 0
     calls: int = 0
     first_call_seconds: float | None = None
+    written: WrittenKeys = field(default_factory=WrittenKeys)
 
     @property
     def stale_share(self) -> float:
@@ -50,6 +53,7 @@ class Phase:
     reads: Sequence[Read]
     is_origin_up: bool = True
     ends_with_restart: bool = False
+    writes: Sequence[Write] = ()
     # By the cache's name.
     counts: dict[str, Counts] = field(default_factory=dict)
     late_reads: int = 0
@@ -145,20 +149,29 @@ async def _run(caches: Sequence[Cache], phases: Sequence[Phase], stack: ExitStac
 
 
 async def _send(caches: Sequence[Cache], clients: Sequence[Sequence[Client]], phase: Phase, started: float) -> None:
-    """Returns once all reads have completed."""
-    for seconds, key, instance in phase.reads:
-        if (early := started + seconds - time.monotonic()) > 0:
+    """Returns once all requests have completed."""
+    written_keys = {write.key for write in phase.writes}
+    requests: tuple[Sequence[Read | Write], ...] = (phase.reads, phase.writes)
+    for request in heapq.merge(*requests, key=lambda request: request.seconds):
+        if (early := started + request.seconds - time.monotonic()) > 0:
             await asyncio.sleep(early)
-        phase.late_reads += time.monotonic() - started - seconds > LATE_SECONDS
+        phase.late_reads += isinstance(request, Read) and time.monotonic() - started - request.seconds > LATE_SECONDS
         for cache, instances in zip(caches, clients, strict=True):
-            on_value = partial(_count, phase.counts[cache.name], cache.ttl_seconds, time.monotonic())
-            instances[instance % len(instances)].get(key, on_value)
-    # The client ends every read, at the latest with a timeout.
-    while any(counts.reads < len(phase.reads) for counts in phase.counts.values()):
+            client, counts, key = instances[request.instance % len(instances)], phase.counts[cache.name], request.key
+            if isinstance(request, Write):
+                client.post(key, partial(counts.written.count_write, key))
+            else:
+                written_at = counts.written.written_at.get(key, 0) if key in written_keys else None
+                client.get(key, partial(_count, counts, cache.ttl_seconds, time.monotonic(), written_at))
+    # The client ends every request, at the latest with a timeout.
+    while any(it.reads < len(phase.reads) or it.written.writes < len(phase.writes) for it in phase.counts.values()):
         await asyncio.sleep(0.01)
 
 
-def _count(counts: Counts, ttl_seconds: float, started: float, created: float | None) -> None:
+def _count(counts: Counts, ttl_seconds: float, started: float, written_at: float | None, created: float | None) -> None:
+    """`written_at` is None unless the phase writes the key."""
+    if written_at is not None:
+        counts.written.count_read(started, written_at, created)
     age = 0 if created is None else started - created
     counts.reads += 1
     counts.failed += created is None

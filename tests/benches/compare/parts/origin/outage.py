@@ -1,13 +1,13 @@
-"""Origin calls, and the reads that wait, are stale or fail, through a restart of the cache and several outages."""
+"""Origin calls, and the reads that wait, are stale or fail, through a restart, several outages and steady writes."""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
 from statistics import mean
 
 from ...comparison import Comparison, Target
-from ...settings import Settings
-from . import driver
-from .caches import INSTANCES, Testbed, refresh_modes
+from ...settings import BASELINE, HOLDFAST, Settings
+from . import driver, writes
+from .caches import INSTANCES, UNDER_TEST, Testbed, refresh_modes
 from .driver import Counts, Phase, Zipf
 
 READS_PER_SECOND = 200
@@ -17,6 +17,9 @@ ORIGIN_SECONDS = 0.2
 PHASE_SECONDS = 15
 # These end at different points of the breaker's open period.
 LATER_OUTAGES_SECONDS = (12, 16, 20, 24)
+WRITTEN_KEYS = 2
+# For each key. It changes faster than the origin responds.
+WRITES_PER_SECOND = 10
 
 
 def run(settings: Settings, report: Comparison) -> None:
@@ -36,6 +39,9 @@ def run(settings: Settings, report: Comparison) -> None:
     for seconds in LATER_OUTAGES_SECONDS:
         phases += [phase("Outage", seconds, is_up=False), phase("Recovery")]
         recoveries[f"{seconds} s"] = phases[-1]
+    written = phase("Steady writes")
+    written.writes = writes.steady(WRITTEN_KEYS, WRITES_PER_SECOND, PHASE_SECONDS)
+    phases.append(written)
 
     with ExitStack() as stack:
         testbed = Testbed(settings, stack, TTL_SECONDS, ORIGIN_SECONDS)
@@ -58,12 +64,41 @@ def run(settings: Settings, report: Comparison) -> None:
         ["Cache", *(f"After {outage}" for outage in recoveries), "Mean"],
         [[name, *recovery_cells([phase.counts[name] for phase in recoveries.values()])] for name in recovery.counts],
     )
+    report_writes(report, written)
+    report_baseline(report, phases[:-1])
     steady.check_served()
     calls = steady.against_nginx("calls")
     report.target("Origin calls with `by_rate`, against three nginx", calls, Target(0.8, is_upper=True))
     report.target("Stale reads with `by_rate`", steady.stale_percent(), Target(13.5, is_upper=True, unit="%"))
     stale = [ratio for phase in recoveries.values() for ratio in phase.against_nginx("stale")]
     report.target("Stale reads in a recovery with `by_rate`, against three nginx", stale, Target(1.0, is_upper=True))
+
+
+def report_writes(report: Comparison, phase: Phase) -> None:
+    report.section(
+        "Steady writes",
+        f"The same reads continue for {PHASE_SECONDS} s, while each of the {WRITTEN_KEYS} most read URLs gets "
+        f"{WRITES_PER_SECOND} POSTs per second through the cache.\nThe calls are those for the reads of all keys. The "
+        "other columns cover only the written URLs. A read missed a write if\nits response is older than a write that "
+        "had completed before the read began.",
+        ["Cache", "Origin calls", *writes.WrittenKeys.HEADER],
+        [[name, f"{counts.calls:,}", *counts.written.cells()] for name, counts in phase.counts.items()],
+    )
+    failed = [100 * counts.written.failed_share for name, counts in phase.counts.items() if name == UNDER_TEST]
+    report.target("Failed reads of written URLs with `by_rate`", failed, Target(0, is_upper=True, unit="%"))
+
+
+def report_baseline(report: Comparison, phases: Sequence[Phase]) -> None:
+    """Compares the origin calls of the two builds, if there are two."""
+    for name in phases[0].counts:
+        baseline = name.replace(HOLDFAST, BASELINE)
+        if baseline == name or baseline not in phases[0].counts:
+            continue
+        for state, is_up in (("while it is up", True), ("in all outages", False)):
+            counts = [phase.counts for phase in phases if phase.is_origin_up == is_up]
+            ours, theirs = (sum(by_cache[cache].calls for by_cache in counts) for cache in (name, baseline))
+            title = f"Origin calls {state}, {name}, against the baseline ({ours:,} and {theirs:,})"
+            report.target(title, [ours / theirs] if theirs else [], Target(1.05, is_upper=True))
 
 
 def recovery_cells(recoveries: Sequence[Counts]) -> list[str]:
