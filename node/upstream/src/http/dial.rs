@@ -166,11 +166,7 @@ impl Dialer {
         if addresses.is_empty() {
             return Err(DialError::Forbidden);
         }
-        let stream = connect_first(interleaved(addresses))
-            .await
-            .map_err(DialError::Connect)?;
-        let address = stream.peer_addr().map_err(DialError::Connect)?;
-        stream.set_nodelay(true).map_err(DialError::Connect)?;
+        let (stream, address) = open(addresses).await.map_err(DialError::Connect)?;
         self.handshake(stream, origin, policy, Some(address), dialled_at)
             .await
     }
@@ -270,6 +266,24 @@ fn server_name(host: &Host) -> Result<ServerName<'static>, DialError> {
         Host::Domain(name) => ServerName::try_from(name.clone())
             .map_err(|error| DialError::Tls(io::Error::other(error))),
     }
+}
+
+/// Connects to one of `addresses`, and returns which.
+#[cfg(not(holdfast_sim))]
+async fn open(addresses: Vec<SocketAddr>) -> io::Result<(TcpStream, SocketAddr)> {
+    let stream = connect_first(interleaved(addresses)).await?;
+    let address = stream.peer_addr()?;
+    stream.set_nodelay(true)?;
+    Ok((stream, address))
+}
+
+#[cfg(holdfast_sim)]
+async fn open(
+    addresses: Vec<SocketAddr>,
+) -> io::Result<(holdfast_runtime::sim::TcpStream, SocketAddr)> {
+    let address = *addresses.first().ok_or(io::ErrorKind::NotFound)?;
+    let connecting = holdfast_runtime::sim::host().connect(&address.to_string());
+    Ok((connecting.await?, address))
 }
 
 /// Alternates address families, starting with the system's first choice, so that a host with broken
