@@ -32,7 +32,7 @@ struct Cli {
     jobs: Option<NonZeroUsize>,
     /// Runs only this workload, instead of those that the seed chooses.
     #[arg(long, global = true)]
-    #[arg(value_parser = PossibleValuesParser::new(workloads::ALL.iter().map(|one| one.name)))]
+    #[arg(value_parser = PossibleValuesParser::new(workloads::names()))]
     workload: Option<String>,
 }
 

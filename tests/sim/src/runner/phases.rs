@@ -27,7 +27,10 @@ const SUCCESSES_MIN: u64 = 10;
 /// Builds the machines, and returns the run's main task and the names of its workloads.
 pub(super) fn prepare(case: &Case, world: World) -> (Script, Vec<String>) {
     let (setup, script, names) = match case {
-        Case::Seed { workload, .. } => random_run(world, workload.as_deref()),
+        Case::Seed { workload, .. } => match workload.as_deref().and_then(workloads::solo) {
+            Some(solo) => solo_run(world, solo),
+            None => random_run(world, workload.as_deref()),
+        },
         Case::Scenario { name, .. } => scripted_run(world, name),
     };
     world.trace(format_args!("{names:?} on {:?}", setup.plan));
@@ -113,14 +116,25 @@ fn scripted_run(world: World, name: &str) -> (Setup, Script, Vec<String>) {
     let scenario = scenario.expect("the command line accepts only known scenarios");
     let mut setup = Setup::new(Plan::calm());
     let script = (scenario.build)(&mut setup, world);
-    let run = async move {
-        world.set_running(true);
-        within(world, SCENARIO_TIMEOUT, "the scenario", script).await;
-        world.set_running(false);
-        within(world, RECOVERY_TIMEOUT, "recovery", world.end_all_faults()).await;
-        world.settle().await;
+    (setup, Box::pin(run_script(world, script)), Vec::new())
+}
+
+fn solo_run(world: World, workload: &Registration) -> (Setup, Script, Vec<String>) {
+    let mut setup = Setup::new(Plan::calm());
+    let Phases { run, verify } = (workload.build)(&mut setup, world);
+    let script = async move {
+        run_script(world, run).await;
+        within(world, WORKLOAD_TIMEOUT, "verification", verify).await;
     };
-    (setup, Box::pin(run), Vec::new())
+    (setup, Box::pin(script), vec![workload.name.to_owned()])
+}
+
+async fn run_script(world: World, script: Script) {
+    world.set_running(true);
+    within(world, SCENARIO_TIMEOUT, "the script", script).await;
+    world.set_running(false);
+    within(world, RECOVERY_TIMEOUT, "recovery", world.end_all_faults()).await;
+    world.settle().await;
 }
 
 async fn within(world: World, limit: Duration, what: &str, phase: impl Future) {

@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 
 use super::{Case, Report, totals::Totals};
-use crate::scenarios;
+use crate::{scenarios, workloads};
 
 /// The seeds of the fixed set.
 const FIXED_SEEDS: Range<u64> = 0..40;
@@ -38,8 +38,16 @@ impl Suite {
             _ => run_child(case),
         };
         let cases = scenarios.chain(self.cases(FIXED_SEEDS));
-        let totals = self.run_all(cases, run, |_| ControlFlow::Continue(()));
-        totals.conclude()
+        let go_on = |_: &Totals| ControlFlow::Continue(());
+        let mut has_passed = self.run_all(cases, run, go_on).conclude();
+        for (solo, seeds) in workloads::SOLO.iter().filter(|_| self.workload.is_none()) {
+            let cases = (0..*seeds).map(|seed| Case::Seed {
+                seed,
+                workload: Some(solo.name.to_owned()),
+            });
+            has_passed &= self.run_all(cases, run_child, go_on).conclude();
+        }
+        has_passed
     }
 
     pub(crate) fn replay(&self, seeds: Range<u64>) -> bool {

@@ -109,7 +109,8 @@ impl Totals {
         for (name, seeds) in &self.workloads {
             println!("{seeds:>12}  seeds with {name}");
         }
-        for &(name, ceiling) in CEILINGS {
+        let is_counted = |(name, _): &&(&str, u64)| self.checks(name) > 0;
+        for &(name, ceiling) in CEILINGS.iter().filter(is_counted) {
             let percent = self.percent(name);
             println!("{percent:>11.2}%  {name} (at most {ceiling}%)");
         }
@@ -131,18 +132,23 @@ impl Totals {
 
     /// Returns the share of the checks that one reason exempted.
     fn percent(&self, exemption: &str) -> f64 {
-        let (all, _) = exemption.split_once('.').unwrap_or_default();
-        100.0 * self.count(exemption) as f64 / self.count(all).max(SAMPLES_MIN) as f64
+        100.0 * self.count(exemption) as f64 / self.checks(exemption).max(SAMPLES_MIN) as f64
+    }
+
+    /// Returns the number of the checks to which an exemption applies.
+    fn checks(&self, exemption: &str) -> u64 {
+        self.count(exemption.split_once('.').unwrap_or_default().0)
     }
 
     /// Describes each counter that is below its minimum or above its ceiling.
     fn shortfalls(&self) -> Vec<String> {
-        if self.seeds < SEEDS_MIN {
+        let runs = |name: &str| self.workloads.get(name).copied().unwrap_or(0);
+        let solo = workloads::SOLO.iter().find(|(one, _)| runs(one.name) > 0);
+        if self.seeds < solo.map_or(SEEDS_MIN, |(_, fixed_seeds)| *fixed_seeds) {
             return Vec::new();
         }
-        let runs = |name: &str| self.workloads.get(name).copied().unwrap_or(0);
         let mut minimums = Vec::new();
-        for workload in workloads::ALL {
+        for workload in workloads::ALL.iter().chain(solo.map(|(one, _)| one)) {
             let each = workload.minimums.iter();
             minimums.extend(each.map(|&(name, least)| (name, least * runs(workload.name))));
         }

@@ -6,6 +6,7 @@ mod history;
 pub(crate) mod invalidation;
 mod key_group;
 pub(crate) mod leases;
+pub(crate) mod pressure;
 pub(crate) mod registers;
 pub(crate) mod sessions;
 pub(crate) mod transactions;
@@ -27,6 +28,21 @@ pub(crate) const ALL: &[Registration] = &[
     Registration::of::<upstream::Upstream>(),
     Registration::of::<eviction::Eviction>(),
 ];
+
+/// The workloads that run only when they are named, each with its number of fixed seeds. Their bounds on
+/// time need a calm cluster, so they start from [`Plan::calm`] and inject their own faults.
+///
+/// [`Plan::calm`]: crate::world::Plan::calm
+pub(crate) const SOLO: &[(Registration, u64)] = &[(Registration::of::<pressure::Pressure>(), 12)];
+
+pub(crate) fn names() -> impl Iterator<Item = &'static str> {
+    let solo = SOLO.iter().map(|(one, _)| one);
+    ALL.iter().chain(solo).map(|one| one.name)
+}
+
+pub(crate) fn solo(name: &str) -> Option<&'static Registration> {
+    SOLO.iter().map(|(one, _)| one).find(|one| one.name == name)
+}
 
 /// A [`Workload`] without its type.
 pub(crate) struct Registration {

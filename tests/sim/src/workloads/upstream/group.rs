@@ -35,7 +35,7 @@ pub(super) struct Group {
 
 /// The keys that a Delete or Invalidate names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(crate) enum Scope {
     Key,
     Prefix,
     Tag,
@@ -239,7 +239,7 @@ fn get_request(key: &str, consistency: v1::Consistency, mode: ReadMode) -> v1::G
     request
 }
 
-fn delete_request(scope: Scope, key: String, prefix: String) -> v1::DeleteRequest {
+pub(crate) fn delete_request(scope: Scope, key: String, prefix: String) -> v1::DeleteRequest {
     use v1::delete_request::Target;
     v1::DeleteRequest {
         target: Some(match scope {
@@ -251,7 +251,11 @@ fn delete_request(scope: Scope, key: String, prefix: String) -> v1::DeleteReques
     }
 }
 
-fn invalidate_request(scope: Scope, key: String, prefix: String) -> v1::InvalidateRequest {
+pub(crate) fn invalidate_request(
+    scope: Scope,
+    key: String,
+    prefix: String,
+) -> v1::InvalidateRequest {
     use v1::invalidate_request::Target;
     v1::InvalidateRequest {
         target: Some(match scope {

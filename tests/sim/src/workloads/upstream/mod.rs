@@ -5,7 +5,7 @@
 //! seeds use `refresh: by_rate`, and also run `rates`.
 
 mod checks;
-mod group;
+pub(super) mod group;
 pub(crate) mod history;
 pub(crate) mod origin;
 mod profiles;

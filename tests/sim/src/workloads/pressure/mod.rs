@@ -1,0 +1,115 @@
+//! Checks that reading through the cache is never worse than calling the origin: no added failure, no
+//! foreign answer, a bounded age, and service through an outage.
+//!
+//! Each part has upstreams of its own, and all run at once. `churn` changes keys faster than they can be
+//! fetched or computed, `flood` exceeds a rate limit, and `outage` breaks an upstream or a part of it.
+//! Most seeds also change the leader once, which exempts the reads around it from the bounds on time.
+
+mod churn;
+mod client;
+mod flood;
+mod origin;
+mod outage;
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::sleep;
+
+use self::{churn::Churn, flood::Flood, outage::Outage};
+use crate::world::{FaultKind, Setup, Workload, World};
+
+const DURATION: Duration = Duration::from_secs(36);
+/// After a change of leader, an election, the followers' reports and the overdue refreshes take this long.
+const SETTLING: Duration = Duration::from_secs(3);
+/// The default `hard_timeout` and `fetch_timeout`.
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// Covers the messages and commits of one read.
+const OVERHEAD: Duration = Duration::from_millis(150);
+
+pub(crate) struct Pressure {
+    churns: [Churn; 3],
+    flood: Flood,
+    outage: Outage,
+}
+
+impl Workload for Pressure {
+    const NAME: &'static str = "pressure";
+    const MINIMUMS: &'static [(&'static str, u64)] = &[
+        ("faults.crash", 1),
+        ("faults.transfer", 1),
+        ("churn.overtaken_fetches", 100),
+        ("churn.overtaken_leases", 20),
+        ("no_added_failure.changing_key", 1_000),
+        ("no_added_failure.waited_for_a_change", 100),
+        ("no_added_failure.flood", 300),
+        ("no_added_failure.beside_an_outage", 100),
+        ("no_foreign_answer", 3_000),
+        ("bounded_age.changing_key", 1_000),
+        ("bounded_age.own_write", 300),
+        ("bounded_age.kept_fresh", 30),
+        ("bounded_age.warmed", 2),
+        ("bounded_age.beside_an_outage", 300),
+        ("outage.served", 100),
+        ("outage.did_not_wait", 30),
+    ];
+
+    fn new(setup: &mut Setup, world: World) -> Self {
+        setup.plan.latency = world.millis(1..4);
+        setup.plan.jitter = world.millis(0..3);
+        Self {
+            churns: [0, 1, 2].map(|index| Churn::declare(setup, world, index)),
+            flood: Flood::declare(setup, world),
+            outage: Outage::declare(setup, world),
+        }
+    }
+
+    async fn run(&self, world: World) {
+        let end = async {
+            sleep(DURATION).await;
+            world.set_running(false);
+        };
+        tokio::join!(
+            end,
+            change_leader(world),
+            join_all(self.churns.iter().map(Churn::run)),
+            self.flood.run(),
+            self.outage.run(),
+        );
+    }
+
+    async fn verify(&self, world: World) {
+        let churns = self.churns.iter().map(Churn::check);
+        for result in churns.chain([self.flood.check(), self.outage.check()]) {
+            if let Err(violation) = result {
+                world.violation(format_args!("{violation:#}"));
+            }
+        }
+    }
+}
+
+async fn change_leader(world: World) {
+    world.pause(5_000..30_000).await;
+    let Some(leader) = world.leader(0) else {
+        return;
+    };
+    match world.range(0..3) {
+        0 => {}
+        1 => _ = world.transfer_leader(leader, (leader + 1) % 3).await,
+        _ => {
+            world.kill(&[leader]).await;
+            world.pause(200..1_500).await;
+            world.start(leader).await;
+        }
+    }
+}
+
+/// Returns whether the leader changed between `from` and `to`, or shortly before.
+fn is_disturbed(world: World, from: Duration, to: Duration) -> bool {
+    let kinds = [FaultKind::Crash, FaultKind::Transfer];
+    world.disturbed(from.saturating_sub(SETTLING), to, &kinds)
+}
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
