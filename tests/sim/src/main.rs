@@ -69,7 +69,7 @@ enum Command {
         /// The first seed. Defaults to a random one.
         #[arg(long)]
         from: Option<u64>,
-        /// The most seeds to run.
+        /// The most seeds to run. They include a solo workload only if `--workload` names it.
         #[arg(long)]
         seeds: Option<u64>,
         /// Continues after a failure.
@@ -104,8 +104,13 @@ fn main() -> ExitCode {
             keep_going,
         } => {
             let from = from.unwrap_or_else(|| rand::random::<u32>().into());
-            let seeds = from..from.saturating_add(seeds.unwrap_or(u64::MAX));
-            suite.search(seeds, Duration::from_mins(minutes.into()), keep_going)
+            let duration = Duration::from_mins(minutes.into());
+            if seeds.is_none() && suite.workload.is_none() {
+                suite.search_all(from, duration, keep_going)
+            } else {
+                let seeds = from..from.saturating_add(seeds.unwrap_or(u64::MAX));
+                suite.search(seeds, duration, keep_going)
+            }
         }
     };
     ExitCode::from(u8::from(!has_passed))

@@ -81,7 +81,11 @@ impl Machine {
     }
 
     pub(crate) fn peer_address(index: usize) -> String {
-        SocketAddr::new(Self::ip(index), PEER_PORT).to_string()
+        Self::address(index, PEER_PORT).to_string()
+    }
+
+    pub(crate) fn address(index: usize, port: u16) -> SocketAddr {
+        SocketAddr::new(Self::ip(index), port)
     }
 
     /// Turns the crash of the host that must follow into a power loss: peers hear nothing, and
@@ -181,6 +185,8 @@ impl Host for Hardware {
     }
 
     fn listen(&self, address: SocketAddr) -> mpsc::Receiver<(TcpStream, SocketAddr)> {
+        // A machine has one address, also for a listener that all nodes configure alike.
+        let address = Machine::address(self.index, address.port());
         self.network.listen(address)
     }
 

@@ -134,14 +134,14 @@ impl Network {
         }
     }
 
-    pub(super) fn listen(&self, address: SocketAddr) -> mpsc::Receiver<(TcpStream, SocketAddr)> {
+    pub(crate) fn listen(&self, address: SocketAddr) -> mpsc::Receiver<(TcpStream, SocketAddr)> {
         let (listener, incoming) = mpsc::channel(BACKLOG);
         self.0.lock().listeners.insert(address, listener);
         incoming
     }
 
     /// Connects after one round trip. The caller bounds the wait for an unreachable machine.
-    pub(super) async fn connect(self, from: usize, address: String) -> io::Result<TcpStream> {
+    pub(crate) async fn connect(self, from: usize, address: String) -> io::Result<TcpStream> {
         let address: SocketAddr = address.parse().map_err(io::Error::other)?;
         let to = Machine::index_of(address).ok_or(io::ErrorKind::HostUnreachable)?;
         loop {

@@ -78,6 +78,23 @@ impl Suite {
             .conclude()
     }
 
+    /// Divides the time among the shared workloads and the solo ones, as the fixed set does its seeds.
+    pub(crate) fn search_all(&self, from: u64, duration: Duration, keep_going: bool) -> bool {
+        let solos = workloads::SOLO.iter();
+        let mut shares = vec![(None, FIXED_SEEDS.end)];
+        shares.extend(solos.map(|(solo, seeds)| (Some(solo.name.to_owned()), *seeds)));
+        let total: u64 = shares.iter().map(|(_, seeds)| seeds).sum();
+        let mut has_passed = true;
+        for (workload, seeds) in shares {
+            if has_passed || keep_going {
+                let suite = Self { workload, ..*self };
+                let share = duration.mul_f64(seeds as f64 / total as f64);
+                has_passed &= suite.search(from..u64::MAX, share, keep_going);
+            }
+        }
+        has_passed
+    }
+
     fn cases(&self, seeds: Range<u64>) -> impl Iterator<Item = Case> + Send {
         seeds.map(|seed| Case::Seed {
             seed,

@@ -110,7 +110,7 @@ impl Totals {
             println!("{seeds:>12}  seeds with {name}");
         }
         let is_counted = |(name, _): &&(&str, u64)| self.checks(name) > 0;
-        for &(name, ceiling) in CEILINGS.iter().filter(is_counted) {
+        for &(name, ceiling) in ceilings().filter(is_counted) {
             let percent = self.percent(name);
             println!("{percent:>11.2}%  {name} (at most {ceiling}%)");
         }
@@ -168,10 +168,12 @@ impl Totals {
                 .then(|| format!("`{name}` is {percent:.2}%, above the ceiling of {ceiling}%"))
         };
         let shortfalls = minimums.into_iter().filter_map(shortfall);
-        shortfalls
-            .chain(CEILINGS.iter().filter_map(excess))
-            .collect()
+        shortfalls.chain(ceilings().filter_map(excess)).collect()
     }
+}
+
+fn ceilings() -> impl Iterator<Item = &'static (&'static str, u64)> {
+    CEILINGS.iter().chain(workloads::proxy::CEILINGS)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ pub(crate) mod invalidation;
 mod key_group;
 pub(crate) mod leases;
 pub(crate) mod pressure;
+pub(crate) mod proxy;
 pub(crate) mod registers;
 pub(crate) mod sessions;
 pub(crate) mod transactions;
@@ -33,7 +34,11 @@ pub(crate) const ALL: &[Registration] = &[
 /// time need a calm cluster, so they start from [`Plan::calm`] and inject their own faults.
 ///
 /// [`Plan::calm`]: crate::world::Plan::calm
-pub(crate) const SOLO: &[(Registration, u64)] = &[(Registration::of::<pressure::Pressure>(), 12)];
+pub(crate) const SOLO: &[(Registration, u64)] = &[
+    (Registration::of::<pressure::Pressure>(), 12),
+    (Registration::of::<proxy::Proxy<false>>(), 12),
+    (Registration::of::<proxy::Proxy<true>>(), 1),
+];
 
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
     let solo = SOLO.iter().map(|(one, _)| one);

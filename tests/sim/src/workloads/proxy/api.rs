@@ -1,0 +1,214 @@
+//! Generates an API, and the proxy's settings for it. A seed gives it only some habits of real APIs,
+//! so that one fault does not hide the others.
+
+use std::time::Duration;
+
+use super::{ORIGIN, PORT};
+use crate::{
+    machine::Machine,
+    world::{Setup, World},
+};
+
+pub(super) const UPSTREAM_KEY: &str = "Bearer upstream";
+/// The default `hard_timeout`.
+pub(super) const HARD_TIMEOUT: Duration = Duration::from_secs(4);
+/// Each `Cache-Control`, with its lifetime and its own stale window in seconds.
+const CACHE_CONTROLS: &[(&str, u64, Option<u64>)] = &[
+    ("max-age=2", 2, None),
+    ("max-age=2", 2, None),
+    ("public, max-age=6", 6, None),
+    ("max-age=1, stale-while-revalidate=2", 1, Some(2)),
+    ("max-age=2, stale-if-error=1", 2, None),
+    ("public, max-age=1, s-maxage=2", 2, None),
+    ("max-age=2, must-revalidate", 2, None),
+    ("max-age=0", 0, None),
+    ("no-cache", 0, None),
+    ("no-store", 0, None),
+    ("private, max-age=2", 2, None),
+];
+
+#[derive(Debug)]
+pub(super) struct Api {
+    pub(super) endpoints: Vec<Endpoint>,
+    /// The credentials that clients choose from. The API needs one unless this is empty.
+    pub(super) credentials: &'static [&'static str],
+    pub(super) tenant_header: Option<&'static str>,
+    /// Whether `Vary` names the headers that select a response.
+    pub(super) sends_vary: bool,
+    /// Whether a load balancer gives a cookie to each request without one.
+    pub(super) sets_cookie: bool,
+    /// The policy's `ttl` and `negative_ttl`.
+    pub(super) ttl: Duration,
+    pub(super) stale_window: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct Endpoint {
+    /// The first segment of its paths.
+    pub(super) name: &'static str,
+    pub(super) style: Style,
+    /// The number of resources per tenant.
+    pub(super) ids: u64,
+    pub(super) cache_control: Option<&'static str>,
+    /// Whether redirects and 4xx responses have that header too.
+    pub(super) errors_have_lifetime: bool,
+    pub(super) lifetime: Duration,
+    pub(super) stale_window: Duration,
+    /// The longest time that a read takes.
+    pub(super) latency: Duration,
+    pub(super) validation: Validation,
+    /// The mean time between changes of one resource that bypass the proxy.
+    pub(super) change_interval: Duration,
+    /// What such a change may turn a resource into.
+    pub(super) fate: Fate,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Style {
+    Items,
+    /// Items with blocking queries.
+    WatchedItems,
+    ListByQuery,
+    ListByToken,
+    ListByRange,
+    Graphql,
+    /// Queries are GETs with only the hash of their document.
+    PersistedGraphql,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Validation {
+    None,
+    Etag,
+    /// A 304 has no headers.
+    Bare304,
+    /// A 304 has the server's default `Content-Type`.
+    Html304,
+}
+
+/// What a version of a resource is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fate {
+    Present,
+    Status(u16),
+    GraphqlNotFound,
+    HashForgotten,
+}
+
+impl Api {
+    pub(super) fn random(world: World) -> Self {
+        use Style::*;
+        const CREDENTIALS: &[&[&str]] = &[
+            &[],
+            &[UPSTREAM_KEY],
+            &[UPSTREAM_KEY],
+            &["Bearer ann", "Bearer bob"],
+            &[UPSTREAM_KEY, "Bearer ann"],
+        ];
+        let mut api = Self {
+            endpoints: Vec::new(),
+            credentials: world.pick(CREDENTIALS),
+            tenant_header: world.pick(&[None, None, Some("x-tenant"), Some("stripe-account")]),
+            sends_vary: world.chance(0.5),
+            sets_cookie: world.chance(0.15),
+            ttl: Duration::from_secs(world.pick(&[2, 3])),
+            stale_window: Duration::from_secs(world.pick(&[0, 1, 1, 3])),
+        };
+        for name in &["users", "orders", "prices", "reviews"][..2 + world.index(3)] {
+            let style = if world.chance(0.6) {
+                world.pick(&[Items, Items, Items, Items, WatchedItems])
+            } else {
+                world.pick(&[ListByQuery, ListByQuery, ListByToken, ListByRange])
+            };
+            api.add_endpoint(world, name, style);
+        }
+        if world.chance(0.5) {
+            api.add_endpoint(world, "graphql", world.pick(&[Graphql, PersistedGraphql]));
+        }
+        api
+    }
+
+    pub(super) fn tenants(&self) -> u64 {
+        if self.tenant_header.is_some() { 2 } else { 1 }
+    }
+
+    /// Sets up the proxy as the manual advises for this API.
+    pub(super) fn configure(&self, setup: &mut Setup, world: World) {
+        let mut http = format!("url: 'http://{}'", Machine::address(ORIGIN, PORT));
+        if self.credentials.contains(&UPSTREAM_KEY) {
+            http += &format!(", headers: {{authorization: '{UPSTREAM_KEY}'}}");
+        }
+        setup.set("upstreams.api.http", format!("{{{http}}}"));
+
+        let mut controls = self.endpoints.iter().filter_map(|one| one.cache_control);
+        let needs_all = self.sets_cookie
+            || controls.any(|text| text.contains("no-store") || text.contains("private"));
+        let fallback = if needs_all { "all" } else { "public" };
+        setup.set("proxies.api.listen", format!("'127.0.0.1:{PORT}'"));
+        setup.set("proxies.api.upstream", "api");
+        setup.set("proxies.api.fallback", fallback);
+        setup.set("proxies.api.allow_writes", "true");
+        setup.set("proxies.api.per_caller", "true");
+        setup.set("proxies.api.graphql", "['/graphql']");
+        if std::env::var_os("UNFIXED").is_none() {
+            setup.set("version", "2");
+            if self.tenant_header == Some("x-tenant") && !self.sends_vary {
+                setup.set("proxies.api.vary_headers", "[x-tenant]");
+            }
+        }
+
+        let refresh = world.pick(&["by_rate", "by_rate", "on_access", "never"]);
+        world.trace(format_args!("fallback: {fallback}, refresh: {refresh}"));
+        setup.set("policy_defaults.refresh", refresh);
+        for (name, time) in [
+            ("policy_defaults.ttl", self.ttl),
+            ("policy_defaults.negative_ttl", self.ttl),
+            ("policy_defaults.stale_while_revalidate", self.stale_window),
+        ] {
+            setup.set(name, format!("{}s", time.as_secs()));
+        }
+    }
+
+    fn add_endpoint(&mut self, world: World, name: &'static str, style: Style) {
+        use Validation::*;
+        let control = world.chance(0.8).then(|| world.pick(CACHE_CONTROLS));
+        let own_window = control.and_then(|(.., window)| window);
+        let fate = match style {
+            _ if world.chance(0.5) => Fate::Present,
+            Style::Graphql => Fate::GraphqlNotFound,
+            Style::PersistedGraphql => world.pick(&[Fate::GraphqlNotFound, Fate::HashForgotten]),
+            _ => Fate::Status(world.pick(&[301, 302, 307, 400, 401, 403, 404, 409, 410, 422])),
+        };
+        let latencies = [2, 2, 20, 20, 60, 60, 300, 400, 400, 900, 2000, 6000];
+        self.endpoints.push(Endpoint {
+            name,
+            style,
+            ids: world.pick(if style.is_list() {
+                &[1, 1, 3]
+            } else {
+                &[2, 6, 40]
+            }),
+            cache_control: control.map(|(text, ..)| text),
+            errors_have_lifetime: world.chance(0.3),
+            lifetime: control.map_or(self.ttl, |(_, lifetime, _)| Duration::from_secs(lifetime)),
+            stale_window: own_window.map_or(self.stale_window, Duration::from_secs),
+            latency: Duration::from_millis(world.pick(&latencies)),
+            validation: world.pick(&[None, None, Etag, Etag, Bare304, Html304]),
+            change_interval: Duration::from_secs(world.pick(&[1, 4, 10])),
+            fate,
+        });
+    }
+}
+
+impl Style {
+    pub(super) fn is_list(self) -> bool {
+        matches!(
+            self,
+            Self::ListByQuery | Self::ListByToken | Self::ListByRange
+        )
+    }
+
+    pub(super) fn is_graphql(self) -> bool {
+        matches!(self, Self::Graphql | Self::PersistedGraphql)
+    }
+}

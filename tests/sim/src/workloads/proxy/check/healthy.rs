@@ -1,0 +1,140 @@
+//! The guarantees for requests that the origin would answer: no added failure, no foreign answer,
+//! and bounded age.
+
+use std::time::Duration;
+
+use super::{Checker, Judged, RECOVERY, TRANSIT, Verdict};
+use crate::workloads::proxy::{
+    api::{Fate, HARD_TIMEOUT},
+    clients::Exchange,
+};
+
+/// The default `min_refresh_interval`, for which any response may be reused.
+const REUSE: Duration = Duration::from_secs(1);
+
+impl Checker<'_> {
+    pub(super) fn check_success(&self, &Judged { exchange, verdict }: &Judged<'_>) {
+        let exemptions = [
+            ("outage", self.is_hit(exchange, Duration::ZERO)),
+            ("recovery", self.is_hit(exchange, RECOVERY)),
+            ("node_down", self.is_down(exchange)),
+        ];
+        if !self.applies("successes", &exemptions) {
+            return;
+        }
+        let mut outages = self.origin.outages.iter();
+        let is_beside_outage = outages.any(|outage| {
+            (outage.time.start..outage.time.end + RECOVERY).contains(&exchange.end.time)
+        });
+        let circumstances = [
+            ("slow_read", exchange.route.latency > HARD_TIMEOUT),
+            ("leader_change", self.is_cluster_disturbed(exchange)),
+            ("beside_an_outage", is_beside_outage),
+        ];
+        for (name, _) in circumstances.iter().filter(|(_, holds)| *holds) {
+            self.count(&format!("successes.checked.{name}"));
+        }
+        if verdict == Verdict::Failure {
+            let circumstance = circumstances.iter().find(|(_, holds)| *holds);
+            let kind = match exchange.response.as_ref().map(|response| response.status()) {
+                Ok(401) => "lost_credential",
+                Ok(400) => "rejection_of_another",
+                _ => circumstance.map_or("all_healthy", |&(name, _)| name),
+            };
+            self.violation("no_added_failure", kind, exchange);
+        }
+    }
+
+    pub(super) fn check_identity(&self, &Judged { exchange, verdict }: &Judged<'_>) {
+        if verdict != Verdict::Failure
+            && self.applies("answers", &[])
+            && let Verdict::Foreign(part) = verdict
+        {
+            self.violation("no_foreign_answer", part, exchange);
+        }
+    }
+
+    /// Counts only reads for which the origin has had a version that is now too old.
+    pub(super) fn check_age(&self, &Judged { exchange, verdict }: &Judged<'_>) {
+        let (Verdict::Answer(version, fate), false) = (verdict, exchange.route.is_write) else {
+            return;
+        };
+        let limit = self.age_limit(exchange, fate);
+        let (oldest, current) = self.origin.versions(exchange.route.resource, |all| {
+            let oldest = all.partition_point(|one| one.since + limit < exchange.start.time);
+            let oldest = oldest.saturating_sub(1);
+            (oldest, all[oldest].fate)
+        });
+        let exemptions = [
+            ("slow_read", exchange.route.latency > HARD_TIMEOUT),
+            ("outage", self.is_hit(exchange, Duration::ZERO)),
+            ("recovery", self.is_hit(exchange, RECOVERY)),
+            ("node_down", self.is_down(exchange)),
+        ];
+        if oldest > 0 && self.applies("ages", &exemptions) && version < oldest {
+            let kind = match current {
+                Fate::Status(_) => "hidden_status",
+                Fate::GraphqlNotFound => "hidden_not_found",
+                Fate::HashForgotten => "hidden_forgotten_hash",
+                Fate::Present if fate != Fate::Present => "old_error",
+                Fate::Present if self.is_cluster_disturbed(exchange) => "leader_change",
+                Fate::Present => "old_value",
+            };
+            let details = format_args!("{exchange}, but version {oldest} is over {limit:?} old");
+            self.violation("bounded_age", kind, details);
+        }
+    }
+
+    /// Counts only reads for which the limit on age would allow a version from before the write.
+    pub(super) fn check_own_write(&self, &Judged { exchange, verdict }: &Judged<'_>) {
+        let (Verdict::Answer(version, fate), false) = (verdict, exchange.route.is_write) else {
+            return;
+        };
+        let writes = self.history.iter().filter_map(|other| {
+            let Exchange { route, end, .. } = other.exchange;
+            let is_earlier = route.resource == exchange.route.resource && *end < exchange.start;
+            match other.verdict {
+                Verdict::Answer(written, _) if route.is_write && is_earlier => {
+                    Some((written, other.exchange))
+                }
+                _ => None,
+            }
+        });
+        let Some((written, write)) = writes.max_by_key(|(written, _)| *written) else {
+            return;
+        };
+        let is_recent = exchange.start.time < write.end.time + self.age_limit(exchange, fate);
+        let is_unhealthy = self.is_node_unhealthy(exchange) || self.is_node_unhealthy(write);
+        let exemptions = [
+            ("slow_read", exchange.route.latency > HARD_TIMEOUT),
+            ("outage", self.is_hit(exchange, Duration::ZERO)),
+            ("unhealthy_node", is_unhealthy),
+        ];
+        if is_recent && self.applies("own_writes", &exemptions) && version < written {
+            let endpoint = &self.origin.api.endpoints[exchange.route.resource.endpoint];
+            let kind = if self.is_hit(exchange, RECOVERY) {
+                "write_after_an_outage"
+            } else if self.is_cluster_disturbed(write) {
+                "write_in_a_leader_change"
+            } else if endpoint.style.is_graphql() {
+                "mutation"
+            } else if write.request.target() == exchange.request.target() {
+                "write_to_the_url"
+            } else {
+                "write_with_another_query"
+            };
+            let details = format_args!("{exchange}, after {write}");
+            self.violation("bounded_age", kind, details);
+        }
+    }
+
+    fn age_limit(&self, exchange: &Exchange, fate: Fate) -> Duration {
+        let api = &self.origin.api;
+        let endpoint = &api.endpoints[exchange.route.resource.endpoint];
+        let reusable_for = match fate {
+            Fate::Status(_) if !endpoint.errors_have_lifetime => api.ttl + api.stale_window,
+            _ => endpoint.lifetime + endpoint.stale_window,
+        };
+        reusable_for + exchange.route.latency + TRANSIT + REUSE
+    }
+}

@@ -1,0 +1,192 @@
+//! Checks a run's history against the four guarantees, and counts what each of them covered.
+//!
+//! The checks know only what the clients and the origin saw, and which faults were injected.
+
+mod healthy;
+mod outage;
+
+use std::{cell::RefCell, collections::BTreeMap, fmt::Display, time::Duration};
+
+use super::{
+    api::{Fate, UPSTREAM_KEY},
+    clients::Exchange,
+    faults::{Failure, Scope},
+    model::label_part,
+    origin::Origin,
+};
+use crate::world::{Fault, FaultKind, NodeId, World};
+
+/// The least that each counter must reach per 10 seeds.
+pub(super) const MINIMUMS: &[(&str, u64)] = &[("proxy_successes.checked", 2000)];
+/// The highest percentage of a check that each reason may exempt.
+pub(crate) const CEILINGS: &[(&str, u64)] = &[];
+
+/// How long after an outage the requests that it hit may still be refused, or get old responses.
+const RECOVERY: Duration = Duration::from_secs(11);
+/// Covers the network's latency, and a commit.
+const TRANSIT: Duration = Duration::from_millis(100);
+/// How long a node may take to catch up after its fault, and the others to elect a leader.
+const CATCH_UP: Duration = Duration::from_secs(3);
+const STOPS_NODE: &[FaultKind] = &[FaultKind::Crash, FaultKind::Restart, FaultKind::Pause];
+
+struct Checker<'a> {
+    origin: &'a Origin,
+    history: Vec<Judged<'a>>,
+    faults: Vec<Fault>,
+    counts: RefCell<BTreeMap<String, u64>>,
+    /// The number of violations of each kind, and the first of them.
+    violations: RefCell<BTreeMap<String, (u64, String)>>,
+}
+
+/// An exchange, and what its response was.
+struct Judged<'a> {
+    exchange: &'a Exchange,
+    verdict: Verdict,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    /// The API's answer to this request, at a version of the resource.
+    Answer(usize, Fate),
+    /// The API's rejection of this request.
+    Rejection,
+    /// An answer that differs from any to this request in the named part.
+    Foreign(&'static str),
+    Failure,
+}
+
+/// Reports one violation for each kind that the history has.
+pub(super) fn run(world: World, origin: &Origin, history: &[Exchange], is_direct: bool) {
+    let judged = history.iter().map(|exchange| Judged {
+        exchange,
+        verdict: verdict(origin, exchange),
+    });
+    let checker = Checker {
+        origin,
+        history: judged.collect(),
+        faults: world.faults(),
+        counts: RefCell::default(),
+        violations: RefCell::default(),
+    };
+    for judged in &checker.history {
+        checker.check_success(judged);
+        checker.check_identity(judged);
+        checker.check_age(judged);
+        checker.check_own_write(judged);
+        if !is_direct {
+            checker.check_served(judged, world.plan().placement.is_some());
+        }
+    }
+    if !is_direct {
+        checker.check_spared();
+    }
+    for (name, count) in checker.counts.take() {
+        world.add(format!("proxy_{name}").leak(), count);
+    }
+    for (kind, (count, first)) in checker.violations.take() {
+        world.count(format!("proxy_seeds_that_violate.{kind}").leak());
+        world.violation(format_args!("{kind}, {count} times, first: {first}"));
+    }
+}
+
+fn verdict(origin: &Origin, exchange: &Exchange) -> Verdict {
+    let Ok(response) = &exchange.response else {
+        return Verdict::Failure;
+    };
+    let Some(version) = label_part(response, "version").and_then(|text| text.parse::<usize>().ok())
+    else {
+        let rejection = origin.api.rejection(&exchange.request);
+        return match rejection {
+            Some(due) if (due.status(), &due.body) == (response.status(), &response.body) => {
+                Verdict::Rejection
+            }
+            _ => Verdict::Failure,
+        };
+    };
+    let known = origin.versions(exchange.route.resource, |all| all.get(version).copied());
+    let known = known.filter(|known| known.since <= exchange.end.time);
+    let fate = known.map_or(Fate::Present, |known| known.fate);
+    let due = origin.api.answer(&exchange.request, version, fate);
+    let mut parts = ["resource", "page", "tenant", "caller"].into_iter();
+    match parts.find(|part| label_part(response, part) != label_part(&due, part)) {
+        Some(part) => Verdict::Foreign(part),
+        None if known.is_none() || response.body != due.body => Verdict::Foreign("body"),
+        None if response.status() != due.status() => Verdict::Foreign("status"),
+        None if response.header("content-type") != due.header("content-type") => {
+            Verdict::Foreign("content_type")
+        }
+        None => Verdict::Answer(version, fate),
+    }
+}
+
+impl Checker<'_> {
+    /// Counts a case of `check`, and returns true unless one of the reasons exempts it.
+    fn applies(&self, check: &str, exemptions: &[(&str, bool)]) -> bool {
+        let reason = exemptions.iter().find(|(_, holds)| *holds);
+        self.count(check);
+        self.count(&match reason {
+            Some((reason, _)) => format!("{check}.exempt.{reason}"),
+            None => format!("{check}.checked"),
+        });
+        reason.is_none()
+    }
+
+    fn count(&self, name: &str) {
+        *self.counts.borrow_mut().entry(name.into()).or_default() += 1;
+    }
+
+    fn violation(&self, guarantee: &str, kind: &str, details: impl Display) {
+        let mut violations = self.violations.borrow_mut();
+        let entry = violations.entry(format!("{guarantee}.{kind}"));
+        entry.or_insert_with(|| (0, details.to_string())).0 += 1;
+    }
+
+    /// Returns true if an outage hit such requests during this one, or up to `before` earlier.
+    fn is_hit(&self, exchange: &Exchange, before: Duration) -> bool {
+        self.origin.outages.iter().any(|outage| {
+            let overlaps = |after| {
+                outage.time.start <= exchange.end.time
+                    && exchange.start.time <= outage.time.end + after + TRANSIT
+            };
+            // The upstream's credential obeys a `Retry-After`, whichever request received it.
+            let is_held = matches!(outage.failure, Failure::RetryAfter(403 | 429, seconds)
+                if overlaps(Duration::from_secs(seconds)))
+                && exchange.route.is_shared()
+                && !matches!(outage.scope, Scope::Caller(key) if key != UPSTREAM_KEY);
+            is_held || outage.hits(&exchange.route) && overlaps(before)
+        })
+    }
+
+    /// Returns true if the node's process did not run throughout the request.
+    fn is_down(&self, exchange: &Exchange) -> bool {
+        let (from, to) = (exchange.start.time, exchange.end.time);
+        let mut faults = self.faults.iter();
+        faults.any(|one| one.nodes.contains(&exchange.node) && one.overlaps(from, to, STOPS_NODE))
+    }
+
+    /// Returns the faults of `node`, or of any node, from which it may not have recovered at some
+    /// time during the request.
+    fn faults_near(
+        &self,
+        exchange: &Exchange,
+        node: Option<NodeId>,
+    ) -> impl Iterator<Item = &Fault> {
+        let (from, to) = (
+            exchange.start.time.saturating_sub(CATCH_UP),
+            exchange.end.time,
+        );
+        self.faults.iter().filter(move |fault| {
+            let is_there = |node| fault.nodes.contains(&node) && fault.kind != FaultKind::Transfer;
+            node.is_none_or(is_there) && fault.overlaps(from, to, FaultKind::ALL)
+        })
+    }
+
+    fn is_node_unhealthy(&self, exchange: &Exchange) -> bool {
+        let mut faults = self.faults_near(exchange, Some(exchange.node));
+        faults.next().is_some()
+    }
+
+    fn is_cluster_disturbed(&self, exchange: &Exchange) -> bool {
+        self.faults_near(exchange, None).next().is_some()
+    }
+}

@@ -1,0 +1,177 @@
+//! The guarantee for outages: a response that was read before is served, only the first readers
+//! wait for a timeout, and an origin that is wholly down is spared.
+
+use std::time::Duration;
+
+use super::{CATCH_UP, Checker, Judged, RECOVERY, TRANSIT, Verdict};
+use crate::workloads::proxy::{
+    api::{Fate, HARD_TIMEOUT},
+    clients::Exchange,
+    faults::{Failure, Scope},
+};
+
+/// The reads through one node that may run into a timeout, one after the other.
+const TIMEOUTS_MAX: usize = 3;
+/// The longest that later reads may wait.
+const SHORT_WAIT: Duration = Duration::from_millis(1_300);
+/// The time that the proxy has to notice that the origin is down.
+const DETECTION: Duration = Duration::from_secs(6);
+/// An outage with fewer reads after that time says nothing about sparing.
+const READS_MIN: usize = 50;
+
+impl Checker<'_> {
+    pub(super) fn check_served(&self, &Judged { exchange, verdict }: &Judged<'_>, is_placed: bool) {
+        let is_refused_later = verdict == Verdict::Failure && self.is_hit(exchange, RECOVERY);
+        if exchange.route.is_write || !(self.is_hit(exchange, Duration::ZERO) || is_refused_later) {
+            return;
+        }
+        let earlier = self.earlier_reads(exchange);
+        if earlier.is_empty() || self.origin.api.rejection(&exchange.request).is_some() {
+            return;
+        }
+        // Each reason leaves fewer of the earlier reads that must have left a response behind.
+        let mut kept = earlier;
+        let mut leaves_none = |is_lost: &dyn Fn(&Exchange, usize) -> bool| {
+            kept.retain(|(read, version)| !is_lost(read, *version));
+            kept.is_empty()
+        };
+        let deleted_at = self.deleted_at(exchange);
+        let own_fault = self.faults_near(exchange, Some(exchange.node)).next();
+        let is_passed =
+            exchange.route.latency > HARD_TIMEOUT || exchange.request.header("range").is_some();
+        let exemptions = [
+            ("passed_through", is_passed),
+            ("node_down", self.is_down(exchange)),
+            (
+                "deleted",
+                leaves_none(&|read, _| Some(read.start.time) <= deleted_at),
+            ),
+            (
+                "withdrawn",
+                leaves_none(&|_, version| self.is_withdrawn(version, exchange)),
+            ),
+            (
+                "leader_change",
+                leaves_none(&|read, _| self.is_cluster_disturbed(read)),
+            ),
+            ("not_replicated", own_fault.is_some() && is_placed),
+        ];
+        if !self.applies("outage_reads", &exemptions) {
+            return;
+        }
+        if verdict != Verdict::Failure {
+            return self.check_wait(exchange);
+        }
+        let kind = match exchange.response.as_ref().map(|response| response.status()) {
+            Ok(200) => "graphql_failure_served",
+            Ok(403) => "throttled_by_403",
+            _ if self.is_cluster_disturbed(exchange) => "not_served_in_a_leader_change",
+            _ => "not_served",
+        };
+        let (read, _) = kept[kept.len() - 1];
+        self.violation("outage", kind, format_args!("{exchange}, after {read}"));
+    }
+
+    /// Requires that an origin that is wholly down gets at most half of the clients' reads.
+    pub(super) fn check_spared(&self) {
+        for outage in &self.origin.outages {
+            let is_seen = !matches!(outage.failure, Failure::Refuse | Failure::Unreachable);
+            let time = outage.time.start + DETECTION..outage.time.end;
+            let exchanges = self.history.iter().map(|judged| judged.exchange);
+            let reads = Vec::from_iter(exchanges.filter(|one| {
+                let is_cached = !one.route.is_write && one.request.header("range").is_none();
+                is_cached && time.contains(&one.start.time)
+            }));
+            if outage.scope != Scope::Whole || !is_seen || reads.len() < READS_MIN {
+                continue;
+            }
+            let is_disturbed = reads.iter().any(|read| self.is_cluster_disturbed(read));
+            let calls = self.origin.reads.borrow();
+            let calls = calls.iter().filter(|at| time.contains(*at)).count();
+            if self.applies("whole_outages", &[("leader_change", is_disturbed)])
+                && calls > reads.len() / 2
+            {
+                let details = format_args!("{calls} calls for {} reads in {outage:?}", reads.len());
+                self.violation("outage", "not_spared", details);
+            }
+        }
+    }
+
+    fn check_wait(&self, exchange: &Exchange) {
+        let hang = self.origin.outages.iter().find(|outage| {
+            matches!(outage.failure, Failure::Hang | Failure::Unreachable)
+                && outage.scope == Scope::Whole
+                && outage.time.contains(&exchange.start.time)
+        });
+        let Some(hang) = hang else {
+            return;
+        };
+        // A new leader or a restarted node has to learn of the hang again.
+        let faults = self.faults.iter().filter_map(|fault| fault.end);
+        let faults = faults.filter(|end| *end < exchange.start);
+        let since = faults.fold(hang.time.start, |since, end| since.max(end.time));
+        let took = |one: &Exchange| one.end.time - one.start.time;
+        let timeouts = self.history.iter().filter(|other| {
+            let (is_served, other) = (other.verdict != Verdict::Failure, other.exchange);
+            is_served
+                && other.node == exchange.node
+                && since < other.start.time
+                && other.end.time + TRANSIT < exchange.start.time
+                && took(other) > SHORT_WAIT
+        });
+        let has_waited = took(exchange) > SHORT_WAIT;
+        let exemptions = [
+            ("leader_change", self.is_cluster_disturbed(exchange)),
+            (
+                "first_readers",
+                has_waited && timeouts.count() < TIMEOUTS_MAX,
+            ),
+        ];
+        if self.applies("waits", &exemptions) && has_waited {
+            self.violation("outage", "waits_again", exchange);
+        }
+    }
+
+    /// Returns the same requests that got a good response before this one, with their versions.
+    fn earlier_reads(&self, exchange: &Exchange) -> Vec<(&Exchange, usize)> {
+        let reads = self.history.iter().filter_map(|other| {
+            let (read, Verdict::Answer(version, Fate::Present)) = (other.exchange, other.verdict)
+            else {
+                return None;
+            };
+            let is_same = read.route.resource == exchange.route.resource
+                && read.end.time + TRANSIT < exchange.start.time
+                && read.request == exchange.request;
+            is_same.then_some((read, version))
+        });
+        reads.collect()
+    }
+
+    /// Returns the last time at which a PUT to the exact URL may have deleted a response for `read`.
+    fn deleted_at(&self, read: &Exchange) -> Option<Duration> {
+        let url = |one: &Exchange| (one.route.resource.endpoint, one.route.resource.id);
+        let writes = self.history.iter().map(|judged| judged.exchange);
+        let writes = writes.filter(|write| {
+            write.route.is_write
+                && url(write) == url(read)
+                && write.start < read.end
+                && write.request.method() == "PUT"
+                && write.request.target() == read.request.target()
+                && !write.response.as_ref().is_ok_and(|one| one.status() >= 400)
+        });
+        // A node that is cut off deletes the response once it is back.
+        let done_at = |write: &Exchange| {
+            let ends = self.faults_near(write, None).filter_map(|fault| fault.end);
+            ends.fold(write.end.time, |done, end| done.max(end.time + CATCH_UP))
+        };
+        writes.map(done_at).max()
+    }
+
+    /// Returns true if the origin has answered with something else since that version.
+    fn is_withdrawn(&self, version: usize, later: &Exchange) -> bool {
+        self.origin.versions(later.route.resource, |all| {
+            let mut since = all[version..].iter();
+            since.any(|one| one.fate != Fate::Present && one.since <= later.end.time)
+        })
+    }
+}
