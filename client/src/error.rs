@@ -40,8 +40,8 @@ pub enum Error {
         version: Option<u64>,
         context: Context,
     },
-    /// The value was not stored because the lease expired, or the key was set, deleted or
-    /// invalidated after the lease was granted.
+    /// The value was not stored because the lease expired, or the key was written or deleted
+    /// after the lease was granted.
     #[error("{context}")]
     LeaseLost { context: Context },
     /// No member has the given name.

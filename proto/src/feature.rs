@@ -71,11 +71,14 @@ pub enum Feature {
     Placement,
     /// `ValuePatch`, and a proxy's responses whose head and body are encrypted apart.
     ValuePatches,
+    /// A fetch or lease that only an invalidation overtook stores its result as stale. Followers also accept
+    /// an unstored "not found".
+    OvertakenResults,
 }
 
 impl Feature {
     /// The highest feature level that this version supports.
-    pub const LATEST_LEVEL: u32 = Self::ValuePatches.level();
+    pub const LATEST_LEVEL: u32 = Self::OvertakenResults.level();
 
     /// Returns the first level that has this feature.
     #[inline]
@@ -105,6 +108,7 @@ impl Feature {
             Self::RedisSlots => 16,
             Self::Placement => 17,
             Self::ValuePatches => 18,
+            Self::OvertakenResults => 19,
         }
     }
 

@@ -24,7 +24,7 @@ pub const VERSION_CONFLICT: &str = "VERSION_CONFLICT";
 pub const NO_LEADER: &str = "NO_LEADER";
 /// The leader cannot reach a quorum.
 pub const NO_QUORUM: &str = "NO_QUORUM";
-/// The lease expired, or the key changed after the lease was granted.
+/// The lease expired, or the key was written or deleted after the lease was granted.
 pub const LEASE_LOST: &str = "LEASE_LOST";
 /// The replica has not caught up with the session token, or was not current within `max_staleness`.
 pub const BEHIND: &str = "BEHIND";
@@ -154,7 +154,7 @@ pub const REASONS: [Reason; 27] = [
     Reason {
         name: LEASE_LOST,
         code: Code::FailedPrecondition,
-        meaning: "The lease expired, or the key was set, deleted or invalidated after the lease was granted. The value was not stored.",
+        meaning: "The lease expired, or the key was written or deleted after the lease was granted. The value was not stored.",
         advice: "Read the key again; another caller may have stored a value or taken the lease. If computing the value takes longer than the lease, request a longer one.",
     },
     Reason {

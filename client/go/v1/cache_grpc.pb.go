@@ -67,7 +67,7 @@ type CacheServiceClient interface {
 	// UNAVAILABLE and the reason BEHIND.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (CacheService_WatchClient, error)
 	// Stores the value computed under a lease from Get. Fails with LEASE_LOST and changes nothing if the lease expired or
-	// the key changed after the lease was granted.
+	// the key was written or deleted after the lease was granted. After an invalidation, the value is stored as stale.
 	CompleteLease(ctx context.Context, in *CompleteLeaseRequest, opts ...grpc.CallOption) (*CompleteLeaseResponse, error)
 	// Releases a lease so that the next reader can compute the value. After a failure, a backoff applies first.
 	AbandonLease(ctx context.Context, in *AbandonLeaseRequest, opts ...grpc.CallOption) (*AbandonLeaseResponse, error)
@@ -314,7 +314,7 @@ type CacheServiceServer interface {
 	// UNAVAILABLE and the reason BEHIND.
 	Watch(*WatchRequest, CacheService_WatchServer) error
 	// Stores the value computed under a lease from Get. Fails with LEASE_LOST and changes nothing if the lease expired or
-	// the key changed after the lease was granted.
+	// the key was written or deleted after the lease was granted. After an invalidation, the value is stored as stale.
 	CompleteLease(context.Context, *CompleteLeaseRequest) (*CompleteLeaseResponse, error)
 	// Releases a lease so that the next reader can compute the value. After a failure, a backoff applies first.
 	AbandonLease(context.Context, *AbandonLeaseRequest) (*AbandonLeaseResponse, error)

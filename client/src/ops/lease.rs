@@ -212,8 +212,8 @@ impl Lease {
         self.expires_in
     }
 
-    /// Stores the value. Fails with [`Error::LeaseLost`] if the lease expired, or the key was set,
-    /// deleted or invalidated in the meantime.
+    /// Stores the value. Fails with [`Error::LeaseLost`] if the lease expired, or the key was written
+    /// or deleted in the meantime. After an invalidation, the value is stored as stale.
     pub fn complete(self, value: impl Into<Value>) -> CompleteLease {
         let client = self.client.clone();
         let complete = client.complete_lease(&self.key, self.id, value);

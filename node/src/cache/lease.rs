@@ -8,11 +8,14 @@
 //! ```
 //! No command is proposed if this replica already knows the holder. Only the log decides whether a
 //! computed value is accepted.
+//!
+//! A value that an invalidation overtook is stored as stale. It ends the wait of the readers who arrived
+//! before that invalidation, even without a stale window. Later readers wait for the next value.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Key, content_hash,
+    Key, Revision, content_hash,
     limits::{CLIENT_ID_BYTES, FETCH_TIMEOUT_MAX, LEASE_TIMEOUT_DEFAULT},
     peer::{
         self, AbandonLease, AcquireLease, FetchFailed, LeaseProgress, Leased, command::Op,
@@ -22,7 +25,7 @@ use holdfast_proto::{
     timeline::{Millis, Phase},
     v1::{self, FailureClass, LeaseState},
 };
-use holdfast_raft::{Deadline, InMemory, Replica, Route, View};
+use holdfast_raft::{Deadline, InMemory, KeyLease, Replica, Route, View};
 use tracing::Instrument as _;
 
 use super::{
@@ -195,10 +198,23 @@ impl Leases {
         let mut wait_deadline = None::<Deadline>;
         // Set once the log, whose time is authoritative, finds the value not due.
         let mut is_current = false;
+        let arrived_at = replica.applied().revision;
+        // The first lease that this reader waited for, while the key had no value.
+        let mut awaited = None::<KeyLease>;
         loop {
             let now = replica.now();
             let view = replica.read(&request.key).await;
-            let view = view.map_err(|error| Error::disk(&error))?;
+            let mut view = view.map_err(|error| Error::disk(&error))?;
+            if let Some(lease) = &awaited
+                && let Some(stale) = view.take_if(|view| view.is_invalidated())
+                && is_in_time(replica, &request.key, &stale, lease, arrived_at)
+            {
+                let mut answer = self
+                    .evaluator
+                    .stored_answer(&request.key, &stale, now, None);
+                answer.set_state(v1::State::Stale);
+                return Ok((answer, None));
+            }
             let live = view.filter(|view| view.is_live(now));
             if let Some(view) = &live
                 && (is_current || now < view.timeline().due_at())
@@ -238,8 +254,9 @@ impl Leases {
                         Some(_) => deadline.at_most(Duration::ZERO),
                     });
                     if !request.is_async && failure.is_none() && !wait_deadline.has_passed() {
-                        self.wait_for_end(request, replica, live.as_ref(), wait_deadline)
-                            .await;
+                        let ended =
+                            self.wait_for_end(request, replica, live.as_ref(), wait_deadline);
+                        awaited = awaited.or(ended.await.filter(|_| live.is_none()));
                         continue;
                     }
                     self.metrics.lease("held");
@@ -360,18 +377,19 @@ impl Leases {
         }
     }
 
-    /// Waits until the lease ends for any reason, or `wait_deadline` passes.
+    /// Waits until the lease ends for any reason, or `wait_deadline` passes. Returns that lease, if this
+    /// replica has it.
     async fn wait_for_end(
         &self,
         request: &LeaseRequest<'_>,
         replica: &Replica,
         live: Option<&View>,
         wait_deadline: &Deadline,
-    ) {
+    ) -> Option<KeyLease> {
         let wait_timer = self.gate.start_wait("lease");
-        let now = replica.now();
+        let (now, lease) = (replica.now(), replica.lease(&request.key, live));
         let ended = async {
-            match replica.lease(&request.key, live) {
+            match &lease {
                 Some(lease) if now < lease.until() => {
                     let left = Duration::from_millis(lease.until() - now);
                     let _ = wait_deadline.at_most(left).limit(lease.ended()).await;
@@ -380,6 +398,7 @@ impl Leases {
             }
         };
         ended.instrument(wait_timer.span()).await;
+        lease
     }
 
     pub(super) async fn complete(
@@ -461,7 +480,13 @@ impl Leases {
         let (writes, revisions) = (&self.writes, self.tokens.shard_revisions());
         let outcome = writes.propose(&peers, route, op, request_id, &call.deadline);
         let mut outcome = outcome.await?;
-        let done = |revision, existed| outcome::Result::Done(peer::Done { revision, existed });
+        let done = |revision, existed| {
+            outcome::Result::Done(peer::Done {
+                revision,
+                existed,
+                is_overtaken: false,
+            })
+        };
         outcome.result = outcome.result.map(|result| match result {
             outcome::Result::Unchanged(at) => done(at.revision, true),
             outcome::Result::Fenced(at) => done(at.revision, false),
@@ -508,9 +533,25 @@ pub(super) fn lease_progress(replica: &Replica, key: &Key) -> LeaseProgress {
     }
 }
 
+/// Returns whether an invalidated value lacks no change up to `arrived_at`, at which a reader began to wait
+/// for `awaited`. A value ages from the grant of its lease.
+fn is_in_time(
+    replica: &Replica,
+    key: &Key,
+    value: &View,
+    awaited: &KeyLease,
+    arrived_at: Revision,
+) -> bool {
+    let (granted_at, tags) = (awaited.revision(), value.tags().to_vec());
+    let computed_from = value.timeline().fetched_at;
+    value.version() > granted_at
+        && (computed_from > awaited.given_at()
+            || computed_from == awaited.given_at()
+                && replica.unchanged_until(key, &tags, granted_at) >= arrived_at)
+}
+
 fn lease_lost() -> Error {
-    let message =
-        "the lease is no longer valid: it expired, or the key changed after it was granted";
+    let message = "the lease is no longer valid: it expired, or the key was written or deleted after it was granted";
     Error::new(reason::LEASE_LOST, message).not_applied()
 }
 

@@ -144,8 +144,14 @@ fn the_state() {
                     assert_eq!(record::barrier_scope(&kept.into()).unwrap(), scope);
                 }
             }
-            Family::Lease => stored("state/lease.5", &lease_record()),
-            Family::Tombstone => stored("state/tombstone.1", &tombstone_record()),
+            Family::Lease => {
+                stored("state/lease.5", &lease_record());
+                stored("state/lease.19", &overtaken_lease_record());
+            }
+            Family::Tombstone => {
+                stored("state/tombstone.1", &tombstone_record());
+                stored("state/tombstone.19", &tombstone_of_invalidation());
+            }
             Family::Client => {
                 stored("state/client.1", &client_record());
                 golden("state/client-key.1", &record::client_head_key(&[7; 16]));
@@ -210,12 +216,20 @@ fn the_hash_of_a_state() {
             hash::tombstone(b"user/7", &tombstone_record()),
         ),
         (
+            "state/hash-tombstone-invalidated.1",
+            hash::tombstone(b"user/7", &tombstone_of_invalidation()),
+        ),
+        (
             "state/hash-barrier.1",
             hash::barrier(b"tteam", &barrier_record()),
         ),
         (
             "state/hash-lease.1",
             hash::lease(b"user/7", &lease_record()),
+        ),
+        (
+            "state/hash-lease-overtaken.1",
+            hash::lease(b"user/7", &overtaken_lease_record()),
         ),
         (
             "state/hash-client.1",
@@ -946,6 +960,15 @@ fn outcomes() {
             Done(peer::Done {
                 revision: 5,
                 existed: true,
+                is_overtaken: false,
+            }),
+        ),
+        (
+            "state/outcome-done.19",
+            Done(peer::Done {
+                revision: 5,
+                existed: true,
+                is_overtaken: true,
             }),
         ),
         (
@@ -1085,6 +1108,14 @@ fn tombstone_record() -> peer::TombstoneRecord {
     peer::TombstoneRecord {
         revision: 5,
         expires_at_ms: 1_800_000_600_000,
+        written_revision: None,
+    }
+}
+
+fn tombstone_of_invalidation() -> peer::TombstoneRecord {
+    peer::TombstoneRecord {
+        written_revision: Some(0),
+        ..tombstone_record()
     }
 }
 
@@ -1114,6 +1145,23 @@ fn lease_record() -> peer::LeaseRecord {
             at_ms: 1_800_000_000_004,
             next_attempt_ms: 1_800_000_060_000,
         }),
+        is_overtaken: false,
+        overtaken: Vec::new(),
+        stale_revision: 0,
+    }
+}
+
+fn overtaken_lease_record() -> peer::LeaseRecord {
+    peer::LeaseRecord {
+        is_overtaken: true,
+        overtaken: vec![peer::OvertakenLease {
+            id: 16,
+            revision: 3,
+            given_at_ms: 1_799_999_999_000,
+            until_ms: 1_800_000_059_000,
+        }],
+        stale_revision: 6,
+        ..lease_record()
     }
 }
 

@@ -92,9 +92,7 @@ class Overflow(Error):
 
 
 class LeaseLost(Error):
-    """The lease is the caller's no more: its time ran out, or the key was set, deleted or invalidated since it was
-    given. The value was not stored.
-    """
+    """The lease expired, or the key was written or deleted after it was granted. The value was not stored."""
 
 
 class Membership(Error):

@@ -158,8 +158,8 @@ class Lease:
         content_type: str = "",
         timeout: Seconds | None = None,
     ) -> Stored:
-        """Stores the value, unless the key was set, deleted or invalidated meanwhile, or the lease ran out: then it is
-        `LeaseLost`.
+        """Stores the value. Raises `LeaseLost` if the lease expired, or the key was written or deleted meanwhile. After
+        an invalidation, the value is stored as stale.
 
         Its lifetime counts from when the lease was given. What is not given is as the key's policy says; all else is as
         for `set`.

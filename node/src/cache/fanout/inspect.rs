@@ -474,6 +474,7 @@ mod tests {
         let tombstone = TombstoneRecord {
             revision: 12,
             expires_at_ms: 601_000,
+            written_revision: None,
         };
         let lines = explain(&KeyFacts {
             view: None,

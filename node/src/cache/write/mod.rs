@@ -392,7 +392,9 @@ impl WritePath {
                     (txn.revision, existed, Some(txn))
                 }
                 result => {
-                    let Done { revision, existed } = mutation_outcome(Outcome { result })
+                    let Done {
+                        revision, existed, ..
+                    } = mutation_outcome(Outcome { result })
                         .map_err(|error| error.with_leader(leader.clone()))?;
                     (revision, existed, None)
                 }
@@ -594,6 +596,7 @@ mod tests {
         let ok = Done {
             revision: 9,
             existed: true,
+            is_overtaken: false,
         };
         assert_eq!(
             mutation_outcome(outcome::Result::Done(ok).into()).unwrap(),

@@ -4,14 +4,14 @@
 use std::io;
 
 use bytes::Bytes;
-use holdfast_proto::{Key, Revision, peer::TombstoneRecord, timeline::Millis};
+use holdfast_proto::{Key, Revision, peer::TombstoneRecord, timeline::Millis, v1::ChangeCause};
 
 use super::Replica;
 use crate::{
     error::ReadManyError,
     runtime::task::blocking_io,
     state::{
-        InMemory, KeyLease, MemoryReader, Preloaded, ScanContent, Scanned, State, View,
+        ChangeKind, InMemory, KeyLease, MemoryReader, Preloaded, ScanContent, Scanned, State, View,
         record::DueKind,
     },
 };
@@ -224,6 +224,25 @@ impl Replica {
             changed => Ok(changed),
         });
         !changed.await.is_ok_and(|changed| changed <= revision)
+    }
+
+    /// Returns the last revision before the first change after `revision` to the key or to one of `tags`.
+    /// Returns an earlier one if the change feed does not reach that far.
+    pub fn unchanged_until(&self, key: &Key, tags: &[String], mut revision: Revision) -> Revision {
+        while let Ok(Some(part)) = self.changes_after(revision) {
+            for change in part.after(revision) {
+                let is_affected = match (&change.what, change.cause) {
+                    (ChangeKind::Scope { scope, .. }, _) => scope.has_in_any_database(key, tags),
+                    (_, ChangeCause::Sweep | ChangeCause::Evict) => false,
+                    _ => change.keys().iter().any(|it| it.key() == &key[..]),
+                };
+                if is_affected {
+                    return revision;
+                }
+                revision = change.revision;
+            }
+        }
+        revision
     }
 
     /// Returns true if the entry that existed at `revision` has since changed, is gone, or cannot

@@ -193,10 +193,12 @@ pub fn entry(key: &[u8], record: &EntryRecord) -> u64 {
 }
 
 pub fn tombstone(key: &[u8], record: &TombstoneRecord) -> u64 {
-    FieldHasher::of(b't', key)
-        .number(record.revision)
-        .number(record.expires_at_ms)
-        .digest()
+    let mut fields = FieldHasher::of(b't', key);
+    fields.number(record.revision).number(record.expires_at_ms);
+    if let Some(written) = record.written_revision {
+        fields.number(written);
+    }
+    fields.digest()
 }
 
 /// Hashes a barrier, given its key in the store.
@@ -225,6 +227,16 @@ pub fn lease(key: &[u8], record: &LeaseRecord) -> u64 {
             .number(failure.class as u64)
             .number(failure.count.into())
             .number(failure.at_ms);
+    }
+    if record.is_overtaken || record.stale_revision != 0 {
+        fields.numbers([
+            b's'.into(),
+            record.is_overtaken.into(),
+            record.stale_revision,
+        ]);
+    }
+    for lease in &record.overtaken {
+        fields.numbers([lease.id, lease.revision, lease.given_at_ms, lease.until_ms]);
     }
     fields.digest()
 }

@@ -3,12 +3,17 @@
 //!
 //! ```text
 //! vacant ─► won ─┬─► completed: the value is stored like a fetched one
-//!    ▲           ├─► void: the key changed, a barrier covers it, or the lease timed out
+//!    ▲           ├─► void: the key was written or deleted, or the lease timed out
+//!    │           ├─► overtaken: the key was invalidated
 //!    │           └─► abandoned ─► backoff, if the holder reported a failure
 //!    └───────────────────────────┘
 //! ```
-//! Leases use log time, so a key has at most one valid lease across leader changes. All leases are
+//! Leases use log time, so a key has at most one current lease across leader changes. All leases are
 //! kept in memory, where readers can find them without a lock and wait for them to end.
+//!
+//! An invalidation frees the lease for the next caller, who computes a current value. The overtaken holder
+//! may still store its own as stale, unless a later one has stored first. A function that is slower than
+//! its invalidations thus still updates its key.
 
 use std::{
     io,
@@ -40,7 +45,7 @@ pub(super) type ChangedLeases = HashMap<Key, Option<LeaseRecord>>;
 /// A reader's handle to the lease on a key.
 #[derive(Debug, Clone)]
 pub struct KeyLease {
-    record: LeaseRecord,
+    pub(super) record: LeaseRecord,
     over: CancellationToken,
 }
 
@@ -61,6 +66,11 @@ impl KeyLease {
         self.record.until_ms
     }
 
+    /// Returns the shard's revision when the lease was granted.
+    pub fn revision(&self) -> Revision {
+        self.record.revision
+    }
+
     pub fn given_at(&self) -> Millis {
         self.record.given_at_ms
     }
@@ -73,10 +83,6 @@ impl KeyLease {
     /// Resolves when the lease is ended or replaced, after the change that did so is readable.
     pub async fn ended(&self) {
         self.over.cancelled().await;
-    }
-
-    pub(super) fn record(&self) -> LeaseRecord {
-        self.record
     }
 }
 

@@ -337,7 +337,7 @@ mod tests {
         fn records_round_trip(version in any::<u64>(), revision in any::<u64>(), tags in proptest::collection::vec(".*", 0..4)) {
             let entry = EntryRecord { version, tags, ..Default::default() };
             prop_assert_eq!(decode::<EntryRecord>("entry", &encode(&entry)).unwrap(), entry);
-            let tombstone = TombstoneRecord { revision, expires_at_ms: version };
+            let tombstone = TombstoneRecord { revision, expires_at_ms: version, written_revision: Some(version) };
             prop_assert_eq!(decode::<TombstoneRecord>("tombstone", &encode(&tombstone)).unwrap(), tombstone);
         }
     }

@@ -281,7 +281,7 @@ impl ApplyBatch<'_> {
             // A prefix or "all" barrier fences the key for as long as a tombstone would. A tag
             // barrier does not, because the tags are removed with the entry.
             if self.newest_barrier(key, &[]) < deleted.revision {
-                self.keep_fence(key, deleted.revision, deleted.at_ms)?;
+                self.keep_fence(key, deleted.revision, deleted.revision, deleted.at_ms)?;
             }
             return Ok(None);
         }
@@ -363,7 +363,7 @@ impl ApplyBatch<'_> {
     }
 
     /// Visits each barrier whose scope contains an entry with this key and these tags.
-    fn each_barrier<'t>(
+    pub(super) fn each_barrier<'t>(
         &self,
         key: &'t [u8],
         tags: impl IntoIterator<Item = &'t String> + Clone,
@@ -407,8 +407,8 @@ impl ApplyBatch<'_> {
 
     pub(crate) fn lease(&self, key: &Key) -> Option<LeaseRecord> {
         match self.own_leases.get(key) {
-            Some(own) => *own,
-            None => self.leases.get(key).map(|lease| lease.record()),
+            Some(own) => own.clone(),
+            None => self.leases.get(key).map(|lease| lease.record),
         }
     }
 
@@ -596,15 +596,19 @@ impl ApplyBatch<'_> {
         }
     }
 
-    /// Writes a tombstone, never lowering an earlier one's revision or expiry.
+    /// Writes a tombstone, never lowering an earlier one's revisions or expiry. Only invalidations
+    /// followed the revision `written`.
     pub(crate) fn put_tombstone(
         &mut self,
         key: &Key,
         revision: Revision,
+        written: Revision,
         expires_at_ms: Millis,
     ) -> Result<(), ApplyError> {
         let old = self.tombstone(key)?;
         let revision = revision.max(old.map_or(0, |old| old.revision));
+        let written =
+            written.max(old.map_or(0, |old| old.written_revision.unwrap_or(old.revision)));
         let expires_at_ms = expires_at_ms.max(old.map_or(0, |old| old.expires_at_ms));
         if let Some(old) = old {
             self.remove_tombstone(key, &old);
@@ -612,6 +616,7 @@ impl ApplyBatch<'_> {
         let tombstone = TombstoneRecord {
             revision,
             expires_at_ms,
+            written_revision: (written < revision).then_some(written),
         };
         self.effects.sum.toggle(hash::tombstone(key, &tombstone));
         // Any earlier rows are gone. If these are retired while buffered, they never reach the engine.
@@ -643,11 +648,12 @@ impl ApplyBatch<'_> {
         &mut self,
         key: &Key,
         revision: Revision,
+        written: Revision,
         since_ms: Millis,
     ) -> Result<(), ApplyError> {
         let until = after(since_ms, TOMBSTONE_KEPT.as_millis() as Millis);
         if until > self.applied.log_time_ms {
-            self.put_tombstone(key, revision, until)
+            self.put_tombstone(key, revision, written, until)
         } else {
             self.raise_shard_fence(revision);
             Ok(())
@@ -752,6 +758,7 @@ impl ApplyBatch<'_> {
         outcome::Result::Done(Done {
             revision: self.applied.revision,
             existed,
+            is_overtaken: false,
         })
         .into()
     }

@@ -41,7 +41,7 @@ impl ApplyBatch<'_> {
                 self.raise_shard_fence(changed);
             } else {
                 let until = after(self.applied.log_time_ms, TOMBSTONE_KEPT_MS);
-                self.put_tombstone(&key, changed, until)?;
+                self.put_tombstone(&key, changed, self.last_write(&old.record), until)?;
             }
         }
         self.emit_change(ChangeCause::Evict, ChangeKind::Keys(events.into()));

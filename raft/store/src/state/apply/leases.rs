@@ -1,11 +1,11 @@
 //! Applies the commands that acquire, complete and abandon leases.
 
 use holdfast_proto::{
-    Key, content_hash,
+    Key, Revision, content_hash,
     limits::{FETCH_TIMEOUT_MAX, LEASES_MAX},
     peer::{
         AbandonLease, AcquireLease, CompleteLease, EntryRecord, LeaseRecord, Leased, LogId,
-        Outcome, outcome,
+        Outcome, OvertakenLease, outcome,
     },
     reason,
     timeline::{Millis, Timeline, after},
@@ -14,10 +14,15 @@ use holdfast_proto::{
 
 use super::{
     at,
-    batch::{ApplyBatch, rejected},
+    batch::{ApplyBatch, ExistingEntry, rejected},
     error::ApplyError,
-    failure, key,
+    failure,
+    fence::Overtaken,
+    key, mark_overtaken,
 };
+
+/// A key keeps this many overtaken holders. Later ones lose their lease, because the oldest finish first.
+const OVERTAKEN_MAX: usize = 16;
 
 impl ApplyBatch<'_> {
     pub(crate) fn acquire_lease(
@@ -35,31 +40,35 @@ impl ApplyBatch<'_> {
         if is_good {
             return Ok(self.unchanged());
         }
-        let old = self.lease(&key);
-        if let Some(old) = &old
-            && now < old.until_ms
-            && !self.is_fenced(&key, entry.as_ref(), old.revision, &[])?
-        {
-            let is_own = old.id == acquire.id && old.failure.is_none();
-            return Ok(leased(log_id, old, is_own));
-        }
-        if old.is_none() && self.lease_count >= LEASES_MAX {
-            return Ok(rejected(reason::OVERLOADED, "too many leases are out"));
-        }
         let timeout_max = FETCH_TIMEOUT_MAX.as_millis() as Millis;
-        let lease = LeaseRecord {
+        let mut lease = LeaseRecord {
             id: acquire.id,
             revision: self.applied.revision,
             given_at_ms: now,
             until_ms: after(now, acquire.timeout_ms.min(timeout_max)),
-            failure: None,
+            ..LeaseRecord::default()
         };
+        if let Some(old) = self.lease(&key) {
+            let overtaken = self.lease_overtaken(&key, entry.as_ref(), &old, &[])?;
+            if now < old.until_ms && overtaken == Overtaken::No {
+                let is_own = old.id == acquire.id && old.failure.is_none();
+                return Ok(leased(log_id, &old, is_own));
+            }
+            if overtaken != Overtaken::ByWrite {
+                lease.stale_revision = old.stale_revision;
+                lease.overtaken = holders(&old);
+                lease.overtaken.retain(|holder| now < holder.until_ms);
+                lease.overtaken.truncate(OVERTAKEN_MAX);
+            }
+        } else if self.lease_count >= LEASES_MAX {
+            return Ok(rejected(reason::OVERLOADED, "too many leases are out"));
+        }
         let outcome = leased(log_id, &lease, true);
         self.put_lease(&key, Some(lease));
         Ok(outcome)
     }
 
-    /// Stores the holder's value, unless the key changed after the lease was granted.
+    /// Stores a holder's value, unless the key was written after its lease was granted.
     pub(crate) fn complete_lease(
         &mut self,
         log_id: LogId,
@@ -67,14 +76,14 @@ impl ApplyBatch<'_> {
     ) -> Result<Outcome, ApplyError> {
         let key = key(log_id, &complete.key)?;
         let entry = self.entry(&key)?;
-        let Some(lease) = self.own_lease(&key, complete.id) else {
+        // End the lease even if the value is late or fenced, so that another client can take over.
+        let Some(lease) = self.end_lease(&key, complete.id) else {
             return Ok(self.fenced());
         };
-        // End the lease even if the value is late or fenced, so that another client can take over.
-        self.put_lease(&key, None);
         let now = self.applied.log_time_ms;
         let old = entry.as_ref();
-        if now >= lease.until_ms || self.is_fenced(&key, old, lease.revision, &complete.tags)? {
+        let overtaken = self.lease_overtaken(&key, old, &lease, &complete.tags)?;
+        if now >= lease.until_ms || overtaken == Overtaken::ByWrite {
             return Ok(self.fenced());
         }
         let existed = self.live(old).is_some();
@@ -83,6 +92,10 @@ impl ApplyBatch<'_> {
         let mut timeline = Timeline::from_lifetime(now, took_ms, 0, &lifetime);
         if let Some(expires_at) = complete.expires_at_ms {
             timeline.fresh_until = expires_at;
+        }
+        let is_overtaken = overtaken == Overtaken::ByInvalidation;
+        if is_overtaken {
+            timeline = timeline.invalidated(now);
         }
         let value = &complete.value;
         let record = self.stamped(EntryRecord {
@@ -94,8 +107,9 @@ impl ApplyBatch<'_> {
             ..at(timeline)
         });
         self.put_entry(&key, old, record, Some(value));
+        self.keep_later_holders(&key, &lease);
         self.emit_key_change(ChangeCause::Refresh, &key, old);
-        Ok(self.done(existed))
+        Ok(mark_overtaken(self.done(existed), is_overtaken))
     }
 
     pub(crate) fn abandon_lease(
@@ -106,17 +120,19 @@ impl ApplyBatch<'_> {
         let key = key(log_id, &abandon.key)?;
         let entry = self.entry(&key)?;
         let now = self.applied.log_time_ms;
-        let lease = self.own_lease(&key, abandon.id);
-        let Some(lease) = lease.filter(|lease| now < lease.until_ms) else {
+        let is_running = |it: &OvertakenLease| it.id == abandon.id && now < it.until_ms;
+        let lease = self.lease(&key);
+        let lease = lease.filter(|lease| holders(lease).iter().any(is_running));
+        let Some(lease) = lease.and_then(|_| self.end_lease(&key, abandon.id)) else {
             return Ok(self.fenced());
         };
-        // The failure does not apply to a key that has changed since.
-        if self.is_fenced(&key, entry.as_ref(), lease.revision, &[])? {
-            self.put_lease(&key, None);
-            return Ok(self.fenced());
-        }
-        let Some(failed) = &abandon.failed else {
-            self.put_lease(&key, None);
+        let failed = match self.lease_overtaken(&key, entry.as_ref(), &lease, &[])? {
+            Overtaken::No => abandon.failed.as_ref(),
+            // The failure does not apply to a key that has changed since.
+            Overtaken::ByInvalidation => None,
+            Overtaken::ByWrite => return Ok(self.fenced()),
+        };
+        let Some(failed) = failed else {
             return Ok(self.unchanged());
         };
         let failure = failure(failed, now);
@@ -129,17 +145,91 @@ impl ApplyBatch<'_> {
         Ok(self.record_failure(&key, entry.as_ref(), failed))
     }
 
-    /// Ends the lease on a key that a client changed, which wakes its waiters.
-    pub(crate) fn void_lease(&mut self, key: &Key) {
+    /// Ends the leases on a key that a client wrote, which wakes its waiters.
+    pub(super) fn void_lease(&mut self, key: &Key) {
         if self.lease(key).is_some() {
             self.put_lease(key, None);
         }
     }
 
-    /// Returns the key's lease if it has this ID and has not failed.
-    fn own_lease(&self, key: &Key, id: u64) -> Option<LeaseRecord> {
-        self.lease(key)
-            .filter(|lease| lease.id == id && lease.failure.is_none())
+    /// Frees the lease on a key that a client invalidated for the next caller, which wakes its waiters.
+    pub(super) fn overtake_lease(&mut self, key: &Key) {
+        if let Some(mut lease) = self.lease(key).filter(|lease| !lease.is_overtaken) {
+            lease.is_overtaken = true;
+            self.put_lease(key, Some(lease));
+        }
+    }
+
+    fn lease_overtaken(
+        &self,
+        key: &Key,
+        old: Option<&ExistingEntry>,
+        lease: &LeaseRecord,
+        new_tags: &[String],
+    ) -> Result<Overtaken, ApplyError> {
+        let by_key = self.overtaken_by_key(key, old, lease.revision.max(lease.stale_revision))?;
+        let overtaken = by_key.max(self.overtaken_in_bulk(key, old, lease.revision, new_tags));
+        Ok(if lease.is_overtaken {
+            overtaken.max(Overtaken::ByInvalidation)
+        } else {
+            overtaken
+        })
+    }
+
+    /// Removes and returns the lease of one holder. The key's other holders keep theirs.
+    fn end_lease(&mut self, key: &Key, id: u64) -> Option<LeaseRecord> {
+        let mut lease = self.lease(key)?;
+        if lease.id == id && lease.failure.is_none() {
+            let previous = lease
+                .overtaken
+                .split_last()
+                .map(|(last, rest)| LeaseRecord {
+                    overtaken: rest.to_vec(),
+                    ..record_of(last, lease.stale_revision)
+                });
+            self.put_lease(key, previous);
+            return Some(lease);
+        }
+        let index = lease.overtaken.iter().position(|it| it.id == id)?;
+        let ended = record_of(&lease.overtaken.remove(index), lease.stale_revision);
+        self.put_lease(key, Some(lease));
+        Some(ended)
+    }
+
+    /// Voids the leases from before `completed`, whose values are older than the one just stored.
+    fn keep_later_holders(&mut self, key: &Key, completed: &LeaseRecord) {
+        let Some(mut lease) = self.lease(key) else {
+            return;
+        };
+        lease.stale_revision = self.applied.revision;
+        lease
+            .overtaken
+            .retain(|it| it.revision > completed.revision);
+        let is_later = lease.revision > completed.revision;
+        self.put_lease(key, is_later.then_some(lease));
+    }
+}
+
+/// Returns the clients that may still complete, oldest first.
+fn holders(lease: &LeaseRecord) -> Vec<OvertakenLease> {
+    let last = lease.failure.is_none().then_some(OvertakenLease {
+        id: lease.id,
+        revision: lease.revision,
+        given_at_ms: lease.given_at_ms,
+        until_ms: lease.until_ms,
+    });
+    lease.overtaken.iter().copied().chain(last).collect()
+}
+
+fn record_of(holder: &OvertakenLease, stale_revision: Revision) -> LeaseRecord {
+    LeaseRecord {
+        id: holder.id,
+        revision: holder.revision,
+        given_at_ms: holder.given_at_ms,
+        until_ms: holder.until_ms,
+        is_overtaken: true,
+        stale_revision,
+        ..LeaseRecord::default()
     }
 }
 

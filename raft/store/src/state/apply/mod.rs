@@ -10,6 +10,7 @@ pub mod deferral;
 mod effects;
 pub(crate) mod error;
 mod evict;
+mod fence;
 mod inline;
 mod leases;
 mod members;
@@ -26,9 +27,9 @@ use holdfast_proto::{
     limits::TOMBSTONE_KEPT,
     peer::{
         self, AppliedRecord, Command, CommitFetch, Conflict, EntryRecord, ExtendStaleIfError,
-        FailureRecord, FetchFailed, Fetched, LogEntry, LogId, NotFound, Outcome, RetireBarriers,
-        Revalidated, Set, Settle, StateHash, Sweep, SweepKey, Touch, command::Op, commit_fetch,
-        outcome,
+        FailureRecord, FetchFailed, Fetched, Lifetime, LogEntry, LogId, NotFound, Outcome,
+        RetireBarriers, Revalidated, Set, Settle, StateHash, Sweep, SweepKey, Touch, command::Op,
+        commit_fetch, outcome,
     },
     reason,
     timeline::{Millis, Timeline, after},
@@ -41,6 +42,7 @@ use self::{
     clients::DedupLookup,
     deferral::{EntryBudget, deferred},
     error::ApplyError,
+    fence::Overtaken,
     inline::LIGHT_COMMANDS,
 };
 use super::{
@@ -423,8 +425,8 @@ impl ApplyBatch<'_> {
         Ok(self.done(existed))
     }
 
-    /// Writes a client's change of one key at the current revision, and voids the key's lease. A key
-    /// without a `record` gets a tombstone. `value` is `None` if it does not change.
+    /// Writes a client's change of one key at the current revision. A key without a `record` gets a
+    /// tombstone. `value` is `None` if it does not change.
     fn write_key(
         &mut self,
         key: &Key,
@@ -433,6 +435,7 @@ impl ApplyBatch<'_> {
         value: Option<&Bytes>,
         cause: ChangeCause,
     ) -> Result<KeyChange, ApplyError> {
+        let only_outdates = cause == ChangeCause::Invalidate && self.stores_overtaken();
         if let Some(record) = record {
             self.put_entry(key, old, record, value);
         } else {
@@ -441,13 +444,19 @@ impl ApplyBatch<'_> {
             }
             let kept_ms = TOMBSTONE_KEPT.as_millis() as Millis;
             let until = after(self.applied.log_time_ms, kept_ms);
-            self.put_tombstone(key, self.applied.revision, until)?;
+            let revision = self.applied.revision;
+            let written = if only_outdates { 0 } else { revision };
+            self.put_tombstone(key, revision, written, until)?;
         }
-        self.void_lease(key);
+        if only_outdates {
+            self.overtake_lease(key);
+        } else {
+            self.void_lease(key);
+        }
         Ok(self.key_change(cause, key, old))
     }
 
-    /// Stores the result of a fetch, unless the term or the key changed after the fetch started.
+    /// Stores the result of a fetch, unless the term changed or the key was written after the fetch started.
     fn commit_fetch(&mut self, log_id: LogId, commit: &CommitFetch) -> Result<Outcome, ApplyError> {
         let key = key(log_id, &commit.key)?;
         let old = self.entry(&key)?;
@@ -458,55 +467,55 @@ impl ApplyBatch<'_> {
             _ => &[],
         };
         let began_at = commit.fetch_started_revision;
-        if commit.term != log_id.term || self.is_fenced(&key, old.as_ref(), began_at, new_tags)? {
+        if commit.term != log_id.term {
             return Ok(self.fenced());
         }
-        match &commit.result {
-            Some(commit_fetch::Result::Fetched(fetched)) => {
-                Ok(self.store_fetched(&key, old.as_ref(), fetched, commit.fetched_by))
+        let is_overtaken = match self.overtaken(&key, old.as_ref(), began_at, new_tags)? {
+            Overtaken::No => false,
+            Overtaken::ByInvalidation => true,
+            Overtaken::ByWrite => return Ok(self.fenced()),
+        };
+        let (old, by) = (old.as_ref(), commit.fetched_by);
+        let outcome = match &commit.result {
+            Some(commit_fetch::Result::Fetched(new)) => {
+                let timeline = self.timeline(new.took_ms, new.age_ms, new.lifetime, is_overtaken);
+                self.store_fetched(&key, old, new, timeline, by)
             }
-            Some(commit_fetch::Result::Revalidated(revalidated)) => {
-                self.revalidate(&key, old.as_ref(), revalidated, commit.fetched_by)
+            Some(commit_fetch::Result::Revalidated(new)) => {
+                let timeline = self.timeline(new.took_ms, new.age_ms, new.lifetime, is_overtaken);
+                self.revalidate(&key, old, new, timeline, by)?
             }
-            Some(commit_fetch::Result::NotFound(not_found)) => {
-                Ok(self.store_negative(&key, old.as_ref(), not_found, commit.fetched_by))
+            Some(commit_fetch::Result::NotFound(new)) => {
+                let timeline = self.timeline(new.took_ms, 0, new.lifetime, is_overtaken);
+                self.store_negative(&key, old, new, timeline, by)
             }
-            Some(commit_fetch::Result::Withdrawn(_)) => self.delete(&key),
-            Some(commit_fetch::Result::Failed(failed)) => {
-                Ok(self.record_failure(&key, old.as_ref(), failed))
+            Some(commit_fetch::Result::Withdrawn(_)) => self.delete(&key)?,
+            // The change may have repaired the key, so it gets no backoff.
+            Some(commit_fetch::Result::Failed(_)) if is_overtaken => self.fenced(),
+            Some(commit_fetch::Result::Failed(failed)) => self.record_failure(&key, old, failed),
+            None => {
+                let index = log_id.index;
+                return Err(ApplyError::UnknownCommand { index });
             }
-            None => Err(ApplyError::UnknownCommand {
-                index: log_id.index,
-            }),
-        }
+        };
+        Ok(mark_overtaken(outcome, is_overtaken))
     }
 
-    /// Returns whether the key, or any of its old or new tags, changed after a fetch or lease
-    /// started. The cheap checks come first.
-    pub(super) fn is_fenced(
+    /// Returns the timeline of a fetched value that is stored now.
+    fn timeline(
         &self,
-        key: &Key,
-        old: Option<&ExistingEntry>,
-        began_at: Revision,
-        new_tags: &[String],
-    ) -> Result<bool, ApplyError> {
-        let old_tags = old.map_or(&[][..], |old| &old.record.tags);
-        let tags = old_tags.iter().chain(new_tags);
-        let is_barred = || self.newest_barrier(key, tags) > began_at;
-        if self.applied.unfenced_revision > began_at
-            || self.has_barriers_after(began_at) && is_barred()
-        {
-            return Ok(true);
+        took_ms: Millis,
+        age_ms: Millis,
+        lifetime: Option<Lifetime>,
+        is_overtaken: bool,
+    ) -> Timeline {
+        let now = self.applied.log_time_ms;
+        let timeline = Timeline::from_lifetime(now, took_ms, age_ms, &lifetime.unwrap_or_default());
+        if is_overtaken {
+            timeline.invalidated(now)
+        } else {
+            timeline
         }
-        let changed = match old {
-            // An entry is newer than any tombstone for its key, which saves a disk read.
-            Some(old) => old.record.changed,
-            None => self
-                .tombstone(key)?
-                .map_or(0, |tombstone| tombstone.revision)
-                .max(self.applied.absent_fence_revision),
-        };
-        Ok(changed > began_at)
     }
 
     fn store_fetched(
@@ -514,15 +523,10 @@ impl ApplyBatch<'_> {
         key: &Key,
         old: Option<&ExistingEntry>,
         fetched: &Fetched,
+        timeline: Timeline,
         fetched_by: u64,
     ) -> Outcome {
         let existed = self.live(old).is_some();
-        let timeline = Timeline::from_lifetime(
-            self.applied.log_time_ms,
-            fetched.took_ms,
-            fetched.age_ms,
-            &fetched.lifetime.unwrap_or_default(),
-        );
         let value = &fetched.value;
         let record = self.stamped(EntryRecord {
             origin: Origin::Fetched.into(),
@@ -548,6 +552,7 @@ impl ApplyBatch<'_> {
         key: &Key,
         old: Option<&ExistingEntry>,
         new: &Revalidated,
+        timeline: Timeline,
         fetched_by: u64,
     ) -> Result<Outcome, ApplyError> {
         let Some(old) = old.filter(|old| old.record.content_hash == new.content_hash) else {
@@ -561,12 +566,6 @@ impl ApplyBatch<'_> {
             None => None,
         };
         let existed = self.live(Some(old)).is_some();
-        let timeline = Timeline::from_lifetime(
-            self.applied.log_time_ms,
-            new.took_ms,
-            new.age_ms,
-            &new.lifetime.unwrap_or_default(),
-        );
         self.applied.revision += 1;
         let record = EntryRecord {
             version: old.record.version,
@@ -608,15 +607,10 @@ impl ApplyBatch<'_> {
         key: &Key,
         old: Option<&ExistingEntry>,
         new: &NotFound,
+        timeline: Timeline,
         fetched_by: u64,
     ) -> Outcome {
         let existed = self.live(old).is_some();
-        let timeline = Timeline::from_lifetime(
-            self.applied.log_time_ms,
-            new.took_ms,
-            0,
-            &new.lifetime.unwrap_or_default(),
-        );
         let value = Bytes::new();
         let record = self.stamped(EntryRecord {
             origin: Origin::Fetched.into(),
@@ -709,7 +703,8 @@ impl ApplyBatch<'_> {
             // A replica that has the last change finds the entry expired, even before this sweep.
             self.remove_entry(&key, &old, old.record.changed);
             events.push(self.key_change(ChangeCause::Sweep, &key, Some(&old)));
-            self.keep_fence(&key, old.record.changed, old.record.changed_at_ms)?;
+            let (changed, written) = (old.record.changed, self.last_write(&old.record));
+            self.keep_fence(&key, changed, written, old.record.changed_at_ms)?;
         }
         self.usage.count_expirations(events.len());
         self.emit_change(ChangeCause::Sweep, ChangeKind::Keys(events.into()));
@@ -784,6 +779,13 @@ impl ApplyBatch<'_> {
         self.complete_empty_tag_index();
         Ok(self.unchanged())
     }
+}
+
+fn mark_overtaken(mut outcome: Outcome, is_overtaken: bool) -> Outcome {
+    if let Some(outcome::Result::Done(done)) = &mut outcome.result {
+        done.is_overtaken = is_overtaken;
+    }
+    outcome
 }
 
 pub(super) fn failure(failed: &FetchFailed, now: Millis) -> FailureRecord {

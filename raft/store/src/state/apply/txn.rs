@@ -17,6 +17,7 @@ use smallvec::SmallVec;
 use super::{
     batch::{ApplyBatch, ExistingEntry},
     error::ApplyError,
+    fence::Overtaken,
     key,
 };
 use crate::state::{
@@ -127,7 +128,7 @@ impl ApplyBatch<'_> {
                 }
                 Condition::UnchangedSince(revision) => {
                     *revision <= self.applied.revision
-                        && !self.is_fenced(&key, old.as_ref(), *revision, &[])?
+                        && self.overtaken(&key, old.as_ref(), *revision, &[])? == Overtaken::No
                 }
             };
             if !holds {

@@ -3,7 +3,7 @@
 //! A barrier covers an entry iff it is newer than the entry's last change. Adding one changes no
 //! entry: reads and commands check the barriers first. The leader rewrites covered entries in the
 //! background ([`Settle`]). It retires a barrier once that covers nothing and has outlasted any
-//! fetch, because until then the barrier also fences fetches that started before it.
+//! fetch, because until then the barrier also fences or outdates fetches that started before it.
 //!
 //! ```text
 //! AddBarrier ─► covers old entries, fences old fetches ─► entries settled, 10 minutes pass ─► retired

@@ -153,13 +153,15 @@ impl State {
         newest.max(generation.barriers.newest_retired())
     }
 
-    /// Returns the lease on a key, given its current entry; `None` if a later change has voided it.
+    /// Returns the lease on a key, given its current entry; `None` if a later change has voided or overtaken it.
     pub fn lease(&self, key: &Key, entry: Option<&View>) -> Option<KeyLease> {
         let lease = self.generation.load().leases.get(key)?;
         let tags = entry.map_or_else(Tags::default, View::tags);
-        let changed = entry.map_or(0, View::changed);
-        let changed = changed.max(self.external_fence(key, tags));
-        (changed <= lease.record().revision).then_some(lease)
+        let record = &lease.record;
+        let is_current = !record.is_overtaken
+            && entry.map_or(0, View::changed) <= record.revision.max(record.stale_revision)
+            && self.external_fence(key, tags) <= record.revision;
+        is_current.then_some(lease)
     }
 
     /// Returns the keys and IDs of expired leases.

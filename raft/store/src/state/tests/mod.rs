@@ -7,6 +7,7 @@ mod eviction;
 mod hash;
 mod inline;
 mod leases;
+mod overtaken;
 mod reads;
 mod removals;
 mod revalidation;

@@ -101,6 +101,7 @@ async fn revalidation_renews_only_the_lifetime() {
     let done = peer::Done {
         revision: 2,
         existed: true,
+        is_overtaken: false,
     };
     assert_eq!(outcome, Some(peer::outcome::Result::Done(done)));
     let after = record(&state).unwrap();
@@ -186,6 +187,7 @@ async fn expired_entry_can_be_revalidated_until_swept() {
     let done = peer::Done {
         revision: 2,
         existed: false,
+        is_overtaken: false,
     };
     assert_eq!(outcome, Some(peer::outcome::Result::Done(done)));
     let back = record(&state).unwrap();

@@ -44,7 +44,11 @@ fn record(state: &Arc<State>) -> Option<peer::EntryRecord> {
 }
 
 fn done(revision: Revision, existed: bool) -> Option<outcome::Result> {
-    Some(outcome::Result::Done(peer::Done { revision, existed }))
+    Some(outcome::Result::Done(peer::Done {
+        revision,
+        existed,
+        is_overtaken: false,
+    }))
 }
 
 #[tokio::test]

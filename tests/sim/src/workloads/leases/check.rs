@@ -1,4 +1,5 @@
-//! Checks that a key has one lease at a time, and that an expired or voided lease cannot write.
+//! Checks that a key has one lease at a time, that an expired or voided lease cannot write, and that an
+//! overtaken one writes only a stale value.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +14,7 @@ pub(super) struct History {
     /// The values of completions that were not applied.
     pub(super) rejected: BTreeSet<u64>,
     pub(super) served: BTreeSet<u64>,
+    pub(super) served_fresh: BTreeSet<u64>,
 }
 
 pub(super) struct Grant {
@@ -26,15 +28,17 @@ pub(super) struct Grant {
 
 #[derive(Clone, Copy)]
 pub(super) enum Ending {
-    Completed(Span, Revision),
+    /// Also has the value.
+    Completed(Span, Revision, u64),
     /// Any other request that may have ended the lease.
     Released(Span),
 }
 
-/// A Set, Delete or Invalidate, which voids the key's lease.
+/// A Set or Delete, which voids the key's leases, or an Invalidate, which frees the lease for another holder.
 #[derive(Clone, Copy)]
 pub(super) struct Change {
     pub(super) key: usize,
+    pub(super) is_invalidation: bool,
     pub(super) span: Span,
     /// `None` if the outcome is unknown.
     pub(super) revision: Option<Revision>,
@@ -60,23 +64,38 @@ impl History {
     }
 
     fn check_completion(&self, grant: &Grant, time: &ClusterTime) -> Result<(), String> {
-        let Some(Ending::Completed(span, revision)) = grant.ending else {
+        let Some(Ending::Completed(span, revision, value)) = grant.ending else {
             return Ok(());
         };
         if *time.elapsed(grant.span, span).start() >= grant.timeout_ms.cast_signed() {
             return Err(format!("{grant} had expired when it wrote at {span}"));
         }
         let of_key = self.changes.iter().filter(|change| change.key == grant.key);
-        let mut later = of_key.filter(|change| grant.span.precedes(change.span));
+        let is_fresh = self.served_fresh.contains(&value);
+        let mut later = of_key.filter(|change| {
+            grant.span.precedes(change.span) && (is_fresh || !change.is_invalidation)
+        });
         if let Some(change) = later.find(|change| change.revision.is_some_and(|at| at < revision)) {
             return Err(format!(
                 "{grant} overwrote the change at {} with revision {revision}",
                 change.span
             ));
         }
-        // A lease that writes was valid from its grant until then.
+        // A lease that writes was valid from its grant until then. One that an invalidation has passed on
+        // writes a stale value, and only before its successor does.
         let interrupts = |other: &&Grant| {
-            other.key == grant.key && grant.span.precedes(other.span) && other.span.precedes(span)
+            let has_written =
+                matches!(other.ending, Some(Ending::Completed(_, at, _)) if at < revision);
+            let passes_on = |change: &Change| {
+                change.key == grant.key
+                    && change.is_invalidation
+                    && !change.span.precedes(grant.span)
+                    && !other.span.precedes(change.span)
+            };
+            other.key == grant.key
+                && grant.span.precedes(other.span)
+                && other.span.precedes(span)
+                && (is_fresh || has_written || !self.changes.iter().any(passes_on))
         };
         match self.grants.iter().find(interrupts) {
             Some(other) => Err(format!("{grant} wrote at {span}, after {other}")),
@@ -88,7 +107,7 @@ impl History {
     fn may_end_before(&self, first: &Grant, second: &Grant, time: &ClusterTime) -> bool {
         let is_between = |span: Span| !span.precedes(first.span) && !second.span.precedes(span);
         let is_voided = |change: &Change| change.key == first.key && is_between(change.span);
-        let is_ended = |(Ending::Completed(span, _) | Ending::Released(span))| is_between(span);
+        let is_ended = |(Ending::Completed(span, ..) | Ending::Released(span))| is_between(span);
         !second.span.precedes(first.span)
             && (first.ending.is_some_and(is_ended)
                 || self.changes.iter().any(is_voided)
@@ -121,13 +140,14 @@ mod tests {
             id: won,
             span: at(won),
             timeout_ms: 1_000,
-            ending: completed.map(|ms| Ending::Completed(at(ms), 5)),
+            ending: completed.map(|ms| Ending::Completed(at(ms), 5, won)),
         }
     }
 
     fn is_accepted(grants: Vec<Grant>, changes: &[(u64, Revision)]) -> bool {
         let change = |&(ms, revision): &(u64, Revision)| Change {
             key: 0,
+            is_invalidation: false,
             span: at(ms),
             revision: Some(revision),
         };
@@ -149,6 +169,27 @@ mod tests {
             vec![grant(0, None), grant(500, None)],
             &[(99, 1)]
         ));
+    }
+
+    #[test]
+    fn an_overtaken_lease_writes_only_a_stale_value() {
+        let mut history = History {
+            grants: vec![grant(0, Some(200)), grant(100, None)],
+            changes: vec![Change {
+                key: 0,
+                is_invalidation: true,
+                span: at(50),
+                revision: Some(1),
+            }],
+            ..History::default()
+        };
+        let is_accepted = |history: &History| history.check(&ClusterTime::default()).is_ok();
+        assert!(is_accepted(&history));
+        history.served_fresh.insert(0);
+        assert!(!is_accepted(&history));
+        history.served_fresh.clear();
+        history.grants[1].ending = Some(Ending::Completed(at(150), 4, 100));
+        assert!(!is_accepted(&history));
     }
 
     #[test]

@@ -109,6 +109,9 @@ impl Leases {
             let answer = response.answer.filter(|answer| answer.value.is_some());
             let value = answer.as_ref().map(number);
             self.history.borrow_mut().served.extend(value);
+            if answer.is_some_and(|answer| answer.state() == v1::State::Fresh) {
+                self.history.borrow_mut().served_fresh.extend(value);
+            }
             let lease = response.lease.unwrap_or_default();
             let (state, id) = (lease.state(), lease.id);
             world.trace(format_args!(
@@ -166,9 +169,9 @@ impl Leases {
             grant.id
         ));
         match (value, outcome) {
-            (Some(_), Outcome::Applied { token, .. }) => {
+            (Some(value), Outcome::Applied { token, .. }) => {
                 world.count("leases.completed");
-                Ending::Completed(span, token.revision(shard))
+                Ending::Completed(span, token.revision(shard), value)
             }
             (Some(value), Outcome::Rejected) => {
                 world.count("leases.rejected");
@@ -179,7 +182,7 @@ impl Leases {
         }
     }
 
-    /// Voids leases by changing their keys.
+    /// Voids or overtakes leases by changing their keys.
     async fn change_keys(&self, world: World) {
         let mut client = Client::new(world);
         while world.is_running() {
@@ -214,6 +217,7 @@ impl Leases {
             };
             let changes = keys.map(|key| Change {
                 key,
+                is_invalidation: matches!(operation, Operation::Invalidate(_)),
                 span,
                 revision: token.as_ref().map(|at| at.revision(self.names.keys[key].1)),
             });

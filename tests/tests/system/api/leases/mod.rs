@@ -113,17 +113,31 @@ async fn concurrent_write_voids_the_lease() -> anyhow::Result<()> {
     ensure!(matches!(lost, Error::LeaseLost { .. }), "{lost}");
     next.complete("newer").await?;
     assert_eq!(stored(&maker, "delete").await?.as_deref(), Some("newer"));
+    cluster.stop().await
+}
 
-    info!("--- an Invalidate of its tag, while a new value is made");
-    let first = won(&maker, "tag").await?;
-    first.complete("first").tag("t").await?;
-    other.invalidate("tag").await?;
-    let lease = won(&maker, "tag").await?;
-    let tag = holdfast_client::Scope::Tag("t".into());
-    other.invalidate_many(tag).await?;
-    let lost = lease.complete("older").tag("t").await.unwrap_err();
-    ensure!(matches!(lost, Error::LeaseLost { .. }), "{lost}");
-    assert_eq!(stored(&maker, "tag").await?.as_deref(), Some("first"));
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalidated_lease_passes_on_and_stores_a_stale_value() -> anyhow::Result<()> {
+    let cluster = cluster("").await?;
+    let (maker, other) = (cluster.client(0), cluster.client(1));
+    let read = async || {
+        let found = maker
+            .get("k")
+            .consistency(Consistency::Linearizable)
+            .await?;
+        anyhow::Ok((found.value_str().map(str::to_owned), found.answer.state))
+    };
+    won(&maker, "k").await?.complete("first").tag("t").await?;
+    other.invalidate("k").await?;
+    let overtaken = won(&other, "k").await?;
+    other
+        .invalidate_many(holdfast_client::Scope::Tag("t".into()))
+        .await?;
+    let next = won(&other, "k").await?;
+    overtaken.complete("older").tag("t").await?;
+    assert_eq!(read().await?, (Some("older".into()), State::Stale));
+    next.complete("newer").tag("t").await?;
+    assert_eq!(read().await?, (Some("newer".into()), State::Fresh));
     cluster.stop().await
 }
 
