@@ -34,6 +34,14 @@ impl Demand {
         weight: f32::INFINITY,
         is_popular: true,
     };
+
+    /// Raises the demand above that of every key that is not popular.
+    pub(crate) fn at_least_popular(self) -> Self {
+        Self {
+            weight: self.weight.max(AGE_MAX),
+            is_popular: true,
+        }
+    }
 }
 
 impl ValueAge {

@@ -12,7 +12,7 @@
 //! - `failover` lets a node that has long had no leader, or reached no holder, fetch into a local overlay.
 //!
 //! Outside failover mode, only the leader of a key's shard calls the upstream, with at most one flight
-//! per key and term. A fetch that fails, or that a newer change overtakes, leaves the stored value
+//! per key and term. A fetch that fails, or that a newer write overtakes, leaves the stored value
 //! unchanged. All queues and waits are bounded. A node that does not hold a key's shard only reports
 //! reads and invalidations to the leader, again outside failover mode.
 
@@ -48,7 +48,7 @@ pub(crate) use self::{
     breaker::GateState,
     fetch::{
         leader_check::fetch_with_leader_check,
-        outcome::{FetchReport, FetchTimes},
+        outcome::{FetchReport, FetchTimes, NOT_FOUND_TYPE},
         queue::SoftWait,
     },
     proxy::ProxyCall,

@@ -8,7 +8,10 @@ use holdfast_proto::{
 };
 use holdfast_raft::View;
 
-use crate::{policy::Policy, refresh::Failure};
+use crate::{
+    policy::Policy,
+    refresh::{Failure, NOT_FOUND_TYPE},
+};
 
 /// The state of a key's upstream, as an answer reports it.
 #[derive(Debug, Clone, Copy, Default)]
@@ -52,9 +55,14 @@ pub(crate) fn unstored(
     age_ms: Millis,
     upstream: &str,
 ) -> v1::Answer {
+    let (value, state, content_type) = if content_type == NOT_FOUND_TYPE {
+        (None, v1::State::Negative, String::new())
+    } else {
+        (Some(value), v1::State::Fresh, content_type)
+    };
     v1::Answer {
-        value: Some(value),
-        state: v1::State::Fresh.into(),
+        value,
+        state: state.into(),
         age_ms,
         ttl_ms: Some(0),
         expires_in_ms: Some(0),

@@ -617,7 +617,7 @@ fn is_too_old(
         // A recent change proves nothing without a response: the entry may only have been touched.
         (!is_checked || view.changed_at() < began) && !fetch.accepts_age(view, began)
     } else {
-        // Every fetch was fenced, and a Set before the reader joined counted as a new value.
+        // The fetch lost to a Set from before the reader joined.
         view.origin() != v1::Origin::Fetched
             && view.version() <= revision
             && view.timeline().fetched_at < began

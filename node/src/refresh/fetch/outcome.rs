@@ -2,13 +2,17 @@
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Revision,
+    Key, Revision,
     peer::{FetchRefused, UnstoredValue, fetch_response},
     timeline::Millis,
     v1::FailureClass,
 };
+use holdfast_raft::Replica;
 
 use crate::{refresh::Failure, upstream::http::reverse::UNSHARED_TYPE};
+
+/// The content type of an unstored value that stands for the upstream's "not found".
+pub(crate) const NOT_FOUND_TYPE: &str = "application/vnd.holdfast.not-found";
 
 /// The outcome that a fetch reports to its waiters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,15 +25,15 @@ pub enum FetchOutcome {
         content_type: String,
         /// The tags that it would be stored with.
         tags: Vec<String>,
-        /// The value is obsolete if the key, or one of these tags, changed after this revision.
+        /// The value reflects the changes up to this revision. It is obsolete for a reader that arrives
+        /// after a later change to the key or to one of these tags.
         started: Revision,
-        /// Why it is not stored. Unspecified if the commit is slow or has failed.
+        /// Why it is not stored. Unspecified if the commit is slow, has failed or was overtaken.
         class: FailureClass,
     },
     /// The upstream failed, now or recently.
     Failed(Failure),
-    /// The upstream was not called: too many fetches run or wait, or the key changes faster than
-    /// it can be fetched.
+    /// The upstream was not called: too many fetches run or wait.
     Overloaded,
     /// The deadline passed during the upstream call. The fetch continues.
     TimedOut,
@@ -103,7 +107,9 @@ impl Need {
 /// The outcome of committing a fetched value.
 pub(crate) enum CommitOutcome {
     Stored(Revision),
-    /// The key changed during the fetch.
+    /// The key was invalidated during the fetch, so the value is stored as stale.
+    Overtaken,
+    /// The value is discarded, usually because the key was written during the fetch.
     Fenced,
     /// The value cannot be stored. Waiters still get it, and the next refresh backs off with this class.
     Unstored(FailureClass),
@@ -119,14 +125,15 @@ impl From<FetchOutcome> for fetch_response::Result {
                 value,
                 content_type,
                 tags,
+                started,
                 class,
-                ..
             } => {
                 return Self::Unstored(UnstoredValue {
                     value,
                     content_type,
                     class: class.into(),
                     tags,
+                    current_revision: Some(started),
                 });
             }
             FetchOutcome::Failed(failure) => {
@@ -155,7 +162,7 @@ impl From<fetch_response::Result> for FetchOutcome {
                 value: unstored.value,
                 content_type: unstored.content_type,
                 tags: unstored.tags,
-                started: Revision::MAX,
+                started: unstored.current_revision.unwrap_or(Revision::MAX),
             },
             fetch_response::Result::Refused(refused) => Self::refused(&refused),
         }
@@ -177,6 +184,22 @@ impl FetchOutcome {
     /// A marker holds no response, so it is never too old for a waiter.
     pub(crate) fn is_marker(&self) -> bool {
         matches!(self, Self::Unstored { content_type, .. } if content_type == UNSHARED_TYPE)
+    }
+
+    /// Returns whether this is an unstored value that lacks a change up to `arrived_at`, which is the
+    /// revision that `replica` had applied when a reader arrived.
+    pub(crate) async fn is_obsolete(
+        &self,
+        replica: &Replica,
+        key: &Key,
+        arrived_at: Revision,
+    ) -> bool {
+        match self {
+            Self::Unstored { started, tags, .. } if !self.is_marker() && arrived_at > *started => {
+                replica.changed_since(key, tags, *started).await
+            }
+            _ => false,
+        }
     }
 
     fn refused(refused: &FetchRefused) -> Self {
@@ -241,7 +264,7 @@ mod tests {
                 value: Bytes::from_static(b"v"),
                 content_type: "text/plain".into(),
                 tags: vec!["t".into()],
-                started: Revision::MAX,
+                started: 7,
                 class: FailureClass::TooLarge,
             },
             FetchOutcome::Failed(failure),

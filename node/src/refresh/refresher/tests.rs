@@ -65,6 +65,12 @@ fn assert_committed(outcome: FetchOutcome) {
     assert!(is_committed, "{outcome:?}");
 }
 
+#[track_caller]
+fn assert_unstored(outcome: FetchOutcome, expected: &str) {
+    let is_expected = matches!(&outcome, FetchOutcome::Unstored { value, .. } if value == expected);
+    assert!(is_expected, "{outcome:?}");
+}
+
 /// Waits for `condition`, and fails the test with `what` after `timeout`.
 async fn until(what: &str, timeout: Duration, condition: impl Fn() -> bool) {
     let poll = async {
@@ -138,9 +144,8 @@ async fn delete_of_absent_key_fences_its_fetch() {
     node.write(delete("a")).await;
     let after = reader(&node, "a").await;
     origin.lets_through(usize::MAX);
-    for reader in [before, after] {
-        assert_committed(reader.await.unwrap());
-    }
+    assert_unstored(before.await.unwrap(), "a#1");
+    assert_committed(after.await.unwrap());
     assert_eq!(node.value(&key("a")).unwrap(), "a#2");
     assert_eq!(origin.calls(), 2);
     node.stop().await;
@@ -175,10 +180,46 @@ async fn an_invalidate_during_a_fetch_causes_another() {
     let before = reader(&node, "a").await;
     origin.called(1).await;
     node.write(invalidate("a")).await;
+    origin.lets_through(1);
+    assert_unstored(before.await.unwrap(), "a#1");
+    origin.called(2).await;
+    assert_eq!(node.value(&key("a")).unwrap(), "a#1");
+    assert!(node.view(&key("a")).unwrap().is_invalidated());
     origin.lets_through(usize::MAX);
-    assert_committed(before.await.unwrap());
-    assert_eq!(node.value(&key("a")).unwrap(), "a#2");
+    node.applied(|node| node.value(&key("a")).unwrap() == "a#2")
+        .await;
     node.stop().await;
+}
+
+/// Writes to other keys make no reader late.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_readers_from_before_a_change_get_the_overtaken_response() {
+    let (origin, nodes) = Node::cluster(3, policy()).await;
+    let leader = leading(&nodes).await;
+    for (text, at) in [("a", leader), ("b", (leader + 1) % 3)] {
+        let (node, calls) = (&nodes[at], origin.calls());
+        let write = async |op| {
+            let revision = nodes[leader].write(op).await;
+            node.applied(|node| node.replica().applied().revision >= revision)
+                .await;
+        };
+        origin.lets_through(calls);
+        let first = reader(node, text).await;
+        origin.called(calls + 1).await;
+        write(set("other", "value")).await;
+        let second = reader(node, text).await;
+        write(invalidate(text)).await;
+        let late = reader(node, text).await;
+        origin.lets_through(calls + 1);
+        for reader in [first, second] {
+            assert_unstored(reader.await.unwrap(), &format!("{text}#1"));
+        }
+        origin.called(calls + 2).await;
+        assert!(!late.is_finished());
+        origin.lets_through(usize::MAX);
+        assert!(is_fetched(&late.await.unwrap()));
+    }
+    join_all(nodes.into_iter().map(Node::stop)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -196,7 +237,7 @@ async fn set_during_a_fetch_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_value_too_large_to_store_goes_to_its_readers_unless_the_key_was_deleted_meanwhile() {
+async fn a_value_too_large_to_store_goes_to_no_reader_from_after_a_delete() {
     let policy = Policy {
         max_value_bytes: 2,
         ..policy()
@@ -208,12 +249,8 @@ async fn a_value_too_large_to_store_goes_to_its_readers_unless_the_key_was_delet
     node.write(delete("a")).await;
     let after = reader(&node, "a").await;
     origin.lets_through(usize::MAX);
-    for reader in [before, after] {
-        let FetchOutcome::Unstored { value, .. } = reader.await.unwrap() else {
-            panic!("stored")
-        };
-        assert_eq!(value, "a#2");
-    }
+    assert_unstored(before.await.unwrap(), "a#1");
+    assert_unstored(after.await.unwrap(), "a#2");
     assert_eq!(node.value(&key("a")), None);
     node.stop().await;
 }

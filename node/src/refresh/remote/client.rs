@@ -8,6 +8,8 @@
 //! An upstream that hangs fills only its own stream. A request ends when the leader changes or, unless
 //! it is a refresh, when its last reader leaves.
 //!
+//! A reader that joins a request after a change to the key asks again if the result is from before it.
+//!
 //! Callers that require a new response share a request only within one millisecond. Later, its result
 //! may already be on the way, and only the leader knows whether the flight is still running.
 
@@ -34,6 +36,7 @@ use tracing::Instrument;
 
 use crate::{
     access_times::own_key,
+    policy::millis,
     refresh::{
         FetchOutcome, FetchQueues, FetchReport, FetchTimes, Need, NodeContext, ProxyCall,
         ProxyState,
@@ -130,16 +133,44 @@ impl LeaderLinks {
         let now = replica.now();
         let stored = replica.peek(key).await.ok().flatten();
         let is_missed = !stored.is_some_and(|view| view.is_live(now));
-        let requested_at = replica.applied().revision;
-        let since = self.node.clock.monotonic();
-        let (mut waiter, requested_at) =
-            match link.request(key, need, is_missed, requested_at, since) {
-                Ok(asked) => asked,
+        let arrived_at = replica.applied().revision;
+        let report = loop {
+            let report = self.ask(&link, key, need, is_missed, replica, deadline);
+            let report = match report.await {
+                Ok(report) => report,
                 Err(refused) => {
                     self.queues.get(upstream).metrics.flight_refused();
                     return refused.into();
                 }
             };
+            if !report.outcome.is_obsolete(replica, key, arrived_at).await {
+                break report;
+            }
+            if deadline.has_passed() {
+                break FetchOutcome::TimedOut.into();
+            }
+        };
+        // Failures of stored values arrive through the Raft log instead.
+        if is_missed {
+            let gate = &self.queues.get(upstream).gate;
+            gate.record_leader_outcome(key, &report.outcome, replica.now());
+        }
+        report
+    }
+
+    /// Waits for the result of one request. Fails if the request cannot be sent.
+    async fn ask(
+        &self,
+        link: &Arc<LeaderLink>,
+        key: &Key,
+        need: Need,
+        is_missed: bool,
+        replica: &Replica,
+        deadline: &Deadline,
+    ) -> Result<FetchReport, FetchOutcome> {
+        let (applied, now) = (replica.applied().revision, self.node.clock.monotonic());
+        let (mut waiter, requested_at) =
+            link.request(key, need, is_missed, applied, now, deadline.left())?;
         let reported = async {
             loop {
                 if let Some(report) = waiter.report() {
@@ -150,28 +181,20 @@ impl LeaderLinks {
                 }
             }
         };
-        let report = deadline.limit(reported).await;
-        let times = report.as_ref().ok().and_then(|report| report.times);
-        let outcome = match report.map(|report| report.outcome) {
-            Ok(outcome) if outcome.is_marker() => outcome,
-            // The key changed after the shared request was sent, so the value may be too old for this reader.
-            Ok(FetchOutcome::Unstored { ref tags, .. })
-                if replica.changed_since(key, tags, requested_at).await =>
-            {
-                FetchOutcome::NotLeading
-            }
-            Ok(outcome) => outcome,
-            Err(_) if waiter.is_called() => FetchOutcome::TimedOut,
+        let mut report = match deadline.limit(reported).await {
+            Ok(report) => report,
+            Err(_) if waiter.is_called() => FetchOutcome::TimedOut.into(),
             // The leader has queued the fetch or is silent. `LeaderCheck` tells which.
-            Err(_) if link.stream.is_open() => FetchOutcome::Overloaded,
-            Err(_) => FetchOutcome::NotLeading,
+            Err(_) if link.stream.is_open() => FetchOutcome::Overloaded.into(),
+            Err(_) => FetchOutcome::NotLeading.into(),
         };
-        // Failures of stored values arrive through the Raft log instead.
-        if is_missed {
-            let gate = &self.queues.get(upstream).gate;
-            gate.record_leader_outcome(key, &outcome, replica.now());
+        // An older leader names no revision, but has checked the value against the request.
+        if let FetchOutcome::Unstored { started, .. } = &mut report.outcome
+            && *started == Revision::MAX
+        {
+            *started = requested_at;
         }
-        FetchReport { outcome, times }
+        Ok(report)
     }
 
     fn link(
@@ -290,6 +313,7 @@ impl LeaderLink {
         is_missed: bool,
         requested_at: Revision,
         now: Duration,
+        patience: Duration,
     ) -> Result<(FetchWaiter, Revision), FetchOutcome> {
         let mut pending = self.pending.lock();
         if self.stream.is_closed() {
@@ -315,7 +339,7 @@ impl LeaderLink {
                 let is_extra = need != Need::IfDue && self.in_flight.read(key).is_some();
                 let proxy_call = ProxyCall::current();
                 let question = Arc::new(PendingRequest {
-                    id: self.send(want.clone(), proxy_call.as_deref(), now)?,
+                    id: self.send(want.clone(), proxy_call.as_deref(), now, patience)?,
                     since: now,
                     requested_at,
                     needs_waiters: AtomicBool::new(is_extra),
@@ -340,6 +364,7 @@ impl LeaderLink {
         want: RequestKey,
         proxy_call: Option<&ProxyCall>,
         now: Duration,
+        patience: Duration,
     ) -> Result<u64, FetchOutcome> {
         let question = FetchQuestion {
             id: 0,
@@ -350,6 +375,7 @@ impl LeaderLink {
             proxy_request: proxy_call
                 .map(|call| call.request.encode())
                 .unwrap_or_default(),
+            wait_ms: millis(patience),
         };
         let guard = self.in_flight.post(&want.0, now);
         let id = self.stream.push(question, (want, guard));
@@ -445,7 +471,9 @@ mod tests {
     fn request(link: &Arc<LeaderLink>, need: Need, at_ms: u64) -> FetchWaiter {
         let key = Key::new("key").unwrap();
         let now = Duration::from_millis(at_ms);
-        link.request(&key, need, false, 0, now).unwrap().0
+        link.request(&key, need, false, 0, now, Duration::ZERO)
+            .unwrap()
+            .0
     }
 
     #[test]

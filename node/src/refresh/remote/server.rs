@@ -4,7 +4,7 @@
 //! is notified when the upstream call starts. Work per stream is bounded, and a request stops
 //! waiting once it is withdrawn or its follower disconnects.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{
     Key,
@@ -32,6 +32,8 @@ use crate::{
 
 /// Buffered responses per stream. Each may carry a value.
 const RESPONSE_BUFFER: usize = 16;
+/// A follower takes at most this long to withdraw a request whose only reader has left.
+const WITHDRAWAL_DELAY: Duration = Duration::from_millis(200);
 
 pub(crate) type FetchResponseStream = ReceiverStream<Result<FetchResponse, Status>>;
 
@@ -84,6 +86,7 @@ impl FetchServer {
         &self,
         key: &Key,
         need: Need,
+        patience: Option<Duration>,
         replica: &Arc<Replica>,
         call_started: &CancellationToken,
     ) -> FetchReport {
@@ -96,10 +99,20 @@ impl FetchServer {
         };
         // The follower withdraws the request when its readers stop waiting.
         let deadline = self.node.clock.deadline(FETCH_TIMEOUT_MAX);
-        let request = FlightRequest::new(key, replica, term, need);
-        self.flights
-            .join(request, policy, &deadline, call_started)
-            .await
+        let patience = patience.unwrap_or(policy.hard_timeout);
+        let request = FlightRequest::new(key, replica, term, need).waiting(patience);
+        // A request that outlasts its first reader has others, which the follower does not announce.
+        let renew = async {
+            loop {
+                tokio::time::sleep(patience.saturating_add(WITHDRAWAL_DELAY)).await;
+                self.flights.renew_miss(key, policy, patience);
+            }
+        };
+        tokio::select! {
+            biased;
+            report = self.flights.join(request, policy, &deadline, call_started) => report,
+            never = renew => never,
+        }
     }
 }
 
@@ -156,6 +169,7 @@ impl FollowerStream {
         } else {
             Need::Anew
         };
+        let patience = (question.wait_ms > 0).then(|| Duration::from_millis(question.wait_ms));
         let call = ProxyRequest::decode(&question.proxy_request).map(ProxyCall::new);
         async move {
             let answer = |report: Option<FetchReport>| {
@@ -181,7 +195,7 @@ impl FollowerStream {
                 Some(_) if is_refused => FetchOutcome::Overloaded.into(),
                 None => FetchOutcome::NotLeading.into(),
                 Some(key) => {
-                    let fetch = server.serve_request(key, need, &replica, &call_started);
+                    let fetch = server.serve_request(key, need, patience, &replica, &call_started);
                     let mut fetch = Box::pin(ProxyCall::scope(call.clone(), fetch));
                     tokio::select! {
                         report = &mut fetch => report,

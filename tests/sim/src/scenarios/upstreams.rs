@@ -18,7 +18,7 @@ use crate::{
 
 const KEY: &str = "fetched";
 
-/// Invalidates a key again and again while a `no_cache` read waits. No fetch can be stored, and the
+/// Invalidates a key again and again while a `no_cache` read waits. Each fetch is overtaken, and the
 /// old value is not the new one that the read asked for.
 pub(super) fn no_cache_during_invalidations(
     setup: &mut Setup,

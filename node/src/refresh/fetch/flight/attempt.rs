@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use holdfast_proto::{
     Feature, Revision,
     limits::VALUE_BYTES_MAX,
@@ -242,15 +243,14 @@ impl FetchAttempt<'_> {
         lifetime
     }
 
-    /// Gives the waiters a value that is not stored. Returns `None` if the key changed during the fetch.
+    /// Gives the waiters a value that is not stored.
     pub(super) async fn hand_over(
         &self,
         response: &CallResult,
         class: FailureClass,
     ) -> Option<FlightResult> {
-        let (key, replica, tags) = (&self.flight.key, &self.flight.replica, &response.tags);
-        if replica.changed_since(key, tags, self.started).await {
-            return None;
+        if self.has_changed(response).await {
+            return self.overtaken(response, class).await;
         }
         let to_log = self.note_unstored(response, class);
         let outcome = self.unstored(response, class).await;
@@ -282,12 +282,7 @@ impl FetchAttempt<'_> {
         let (value, content_type) = match &response.body {
             FetchedBody::Nothing => return None,
             FetchedBody::New(value) => (value.body.clone(), value.content_type.clone()),
-            FetchedBody::Same(_) => {
-                let read = self.flight.replica.read(&self.flight.key).await;
-                let stored = read.ok().flatten();
-                let stored = stored.as_ref()?;
-                (stored.value()?, stored.content_type().to_owned())
-            }
+            FetchedBody::Same(same) => (self.value_of(same).await?, same.content_type().to_owned()),
         };
         Some(FetchOutcome::Unstored {
             value,
@@ -296,6 +291,17 @@ impl FetchAttempt<'_> {
             started: self.started,
             class,
         })
+    }
+
+    /// Returns the value of an entry that the upstream has confirmed, unless it is no longer at hand.
+    async fn value_of(&self, same: &View) -> Option<Bytes> {
+        if let Some(value) = same.value() {
+            return Some(value);
+        }
+        let stored = self.flight.replica.read(&self.flight.key).await.ok()??;
+        stored
+            .value()
+            .filter(|_| stored.content_hash() == same.content_hash())
     }
 
     /// Records that a key's first value was not stored. No value is lost, but every read costs a call.

@@ -84,7 +84,7 @@ impl Flights {
             return queue.pass_over(replica.shard(), due_since);
         };
         // If the queue is full, the key is found again in the due index.
-        let request = FlightRequest::new(key, replica, term, need);
+        let request = FlightRequest::new(key, replica, term, need).under(policy);
         let request = view.map_or(request, |view| request.replacing(&view));
         self.join_queue(&queue, request, policy.rank(cause), Some(due_since));
     }

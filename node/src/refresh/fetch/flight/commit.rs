@@ -25,8 +25,8 @@ use crate::refresh::{
 const COMMIT_WAIT_MIN: Duration = Duration::from_millis(20);
 
 impl FetchAttempt<'_> {
-    /// Deletes the entry that an unstored response supersedes. Returns `None` if the key changed
-    /// during the fetch.
+    /// Deletes the entry that an unstored response supersedes. Returns `None` if the waiters need
+    /// another flight.
     pub(super) async fn withdraw(
         &self,
         response: &CallResult,
@@ -39,8 +39,10 @@ impl FetchAttempt<'_> {
         };
         let op = Op::CommitFetch(self.commit(commit_fetch::Result::Withdrawn(withdrawn)));
         let revision = match commit(&self.flight.replica, op).await {
-            Ok(Some(outcome::Result::Done(done))) => done.revision,
-            Ok(Some(outcome::Result::Fenced(_))) => return None,
+            Ok(Some(outcome::Result::Done(done))) if !done.is_overtaken => done.revision,
+            Ok(Some(outcome::Result::Done(_) | outcome::Result::Fenced(_))) => {
+                return self.hand_over_overtaken(response, unstored);
+            }
             result => {
                 let result = result.map_or_else(|error| error.to_string(), describe_rejection);
                 tracing::warn!(%result, "cannot delete a value that its upstream withdrew");
@@ -120,6 +122,9 @@ impl FetchAttempt<'_> {
             }
         };
         let (outcome, label) = match written {
+            Ok(Some(outcome::Result::Done(done))) if done.is_overtaken => {
+                (CommitOutcome::Overtaken, stored_label)
+            }
             Ok(Some(outcome::Result::Done(done))) => {
                 (CommitOutcome::Stored(done.revision), stored_label)
             }

@@ -49,9 +49,10 @@ impl Flights {
         // A flight that already exists may have called the upstream before this request.
         let mut is_first = true;
         let mut may_repeat = true;
+        // This revision includes every write acknowledged before the request.
+        let requested_at = replica.applied().revision;
+        let mut cause = FetchCause::Requested;
         loop {
-            // This revision includes every write acknowledged before the request.
-            let requested_at = replica.applied().revision;
             let now = replica.now();
             let found = self.failover.entry_to_refresh(replica, key, request.term);
             let found = match found.await {
@@ -70,7 +71,12 @@ impl Flights {
             {
                 return outcome.into();
             }
-            let rank = policy.rank(live.map_or(FetchCause::Miss, |_| FetchCause::Requested));
+            // An overtaken value that is stored meanwhile is of no use to this caller.
+            if live.is_none() {
+                cause = FetchCause::Miss;
+            }
+            let rank = policy.rank(cause);
+            let request = request.under(policy).waiting(deadline.left());
             let request = live.map_or(request, |view| request.replacing(view));
             let Some(mut waiter) = self.join_queue(&queue, request, rank, None) else {
                 return FetchOutcome::Overloaded.into();
@@ -129,8 +135,8 @@ impl FlightRequest<'_> {
         }
     }
 
-    /// Checks an outcome for a request made at revision `requested_at`. Returns `None` if the key has
-    /// changed: a newer outcome follows, or the flight ends and another must run.
+    /// Checks an outcome for a request made at revision `requested_at`. Returns `None` if the key
+    /// changed before that: a newer outcome follows, or the flight ends and another must run.
     async fn validate(
         &self,
         outcome: FetchOutcome,
@@ -152,9 +158,12 @@ impl FlightRequest<'_> {
             {
                 Some(FetchOutcome::NotLeading)
             }
-            FetchOutcome::Unstored {
-                started, ref tags, ..
-            } if self.replica.changed_since(self.key, tags, started).await => None,
+            _ if outcome
+                .is_obsolete(self.replica, self.key, requested_at)
+                .await =>
+            {
+                None
+            }
             outcome => Some(outcome),
         }
     }

@@ -6,6 +6,7 @@ mod call;
 mod commit;
 mod group;
 mod join;
+mod overtaken;
 pub(in crate::refresh) mod proxied;
 mod run;
 
@@ -145,6 +146,11 @@ impl Flights {
         self.joined.notify_one();
         self.run_flights(queue, ready);
         waiter
+    }
+
+    /// Tells the queue that a key's miss has a new reader, who waits for `patience`.
+    pub(crate) fn renew_miss(&self, key: &Key, policy: &Policy, patience: Duration) {
+        self.queues.get(&policy.upstream).renew_miss(key, patience);
     }
 
     /// Obtains the calls that a queue is waiting for, and starts the flights that they allow.

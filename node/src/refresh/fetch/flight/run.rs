@@ -2,16 +2,16 @@
 //!
 //! ```text
 //! note the revision ─► still needed? ─► upstream ─► commit ─┬─► stored or revalidated: waiters get its revision
-//!        ▲                                                  ├─► not stored, or slow: waiters get the value itself
-//!        └──────────────── the key changed meanwhile ◄──────┘   (fenced)
+//!                                                           ├─► not stored, or slow: waiters get the value itself
+//!                                                           └─► overtaken: only earlier waiters get it
 //! ```
-//! No response contains a value fetched before a Delete or Invalidate that the client could know of.
+//! No waiter gets a value that was fetched before a change that its client could know of.
 //! A failed fetch leaves the stored value unchanged. A flight always ends, and once running it
 //! continues even if all its waiters leave.
 
 use std::sync::Arc;
 
-use holdfast_proto::{Key, Revision, peer::command::Op, timeline::Millis, v1::FailureClass};
+use holdfast_proto::{Key, peer::command::Op, timeline::Millis, v1::FailureClass};
 use holdfast_raft::View;
 
 use super::{
@@ -41,17 +41,12 @@ use crate::{
     },
 };
 
-/// A flight gives up on a key that changes during each of this many attempts.
-const ATTEMPTS_MAX: usize = 3;
-
 /// Releases the flight's slot and its claim on the key, however the flight ends.
 struct RunningFlight<'a> {
     flights: &'a Arc<Flights>,
     queue: &'a Arc<FetchQueue>,
     flight: &'a Arc<Flight>,
     cause: FetchCause,
-    /// The applied revision before the first attempt.
-    first_revision: Revision,
     /// True until the upstream has responded.
     has_slot: bool,
     has_called: bool,
@@ -68,13 +63,14 @@ pub(super) async fn run(
         queue: &queue,
         flight: &flight,
         cause,
-        first_revision: flight.replica.applied().revision,
         has_slot: true,
         has_called: false,
     };
     queue.metrics.flight_started();
     let fetch = async {
-        let result = Box::pin(running.attempts()).await;
+        let Some(result) = Box::pin(running.attempt()).await else {
+            return;
+        };
         flight.reporter.report(result.report);
         // Hold the slot meanwhile, so that an upstream that fails fast cannot fill the proposer's
         // queue. No retry: if this is lost, the next leader merely fetches once too early.
@@ -92,17 +88,8 @@ pub(super) async fn run(
 }
 
 impl RunningFlight<'_> {
-    async fn attempts(&mut self) -> FlightResult {
-        for _ in 0..ATTEMPTS_MAX {
-            if let Some(result) = self.attempt().await {
-                return result;
-            }
-        }
-        self.give_up().await.into()
-    }
-
     /// Reads the entry, and fetches the key if that is still needed and allowed. Returns `None`, like
-    /// the later steps, if the key or its source has changed and another attempt must run.
+    /// the later steps, if the waiters need another flight.
     async fn attempt(&mut self) -> Option<FlightResult> {
         let (flights, queue, flight) = (self.flights, self.queue, self.flight);
         let (key, replica) = (&flight.key, &flight.replica);
@@ -153,9 +140,10 @@ impl RunningFlight<'_> {
         if !queue.take_call().await {
             queue.give_back(flight);
             drop(permit);
-            return Some(self.give_up().await.into());
+            return Some(FetchOutcome::Overloaded.into());
         }
-        self.begin_call();
+        self.has_called = true;
+        queue.first_call_made();
         queue.metrics.fetch_began(self.reason(live));
         if need == Need::Newest {
             upstream.cut_backoff_short();
@@ -198,6 +186,7 @@ impl RunningFlight<'_> {
         }
         // Readers that joined after a reload must not get the old source's response.
         if attempt.is_redefined() {
+            flight.set_overtaken();
             return None;
         }
         let response = match result {
@@ -240,15 +229,13 @@ impl RunningFlight<'_> {
                 attempt.withdraw(&response, class).await
             }
             CommitOutcome::Unstored(class) => attempt.hand_over(&response, class).await,
-            // Any write fences all queries of its endpoint, so another attempt would fare no better.
-            CommitOutcome::Fenced if attempt.proxy.is_some_and(|it| it.is_graphql(&flight.key)) => {
-                Some(
-                    response
-                        .report(FetchOutcome::marker(attempt.started))
-                        .into(),
-                )
+            CommitOutcome::Overtaken => {
+                queue.gate.failures.forget(&flight.key);
+                attempt
+                    .overtaken(&response, FailureClass::Unspecified)
+                    .await
             }
-            CommitOutcome::Fenced => None,
+            CommitOutcome::Fenced => attempt.fenced(&response).await,
         }
     }
 
@@ -273,22 +260,6 @@ impl RunningFlight<'_> {
         report.into()
     }
 
-    /// Returns the outcome of a flight that makes no further attempt.
-    async fn give_up(&self) -> FetchOutcome {
-        let flight = self.flight;
-        // A waiter that requires a new value must not get the one that it has ruled out.
-        let is_enough = |view: &View| {
-            view.is_live(flight.replica.now())
-                && (flight.need() == Need::IfDue || view.version() > self.first_revision)
-        };
-        match flight.replica.peek(&flight.key).await {
-            Ok(Some(live)) if is_enough(&live) => FetchOutcome::Committed {
-                revision: live.changed(),
-            },
-            _ => FetchOutcome::Overloaded,
-        }
-    }
-
     /// Returns whether only the scheduler wants the flight, and the key has had too few reads. The
     /// scheduler cannot tell that for an entry that is not in memory, or foresee it for a queued one.
     fn is_unread(&self, live: &View, explicit: ExplicitSettings, now: Millis) -> bool {
@@ -305,17 +276,9 @@ impl RunningFlight<'_> {
             _ if self.flight.need() != Need::IfDue => FetchReason::Forced,
             _ if live.is_some_and(View::is_invalidated) => FetchReason::Invalidated,
             FetchCause::Requested => FetchReason::Read,
-            FetchCause::Due | FetchCause::Always => FetchReason::Scheduled,
-        }
-    }
-
-    /// Marks the start of an upstream call. The first uses the flight's initial slot; a retry takes one.
-    fn begin_call(&mut self) {
-        if !std::mem::replace(&mut self.has_called, true) {
-            self.queue.first_call_made();
-        }
-        if !std::mem::replace(&mut self.has_slot, true) {
-            self.queue.retake_slot(self.cause);
+            FetchCause::Recovery | FetchCause::Always | FetchCause::Due | FetchCause::Repeat => {
+                FetchReason::Scheduled
+            }
         }
     }
 
@@ -339,7 +302,11 @@ impl Drop for RunningFlight<'_> {
         match self.flight.unserved_need() {
             Some(Need::Newest) => flights.refetch_changed(key),
             Some(_) => flights.request_refresh(key, FetchCause::Requested),
-            None => {}
+            None if !self.flight.is_overtaken() => {}
+            None if self.flight.is_always => flights.request_refresh(key, FetchCause::Always),
+            // Otherwise invalidations of its tag would keep refreshing a key that has no readers.
+            None if self.cause == FetchCause::Repeat => {}
+            None => flights.request_refresh(key, FetchCause::Repeat),
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, HashMap},
+    time::Duration,
 };
 
 use holdfast_proto::Key;
@@ -41,6 +42,8 @@ struct QueuePosition {
 struct QueuedFlight {
     key: Key,
     demand: Demand,
+    /// For a miss, the monotonic time from which its call may come too late for its reader.
+    late_at: Option<Duration>,
 }
 
 impl QueuePosition {
@@ -61,7 +64,15 @@ impl Backlog {
 
     pub(super) fn push(&mut self, key: Key, rank: FetchRank, demand: Demand) {
         self.arrived += 1;
-        self.insert(rank, self.arrived, QueuedFlight { key, demand });
+        self.insert(
+            rank,
+            self.arrived,
+            QueuedFlight {
+                key,
+                demand,
+                late_at: None,
+            },
+        );
     }
 
     /// Records a queued flight's new demand, and raises it to `rank` if it is lower.
@@ -73,6 +84,23 @@ impl Backlog {
             self.set_demand(queued_as, place, demand);
         } else if let Some(flight) = self.take(queued_as, place) {
             self.push(flight.key, rank, demand);
+        }
+    }
+
+    /// Records a reader of a queued miss. If the earlier readers are late, the miss starts over as the
+    /// newest, or a key that is read all the time could stay behind for ever.
+    pub(super) fn expect_reader(&mut self, key: &Key, now: Duration, queue_time: Duration) {
+        let Some(&(rank, place)) = self.places.get(key) else {
+            return;
+        };
+        if rank.cause == FetchCause::Miss
+            && let Some(flight) = self.by_rank.get(&rank).and_then(|it| it.get(&place))
+            && flight.late_at.is_none_or(|at| now >= at)
+            && let Some(flight) = self.take(rank, place)
+        {
+            let late_at = Some(now.saturating_add(queue_time));
+            self.arrived += 1;
+            self.insert(rank, self.arrived, QueuedFlight { late_at, ..flight });
         }
     }
 
@@ -100,10 +128,11 @@ impl Backlog {
         ranks.filter_map(|(&rank, flights)| Some((rank, flights.first_key_value()?.1.demand)))
     }
 
-    /// Dequeues the oldest miss of a rank, or the newest if it has more than `newest_above`.
-    pub(super) fn pop_miss(&mut self, rank: FetchRank, newest_above: usize) -> Option<Key> {
+    /// Dequeues the oldest miss of a rank, or the newest if the oldest is late.
+    pub(super) fn pop_miss(&mut self, rank: FetchRank, now: Duration) -> Option<Key> {
         let flights = self.by_rank.get(&rank)?;
-        let (&place, _) = if flights.len() > newest_above {
+        let (_, oldest) = flights.first_key_value()?;
+        let (&place, _) = if oldest.late_at.is_some_and(|at| now >= at) {
             flights.last_key_value()?
         } else {
             flights.first_key_value()?

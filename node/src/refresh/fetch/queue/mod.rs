@@ -44,6 +44,7 @@ use super::{
 };
 use crate::{
     access_times::{AccessTimes, own_key},
+    policy::{Policy, Refresh},
     refresh::{
         breaker::gate::UpstreamGate,
         demand::{Demand, ValueAge},
@@ -142,6 +143,10 @@ pub(crate) struct FlightRequest<'a> {
     pub(crate) term: u64,
     pub(crate) need: Need,
     replaced: ValueAge,
+    /// The key's policy has `refresh: always`.
+    is_always: bool,
+    /// How long the caller waits.
+    patience: Duration,
 }
 
 impl<'a> FlightRequest<'a> {
@@ -152,7 +157,20 @@ impl<'a> FlightRequest<'a> {
             term,
             need,
             replaced: ValueAge::UNKNOWN,
+            is_always: false,
+            patience: Duration::MAX,
         }
+    }
+
+    pub(crate) fn under(self, policy: &Policy) -> Self {
+        let is_always = policy.refresh == Refresh::Always;
+        Self { is_always, ..self }
+    }
+
+    /// Limits how long the caller is expected to wait, which decides the order of misses.
+    pub(crate) fn waiting(self, patience: Duration) -> Self {
+        let patience = patience.min(self.patience);
+        Self { patience, ..self }
     }
 
     /// Names the stored value, whose age and lifetime decide the flight's place in the queue.
@@ -170,6 +188,8 @@ pub(crate) struct Flight {
     pub(crate) trace: Trace,
     due_since: Option<Millis>,
     replaced: ValueAge,
+    /// The key's policy has `refresh: always`.
+    pub(crate) is_always: bool,
     /// A reader missed the key, so it is fetched even if nothing is stored.
     is_missed: AtomicBool,
     /// The key is being warmed, so it is fetched even without a reader.
@@ -180,11 +200,13 @@ pub(crate) struct Flight {
     needs_revalidation: AtomicBool,
     /// An explicit refresh joined it, so the key's backoff does not apply.
     is_forced: AtomicBool,
-    /// Another request joined since the current attempt began.
+    /// The key or its source changed during the call.
+    is_overtaken: AtomicBool,
+    /// Another request joined since the attempt began.
     is_wanted_again: AtomicBool,
-    /// The upstream reported a change since the current attempt began.
+    /// The upstream reported a change since the attempt began.
     is_notified: AtomicBool,
-    /// The revision at which the current attempt began; the maximum before the first.
+    /// The revision at which the attempt began; the maximum before that.
     started: AtomicU64,
     pub(in crate::refresh::fetch) reporter: ProgressReporter,
     /// Cancels the task that runs the flight.
@@ -340,6 +362,7 @@ impl FetchQueue {
         let (key, term, need) = (request.key, request.term, request.need);
         let new_flight = || Arc::new(Flight::new(request, due_since, &self.upstream));
         let waits = due_since.is_none();
+        let queue_time = self.queue_time(request.patience);
         let now = self.clock.monotonic();
         let mut flights = self.flights.lock();
         let known = flights.of(key).filter(|flight| flight.term >= term);
@@ -358,6 +381,7 @@ impl FetchQueue {
             }
             let demand = flight.demand(&flights.access_times, waits);
             flights.slots.promote(key, rank, demand);
+            flights.slots.expect_reader(key, now, queue_time);
             return (waits.then(|| self.waiter(&flight)), flights.ready(now));
         }
         flights.end(key, &FetchOutcome::NotLeading);
@@ -365,12 +389,27 @@ impl FetchQueue {
         flight.add_request(rank.cause, need);
         let demand = flight.demand(&flights.access_times, waits);
         let ready = flights.start(flight.clone(), rank, demand, now, &self.in_flight);
+        flights.slots.expect_reader(key, now, queue_time);
         self.count(&flights);
         let Some(ready) = ready else {
             self.metrics.flight_refused();
             return (None, Vec::new());
         };
         (waits.then(|| self.waiter(&flight)), ready)
+    }
+
+    /// Records that a queued miss has a new reader, who waits for `patience`.
+    pub(crate) fn renew_miss(&self, key: &Key, patience: Duration) {
+        let (now, queue_time) = (self.clock.monotonic(), self.queue_time(patience));
+        self.flights
+            .lock()
+            .slots
+            .expect_reader(key, now, queue_time);
+    }
+
+    /// Returns how long a miss may queue, so that a reader with this patience is sure to get its response.
+    fn queue_time(&self, patience: Duration) -> Duration {
+        (patience / 2).min(patience.saturating_sub(2 * self.average_latency()))
     }
 
     /// Returns whether the key has a flight here that no miss has joined, and that may thus wait long.
@@ -416,12 +455,6 @@ impl FetchQueue {
     /// Records that a flight has made its first call.
     pub(crate) fn first_call_made(&self) {
         self.flights.lock().slots.first_call_made();
-    }
-
-    /// Takes a slot for a flight's next attempt.
-    pub(crate) fn retake_slot(&self, cause: FetchCause) {
-        let now = self.clock.monotonic();
-        self.flights.lock().slots.enter_again(cause, now);
     }
 
     /// Returns the flights that the rate limit now allows to start.
@@ -669,11 +702,13 @@ impl Flight {
             },
             due_since,
             replaced: request.replaced,
+            is_always: request.is_always,
             is_missed: AtomicBool::new(false),
             is_warm: AtomicBool::new(false),
             refreshes_always: AtomicBool::new(false),
             needs_revalidation: AtomicBool::new(false),
             is_forced: AtomicBool::new(false),
+            is_overtaken: AtomicBool::new(false),
             is_wanted_again: AtomicBool::new(false),
             is_notified: AtomicBool::new(false),
             started: AtomicU64::new(Revision::MAX),
@@ -700,7 +735,20 @@ impl Flight {
         if self.need() != Need::IfDue && (is_joined || self.reporter.has_waiters()) {
             return Demand::AWAITED;
         }
-        self.replaced.demand(&self.key, times, self.replica.now())
+        let demand = self.replaced.demand(&self.key, times, self.replica.now());
+        if self.is_always || self.is_warm() {
+            demand.at_least_popular()
+        } else {
+            demand
+        }
+    }
+
+    pub(crate) fn set_overtaken(&self) {
+        self.is_overtaken.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_overtaken(&self) -> bool {
+        self.is_overtaken.load(Ordering::Relaxed)
     }
 
     fn is_missed(&self) -> bool {
@@ -719,7 +767,7 @@ impl Flight {
             || is_kept && self.refreshes_always.load(Ordering::Relaxed)
     }
 
-    /// Starts an attempt, which serves every request so far. Returns the applied revision: any later
+    /// Starts the attempt, which serves every request so far. Returns the applied revision: any later
     /// change to the key wins over the fetched value.
     pub(crate) fn begin_attempt(&self) -> Revision {
         // A swap, unlike a store, is ordered before the attempt's read of the state.
@@ -730,7 +778,7 @@ impl Flight {
         started
     }
 
-    /// Returns what the requests since the start of the last attempt need. The key may have changed since.
+    /// Returns what the requests since the start of the attempt need. The key may have changed since.
     pub(crate) fn unserved_need(&self) -> Option<Need> {
         if self.is_notified.load(Ordering::Relaxed) {
             return Some(Need::Newest);
@@ -753,8 +801,10 @@ impl Flight {
         match cause {
             FetchCause::Miss => self.is_missed.store(true, Ordering::Relaxed),
             FetchCause::Warm => self.is_warm.store(true, Ordering::Relaxed),
-            FetchCause::Always => self.refreshes_always.store(true, Ordering::Relaxed),
-            FetchCause::Due | FetchCause::Requested => {}
+            FetchCause::Always | FetchCause::Recovery => {
+                self.refreshes_always.store(true, Ordering::Relaxed)
+            }
+            FetchCause::Due | FetchCause::Repeat | FetchCause::Requested => {}
         }
         match need {
             Need::IfDue => {}

@@ -64,8 +64,8 @@ impl FetchQueue {
         self.flights.lock().slots.try_pace(self.clock.monotonic())
     }
 
-    /// Takes a reserved call, if the upstream needs one. Returns false if none came in time. Only a
-    /// repeated attempt usually waits, since a flight gets its slot when a call is reserved for it.
+    /// Takes a reserved call, if the upstream needs one. Returns false if none came in time. It
+    /// rarely waits, since a flight gets its slot when a call is reserved for it.
     pub(crate) async fn take_call(&self) -> bool {
         let allowance = {
             let flights = self.flights.lock();

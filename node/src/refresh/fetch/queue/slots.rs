@@ -4,11 +4,11 @@
 //! 32 slots:  [ only a MISS: 8 ][ any: 16, a MISS first ][ only a refresh: 8 ]        waiting: at most 10,000
 //! ```
 //! A slot is held until the upstream responds. Neither misses nor refreshes can take all slots, a miss
-//! is never dropped for a refresh, and a full queue refuses at once. When many misses are queued, the
-//! newest goes first, because its reader is the most likely to be still waiting (adaptive LIFO, as in
-//! "Fail at Scale", ACM Queue 2015).
+//! is never dropped for a refresh, and a full queue refuses at once. Once the oldest miss has queued
+//! too long for its reader, the newest goes first, because its reader will still be waiting (adaptive
+//! LIFO, as in "Fail at Scale", ACM Queue 2015).
 
-use std::{sync::Arc, time::Duration};
+use std::{cmp::Ordering, sync::Arc, time::Duration};
 
 use holdfast_proto::Key;
 
@@ -22,8 +22,8 @@ use crate::{
 /// Under a limit per second, a burst may hold this much time's worth of calls, and at least one.
 const BURST: Duration = Duration::from_millis(100);
 /// One call in this many goes to a refresh that a caller waits for. During a flood of misses, some of
-/// which fail anyway, the requested refreshes of popular keys get that share too. It applies under a rate
-/// limit, or when no slots are reserved.
+/// which fail anyway, the keys that must stay fresh get that share too. It applies under a rate limit, or
+/// when no slots are reserved.
 const SHARE: u32 = 4;
 /// A flood is judged over at least this long, and this many calls.
 const FLOOD_WINDOW: (Duration, u64) = (Duration::from_secs(2), 8);
@@ -31,20 +31,25 @@ const FLOOD_WINDOW: (Duration, u64) = (Duration::from_secs(2), 8);
 /// Why a key is fetched, in ascending order of priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum FetchCause {
+    /// A change notification for it may have been lost.
+    Recovery,
     /// Its policy lists it for warm-up.
     Warm,
     /// It is due, and is refreshed even without readers.
     Always,
     /// It is due, and has had enough reads.
     Due,
+    /// A change overtook its last fetch.
+    Repeat,
     /// A reader used it past its refresh point.
     Requested,
     /// A reader has no value.
     Miss,
 }
 
-/// A flight's queue priority: by cause, then by the policy's priority.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// A flight's queue priority. Misses come first and recovery last. Within these and among the refreshes
+/// between them, the policy's priority decides before the cause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct FetchRank {
     pub(crate) cause: FetchCause,
     pub(crate) priority: Priority,
@@ -99,6 +104,22 @@ struct Pacer {
     next: Duration,
     /// The interval that the last call added to `next`.
     charged: Duration,
+}
+
+impl Ord for FetchRank {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let order = |&Self { cause, priority }: &Self| {
+            let (is_miss, is_recovery) = (cause == FetchCause::Miss, cause == FetchCause::Recovery);
+            (is_miss, !is_recovery, priority, cause)
+        };
+        order(self).cmp(&order(other))
+    }
+}
+
+impl PartialOrd for FetchRank {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 impl Slots {
@@ -157,6 +178,11 @@ impl Slots {
         self.backlog.promote(key, rank, demand);
     }
 
+    /// Records that a queued miss has a reader who can afford `queue_time` in the queue.
+    pub(crate) fn expect_reader(&mut self, key: &Key, now: Duration, queue_time: Duration) {
+        self.backlog.expect_reader(key, now, queue_time);
+    }
+
     /// Dequeues the next flight that can start, and gives it a slot.
     pub(crate) fn next(
         &mut self,
@@ -176,11 +202,7 @@ impl Slots {
                 .heads()
                 .filter(|(it, _)| self.is_free_for(it.cause))
         };
-        let has_share = |(rank, demand): &(FetchRank, Demand)| {
-            rank.cause == FetchCause::Requested
-                && (*demand == Demand::AWAITED || demand.is_popular && self.flood.is_flooded)
-        };
-        let refresh = heads().find(has_share);
+        let refresh = heads().find(|&(rank, demand)| self.has_share(rank, demand));
         let takes_turns = self.limits.rate.is_some() || self.reserved() == 0;
         let has_its_turn = takes_turns && self.misses_in_a_row >= SHARE - 1;
         let (rank, _) = refresh
@@ -193,8 +215,7 @@ impl Slots {
             0
         };
         let key = if is_miss {
-            // With more queued misses than slots, the upstream cannot serve them all soon.
-            self.backlog.pop_miss(rank, self.limits.max_concurrent)?
+            self.backlog.pop_miss(rank, now)?
         } else {
             self.backlog.pop_refresh(rank)?
         };
@@ -254,12 +275,6 @@ impl Slots {
         may_begin
     }
 
-    /// Takes a slot for a retry, bypassing the queue: the flight has already been admitted.
-    pub(crate) fn enter_again(&mut self, cause: FetchCause, now: Duration) {
-        self.take(cause, now);
-        self.first_call_made();
-    }
-
     /// Dequeues the key. Returns false if it was not queued.
     pub(crate) fn withdraw(&mut self, key: &Key) -> bool {
         self.backlog.withdraw(key)
@@ -278,6 +293,19 @@ impl Slots {
             self.allowance.available(now) > self.before_call
         } else {
             self.pacer.may_begin(&self.limits, now)
+        }
+    }
+
+    /// Returns whether a queued flight takes turns with the misses.
+    fn has_share(&self, rank: FetchRank, demand: Demand) -> bool {
+        let is_flooded = self.flood.is_flooded;
+        match rank.cause {
+            FetchCause::Miss | FetchCause::Recovery => false,
+            FetchCause::Requested if demand == Demand::AWAITED => true,
+            _ if rank.priority == Priority::High => is_flooded,
+            FetchCause::Warm | FetchCause::Always => is_flooded,
+            FetchCause::Requested => is_flooded && demand.is_popular,
+            FetchCause::Due | FetchCause::Repeat => false,
         }
     }
 

@@ -133,18 +133,38 @@ fn a_flood_of_misses_starves_no_refresh() {
     assert_eq!(slots.next(NOW, unread), Some((key(9_000), DUE)));
 }
 
+/// Queues a miss at `NOW`, whose reader can afford `queue_ms`.
+fn awaited_miss(slots: &mut Slots, n: usize, queue_ms: u64) {
+    waits(slots, n, MISS);
+    slots.expect_reader(&key(n), NOW, Duration::from_millis(queue_ms));
+}
+
+fn next_miss(slots: &mut Slots, after_ms: u64) -> Key {
+    slots.leave(FetchCause::Miss);
+    let now = NOW + Duration::from_millis(after_ms);
+    slots.next(now, unread).unwrap().0
+}
+
 #[test]
-fn misses_switch_to_lifo_under_backlog() {
+fn newest_miss_goes_first_once_the_oldest_is_late() {
     let mut slots = full();
-    (100..200).for_each(|n| waits(&mut slots, n, MISS));
-    let order: Vec<_> = (0..100)
-        .map(|_| {
-            slots.leave(FetchCause::Miss);
-            slots.next(NOW, unread).unwrap().0
-        })
-        .collect();
-    let newest_first = (132..200).rev().chain(100..132).map(key);
-    assert_eq!(order, newest_first.collect::<Vec<_>>());
+    (100..200).for_each(|n| awaited_miss(&mut slots, n, 2_000));
+    let order = [0, 1_999, 2_000, 2_001].map(|after_ms| next_miss(&mut slots, after_ms));
+    assert_eq!(order, [100, 101, 199, 198].map(key));
+}
+
+#[test]
+fn new_reader_moves_only_a_late_miss() {
+    let mut slots = full();
+    for (n, queue_ms) in [(100, 500), (101, 500), (102, 2_000), (103, 2_000)] {
+        awaited_miss(&mut slots, n, queue_ms);
+    }
+    let second = Duration::from_secs(1);
+    for n in [101, 102] {
+        slots.expect_reader(&key(n), NOW + second, second);
+    }
+    let order = [(); 4].map(|()| next_miss(&mut slots, 1_000));
+    assert_eq!(order, [101, 103, 102, 100].map(key));
 }
 
 #[test]
@@ -186,7 +206,7 @@ fn a_withdrawn_flight_waits_no_more() {
 }
 
 #[test]
-fn policy_priority_orders_fetches_of_one_cause() {
+fn policy_priority_orders_refreshes_before_their_cause() {
     let rank = |cause, priority| FetchRank { cause, priority };
     let mut slots = full();
     let ranks = [
@@ -196,21 +216,23 @@ fn policy_priority_orders_fetches_of_one_cause() {
         rank(FetchCause::Warm, Priority::High),
         rank(FetchCause::Requested, Priority::Low),
         rank(FetchCause::Due, Priority::Normal),
+        rank(FetchCause::Recovery, Priority::High),
     ];
     for (n, rank) in ranks.into_iter().enumerate() {
         waits(&mut slots, 100 + n, rank);
     }
     slots.set_limits(Limits {
-        max_backlog: 6,
+        max_backlog: 7,
         ..Limits::default()
     });
-    let entered = slots.enter(&key(200), MISS, Demand::default(), NOW);
-    let instead_of = Some(key(103));
+    let low_miss = rank(FetchCause::Miss, Priority::Low);
+    let entered = slots.enter(&key(200), low_miss, Demand::default(), NOW);
+    let instead_of = Some(key(106));
     assert_eq!(entered, SlotAdmission::Queued { instead_of });
     (0..7).for_each(|_| slots.leave(FetchCause::Miss));
     let order: Vec<_> = std::iter::from_fn(|| slots.next(NOW, unread)).collect();
     let keys: Vec<_> = order.into_iter().map(|(key, _)| key).collect();
-    assert_eq!(keys, [200, 104, 102, 105, 100, 101].map(key));
+    assert_eq!(keys, [200, 102, 101, 103, 105, 104, 100].map(key));
 }
 
 #[test]
@@ -284,12 +306,26 @@ fn misses_within_the_rate_never_fall_behind() {
 }
 
 #[test]
-fn only_awaited_and_popular_refreshes_share_the_rate_with_a_flood() {
+fn awaited_and_popular_refreshes_share_the_rate_with_a_flood() {
     let refreshes = |rank, demand| beside_misses(30, 0, rank, demand).0;
     assert_eq!(refreshes(DUE, read(5.0)), 0);
     assert_eq!(refreshes(ASKED, read(0.5)), 0);
     assert_eq!(refreshes(ASKED, read(5.0)), 25);
     assert_eq!(refreshes(ASKED, Demand::AWAITED), 25);
+}
+
+#[test]
+fn always_warm_and_high_priority_keys_share_the_rate_with_a_flood() {
+    for (cause, priority, share) in [
+        (FetchCause::Always, Priority::Low, 25),
+        (FetchCause::Warm, Priority::Normal, 25),
+        (FetchCause::Due, Priority::High, 25),
+        (FetchCause::Recovery, Priority::High, 0),
+    ] {
+        let rank = FetchRank { cause, priority };
+        assert_eq!(beside_misses(30, 0, rank, read(0.0)).0, share, "{rank:?}");
+        assert_eq!(beside_misses(17, 0, rank, read(0.0)), (15, 1), "{rank:?}");
+    }
 }
 
 #[test]

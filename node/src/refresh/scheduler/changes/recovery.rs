@@ -186,6 +186,12 @@ impl GapRecovery {
         }
         let is_outdated = match self.fetch(end, &key, policy).await {
             Some(FetchOutcome::Committed { .. }) => return Progress::Done,
+            // A change overtook the fetch. The next pass sees whether the entry is still affected.
+            Some(FetchOutcome::Unstored {
+                started, ref tags, ..
+            }) if self.replica.changed_since(&key, tags, started).await => {
+                return Progress::Incomplete;
+            }
             // The cluster cannot commit, so further fetches would be wasted.
             Some(FetchOutcome::Unstored {
                 class: FailureClass::Unspecified,
@@ -206,7 +212,7 @@ impl GapRecovery {
     /// Returns the final outcome of a fetch, or `None` if the upstream was not called.
     async fn fetch(&self, end: GapEnd, key: &Key, policy: &Policy) -> Option<FetchOutcome> {
         let request = FlightRequest::new(key, &self.replica, end.term, end.need);
-        let (flights, rank) = (&self.listener.flights, policy.rank(FetchCause::Always));
+        let (flights, rank) = (&self.listener.flights, policy.rank(FetchCause::Recovery));
         let mut waiter = flights.join_queue(&self.queue, request, rank, None)?;
         waiter.ended().await;
         waiter.outcome().filter(|_| waiter.is_called())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use holdfast_proto::v1::{Answer, State};
 
-use super::{Checker, Producer};
+use super::{Checker, Producer, is_unstored};
 use crate::workloads::upstream::{
     history::{Change, Fetch, Read, ReadMode, Role},
     profiles::{MIN_REFRESH_INTERVAL, TTL_JITTER},
@@ -48,9 +48,7 @@ impl Checker<'_> {
         };
         let was_awaited =
             commit_end.is_none_or(|end| read.start <= end) && age_min <= tolerance.commit;
-        // A value that could not be stored has no lifetime.
-        let is_unstored =
-            !answer.stored && answer.state() == State::Fresh && answer.ttl_ms == Some(0);
+        let is_unstored = is_unstored(answer);
         if (is_unstored || !is_accepted) && !was_awaited {
             return Err(format!(
                 "the read needs a new value, and got one from {age_min:?} earlier"

@@ -252,15 +252,24 @@ impl Checker<'_> {
         answer: &Answer,
         position: Revision,
     ) -> Option<(&Write, Revision)> {
-        let is_fresh = answer.state() == State::Fresh || answer.ttl_ms.is_some_and(|ttl| ttl > 0);
+        let is_fresh = is_unstored(answer)
+            || answer.state() == State::Fresh
+            || answer.ttl_ms.is_some_and(|ttl| ttl > 0);
         let fences = self.history.writes.iter().filter_map(|write| {
             let revision = write.revision?;
             let is_reflected = revision <= position
                 || read.consistency == Consistency::Linearizable && write.end < read.start;
-            // An invalidated value is still served, but not as fresh.
+            // An invalidated value is still served, and an overtaken one stored, but not as fresh.
             let hides_older = is_fresh || write.change != Change::Invalidate;
-            (revision <= answer.version || is_reflected && hides_older).then_some((write, revision))
+            ((revision <= answer.version || is_reflected) && hides_older)
+                .then_some((write, revision))
         });
         fences.max_by_key(|&(_, revision)| revision)
     }
+}
+
+/// Returns whether the answer is a response that was not stored, and so has no lifetime.
+fn is_unstored(answer: &Answer) -> bool {
+    let is_response = matches!(answer.state(), State::Fresh | State::Negative);
+    is_response && !answer.stored && answer.ttl_ms == Some(0)
 }
