@@ -11,7 +11,7 @@ use holdfast_proto::{
 };
 
 use super::{
-    OVERHEAD, TIMEOUT,
+    DURATION, OVERHEAD, TIMEOUT,
     client::{Read, get, get_request, repeat},
     is_disturbed, ms,
     origin::{Origin, Row},
@@ -118,7 +118,7 @@ impl Churn {
     pub(super) async fn run(&self) {
         let (world, period_ms) = (self.world, self.traits.period_ms);
         let writer = async {
-            while world.is_running() {
+            while world.time() < DURATION {
                 world.pause(period_ms / 2..period_ms * 3 / 2).await;
                 self.write().await;
             }

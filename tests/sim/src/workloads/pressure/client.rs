@@ -6,7 +6,7 @@ use anyhow::ensure;
 use futures::{StreamExt as _, stream};
 use holdfast_proto::v1;
 
-use super::origin::Row;
+use super::{DURATION, origin::Row};
 use crate::world::{NodeId, World};
 
 pub(super) struct Read {
@@ -25,13 +25,14 @@ pub(super) async fn repeat<F: Future<Output = ()>>(
     send: impl FnMut(usize) -> F,
 ) {
     let numbers = stream::iter(0..).then(|number| {
-        let pause = world.pause(pause_ms.clone());
+        let left = DURATION.saturating_sub(world.time());
+        let pause = world.millis(pause_ms.clone()).min(left);
         async move {
-            pause.await;
+            tokio::time::sleep(pause).await;
             number
         }
     });
-    let numbers = numbers.take_while(|_| std::future::ready(world.is_running()));
+    let numbers = numbers.take_while(|_| std::future::ready(world.time() < DURATION));
     numbers.for_each_concurrent(None, send).await;
 }
 

@@ -14,11 +14,11 @@ mod outage;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::sleep;
 
 use self::{churn::Churn, flood::Flood, outage::Outage};
 use crate::world::{FaultKind, Setup, Workload, World};
 
+/// When the clients stop sending requests.
 const DURATION: Duration = Duration::from_secs(36);
 /// After a change of leader, an election, the followers' reports and the overdue refreshes take this long.
 const SETTLING: Duration = Duration::from_secs(3);
@@ -65,12 +65,7 @@ impl Workload for Pressure {
     }
 
     async fn run(&self, world: World) {
-        let end = async {
-            sleep(DURATION).await;
-            world.set_running(false);
-        };
         tokio::join!(
-            end,
             change_leader(world),
             join_all(self.churns.iter().map(Churn::run)),
             self.flood.run(),
