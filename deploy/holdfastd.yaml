@@ -7,9 +7,12 @@
 ## ...__HEADERS__X_API_KEY. Unknown keys are errors, except top-level `x-...` keys, which can hold YAML anchors.
 ## Durations and sizes need units: 100ms 4s 10min 1h 30d, 512MiB 1Gi 500MB. Quote IPv6 addresses: "[::1]:7400".
 ## `holdfastd check-config FILE` reports every mistake.
-## Policies, upstreams, secrets, `tls`, `auth`, `limits`, `doors`, `failover`, `logging`, `drain`, `storage.max_bytes`,
+## `version`, policies, upstreams, secrets, `tls`, `auth`, `limits`, `doors`, `failover`, `logging`, `drain`, `storage.max_bytes`,
 ## `proxies` except their names and `listen`, and `expect`, `discover` and `move_rate` of `cluster` are reloaded on SIGHUP
 ## and when their files change. Other changes need a restart. A reload is all or nothing, and a rejected one is logged.
+
+## 2 enables the guarantees for origins in full, including fixes that could break an earlier configuration. Default: 1.
+# version: 2
 
 node:
   ## Unique in the cluster; letters, digits, `-`, `_`, `.`. Default: the name in the data directory, or the host name
@@ -314,6 +317,9 @@ cluster:
 ##       credential_headers: []
 ##       ## The same for query parameters, besides names such as access_token and api_key.
 ##       credential_parameters: []
+##       ## Request headers that select a response although the origin omits them from Vary, such as a tenant's. They
+##       ## become part of the key, like Stripe-Account and other well-known ones.
+##       vary_headers: []
 ##       ## Response headers to discard before a response is cached, such as a CDN's set-cookie.
 ##       drop_headers: []
 ##       ## Keeps the last response for outages, whatever its cache headers say: none, public or all. `all` includes
@@ -393,6 +399,7 @@ cluster:
 #     ## can make it fresh again.
 #     keep: 1h
 #     ## How long a reader waits for a fetch before it gets a value past stale_while_revalidate. 0s never waits.
+#     ## Under `version: 2`, it waits until hard_timeout unless this is set.
 #     soft_timeout: 100ms
 #     ## How long a reader waits when there is no value at all.
 #     hard_timeout: 4s
@@ -406,6 +413,7 @@ cluster:
 #     error_ttl: 1s
 #     ## Backoff after a failure. The delay starts at retry_base (default: 5% of ttl, at least 1s), grows by the
 #     ## multiplier up to the cap, and is randomised to 50-100%. Retry-After is honoured up to ten times the cap.
+#     ## Under `version: 2`, a value past stale_while_revalidate is retried within 10s unless the cap is set.
 #     retry_base: 3s
 #     retry_multiplier: 1.5
 #     retry_cap: 60s

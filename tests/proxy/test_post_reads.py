@@ -81,10 +81,10 @@ def test_query_that_a_mutation_overtakes_is_answered(api, ports):
 
     api.routes["/graphql/busy"] = route
     assert graphql(ports[0], "/graphql/busy", "{ count }")[::2] == (200, b'{"data": 1}')
-    assert sum(b"mutation" not in request.body for request in api.seen("/graphql/busy")) == 2
+    assert sum(b"mutation" not in request.body for request in api.seen("/graphql/busy")) == 1
 
 
-def test_errors_are_relayed_but_never_replace_a_good_response(api, port):
+def test_server_errors_are_relayed_but_never_replace_a_good_response(api, port):
     def zipped(body):
         return 200, {"Content-Encoding": "gzip"}, gzip.compress(body)
 

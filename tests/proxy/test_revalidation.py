@@ -101,7 +101,7 @@ def test_every_node_serves_the_latest_headers(
     for changed in [
         {"Expires": "Fri, 01 Jan 2038 00:00:00 GMT", "Access-Control-Allow-Origin": "*"},
         {"Cache-Control": "max-age=900", "Link": "<https://docs.example/>; rel=help"},
-        {"Access-Control-Allow-Origin": "https://a.example", "Content-Type": "text/csv"},
+        {"Access-Control-Allow-Origin": "https://a.example", "Content-Language": "de"},
     ]:
         sent = changed | {"Date": formatdate(usegmt=True)}
         api.routes[path], expected = (304, sent, b""), expected | sent

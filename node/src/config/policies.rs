@@ -221,6 +221,9 @@ fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> Explic
         stale_if_error: inherited.stale_if_error || fields.has("stale_if_error"),
         on_not_found: inherited.on_not_found || fields.has("on_not_found"),
         max_value_bytes: inherited.max_value_bytes || fields.has("max_value_bytes"),
+        soft_timeout: inherited.soft_timeout || fields.has("soft_timeout"),
+        hard_timeout: inherited.hard_timeout || fields.has("hard_timeout"),
+        retry_cap: inherited.retry_cap || fields.has("retry_cap"),
         ..inherited
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use http::{HeaderName, StatusCode};
+use http::{HeaderName, StatusCode, header};
 
 use super::{
     Listen,
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     policy::{
-        Policy,
+        ConfigVersion, Policy,
         glob::Glob,
         proxy::{Patterns, ProxySettings},
     },
@@ -25,7 +25,7 @@ use crate::{
         http::{
             HttpSpec, Verb,
             auth::{AuthSpec, hawk::ResponseSigning},
-            reverse::Fallback,
+            reverse::{Fallback, fields::is_shared},
         },
         template::UrlTemplate,
     },
@@ -37,6 +37,7 @@ pub(super) const PROXY: SectionKeys = SectionKeys::new(&[
     "allow_writes",
     "credential_headers",
     "credential_parameters",
+    "vary_headers",
     "drop_headers",
     "fallback",
     "per_caller",
@@ -59,6 +60,7 @@ const PROXIES_MAX: usize = 64;
 /// Parses the section. `may_be_public` says whether the client port could listen beyond loopback.
 pub(super) fn proxies(
     tree: Option<Tree>,
+    version: ConfigVersion,
     listen: &Listen,
     may_be_public: bool,
     access: &Access,
@@ -98,14 +100,21 @@ pub(super) fn proxies(
         let is_complete = listen.is_some() && upstream.is_some();
         let parameters = fields.texts("credential_parameters").into_iter();
         let statuses = fields.integers("withdraw_on", 300..=599).into_iter();
+        let upstream = upstream.unwrap_or_default();
+        let credential_headers = header_names(&mut fields, "credential_headers", |_| None);
         let proxy = ProxySettings {
             name: name.into(),
+            version,
             listen: listen.unwrap_or(([127, 0, 0, 1], 0).into()),
-            upstream: upstream.unwrap_or_default(),
+            limits: upstreams.explicit_limits(&upstream),
+            upstream,
             allows_writes: fields.boolean("allow_writes").unwrap_or(false),
-            credential_headers: header_names(&mut fields, "credential_headers"),
+            vary_headers: header_names(&mut fields, "vary_headers", |name| {
+                why_not_varied(name, &credential_headers)
+            }),
+            credential_headers,
             credential_parameters: parameters.map(|name| name.value).collect(),
-            drop_headers: header_names(&mut fields, "drop_headers"),
+            drop_headers: header_names(&mut fields, "drop_headers", |_| None),
             fallback: fields.choice("fallback", FALLBACKS).unwrap_or_default(),
             is_per_caller: fields.boolean("per_caller").unwrap_or(false),
             graphql: patterns(&mut fields, "graphql", path_pattern),
@@ -234,18 +243,40 @@ fn unfit_setting(http: &HttpSpec) -> Option<&'static str> {
         .find_map(|(is_set, name)| is_set.then_some(name))
 }
 
-fn header_names(fields: &mut Fields<'_>, key: &str) -> Vec<HeaderName> {
+/// Parses a list of header names. `objection` says why a name does not belong in it.
+fn header_names(
+    fields: &mut Fields<'_>,
+    key: &str,
+    objection: impl Fn(&HeaderName) -> Option<&'static str>,
+) -> Vec<HeaderName> {
     let mut names = Vec::new();
     for text in fields.texts(key) {
-        match HeaderName::try_from(&text.value) {
+        let name = HeaderName::try_from(&text.value).map_err(|_| "is not a header name");
+        match name.and_then(|name| objection(&name).map_or(Ok(name), Err)) {
             Ok(name) => names.push(name),
-            Err(_) => {
-                let reason = format!("contains `{}`, which is not a header name", text.value);
+            Err(why) => {
+                let reason = format!("contains `{}`, which {why}", text.value);
                 fields.report(&text.place, key, &reason);
             }
         }
     }
     names
+}
+
+fn why_not_varied(name: &HeaderName, credential_headers: &[HeaderName]) -> Option<&'static str> {
+    if name == "all" || name.as_str().contains('*') {
+        Some("names no single header; list each header by its name")
+    } else if [header::AUTHORIZATION, header::COOKIE].contains(name)
+        || credential_headers.contains(name)
+    {
+        Some("holds a credential and must not be stored; use `per_caller: true` instead")
+    } else if name == header::ACCEPT_ENCODING {
+        Some("already selects among compressed responses; remove it")
+    } else if !is_shared(name) {
+        Some("no fetch sends to the origin; remove it")
+    } else {
+        None
+    }
 }
 
 fn patterns(

@@ -24,11 +24,12 @@ use super::{
     upstreams,
 };
 use crate::{
-    policy::redis::RedisIdentity,
+    policy::{ConfigVersion, redis::RedisIdentity},
     request::{Logged, Logging, auth::Access},
 };
 
 pub(super) const TOP: SectionKeys = SectionKeys::new(&[
+    "version",
     "node",
     "listen",
     "advertise",
@@ -100,6 +101,10 @@ pub(super) fn read(
     let problems = Problems::default();
     let shown = shown::shown(&tree);
     let mut top = Fields::open("", without_anchors(tree), &TOP, &problems);
+    let version = match top.integer("version", 1..=2).map(|number| number.value) {
+        Some(2) => ConfigVersion::V2,
+        _ => ConfigVersion::V1,
+    };
     let node_fields = top.section("node", &NODE);
     let has_name = node_fields.has("name");
     let (mut node, name_place, data_dir_place, role_place) = node(node_fields);
@@ -151,6 +156,7 @@ pub(super) fn read(
     let may_be_public = security.insecure || is_closed[0];
     let proxies = proxies::proxies(
         top.take("proxies"),
+        version,
         &listen,
         may_be_public,
         &access,
@@ -166,6 +172,7 @@ pub(super) fn read(
         &proxies,
         &problems,
     );
+    policies.node.version = version;
     policies.node.proxies = proxies.into_iter().map(Arc::new).collect();
     let (memory, memory_limit) = memory::memory(top.section("memory", &memory::MEMORY));
     policies.node.memory_limit = memory_limit;

@@ -85,6 +85,7 @@ impl std::fmt::Debug for Policies {
 /// may differ between nodes, so `Debug`, and with it the policy hash, leaves them out.
 #[derive(Clone, Default)]
 pub(crate) struct NodeSettings {
+    pub(crate) version: ConfigVersion,
     pub(crate) memory_limit: Option<u64>,
     /// If false, `limits.max_connections` follows the memory limit.
     pub(crate) sets_max_connections: bool,
@@ -98,6 +99,14 @@ pub(crate) struct NodeSettings {
     pub(crate) per_node_upstreams: std::collections::BTreeSet<String>,
     /// The `retry_after` of each upstream that sets it.
     pub(crate) retry_after: std::collections::BTreeMap<String, RetryAfterScope>,
+}
+
+/// The top-level `version`. A later one enables behaviour that could break an earlier configuration.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ConfigVersion {
+    #[default]
+    V1,
+    V2,
 }
 
 /// The scope of the delay that the `Retry-After` of a 429 or 403 requests.
@@ -412,6 +421,15 @@ impl Policies {
             .map_or_else(ExplicitSettings::default, |position| {
                 self.explicit[position]
             })
+    }
+
+    /// Returns how long a read waits for a refresh of a value that is past `stale_while_revalidate`.
+    pub(crate) fn refresh_wait(&self, key: &[u8], policy: &Policy) -> Duration {
+        if self.node.version >= ConfigVersion::V2 && !self.explicit(key).soft_timeout {
+            policy.hard_timeout
+        } else {
+            policy.soft_timeout
+        }
     }
 
     /// Returns the retention of the key's policy, or the default one.

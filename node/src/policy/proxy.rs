@@ -1,6 +1,6 @@
 //! The settings of an HTTP proxy. The keys that begin with its name and a slash are its responses.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use holdfast_proto::{
     Key,
@@ -12,12 +12,12 @@ use holdfast_raft::View;
 use http::{HeaderMap, HeaderName, StatusCode, header};
 use url::form_urlencoded;
 
-use super::{ExplicitSettings, OriginHeaders, Policies, Policy, glob::Glob};
+use super::{ConfigVersion, ExplicitSettings, OriginHeaders, Policies, Policy, glob::Glob};
 use crate::upstream::http::{
     Http,
     reverse::{
-        Fallback, ProxyRequest, Restriction, StoredRequest, StoredResponse, fields, graphql,
-        is_copy, key, split_query,
+        CallerCredentials, Fallback, Identity, ProxyRequest, Restriction, StoredRequest,
+        StoredResponse, account, fields, graphql, is_copy, key, split_query,
     },
 };
 
@@ -28,13 +28,17 @@ pub(crate) const READ_BODY_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug, Clone)]
 pub(crate) struct ProxySettings {
     pub(crate) name: Arc<str>,
+    pub(crate) version: ConfigVersion,
     pub(crate) listen: SocketAddr,
     pub(crate) upstream: Arc<str>,
+    pub(crate) limits: ExplicitLimits,
     pub(crate) allows_writes: bool,
     /// Request headers that hold a caller's credential, besides the usual ones.
     pub(crate) credential_headers: Vec<HeaderName>,
     /// The same for query parameters.
     pub(crate) credential_parameters: Vec<String>,
+    /// Request headers that select a response, besides those in `Vary` and the well-known ones.
+    pub(crate) vary_headers: Vec<HeaderName>,
     /// Headers to discard from the responses that may be cached, before they are judged.
     pub(crate) drop_headers: Vec<HeaderName>,
     pub(crate) fallback: Fallback,
@@ -44,6 +48,20 @@ pub(crate) struct ProxySettings {
     pub(crate) ignore_parameters: Patterns,
     pub(crate) bypass: Patterns,
     pub(crate) withdraw_on: Vec<StatusCode>,
+}
+
+/// The limits that a proxy's upstream sets. Unlike their defaults, these may fail a request.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ExplicitLimits {
+    pub(crate) fetch_timeout: Option<Duration>,
+    pub(crate) has_max_concurrent: bool,
+    pub(crate) has_rate_limit: bool,
+}
+
+impl ExplicitLimits {
+    pub(crate) fn restrict_calls(self) -> bool {
+        self.has_max_concurrent || self.has_rate_limit
+    }
 }
 
 /// Patterns for paths, or for the names of query parameters.
@@ -84,7 +102,63 @@ impl ProxySettings {
     }
 
     pub(crate) fn is_credential_header(&self, http: &Http, name: &HeaderName) -> bool {
-        http.credentials.is_credential(name) || self.credential_headers.contains(name)
+        (http.credentials.is_credential(name) && !self.vary_headers.contains(name))
+            || self.credential_headers.contains(name)
+    }
+
+    /// Returns whose credentials the origin gets. A caller keeps the upstream's unless its own take their
+    /// place, which a cookie or a paging token does not.
+    pub(crate) fn identity(&self, http: &Http, caller: Option<&CallerCredentials>) -> Identity {
+        let is_replaced = |caller: &CallerCredentials| {
+            self.version < ConfigVersion::V2
+                || http
+                    .credentials
+                    .are_replaced_by(caller, &self.credential_headers)
+        };
+        if caller.is_some_and(is_replaced) {
+            Identity::Caller
+        } else {
+            Identity::Upstream
+        }
+    }
+
+    /// Returns the selection of the headers that choose a request's account. It is usually empty.
+    pub(crate) fn account(&self, headers: &HeaderMap) -> Vec<u8> {
+        let fields = headers.iter();
+        self.account_in(fields.map(|(name, value)| (name.as_ref(), value.as_bytes())))
+    }
+
+    /// Like [`Self::account`], for the request of a stored response.
+    pub(crate) fn stored_account(&self, request: StoredRequest<'_>) -> Vec<u8> {
+        self.account_in(request.fields())
+    }
+
+    fn account_in<'a>(&self, fields: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Vec<u8> {
+        let lists = |names: &[HeaderName], name: &[u8]| {
+            names.iter().any(|own| own.as_str().as_bytes() == name)
+        };
+        account::selection(fields.filter(|(name, _)| {
+            (account::is_well_known(name) || lists(&self.vary_headers, name))
+                && !lists(&self.credential_headers, name)
+        }))
+    }
+
+    /// Returns the shortest timeout that the configuration sets for the reads of a policy.
+    pub(crate) fn explicit_timeout(
+        &self,
+        policy: &Policy,
+        explicit: ExplicitSettings,
+    ) -> Option<Duration> {
+        let of_policy = explicit.hard_timeout.then_some(policy.hard_timeout);
+        of_policy.into_iter().chain(self.limits.fetch_timeout).min()
+    }
+
+    /// Returns whether a failed fetch with this status is the origin's answer, which callers get in
+    /// place of a stored response. A 404 or 410 is a failure only under `on_not_found: keep_old`.
+    pub(crate) fn relays(&self, status: u32) -> bool {
+        self.version >= ConfigVersion::V2
+            && matches!(status, 300..500)
+            && !matches!(status, 404 | 408 | 410 | 429)
     }
 
     pub(crate) fn is_credential_parameter(&self, http: &Http, name: &str) -> bool {
@@ -170,6 +244,15 @@ impl ProxySettings {
         self.fallback.keeps(restriction)
     }
 
+    /// Returns whether the origin is known to answer otherwise by now: a write may have changed the
+    /// response, or its refresh got an answer that is relayed.
+    pub(crate) fn is_superseded(&self, view: &View) -> bool {
+        (self.allows_writes && view.is_invalidated())
+            || view
+                .failure()
+                .is_some_and(|failure| self.relays(failure.status))
+    }
+
     /// Returns whether an entry is served only while the origin fails: it is a copy, it would have
     /// expired without `fallback`, or a GraphQL write may have outdated it.
     pub(crate) fn is_for_outages(
@@ -231,6 +314,9 @@ impl ProxySettings {
     pub(crate) fn example() -> Self {
         Self {
             name: "api".into(),
+            version: ConfigVersion::V1,
+            limits: ExplicitLimits::default(),
+            vary_headers: Vec::new(),
             listen: ([127, 0, 0, 1], 0).into(),
             upstream: "api".into(),
             allows_writes: false,

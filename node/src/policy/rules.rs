@@ -6,19 +6,22 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use holdfast_proto::{database, timeline::Millis};
+use holdfast_proto::{
+    database,
+    timeline::{Millis, Phase},
+};
 use holdfast_raft::View;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     policy::{
-        Matched, Policies, Policy,
+        Matched, Policies, Policy, directives,
         proxy::ProxySettings,
         source::{SourceHash, SourceHistory},
         write::WriteRules,
     },
     telemetry::metrics::{Metrics, usage::UpstreamReads},
-    upstream::{Upstream, Upstreams},
+    upstream::{Upstream, Upstreams, http::reverse::is_copy},
 };
 
 /// An immutable set of policies and upstreams.
@@ -165,6 +168,32 @@ impl Rules {
         } else {
             view
         }
+    }
+
+    /// Returns whether a stale entry may be served only after a fetch has failed.
+    pub(crate) fn must_revalidate(
+        &self,
+        key: &[u8],
+        view: &View,
+        policy: &Policy,
+        now: Millis,
+    ) -> bool {
+        let phase = view.phase(now);
+        if phase == Phase::Fresh || is_copy(view.content_type()) {
+            return false;
+        }
+        let is_required_by_proxy = |proxy: &ProxySettings| {
+            proxy.is_for_outages(key, view, policy, now) || proxy.is_superseded(view)
+        };
+        let is_required_by_origin = || {
+            let stored = view.directives();
+            stored.is_some_and(|stored| directives::must_revalidate(&stored, policy))
+                && view.failure().is_none()
+        };
+        self.policies
+            .proxy_of(key)
+            .is_some_and(is_required_by_proxy)
+            || (phase == Phase::StaleOnError && is_required_by_origin())
     }
 
     /// Returns the rules for a value that a client writes.

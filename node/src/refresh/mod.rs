@@ -3,7 +3,7 @@
 //!
 //! - `scheduler` decides which keys the leader refreshes, and when.
 //! - `fetch` queues and runs *flights*, one shared fetch per key, and commits their results.
-//! - `breaker` holds back calls to failing upstreams and keys.
+//! - `breaker` decides whether an origin is failing, and holds back the calls that an outage hits.
 //! - `reads` records reads, and reports a follower's to the leader. `demand` draws conclusions from them.
 //! - `remote` carries followers' fetch requests to the leader.
 //! - `proxy` carries the requests of HTTP proxies to flights, and limits those that pass through.
@@ -44,16 +44,6 @@ use holdfast_proto::{
 };
 use holdfast_raft::{ReadRequirement, Replica, View, WriteError};
 
-pub(crate) use self::{
-    breaker::GateState,
-    fetch::{
-        leader_check::fetch_with_leader_check,
-        outcome::{FetchReport, FetchTimes, NOT_FOUND_TYPE},
-        queue::SoftWait,
-    },
-    proxy::ProxyCall,
-    remote::server::FetchResponseStream,
-};
 pub use self::{
     breaker::failures::Failure,
     fetch::outcome::{FetchOutcome, Need},
@@ -71,6 +61,19 @@ use self::{
     proxy::ProxyState,
     reads::ReadTracker,
     scheduler::due::Scheduler,
+};
+pub(crate) use self::{
+    breaker::{
+        GateState,
+        health::{BRIEF_WAIT, OriginHealth, is_outage_status},
+        outage::RequestFeatures,
+    },
+    fetch::{
+        leader_check::fetch_with_leader_check,
+        outcome::{FetchReport, FetchTimes, NOT_FOUND_TYPE},
+    },
+    proxy::{ProxyCall, direct::DirectRequest},
+    remote::server::FetchResponseStream,
 };
 use crate::{access_times::AccessTimes, policy::Policy};
 

@@ -270,11 +270,9 @@ impl Node {
     }
 
     pub(super) fn should_not_wait(&self, key: &Key, view: &View) -> bool {
-        let policy = Policy {
-            soft_timeout: PATIENCE,
-            ..self.policy.clone()
-        };
-        self.refresher.soft_wait(key, view, &policy).is_none()
+        !self
+            .refresher
+            .is_worth_waiting(key, view, &self.policy, PATIENCE)
     }
 
     pub(super) fn view(&self, key: &Key) -> Option<View> {

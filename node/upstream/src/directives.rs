@@ -17,6 +17,9 @@ pub struct ExplicitSettings {
     pub stale_if_error: bool,
     pub on_not_found: bool,
     pub max_value_bytes: bool,
+    pub soft_timeout: bool,
+    pub hard_timeout: bool,
+    pub retry_cap: bool,
     /// How long a fetch satisfies `no_cache` and `network_first` reads. Zero unless it is set.
     pub min_recheck_interval: Duration,
     /// `refresh: by_rate`, which narrows `on_access`.

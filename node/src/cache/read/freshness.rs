@@ -5,9 +5,10 @@
 //! | any, with `only_if_cached` | the entry or MISS; no fetch |
 //! | absent or expired | MISS without an upstream; otherwise a wait of up to `hard_timeout`, or PLACEHOLDER |
 //! | fresh or stale | the entry; past its refresh point, the refresher is told |
-//! | stale, with `must-revalidate` | a wait; the entry only if the upstream fails |
-//! | past `stale_while_revalidate` | a wait of up to `soft_timeout` unless the upstream is failing, then the entry |
+//! | stale, and it must be revalidated | a wait; the entry only if the upstream fails |
+//! | past `stale_while_revalidate` | a wait for its refresh, then the entry |
 //!
+//! A read with an entry does not wait while the origin is failing for it.
 //! In failover mode, the overlay's entry takes the place of the stored one if the read allows that.
 //! An entry from a source that this node has given up counts as invalidated.
 
@@ -16,8 +17,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use holdfast_proto::{
     Key,
-    peer::{FailureRecord, TxnOpResult},
-    timeline::{Millis, Phase, after},
+    peer::TxnOpResult,
+    timeline::{Millis, Phase},
     v1,
 };
 use holdfast_raft::{Replica, View};
@@ -34,7 +35,7 @@ use crate::{
     cache::checked_key,
     error::Error,
     policy::{
-        Policy, Read, directives, millis,
+        Policy, Read, millis,
         rules::{CurrentRules, FetchingPolicy, Rules},
     },
     refresh::{Refresher, is_due},
@@ -118,7 +119,6 @@ impl Evaluator {
                 None => answer::miss(self.absent_upstream_status(key, policy)),
             });
         }
-        let is_past_revalidation = phase == Some(Phase::StaleOnError);
         let wait = match (live, policy) {
             (None, Some(policy)) if fetch.is_async(policy) => {
                 let refreshing = may_fetch && self.refresher.fetch_behind(key, policy);
@@ -139,16 +139,18 @@ impl Evaluator {
                 Wait::NetworkFirst(live)
             }
             (Some(live), Some(policy))
-                if is_past_revalidation && self.must_revalidate(rules, key, &live, policy, now) =>
+                if rules.must_revalidate(key, &live, policy, now)
+                    && self.may_wait(rules, key, &live, policy, policy.hard_timeout) =>
             {
                 Wait::Revalidation(live)
             }
             (Some(live), Some(policy))
-                if is_past_revalidation
+                if phase == Some(Phase::StaleOnError)
                     && may_fetch
-                    && let Some(permit) = self.refresher.soft_wait(key, &live, policy) =>
+                    && let limit = refresh_wait(rules, fetch, key, policy)
+                    && self.may_wait(rules, key, &live, policy, limit) =>
             {
-                Wait::SoftTimeout(live, permit)
+                Wait::Refresh(live, limit)
             }
             (Some(live), policy) if is_young(&live) => {
                 return Ok(self.serve(key, &live, now, policy, uses_overlay));
@@ -182,27 +184,19 @@ impl Evaluator {
         overlaid.flatten().or(view)
     }
 
-    /// Returns whether the origin forbids serving this stale value and is not known to be failing.
-    fn must_revalidate(
+    /// Returns whether a read of a stale value goes on to wait. For a proxy's key that depends on the
+    /// caller's request, which only the wait has.
+    fn may_wait(
         &self,
         rules: &Rules,
         key: &Key,
         view: &View,
         policy: &Policy,
-        now: Millis,
+        limit: Duration,
     ) -> bool {
-        let proxy = rules.policy_set().proxy_of(key);
-        let is_required = if proxy.is_some_and(|it| it.is_for_outages(key, view, policy, now)) {
-            // Nothing retries such an entry in the background, so its failure may be long past.
-            !view
-                .failure()
-                .is_some_and(|failure| is_hanging(&failure, policy, now))
-        } else {
-            let stored = view.directives();
-            stored.is_some_and(|it| directives::must_revalidate(&it, policy))
-                && view.failure().is_none()
-        };
-        is_required && self.refresher.breakers().restriction(key, policy).is_none()
+        !limit.is_zero()
+            && (rules.policy_set().proxy_of(key).is_some()
+                || self.refresher.is_worth_waiting(key, view, policy, limit))
     }
 
     /// Returns the upstream status of a key that has a value. `due` means past its refresh point.
@@ -338,14 +332,12 @@ fn may_recheck(rules: &Rules, key: &Key, live: Option<&View>, now: Millis) -> bo
     now.saturating_sub(checked_at) >= millis(interval)
 }
 
-/// Returns whether a key's fetches have timed out of late, so that a read should not wait for the next.
-/// The log has only every failure whose count is a power of two.
-fn is_hanging(failure: &FailureRecord, policy: &Policy, now: Millis) -> bool {
-    let until_next_record = millis(
-        policy
-            .hard_timeout
-            .saturating_mul(2)
-            .saturating_mul(failure.count),
-    );
-    failure.class() == v1::FailureClass::Timeout && now < after(failure.at_ms, until_next_record)
+/// Returns how long a read waits for the refresh of a value past `stale_while_revalidate`.
+fn refresh_wait(rules: &Rules, fetch: &FetchOptions, key: &Key, policy: &Policy) -> Duration {
+    // Such a read would not even wait without a value.
+    if fetch.is_async(policy) {
+        policy.soft_timeout
+    } else {
+        rules.policy_set().refresh_wait(key, policy)
+    }
 }

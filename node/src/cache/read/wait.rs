@@ -25,13 +25,15 @@ use crate::{
     cache::router::Router,
     error::{Error, UpstreamFailure},
     policy::{
-        Policy, millis,
+        ConfigVersion, Policy, millis,
         rules::{CurrentRules, Rules},
     },
     refresh::{
-        FetchOutcome, FetchReport, FetchTimes, Need, Refresher, SoftWait, fetch_with_leader_check,
+        BRIEF_WAIT, FetchOutcome, FetchReport, FetchTimes, Need, OriginHealth, ProxyCall,
+        Refresher, fetch_with_leader_check,
     },
     telemetry::metrics::usage::{ReadState, WaitingRead},
+    upstream::http::reverse::Fallback,
 };
 
 /// How many fetches a read waits for, if each result is deleted or expires before it can be read.
@@ -65,6 +67,8 @@ pub(super) enum WaitResult {
 enum WaitOutcome {
     /// The entry is on this replica or in the overlay, and is served whatever its phase is by now.
     Stored(View, FetchStatus),
+    /// The stored entry, which is served without a wait because the origin is failing.
+    Unfetched(View),
     /// Fetched and not stored: the value, its content type and its times.
     Unstored(Bytes, String, Option<FetchTimes>),
     /// The leader served the read, because this replica lags or has other policies.
@@ -79,8 +83,8 @@ enum WaitOutcome {
 pub(super) enum Wait {
     /// No value can be served.
     Miss,
-    /// The value is past `stale_while_revalidate`. It is served if the fetch is slow.
-    SoftTimeout(View, SoftWait),
+    /// The value is past `stale_while_revalidate`. It is served if the fetch takes longer than this.
+    Refresh(View, Duration),
     /// The request rules out the stored value.
     Refetch(Option<View>),
     /// The policy asks the upstream first, and falls back to the stored value.
@@ -96,6 +100,8 @@ struct FetchRequirement {
     known: Option<View>,
     /// Whether the stored value is served if the fetch fails.
     falls_back: bool,
+    /// How long the reader waits.
+    limit: Duration,
 }
 
 /// When a read began to wait, in the replica's time and on the monotonic clock.
@@ -134,7 +140,7 @@ impl KeyRead<'_> {
             WaitOutcome::Unstored(..) | WaitOutcome::Leader(_) | WaitOutcome::Absent => {
                 Provenance::Upstream(reason, FetchStatus::Succeeded)
             }
-            WaitOutcome::NoUpstream => Provenance::Cache,
+            WaitOutcome::Unfetched(_) | WaitOutcome::NoUpstream => Provenance::Cache,
         };
         let now = self.replica.now();
         let answer = match outcome {
@@ -147,7 +153,7 @@ impl KeyRead<'_> {
                 }
                 answer
             }
-            WaitOutcome::Stored(view, _) => {
+            WaitOutcome::Stored(view, _) | WaitOutcome::Unfetched(view) => {
                 let uses_overlay = self.uses_overlay();
                 self.evaluator.serve(key, &view, now, policy, uses_overlay)
             }
@@ -174,21 +180,81 @@ impl KeyRead<'_> {
         };
         match wait {
             Wait::Miss => self.wait_for_value(policy).await,
-            Wait::SoftTimeout(live, permit) => self.wait_soft_timeout(live, policy, permit).await,
-            Wait::Refetch(live) => {
-                let required = FetchRequirement {
-                    need: Need::Anew,
-                    known: live,
-                    falls_back: false,
-                };
-                self.wait_for_fetch(policy, &required).await
+            Wait::Refresh(live, limit) => match self.patience(&live, policy, limit) {
+                Ok(limit) => self.wait_for_refresh(live, policy, limit).await,
+                Err(served) => Ok(served),
+            },
+            Wait::Refetch(live) => self.refetch(live, policy).await,
+            Wait::NetworkFirst(Some(live))
+                if self.rules.policy_set().node.version >= ConfigVersion::V2 =>
+            {
+                self.revalidate(live, policy).await
             }
-            Wait::NetworkFirst(live) => self.fetch_or_fall_back(live, policy).await,
-            Wait::Revalidation(live) if !self.uses_overlay() && self.replica.leader().is_none() => {
-                Ok(WaitOutcome::Stored(live, FetchStatus::Skipped))
+            Wait::NetworkFirst(live) => {
+                self.fetch_or_fall_back(live, policy, policy.hard_timeout)
+                    .await
             }
-            Wait::Revalidation(live) => self.fetch_or_fall_back(Some(live), policy).await,
+            Wait::Revalidation(live) => self.revalidate(live, policy).await,
         }
+    }
+
+    /// Returns how much of `limit` to wait for a fetch, or the outcome if no wait can help.
+    fn patience(
+        &self,
+        live: &View,
+        policy: &Policy,
+        limit: Duration,
+    ) -> Result<Duration, WaitOutcome> {
+        let health = self.refresher.origin_health(self.key, live, policy, limit);
+        match health.wait() {
+            None => Err(WaitOutcome::Unfetched(live.clone())),
+            Some(_) if !self.uses_overlay() && self.replica.leader().is_none() => {
+                Err(WaitOutcome::Stored(live.clone(), FetchStatus::Skipped))
+            }
+            Some(wait) => Ok(wait),
+        }
+    }
+
+    /// Shortens a wait, so that the stored value can still reach the client before its deadline.
+    fn before_fallback(&self, limit: Duration) -> Duration {
+        limit.min(self.deadline.left() / 10 * 9)
+    }
+
+    async fn revalidate(&self, live: View, policy: &Policy) -> Result<WaitOutcome, Error> {
+        match self.patience(&live, policy, policy.hard_timeout) {
+            Ok(limit) => self.fetch_or_fall_back(Some(live), policy, limit).await,
+            Err(served) => Ok(served),
+        }
+    }
+
+    /// Waits for a fetch that replaces a value which the request rules out. A proxy serves that value after
+    /// all if the fetch fails, so its callers do not wait for an origin that hangs.
+    async fn refetch(&self, live: Option<View>, policy: &Policy) -> Result<WaitOutcome, Error> {
+        let proxy = self.rules.policy_set().proxy_of(self.key);
+        let falls_back_later = ProxyCall::current().is_some()
+            && proxy.is_some_and(|proxy| {
+                proxy.fallback != Fallback::None || !self.options.fetch.no_cache
+            });
+        let mut required = FetchRequirement {
+            need: Need::Anew,
+            known: live,
+            falls_back: false,
+            limit: policy.hard_timeout,
+        };
+        if let Some(live) = required.known.as_ref().filter(|_| falls_back_later)
+            && let OriginHealth::Callable { wait } =
+                self.refresher
+                    .origin_health(self.key, live, policy, required.limit)
+        {
+            if wait.is_zero() {
+                let (timeout, now) = (FetchOutcome::TimedOut, self.replica.now());
+                return self
+                    .on_failure(policy, &required, timeout, false, now)
+                    .await;
+            }
+            required.limit = wait;
+        }
+        self.wait_for_fetch(policy, &required).await
     }
 
     /// Returns whether the read is served in failover mode, and may see the overlay.
@@ -220,9 +286,11 @@ impl KeyRead<'_> {
         &self,
         live: Option<View>,
         policy: &Policy,
+        limit: Duration,
     ) -> Result<WaitOutcome, Error> {
         let required = FetchRequirement {
             need: Need::Anew,
+            limit,
             falls_back: live.is_some(),
             known: live,
         };
@@ -270,30 +338,34 @@ impl KeyRead<'_> {
         fetch.await
     }
 
-    /// Waits up to `soft_timeout` for a refresh of a value past `stale_while_revalidate`, then serves
-    /// the stored value.
-    async fn wait_soft_timeout(
+    /// Waits up to `limit` for a refresh of a value past `stale_while_revalidate`, then serves the stored
+    /// value.
+    async fn wait_for_refresh(
         &self,
         old: View,
         policy: &Policy,
-        permit: SoftWait,
+        limit: Duration,
     ) -> Result<WaitOutcome, Error> {
-        if !permit.begin(policy.soft_timeout) {
-            return Ok(WaitOutcome::Stored(old, FetchStatus::Skipped));
-        }
         let began = self.replica.now();
         let wait_timer = self.gate.start_wait("soft_timeout");
-        let wait_deadline = self.deadline.at_most(policy.soft_timeout);
-        let fetch = self.fetch(policy, Need::IfDue, &wait_deadline);
-        let FetchReport { outcome, times } = fetch.instrument(wait_timer.span()).await;
+        let limit = self.before_fallback(limit);
+        let wait_deadline = self.deadline.at_most(limit);
+        let fetch = async {
+            tokio::select! {
+                biased;
+                report = self.fetch(policy, Need::IfDue, &wait_deadline) => report,
+                () = self.stays_queued(policy), if limit > policy.soft_timeout => FetchOutcome::Overloaded.into(),
+            }
+        };
+        let FetchReport { outcome, times } = Box::pin(fetch).instrument(wait_timer.span()).await;
         let failure = FetchStatus::of_fallback(&outcome, began);
         let is_committed = matches!(outcome, FetchOutcome::Committed { .. });
-        permit.ended(matches!(
-            outcome,
-            FetchOutcome::Committed { .. }
-                | FetchOutcome::Unstored { .. }
-                | FetchOutcome::Failed(_)
-        ));
+        // A longer wait that ends in the queue says nothing about the origin.
+        let is_unanswered = outcome == FetchOutcome::TimedOut
+            || (outcome == FetchOutcome::Overloaded && limit < BRIEF_WAIT);
+        if is_unanswered {
+            self.refresher.note_unanswered(self.key, policy, limit);
+        }
         match outcome {
             FetchOutcome::Unstored {
                 value,
@@ -330,6 +402,15 @@ impl KeyRead<'_> {
         }
     }
 
+    /// Resolves if the key's refresh has not started after a brief wait. A limit may hold it back for long.
+    async fn stays_queued(&self, policy: &Policy) {
+        tokio::time::sleep(BRIEF_WAIT).await;
+        let moment = self.deadline.at_most(BRIEF_WAIT / 4);
+        if self.fetch(policy, Need::IfDue, &moment).await.outcome != FetchOutcome::Overloaded {
+            std::future::pending().await
+        }
+    }
+
     /// Waits for the cluster-wide fetch of a missing key. Once the upstream is called, the fetch
     /// completes and is stored even if no reader is left.
     async fn wait_for_value(&self, policy: &Policy) -> Result<WaitOutcome, Error> {
@@ -337,6 +418,7 @@ impl KeyRead<'_> {
             need: Need::IfDue,
             known: None,
             falls_back: false,
+            limit: policy.hard_timeout,
         };
         self.wait_for_fetch(policy, &required).await
     }
@@ -351,11 +433,13 @@ impl KeyRead<'_> {
             time: self.replica.now(),
             monotonic: self.router.clock().monotonic(),
         };
-        let mut wait_deadline = self.deadline.at_most(policy.hard_timeout);
-        if required.falls_back {
-            // The fallback has to reach the client before its deadline.
-            wait_deadline = wait_deadline.at_most(self.deadline.left() / 10 * 9);
-        }
+        let limit = if required.falls_back {
+            self.before_fallback(required.limit)
+        } else {
+            required.limit
+        };
+        let wait_deadline = self.deadline.at_most(limit);
+        let limit = limit.min(self.deadline.left());
         // Whether a timeout is due to the request's deadline rather than the policy's.
         let is_client_deadline = !wait_deadline.is_before(self.deadline);
         let mut need = required.need;
@@ -380,6 +464,16 @@ impl KeyRead<'_> {
                 } => return Ok(WaitOutcome::Unstored(value, content_type, times)),
                 FetchOutcome::NoPolicy => return self.wait_by_new_rules(required).await,
                 failed => {
+                    if failed == FetchOutcome::TimedOut {
+                        if !self.was_refetched(required.known.as_ref()).await {
+                            if required.known.is_some() {
+                                self.refresher.note_unanswered(self.key, policy, limit);
+                            }
+                        } else if ProxyCall::current().is_some() {
+                            // The origin answers, but the stored response may lack the caller's own write.
+                            return Ok(WaitOutcome::Absent);
+                        }
+                    }
                     let began = self.wait_began(start);
                     let fallback =
                         self.on_failure(policy, required, failed, is_client_deadline, began);
@@ -410,6 +504,14 @@ impl KeyRead<'_> {
             need = Need::Anew;
         }
         Ok(WaitOutcome::Absent)
+    }
+
+    /// Returns whether a fetch has replaced the `known` entry.
+    async fn was_refetched(&self, known: Option<&View>) -> bool {
+        let fetched_at = |view: &View| view.timeline().fetched_at;
+        let stored = self.read_local().await.ok().flatten();
+        let live = stored.filter(|view| view.is_live(self.replica.now()));
+        live.as_ref().map(fetched_at) > known.map(fetched_at)
     }
 
     /// Returns the log time at which a wait began, as far as this replica knows by now.

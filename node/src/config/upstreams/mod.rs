@@ -41,7 +41,7 @@ use super::{
     tree::{Key, Tree},
 };
 use crate::{
-    policy::{Policy, RetryAfterScope, source::SourceHash},
+    policy::{Policy, RetryAfterScope, proxy::ExplicitLimits, source::SourceHash},
     upstream::{Batch, Bounds, BreakerSettings, Limits, Rate, Spec},
 };
 
@@ -127,6 +127,7 @@ struct DeclaredUpstream {
     /// `None` if it is invalid.
     spec: Option<Spec>,
     limits: Limits,
+    explicit: ExplicitLimits,
     /// Whether the limits apply to each node instead of the cluster.
     is_per_node: bool,
     retry_after: Option<RetryAfterScope>,
@@ -174,6 +175,11 @@ impl DeclaredUpstreams {
             ""
         };
         SourceHash::of(&format!("{pattern}\0{}", declared.definition))
+    }
+
+    pub(super) fn explicit_limits(&self, name: &str) -> ExplicitLimits {
+        let position = self.1.get(name);
+        position.map_or_else(ExplicitLimits::default, |&at| self.0[at].explicit)
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
@@ -246,13 +252,22 @@ pub(super) fn upstreams(
             ("key", RetryAfterScope::Key),
         ];
         let retry_after = fields.choice("retry_after", &scopes);
+        let has_timeout = fields.has("fetch_timeout");
+        let has_max_concurrent = fields.has("max_concurrent");
         let (spec, limits) = upstream(&name, &place, fields, region, secrets, problems);
+        let bounds = spec.as_ref().filter(|_| has_timeout);
+        let explicit = ExplicitLimits {
+            fetch_timeout: bounds.map(|spec| spec.kind().bounds().fetch_timeout),
+            has_max_concurrent,
+            has_rate_limit: limits.rate.is_some(),
+        };
         declared.1.insert(name.clone(), declared.0.len());
         let name = Located { value: name, place };
         declared.0.push(DeclaredUpstream {
             name,
             spec,
             limits,
+            explicit,
             is_per_node,
             retry_after,
             definition,

@@ -22,6 +22,7 @@ use holdfast_proto::{
 use holdfast_raft::View;
 use parking_lot::Mutex;
 
+use super::health::is_outage_status;
 use crate::{
     access_times::own_key,
     policy::{Policy, millis},
@@ -157,12 +158,6 @@ impl FailureTracker {
         }
     }
 
-    /// Returns the failure that keeps the key in backoff at `now`.
-    pub(crate) fn backoff(&self, key: &Key, view: Option<&View>, now: Millis) -> Option<Failure> {
-        self.last(key, view)
-            .filter(|failure| now < failure.next_attempt_ms)
-    }
-
     /// Returns the last failure of a key without a value, even after its backoff has ended.
     pub(crate) fn absent(&self, key: &Key, now: Millis) -> Option<Failure> {
         let is_recent =
@@ -229,8 +224,11 @@ impl FailureTracker {
             owes_full_fetch: false,
         };
         self.insert(key, entry);
-        let is_notable =
-            count.is_power_of_two() || before.is_none_or(|before| before.class != failed.class);
+        // A proxy's readers tell an outage from an answer by the logged status.
+        let kind = |class, status| (class, is_outage_status(status));
+        let is_notable = count.is_power_of_two()
+            || before.map(|before| kind(before.class, before.status))
+                != Some(kind(failed.class, failed.status));
         RecordedFailure {
             failure,
             is_logged: view.is_some() && is_notable,
@@ -410,6 +408,18 @@ mod tests {
     /// Records a refused connection for the key with number `n`.
     fn fail(all: &FailureTracker, n: usize, view: Option<&View>, now: Millis) -> RecordedFailure {
         all.note(&key(n), view, &policy(), &REFUSED, now, 1.0)
+    }
+
+    impl FailureTracker {
+        pub(crate) fn backoff(
+            &self,
+            key: &Key,
+            view: Option<&View>,
+            now: Millis,
+        ) -> Option<Failure> {
+            let last = self.last(key, view);
+            last.filter(|failure| now < failure.next_attempt_ms)
+        }
     }
 
     #[test]

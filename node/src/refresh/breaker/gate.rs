@@ -1,8 +1,6 @@
-//! Decides whether a key of one upstream may be fetched now. Flights, the scheduler and readers that
-//! might wait for a fetch all check here.
+//! Keeps the state from which `health` judges one upstream, and admits its calls through the breaker.
 //!
-//! Only an explicit refresh fetches a key before its backoff ends, and nothing is fetched while the
-//! upstream is paused or held, or its breaker is open. Failures are logged at a bounded rate.
+//! Failures are logged at a bounded rate.
 
 use std::{
     collections::HashSet,
@@ -21,7 +19,8 @@ use parking_lot::{Mutex, MutexGuard};
 use super::{
     AdmittedCall, Breaker, BreakerVerdict, GateState, ProbeCounter,
     failures::{Failure, FailureTracker, RecordedFailure},
-    indicates_outage,
+    health::{Evidence, indicates_outage},
+    outage::{Outages, RequestFeatures},
     window::CallStats,
 };
 use crate::{
@@ -41,6 +40,7 @@ const PAUSED_RETRY_MS: Millis = 1_000;
 #[derive(Default)]
 pub(crate) struct UpstreamGate {
     pub(crate) failures: FailureTracker,
+    pub(crate) outages: Outages,
     logged: Mutex<LogRateLimiter>,
     /// Limits lines in the node's own log; `logged` limits Raft log entries.
     warned: Mutex<LogRateLimiter>,
@@ -60,7 +60,7 @@ pub(crate) struct UpstreamGate {
 /// Permission to call the upstream once.
 pub(crate) struct BreakerPermit<'g> {
     gate: &'g UpstreamGate,
-    /// `None` if the upstream has no breaker.
+    /// `None` if the breaker does not count the call.
     attempt: Option<AdmittedCall>,
 }
 
@@ -75,6 +75,13 @@ impl Drop for BreakerPermit<'_> {
 impl BreakerPermit<'_> {
     pub(crate) fn is_probe(&self) -> bool {
         self.attempt.is_some_and(|attempt| attempt.is_probe())
+    }
+
+    /// Keeps the call's result from the breaker.
+    pub(crate) fn exempt(&mut self) {
+        if self.attempt.take().is_some_and(|call| call.is_probe()) {
+            self.gate.probes.ended();
+        }
     }
 
     /// Records the result of the call and returns the breaker's verdict, if it reaches one.
@@ -124,25 +131,26 @@ impl UpstreamGate {
         self.settings.load().as_deref().copied()
     }
 
-    /// Returns the failure that blocks a fetch of the key at `now`: the upstream's, according to
-    /// its replicated `record`, or the key's own.
-    pub(crate) fn closed_by(
+    /// Returns what the upstream's replicated `record` means for a request. Without its features, an open
+    /// breaker applies to it.
+    pub(crate) fn evidence(
         &self,
-        key: &Key,
-        view: Option<&View>,
         record: Option<&UpstreamRecord>,
+        request: Option<impl FnOnce() -> RequestFeatures>,
         now: Millis,
-    ) -> Option<Failure> {
-        self.suspended(record, now)
-            .or_else(|| self.failures.backoff(key, view, now))
+    ) -> Evidence {
+        let failure = self.suspended(record, now);
+        let is_suspended = state(record, false, now) != GateState::Closed;
+        Evidence {
+            suspension: failure.filter(|_| is_suspended),
+            open_breaker: failure,
+            is_outside_outage: request.is_some_and(|request| !self.outages.hits(request)),
+            ..Evidence::default()
+        }
     }
 
     /// Returns the failure that all keys get while the upstream is paused or its breaker is open.
-    pub(crate) fn suspended(
-        &self,
-        record: Option<&UpstreamRecord>,
-        now: Millis,
-    ) -> Option<Failure> {
+    fn suspended(&self, record: Option<&UpstreamRecord>, now: Millis) -> Option<Failure> {
         let next_attempt_ms = match self.state(record, now) {
             GateState::Closed | GateState::HalfOpen => return None,
             GateState::Open { until } => until,
@@ -195,35 +203,37 @@ impl UpstreamGate {
         self.breaker().is_none() && self.forgotten.lock().insert(shard)
     }
 
-    /// Whether a probe may still be sent to an upstream that failed and may work again.
-    pub(crate) fn has_probe(&self, record: Option<&UpstreamRecord>, now: Millis) -> bool {
-        let settings = self.admission();
-        match (state(record, settings.is_some(), now), settings) {
-            (GateState::HalfOpen, Some(settings)) => self.probes.may_begin(&settings),
-            _ => true,
-        }
+    /// Returns a failure while the breaker is half open, and all its probes are in flight.
+    pub(crate) fn awaiting_probes(
+        &self,
+        record: Option<&UpstreamRecord>,
+        now: Millis,
+    ) -> Option<Failure> {
+        let is_half_open = self.state(record, now) == GateState::HalfOpen;
+        let is_busy = is_half_open && !self.probes.may_begin(&self.admission()?);
+        is_busy.then(|| refused(record, now, now))
     }
 
-    /// Admits a call that the leader is about to make for `key`.
+    /// Admits a call that the leader is about to make for `key`. One that `is_outside_outage` may serve as
+    /// a probe, but does not have to wait for that.
     pub(crate) fn permit(
         &self,
         key: &Key,
         need: Need,
+        is_outside_outage: bool,
         record: Option<&UpstreamRecord>,
         now: Millis,
     ) -> Result<BreakerPermit<'_>, Failure> {
-        if let Some(failure) = self.suspended(record, now) {
-            return Err(failure);
-        }
         let (key, is_forced) = (KeyHash::of(key), need == Need::Newest);
         // Admission holds the lock, so no call can take the slot of a probe that has just failed.
         let admitted = self.admission().map(|settings| {
             let breaker = self.breaker.lock();
             breaker.admit(key, is_forced, record, &self.probes, &settings, now)
         });
-        let attempt = admitted
-            .transpose()
-            .map_err(|until| refused(record, now, until))?;
+        let attempt = match admitted.transpose() {
+            Err(_) if is_outside_outage => None,
+            admitted => admitted.map_err(|until| refused(record, now, until))?,
+        };
         Ok(BreakerPermit {
             gate: self,
             attempt,
@@ -393,7 +403,7 @@ mod tests {
             let fail = |n| gate.failed(&key(n), Some(&view), &policy, &failed, now, 1.0);
             let logged = (0..1_000).filter(|&n| fail(n).is_logged).count();
             assert_eq!(logged, LOGGED_PER_SECOND as usize);
-            let is_closed = |n| gate.closed_by(&key(n), Some(&view), None, now).is_some();
+            let is_closed = |n| gate.failures.backoff(&key(n), Some(&view), now).is_some();
             assert!((0..1_000).all(is_closed));
         }
     }

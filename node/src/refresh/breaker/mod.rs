@@ -11,11 +11,14 @@
 //!
 //! A few broken keys must not deny healthy ones, so a key's repeated failures neither open nor reopen
 //! the breaker. If only a few keys are requested and all of them fail, the upstream may still be down:
-//! each of these keys then backs off for as long as the breaker would have been open.
+//! each of these keys then backs off for as long as the breaker would have been open. A broken part of
+//! an API does open the breaker, which then applies only to the requests that `outage` assigns to it.
 
 pub(crate) mod failures;
 pub(crate) mod gate;
+pub(crate) mod health;
 pub(crate) mod hold;
+pub(crate) mod outage;
 pub(crate) mod replication;
 pub(crate) mod window;
 
@@ -28,14 +31,13 @@ use std::{
 use holdfast_proto::{
     peer::UpstreamRecord,
     timeline::{Millis, after},
-    v1::FailureClass,
 };
 
 use self::window::SlidingWindow;
 
 use crate::{
     access_times::KeyHash,
-    upstream::{BreakerSettings, FetchFailed, directives::millis},
+    upstream::{BreakerSettings, directives::millis},
 };
 
 /// The replicated state of an upstream: paused, or the state of its circuit breaker. A hold counts as
@@ -324,15 +326,6 @@ fn later(instant: Millis, by: Duration) -> Millis {
     after(instant, millis(by))
 }
 
-/// Returns whether a failure points to an outage of the upstream rather than a problem with one key.
-pub(crate) fn indicates_outage(failed: &FetchFailed) -> bool {
-    match failed.class {
-        FailureClass::Connect | FailureClass::Timeout | FailureClass::Incomplete => true,
-        FailureClass::Status => failed.status >= 500 || failed.status == 429,
-        _ => false,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -514,30 +507,5 @@ mod tests {
         assert_eq!(state(record(false, 1_001)), open);
         assert_eq!(state(record(true, 1_001)), open);
         assert_eq!(state(record(false, 1_000)), GateState::HalfOpen);
-    }
-
-    #[test]
-    fn key_errors_do_not_indicate_an_outage() {
-        let failed = |class, status| FetchFailed {
-            class,
-            status,
-            retry_after: None,
-        };
-        for (class, status, is) in [
-            (FailureClass::Connect, 0, true),
-            (FailureClass::Timeout, 0, true),
-            (FailureClass::Status, 500, true),
-            (FailureClass::Status, 429, true),
-            (FailureClass::Status, 404, false),
-            (FailureClass::Malformed, 0, false),
-            (FailureClass::TooLarge, 0, false),
-            (FailureClass::Refused, 0, false),
-        ] {
-            assert_eq!(
-                indicates_outage(&failed(class, status)),
-                is,
-                "{class:?} {status}"
-            );
-        }
     }
 }

@@ -15,10 +15,15 @@ use holdfast_proto::{
 use holdfast_raft::{Replica, View};
 use parking_lot::Mutex;
 
-use super::{BreakerVerdict, GateState, hold, later, open_for};
+use super::{
+    BreakerVerdict, GateState,
+    health::{Evidence, OriginHealth},
+    hold, later, open_for,
+    outage::{Observation, RequestFeatures},
+};
 use crate::{
-    policy::{Policy, millis},
-    refresh::{COMMIT_TIMEOUT, Failure, FetchQueue, FetchQueues, NodeContext},
+    policy::{ConfigVersion, Policy, millis},
+    refresh::{COMMIT_TIMEOUT, Failure, FetchQueue, FetchQueues, NodeContext, ProxyCall},
 };
 
 /// The state of the upstreams' breakers, pauses and holds, as the cluster and this node know it.
@@ -27,6 +32,17 @@ pub(crate) struct Breakers {
     queues: Arc<FetchQueues>,
     /// This node's verdicts that could not be replicated, by upstream.
     kept: Mutex<HashMap<String, UpstreamRecord>>,
+}
+
+/// A fetch of one key that has yet to be allowed.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyFetch<'a> {
+    pub(crate) key: &'a Key,
+    pub(crate) policy: &'a Policy,
+    /// The stored entry, if it may be served.
+    pub(crate) view: Option<&'a View>,
+    /// The proxy's caller whose request it would send.
+    pub(crate) call: Option<&'a ProxyCall>,
 }
 
 impl Breakers {
@@ -109,18 +125,84 @@ impl Breakers {
         failures.max_by_key(|failure| failure.next_attempt_ms)
     }
 
-    /// Whether a fetch of the key would be refused now, as far as this node knows.
-    pub(crate) fn is_failing(
+    /// Gathers what this node knows about the origin of a key's fetch, apart from timeouts.
+    pub(crate) fn evidence(&self, replica: &Replica, fetch: &KeyFetch<'_>) -> Evidence {
+        let KeyFetch {
+            key,
+            policy,
+            view,
+            call,
+        } = *fetch;
+        let (rules, queue) = (self.node.rules.load(), self.queues.get(&policy.upstream));
+        let proxy = rules.policy_set().proxy_of(key);
+        // Under version 1, the breaker of any other upstream refuses all its keys.
+        let tells_apart = proxy.is_some() || rules.policy_set().node.version >= ConfigVersion::V2;
+        let features = tells_apart.then_some(|| self.features(key, call));
+        let record = self.key_record(replica, key, policy);
+        let key_failure = queue.gate.failures.last(key, view);
+        let is_answer = proxy
+            .zip(key_failure)
+            .is_some_and(|(proxy, failure)| proxy.relays(failure.status));
+        Evidence {
+            key_failure,
+            overrides_backoff: is_answer && call.is_some(),
+            ..queue
+                .gate
+                .evidence(record.as_ref(), features, replica.now())
+        }
+    }
+
+    /// Judges the origin for a reader that would wait up to `wait_limit`. Takes no lock.
+    pub(crate) fn health_for_reader(
         &self,
         replica: &Replica,
-        key: &Key,
-        view: Option<&View>,
-        policy: &Policy,
-    ) -> bool {
+        fetch: &KeyFetch<'_>,
+        wait_limit: Duration,
+    ) -> OriginHealth {
+        let KeyFetch {
+            key,
+            policy,
+            view,
+            call,
+        } = *fetch;
+        let (queue, now) = (self.queues.get(&policy.upstream), replica.now());
+        let known = self.evidence(replica, fetch);
         let record = self.key_record(replica, key, policy);
-        let now = replica.now();
-        let (record, queue) = (record.as_ref(), self.queues.get(&policy.upstream));
-        queue.gate.closed_by(key, view, record, now).is_some() || !queue.gate.has_probe(record, now)
+        // The entry does not have the time of a barrier until that is settled, which happens soon.
+        let invalidated_at = |view: &View| {
+            let is_settled = view.timeline().refresh_at <= view.changed_at();
+            if is_settled { view.changed_at() } else { now }
+        };
+        let age = |since| self.node.clock.monotonic().saturating_sub(since);
+        let evidence = Evidence {
+            open_breaker: (known.open_breaker).or(queue.gate.awaiting_probes(record.as_ref(), now)),
+            silence: queue.gate.outages.silence(|| self.features(key, call)),
+            invalidated_at: view
+                .filter(|view| view.is_invalidated())
+                .map(invalidated_at),
+            fetch_age: queue.in_flight.read(key).map(age).unwrap_or_default(),
+            wait_limit,
+            ..known
+        };
+        OriginHealth::of(&evidence, now)
+    }
+
+    /// Records what became of a key's fetch, which sent the request of `call` if it had one.
+    pub(crate) fn observe(
+        &self,
+        key: &Key,
+        policy: &Policy,
+        call: Option<&ProxyCall>,
+        observation: Observation,
+    ) {
+        let outages = &self.queues.get(&policy.upstream).gate.outages;
+        outages.record(observation, || self.features(key, call), self.node.now());
+    }
+
+    fn features(&self, key: &Key, call: Option<&ProxyCall>) -> RequestFeatures {
+        let rules = self.node.rules.load();
+        let proxy = rules.policy_set().proxy_of(key);
+        RequestFeatures::of(key, proxy.zip(call.map(|call| &call.request)))
     }
 
     /// Returns the replica of shard 0 if it holds the breakers of other shards too.

@@ -1,4 +1,4 @@
-//! Holds a proxy's direct calls to their upstream's pause, breaker and limits.
+//! Holds a proxy's direct calls to their upstream's health and limits.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,12 @@ use crate::{
     error::{Error, UpstreamFailure},
     refresh::{
         Breakers, FetchQueue, FetchQueues, Flights, NodeContext,
-        breaker::{hold::hold_if_requested, replication::without_hold},
+        breaker::{
+            health::{Evidence, OriginHealth},
+            hold::hold_if_requested,
+            outage::{Observation, RequestFeatures},
+            replication::without_hold,
+        },
         fetch::{
             flight::{PACE_EVERY, proxied::is_callers_error},
             leader_check::{LeaderCheck, LeaderState},
@@ -21,13 +26,23 @@ use crate::{
         FetchFailed, cause,
         http::{
             Http,
-            reverse::{DirectCall, DirectResponse, Identity},
+            reverse::{DirectCall, DirectResponse, Identity, judged_status},
         },
     },
 };
 
 /// How long a call waits for its turn under the limits.
 const TURN_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A request that passes through, with the terms of its call.
+pub(crate) struct DirectRequest {
+    pub(crate) call: DirectCall,
+    pub(crate) features: RequestFeatures,
+    /// It counts towards `max_concurrent`.
+    pub(crate) needs_slot: bool,
+    /// A stored response is served if it fails, so it does not wait for an origin that hangs.
+    pub(crate) has_fallback: bool,
+}
 
 pub(crate) struct DirectCalls<'a> {
     pub(in crate::refresh) node: &'a NodeContext,
@@ -42,22 +57,42 @@ impl DirectCalls<'_> {
         &self,
         upstream: &str,
         http: &Http,
-        call: &DirectCall,
+        request: &DirectRequest,
         deadline: &Deadline,
     ) -> Result<DirectResponse, Error> {
-        let queue = self.queues.get(upstream);
+        let (call, queue) = (&request.call, self.queues.get(upstream));
+        let (outages, features) = (&queue.gate.outages, || request.features);
+        let mut deadline = deadline.clone();
         if let Some(first) = self.node.replicas.replica(0) {
             let (mut record, now) = (self.breakers.upstream_record(&first, upstream), first.now());
             if call.identity == Identity::Caller {
                 record = record.and_then(without_hold);
             }
-            if let Some(failure) = queue.gate.suspended(record.as_ref(), now) {
-                let wait = Duration::from_millis(failure.next_attempt_ms.saturating_sub(now));
-                return Err(error(upstream, failure.class, Some(wait)).not_applied());
+            let evidence = Evidence {
+                silence: outages.silence(features),
+                wait_limit: deadline.left(),
+                ..queue.gate.evidence(record.as_ref(), Some(features), now)
+            };
+            match OriginHealth::of(&evidence, now) {
+                OriginHealth::Unavailable(failure) => {
+                    let wait = Duration::from_millis(failure.next_attempt_ms.saturating_sub(now));
+                    return Err(error(upstream, failure.class, Some(wait)).not_applied());
+                }
+                OriginHealth::Callable { wait } if request.has_fallback => {
+                    if wait.is_zero() {
+                        return Err(error(upstream, FailureClass::Timeout, None).not_applied());
+                    }
+                    deadline = deadline.at_most(wait);
+                }
+                OriginHealth::Callable { .. } => {}
             }
         }
         let turn = async {
-            let slot = http.direct_slot().await;
+            let slot = if request.needs_slot {
+                Some(http.direct_slot().await)
+            } else {
+                None
+            };
             self.wait_for_rate(&queue).await;
             slot
         };
@@ -89,9 +124,15 @@ impl DirectCalls<'_> {
         let (result, causes) =
             cause::capture(deadline.limit(Box::pin(http.call_directly(call)))).await;
         let took = self.node.clock.monotonic().saturating_sub(began);
+        let observe = |failed: Option<&FetchFailed>| {
+            if let Some(observation) = Observation::of_call(failed, took) {
+                outages.record(observation, features, self.node.now());
+            }
+        };
         let response = result
             .unwrap_or(Err(FailureClass::Timeout.into()))
             .map_err(|failed| {
+                observe(Some(&failed));
                 queue.metrics.called(CallOutcome::Failed(&failed), took);
                 if queue.gate.may_warn(self.node.now()).is_some() {
                     tracing::warn!(
@@ -108,9 +149,11 @@ impl DirectCalls<'_> {
                     class => error(upstream, class, None).maybe_applied(),
                 }
             })?;
-        let failed =
-            FetchFailed::from_status(response.status.as_u16().into(), response.retry_after);
-        if is_callers_error(&failed, true, call.identity == Identity::Caller) {
+        let status = judged_status(response.status, &response.headers);
+        let failed = FetchFailed::from_status(status.as_u16().into(), response.retry_after);
+        let is_callers = is_callers_error(&failed, true, call.identity == Identity::Caller);
+        observe((!is_callers).then_some(&failed));
+        if is_callers {
             queue.metrics.called(CallOutcome::CallersError, took);
         } else if failed.status < 400 {
             queue.metrics.called(CallOutcome::Value, took);

@@ -38,6 +38,8 @@ pub(crate) struct ProxyState {
     errors: RecentKeys,
     /// The markers of the keys whose reads pass through, because their responses have to be streamed.
     bypassed: RecentKeys,
+    /// The forms of the URLs whose last response took longer than a fetch may.
+    slow: RecentKeys,
     /// Removes all responses of a URL, which may be in any shard.
     on_withdrawal: OnceLock<Box<dyn Fn(Key) + Send + Sync>>,
 }
@@ -84,6 +86,7 @@ impl ProxyState {
             waiting: Mutex::default(),
             errors: RecentKeys::new(clock.clone()),
             bypassed: RecentKeys::new(clock.clone()),
+            slow: RecentKeys::new(clock.clone()),
             on_withdrawal: OnceLock::new(),
         }
     }
@@ -104,6 +107,14 @@ impl ProxyState {
 
     pub(crate) fn set_streamed(&self, key: &[u8], marker: &[u8]) {
         self.bypassed.set(key, Some(marker));
+    }
+
+    pub(crate) fn is_slow(&self, url_form: impl FnOnce() -> Vec<u8>) -> bool {
+        !self.slow.is_empty() && self.slow.get(&url_form()).is_some()
+    }
+
+    pub(crate) fn set_slow(&self, url_form: &[u8], is_slow: bool) {
+        self.slow.set(url_form, is_slow.then_some(&[][..]));
     }
 
     pub(crate) fn on_withdrawal(&self, remove: impl Fn(Key) + Send + Sync + 'static) {

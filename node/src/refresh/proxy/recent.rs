@@ -40,8 +40,12 @@ impl RecentKeys {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        !self.is_used.load(Ordering::Acquire)
+    }
+
     pub(super) fn get(&self, key: &[u8]) -> Option<Bytes> {
-        if !self.is_used.load(Ordering::Acquire) {
+        if self.is_empty() {
             return None;
         }
         let (now, mut table) = (self.clock.monotonic(), self.table.lock());

@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     AccessTimes, Breakers, Failover, FetchOutcome, FetchQueues, FetchReport, Flights, Need,
-    NodeContext, ProxyState, ReadTracker, Scheduler, SoftWait,
+    NodeContext, ProxyCall, ProxyState, ReadTracker, Scheduler,
+    breaker::{health::OriginHealth, outage::Observation, replication::KeyFetch},
     failover::{NO_TERM, handback::Handback},
     fetch::queue::FlightRequest,
     proxy::{self, direct::DirectCalls},
@@ -200,18 +201,20 @@ impl Refresher {
         let Some(replica) = &self.node.replica_or_stand_in(key) else {
             return false;
         };
-        if self.breakers.is_failing(replica, key, None, policy) {
+        let fetch = KeyFetch {
+            key,
+            policy,
+            view: None,
+            call: None,
+        };
+        let health = self
+            .breakers
+            .health_for_reader(replica, &fetch, Duration::ZERO);
+        if health.refusal().is_some() {
             return false;
         }
         let has_fetcher = self.has_fetcher(replica, key);
-        let key = own_key(key).unwrap_or_else(|| key.clone());
-        let (this, policy) = (self.clone(), policy.clone());
-        let fetch = async move {
-            this.fetch_for_read(&key, &policy, policy.hard_timeout, Need::IfDue, true)
-                .await;
-        };
-        let fetch = Trace::here().within(fetch);
-        self.node.tasks.spawn_apart("fetch behind", fetch);
+        self.spawn_fetch(key, policy, Need::IfDue, None);
         has_fetcher
     }
 
@@ -253,25 +256,77 @@ impl Refresher {
         self.queues.in_flight_since(key, policy).is_some()
     }
 
-    /// Lets a reader whose value is past stale-while-revalidate wait briefly for a refresh. Returns
-    /// `None` if no node can fetch it, the key or its upstream is known to fail, the key's fetch is
-    /// already older than the soft timeout, or the upstream is slow.
-    pub(crate) fn soft_wait(&self, key: &Key, view: &View, policy: &Policy) -> Option<SoftWait> {
-        let replica = &self.node.replica_or_stand_in(key)?;
-        if policy.soft_timeout.is_zero() {
-            return None;
+    /// Judges the origin for a reader with a stale value, who would wait up to `limit` for its fetch. If a
+    /// proxy's caller does not wait, its request is sent in the background, as no refresh has it.
+    pub(crate) fn origin_health(
+        self: &Arc<Self>,
+        key: &Key,
+        view: &View,
+        policy: &Policy,
+        limit: Duration,
+    ) -> OriginHealth {
+        let Some(replica) = &self.node.replica_or_stand_in(key) else {
+            return OriginHealth::Callable { wait: limit };
+        };
+        let call = ProxyCall::current();
+        let fetch = KeyFetch {
+            key,
+            policy,
+            view: Some(view),
+            call: call.as_deref(),
+        };
+        let health = self.breakers.health_for_reader(replica, &fetch, limit);
+        let is_skipped = health.wait().is_none() && health.refusal().is_none();
+        if is_skipped && call.is_some() && !self.is_refreshing(key, policy) {
+            self.spawn_fetch(key, policy, Need::Anew, call);
         }
-        let now = self.node.clock.monotonic();
-        let is_slow = |since: Duration| now.saturating_sub(since) >= policy.soft_timeout;
-        let in_flight_since = || self.queues.in_flight_since(key, policy);
-        if self.breakers.is_failing(replica, key, Some(view), policy)
-            || in_flight_since().is_some_and(is_slow)
-        {
-            return None;
+        health
+    }
+
+    /// Returns whether such a reader should wait at all: the origin may answer, and some node fetches.
+    pub(crate) fn is_worth_waiting(
+        self: &Arc<Self>,
+        key: &Key,
+        view: &View,
+        policy: &Policy,
+        limit: Duration,
+    ) -> bool {
+        // The second check takes Raft's lock. A reader that gets there waits anyway, or there are no writes.
+        self.origin_health(key, view, policy, limit)
+            .wait()
+            .is_some()
+            && (self.node.replica_or_stand_in(key))
+                .is_some_and(|replica| self.has_fetcher(&replica, key))
+    }
+
+    /// Records that the refresh of a stored value has not ended within its reader's patience.
+    pub(crate) fn note_unanswered(self: &Arc<Self>, key: &Key, policy: &Policy, waited: Duration) {
+        let (call, observation) = (ProxyCall::current(), Observation::Unanswered(waited));
+        self.breakers
+            .observe(key, policy, call.as_deref(), observation);
+        // A follower sees a late response only if something still waits for it.
+        let is_follower =
+            (self.node.replica_of(key)).is_some_and(|replica| replica.leads().is_none());
+        if is_follower && waited < policy.hard_timeout && self.is_refreshing(key, policy) {
+            self.spawn_fetch(key, policy, Need::IfDue, call);
         }
-        let permit = self.queues.get(&policy.upstream).soft_wait()?;
-        // Last, because it takes Raft's lock. A reader that gets here waits anyway, or there are no writes.
-        self.has_fetcher(replica, key).then_some(permit)
+    }
+
+    fn spawn_fetch(
+        self: &Arc<Self>,
+        key: &Key,
+        policy: &Policy,
+        need: Need,
+        call: Option<Arc<ProxyCall>>,
+    ) {
+        let key = own_key(key).unwrap_or_else(|| key.clone());
+        let (this, policy) = (self.clone(), policy.clone());
+        let fetch = async move {
+            this.fetch_for_read(&key, &policy, policy.hard_timeout, need, true)
+                .await;
+        };
+        let fetch = Trace::here().within(ProxyCall::scope(call, fetch));
+        self.node.tasks.spawn_apart("fetch behind", fetch);
     }
 
     /// Returns whether some node fetches the key: a leader, or this one in failover mode.
@@ -414,9 +469,18 @@ impl Refresher {
                 (Some(leader), None) if leader.is_self => FetchOutcome::NotLeading.into(),
                 (Some(leader), _) => {
                     let upstream = &policy.upstream;
-                    self.links
-                        .forward_fetch(key, need, upstream, replica, leader, deadline)
-                        .await
+                    let began = self.node.clock.monotonic();
+                    let report = self
+                        .links
+                        .forward_fetch(key, need, upstream, replica, leader, deadline);
+                    let report = report.await;
+                    let took = self.node.clock.monotonic().saturating_sub(began);
+                    if let Some(observation) = Observation::of_report(&report, took) {
+                        let call = ProxyCall::current();
+                        self.breakers
+                            .observe(key, policy, call.as_deref(), observation);
+                    }
+                    report
                 }
                 (None, _) if is_local() => join(NO_TERM).await,
                 // A leader has just returned.

@@ -456,7 +456,7 @@ async fn refresh_resumes_after_an_unlogged_breaker_opening() {
         let (key, now) = (key(&n.to_string()), node.replica().now());
         let permit = queue
             .gate
-            .permit(&key, Need::IfDue, None, now)
+            .permit(&key, Need::IfDue, false, None, now)
             .expect("it is closed");
         permit.finish(
             Some(&FailureClass::Connect.into()),
@@ -816,28 +816,12 @@ async fn readers_learn_of_flights_and_failures_while_the_refresher_holds_its_loc
                 refresher.is_refreshing(&key("flies"), policy),
                 !refresher.is_refreshing(&key("stored"), policy),
                 breakers.why_absent(&key("failed"), policy).is_some(),
-                refresher.soft_wait(&key("stored"), &view, policy).is_some(),
+                refresher.is_worth_waiting(&key("stored"), &view, policy, PATIENCE),
             ])
         });
         receiver.recv_timeout(PATIENCE)
     });
     assert_eq!(learned, Ok([true; 4]));
     waiting.abort();
-    node.stop().await;
-}
-
-/// A Get is looked at twice: for an answer at once, and then by itself.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_upstream_probe_goes_to_waiting_reader() {
-    let (_, node) = Node::alone(policy()).await;
-    let queue = node.refresher.queues.get(&node.policy.upstream);
-    for _ in 0..3 {
-        queue.soft_wait().unwrap().ended(false);
-    }
-    let (looks, waits) = (queue.soft_wait().unwrap(), queue.soft_wait().unwrap());
-    assert!(waits.begin(PATIENCE) && !looks.begin(PATIENCE));
-    assert!(queue.soft_wait().is_none());
-    waits.ended(true);
-    assert!(queue.soft_wait().unwrap().begin(PATIENCE));
     node.stop().await;
 }

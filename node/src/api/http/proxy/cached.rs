@@ -6,19 +6,22 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{reason, v1};
-use http::{HeaderValue, StatusCode, header::AGE};
+use http::{HeaderMap, HeaderValue, StatusCode, header::AGE};
 use serde_json::Map;
 
 use super::{
     CACHE_STATUS, ProxiedRequest, ProxiedResponse, Proxy,
+    direct::PassTerms,
     lookup::{Entry, EntryLookup},
     selection,
-    step::{Fault, Found, Step, origin_status, step},
+    step::{Fault, Found, Step, is_outage, origin_status, step},
 };
 use crate::{
     api::http::{headers::CacheControl, problem, rest::write_cache_status},
     cache::read::provenance::{FetchStatus, ForwardReason, Provenance},
     error::Error,
+    policy::ConfigVersion,
+    refresh::BRIEF_WAIT,
     request::{Operation, Permit},
     telemetry::{
         metrics::{
@@ -27,8 +30,12 @@ use crate::{
         },
         trace::Trace,
     },
-    upstream::http::reverse::{
-        EncodedResponse, Fallback, UNSHARED_LARGE, UNSHARED_SLOW, withdraws,
+    upstream::{
+        Bounds,
+        http::reverse::{
+            EncodedResponse, Fallback, ProxyRequest, UNSHARED_LARGE, UNSHARED_SLOW, judged_status,
+            withdraws,
+        },
     },
 };
 
@@ -39,6 +46,14 @@ pub(super) struct CachedRead<'a> {
     trace: &'a Trace,
     control: CacheControl,
     lookup: EntryLookup<'a>,
+}
+
+/// Why the response to a failed fetch is not relayed.
+enum Unrelayed {
+    /// This node does not have it.
+    Unknown,
+    /// It answers a different request, so this one may well succeed.
+    Foreign,
 }
 
 impl<'a> CachedRead<'a> {
@@ -75,6 +90,10 @@ impl<'a> CachedRead<'a> {
             .map(Permit::park);
         self.lookup.choose_variant();
         let get = requested_get(&self.control);
+        if self.is_likely_slow().await {
+            drop(parked);
+            return Box::pin(self.pass_slowly(upload, self.request.explicit_timeout())).await;
+        }
         let (mut found, mut entry) = self.find(&get, false).await;
         let passed_over = found;
         if step(found, !get.no_cache && !get.only_if_cached) == Step::Fetch {
@@ -111,7 +130,7 @@ impl<'a> CachedRead<'a> {
         let found = match &entry {
             Ok(entry) => entry.found(
                 self.control.max_stale.filter(|_| !get.no_cache),
-                self.request.settings().fallback != Fallback::None && !get.only_if_cached,
+                (!get.only_if_cached).then_some(&**self.request.settings()),
             ),
             Err(error) => Found::Failure(Fault::of(error)),
         };
@@ -136,33 +155,32 @@ impl<'a> CachedRead<'a> {
         };
         // An entry holds buffer space, which must not wait for the origin.
         let error = entry.err();
-        if let (Found::Failure(fault), true) = (found, has_fallback)
-            && fault != Fault::Cluster
-            && let Some(stored) = self
-                .fall_back(fault, error.as_ref().and_then(origin_status))
-                .await
+        if let Found::Failure(fault) = found
+            && let Some(stored) = self.excused(fault, error.as_ref(), has_fallback).await
         {
             return Ok(stored);
         }
         let proxied = match (self.relayed(error.as_ref()), step(found, false), error) {
-            (Some(relayed), ..) => relayed,
-            (None, Step::RelayOrFail, Some(error)) => return Err(error),
-            (None, ..) if has_fallback && streamed.is_none() => {
-                return self.pass_or_fall_back(upload).await;
+            (Ok(relayed), ..) => relayed,
+            (Err(Unrelayed::Unknown), Step::RelayOrFail, Some(error)) => return Err(error),
+            (_, Step::PassSlowly, Some(error)) => {
+                let timeout = self.request.explicit_timeout();
+                let left =
+                    timeout.map(|limit| limit.saturating_sub(self.request.admission.elapsed()));
+                let is_limited = found == Found::Failure(Fault::Queued)
+                    && self.request.settings().limits.restrict_calls();
+                if is_limited || left.is_some_and(|left| left < BRIEF_WAIT) {
+                    return Err(error);
+                }
+                return self.pass_slowly(upload, left).await;
             }
-            (None, ..) => {
-                self.trace
-                    .clone()
-                    .within(self.proxy.pass(self.request, upload, None))
-                    .await?
-            }
+            _ if has_fallback && streamed.is_none() => return self.pass_or_fall_back(upload).await,
+            _ => self.pass(upload, PassTerms::Plain).await?,
         };
-        let status = proxied.response.status();
-        let (settings, is_private) = (self.request.settings(), self.request.caller.is_some());
-        if found == Found::Unshared && withdraws(status, &settings.withdraw_on, is_private) {
+        let (status, headers) = (proxied.response.status(), proxied.response.headers());
+        if found == Found::Unshared && self.withdraws(status, headers) {
             self.proxy.follow_withdrawal(self.lookup.key()).await;
         }
-        let headers = proxied.response.headers();
         let cause = match found {
             Found::Nothing | Found::Failure(Fault::Cluster) => Some(Unprotected::Other),
             _ => streamed.or_else(|| self.request.exposure_of_unshared(status, headers)),
@@ -171,24 +189,103 @@ impl<'a> CachedRead<'a> {
         Ok(proxied)
     }
 
+    async fn pass(
+        &self,
+        upload: Option<Operation>,
+        terms: PassTerms,
+    ) -> Result<ProxiedResponse, Error> {
+        let pass = self.proxy.pass(self.request, upload, terms);
+        self.trace.clone().within(pass).await
+    }
+
+    /// Returns whether nothing is stored, and the last request like this one outlasted a fetch.
+    async fn is_likely_slow(&mut self) -> bool {
+        let state = self.proxy.node.refresher.proxies();
+        !self.control.only_if_cached
+            && state.is_slow(|| self.request.url_form())
+            && self.find(&stored_get(), false).await.0 == Found::Nothing
+    }
+
+    /// Passes through a read that no fetch can wait for, such as a long poll. Its response is not stored,
+    /// because it may only say that nothing has happened yet.
+    async fn pass_slowly(
+        &self,
+        upload: Option<Operation>,
+        timeout: Option<Duration>,
+    ) -> Result<ProxiedResponse, Error> {
+        let began = self.request.admission.elapsed();
+        let passed = self.pass(upload, PassTerms::Slow(timeout)).await;
+        let took = self.request.admission.elapsed().saturating_sub(began);
+        let status = passed.as_ref().ok().map(|passed| passed.response.status());
+        // With a `fetch_timeout` of its own, a fetch can outlast its reader and store the response.
+        let is_slow = took > Bounds::default().fetch_timeout
+            && self.request.settings().limits.fetch_timeout.is_none()
+            && status.is_some_and(|status| !is_outage(status));
+        let state = self.proxy.node.refresher.proxies();
+        state.set_slow(&self.request.url_form(), is_slow);
+        if let Some(status) = status {
+            self.proxy
+                .count_protection(status, Some(Unprotected::Streamed));
+        }
+        passed
+    }
+
     /// Passes the request through, but waits no longer than a fetch before it serves the stored entry.
     async fn pass_or_fall_back(
         &mut self,
         upload: Option<Operation>,
     ) -> Result<ProxiedResponse, Error> {
-        let (proxy, request) = (self.proxy, self.request);
-        let pass = proxy.pass(request, upload, Some(request.hard_timeout()));
-        let passed = self.trace.clone().within(pass).await;
-        let status = passed.as_ref().ok().map(|it| it.response.status());
-        let withdraw_on = &request.settings().withdraw_on;
-        if status.is_some_and(|status| withdraws(status, withdraw_on, request.caller.is_some())) {
-            proxy.withdraw(self.lookup.key()).await;
-        } else if let Some(fault) = status.map_or(Some(Fault::Outage), Fault::of_status) {
-            return self.fall_back(fault, status).await.map_or(passed, Ok);
-        } else if let Some(status) = status {
-            proxy.count_protection(status, None);
+        let passed = self.pass(upload, PassTerms::WithFallback).await;
+        let Ok(ProxiedResponse { response, .. }) = &passed else {
+            return self.fall_back(Fault::Outage, None).await.map_or(passed, Ok);
+        };
+        let status = response.status();
+        if self.withdraws(status, response.headers()) {
+            self.proxy.withdraw(self.lookup.key()).await;
+        } else if is_outage(judged_status(status, response.headers())) {
+            return self
+                .fall_back(Fault::Outage, Some(status))
+                .await
+                .map_or(passed, Ok);
+        } else {
+            self.proxy.count_protection(status, None);
         }
         passed
+    }
+
+    fn withdraws(&self, status: StatusCode, headers: &HeaderMap) -> bool {
+        let withdraw_on = &self.request.settings().withdraw_on;
+        withdraws(
+            judged_status(status, headers),
+            withdraw_on,
+            self.request.caller.is_some(),
+        )
+    }
+
+    /// Returns the stored response that a failed Get may be answered with after all.
+    async fn excused(
+        &mut self,
+        fault: Fault,
+        error: Option<&Error>,
+        has_fallback: bool,
+    ) -> Option<ProxiedResponse> {
+        let status = error.and_then(origin_status);
+        let is_answer = |status: StatusCode| self.request.settings().relays(status.as_u16().into());
+        if fault == Fault::Cluster || status.is_some_and(is_answer) {
+            return None;
+        }
+        if has_fallback && let Some(stored) = self.fall_back(fault, status).await {
+            return Some(stored);
+        }
+        let is_outage = matches!(fault, Fault::Outage | Fault::Timeout);
+        if !is_outage || !self.may_fall_back() {
+            return None;
+        }
+        let earlier = self.lookup.of_earlier_keys()?;
+        let own = std::mem::replace(&mut self.lookup, earlier);
+        let stored = self.fall_back(fault, status).await;
+        self.lookup = own;
+        stored
     }
 
     /// Serves the stored entry in place of a response with `status`, if the fault allows that.
@@ -197,11 +294,7 @@ impl<'a> CachedRead<'a> {
         fault: Fault,
         status: Option<StatusCode>,
     ) -> Option<ProxiedResponse> {
-        let stored = v1::GetRequest {
-            only_if_cached: true,
-            ..Default::default()
-        };
-        let (found, entry) = self.find(&stored, false).await;
+        let (found, entry) = self.find(&stored_get(), false).await;
         let mut entry = entry.ok().filter(|_| fault.allows(found))?;
         if found != Found::Response {
             // A copy's own lifetime only paces its rewrites.
@@ -260,7 +353,7 @@ impl<'a> CachedRead<'a> {
     }
 
     /// Returns the origin's response to this caller's fetch, or its last error response for all callers.
-    fn relayed(&self, error: Option<&Error>) -> Option<ProxiedResponse> {
+    fn relayed(&self, error: Option<&Error>) -> Result<ProxiedResponse, Unrelayed> {
         let shared = || {
             error?
                 .metadata(reason::CLASS)
@@ -268,22 +361,40 @@ impl<'a> CachedRead<'a> {
             let state = self.proxy.node.refresher.proxies();
             state.error_response(self.lookup.key())
         };
-        let encoded = self.lookup.call().take_private_response().or_else(shared)?;
-        let response = EncodedResponse::read(encoded, true);
-        let response = response.filter(|it| self.lookup.other_variant(it).is_none())?;
-        let mut response = response.decode()?;
+        let call = self.lookup.call();
+        let encoded = call.take_private_response().or_else(shared);
+        let response = encoded.and_then(|encoded| EncodedResponse::read(encoded, true));
+        let response = response.ok_or(Unrelayed::Unknown)?;
+        if self.lookup.other_variant(&response).is_some() {
+            return Err(Unrelayed::Foreign);
+        }
+        let mut response = response.decode().ok_or(Unrelayed::Unknown)?;
+        // Errors rarely have `Vary`, although the origin may fail for one tenant only.
+        let is_same = |sent: ProxyRequest| sent.headers == call.request.headers;
+        if self.request.settings().version >= ConfigVersion::V2
+            && !response.request().is_some_and(is_same)
+        {
+            return Err(Unrelayed::Foreign);
+        }
         response
             .headers
             .append(CACHE_STATUS, HeaderValue::from_static("Holdfast; fwd=miss"));
         // Without buffer space, the response is fetched again and streamed.
         let operation =
-            Operation::for_response(self.request.admission.clone(), response.body.len())?;
-        Some(ProxiedResponse {
+            Operation::for_response(self.request.admission.clone(), response.body.len());
+        Ok(ProxiedResponse {
+            operation: Some(operation.ok_or(Unrelayed::Unknown)?),
             response: selection::respond(&self.request.head, response),
             outcome: ProxyOutcome::Fetched,
             read: Some(ReadState::Miss),
-            operation: Some(operation),
         })
+    }
+}
+
+fn stored_get() -> v1::GetRequest {
+    v1::GetRequest {
+        only_if_cached: true,
+        ..Default::default()
     }
 }
 

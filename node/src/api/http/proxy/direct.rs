@@ -16,6 +16,8 @@ use super::{CACHE_STATUS, ProxiedRequest, ProxiedResponse, Proxy, method_of};
 use crate::{
     api::{http::AdmittedRequest, layer::RequestBody},
     error::{Code, Error},
+    policy::ConfigVersion,
+    refresh::{DirectRequest, RequestFeatures},
     request::{Operation, Permit, RequestInfo},
     telemetry::{
         metrics::{proxy::ProxyOutcome, usage::ReadState},
@@ -23,7 +25,7 @@ use crate::{
     },
     upstream::{
         FetchFailed,
-        http::reverse::{DirectCall, DirectResponse, Identity},
+        http::reverse::{DirectCall, DirectResponse},
     },
 };
 
@@ -43,6 +45,17 @@ const SECOND_TARGETS: [&str; 5] = [
     "x-goog-copy-source",
     "x-ms-copy-source",
 ];
+
+/// Why a request passes through, which decides how long it waits for the response's head.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PassTerms {
+    Plain,
+    /// A stored entry can be served instead, so it waits no longer than a fetch.
+    WithFallback,
+    /// No fetch can wait long enough for it. It has this much left of a configured timeout. Long polls would
+    /// fill the default `max_concurrent`, so that does not apply.
+    Slow(Option<Duration>),
+}
 
 pub(super) fn check_write(head: &Parts) -> Result<(), Error> {
     match SECOND_TARGETS
@@ -82,12 +95,11 @@ pub(super) async fn receive(
 }
 
 impl Proxy {
-    /// Waits for the response's head for `timeout`, or else for a minute.
     pub(super) async fn pass(
         self: &Arc<Self>,
         request: &ProxiedRequest,
         upload: Option<Operation>,
-        timeout: Option<Duration>,
+        terms: PassTerms,
     ) -> Result<ProxiedResponse, Error> {
         let method = method_of(request.access.is_write);
         let mut operation = match upload {
@@ -96,7 +108,7 @@ impl Proxy {
         };
         operation.add(RequestInfo::of(method, &request.access), 0)?;
         let operation = Arc::new(operation);
-        let called = Box::pin(self.call(request, &operation, timeout.unwrap_or(TIMEOUT))).await;
+        let called = Box::pin(self.call(request, &operation, terms)).await;
         operation.ended(called.as_ref().map_or_else(Error::code, |_| Code::Ok), "");
         let mut origin = called?;
         if request.caller.is_none() || request.settings().is_per_caller {
@@ -131,31 +143,49 @@ impl Proxy {
         self: &Arc<Self>,
         request: &ProxiedRequest,
         operation: &Arc<Operation>,
-        timeout: Duration,
+        terms: PassTerms,
     ) -> Result<DirectResponse, Error> {
+        let settings = request.settings();
         let mut call = DirectCall {
             method: request.head.method.clone(),
             target: request.target.clone(),
             headers: request.head.headers.clone(),
             body: request.body.clone(),
-            identity: match request.caller {
-                Some(_) => Identity::Caller,
-                None => Identity::Upstream,
-            },
+            identity: settings.identity(request.http(), request.caller.as_ref()),
             is_write: request.changes_origin(),
         };
         call.headers.extend(trace::headers());
+        let features =
+            RequestFeatures::of(&request.access.key, Some((settings, &request.to_read())));
+        let is_limited =
+            settings.version < ConfigVersion::V2 && !matches!(terms, PassTerms::Slow(_));
+        let direct = DirectRequest {
+            features: if call.is_write {
+                features.of_write()
+            } else {
+                features
+            },
+            call,
+            needs_slot: settings.limits.has_max_concurrent || is_limited,
+            has_fallback: terms == PassTerms::WithFallback,
+        };
+        let timeout = match terms {
+            PassTerms::Plain | PassTerms::Slow(None) => TIMEOUT,
+            PassTerms::Slow(Some(timeout)) => timeout,
+            PassTerms::WithFallback => request.hard_timeout(),
+        };
         // A slow origin must not take the slots of the requests that the cache answers.
         let parked = operation.call().permit().map(Permit::park).transpose();
         let _parked =
             parked.map_err(|_| overloaded("too many requests are waiting").not_applied())?;
         let deadline = &operation.call().deadline.at_most(timeout);
-        if !call.is_write {
+        if !direct.call.is_write {
             let calls = self.node.refresher.direct_calls();
-            let upstream = &request.settings().upstream;
-            calls.call(upstream, request.http(), &call, deadline).await
+            calls
+                .call(&settings.upstream, request.http(), &direct, deadline)
+                .await
         } else {
-            self.write(request, call, operation.clone()).await
+            self.write(request, direct, operation.clone()).await
         }
     }
 }

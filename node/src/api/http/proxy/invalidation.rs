@@ -13,9 +13,10 @@ use super::{ProxiedRequest, Proxy};
 use crate::{
     cache::{Cache, Purge, PurgeEffect, PurgeTarget},
     error::Error,
-    refresh::Refresher,
+    policy::ConfigVersion,
+    refresh::{DirectRequest, Refresher},
     request::Operation,
-    upstream::http::reverse::{DirectCall, DirectResponse, key, links},
+    upstream::http::reverse::{DirectResponse, key, links},
 };
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -33,23 +34,25 @@ struct OutdatedKeys<'a> {
 impl Proxy {
     /// Sends a write, and returns its response once each shard has purged the URLs or has failed to.
     ///
-    /// A GraphQL write may change the response to any query. Those only become stale, so that they remain
-    /// for an outage.
+    /// A write may change the response for its path with any query, and a GraphQL write that to any
+    /// document. Those only become stale, so that they remain for an outage.
     pub(super) async fn write(
         self: &Arc<Self>,
         request: &ProxiedRequest,
-        call: DirectCall,
+        direct: DirectRequest,
         operation: Arc<Operation>,
     ) -> Result<DirectResponse, Error> {
         let (proxy, url) = (self.clone(), request.access.key.clone());
         let (settings, http) = (request.settings().clone(), request.http().clone());
-        let keeps_stale = settings.is_graphql(&url);
+        // A POST usually adds to its URL, and does not replace it.
+        let is_post = settings.version >= ConfigVersion::V2 && direct.call.method == Method::POST;
+        let keeps_stale = settings.is_graphql(&url) || (is_post && !http.is_s3());
         let (respond, response) = oneshot::channel();
         let calls = self.node.refresher.direct_calls();
         calls.run_detached(|stop| async move {
             let calls = proxy.node.refresher.direct_calls();
             let deadline = &operation.call().deadline;
-            let called = calls.call(&settings.upstream, &http, &call, deadline);
+            let called = calls.call(&settings.upstream, &http, &direct, deadline);
             let result = stop.run_until_cancelled(called).await;
             let result = result.unwrap_or_else(|| Err(stopping()));
             let effect = match &result {
@@ -61,22 +64,25 @@ impl Proxy {
                 Err(error) if !error.is_not_applied() => PurgeEffect::Invalidate,
                 _ => return drop(respond.send(result)),
             };
+            let call = &direct.call;
             let mut outdated = OutdatedKeys::new(&proxy.name);
+            let mut related = OutdatedKeys::new(&proxy.name);
             outdated.add_url(url);
-            if keeps_stale {
-                outdated.add_path(split_target(&call.target).0);
-            }
             if http.is_s3() {
                 outdated.add_s3_write(&call.method, &call.target);
+            } else {
+                related.add_path(split_target(&call.target).0);
             }
             if let Ok(response) = &result {
                 for target in links::named_targets(&response.headers, &call.target) {
                     outdated.add_url(settings.url_key(&http, &target));
                 }
             }
-            let purges = outdated.into_purges(effect);
+            related.targets.retain(|target| !outdated.targets.contains(target));
+            let mut purges = outdated.into_purges(effect);
+            purges.extend(related.into_purges(effect.min(PurgeEffect::Supersede)));
             let mut is_published = proxy.publish(&purges).await;
-            drop((respond.send(result), call, operation));
+            drop((respond.send(result), direct, operation));
             if !is_published {
                 is_published = stop.run_until_cancelled(proxy.retry(&purges)).await == Some(true);
             }

@@ -1,4 +1,6 @@
 //! Gets the entry that answers a request from the read path, by way of the `Vary` of its URL's first response.
+//!
+//! Each account has a first response of its own. No request gets a response to another account, whatever its key.
 
 use std::{
     borrow::Cow,
@@ -13,7 +15,7 @@ use http::Method;
 
 use super::{
     ProxiedRequest, Proxy,
-    step::{Fault, Found, origin_status},
+    step::{Found, origin_status},
 };
 use crate::{
     api::dispatch::{Read, Reader, SMALL_VALUE_BYTES},
@@ -22,13 +24,14 @@ use crate::{
         provenance::{FetchStatus, Provenance},
     },
     error::{Code, Error},
-    refresh::ProxyCall,
+    policy::{ConfigVersion, proxy::ProxySettings},
+    refresh::{ProxyCall, is_outage_status},
     request::{Answered, Delivery, Operation, ReplySpace, RequestInfo},
     telemetry::{methods, trace::Trace},
     upstream::http::{
         freshness::forbids_stale,
         reverse::{
-            EncodedResponse, ProxyRequest, RESPONSE_TYPE, StoredResponse, UNSHARED_LARGE,
+            EncodedResponse, Fallback, RESPONSE_TYPE, StoredResponse, UNSHARED_LARGE,
             UNSHARED_SLOW, UNSHARED_TYPE, is_copy, key,
         },
     },
@@ -44,6 +47,10 @@ pub(super) struct EntryLookup<'a> {
     proxy: &'a Proxy,
     request: &'a ProxiedRequest,
     trace: &'a Trace,
+    /// The selection of the request's account.
+    account: Vec<u8>,
+    /// Whether the keys include the account. Earlier releases and settings left it out.
+    is_keyed_by_account: bool,
     /// The key of the variant that the request needs, as far as it is known.
     key: Cow<'a, Key>,
     /// The response that `key` had in memory, and its version.
@@ -67,6 +74,8 @@ impl<'a> EntryLookup<'a> {
             proxy,
             request,
             trace,
+            account: request.settings().account(&request.head.headers),
+            is_keyed_by_account: true,
             key: Cow::Borrowed(&request.access.key),
             peeked: None,
             call: OnceLock::new(),
@@ -79,7 +88,7 @@ impl<'a> EntryLookup<'a> {
         if !self.is_shared_get() {
             return None;
         }
-        let url = &self.request.access.key;
+        let url = &*self.first_key();
         let mut hits = self.proxy.cache.hits().batch(&Token::default());
         let staged = hits.stage(url)?;
         let plain = hits.look_up(&staged);
@@ -90,26 +99,24 @@ impl<'a> EntryLookup<'a> {
         let Some(selection) = first.other_selection(&self.request.head.headers) else {
             return self.accept(url, (&hits, &staged, &plain?), &first);
         };
-        let variant = key::of_variant(url, &selection);
+        let variant = self.variant_key(&selection);
         let staged = hits.stage(&variant)?;
         let plain = hits.look_up(&staged)?;
         let response = self.read_plain(&variant, &plain);
         let response = response
             .filter(|it| it.has_selection(&selection) || self.other_variant(it).is_none())?;
         let entry = self.accept(&variant, (&hits, &staged, &plain), &response)?;
-        self.keep_first_response();
+        self.keep_first_response(url);
         Some(entry)
     }
 
     /// Chooses the key of the first Get, by what is in memory.
     pub(super) fn choose_variant(&mut self) {
-        if !self.is_shared_get() {
-            self.key = Cow::Owned(self.call().request.key(&self.request.access.key));
-        }
+        self.key = self.first_key();
         let first = self.peek(&self.key);
         match first.as_ref().and_then(|(_, it)| self.other_variant(it)) {
             Some(variant) => {
-                self.keep_first_response();
+                self.keep_first_response(&self.key);
                 self.key = Cow::Owned(variant);
             }
             // A shared response must keep the buffer that its Get is charged for.
@@ -117,31 +124,35 @@ impl<'a> EntryLookup<'a> {
         }
     }
 
+    /// Returns a lookup by the keys without the account, under which its response may have been stored before
+    /// the header counted.
+    pub(super) fn of_earlier_keys(&self) -> Option<Self> {
+        if self.account.is_empty() {
+            return None;
+        }
+        let mut earlier = Self::new(self.proxy, self.request, self.trace);
+        earlier.is_keyed_by_account = false;
+        earlier.choose_variant();
+        Some(earlier)
+    }
+
     pub(super) fn key(&self) -> &Key {
         &self.key
     }
 
     pub(super) fn call(&self) -> &Arc<ProxyCall> {
-        let request = self.request;
-        self.call.get_or_init(|| {
-            let mut read = ProxyRequest::new(request.plain_target(), &request.head.headers);
-            read.body = (request.head.method == Method::POST).then(|| request.body.clone());
-            if let Some(caller) = &request.caller {
-                read.set_caller(caller.clone());
-            }
-            ProxyCall::new(read)
-        })
+        self.call
+            .get_or_init(|| ProxyCall::new(self.request.to_read()))
     }
 
     /// Returns the key of the variant that the request needs, unless that is `response`.
     pub(super) fn other_variant(&self, response: &EncodedResponse) -> Option<Key> {
-        let url = &self.request.access.key;
-        if self.is_shared_get() {
-            let selection = response.other_selection(&self.request.head.headers)?;
-            return Some(key::of_variant(url, &selection));
-        }
-        let request = &self.call().request;
-        Some(request.variant_key(url, &response.other_selection(&request.headers)?))
+        let headers = if self.is_shared_get() {
+            &self.request.head.headers
+        } else {
+            &self.call().request.headers
+        };
+        Some(self.variant_key(&response.other_selection(headers)?))
     }
 
     /// Gets the request's variant. A key whose response was streamed a moment ago yields that marker again.
@@ -162,7 +173,7 @@ impl<'a> EntryLookup<'a> {
             let mut entry = self.get(options, has_copy).await?;
             let (answer, peeked) = (&entry.answer, self.peeked.take());
             if let Some((_, response)) = peeked.filter(|(version, _)| *version == answer.version) {
-                entry.response = response.decode();
+                entry.response = self.decode_own(&response);
                 return Ok(entry);
             }
             let value = answer.value.clone();
@@ -170,7 +181,7 @@ impl<'a> EntryLookup<'a> {
             match response.as_ref().and_then(|it| self.other_variant(it)) {
                 Some(variant) => self.key = Cow::Owned(variant),
                 None => {
-                    entry.response = response.and_then(|it| it.decode());
+                    entry.response = response.and_then(|response| self.decode_own(&response));
                     if let Some(marker) = entry.marker().filter(|it| is_streamed(it)) {
                         state.set_streamed(&self.key, marker);
                     }
@@ -179,6 +190,34 @@ impl<'a> EntryLookup<'a> {
             }
         }
         Ok(Entry::without_response("", None))
+    }
+
+    fn first_key(&self) -> Cow<'a, Key> {
+        if self.is_shared_get() && (self.account.is_empty() || !self.is_keyed_by_account) {
+            Cow::Borrowed(&self.request.access.key)
+        } else {
+            Cow::Owned(self.variant_key(b""))
+        }
+    }
+
+    fn variant_key(&self, selection: &[u8]) -> Key {
+        let url = &self.request.access.key;
+        let selection = if self.is_keyed_by_account && !self.account.is_empty() {
+            Cow::Owned([&self.account, selection].concat())
+        } else {
+            Cow::Borrowed(selection)
+        };
+        if self.is_shared_get() {
+            key::of_variant(url, &selection)
+        } else {
+            self.call().request.variant_key(url, &selection)
+        }
+    }
+
+    /// Decodes a response, unless it is another account's.
+    fn decode_own(&self, response: &EncodedResponse) -> Option<StoredResponse> {
+        let account = self.request.settings().stored_account(response.request());
+        (account == self.account).then(|| response.decode())?
     }
 
     fn is_shared_get(&self) -> bool {
@@ -195,8 +234,8 @@ impl<'a> EntryLookup<'a> {
     }
 
     /// The first response leads to the variants, so it must not be evicted before them.
-    fn keep_first_response(&self) {
-        self.proxy.node.refresher.note_read(&self.key, false);
+    fn keep_first_response(&self, first: &Key) {
+        self.proxy.node.refresher.note_read(first, false);
     }
 
     /// Turns a plain hit of `key` into the result of a Get, and records that.
@@ -212,7 +251,7 @@ impl<'a> EntryLookup<'a> {
         {
             return None;
         }
-        let (response, bytes) = (response.decode()?, view.value_len());
+        let (response, bytes) = (self.decode_own(response)?, view.value_len());
         let mut space = ReplySpace::default();
         if bytes > SMALL_VALUE_BYTES {
             let (value, timeout) = (view.value()?, Some(self.timeout()));
@@ -323,15 +362,15 @@ impl<'a> EntryLookup<'a> {
     fn is_callers_error(&self, error: &Error) -> bool {
         origin_status(error).is_some_and(|status| match status.as_u16() {
             429 => self.request.caller.is_some(),
-            _ => Fault::of_status(status).is_none(),
+            status => !is_outage_status(status.into()),
         })
     }
 }
 
 impl Entry {
     /// Classifies the entry, for a request that accepts it up to `max_stale` seconds past its lifetime.
-    /// `is_extended` means that `fallback` keeps entries beyond what the origin allows.
-    pub(super) fn found(&self, max_stale: Option<u64>, is_extended: bool) -> Found {
+    /// Without `settings`, the request does not allow the origin to confirm it.
+    pub(super) fn found(&self, max_stale: Option<u64>, settings: Option<&ProxySettings>) -> Found {
         let (answer, state) = (&self.answer, self.answer.state());
         let stale_ms = answer.ttl_ms.map_or(0, |ttl| ttl.min(0).unsigned_abs());
         match &self.response {
@@ -345,8 +384,7 @@ impl Entry {
                 Found::Unusable
             }
             Some(response)
-                if state == v1::State::StaleOnError
-                    && self.is_unconfirmed(response, is_extended) =>
+                if settings.is_some_and(|settings| self.is_unconfirmed(response, settings)) =>
             {
                 Found::Unconfirmed
             }
@@ -354,27 +392,35 @@ impl Entry {
         }
     }
 
-    /// Returns whether the origin forbids this stale response, and is not known to be failing.
-    fn is_unconfirmed(&self, response: &StoredResponse, is_extended: bool) -> bool {
-        let is_error = response.status.is_client_error();
+    /// Returns whether this is a stale response that only an outage would excuse, and there is none.
+    fn is_unconfirmed(&self, response: &StoredResponse, settings: &ProxySettings) -> bool {
+        let state = self.answer.state();
         // A follower learns of a failure from its own fetch before it does from the log.
-        let status = match self.provenance {
+        let failed_with = match self.provenance {
+            _ if state == v1::State::Fresh || self.provenance.is_fetched() => return false,
             Provenance::Upstream(_, FetchStatus::Failed { status }) => Some(status.unwrap_or(0)),
-            _ => self.answer.last_error.as_ref().map(|it| it.status),
+            _ => self.answer.last_error.as_ref().map(|error| error.status),
         };
-        let is_not_failing = match status {
-            None => matches!(
-                self.provenance,
-                Provenance::Upstream(_, FetchStatus::Skipped)
-            ),
-            Some(408 | 429) => false,
-            // A denial counts as an outage, unless `withdraw_on` lists it.
-            Some(401 | 403 | 451) => is_extended && is_error,
-            Some(status) => {
-                is_extended && (300..500).contains(&status) && !matches!(status, 404 | 410)
+        let is_error = response.status.is_client_error();
+        let is_strict =
+            state == v1::State::StaleOnError && (is_error || forbids_stale(&response.headers));
+        let is_extended = is_strict && settings.fallback != Fallback::None;
+        match failed_with {
+            // The cluster could not fetch. A stale response is the better way to keep a configured limit.
+            None => {
+                // Within the stale window, only a write or the request itself makes a read wait.
+                let is_superseded = state == v1::State::Stale;
+                let is_bounded =
+                    settings.version >= ConfigVersion::V2 && !settings.limits.restrict_calls();
+                matches!(self.provenance, Provenance::Upstream(..))
+                    && (is_strict || is_superseded || is_bounded)
             }
-        };
-        is_not_failing && (is_error || forbids_stale(&response.headers))
+            Some(status) if settings.relays(status) => true,
+            Some(status) if is_outage_status(status) => false,
+            // Under version 1, a denial counts as an outage unless `withdraw_on` lists it.
+            Some(401 | 403 | 451) => is_extended && is_error,
+            Some(status) => is_extended && status >= 300 && !matches!(status, 404 | 410),
+        }
     }
 
     pub(super) fn marker(&self) -> Option<&[u8]> {

@@ -57,7 +57,7 @@ use crate::{
     },
     upstream::http::{
         Http,
-        reverse::{CallerCredentials, key},
+        reverse::{CallerCredentials, ProxyRequest, key},
     },
 };
 
@@ -147,7 +147,7 @@ impl Proxy {
             Treatment::Pass(cause) => cause,
             _ => request.is_unlisted_graphql().then_some(Unprotected::Post),
         };
-        let proxied = self.pass(request, upload, None).await?;
+        let proxied = self.pass(request, upload, direct::PassTerms::Plain).await?;
         if cause.is_some() {
             self.count_protection(proxied.response.status(), cause);
         }
@@ -258,9 +258,35 @@ impl ProxiedRequest {
         self.plain.as_deref().unwrap_or(&self.target)
     }
 
+    /// Returns the request as a fetch would send it.
+    fn to_read(&self) -> ProxyRequest {
+        let mut read = ProxyRequest::new(self.plain_target(), &self.head.headers);
+        read.body =
+            (self.head.method == Verb::POST && !self.access.is_write).then(|| self.body.clone());
+        if let Some(caller) = &self.caller {
+            read.set_caller(caller.clone());
+        }
+        read
+    }
+
     fn hard_timeout(&self) -> Duration {
         let policy = self.rules.policy(&self.access.key);
         policy.map_or(Duration::ZERO, |policy| policy.hard_timeout)
+    }
+
+    /// Returns the timeout that the configuration sets for this read, if it sets one.
+    fn explicit_timeout(&self) -> Option<Duration> {
+        let key = &self.access.key;
+        let explicit = self.rules.policy_set().explicit(key);
+        self.settings()
+            .explicit_timeout(self.rules.policy(key)?, explicit)
+    }
+
+    /// Returns the URL's key without the values of its parameters, which differ from one long poll to the next.
+    fn url_form(&self) -> Vec<u8> {
+        let parts = self.access.key.split(|byte| *byte == b'&');
+        let names = parts.filter_map(|part| part.split(|byte| *byte == b'=').next());
+        names.collect::<Vec<_>>().join(&b'&')
     }
 
     /// Returns false for OPTIONS, which needs a write grant but outdates nothing.

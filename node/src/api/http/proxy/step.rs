@@ -3,7 +3,10 @@
 use holdfast_proto::reason;
 use http::StatusCode;
 
-use crate::error::{Code, Error};
+use crate::{
+    error::{Code, Error},
+    refresh::is_outage_status,
+};
 
 /// The result of a Get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,8 +35,12 @@ pub(super) enum Fault {
     Rejection,
     /// The policy has turned down the origin's response.
     Content,
-    /// The origin is down or throttles, or a limit protects it. More calls would defeat the backoff.
+    /// The origin is down or throttles. More calls would defeat the backoff.
     Outage,
+    /// The fetch had no response in time. The origin hangs, or holds the request open on purpose.
+    Timeout,
+    /// The upstream's limits have kept the fetch from starting.
+    Queued,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +52,8 @@ pub(super) enum Step {
     RelayOrPass,
     /// Relays the origin's response if this node has it, and otherwise fails.
     RelayOrFail,
+    /// Passes the request through with a longer timeout, unless the configuration sets the limit that it met.
+    PassSlowly,
 }
 
 /// `may_fetch` is false once a Get has asked for a fetch, or if the request forbids one.
@@ -53,6 +62,7 @@ pub(super) fn step(found: Found, may_fetch: bool) -> Step {
         Found::Response => Step::Serve,
         Found::Unusable | Found::Copy { is_due: true } if may_fetch => Step::Fetch,
         Found::Failure(Fault::Outage) => Step::RelayOrFail,
+        Found::Failure(Fault::Timeout | Fault::Queued) => Step::PassSlowly,
         _ => Step::RelayOrPass,
     }
 }
@@ -60,20 +70,18 @@ pub(super) fn step(found: Found, may_fetch: bool) -> Step {
 impl Fault {
     pub(super) fn of(error: &Error) -> Self {
         match error.metadata(reason::CLASS) {
-            None if error.code() == Code::ResourceExhausted => Self::Outage,
+            None if error.code() == Code::ResourceExhausted
+                && error.metadata(reason::UPSTREAM).is_some() =>
+            {
+                Self::Queued
+            }
             None => Self::Cluster,
-            Some("STATUS") => origin_status(error)
-                .and_then(Self::of_status)
-                .unwrap_or(Self::Rejection),
-            Some("NO_STORE" | "REFUSED") => Self::Rejection,
+            Some("TIMEOUT") => Self::Timeout,
+            Some("STATUS") if origin_status(error).is_some_and(is_outage) => Self::Outage,
+            Some("STATUS" | "NO_STORE" | "REFUSED") => Self::Rejection,
             Some("CONTENT_TYPE" | "EMPTY") => Self::Content,
             Some(_) => Self::Outage,
         }
-    }
-
-    /// Returns `Outage` if the status reports one.
-    pub(super) fn of_status(status: StatusCode) -> Option<Self> {
-        matches!(status.as_u16(), 408 | 429 | 500..).then_some(Self::Outage)
     }
 
     /// Returns whether an entry is served after this fault. A copy was never meant for reuse, so it
@@ -81,10 +89,14 @@ impl Fault {
     pub(super) fn allows(self, entry: Found) -> bool {
         match entry {
             Found::Response => self != Self::Cluster,
-            Found::Copy { .. } => matches!(self, Self::Content | Self::Outage),
+            Found::Copy { .. } => !matches!(self, Self::Cluster | Self::Rejection),
             _ => false,
         }
     }
+}
+
+pub(super) fn is_outage(status: StatusCode) -> bool {
+    is_outage_status(status.as_u16().into())
 }
 
 pub(super) fn origin_status(error: &Error) -> Option<StatusCode> {
@@ -111,6 +123,8 @@ mod tests {
             (Found::Failure(Fault::Cluster), [RelayOrPass; 2]),
             (Found::Failure(Fault::Rejection), [RelayOrPass; 2]),
             (Found::Failure(Fault::Outage), [RelayOrFail; 2]),
+            (Found::Failure(Fault::Timeout), [PassSlowly; 2]),
+            (Found::Failure(Fault::Queued), [PassSlowly; 2]),
         ] {
             assert_eq!(
                 [true, false].map(|it| step(found, it)),
@@ -134,8 +148,18 @@ mod tests {
         for (error, expected, serves) in [
             (Error::no_leader(), Fault::Cluster, [false, false]),
             (
+                Error::new(reason::OVERLOADED, "").with(reason::UPSTREAM, "api"),
+                Fault::Queued,
+                [true, true],
+            ),
+            (
                 Error::new(reason::OVERLOADED, ""),
-                Fault::Outage,
+                Fault::Cluster,
+                [false, false],
+            ),
+            (
+                failed(FailureClass::Timeout, 0),
+                Fault::Timeout,
                 [true, true],
             ),
             (

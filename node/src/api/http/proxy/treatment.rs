@@ -2,7 +2,7 @@
 
 use http::{
     HeaderMap, Method,
-    header::{CACHE_CONTROL, IF_MATCH, IF_UNMODIFIED_SINCE},
+    header::{CACHE_CONTROL, IF_MATCH, IF_UNMODIFIED_SINCE, RANGE},
 };
 
 use crate::{
@@ -51,8 +51,16 @@ pub(super) fn treatment(settings: &ProxySettings, request: &RequestParts<'_>) ->
     if settings.bypass.matches_path(target) {
         return Treatment::Pass(None);
     }
-    // Only an origin can evaluate these preconditions (RFC 9111 §4.3.2).
-    let needs_origin = headers.contains_key(IF_MATCH)
+    // Only an origin can evaluate these preconditions (RFC 9111 §4.3.2), or page by a range of items.
+    let is_of_bytes = |range: &[u8]| {
+        range
+            .get(..6)
+            .is_some_and(|unit| unit.eq_ignore_ascii_case(b"bytes="))
+    };
+    let needs_origin = headers
+        .get(RANGE)
+        .is_some_and(|range| !is_of_bytes(range.as_bytes()))
+        || headers.contains_key(IF_MATCH)
         || headers.contains_key(IF_UNMODIFIED_SINCE)
         || fields::members(headers, CACHE_CONTROL).any(|it| it.eq_ignore_ascii_case(b"no-store"));
     let cause = match caller {
@@ -111,6 +119,9 @@ mod tests {
             ("HEAD /a?b=/live/c", "", "", Cache),
             ("GET /a", "", "body", other),
             ("GET /a", "if-match: *", "", other),
+            ("GET /a", "range: Bytes=0-9", "", Cache),
+            ("GET /a", "range: items=0-9", "", other),
+            ("GET /a", "range: 0-9", "", other),
             ("GET /a", "cache-control: max-age=0, No-Store", "", other),
             ("GET /live/a", "", "", Pass(None)),
             ("POST /a", "", "", Write),

@@ -226,7 +226,7 @@ impl Purges {
             for (purge, outcome) in chunk.iter().zip(outcomes) {
                 let done = outcome.ok().and_then(|it| mutation_outcome(it).ok());
                 if let PurgeTarget::Key(key) = &purge.target
-                    && purge.effect != PurgeEffect::Delete
+                    && purge.effect == PurgeEffect::Invalidate
                     && done.is_some_and(|done| done.existed)
                 {
                     self.refresher.refresh_invalidated(key);

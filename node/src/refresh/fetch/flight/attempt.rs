@@ -15,21 +15,21 @@ use holdfast_raft::View;
 use super::call::{CallFailure, CallResult, FetchedBody};
 use crate::{
     policy::{
-        ExplicitSettings, Policy, directives, millis,
+        ConfigVersion, ExplicitSettings, Policy, directives, millis,
         proxy::ProxySettings,
         refresh_point::{RefreshPoint, is_same_expiry},
         source::SourceHash,
     },
     refresh::{
         NodeContext,
-        breaker::indicates_outage,
+        breaker::health::indicates_outage,
         failover::NO_TERM,
         fetch::{
             outcome::{FetchOutcome, FetchReport, Need},
             queue::{FetchQueue, Flight},
         },
     },
-    upstream::{FetchFailed, Upstream, cause},
+    upstream::{BreakerSettings, FetchFailed, Upstream, cause},
 };
 
 /// How soon a value from a lagging replica is due for another fetch.
@@ -342,6 +342,11 @@ impl FetchAttempt<'_> {
         if self.is_probe && indicates_outage(&failed) {
             policy.to_mut().retry_multiplier = 1.0;
         }
+        if let Some(delay) = self.bounded_backoff(&policy, now) {
+            let policy = policy.to_mut();
+            policy.retry_base = Some(delay);
+            policy.retry_multiplier = 1.0;
+        }
         let recorded = gate.failed(key, self.live, &policy, &failed, now, rand::random());
         if owes_full_fetch {
             gate.failures.owe_full_fetch(key);
@@ -377,6 +382,19 @@ impl FetchAttempt<'_> {
             report: FetchOutcome::Failed(failure).into(),
             to_log,
         }
+    }
+
+    /// Returns a shorter delay than the policy's, if that would hide the origin's recovery from the
+    /// readers of a value past its stale window.
+    fn bounded_backoff(&self, policy: &Policy, now: Millis) -> Option<Duration> {
+        let version = self.node.rules.load().policy_set().node.version;
+        let is_bounded = version >= ConfigVersion::V2 && !self.explicit.retry_cap;
+        let live = self.live.filter(|_| is_bounded)?;
+        let window_left = Duration::from_millis(live.timeline().stale_until().saturating_sub(now));
+        let longest = window_left.max(BreakerSettings::DEFAULT.open);
+        let earlier = self.queue.gate.failures.last(&self.flight.key, self.live);
+        let count = earlier.map_or(0, |failure| failure.count).saturating_add(1);
+        (policy.retry_delay(count, 1.0) > longest).then_some(longest)
     }
 
     /// Records a "not found" that has removed the entry, as the failure of a key without a value.

@@ -5,12 +5,13 @@ use std::{sync::Arc, time::Duration};
 use holdfast_proto::{Key, timeline::Millis};
 use holdfast_raft::{InMemory, Replica, View};
 
-use super::{Flights, outcome_without_fetch};
+use super::Flights;
 use crate::{
     access_times::ReadScale,
     policy::{ExplicitSettings, Policy, refresh_point::batch_window_ms},
     refresh::{
         Need,
+        breaker::replication::KeyFetch,
         demand::is_wanted,
         fetch::queue::{CollectedKeys, FetchCause, FetchQueue, FlightRequest},
         is_due,
@@ -73,7 +74,7 @@ impl Flights {
         };
         let queue = self.queues.get(&policy.upstream);
         if let Some(view) = &view
-            && (!self.is_needed(refresh, &queue, view, now)
+            && (!self.is_needed(refresh, view, now)
                 || may_collect && self.collect(refresh, &queue, view))
         {
             return;
@@ -89,13 +90,7 @@ impl Flights {
         self.join_queue(&queue, request, policy.rank(cause), Some(due_since));
     }
 
-    fn is_needed(
-        &self,
-        refresh: &BackgroundRefresh<'_>,
-        queue: &FetchQueue,
-        view: &View,
-        now: Millis,
-    ) -> bool {
+    fn is_needed(&self, refresh: &BackgroundRefresh<'_>, view: &View, now: Millis) -> bool {
         let BackgroundRefresh {
             policy,
             explicit,
@@ -120,8 +115,14 @@ impl Flights {
         if needs_caller && need == Need::IfDue && cause != FetchCause::Always {
             return false;
         }
-        let record = self.breakers.upstream_record(replica, &policy.upstream);
-        outcome_without_fetch(queue, key, policy, Some(view), record.as_ref(), now, need).is_none()
+        let fetch = KeyFetch {
+            key,
+            policy,
+            view: Some(view),
+            call: None,
+        };
+        self.outcome_without_fetch(replica, &fetch, need, now)
+            .is_none()
     }
 
     /// Holds back a routine refresh if its upstream batches. Returns false if it must start now.

@@ -9,11 +9,13 @@ use holdfast_proto::Revision;
 use holdfast_raft::{Deadline, Leader};
 use tokio_util::sync::CancellationToken;
 
-use super::{Flights, outcome_without_fetch};
+use super::Flights;
 use crate::{
     policy::Policy,
     refresh::{
-        FetchOutcome, FetchReport, Need, catch_up,
+        FetchOutcome, FetchReport, Need, ProxyCall,
+        breaker::replication::KeyFetch,
+        catch_up,
         failover::NO_TERM,
         fetch::{
             queue::{FetchCause, FlightRequest},
@@ -64,9 +66,14 @@ impl Flights {
             };
             let found = found.map(|view| self.node.rules.load().judge(key, view, now));
             let live = found.as_ref().filter(|view| view.is_live(now));
-            let record = self.breakers.key_record(replica, key, policy);
-            if let Some(outcome) =
-                outcome_without_fetch(&queue, key, policy, live, record.as_ref(), now, need)
+            let call = ProxyCall::current();
+            let fetch = KeyFetch {
+                key,
+                policy,
+                view: live,
+                call: call.as_deref(),
+            };
+            if let Some(outcome) = self.outcome_without_fetch(replica, &fetch, need, now)
                 && let Some(outcome) = request.validate(outcome, requested_at).await
             {
                 return outcome.into();

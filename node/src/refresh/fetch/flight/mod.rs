@@ -12,7 +12,7 @@ mod run;
 
 use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, peer::UpstreamRecord, timeline::Millis};
+use holdfast_proto::{Key, timeline::Millis};
 use holdfast_raft::{InMemory, Replica, View, task};
 use tokio::sync::Notify;
 
@@ -27,7 +27,9 @@ use crate::{
     policy::Policy,
     refresh::{
         AccessTimes, Breakers, Failover, Failure, FetchQueues, NodeContext, ProxyState,
-        failover::NO_TERM, is_due,
+        breaker::{health::OriginHealth, replication::KeyFetch},
+        failover::NO_TERM,
+        is_due,
     },
 };
 
@@ -104,8 +106,14 @@ impl Flights {
     ) -> Option<Failure> {
         let replica = &self.node.replica_or_stand_in(key)?;
         let queue = self.queues.get(&policy.upstream);
+        let fetch = KeyFetch {
+            key,
+            policy,
+            view: Some(view),
+            call: None,
+        };
         if queue.in_flight.read(key).is_none()
-            && !self.breakers.is_failing(replica, key, Some(view), policy)
+            && self.refusal(replica, &fetch, Need::IfDue).is_none()
         {
             let request = FlightRequest::new(key, replica, NO_TERM, Need::IfDue).replacing(view);
             let rank = policy.rank(FetchCause::Requested);
@@ -124,9 +132,13 @@ impl Flights {
         let rules = self.node.rules.load();
         let policy = rules.policy(key)?;
         let queue = self.queues.get(&policy.upstream);
-        let record = self.breakers.upstream_record(replica, &policy.upstream);
-        let (record, now) = (record.as_ref(), replica.now());
-        let failure = queue.gate.closed_by(key, None, record, now);
+        let fetch = KeyFetch {
+            key,
+            policy,
+            view: None,
+            call: None,
+        };
+        let failure = self.refusal(replica, &fetch, Need::IfDue);
         if failure.is_some() || queue.in_flight.read(key).is_some() {
             return None;
         }
@@ -203,6 +215,39 @@ impl Flights {
         }
     }
 
+    /// Returns the outcome if there is nothing to fetch: the entry is not due, or the origin is unavailable.
+    fn outcome_without_fetch(
+        &self,
+        replica: &Replica,
+        fetch: &KeyFetch<'_>,
+        need: Need,
+        now: Millis,
+    ) -> Option<FetchOutcome> {
+        let KeyFetch { key, policy, .. } = *fetch;
+        // A follower that lags asks for a value that it has missed, even one that may never be reused.
+        let is_enough = |view: &&View| {
+            need == Need::IfDue
+                && !is_due(view, policy, now)
+                && !self
+                    .node
+                    .rules
+                    .load()
+                    .must_revalidate(key, view, policy, now)
+        };
+        match fetch.view.filter(is_enough) {
+            Some(view) => Some(FetchOutcome::Committed {
+                revision: view.changed(),
+            }),
+            None => self.refusal(replica, fetch, need).map(FetchOutcome::Failed),
+        }
+    }
+
+    fn refusal(&self, replica: &Replica, fetch: &KeyFetch<'_>, need: Need) -> Option<Failure> {
+        let mut evidence = self.breakers.evidence(replica, fetch);
+        evidence.overrides_backoff |= need == Need::Newest;
+        OriginHealth::of(&evidence, replica.now()).refusal()
+    }
+
     /// Starts flights that have a slot.
     fn run_flights(self: &Arc<Self>, queue: &Arc<FetchQueue>, ready: Vec<ReadyFlight>) {
         for ReadyFlight { flight, cause } in ready {
@@ -217,30 +262,5 @@ impl Flights {
             // Detach it from the caller, which may be an unrelated flight that just freed the slot.
             self.node.tasks.spawn_apart("flight", trace.within(run));
         }
-    }
-}
-
-/// Returns the outcome if there is nothing to fetch: the entry is not due, or the gate blocks the key.
-fn outcome_without_fetch(
-    queue: &FetchQueue,
-    key: &Key,
-    policy: &Policy,
-    live: Option<&View>,
-    record: Option<&UpstreamRecord>,
-    now: Millis,
-    need: Need,
-) -> Option<FetchOutcome> {
-    match live {
-        Some(view) if need == Need::IfDue && !is_due(view, policy, now) => {
-            Some(FetchOutcome::Committed {
-                revision: view.changed(),
-            })
-        }
-        // An explicit refresh ignores the key's backoff.
-        _ if need == Need::Newest => queue.gate.suspended(record, now).map(FetchOutcome::Failed),
-        _ => queue
-            .gate
-            .closed_by(key, live, record, now)
-            .map(FetchOutcome::Failed),
     }
 }

@@ -28,8 +28,8 @@ use crate::{
         http::{
             Http,
             reverse::{
-                CallerCredentials, Fallback, Previous, ProxyRequest, SharedFetch, StoreRules,
-                StoredResponse, Unstored, is_copy, key, unshared,
+                CallerCredentials, Fallback, Identity, Previous, ProxyRequest, SharedFetch,
+                StoreRules, StoredResponse, Unstored, is_copy, key, unshared,
             },
         },
     },
@@ -67,14 +67,21 @@ impl FetchAttempt<'_> {
         {
             return Ok(unshared(b""));
         }
+        // An earlier release, or earlier settings, may have stored another account's response here.
+        if let Some(call) = &call {
+            let account = proxy.account(&call.request.headers);
+            stored.take_if(|stored| proxy.stored_account(stored.request_text()) != account);
+        }
         let live = stored.as_ref().filter(|_| self.live.is_some());
         // A caller who needs another variant must not replace this one.
         let call = call.filter(|call| live.is_none_or(|live| live.matches(&call.request)));
         let request = self.request(proxy, http, call.as_deref(), stored.as_ref(), caller);
         let request = request.ok_or(FailureClass::Refused)?;
+        let identity = proxy.identity(http, request.caller.as_ref());
         let fetch = SharedFetch {
             params,
             request: &request,
+            identity,
             stored: stored.as_ref().filter(|stored| stored.matches(&request)),
             stored_value: stored_value.as_deref(),
             can_patch: self.flight.replica.supports(Feature::ValuePatches),
@@ -127,17 +134,30 @@ impl FetchAttempt<'_> {
         };
         proxies.set_error_response(key, error);
         // Without a response, the status is a token issuer's.
-        let is_relayed = unstored.is_some()
+        let has_response = unstored.is_some();
+        let is_relayed = has_response
             && self
                 .live
                 .is_none_or(|live| is_copy(live.content_type()) || stored.is_none());
         if let (Some(Unstored::Private(response)), Some(call)) = (unstored, call) {
             call.set_private_response(response);
         }
+        // The denial of a response that was stored before may be due to the upstream's credential.
+        let is_answer =
+            |status| has_response && proxy.relays(status) && !matches!(status, 401 | 403);
         result.map_err(|failed| CallFailure {
-            is_callers: is_callers_error(&failed, is_relayed, request.caller.is_some()),
+            is_callers: is_callers_error(&failed, is_relayed, identity == Identity::Caller)
+                || is_answer(failed.status),
             failed,
         })
+    }
+
+    /// Returns whether a working origin may have caused the failure, by holding the request open on
+    /// purpose. The caller then sends it again with a longer timeout.
+    pub(super) fn may_be_long_poll(&self, failed: &FetchFailed) -> bool {
+        failed.class == FailureClass::Timeout
+            && self.stored.is_none()
+            && (self.proxy).is_some_and(|proxy| proxy.limits.fetch_timeout.is_none())
     }
 
     /// Applies a proxy's settings to the lifetime of a response.

@@ -18,13 +18,15 @@ use super::{
     Flights,
     attempt::{FetchAttempt, FlightResult},
     call::CallResult,
-    outcome_without_fetch,
 };
 use crate::{
     policy::{ExplicitSettings, Matched, rules::Rules},
     refresh::{
         Failure,
-        breaker::{gate::BreakerPermit, hold::hold_if_requested},
+        breaker::{
+            gate::BreakerPermit, hold::hold_if_requested, outage::Observation,
+            replication::KeyFetch,
+        },
         commit,
         demand::is_wanted,
         failover::NO_TERM,
@@ -122,18 +124,28 @@ impl RunningFlight<'_> {
         }
         let (policy, need) = (matched.policy, flight.need());
         let proxy = rules.policy_set().proxy_of(key);
+        let call = proxy.and_then(|_| flights.proxies.first_call(key));
         if proxy.is_some()
-            && flights.proxies.first_call(key).is_none()
+            && call.is_none()
             && let Some(outcome) = outcome_without_caller(key, live, need, now)
         {
             return Some(outcome.into());
         }
-        let record = flights.breakers.key_record(replica, key, policy);
-        let record = record.as_ref();
-        if let Some(outcome) = outcome_without_fetch(queue, key, policy, live, record, now, need) {
+        let fetch = KeyFetch {
+            key,
+            policy,
+            view: live,
+            call: call.as_deref(),
+        };
+        if let Some(outcome) = flights.outcome_without_fetch(replica, &fetch, need, now) {
             return Some(outcome.into());
         }
-        let permit = match queue.gate.permit(key, need, record, now) {
+        let is_outside = flights.breakers.evidence(replica, &fetch).is_outside_outage;
+        let record = flights.breakers.key_record(replica, key, policy);
+        let permit = match queue
+            .gate
+            .permit(key, need, is_outside, record.as_ref(), now)
+        {
             Ok(permit) => permit,
             Err(failure) => return Some(FetchOutcome::Failed(failure).into()),
         };
@@ -170,14 +182,25 @@ impl RunningFlight<'_> {
         &mut self,
         attempt: &FetchAttempt<'_>,
         matched: &Matched<'_>,
-        permit: BreakerPermit<'_>,
+        mut permit: BreakerPermit<'_>,
         rules: &Rules,
     ) -> Option<FlightResult> {
         let (flights, queue, flight) = (self.flights, self.queue, self.flight);
+        let caller = attempt
+            .proxy
+            .and_then(|_| flights.proxies.first_call(&flight.key));
+        let began = flights.node.clock.monotonic();
         let call = Box::pin(attempt.call(matched, &flights.proxies));
         let (result, causes) = cause::capture(call).await;
         let fault = result.as_ref().err().filter(|failure| !failure.is_callers);
         let fault = fault.map(|failure| failure.failed);
+        let took = flights.node.clock.monotonic().saturating_sub(began);
+        if fault.is_some_and(|fault| attempt.may_be_long_poll(&fault)) {
+            permit.exempt();
+        } else if let Some(observation) = Observation::of_call(fault.as_ref(), took) {
+            let breakers = &flights.breakers;
+            breakers.observe(&flight.key, attempt.policy, caller.as_deref(), observation);
+        }
         if let Some(verdict) = permit.finish(fault.as_ref(), &causes, flight.replica.now()) {
             flights.breakers.replicate_verdict(queue, verdict);
         }

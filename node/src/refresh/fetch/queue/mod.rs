@@ -17,7 +17,7 @@ use std::{
     collections::HashMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -62,12 +62,6 @@ const READERS_MAX: usize = 12_000;
 const COMMITS_MAX: usize = 4_096;
 /// The unit of that budget. When it is used up, flights keep their slots until there is capacity.
 const COMMIT_UNIT_BYTES: usize = 16 << 10;
-/// After this many consecutive soft timeouts, an upstream counts as slow for all its keys.
-const SLOW_AFTER: u32 = 3;
-/// While an upstream is slow, only one reader per node and interval waits for it, as a probe.
-const PROBE_EVERY: Duration = Duration::from_secs(1);
-/// Probes are also at least this many soft timeouts apart, so a sequential reader rarely waits.
-const PROBE_RESTS: u32 = 10;
 /// Each fetch contributes one part in this many to the moving average of the latency.
 const LATENCY_SMOOTHING: u64 = 8;
 
@@ -89,10 +83,6 @@ pub(crate) struct FetchQueue {
     /// The size of that budget.
     commit_units: u32,
     clock: Clock,
-    /// Consecutive soft waits that timed out.
-    soft_timeouts: AtomicU32,
-    /// When the next reader may probe a slow upstream, on the monotonic clock.
-    next_probe_ms: AtomicU64,
     /// Moving average of the fetch latency in microseconds; 0 before the first fetch.
     average_latency_us: AtomicU64,
     /// The number of flights, for a lock-free idle check.
@@ -111,27 +101,6 @@ pub(crate) struct UpstreamBacklog {
     pub(crate) readers_waiting: usize,
     /// The earliest expiry among the values that cannot be refreshed.
     pub(crate) first_end: Option<Millis>,
-}
-
-/// Permission for a reader to wait up to the soft timeout. It uses up no probe until it begins.
-pub(crate) struct SoftWait(Arc<FetchQueue>);
-
-impl SoftWait {
-    /// Returns false if the upstream is slow and another reader has just taken the probe.
-    pub(crate) fn begin(&self, soft_timeout: Duration) -> bool {
-        !self.0.is_slow() || self.0.take_probe(soft_timeout)
-    }
-
-    /// Records whether the upstream responded within the soft timeout.
-    pub(crate) fn ended(self, is_in_time: bool) {
-        let timeouts = &self.0.soft_timeouts;
-        if is_in_time {
-            timeouts.store(0, Ordering::Relaxed);
-        } else if timeouts.load(Ordering::Relaxed) < SLOW_AFTER {
-            // Concurrent waiters can overshoot only by their number, so this cannot overflow.
-            timeouts.fetch_add(1, Ordering::Relaxed);
-        }
-    }
 }
 
 /// A request to join or start a key's flight.
@@ -262,8 +231,6 @@ impl FetchQueue {
             commits: Semaphore::new(commit_units),
             commit_units: commit_units as u32,
             clock,
-            soft_timeouts: AtomicU32::new(0),
-            next_probe_ms: AtomicU64::new(0),
             average_latency_us: AtomicU64::new(0),
             count: AtomicU64::new(0),
             flights: Mutex::new(FlightTable {
@@ -316,29 +283,6 @@ impl FetchQueue {
         flights.slots.has_paced_batches = upstream.has_paced_batches();
         flights.slots.set_limits(limits);
         flights.slots.set_share(upstream.own_limits());
-    }
-
-    /// Lets a reader wait briefly for a fresher value than it has. Returns `None` while the
-    /// upstream is slow, except for an occasional probe.
-    pub(crate) fn soft_wait(self: &Arc<Self>) -> Option<SoftWait> {
-        let is_probe_due =
-            || self.next_probe_ms.load(Ordering::Relaxed) <= self.clock.monotonic_ms();
-        (!self.is_slow() || is_probe_due()).then(|| SoftWait(self.clone()))
-    }
-
-    fn is_slow(&self) -> bool {
-        self.soft_timeouts.load(Ordering::Relaxed) >= SLOW_AFTER
-    }
-
-    fn take_probe(&self, soft_timeout: Duration) -> bool {
-        let now = self.clock.monotonic_ms();
-        let rest = PROBE_EVERY.max(soft_timeout * PROBE_RESTS);
-        let next = now + u64::try_from(rest.as_millis()).unwrap_or(u64::MAX / 2);
-        let take = |at| (at <= now).then_some(next);
-        let taken = self
-            .next_probe_ms
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
-        taken.is_ok()
     }
 
     /// Waits for the budget to commit a value of `bytes` bytes.

@@ -71,6 +71,11 @@ impl CallerCredentials {
             || self.headers.get(AUTHORIZATION).is_some_and(signs)
     }
 
+    /// Returns a digest that tells callers apart, and names no entry.
+    pub fn fingerprint(&self) -> [u8; 32] {
+        self.digest(b"", b"")
+    }
+
     /// Returns the digest that names this caller's entry for one variant of a URL.
     pub(super) fn digest(&self, url: &[u8], variant: &[u8]) -> [u8; 32] {
         let (info, mut digest) = ([b"name\n", url, b"\n", variant], [0; 32]);

@@ -4,6 +4,7 @@ use http::header::{ACCEPT_ENCODING, HeaderMap, HeaderName, HeaderValue};
 use subtle::ConstantTimeEq as _;
 use url::form_urlencoded;
 
+use super::CallerCredentials;
 use crate::{http::HttpSpec, secret::Secrets};
 
 /// A header whose name ends like this is a credential, as in `X-Api-Key` and `Private-Token`.
@@ -36,6 +37,26 @@ const EXEMPT_ENDINGS: [&str; 4] = [
     "x-amzn-client-token",
     "x-amz-bucket-object-lock-token",
 ];
+/// A name that ends in `cookie`, `token` or `key` may only carry state, such as a position in a list.
+/// With one of these words, and none of the next, it identifies the caller.
+const IDENTIFYING_WORDS: [&str; 15] = [
+    "access",
+    "api",
+    "auth",
+    "bearer",
+    "consul",
+    "deploy",
+    "functions",
+    "job",
+    "license",
+    "nomad",
+    "private",
+    "secret",
+    "security",
+    "subscription",
+    "vault",
+];
+const PAGING_WORDS: [&str; 5] = ["continuation", "cursor", "next", "page", "paging"];
 const PARAMETERS: [&str; 11] = [
     "access_token",
     "api-key",
@@ -101,6 +122,23 @@ impl ConfiguredCredentials {
     pub fn includes(&self, name: &HeaderName, value: &HeaderValue) -> bool {
         let own = self.headers.get(name);
         own.is_some_and(|own| without_scheme(own).ct_eq(without_scheme(value)).into())
+    }
+
+    /// Returns whether a caller's credentials identify it in place of the upstream's. `named` are more
+    /// headers that do.
+    pub fn are_replaced_by(&self, caller: &CallerCredentials, named: &[HeaderName]) -> bool {
+        let identifies = |name: &HeaderName| {
+            let text = name.as_str();
+            let may_be_state = ["cookie", "token", "key"].map(|ending| text.ends_with(ending));
+            let has_any = |words: &[&str]| words.iter().any(|word| text.contains(word));
+            !may_be_state.contains(&true)
+                || (has_any(&IDENTIFYING_WORDS) && !has_any(&PAGING_WORDS))
+                || self.headers.contains_key(name)
+                || named.contains(name)
+        };
+        let mut headers = caller.headers.iter();
+        headers.any(|(name, value)| identifies(name) && !self.includes(name, value))
+            || !caller.query.is_empty()
     }
 
     /// Returns the headers and parameters that count as credentials because the upstream sends them.
@@ -179,6 +217,35 @@ pub fn split_query(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_identity_replaces_the_upstreams_credential() {
+        let header = |name: &str, value: &str| (name.parse().unwrap(), value.parse().unwrap());
+        let upstream = ConfiguredCredentials {
+            headers: HeaderMap::from_iter([header("x-app-key", "service")]),
+            ..Default::default()
+        };
+        for (name, value, expected) in [
+            ("cookie", "balancer=1", false),
+            ("x-continuation-token", "2", false),
+            ("x-api-page-token", "2", false),
+            ("x-app-key", "service", false),
+            ("x-app-key", "own", true),
+            ("authorization", "own", true),
+            ("private-token", "own", true),
+            ("x-api-key", "own", true),
+            ("x-listed-token", "own", true),
+        ] {
+            let caller = HeaderMap::from_iter([header(name, value)]);
+            let caller = CallerCredentials::new(caller, String::new());
+            let named = [HeaderName::from_static("x-listed-token")];
+            assert_eq!(
+                upstream.are_replaced_by(&caller, &named),
+                expected,
+                "{name}"
+            );
+        }
+    }
 
     #[test]
     fn query_is_split_as_it_is_written() {

@@ -29,7 +29,12 @@ use url::Url;
 
 use super::{
     CallerCredentials, Identity, ProxyRequest, Restriction, StoreRules, StoredResponse,
-    caller::SEAL_BYTES, fields, graphql, links, message::entry_type, verdict::Verdict,
+    caller::SEAL_BYTES,
+    fields,
+    graphql::{self, GraphqlResult},
+    judged_status, links,
+    message::entry_type,
+    verdict::Verdict,
 };
 use crate::{
     CacheDirectives, Content, FetchFailed, FetchParams, FetchResult, Fetched, Value, body,
@@ -62,11 +67,12 @@ const SLOW_MARGIN_SHARE: u32 = 8;
 /// Stands for the validators of an encrypted response, which its entry must not reveal.
 const HIDDEN_ETAG: &str = "sealed";
 /// A 304 cannot change how the stored body is read (RFC 9111 §3.2).
-const OF_THE_BODY: [&str; 5] = [
+const OF_THE_BODY: [&str; 6] = [
     "content-digest",
     "content-encoding",
     "content-md5",
     "content-range",
+    "content-type",
     "etag",
 ];
 
@@ -74,6 +80,7 @@ const OF_THE_BODY: [&str; 5] = [
 pub struct SharedFetch<'a> {
     pub params: FetchParams<'a>,
     pub request: &'a ProxyRequest,
+    pub identity: Identity,
     /// The response that `params.known` validates.
     pub stored: Option<&'a StoredResponse>,
     /// The value that holds `stored`.
@@ -82,7 +89,7 @@ pub struct SharedFetch<'a> {
     pub can_patch: bool,
     pub rules: StoreRules<'a>,
     pub drop_headers: &'a [HeaderName],
-    /// A response with `errors` is not stored.
+    /// A response with `errors`, or without `data`, is never reused.
     pub is_graphql: bool,
     /// Receives the response, unless that is the value.
     pub unstored: Mutex<Option<Unstored>>,
@@ -96,6 +103,16 @@ pub enum Unstored {
     Private(Bytes),
     /// For any caller that has no stored response.
     Error(Bytes),
+}
+
+/// What a body says, whatever its status.
+enum BodyReport {
+    Value,
+    /// GraphQL's form of a 404.
+    NotFound {
+        has_data: bool,
+    },
+    Error(String),
 }
 
 /// Returns a marker as the result of a fetch. It withdraws the stored response.
@@ -119,7 +136,7 @@ impl Http {
         let auth = self
             .auth
             .as_ref()
-            .filter(|_| fetch.request.caller.is_none());
+            .filter(|_| fetch.identity == Identity::Upstream);
         self.with_failover(auth, |base| self.fetch_below(base, fetch, &slow_at))
             .await
     }
@@ -138,9 +155,9 @@ impl Http {
         let is_known = fetch.params.known.is_some_and(|it| it.source == source);
         let stored = fetch.stored.filter(|_| is_known);
         let known = stored.and_then(|stored| freshness::validators(&stored.headers, source));
-        let (client, auth) = match fetch.request.caller {
-            None => (&self.client, self.auth.as_ref()),
-            Some(_) => (&self.callers_client, None),
+        let (client, auth) = match fetch.identity {
+            Identity::Upstream => (&self.client, self.auth.as_ref()),
+            Identity::Caller => (&self.callers_client, None),
         };
         let policy = &AddressPolicy::Configured;
         let exchange = self.exchange(client, &request, policy, auth, known.as_ref());
@@ -182,7 +199,8 @@ impl Http {
         let mut failed = (verdict == Verdict::Fail).then(|| {
             let delay =
                 response::retry_after(response.status, &response.headers, times.received_ms);
-            FetchFailed::from_status(response.status.as_u16().into(), delay)
+            let status = judged_status(response.status, &response.headers);
+            FetchFailed::from_status(status.as_u16().into(), delay)
         });
         if failed.is_none() && response.content_type().starts_with("text/event-stream") {
             return Ok(unshared(UNSHARED_SLOW));
@@ -213,15 +231,26 @@ impl Http {
             Ok(Err(unread)) => return Err(failed.unwrap_or(unread)),
             Err(_) => return Ok(unshared(UNSHARED_SLOW)),
         }
+        let report = || self.body_report(&response, is_close_delimited, fetch.is_graphql);
         if response.status.is_success() && failed.is_none() {
-            let reported = self.reported_error(&response, is_close_delimited, fetch.is_graphql);
-            match reported.await? {
+            match report().await? {
+                BodyReport::Value => {}
+                BodyReport::NotFound { has_data: true } => {
+                    verdict = fetch.rules.without_reuse(verdict);
+                }
+                BodyReport::NotFound { has_data: false } => verdict = Verdict::Withdraw,
                 // The query may be at fault, so this alone does not count against the upstream.
-                Some(_) if fetch.is_graphql && !fetch.rules.previous.is_good() => {
+                BodyReport::Error(_) if fetch.is_graphql && !fetch.rules.previous.is_good() => {
                     verdict = Verdict::Withdraw;
                 }
-                cause => failed = cause.map(|cause| failure(FailureClass::Malformed, cause)),
+                BodyReport::Error(cause) => failed = Some(failure(FailureClass::Malformed, cause)),
             }
+        } else if fetch.is_graphql
+            && response.status == StatusCode::BAD_REQUEST
+            && matches!(report().await, Ok(BodyReport::NotFound { .. }))
+        {
+            verdict = Verdict::Withdraw;
+            failed = None;
         }
         let Some(failed) = failed else {
             return Ok(fetch.value_of(verdict, response, times, source));
@@ -248,9 +277,7 @@ impl Http {
         let (mut target, mut headers) =
             (fetch.request.target.clone(), fetch.request.headers.clone());
         headers.extend(fetch.params.headers.clone());
-        let mut identity = Identity::Upstream;
         if let Some(caller) = &fetch.request.caller {
-            identity = Identity::Caller;
             headers.extend(caller.headers.clone());
             fields::join_cookies(&mut headers);
             if !caller.query.is_empty() {
@@ -258,7 +285,7 @@ impl Http {
                 target.push_str(&caller.query);
             }
         }
-        let (mut request, base) = self.request_below(base, &target, headers, identity)?;
+        let (mut request, base) = self.request_below(base, &target, headers, fetch.identity)?;
         if let Some(body) = &fetch.request.body {
             (request.method, request.body) = (Method::POST, body.clone());
         }
@@ -294,16 +321,16 @@ impl Http {
         Ok(body)
     }
 
-    /// Returns the error that the body reports. Fails if the body is visibly truncated.
-    async fn reported_error(
+    /// Returns what the body reports. Fails if the body is visibly truncated.
+    async fn body_report(
         &self,
         response: &StoredResponse,
         is_close_delimited: bool,
         is_graphql: bool,
-    ) -> Result<Option<String>, FetchFailed> {
+    ) -> Result<BodyReport, FetchFailed> {
         let is_checked = is_close_delimited || is_graphql || self.spec.fail_if().is_some();
         let Some(coding) = Coding::of(&response.headers).filter(|_| is_checked) else {
-            return Ok(None);
+            return Ok(BodyReport::Value);
         };
         let (spec, body) = (self.spec.clone(), response.body.clone());
         let bytes_max = spec.bounds.max_body_bytes;
@@ -317,12 +344,16 @@ impl Http {
             if is_close_delimited && body::is_truncated_json(&body) {
                 return Err(FailureClass::Incomplete);
             }
-            if is_graphql && graphql::has_errors(&body) {
-                return Ok(Some(
-                    "the GraphQL response has `errors`, or is not JSON".to_owned(),
-                ));
-            }
-            Ok(reported::error(&spec, &body))
+            Ok(match is_graphql.then(|| graphql::result(&body)) {
+                Some(GraphqlResult::Failed) => {
+                    BodyReport::Error("the GraphQL response has `errors`, or no `data`".to_owned())
+                }
+                Some(GraphqlResult::NotFound) => BodyReport::NotFound { has_data: false },
+                Some(GraphqlResult::PartlyFound) => BodyReport::NotFound { has_data: true },
+                Some(GraphqlResult::Data) | None => {
+                    reported::error(&spec, &body).map_or(BodyReport::Value, BodyReport::Error)
+                }
+            })
         });
         Ok(checked.await.map_err(|_| FailureClass::Malformed)??)
     }

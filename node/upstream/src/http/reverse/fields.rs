@@ -71,7 +71,7 @@ pub(super) fn is_forwarded(name: &HeaderName, is_write: bool) -> bool {
 }
 
 /// Returns whether a caller's field belongs in a fetch that serves all callers, now and later.
-pub(super) fn is_shared(name: &HeaderName) -> bool {
+pub fn is_shared(name: &HeaderName) -> bool {
     let is_of_one_call = matches!(
         name.as_str(),
         "cache-control"

@@ -1,4 +1,4 @@
-//! Tells GraphQL queries from requests that may change something, and finds errors in responses.
+//! Tells GraphQL queries from requests that may change something, and judges responses.
 //!
 //! Servers differ in which of two conflicting inputs they obey, so a request with any part that is not
 //! understood here is no query.
@@ -29,7 +29,20 @@ struct GraphqlRequest {
 
 #[derive(Deserialize)]
 struct GraphqlResponse {
-    errors: Option<Vec<IgnoredAny>>,
+    data: Option<IgnoredAny>,
+    errors: Option<Vec<Value>>,
+}
+
+/// What a response says, from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum GraphqlResult {
+    Data,
+    /// It has data, and its errors only say that some objects do not exist.
+    PartlyFound,
+    /// It has no data, because the object or the persisted query does not exist.
+    NotFound,
+    /// It has other errors, or is no GraphQL response at all.
+    Failed,
 }
 
 /// Returns whether a POST's body is certainly a query, or a batch of them.
@@ -58,10 +71,42 @@ pub fn is_query_string(query: &str) -> bool {
     }
 }
 
-/// Returns whether a response has errors, or is no GraphQL response at all.
-pub(super) fn has_errors(body: &[u8]) -> bool {
-    let has_errors = |it: &GraphqlResponse| it.errors.as_ref().is_some_and(|it| !it.is_empty());
-    batch(body).is_none_or(|batch| batch.iter().any(has_errors))
+/// Returns the result of a response, or the worst of a batch.
+pub(super) fn result(body: &[u8]) -> GraphqlResult {
+    let responses = batch::<GraphqlResponse>(body).unwrap_or_default();
+    let results = responses.iter().map(GraphqlResponse::result);
+    results.max().unwrap_or(GraphqlResult::Failed)
+}
+
+impl GraphqlResponse {
+    fn result(&self) -> GraphqlResult {
+        let errors = self.errors.as_deref().unwrap_or_default();
+        match (self.data.is_some(), errors.is_empty()) {
+            _ if !errors.iter().all(is_not_found) => GraphqlResult::Failed,
+            (true, true) => GraphqlResult::Data,
+            (true, false) => GraphqlResult::PartlyFound,
+            (false, false) => GraphqlResult::NotFound,
+            (false, true) => GraphqlResult::Failed,
+        }
+    }
+}
+
+/// Servers put an error's code in different fields, and spell it as `NOT_FOUND`, `not-found` or
+/// `PersistedQueryNotFound`.
+fn is_not_found(error: &Value) -> bool {
+    let text = |pointer| error.pointer(pointer).and_then(Value::as_str);
+    let codes = [
+        "/type",
+        "/errorType",
+        "/extensions/code",
+        "/extensions/classification",
+        "/extensions/errorType",
+    ];
+    text("/message") == Some("PersistedQueryNotFound")
+        || codes.into_iter().filter_map(text).any(|code| {
+            let letters = code.to_ascii_lowercase().replace(['_', '-', ' '], "");
+            letters.ends_with("notfound")
+        })
 }
 
 impl GraphqlRequest {
@@ -217,15 +262,35 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_found_in_any_response_of_a_batch() {
+    fn response_has_data_or_is_not_found_or_has_failed() {
+        use GraphqlResult::*;
         for (body, expected) in [
-            (r#"{"data": {"errors": [1]}, "errors": []}"#, false),
-            (r#"[{"data": 1, "errors": null}]"#, false),
-            (r#"{"data": 1, "errors": [{}]}"#, true),
-            (r#"[{"data": 1}, {"errors": [{}]}]"#, true),
-            ("<h1>Maintenance</h1>", true),
+            (r#"{"data": {"errors": [1]}, "errors": []}"#, Data),
+            (r#"[{"data": 1, "errors": null}]"#, Data),
+            (
+                r#"{"data": {}, "errors": [{"type": "NOT_FOUND"}]}"#,
+                PartlyFound,
+            ),
+            (
+                r#"{"errors": [{"extensions": {"code": "not-found"}}]}"#,
+                NotFound,
+            ),
+            (
+                r#"{"errors": [{"message": "PersistedQueryNotFound"}]}"#,
+                NotFound,
+            ),
+            (r#"{"errors": [{"message": "host not found"}]}"#, Failed),
+            (
+                r#"{"data": 1, "errors": [{"type": "NOT_FOUND"}, {}]}"#,
+                Failed,
+            ),
+            (r#"[{"data": 1}, {"errors": [{}]}]"#, Failed),
+            (r#"{"message": "Back soon"}"#, Failed),
+            (r#"{"data": null}"#, Failed),
+            ("[]", Failed),
+            ("<h1>Maintenance</h1>", Failed),
         ] {
-            assert_eq!(has_errors(body.as_bytes()), expected, "{body}");
+            assert_eq!(result(body.as_bytes()), expected, "{body}");
         }
     }
 }

@@ -208,10 +208,19 @@ impl<'a> StoredRequest<'a> {
 
     /// Returns the names of the headers that a refresh would send.
     pub fn names(self) -> impl Iterator<Item = HeaderName> {
-        let names = self.fields().flat_map(|it| it.split(|b| *b == b':').next());
-        names
-            .flat_map(HeaderName::from_bytes)
-            .filter(fields::is_shared)
+        let names = self
+            .fields()
+            .flat_map(|(name, _)| HeaderName::from_bytes(name));
+        names.filter(fields::is_shared)
+    }
+
+    /// Returns the name and the value of each header line.
+    pub fn fields(self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        self.lines().map(|line| {
+            let colon = line.iter().position(|byte| *byte == b':');
+            let (name, rest) = line.split_at(colon.unwrap_or(line.len()));
+            (name, rest.get(2..).unwrap_or_default())
+        })
     }
 
     pub(super) fn at_start_of(value: &'a [u8]) -> Option<Self> {
@@ -228,14 +237,14 @@ impl<'a> StoredRequest<'a> {
 
     pub(super) fn values(self, name: &'a HeaderName) -> impl Iterator<Item = &'a [u8]> {
         let name = name.as_str().as_bytes();
-        self.fields().filter_map(move |field| {
+        self.lines().filter_map(move |field| {
             let (own, rest) = field.split_at_checked(name.len())?;
             rest.strip_prefix(b": ")
                 .filter(|_| own.eq_ignore_ascii_case(name))
         })
     }
 
-    fn fields(self) -> impl Iterator<Item = &'a [u8]> {
+    fn lines(self) -> impl Iterator<Item = &'a [u8]> {
         let mut rest = self.0;
         line(&mut rest);
         iter::from_fn(move || line(&mut rest).filter(|line| !line.is_empty()))

@@ -4,6 +4,7 @@
 //! A *shared fetch* is a flight like any other, whose value is a whole response. A *direct call*
 //! passes one caller's request through. Neither follows redirects, and neither leaves the base URL.
 
+pub mod account;
 mod caller;
 mod credentials;
 mod direct;
@@ -31,7 +32,7 @@ pub use self::{
     },
     heads::EncodedResponse,
     message::{ProxyRequest, RESPONSE_TYPE, StoredRequest, StoredResponse, is_copy},
-    verdict::{Fallback, Previous, Restriction, StoreRules, is_answer, withdraws},
+    verdict::{Fallback, Previous, Restriction, StoreRules, is_answer, judged_status, withdraws},
 };
 pub(super) use self::{credentials::ConfiguredCredentials, direct::DirectClients};
 use super::{Http, auth::Auth, refused, request::OriginRequest};

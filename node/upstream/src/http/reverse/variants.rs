@@ -69,7 +69,7 @@ impl VariedHeaders {
 /// Appends a line with a header's name and values.
 pub(super) fn list_values<'a>(
     text: &mut Vec<u8>,
-    name: &HeaderName,
+    name: impl AsRef<[u8]>,
     values: impl IntoIterator<Item = &'a [u8]>,
 ) {
     text.extend_from_slice(name.as_ref());

@@ -107,6 +107,25 @@ impl Previous {
     }
 }
 
+/// Returns the status by which a response is judged: 429 for a 403 that reports throttling, as GitHub's does.
+pub fn judged_status(status: StatusCode, headers: &HeaderMap) -> StatusCode {
+    let is_spent = |name| headers.get(name).is_some_and(|left| left == "0");
+    let is_throttled = status == StatusCode::FORBIDDEN
+        && (headers.contains_key(header::RETRY_AFTER)
+            || [
+                "x-ratelimit-remaining",
+                "x-rate-limit-remaining",
+                "ratelimit-remaining",
+            ]
+            .into_iter()
+            .any(is_spent));
+    if is_throttled {
+        StatusCode::TOO_MANY_REQUESTS
+    } else {
+        status
+    }
+}
+
 /// Returns whether a status removes the stored response instead of counting as a failure.
 pub fn withdraws(status: StatusCode, withdraw_on: &[StatusCode], is_private_cache: bool) -> bool {
     withdraw_on.contains(&status) || (is_private_cache && matches!(status.as_u16(), 401 | 403))
@@ -119,6 +138,7 @@ impl StoreRules<'_> {
         headers: &HeaderMap,
         times: ExchangeTimes,
     ) -> Verdict {
+        let status = judged_status(status, headers);
         if withdraws(status, self.withdraw_on, self.is_private_cache) {
             return match self.previous {
                 Previous::Absent => Verdict::Fail,
@@ -142,6 +162,15 @@ impl StoreRules<'_> {
             Verdict::Copy
         } else {
             Verdict::Withdraw
+        }
+    }
+
+    /// Corrects a verdict for a response whose body forbids its reuse.
+    pub(super) fn without_reuse(&self, verdict: Verdict) -> Verdict {
+        match verdict {
+            Verdict::Store if self.fallback.keeps(None) => Verdict::Copy,
+            Verdict::Store => Verdict::Withdraw,
+            other => other,
         }
     }
 
@@ -260,6 +289,9 @@ mod tests {
             (200, "set-cookie: a=b", Withdraw),
             (401, "", Withdraw),
             (403, "", Withdraw),
+            (403, "x-ratelimit-remaining: 7", Withdraw),
+            (403, "x-ratelimit-remaining: 0", Fail),
+            (403, "retry-after: 60", Fail),
             (429, "", Fail),
         ] {
             assert_eq!(verdict(rules, status, field), expected, "{status} {field}");

@@ -1,0 +1,247 @@
+//! Decides whether the origin is failing for one request. Flights, readers and a proxy's direct calls
+//! all act on this decision.
+//!
+//! Only an outage counts, and only for the requests that it hits. A suspicion that rests on timeouts
+//! fades, so that an origin which has recovered is noticed without a background call.
+
+use std::time::Duration;
+
+use holdfast_proto::{
+    timeline::{Millis, after},
+    v1::FailureClass,
+};
+
+use super::failures::Failure;
+use crate::{policy::millis, upstream::FetchFailed};
+
+/// After a timeout, reads skip their wait for this many times as long as it took, within these bounds.
+const REST_WAITS: u32 = 10;
+const REST_MIN: Duration = Duration::from_secs(1);
+const REST_MAX: Duration = Duration::from_secs(5);
+/// For this long after a timeout, reads wait only briefly.
+const DOUBT: Duration = Duration::from_secs(60);
+/// Long enough for most working origins, and shorter than the timeouts of most clients.
+pub(crate) const BRIEF_WAIT: Duration = Duration::from_secs(1);
+
+/// The origin's state, as it concerns one request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OriginHealth {
+    /// It may be called. A reader with a stale value waits this long for the response.
+    Callable { wait: Duration },
+    /// It is not called, and the request gets this failure.
+    Unavailable(Failure),
+}
+
+/// All that a node knows about the origin of one request.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Evidence {
+    /// The upstream is paused or held.
+    pub(crate) suspension: Option<Failure>,
+    /// The upstream's breaker admits no call.
+    pub(crate) open_breaker: Option<Failure>,
+    /// The request differs from those whose failures keep the breaker open.
+    pub(crate) is_outside_outage: bool,
+    /// The key's last fetch failed.
+    pub(crate) key_failure: Option<Failure>,
+    /// The key's backoff does not bind the request: it is an explicit refresh, or that failure was an
+    /// answer to another caller's request.
+    pub(crate) overrides_backoff: bool,
+    /// Requests like this one have timed out, and none has been answered since.
+    pub(crate) silence: Option<Silence>,
+    /// When the stored value was invalidated. A write that caused this has reached the origin.
+    pub(crate) invalidated_at: Option<Millis>,
+    /// For how long the key's fetch has been in flight.
+    pub(crate) fetch_age: Duration,
+    /// How long the reader would wait for a working origin.
+    pub(crate) wait_limit: Duration,
+}
+
+/// A wait for the origin that ended without a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Silence {
+    pub(crate) waited: Duration,
+    pub(crate) ended_at: Millis,
+}
+
+impl OriginHealth {
+    pub(crate) fn of(evidence: &Evidence, now: Millis) -> Self {
+        let breaker = evidence
+            .open_breaker
+            .filter(|_| !evidence.is_outside_outage);
+        let backoff = evidence
+            .key_failure
+            .filter(|failure| now < failure.next_attempt_ms && !evidence.overrides_backoff);
+        if let Some(failure) = evidence.suspension.or(breaker).or(backoff) {
+            return Self::Unavailable(failure);
+        }
+        let limit = evidence.wait_limit;
+        let own_silence = evidence
+            .key_failure
+            .filter(|failure| failure.class == FailureClass::Timeout)
+            .map(|failure| Silence {
+                waited: limit,
+                ended_at: failure.at_ms,
+            });
+        let wait = [evidence.silence, own_silence]
+            .into_iter()
+            .flatten()
+            .filter(|silence| evidence.invalidated_at < Some(silence.began_at()))
+            .map(|silence| silence.shorten(limit, now))
+            .fold(limit, Duration::min);
+        let is_overdue = evidence.fetch_age >= wait;
+        Self::Callable {
+            wait: if is_overdue { Duration::ZERO } else { wait },
+        }
+    }
+
+    /// Returns how long a reader with a stale value waits, unless it is served at once.
+    pub(crate) fn wait(self) -> Option<Duration> {
+        match self {
+            Self::Callable { wait } => Some(wait).filter(|wait| !wait.is_zero()),
+            Self::Unavailable(_) => None,
+        }
+    }
+
+    pub(crate) fn refusal(self) -> Option<Failure> {
+        match self {
+            Self::Callable { .. } => None,
+            Self::Unavailable(failure) => Some(failure),
+        }
+    }
+}
+
+impl Silence {
+    fn began_at(self) -> Millis {
+        self.ended_at.saturating_sub(millis(self.waited))
+    }
+
+    /// Returns how much of `limit` is still worth waiting.
+    fn shorten(self, limit: Duration, now: Millis) -> Duration {
+        let brief = limit.min(BRIEF_WAIT);
+        let rest = (self.waited * REST_WAITS).clamp(REST_MIN, REST_MAX);
+        let is_within = |period| now < after(self.ended_at, millis(period));
+        // The timeout of a less patient reader says nothing about this one's chances.
+        if self.waited < brief || !is_within(DOUBT) {
+            limit
+        } else if is_within(rest) {
+            Duration::ZERO
+        } else {
+            brief
+        }
+    }
+}
+
+/// Returns whether an HTTP status reports an outage, rather than the origin's answer to the request.
+pub(crate) fn is_outage_status(status: u32) -> bool {
+    matches!(status, 408 | 429 | 500..)
+}
+
+/// Returns whether a failure points to an outage of the upstream rather than a problem with one key.
+pub(crate) fn indicates_outage(failed: &FetchFailed) -> bool {
+    match failed.class {
+        FailureClass::Connect | FailureClass::Timeout | FailureClass::Incomplete => true,
+        // A 408 blames the request, so it does not open the breaker.
+        FailureClass::Status => is_outage_status(failed.status) && failed.status != 408,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use FailureClass::{Breaker, Paused, Status, Timeout};
+
+    use super::*;
+
+    const NOW: Millis = 100_000;
+    const READER: Evidence = Evidence {
+        suspension: None,
+        open_breaker: None,
+        is_outside_outage: false,
+        key_failure: None,
+        overrides_backoff: false,
+        silence: None,
+        invalidated_at: None,
+        fetch_age: Duration::ZERO,
+        wait_limit: Duration::from_secs(4),
+    };
+
+    /// Returns a failure from this long ago, whose backoff lasts 2 s.
+    fn failure(class: FailureClass, ago_ms: Millis) -> Option<Failure> {
+        Some(Failure {
+            class,
+            status: 0,
+            count: 1,
+            at_ms: NOW - ago_ms,
+            next_attempt_ms: NOW - ago_ms + 2_000,
+        })
+    }
+
+    fn silence(waited_ms: Millis, ago_ms: Millis) -> Option<Silence> {
+        Some(Silence {
+            waited: Duration::from_millis(waited_ms),
+            ended_at: NOW - ago_ms,
+        })
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn evidence_decides_the_refusal_or_the_wait() {
+        let outsider = Evidence { is_outside_outage: true, ..READER };
+        let forced = Evidence { overrides_backoff: true, ..READER };
+        let hasty = Evidence { wait_limit: Duration::from_millis(100), ..READER };
+        let hanging = Evidence { silence: silence(4_000, 1_000), ..READER };
+        let doubted = Evidence { silence: silence(4_000, 30_000), ..READER };
+        for (name, evidence, expected) in [
+            ("nothing has failed", READER, Ok(4_000)),
+            ("pause", Evidence { suspension: failure(Paused, 0), ..outsider }, Err(Paused)),
+            ("open breaker", Evidence { open_breaker: failure(Breaker, 0), ..forced }, Err(Breaker)),
+            ("another part's outage", Evidence { open_breaker: failure(Breaker, 0), ..outsider }, Ok(4_000)),
+            ("backoff", Evidence { key_failure: failure(Status, 1_999), ..outsider }, Err(Status)),
+            ("backoff has ended", Evidence { key_failure: failure(Status, 2_000), ..READER }, Ok(4_000)),
+            ("backoff is overridden", Evidence { key_failure: failure(Status, 0), ..forced }, Ok(4_000)),
+            ("key has just timed out", Evidence { key_failure: failure(Timeout, 3_000), ..READER }, Ok(0)),
+            ("key timed out earlier", Evidence { key_failure: failure(Timeout, 9_000), ..READER }, Ok(1_000)),
+            ("like requests hang", hanging, Ok(0)),
+            ("like requests hung", doubted, Ok(1_000)),
+            ("the hang is long past", Evidence { silence: silence(4_000, 60_000), ..READER }, Ok(4_000)),
+            ("write during the hang", Evidence { invalidated_at: Some(NOW - 4_000), ..hanging }, Ok(4_000)),
+            ("write before the hang", Evidence { invalidated_at: Some(NOW - 6_000), ..hanging }, Ok(0)),
+            ("hasty readers timed out", Evidence { silence: silence(100, 0), ..READER }, Ok(4_000)),
+            ("so would this one", Evidence { silence: silence(100, 999), ..hasty }, Ok(0)),
+            ("but it tries again soon", Evidence { silence: silence(100, 1_000), ..hasty }, Ok(100)),
+            ("fetch is young", Evidence { fetch_age: BRIEF_WAIT, ..READER }, Ok(4_000)),
+            ("fetch is overdue", Evidence { fetch_age: BRIEF_WAIT, ..doubted }, Ok(0)),
+        ] {
+            let found = match OriginHealth::of(&evidence, NOW) {
+                OriginHealth::Callable { wait } => Ok(millis(wait)),
+                OriginHealth::Unavailable(failure) => Err(failure.class),
+            };
+            assert_eq!(found, expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn key_errors_do_not_indicate_an_outage() {
+        let failed = |class, status| FetchFailed {
+            class,
+            status,
+            retry_after: None,
+        };
+        for (class, status, is) in [
+            (FailureClass::Connect, 0, true),
+            (FailureClass::Timeout, 0, true),
+            (FailureClass::Status, 500, true),
+            (FailureClass::Status, 429, true),
+            (FailureClass::Status, 404, false),
+            (FailureClass::Malformed, 0, false),
+            (FailureClass::TooLarge, 0, false),
+            (FailureClass::Refused, 0, false),
+        ] {
+            assert_eq!(
+                indicates_outage(&failed(class, status)),
+                is,
+                "{class:?} {status}"
+            );
+        }
+    }
+}

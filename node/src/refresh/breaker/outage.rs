@@ -1,0 +1,312 @@
+//! Learns which requests an outage hits, from those that have failed.
+//!
+//! A request has *features*: each segment of its key, its query, its account and so on. An outage covers
+//! a request if each of its features has a value that has failed, or has failed with so many values that
+//! it evidently does not matter:
+//!
+//! ```text
+//! failed:  /reviews/1  /reviews/2 … /reviews/8      covered: /reviews/9      not covered: /products/9
+//! ```
+//! A request that is not covered goes to the origin, and widens the outage if it fails too. A whole outage
+//! thus costs a few calls more than a breaker alone would allow. Any answer to a covered request ends it.
+
+use std::{sync::Arc, time::Duration};
+
+use arc_swap::ArcSwapOption;
+use holdfast_proto::{
+    timeline::{Millis, after},
+    v1::FailureClass,
+};
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use super::health::{BRIEF_WAIT, Silence, indicates_outage};
+use crate::{
+    policy::proxy::ProxySettings,
+    refresh::{FetchOutcome, FetchReport},
+    upstream::{FetchFailed, http::reverse::ProxyRequest},
+};
+
+/// The last of these holds all further segments.
+const SEGMENTS: usize = 7;
+const FEATURES: usize = SEGMENTS + 5;
+/// A request is refused only if a feature has failed with this many values, or with its own.
+const VARIETY_TO_REFUSE: usize = 8;
+/// A shorter wait costs a reader far less than a refusal, so it takes fewer.
+const VARIETY_TO_HURRY: usize = 3;
+/// A failure this long after the last one begins a new outage.
+const FORGOTTEN_AFTER_MS: Millis = 60_000;
+
+/// The hash of each feature of a request, or `None` where it is unknown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RequestFeatures([Option<u64>; FEATURES]);
+
+/// What became of a call, or of a wait for one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Observation {
+    /// The origin responded with anything but an outage.
+    Answered,
+    /// The call failed at once, or was refused for earlier failures.
+    Failed,
+    /// The call failed after this long.
+    TimedOut(Duration),
+    /// A reader gave up after this long. The call may still succeed.
+    Unanswered(Duration),
+}
+
+/// This node's view of one upstream's outages. Readers take no lock.
+#[derive(Default)]
+pub(crate) struct Outages {
+    failing: ArcSwapOption<Extent>,
+    silent: ArcSwapOption<Extent>,
+}
+
+#[derive(Clone, Default)]
+struct Extent {
+    /// The values with which each feature has failed.
+    values: [SmallVec<[u64; VARIETY_TO_REFUSE]>; FEATURES],
+    last_at: Millis,
+    longest_wait: Duration,
+}
+
+impl Observation {
+    /// Classifies a call that ended after `took`. Returns `None` if no request was sent.
+    pub(crate) fn of_call(failed: Option<&FetchFailed>, took: Duration) -> Option<Self> {
+        match failed {
+            Some(failed) if failed.class == FailureClass::Refused => None,
+            Some(failed) if indicates_outage(failed) && took >= BRIEF_WAIT => {
+                Some(Self::TimedOut(took))
+            }
+            Some(failed) if indicates_outage(failed) => Some(Self::Failed),
+            _ => Some(Self::Answered),
+        }
+    }
+
+    /// Classifies the leader's report on a fetch, which a follower got after `took`.
+    pub(crate) fn of_report(report: &FetchReport, took: Duration) -> Option<Self> {
+        let FetchOutcome::Failed(failure) = &report.outcome else {
+            return report.times.map(|_| Self::Answered);
+        };
+        let failed = FetchFailed {
+            status: failure.status,
+            ..failure.class.into()
+        };
+        match failure.class {
+            // It may be a long poll's, which must not be refused.
+            FailureClass::Timeout => Some(Self::Unanswered(took)),
+            FailureClass::Breaker => Some(Self::Failed),
+            // A backoff repeats an old failure, so no other one shows that the origin answers now.
+            _ => Self::of_call(Some(&failed), took).filter(|seen| *seen != Self::Answered),
+        }
+    }
+}
+
+impl RequestFeatures {
+    /// Describes the fetch of a key, and the request of a proxy's caller if there is one.
+    pub(crate) fn of(key: &[u8], proxied: Option<(&ProxySettings, &ProxyRequest)>) -> Self {
+        let url = key.split(|byte| *byte == b'#').next().unwrap_or_default();
+        let mut parts = url.splitn(2, |byte| *byte == b'?');
+        let path = parts.next().unwrap_or_default();
+        let mut segments = path.splitn(SEGMENTS, |byte| matches!(byte, b'/' | b':'));
+        let mut features = [None; FEATURES];
+        for feature in &mut features[..SEGMENTS] {
+            *feature = Some(segments.next().map_or(0, xxh3_64));
+        }
+        let [.., query, is_write, account, headers, body] = &mut features;
+        *query = Some(parts.next().map_or(0, xxh3_64));
+        *is_write = Some(0);
+        if let Some((proxy, request)) = proxied {
+            let mut hasher = Xxh3::new();
+            hasher.update(&proxy.account(&request.headers));
+            if let Some(caller) = &request.caller {
+                hasher.update(&caller.fingerprint());
+            }
+            *account = Some(hasher.digest());
+            let lines = request.headers.iter();
+            let hashes = lines.map(|(name, value)| {
+                xxh3_64(name.as_ref()).rotate_left(1) ^ xxh3_64(value.as_bytes())
+            });
+            *headers = Some(hashes.fold(0, u64::wrapping_add));
+            *body = Some(request.body.as_deref().map_or(0, xxh3_64));
+        }
+        Self(features)
+    }
+
+    /// Turns the description of a read into that of a write to the same URL.
+    pub(crate) fn of_write(mut self) -> Self {
+        let [.., is_write, _, _, _] = &mut self.0;
+        *is_write = Some(1);
+        self
+    }
+}
+
+impl Outages {
+    /// Returns whether requests like this one are failing.
+    pub(crate) fn hits(&self, request: impl FnOnce() -> RequestFeatures) -> bool {
+        let failing = self.failing.load();
+        failing
+            .as_ref()
+            .is_some_and(|extent| extent.covers(&request(), VARIETY_TO_REFUSE))
+    }
+
+    /// Returns the last timeout of requests like this one, unless one has been answered since.
+    pub(crate) fn silence(&self, request: impl FnOnce() -> RequestFeatures) -> Option<Silence> {
+        let silent = self.silent.load();
+        let extent = silent.as_ref()?;
+        extent
+            .covers(&request(), VARIETY_TO_HURRY)
+            .then_some(Silence {
+                waited: extent.longest_wait,
+                ended_at: extent.last_at,
+            })
+    }
+
+    pub(crate) fn record(
+        &self,
+        observation: Observation,
+        request: impl FnOnce() -> RequestFeatures,
+        now: Millis,
+    ) {
+        let is_calm = self.failing.load().is_none() && self.silent.load().is_none();
+        if is_calm && observation == Observation::Answered {
+            return;
+        }
+        let request = request();
+        let widen = |extent: &ArcSwapOption<Extent>, waited| {
+            extent.rcu(|old| {
+                Some(Arc::new(Extent::with(
+                    old.as_deref(),
+                    &request,
+                    waited,
+                    now,
+                )))
+            });
+        };
+        let end = |extent: &ArcSwapOption<Extent>, variety| {
+            let is_over = |old: &Arc<Extent>| old.covers(&request, variety) || old.is_old(now);
+            if extent.load().as_ref().is_some_and(is_over) {
+                extent.store(None);
+            }
+        };
+        match observation {
+            Observation::Answered => {
+                end(&self.failing, VARIETY_TO_REFUSE);
+                end(&self.silent, VARIETY_TO_HURRY);
+            }
+            Observation::Failed => widen(&self.failing, Duration::ZERO),
+            Observation::TimedOut(waited) => {
+                widen(&self.failing, waited);
+                widen(&self.silent, waited);
+            }
+            Observation::Unanswered(waited) => widen(&self.silent, waited),
+        }
+    }
+}
+
+impl Extent {
+    fn with(old: Option<&Self>, request: &RequestFeatures, waited: Duration, now: Millis) -> Self {
+        let old = old.filter(|old| !old.is_old(now));
+        let mut extent = old.cloned().unwrap_or_default();
+        for (values, value) in extent.values.iter_mut().zip(request.0) {
+            if values.len() < VARIETY_TO_REFUSE {
+                values.extend(value.filter(|value| !values.contains(value)));
+            }
+        }
+        extent.last_at = now;
+        extent.longest_wait = extent.longest_wait.max(waited);
+        extent
+    }
+
+    fn covers(&self, request: &RequestFeatures, variety: usize) -> bool {
+        self.values.iter().zip(request.0).all(|(values, value)| {
+            values.len() >= variety || value.is_none_or(|value| values.contains(&value))
+        })
+    }
+
+    fn is_old(&self, now: Millis) -> bool {
+        now >= after(self.last_at, FORGOTTEN_AFTER_MS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderMap;
+
+    use super::*;
+
+    const WAIT: Duration = Duration::from_secs(4);
+
+    fn read(target: &str, account: &str) -> RequestFeatures {
+        let mut headers = HeaderMap::new();
+        headers.insert("stripe-account", account.parse().unwrap());
+        let request = ProxyRequest::new(target, &headers);
+        let key = format!("api{target}");
+        RequestFeatures::of(key.as_bytes(), Some((&ProxySettings::example(), &request)))
+    }
+
+    fn failing(request: impl Fn(usize) -> RequestFeatures) -> Outages {
+        let outages = Outages::default();
+        (0..20).for_each(|n| outages.record(Observation::Failed, || request(n), 0));
+        outages
+    }
+
+    #[test]
+    fn broken_endpoints_hit_only_their_own_requests() {
+        let parts = ["reviews", "ratings"];
+        let outages = failing(|n| read(&format!("/users/{n}/{}", parts[n % 2]), "a"));
+        assert!(outages.hits(|| read("/users/new/reviews", "a")));
+        for spared in [
+            read("/users/1/profile", "a"),
+            read("/users/1", "a"),
+            read("/users/1/reviews?page=2", "a"),
+            read("/users/1/reviews", "b"),
+            read("/users/1/reviews", "a").of_write(),
+        ] {
+            assert!(!outages.hits(|| spared));
+        }
+    }
+
+    #[test]
+    fn whole_outage_is_learned_from_few_calls() {
+        let outages = Outages::default();
+        let mut calls = 0;
+        for n in 0..1_000 {
+            let request = read(&format!("/{}/{n}?q={n}", n % 50), &(n % 30).to_string());
+            if !outages.hits(|| request) {
+                calls += 1;
+                outages.record(Observation::Failed, || request, 0);
+            }
+        }
+        assert_eq!(calls, VARIETY_TO_REFUSE);
+        assert!(outages.hits(|| RequestFeatures::of(b"api/a/b#digest", None)));
+    }
+
+    #[test]
+    fn only_an_answer_to_a_covered_request_ends_the_outage() {
+        let outages = failing(|n| read(&format!("/reviews/{n}"), "a"));
+        outages.record(Observation::Answered, || read("/products/1", "a"), 0);
+        assert!(outages.hits(|| read("/reviews/1", "a")));
+        outages.record(Observation::Answered, || read("/reviews/99", "a"), 0);
+        assert!(!outages.hits(|| read("/reviews/1", "a")));
+    }
+
+    #[test]
+    fn old_failures_do_not_widen_a_new_outage() {
+        let outages = failing(|n| read(&format!("/{n}"), "a"));
+        outages.record(Observation::Failed, || read("/a", "a"), FORGOTTEN_AFTER_MS);
+        assert!(outages.hits(|| read("/a", "a")) && !outages.hits(|| read("/b", "a")));
+    }
+
+    #[test]
+    fn slow_endpoint_silences_only_itself_and_refuses_nothing() {
+        let outages = Outages::default();
+        for n in 0..3 {
+            let report = || read(&format!("/reports/{n}"), "a");
+            outages.record(Observation::Unanswered(WAIT), report, 7);
+        }
+        let silence = outages.silence(|| read("/reports/9", "a")).unwrap();
+        assert_eq!((silence.waited, silence.ended_at), (WAIT, 7));
+        assert_eq!(outages.silence(|| read("/prices/1", "a")), None);
+        assert!(!outages.hits(|| read("/reports/1", "a")));
+    }
+}
