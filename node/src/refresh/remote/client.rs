@@ -130,10 +130,9 @@ impl LeaderLinks {
         deadline: &Deadline,
     ) -> FetchReport {
         let link = self.link(upstream, replica, leader);
-        let now = replica.now();
+        let (now, arrived_at) = (replica.now(), replica.applied().revision);
         let stored = replica.peek(key).await.ok().flatten();
         let is_missed = !stored.is_some_and(|view| view.is_live(now));
-        let arrived_at = replica.applied().revision;
         let report = loop {
             let report = self.ask(&link, key, need, is_missed, replica, deadline);
             let report = match report.await {
