@@ -44,6 +44,7 @@ impl Workload for Pressure {
         ("no_added_failure.waited_for_a_change", 400),
         ("no_added_failure.flood", 700),
         ("no_added_failure.beside_an_outage", 500),
+        ("no_added_failure.beside_a_partial_outage", 20),
         ("no_foreign_answer", 5_000),
         ("bounded_age.changing_key", 2_000),
         ("bounded_age.own_write", 600),
@@ -51,7 +52,8 @@ impl Workload for Pressure {
         ("bounded_age.warmed", 2),
         ("bounded_age.beside_an_outage", 500),
         ("outage.served", 400),
-        ("outage.did_not_wait", 30),
+        ("outage.did_not_wait", 100),
+        ("outage.did_not_wait_for_a_hang", 10),
     ];
 
     fn new(setup: &mut Setup, world: World) -> Self {

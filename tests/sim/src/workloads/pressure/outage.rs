@@ -1,13 +1,16 @@
 //! An upstream fails for a while, for all its keys or for those under one prefix.
+//!
+//! Without `version: 2`, the guarantees hold only for a whole outage of an upstream that is usually faster
+//! than `soft_timeout`.
 
-use std::{cell::RefCell, ops::Range, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, ops::Range, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use holdfast_proto::limits::DEADLINE_DEFAULT;
 use tokio::time::sleep;
 
 use super::{
-    OVERHEAD, TIMEOUT,
+    OVERHEAD,
     client::{Read, get, get_request, repeat},
     is_disturbed, ms,
     origin::{Breakage, Origin},
@@ -21,9 +24,10 @@ const TTL: Duration = ms(2_000);
 const STALE_WINDOW: Duration = ms(1_000);
 /// Keys that an outage has hit may be refused for this long after it.
 const RECOVERY: Duration = ms(11_000);
-/// Reads may wait for a hung upstream until the first timeouts have ended.
-const FIRST_TIMEOUTS: Duration = ms(7_000);
-const LATER_WAIT_MAX: Duration = ms(1_000);
+/// A read that takes longer has waited for a timeout.
+const BRIEF_WAIT: Duration = ms(1_000).saturating_add(OVERHEAD);
+/// After its reads of this many keys have waited for a timeout, a node does not wait for similar ones.
+const FIRST_KEYS: usize = 3;
 
 pub(super) struct Outage {
     world: World,
@@ -34,6 +38,7 @@ pub(super) struct Outage {
 
 #[derive(Debug, Clone)]
 struct Traits {
+    version: u32,
     prefix: &'static str,
     breakage: Breakage,
     period: Range<Duration>,
@@ -42,8 +47,18 @@ struct Traits {
 impl Outage {
     pub(super) fn declare(setup: &mut Setup, world: World) -> Self {
         let start = world.millis(4_000..7_000);
+        let (version, prefix, latency) = world.pick(&[
+            (1, "outage/", ms(60)),
+            (2, "outage/", ms(300)),
+            (2, PREFIXES[0], ms(20)),
+            (2, PREFIXES[0], ms(300)),
+        ]);
+        if version > 1 {
+            setup.set("version", version.to_string());
+        }
         let traits = Traits {
-            prefix: world.pick(&["outage/", "outage/"]),
+            version,
+            prefix,
             breakage: world.pick(&[
                 Breakage::Refuses,
                 Breakage::ServerError,
@@ -52,7 +67,7 @@ impl Outage {
             ]),
             period: start..start + world.millis(8_000..13_000),
         };
-        let origin = Origin::new(world, world.pick(&[ms(20), ms(60)]));
+        let origin = Origin::new(world, latency);
         world.trace(format_args!(
             "outage takes {:?}: {traits:?}",
             origin.latency
@@ -109,9 +124,12 @@ impl Outage {
             if is_disturbed(self.world, read.start, read.end) {
                 Ok(())
             } else if !is_hit {
+                let is_beside = period.contains(&read.start);
+                let counter = "no_added_failure.beside_a_partial_outage";
+                self.world.add(counter, is_beside.into());
                 self.check_healthy(read)
             } else if reads.iter().any(is_stored) {
-                self.check_stored(read)
+                self.check_stored(read, &reads)
             } else {
                 Ok(())
             }
@@ -133,21 +151,38 @@ impl Outage {
         Ok(())
     }
 
-    fn check_stored(&self, read: &Read) -> anyhow::Result<()> {
-        let period = &self.traits.period;
+    fn check_stored(&self, read: &Read, reads: &[Read]) -> anyhow::Result<()> {
         self.world.count("outage.served");
         ensure!(read.result.is_ok(), "a stored value was not served: {read}");
-        // A new leader has seen no timeout yet.
-        let since = read.start.saturating_sub(TIMEOUT);
-        if (period.start + FIRST_TIMEOUTS..period.end).contains(&read.start)
-            && !is_disturbed(self.world, since, read.end)
-        {
+        let is_hung = self.traits.breakage == Breakage::Hangs;
+        if !is_hung || self.traits.version == 1 || self.follows_timeouts(read, reads) {
             self.world.count("outage.did_not_wait");
+            let is_during_hang = is_hung && self.traits.period.contains(&read.start);
+            let counter = "outage.did_not_wait_for_a_hang";
+            self.world.add(counter, is_during_hang.into());
             ensure!(
-                read.took() <= LATER_WAIT_MAX + OVERHEAD,
+                read.took() <= BRIEF_WAIT,
                 "a later reader waited for the upstream: {read}"
             );
         }
         Ok(())
+    }
+
+    /// Returns whether a read of the same key has already waited for a timeout, or several reads of similar
+    /// keys on the same node. A change of leader may lose that knowledge.
+    fn follows_timeouts(&self, read: &Read, reads: &[Read]) -> bool {
+        let has_waited = |earlier: &&Read| {
+            earlier.result.is_ok()
+                && earlier.took() > BRIEF_WAIT
+                && earlier.end + OVERHEAD < read.start
+                && !is_disturbed(self.world, earlier.start, read.end)
+        };
+        let waited: Vec<_> = reads.iter().filter(has_waited).collect();
+        let folder = |read: &Read| PREFIXES.into_iter().find(|it| read.key().starts_with(it));
+        let similar = waited
+            .iter()
+            .filter(|earlier| earlier.node == read.node && folder(earlier) == folder(read));
+        let keys: BTreeSet<_> = similar.map(|earlier| earlier.key()).collect();
+        keys.len() >= FIRST_KEYS || waited.iter().any(|earlier| earlier.key() == read.key())
     }
 }
