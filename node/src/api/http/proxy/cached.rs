@@ -126,7 +126,17 @@ impl<'a> CachedRead<'a> {
         get: &v1::GetRequest,
         has_copy: bool,
     ) -> (Found, Result<Entry, Error>) {
-        let entry = self.lookup.find(get, has_copy).await;
+        let mut entry = self.lookup.find(get, has_copy).await;
+        if let Ok(entry) = &mut entry
+            && matches!(
+                entry.provenance,
+                Provenance::Upstream(_, FetchStatus::Skipped)
+            )
+            && self.lacks_leader()
+        {
+            // Its backoff has ended, and no fetch can show that the origin has recovered.
+            entry.answer.last_error = None;
+        }
         let found = match &entry {
             Ok(entry) => entry.found(
                 self.control.max_stale.filter(|_| !get.no_cache),
@@ -135,6 +145,12 @@ impl<'a> CachedRead<'a> {
             Err(error) => Found::Failure(Fault::of(error)),
         };
         (found, entry)
+    }
+
+    fn lacks_leader(&self) -> bool {
+        let route = self.proxy.node.replicas.route(self.lookup.key());
+        let replica = route.and_then(|route| route.local());
+        replica.is_some_and(|replica| replica.leader().is_none())
     }
 
     /// Answers a read that has found no response to serve.
