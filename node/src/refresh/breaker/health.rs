@@ -20,6 +20,8 @@ const REST_MIN: Duration = Duration::from_secs(1);
 const REST_MAX: Duration = Duration::from_secs(5);
 /// For this long after a timeout, reads wait only briefly.
 const DOUBT: Duration = Duration::from_secs(60);
+/// For this long, a write outweighs the failures before it. No breaker stays open for longer by default.
+const WRITE_TRUSTED_MS: Millis = 10_000;
 /// Long enough for most working origins, and shorter than the timeouts of most clients.
 pub(crate) const BRIEF_WAIT: Duration = Duration::from_secs(1);
 
@@ -50,6 +52,8 @@ pub(crate) struct Evidence {
     pub(crate) silence: Option<Silence>,
     /// When the stored value was invalidated. A write that caused this has reached the origin.
     pub(crate) invalidated_at: Option<Millis>,
+    /// The request comes through a proxy that takes writes, so it may be the writer's own.
+    pub(crate) may_follow_write: bool,
     /// For how long the key's fetch has been in flight.
     pub(crate) fetch_age: Duration,
     /// How long the reader would wait for a working origin.
@@ -67,10 +71,11 @@ impl OriginHealth {
     pub(crate) fn of(evidence: &Evidence, now: Millis) -> Self {
         let breaker = evidence
             .open_breaker
-            .filter(|_| !evidence.is_outside_outage);
+            .filter(|_| !evidence.is_spared_by_breaker(now));
+        let is_binding = !evidence.overrides_backoff && !evidence.follows_write(now);
         let backoff = evidence
             .key_failure
-            .filter(|failure| now < failure.next_attempt_ms && !evidence.overrides_backoff);
+            .filter(|failure| now < failure.next_attempt_ms && is_binding);
         if let Some(failure) = evidence.suspension.or(breaker).or(backoff) {
             return Self::Unavailable(failure);
         }
@@ -107,6 +112,20 @@ impl OriginHealth {
             Self::Callable { .. } => None,
             Self::Unavailable(failure) => Some(failure),
         }
+    }
+}
+
+impl Evidence {
+    /// Returns whether the request may call the origin although the breaker is open.
+    pub(crate) fn is_spared_by_breaker(&self, now: Millis) -> bool {
+        self.is_outside_outage || self.follows_write(now)
+    }
+
+    /// Returns whether a write has just reached the origin, and no fetch of the key has failed since.
+    fn follows_write(&self, now: Millis) -> bool {
+        let written_at = self.invalidated_at.filter(|_| self.may_follow_write);
+        written_at.is_some_and(|at| now < after(at, WRITE_TRUSTED_MS))
+            && written_at > self.key_failure.map(|failure| failure.at_ms)
     }
 }
 
@@ -161,6 +180,7 @@ mod tests {
         overrides_backoff: false,
         silence: None,
         invalidated_at: None,
+        may_follow_write: false,
         fetch_age: Duration::ZERO,
         wait_limit: Duration::from_secs(4),
     };
@@ -191,6 +211,8 @@ mod tests {
         let hasty = Evidence { wait_limit: Duration::from_millis(100), ..READER };
         let hanging = Evidence { silence: silence(4_000, 1_000), ..READER };
         let doubted = Evidence { silence: silence(4_000, 30_000), ..READER };
+        let writer = Evidence { invalidated_at: Some(NOW - 500), may_follow_write: true, ..READER };
+        let broken = Evidence { open_breaker: failure(Breaker, 0), ..writer };
         for (name, evidence, expected) in [
             ("nothing has failed", READER, Ok(4_000)),
             ("pause", Evidence { suspension: failure(Paused, 0), ..outsider }, Err(Paused)),
@@ -199,6 +221,10 @@ mod tests {
             ("backoff", Evidence { key_failure: failure(Status, 1_999), ..outsider }, Err(Status)),
             ("backoff has ended", Evidence { key_failure: failure(Status, 2_000), ..READER }, Ok(4_000)),
             ("backoff is overridden", Evidence { key_failure: failure(Status, 0), ..forced }, Ok(4_000)),
+            ("write after the failure", Evidence { key_failure: failure(Status, 501), ..broken }, Ok(4_000)),
+            ("failure after the write", Evidence { key_failure: failure(Status, 500), ..writer }, Err(Status)),
+            ("the write is long past", Evidence { invalidated_at: Some(NOW - 10_000), ..broken }, Err(Breaker)),
+            ("mere invalidation", Evidence { may_follow_write: false, ..broken }, Err(Breaker)),
             ("key has just timed out", Evidence { key_failure: failure(Timeout, 3_000), ..READER }, Ok(0)),
             ("key timed out earlier", Evidence { key_failure: failure(Timeout, 9_000), ..READER }, Ok(1_000)),
             ("like requests hang", hanging, Ok(0)),

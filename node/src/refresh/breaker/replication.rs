@@ -143,12 +143,22 @@ impl Breakers {
         let is_answer = proxy
             .zip(key_failure)
             .is_some_and(|(proxy, failure)| proxy.relays(failure.status));
+        let now = replica.now();
+        // The entry does not have the time of a barrier until that is settled, which happens soon.
+        let invalidated_at = |view: &View| {
+            let is_settled = view.timeline().refresh_at <= view.changed_at();
+            if is_settled { view.changed_at() } else { now }
+        };
+        let takes_writes =
+            proxy.is_some_and(|proxy| proxy.allows_writes && proxy.version >= ConfigVersion::V2);
         Evidence {
             key_failure,
             overrides_backoff: is_answer && call.is_some(),
-            ..queue
-                .gate
-                .evidence(record.as_ref(), features, replica.now())
+            invalidated_at: view
+                .filter(|view| view.is_invalidated())
+                .map(invalidated_at),
+            may_follow_write: takes_writes && call.is_some(),
+            ..queue.gate.evidence(record.as_ref(), features, now)
         }
     }
 
@@ -160,26 +170,15 @@ impl Breakers {
         wait_limit: Duration,
     ) -> OriginHealth {
         let KeyFetch {
-            key,
-            policy,
-            view,
-            call,
+            key, policy, call, ..
         } = *fetch;
         let (queue, now) = (self.queues.get(&policy.upstream), replica.now());
         let known = self.evidence(replica, fetch);
         let record = self.key_record(replica, key, policy);
-        // The entry does not have the time of a barrier until that is settled, which happens soon.
-        let invalidated_at = |view: &View| {
-            let is_settled = view.timeline().refresh_at <= view.changed_at();
-            if is_settled { view.changed_at() } else { now }
-        };
         let age = |since| self.node.clock.monotonic().saturating_sub(since);
         let evidence = Evidence {
             open_breaker: (known.open_breaker).or(queue.gate.awaiting_probes(record.as_ref(), now)),
             silence: queue.gate.outages.silence(|| self.features(key, call)),
-            invalidated_at: view
-                .filter(|view| view.is_invalidated())
-                .map(invalidated_at),
             fetch_age: queue.in_flight.read(key).map(age).unwrap_or_default(),
             wait_limit,
             ..known

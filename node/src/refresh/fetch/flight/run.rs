@@ -140,7 +140,8 @@ impl RunningFlight<'_> {
         if let Some(outcome) = flights.outcome_without_fetch(replica, &fetch, need, now) {
             return Some(outcome.into());
         }
-        let is_outside = flights.breakers.evidence(replica, &fetch).is_outside_outage;
+        let evidence = flights.breakers.evidence(replica, &fetch);
+        let is_outside = evidence.is_spared_by_breaker(now);
         let record = flights.breakers.key_record(replica, key, policy);
         let permit = match queue
             .gate
