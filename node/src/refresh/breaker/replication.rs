@@ -144,11 +144,6 @@ impl Breakers {
             .zip(key_failure)
             .is_some_and(|(proxy, failure)| proxy.relays(failure.status));
         let now = replica.now();
-        // The entry does not have the time of a barrier until that is settled, which happens soon.
-        let invalidated_at = |view: &View| {
-            let is_settled = view.timeline().refresh_at <= view.changed_at();
-            if is_settled { view.changed_at() } else { now }
-        };
         let takes_writes =
             proxy.is_some_and(|proxy| proxy.allows_writes && proxy.version >= ConfigVersion::V2);
         Evidence {
@@ -156,7 +151,7 @@ impl Breakers {
             overrides_backoff: is_answer && call.is_some(),
             invalidated_at: view
                 .filter(|view| view.is_invalidated())
-                .map(invalidated_at),
+                .map(View::changed_at),
             may_follow_write: takes_writes && call.is_some(),
             ..queue.gate.evidence(record.as_ref(), features, now)
         }

@@ -439,6 +439,11 @@ impl BarrierCover {
         self.invalidated.map_or(self.changed, |at| at.revision)
     }
 
+    /// Returns the time of that change, given the time of the entry's own.
+    pub(super) fn changed_at(&self, own: Millis) -> Millis {
+        self.invalidated.map_or(own, |at| at.at_ms)
+    }
+
     pub(super) fn timeline(&self, own: Timeline) -> Timeline {
         own.invalidated(self.stale_since_ms)
     }
@@ -448,7 +453,7 @@ impl BarrierCover {
         let timeline = self.timeline(Timeline::from(record));
         EntryRecord {
             changed: self.changed(),
-            changed_at_ms: self.invalidated.map_or(record.changed_at_ms, |at| at.at_ms),
+            changed_at_ms: self.changed_at(record.changed_at_ms),
             refresh_at_ms: timeline.refresh_at,
             fresh_until_ms: timeline.fresh_until,
             ..record.clone()

@@ -32,6 +32,7 @@ impl View {
     ) -> Option<Self> {
         head.timeline = cover.timeline(head.timeline);
         head.changed = cover.changed();
+        head.changed_at = cover.changed_at(head.changed_at);
         cover.deleted().is_none().then_some(Self { entry, head })
     }
 
