@@ -36,7 +36,7 @@ pub(crate) const ALL: &[Registration] = &[
 /// [`Plan::calm`]: crate::world::Plan::calm
 pub(crate) const SOLO: &[(Registration, u64)] = &[
     (Registration::of::<pressure::Pressure>(), 8),
-    (Registration::of::<proxy::Proxy<false>>(), 12),
+    (Registration::of::<proxy::Proxy<false>>(), 8),
     (Registration::of::<proxy::Proxy<true>>(), 1),
 ];
 

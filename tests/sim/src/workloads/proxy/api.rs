@@ -150,11 +150,9 @@ impl Api {
         setup.set("proxies.api.allow_writes", "true");
         setup.set("proxies.api.per_caller", "true");
         setup.set("proxies.api.graphql", "['/graphql']");
-        if std::env::var_os("UNFIXED").is_none() {
-            setup.set("version", "2");
-            if self.tenant_header == Some("x-tenant") && !self.sends_vary {
-                setup.set("proxies.api.vary_headers", "[x-tenant]");
-            }
+        setup.set("version", "2");
+        if self.tenant_header == Some("x-tenant") && !self.sends_vary {
+            setup.set("proxies.api.vary_headers", "[x-tenant]");
         }
 
         let refresh = world.pick(&["by_rate", "by_rate", "on_access", "never"]);

@@ -1,6 +1,6 @@
 //! Clients with random habits, and the record of their requests.
 
-use std::{cell::RefCell, io, rc::Rc, time::Duration};
+use std::{cell::RefCell, fmt, io, rc::Rc, time::Duration};
 
 use futures::future::join_all;
 use serde_json::json;
@@ -229,8 +229,14 @@ impl Client {
     }
 }
 
-impl std::fmt::Display for Exchange {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl Exchange {
+    pub(super) fn duration(&self) -> Duration {
+        self.end.time - self.start.time
+    }
+}
+
+impl fmt::Display for Exchange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, request, .. } = self;
         write!(f, "{}..{} n{node} {request} -> ", self.start, self.end)?;
         match &self.response {

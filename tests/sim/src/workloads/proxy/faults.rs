@@ -111,6 +111,10 @@ impl Scope {
 }
 
 impl Failure {
+    pub(super) fn causes_timeouts(self) -> bool {
+        matches!(self, Self::Hang | Self::Unreachable)
+    }
+
     fn random(world: World, api: &Api, scope: Scope) -> Self {
         let mut failures = vec![
             Self::Hang,

@@ -7,10 +7,14 @@ use super::{Checker, Judged, RECOVERY, TRANSIT, Verdict};
 use crate::workloads::proxy::{
     api::{Fate, HARD_TIMEOUT},
     clients::Exchange,
+    faults::Outage,
 };
 
 /// The default `min_refresh_interval`, for which any response may be reused.
 const REUSE: Duration = Duration::from_secs(1);
+/// For this long after a timeout, a read may wait only `SHORT_WAIT` for its fetch.
+const DOUBT: Duration = Duration::from_secs(60);
+const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 impl Checker<'_> {
     pub(super) fn check_success(&self, &Judged { exchange, verdict }: &Judged<'_>) {
@@ -39,6 +43,8 @@ impl Checker<'_> {
             let kind = match exchange.response.as_ref().map(|response| response.status()) {
                 Ok(401) => "lost_credential",
                 Ok(400) => "rejection_of_another",
+                Ok(429) => "overloaded",
+                Ok(503) => "refused",
                 _ => circumstance.map_or("all_healthy", |&(name, _)| name),
             };
             self.violation("no_added_failure", kind, exchange);
@@ -69,6 +75,7 @@ impl Checker<'_> {
             ("slow_read", exchange.route.latency > HARD_TIMEOUT),
             ("outage", self.is_hit(exchange, Duration::ZERO)),
             ("recovery", self.is_hit(exchange, RECOVERY)),
+            ("short_wait", self.may_stop_waiting(exchange)),
             ("node_down", self.is_down(exchange)),
         ];
         if oldest > 0 && self.applies("ages", &exemptions) && version < oldest {
@@ -108,6 +115,7 @@ impl Checker<'_> {
         let exemptions = [
             ("slow_read", exchange.route.latency > HARD_TIMEOUT),
             ("outage", self.is_hit(exchange, Duration::ZERO)),
+            ("short_wait", self.may_stop_waiting(exchange)),
             ("unhealthy_node", is_unhealthy),
         ];
         if is_recent && self.applies("own_writes", &exemptions) && version < written {
@@ -126,6 +134,17 @@ impl Checker<'_> {
             let details = format_args!("{exchange}, after {write}");
             self.violation("bounded_age", kind, details);
         }
+    }
+
+    /// Returns true if the read follows a hang, and its fetch may have outlasted the short wait.
+    fn may_stop_waiting(&self, exchange: &Exchange) -> bool {
+        let is_slow = exchange.route.latency.max(exchange.duration()) + TRANSIT >= SHORT_WAIT;
+        let follows = |outage: &Outage| {
+            outage.failure.causes_timeouts()
+                && outage.hits(&exchange.route)
+                && (outage.time.start..outage.time.end + DOUBT).contains(&exchange.start.time)
+        };
+        is_slow && self.origin.outages.iter().any(follows)
     }
 
     fn age_limit(&self, exchange: &Exchange, fate: Fate) -> Duration {

@@ -17,9 +17,41 @@ use super::{
 use crate::world::{Fault, FaultKind, NodeId, World};
 
 /// The least that each counter must reach per 10 seeds.
-pub(super) const MINIMUMS: &[(&str, u64)] = &[("proxy_successes.checked", 2000)];
+pub(super) const MINIMUMS: &[(&str, u64)] = &[
+    ("proxy_successes.checked", 4000),
+    ("proxy_successes.checked.beside_an_outage", 1200),
+    ("proxy_successes.checked.leader_change", 200),
+    ("proxy_successes.checked.slow_read", 200),
+    ("proxy_answers.checked", 6000),
+    ("proxy_ages.checked", 2000),
+    ("proxy_own_writes.checked", 900),
+    ("proxy_outage_reads.checked", 600),
+    ("proxy_waits.checked", 40),
+    ("proxy_whole_outages.checked.reads", 20),
+];
 /// The highest percentage of a check that each reason may exempt.
-pub(crate) const CEILINGS: &[(&str, u64)] = &[];
+pub(crate) const CEILINGS: &[(&str, u64)] = &[
+    ("proxy_successes.exempt.outage", 45),
+    ("proxy_successes.exempt.recovery", 30),
+    ("proxy_successes.exempt.node_down", 3),
+    ("proxy_ages.exempt.slow_read", 30),
+    ("proxy_ages.exempt.outage", 45),
+    ("proxy_ages.exempt.recovery", 30),
+    ("proxy_ages.exempt.short_wait", 20),
+    ("proxy_ages.exempt.node_down", 3),
+    ("proxy_own_writes.exempt.slow_read", 45),
+    ("proxy_own_writes.exempt.outage", 20),
+    ("proxy_own_writes.exempt.short_wait", 20),
+    ("proxy_own_writes.exempt.unhealthy_node", 20),
+    ("proxy_outage_reads.exempt.passed_through", 45),
+    ("proxy_outage_reads.exempt.node_down", 3),
+    ("proxy_outage_reads.exempt.deleted", 25),
+    ("proxy_outage_reads.exempt.withdrawn", 35),
+    ("proxy_outage_reads.exempt.leader_change", 15),
+    ("proxy_outage_reads.exempt.not_replicated", 10),
+    ("proxy_waits.exempt.leader_change", 45),
+    ("proxy_waits.exempt.first_readers", 60),
+];
 
 /// How long after an outage the requests that it hit may still be refused, or get old responses.
 const RECOVERY: Duration = Duration::from_secs(11);

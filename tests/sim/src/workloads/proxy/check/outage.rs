@@ -13,11 +13,11 @@ use crate::workloads::proxy::{
 /// The reads through one node that may run into a timeout, one after the other.
 const TIMEOUTS_MAX: usize = 3;
 /// The longest that later reads may wait.
-const SHORT_WAIT: Duration = Duration::from_millis(1_300);
+const WAIT_MAX: Duration = Duration::from_millis(1_300);
 /// The time that the proxy has to notice that the origin is down.
 const DETECTION: Duration = Duration::from_secs(6);
 /// An outage with fewer reads after that time says nothing about sparing.
-const READS_MIN: usize = 50;
+const READS_MIN: usize = 40;
 
 impl Checker<'_> {
     pub(super) fn check_served(&self, &Judged { exchange, verdict }: &Judged<'_>, is_placed: bool) {
@@ -40,7 +40,10 @@ impl Checker<'_> {
         let is_passed =
             exchange.route.latency > HARD_TIMEOUT || exchange.request.header("range").is_some();
         let exemptions = [
-            ("passed_through", is_passed),
+            (
+                "passed_through",
+                is_passed || leaves_none(&|read, _| read.duration() > HARD_TIMEOUT),
+            ),
             ("node_down", self.is_down(exchange)),
             (
                 "deleted",
@@ -88,9 +91,13 @@ impl Checker<'_> {
             let is_disturbed = reads.iter().any(|read| self.is_cluster_disturbed(read));
             let calls = self.origin.reads.borrow();
             let calls = calls.iter().filter(|at| time.contains(*at)).count();
-            if self.applies("whole_outages", &[("leader_change", is_disturbed)])
-                && calls > reads.len() / 2
-            {
+            if !self.applies("whole_outages", &[("leader_change", is_disturbed)]) {
+                continue;
+            }
+            reads
+                .iter()
+                .for_each(|_| self.count("whole_outages.checked.reads"));
+            if calls > reads.len() / 2 {
                 let details = format_args!("{calls} calls for {} reads in {outage:?}", reads.len());
                 self.violation("outage", "not_spared", details);
             }
@@ -99,7 +106,7 @@ impl Checker<'_> {
 
     fn check_wait(&self, exchange: &Exchange) {
         let hang = self.origin.outages.iter().find(|outage| {
-            matches!(outage.failure, Failure::Hang | Failure::Unreachable)
+            outage.failure.causes_timeouts()
                 && outage.scope == Scope::Whole
                 && outage.time.contains(&exchange.start.time)
         });
@@ -110,16 +117,15 @@ impl Checker<'_> {
         let faults = self.faults.iter().filter_map(|fault| fault.end);
         let faults = faults.filter(|end| *end < exchange.start);
         let since = faults.fold(hang.time.start, |since, end| since.max(end.time));
-        let took = |one: &Exchange| one.end.time - one.start.time;
         let timeouts = self.history.iter().filter(|other| {
             let (is_served, other) = (other.verdict != Verdict::Failure, other.exchange);
             is_served
                 && other.node == exchange.node
                 && since < other.start.time
                 && other.end.time + TRANSIT < exchange.start.time
-                && took(other) > SHORT_WAIT
+                && other.duration() > WAIT_MAX
         });
-        let has_waited = took(exchange) > SHORT_WAIT;
+        let has_waited = exchange.duration() > WAIT_MAX;
         let exemptions = [
             ("leader_change", self.is_cluster_disturbed(exchange)),
             (
