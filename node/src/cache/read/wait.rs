@@ -3,7 +3,12 @@
 //! No wait exceeds the policy's timeout or the request's deadline, and a reader that gets no value
 //! is told why.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{
+    ops::ControlFlow::{self, Break, Continue},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -181,8 +186,8 @@ impl KeyRead<'_> {
         match wait {
             Wait::Miss => self.wait_for_value(policy).await,
             Wait::Refresh(live, limit) => match self.patience(&live, policy, limit) {
-                Ok(limit) => self.wait_for_refresh(live, policy, limit).await,
-                Err(served) => Ok(served),
+                Continue(limit) => self.wait_for_refresh(live, policy, limit).await,
+                Break(served) => Ok(served),
             },
             Wait::Refetch(live) => self.refetch(live, policy).await,
             Wait::NetworkFirst(Some(live))
@@ -204,14 +209,14 @@ impl KeyRead<'_> {
         live: &View,
         policy: &Policy,
         limit: Duration,
-    ) -> Result<Duration, WaitOutcome> {
+    ) -> ControlFlow<WaitOutcome, Duration> {
         let health = self.refresher.origin_health(self.key, live, policy, limit);
         match health.wait() {
-            None => Err(WaitOutcome::Unfetched(live.clone())),
+            None => Break(WaitOutcome::Unfetched(live.clone())),
             Some(_) if !self.uses_overlay() && self.replica.leader().is_none() => {
-                Err(WaitOutcome::Stored(live.clone(), FetchStatus::Skipped))
+                Break(WaitOutcome::Stored(live.clone(), FetchStatus::Skipped))
             }
-            Some(wait) => Ok(wait),
+            Some(wait) => Continue(wait),
         }
     }
 
@@ -222,8 +227,8 @@ impl KeyRead<'_> {
 
     async fn revalidate(&self, live: View, policy: &Policy) -> Result<WaitOutcome, Error> {
         match self.patience(&live, policy, policy.hard_timeout) {
-            Ok(limit) => self.fetch_or_fall_back(Some(live), policy, limit).await,
-            Err(served) => Ok(served),
+            Continue(limit) => self.fetch_or_fall_back(Some(live), policy, limit).await,
+            Break(served) => Ok(served),
         }
     }
 

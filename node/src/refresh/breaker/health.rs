@@ -255,10 +255,10 @@ mod tests {
         };
         for (class, status, is) in [
             (FailureClass::Connect, 0, true),
-            (FailureClass::Timeout, 0, true),
-            (FailureClass::Status, 500, true),
-            (FailureClass::Status, 429, true),
-            (FailureClass::Status, 404, false),
+            (Timeout, 0, true),
+            (Status, 500, true),
+            (Status, 429, true),
+            (Status, 404, false),
             (FailureClass::Malformed, 0, false),
             (FailureClass::TooLarge, 0, false),
             (FailureClass::Refused, 0, false),
