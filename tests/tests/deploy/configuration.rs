@@ -22,7 +22,8 @@ use crate::{
 };
 
 /// Everything that holdfastd may be told by `config`, each with a change.
-const CHANGES: [(&str, &str); 18] = [
+const CHANGES: [(&str, &str); 19] = [
+    ("version", "config.version=2"),
     ("auth", "config.auth.public.read={a}"),
     ("cluster", "config.cluster.shards=2"),
     ("doors", "config.doors.cachish.public_404=true"),

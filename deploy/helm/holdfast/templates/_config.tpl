@@ -34,7 +34,7 @@ them. A section that is new to holdfastd is in it until it is left out here.
 {{- /* An older image would reject the reload, and never let new nodes vote. */ -}}
 {{- if semverCompare ">=0.1.2" (include "holdfast.imageVersion" . | default "0.0.0") }}{{ $_ = set $config "cluster" (omit $config.cluster "expect" "discover") }}{{ end -}}
 {{- range $name, $proxy := $config.proxies }}{{ $_ = set $config.proxies $name $proxy.listen }}{{ end -}}
-{{- omit $config "secrets" "upstreams" "policy_defaults" "policies" "tls" "auth" "limits" "logging" "drain" "doors" "failover" | toYaml -}}
+{{- omit $config "version" "secrets" "upstreams" "policy_defaults" "policies" "tls" "auth" "limits" "logging" "drain" "doors" "failover" | toYaml -}}
 {{- end }}
 
 {{- define "holdfast.ownConfig" -}}
