@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 use super::{
     byte_budget::{ByteBudget, GrowingReservation, QUEUE_TIMEOUT, Reservation},
     permit_holders::{HolderEntry, PermitHolders},
-    shared_values::{SharedValues, ValueId},
+    value_charges::{SharedValues, ValueId},
     watch_buffers::{WatchBuffers, WatchReservation},
 };
 use crate::{

@@ -16,7 +16,7 @@ pub(crate) mod raft_events;
 mod reply_space;
 mod response;
 mod session;
-mod shared_values;
+mod value_charges;
 mod waits;
 mod watch_buffers;
 
@@ -33,7 +33,7 @@ pub(crate) use self::{
     capacity::{Permit, ResponseReservation},
     reply_space::ReplySpace,
     session::{ClientSession, HttpSession},
-    shared_values::Delivery,
+    value_charges::Delivery,
     waits::{Waiting, add_client_name, note_upstream_waits, waiting_for},
 };
 use self::{auth::Access, log::RequestLog, lookups::LookupCounts};

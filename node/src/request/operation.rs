@@ -30,7 +30,7 @@ use super::{
     admission::{Admission, RequestInfo, not_applied},
     auth::{ClientRequest, Principal, Subject},
     capacity::{Full, Permit, STALL_TIMEOUT},
-    shared_values::{Delivery, ValueId},
+    value_charges::{Delivery, ValueId},
     waits::{self, Waits},
 };
 use crate::{

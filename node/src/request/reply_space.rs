@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Admission, Operation,
-    shared_values::{Delivery, ValueId},
+    value_charges::{Delivery, ValueId},
 };
 use crate::telemetry::methods::Method;
 
