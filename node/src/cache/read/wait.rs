@@ -246,11 +246,13 @@ impl KeyRead<'_> {
             falls_back: false,
             limit: policy.hard_timeout,
         };
-        if let Some(live) = required.known.as_ref().filter(|_| falls_back_later)
-            && let OriginHealth::Callable { wait } =
-                self.refresher
-                    .origin_health(self.key, live, policy, required.limit)
-        {
+        if let Some(live) = required.known.as_ref().filter(|_| falls_back_later) {
+            let (refresher, limit) = (self.refresher, required.limit);
+            let wait = match refresher.origin_health(self.key, live, policy, limit) {
+                OriginHealth::Callable { wait } => wait,
+                // The leader refuses the read at once, unless it joins a probe, which may hang.
+                OriginHealth::Unavailable(_) => limit.min(BRIEF_WAIT),
+            };
             if wait.is_zero() {
                 let (timeout, now) = (FetchOutcome::TimedOut, self.replica.now());
                 return self

@@ -50,6 +50,8 @@ pub(crate) enum Observation {
     Failed,
     /// The call failed after this long.
     TimedOut(Duration),
+    /// No connection was made within this long, which has nothing to do with the request.
+    Unreachable(Duration),
     /// A reader gave up after this long. The call may still succeed.
     Unanswered(Duration),
 }
@@ -67,6 +69,7 @@ struct Extent {
     values: [SmallVec<[u64; VARIETY_TO_REFUSE]>; FEATURES],
     last_at: Millis,
     longest_wait: Duration,
+    is_whole: bool,
 }
 
 impl Observation {
@@ -74,6 +77,9 @@ impl Observation {
     pub(crate) fn of_call(failed: Option<&FetchFailed>, took: Duration) -> Option<Self> {
         match failed {
             Some(failed) if failed.class == FailureClass::Refused => None,
+            Some(failed) if failed.class == FailureClass::Connect && took >= BRIEF_WAIT => {
+                Some(Self::Unreachable(took))
+            }
             Some(failed) if indicates_outage(failed) && took >= BRIEF_WAIT => {
                 Some(Self::TimedOut(took))
             }
@@ -172,14 +178,11 @@ impl Outages {
             return;
         }
         let request = request();
-        let widen = |extent: &ArcSwapOption<Extent>, waited| {
+        let widen = |extent: &ArcSwapOption<Extent>, waited, is_whole: bool| {
             extent.rcu(|old| {
-                Some(Arc::new(Extent::with(
-                    old.as_deref(),
-                    &request,
-                    waited,
-                    now,
-                )))
+                let mut new = Extent::with(old.as_deref(), &request, waited, now);
+                new.is_whole |= is_whole;
+                Some(Arc::new(new))
             });
         };
         let end = |extent: &ArcSwapOption<Extent>, variety| {
@@ -193,12 +196,13 @@ impl Outages {
                 end(&self.failing, VARIETY_TO_REFUSE);
                 end(&self.silent, VARIETY_TO_HURRY);
             }
-            Observation::Failed => widen(&self.failing, Duration::ZERO),
-            Observation::TimedOut(waited) => {
-                widen(&self.failing, waited);
-                widen(&self.silent, waited);
+            Observation::Failed => widen(&self.failing, Duration::ZERO, false),
+            Observation::TimedOut(waited) | Observation::Unreachable(waited) => {
+                widen(&self.failing, waited, false);
+                let is_whole = matches!(observation, Observation::Unreachable(_));
+                widen(&self.silent, waited, is_whole);
             }
-            Observation::Unanswered(waited) => widen(&self.silent, waited),
+            Observation::Unanswered(waited) => widen(&self.silent, waited, false),
         }
     }
 }
@@ -218,9 +222,10 @@ impl Extent {
     }
 
     fn covers(&self, request: &RequestFeatures, variety: usize) -> bool {
-        self.values.iter().zip(request.0).all(|(values, value)| {
-            values.len() >= variety || value.is_none_or(|value| values.contains(&value))
-        })
+        self.is_whole
+            || self.values.iter().zip(request.0).all(|(values, value)| {
+                values.len() >= variety || value.is_none_or(|value| values.contains(&value))
+            })
     }
 
     fn is_old(&self, now: Millis) -> bool {
@@ -288,6 +293,16 @@ mod tests {
         assert!(outages.hits(|| read("/reviews/1", "a")));
         outages.record(Observation::Answered, || read("/reviews/99", "a"), 0);
         assert!(!outages.hits(|| read("/reviews/1", "a")));
+    }
+
+    #[test]
+    fn connect_timeout_shortens_all_waits_until_any_answer() {
+        let (outages, other) = (Outages::default(), read("/b/2", "b"));
+        let timeout = Observation::of_call(Some(&FailureClass::Connect.into()), WAIT);
+        outages.record(timeout.unwrap(), || read("/a/1", "a"), 0);
+        assert!(outages.silence(|| other).is_some() && !outages.hits(|| other));
+        outages.record(Observation::Answered, || read("/c/3", "c"), 0);
+        assert_eq!(outages.silence(|| other), None);
     }
 
     #[test]
