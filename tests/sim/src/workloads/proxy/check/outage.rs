@@ -75,7 +75,7 @@ impl Checker<'_> {
         self.violation("outage", kind, format_args!("{exchange}, after {read}"));
     }
 
-    /// Requires that an origin that is wholly down gets at most half of the clients' reads.
+    /// Requires that an origin that is wholly down gets at most half of the reads that can be spared.
     pub(super) fn check_spared(&self) {
         for outage in &self.origin.outages {
             let is_seen = !matches!(outage.failure, Failure::Refuse | Failure::Unreachable);
@@ -97,7 +97,22 @@ impl Checker<'_> {
             reads
                 .iter()
                 .for_each(|_| self.count("whole_outages.checked.reads"));
-            if calls > reads.len() / 2 {
+            // A read without a stored response may be a long poll, so a hang must not refuse it. It is sent,
+            // and once more after `HARD_TIMEOUT`.
+            let is_held = |read: &Exchange| {
+                outage.failure == Failure::Hang
+                    && !read.route.is_write
+                    && outage.time.contains(&read.start.time)
+                    && (read.end.time >= time.end || read.duration() > HARD_TIMEOUT + WAIT_MAX)
+                    && self.earlier_reads(read).is_empty()
+            };
+            let exchanges = self.history.iter().map(|judged| judged.exchange);
+            let held_calls = exchanges
+                .filter(|read| is_held(read))
+                .flat_map(|read| [read.start.time, read.start.time + HARD_TIMEOUT])
+                .filter(|at| time.contains(at));
+            let other_reads = reads.iter().filter(|read| !is_held(read));
+            if calls > held_calls.count() + other_reads.count() / 2 {
                 let details = format_args!("{calls} calls for {} reads in {outage:?}", reads.len());
                 self.violation("outage", "not_spared", details);
             }
