@@ -155,11 +155,13 @@ impl Checker<'_> {
         };
         let may_be_superseded = self.history.fetches.iter().any(supersedes);
         let may_be_invalidated = self.history.writes.iter().any(|write| {
+            // A flight notes its revision before it calls, and the origin only sees the call.
+            let overlaps_call = producer.fetch.is_some() && producer.start <= write.end;
             write.change == Change::Invalidate
                 && write.start <= read.end
                 && write
                     .revision
-                    .is_none_or(|revision| revision > producer.revision)
+                    .is_none_or(|revision| revision > producer.revision || overlaps_call)
         });
         let ttl = self.profile.ttl;
         let shortest = ttl.mul_f64(1.0 - TTL_JITTER) - ROUNDING;
