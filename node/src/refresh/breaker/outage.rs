@@ -41,7 +41,7 @@ const FORGOTTEN_AFTER_MS: Millis = 60_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequestFeatures([Option<u64>; FEATURES]);
 
-/// What became of a call, or of a wait for one.
+/// The outcome of a call, or of a wait for one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Observation {
     /// The origin responded with anything but an outage.

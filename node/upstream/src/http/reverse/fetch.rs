@@ -105,7 +105,7 @@ pub enum Unstored {
     Error(Bytes),
 }
 
-/// What a body says, whatever its status.
+/// The result that a body reports, regardless of the HTTP status.
 enum BodyReport {
     Value,
     /// GraphQL's form of a 404.

@@ -33,7 +33,7 @@ struct GraphqlResponse {
     errors: Option<Vec<Value>>,
 }
 
-/// What a response says, from best to worst.
+/// The result of a GraphQL response, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum GraphqlResult {
     Data,

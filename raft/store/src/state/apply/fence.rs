@@ -11,7 +11,7 @@ use super::{
     error::ApplyError,
 };
 
-/// What has happened to a key since a fetch or lease began, from least to most.
+/// The strongest change to a key since a fetch or lease began, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Overtaken {
     No,

@@ -59,7 +59,7 @@ pub(super) struct Endpoint {
     pub(super) validation: Validation,
     /// The mean time between changes of one resource that bypass the proxy.
     pub(super) change_interval: Duration,
-    /// What such a change may turn a resource into.
+    /// The state that such a change may give a resource.
     pub(super) fate: Fate,
 }
 
@@ -86,7 +86,7 @@ pub(super) enum Validation {
     Html304,
 }
 
-/// What a version of a resource is.
+/// The state of one version of a resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
     Present,

@@ -23,7 +23,7 @@ pub(super) struct Resource {
     pub(super) tenant: u64,
 }
 
-/// What a request asks for.
+/// The target of a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Route {
     pub(super) resource: Resource,
