@@ -107,8 +107,7 @@ fn read_tail(mut file: impl Read) -> io::Result<WalTail> {
             continue;
         }
         match check_block(&block) {
-            Ok(BlockEnd::OfBlock) => offset += block.len() as u64,
-            Ok(BlockEnd::Zeros { at }) => end = Some(offset + at as u64),
+            Ok(BlockEnd::Whole) => offset += block.len() as u64,
             Ok(BlockEnd::CutOff { at }) => {
                 let at = offset + at as u64;
                 (tail, end) = (WalTail::Torn { at }, Some(at));
@@ -121,11 +120,10 @@ fn read_tail(mut file: impl Read) -> io::Result<WalTail> {
     }
 }
 
-/// How the valid part of a block ends. Only zeros may follow `Zeros` and `CutOff`.
+/// How the valid part of a block ends. Only zeros may follow `CutOff`.
 #[derive(Debug, PartialEq, Eq)]
 enum BlockEnd {
-    OfBlock,
-    Zeros { at: usize },
+    Whole,
     CutOff { at: usize },
 }
 
@@ -142,14 +140,13 @@ fn check_block(block: &[u8]) -> Result<BlockEnd, WalDamage> {
         let Some((header, payload)) = rest.split_first_chunk::<HEADER_BYTES>() else {
             return match block.len() {
                 // No header fits, so the rest of the block is zero padding.
-                BLOCK_BYTES => zeros_from(block, at).map(|()| BlockEnd::OfBlock),
-                _ if rest.is_empty() => Ok(BlockEnd::Zeros { at }),
+                BLOCK_BYTES => zeros_from(block, at).map(|()| BlockEnd::Whole),
+                _ if rest.is_empty() => Ok(BlockEnd::Whole),
                 _ => Ok(BlockEnd::CutOff { at }),
             };
         };
         match check_fragment(at, header, payload) {
             Fragment::Good { length } => at += HEADER_BYTES + length,
-            Fragment::Zeros => return Ok(BlockEnd::Zeros { at }),
             Fragment::CutOff => return Ok(BlockEnd::CutOff { at }),
             Fragment::Damaged(what) => return Err(WalDamage { at, what }),
         }
@@ -158,7 +155,6 @@ fn check_block(block: &[u8]) -> Result<BlockEnd, WalDamage> {
 
 enum Fragment {
     Good { length: usize },
-    Zeros,
     CutOff,
     Damaged(&'static str),
 }
@@ -172,11 +168,9 @@ fn check_fragment(at: usize, header: &[u8; HEADER_BYTES], payload: &[u8]) -> Fra
         usize::from(u16::from_le_bytes([l0, l1])),
     );
     let written = payload.len() - payload.iter().rev().take_while(|byte| **byte == 0).count();
+    // Even a tail of only zeros must go: RocksDB refuses one that follows the first part of a record.
     if kind == 0 && written == 0 {
-        return match header {
-            [0, 0, 0, 0, 0, 0, 0] => Fragment::Zeros,
-            _ => Fragment::CutOff,
-        };
+        return Fragment::CutOff;
     }
     if !TYPES.contains(&kind) {
         return Fragment::Damaged("unknown record type");
@@ -254,15 +248,15 @@ mod tests {
     #[test]
     fn a_block_that_was_written_whole_is_good() {
         let (good, _) = two();
-        assert_eq!(check_block(&good), Ok(BlockEnd::Zeros { at: good.len() }));
+        assert_eq!(check_block(&good), Ok(BlockEnd::Whole));
         let full = fragment(2, &vec![9; BLOCK_BYTES - HEADER_BYTES]);
-        assert_eq!(check_block(&full), Ok(BlockEnd::OfBlock));
+        assert_eq!(check_block(&full), Ok(BlockEnd::Whole));
         let trailer = [
             fragment(1, &vec![9; BLOCK_BYTES - HEADER_BYTES - 3]),
             vec![0; 3],
         ]
         .concat();
-        assert_eq!(check_block(&trailer), Ok(BlockEnd::OfBlock));
+        assert_eq!(check_block(&trailer), Ok(BlockEnd::Whole));
     }
 
     #[test]
@@ -277,7 +271,7 @@ mod tests {
             );
         }
         let zeros = [&good[..], &[0; 1000]].concat();
-        assert_eq!(check_block(&zeros), Ok(BlockEnd::Zeros { at: good.len() }));
+        assert_eq!(check_block(&zeros), Ok(BlockEnd::CutOff { at: good.len() }));
     }
 
     #[test]
@@ -286,7 +280,7 @@ mod tests {
         let at = good.len();
         let ends_in_zeros = [vec![7; 3000], vec![0; 100]].concat();
         good.extend(fragment(1, &ends_in_zeros));
-        assert_eq!(check_block(&good), Ok(BlockEnd::Zeros { at: good.len() }));
+        assert_eq!(check_block(&good), Ok(BlockEnd::Whole));
         for sector in 1..=good.len() / SECTOR_BYTES {
             let mut torn = good.clone();
             torn[sector * SECTOR_BYTES..].fill(0);
@@ -321,6 +315,27 @@ mod tests {
         let error = truncate_torn(home.path(), || false).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert!(error.to_string().contains("damaged at byte"), "{error}");
+    }
+
+    #[test]
+    fn record_whose_second_block_is_unwritten_does_not_prevent_opening() {
+        let home = tempfile::tempdir().unwrap();
+        let mut options = rocksdb::Options::default();
+        options.create_if_missing(true);
+        options.set_wal_recovery_mode(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords);
+        let db = rocksdb::DB::open(&options, home.path()).unwrap();
+        db.put("synced", "value").unwrap();
+        db.put("torn", vec![7; BLOCK_BYTES]).unwrap();
+        drop(db);
+        let path = written_files(home.path()).unwrap().remove(0);
+        let mut bytes = fs::read(&path).unwrap();
+        bytes[BLOCK_BYTES..].fill(0);
+        fs::write(&path, bytes).unwrap();
+
+        truncate_torn(home.path(), || false).unwrap();
+        let db = rocksdb::DB::open(&options, home.path()).unwrap();
+        assert_eq!(db.get("synced").unwrap().unwrap(), b"value");
+        assert_eq!(db.get("torn").unwrap(), None);
     }
 
     #[test]
