@@ -102,6 +102,19 @@ fn state_of(view: &View, now: Millis) -> v1::State {
     }
 }
 
+/// Reports the key's latest failure, unless the answer already has one of its kind.
+pub(super) fn note_failure(answer: &mut v1::Answer, failure: Option<Failure>) {
+    let known = answer.last_error.as_ref();
+    let known = known.map(|error| (error.class(), error.status));
+    if let Some(failure) = failure
+        && failure.count > 0
+        && !failure.is_of_commit()
+        && known != Some((failure.class, failure.status))
+    {
+        answer.last_error = Some(Box::new(last_error(failure)));
+    }
+}
+
 pub(crate) fn last_error(failure: Failure) -> v1::LastError {
     // Without an attempt there is no time of failure.
     let was_attempted = failure.count > 0;

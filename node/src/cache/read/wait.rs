@@ -34,7 +34,7 @@ use crate::{
         rules::{CurrentRules, Rules},
     },
     refresh::{
-        BRIEF_WAIT, FetchOutcome, FetchReport, FetchTimes, Need, OriginHealth, ProxyCall,
+        BRIEF_WAIT, Failure, FetchOutcome, FetchReport, FetchTimes, Need, OriginHealth, ProxyCall,
         Refresher, fetch_with_leader_check,
     },
     telemetry::metrics::usage::{ReadState, WaitingRead},
@@ -70,10 +70,16 @@ pub(super) enum WaitResult {
 }
 
 enum WaitOutcome {
-    /// The entry is on this replica or in the overlay, and is served whatever its phase is by now.
-    Stored(View, FetchStatus),
-    /// The stored entry, which is served without a wait because the origin is failing.
-    Unfetched(View),
+    /// The fetched entry is on this replica or in the overlay, and is served whatever its phase is by now.
+    Stored(View),
+    /// No fetch has replaced the entry.
+    Unrefreshed {
+        view: View,
+        /// `None` if the read did not ask for a fetch, because that could not help it.
+        status: Option<FetchStatus>,
+        /// The entry may lack it, because the log gets a failure late or never.
+        failure: Option<Failure>,
+    },
     /// Fetched and not stored: the value, its content type and its times.
     Unstored(Bytes, String, Option<FetchTimes>),
     /// The leader served the read, because this replica lags or has other policies.
@@ -132,24 +138,24 @@ impl KeyRead<'_> {
             && let Some(view) = self.read_overlay()
             && view.value().as_ref() == Some(value)
         {
-            outcome = WaitOutcome::Stored(view, FetchStatus::Succeeded);
+            outcome = WaitOutcome::Stored(view);
         }
         // A reload during the wait counts too.
-        if let WaitOutcome::Stored(view, _) = &mut outcome {
+        if let WaitOutcome::Stored(view) | WaitOutcome::Unrefreshed { view, .. } = &mut outcome {
             let rules = self.current_rules.load();
             *view = rules.judge(key, view.clone(), self.replica.now());
         }
         let provenance = match &outcome {
-            WaitOutcome::Stored(_, status) => Provenance::Upstream(reason, *status),
+            WaitOutcome::Unrefreshed { status, .. } => status.map_or(Provenance::Cache, |status| {
+                Provenance::Upstream(reason, status)
+            }),
             WaitOutcome::Leader(_) if policy.is_none() => Provenance::Unknown,
-            WaitOutcome::Unstored(..) | WaitOutcome::Leader(_) | WaitOutcome::Absent => {
-                Provenance::Upstream(reason, FetchStatus::Succeeded)
-            }
-            WaitOutcome::Unfetched(_) | WaitOutcome::NoUpstream => Provenance::Cache,
+            WaitOutcome::NoUpstream => Provenance::Cache,
+            _ => Provenance::Upstream(reason, FetchStatus::Succeeded),
         };
         let now = self.replica.now();
         let answer = match outcome {
-            WaitOutcome::Stored(view, FetchStatus::Succeeded) => {
+            WaitOutcome::Stored(view) => {
                 // A value can be stale on arrival. That is no error, and no reason to fetch it again.
                 self.refresher.reads().note_served(key, &view, false);
                 let mut answer = self.evaluator.stored_answer(key, &view, now, policy);
@@ -158,9 +164,19 @@ impl KeyRead<'_> {
                 }
                 answer
             }
-            WaitOutcome::Stored(view, _) | WaitOutcome::Unfetched(view) => {
+            WaitOutcome::Unrefreshed {
+                view,
+                status,
+                failure,
+            } => {
                 let uses_overlay = self.uses_overlay();
-                self.evaluator.serve(key, &view, now, policy, uses_overlay)
+                let mut answer = self.evaluator.serve(key, &view, now, policy, uses_overlay);
+                answer::note_failure(&mut answer, failure);
+                // An open breaker that has not refused a proxy's request is about other requests.
+                if status.is_some() && failure.is_none() && ProxyCall::current().is_some() {
+                    answer.last_error.take_if(|error| error.count == 0);
+                }
+                answer
             }
             WaitOutcome::Unstored(value, content_type, times) => {
                 self.refresher.note_read(key, false);
@@ -210,11 +226,26 @@ impl KeyRead<'_> {
         policy: &Policy,
         limit: Duration,
     ) -> ControlFlow<WaitOutcome, Duration> {
+        let unfetched = |failure| WaitOutcome::Unrefreshed {
+            view: live.clone(),
+            status: None,
+            failure,
+        };
+        if ProxyCall::current().is_some_and(|call| call.needs_other_variant(self.key, live)) {
+            return Break(unfetched(None));
+        }
         let health = self.refresher.origin_health(self.key, live, policy, limit);
         match health.wait() {
-            None => Break(WaitOutcome::Unfetched(live.clone())),
+            // The origin has answered, and only the commit has failed.
+            None if health
+                .refusal()
+                .is_some_and(|failure| failure.is_of_commit()) =>
+            {
+                Break(WaitOutcome::skipped(live.clone()))
+            }
+            None => Break(unfetched(health.refusal())),
             Some(_) if !self.uses_overlay() && self.replica.leader().is_none() => {
-                Break(WaitOutcome::Stored(live.clone(), FetchStatus::Skipped))
+                Break(WaitOutcome::skipped(live.clone()))
             }
             Some(wait) => Continue(wait),
         }
@@ -306,7 +337,7 @@ impl KeyRead<'_> {
         if required.falls_back && matches!(outcome, Err(_) | Ok(WaitOutcome::NoUpstream)) {
             match self.read_local().await? {
                 Some(view) if view.is_live(self.replica.now()) => {
-                    return Ok(WaitOutcome::Stored(view, FetchStatus::Skipped));
+                    return Ok(WaitOutcome::skipped(view));
                 }
                 Some(_) => {}
                 None => return Ok(WaitOutcome::Absent),
@@ -365,10 +396,10 @@ impl KeyRead<'_> {
             }
         };
         let FetchReport { outcome, times } = Box::pin(fetch).instrument(wait_timer.span()).await;
-        let failure = FetchStatus::of_fallback(&outcome, began);
+        let unrefreshed = WaitOutcome::fallback(&outcome, began);
         let is_committed = matches!(outcome, FetchOutcome::Committed { .. });
         // A longer wait that ends in the queue says nothing about the origin.
-        let is_unanswered = outcome == FetchOutcome::TimedOut
+        let is_unanswered = is_timeout(&outcome, began)
             || (outcome == FetchOutcome::Overloaded && limit < BRIEF_WAIT);
         if is_unanswered {
             self.refresher.note_unanswered(self.key, policy, limit);
@@ -389,22 +420,20 @@ impl KeyRead<'_> {
         let stored = match self.read_local().await {
             // The replica has given up its state during the wait, to make room for a snapshot.
             Err(error) if error.reason() == reason::NOT_READY => {
-                return Ok(WaitOutcome::Stored(old, failure));
+                return Ok(unrefreshed(old));
             }
             stored => stored?,
         };
         match stored {
             Some(view) if view.is_live(self.replica.now()) => {
-                let is_refreshed = is_committed && view.changed() != old.changed();
-                let status = if is_refreshed {
-                    FetchStatus::Succeeded
+                if is_committed && view.changed() != old.changed() {
+                    Ok(WaitOutcome::Stored(view))
                 } else {
-                    failure
-                };
-                Ok(WaitOutcome::Stored(view, status))
+                    Ok(unrefreshed(view))
+                }
             }
             // The value expired during the wait, but was servable when the read arrived.
-            Some(view) if view.changed() == old.changed() => Ok(WaitOutcome::Stored(old, failure)),
+            Some(view) if view.changed() == old.changed() => Ok(unrefreshed(old)),
             _ => self.wait_for_value(policy).await,
         }
     }
@@ -471,17 +500,16 @@ impl KeyRead<'_> {
                 } => return Ok(WaitOutcome::Unstored(value, content_type, times)),
                 FetchOutcome::NoPolicy => return self.wait_by_new_rules(required).await,
                 failed => {
-                    if failed == FetchOutcome::TimedOut {
-                        if !self.was_refetched(required.known.as_ref()).await {
-                            if required.known.is_some() {
-                                self.refresher.note_unanswered(self.key, policy, limit);
-                            }
-                        } else if ProxyCall::current().is_some() {
-                            // The origin answers, but the stored response may lack the caller's own write.
-                            return Ok(WaitOutcome::Absent);
-                        }
-                    }
                     let began = self.wait_began(start);
+                    let is_refetched = failed == FetchOutcome::TimedOut
+                        && self.was_refetched(required.known.as_ref()).await;
+                    if is_refetched && ProxyCall::current().is_some() {
+                        // The origin answers, but the stored response may lack the caller's own write.
+                        return Ok(WaitOutcome::Absent);
+                    }
+                    if !is_refetched && required.known.is_some() && is_timeout(&failed, began) {
+                        self.refresher.note_unanswered(self.key, policy, limit);
+                    }
                     let fallback =
                         self.on_failure(policy, required, failed, is_client_deadline, began);
                     return fallback.await;
@@ -501,7 +529,7 @@ impl KeyRead<'_> {
             let began = self.wait_began(start);
             let fetch = &self.options.fetch;
             if !is_too_old(&view, fetch, need, revision, is_checked, began) {
-                return Ok(WaitOutcome::Stored(view, FetchStatus::Succeeded));
+                return Ok(WaitOutcome::Stored(view));
             }
             if need != Need::IfDue {
                 let fenced = FetchOutcome::Overloaded;
@@ -655,9 +683,9 @@ impl KeyRead<'_> {
             view.timeline().fetched_at >= began || !fetch.no_cache && fetch.accepts_age(view, now)
         };
         match live {
-            Some(view) if required.falls_back || required.is_new(&view) && is_recent(&view) => Ok(
-                WaitOutcome::Stored(view, FetchStatus::of_fallback(&outcome, began)),
-            ),
+            Some(view) if required.falls_back || required.is_new(&view) && is_recent(&view) => {
+                Ok(WaitOutcome::fallback(&outcome, began)(view))
+            }
             _ => Err(self
                 .router
                 .with_leader_hint(self.replica, failed.error(outcome))),
@@ -677,6 +705,30 @@ impl Wait {
     }
 }
 
+impl WaitOutcome {
+    fn skipped(view: View) -> Self {
+        Self::Unrefreshed {
+            view,
+            status: Some(FetchStatus::Skipped),
+            failure: None,
+        }
+    }
+
+    /// Returns a function that serves an entry in place of the fetch of a read that began at `began`.
+    fn fallback(outcome: &FetchOutcome, began: Millis) -> impl Fn(View) -> Self + use<> {
+        let status = Some(FetchStatus::of_fallback(outcome, began));
+        let failure = match outcome {
+            FetchOutcome::Failed(failure) => Some(*failure),
+            _ => None,
+        };
+        move |view| Self::Unrefreshed {
+            view,
+            status,
+            failure,
+        }
+    }
+}
+
 impl WaitStart {
     /// Dates the start back from `now`. A follower's time lags on a delayed link, and if it has caught up
     /// during the wait, the read began later than it seemed.
@@ -691,6 +743,16 @@ impl FetchRequirement {
     fn is_new(&self, view: &View) -> bool {
         let is_known = |known: &View| known.changed() >= view.changed();
         !self.known.as_ref().is_some_and(is_known)
+    }
+}
+
+/// Returns whether a read that began at `began` has waited for a call that got no response.
+fn is_timeout(outcome: &FetchOutcome, began: Millis) -> bool {
+    match outcome {
+        FetchOutcome::Failed(failure) => {
+            failure.class == FailureClass::Timeout && failure.at_ms >= began
+        }
+        outcome => *outcome == FetchOutcome::TimedOut,
     }
 }
 

@@ -299,6 +299,11 @@ impl FailureTracker {
 }
 
 impl Failure {
+    /// Returns whether the upstream has responded, and the cluster could not store the result.
+    pub(crate) fn is_of_commit(&self) -> bool {
+        self.class == FailureClass::Unspecified
+    }
+
     /// Describes a value that was fetched but not stored. It causes no backoff.
     pub(crate) fn unstored(class: FailureClass, count: u32, now: Millis) -> Self {
         Self {

@@ -14,11 +14,12 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{Key, timeline::Millis, v1::FailureClass};
+use holdfast_raft::View;
 use parking_lot::Mutex;
 
 use self::recent::RecentKeys;
 use super::{Failure, FetchOutcome};
-use crate::upstream::http::reverse::ProxyRequest;
+use crate::upstream::http::reverse::{ProxyRequest, StoredResponse};
 
 tokio::task_local! {
     static CURRENT: Option<Arc<ProxyCall>>;
@@ -73,6 +74,14 @@ impl ProxyCall {
 
     pub(crate) fn set_private_response(&self, response: Bytes) {
         *self.private_response.lock() = Some(response);
+    }
+
+    /// Returns whether the entry is a response whose `Vary` only leads this caller to another key.
+    pub(crate) fn needs_other_variant(&self, key: &Key, entry: &View) -> bool {
+        let caller = self.request.caller.as_ref();
+        let read = |value| StoredResponse::of_entry(key, (entry.content_type(), &value), caller);
+        let response = entry.value().and_then(read);
+        response.is_some_and(|response| !response.matches(&self.request))
     }
 
     pub(crate) fn current() -> Option<Arc<Self>> {

@@ -366,10 +366,9 @@ impl FetchAttempt<'_> {
                 "a fetch failed"
             );
         }
-        // An unspecified class means that a commit failed, so replicating the failure would fail too.
-        let is_logged = recorded.is_logged
-            && failure.class != FailureClass::Unspecified
-            && self.flight.term != NO_TERM;
+        // After a failed commit, replicating the failure would fail too.
+        let is_logged =
+            recorded.is_logged && !failure.is_of_commit() && self.flight.term != NO_TERM;
         let to_log = is_logged.then(|| {
             self.commit(commit_fetch::Result::Failed(peer::FetchFailed {
                 class: failure.class.into(),
