@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::health::{BRIEF_WAIT, Silence, indicates_outage};
 use crate::{
-    policy::proxy::ProxySettings,
+    policy::{millis, proxy::ProxySettings},
     refresh::{FetchOutcome, FetchReport},
     upstream::{FetchFailed, http::reverse::ProxyRequest},
 };
@@ -44,8 +44,8 @@ pub(crate) struct RequestFeatures([Option<u64>; FEATURES]);
 /// The outcome of a call, or of a wait for one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Observation {
-    /// The origin responded with anything but an outage.
-    Answered,
+    /// The origin responded with anything but an outage, after this long.
+    Answered(Duration),
     /// The call failed at once, or was refused for earlier failures.
     Failed,
     /// The call failed after this long.
@@ -84,14 +84,14 @@ impl Observation {
                 Some(Self::TimedOut(took))
             }
             Some(failed) if indicates_outage(failed) => Some(Self::Failed),
-            _ => Some(Self::Answered),
+            _ => Some(Self::Answered(took)),
         }
     }
 
-    /// Classifies the leader's report on a fetch, which a follower got after `took`.
-    pub(crate) fn of_report(report: &FetchReport, took: Duration) -> Option<Self> {
+    /// Classifies the leader's report on a fetch, which a follower asked for at `began` and got after `took`.
+    pub(crate) fn of_report(report: &FetchReport, began: Millis, took: Duration) -> Option<Self> {
         let FetchOutcome::Failed(failure) = &report.outcome else {
-            return report.times.map(|_| Self::Answered);
+            return report.times.map(|_| Self::Answered(took));
         };
         let failed = FetchFailed {
             status: failure.status,
@@ -101,8 +101,12 @@ impl Observation {
             // It may be a long poll's, which must not be refused.
             FailureClass::Timeout => Some(Self::Unanswered(took)),
             FailureClass::Breaker => Some(Self::Failed),
-            // A backoff repeats an old failure, so no other one shows that the origin answers now.
-            _ => Self::of_call(Some(&failed), took).filter(|seen| *seen != Self::Answered),
+            // A backoff repeats an old failure, which may be another caller's.
+            _ if failure.at_ms < began => None,
+            // No failure shows that the origin answers.
+            _ => {
+                Self::of_call(Some(&failed), took).filter(|seen| !matches!(seen, Self::Answered(_)))
+            }
         }
     }
 }
@@ -174,7 +178,7 @@ impl Outages {
         now: Millis,
     ) {
         let is_calm = self.failing.load().is_none() && self.silent.load().is_none();
-        if is_calm && observation == Observation::Answered {
+        if is_calm && matches!(observation, Observation::Answered(_)) {
             return;
         }
         let request = request();
@@ -192,9 +196,15 @@ impl Outages {
             }
         };
         match observation {
-            Observation::Answered => {
+            Observation::Answered(took) => {
                 end(&self.failing, VARIETY_TO_REFUSE);
-                end(&self.silent, VARIETY_TO_HURRY);
+                // A slow call from before the hang does not show that it is over.
+                let is_earlier = |silent: &Arc<Extent>| {
+                    after(now, millis(silent.longest_wait)) < after(silent.last_at, millis(took))
+                };
+                if !self.silent.load().as_ref().is_some_and(is_earlier) {
+                    end(&self.silent, VARIETY_TO_HURRY);
+                }
             }
             Observation::Failed => widen(&self.failing, Duration::ZERO, false),
             Observation::TimedOut(waited) | Observation::Unreachable(waited) => {
@@ -240,6 +250,7 @@ mod tests {
     use super::*;
 
     const WAIT: Duration = Duration::from_secs(4);
+    const ANSWERED: Observation = Observation::Answered(Duration::ZERO);
 
     fn read(target: &str, account: &str) -> RequestFeatures {
         let mut headers = HeaderMap::new();
@@ -289,9 +300,9 @@ mod tests {
     #[test]
     fn only_an_answer_to_a_covered_request_ends_the_outage() {
         let outages = failing(|n| read(&format!("/reviews/{n}"), "a"));
-        outages.record(Observation::Answered, || read("/products/1", "a"), 0);
+        outages.record(ANSWERED, || read("/products/1", "a"), 0);
         assert!(outages.hits(|| read("/reviews/1", "a")));
-        outages.record(Observation::Answered, || read("/reviews/99", "a"), 0);
+        outages.record(ANSWERED, || read("/reviews/99", "a"), 0);
         assert!(!outages.hits(|| read("/reviews/1", "a")));
     }
 
@@ -301,8 +312,19 @@ mod tests {
         let timeout = Observation::of_call(Some(&FailureClass::Connect.into()), WAIT);
         outages.record(timeout.unwrap(), || read("/a/1", "a"), 0);
         assert!(outages.silence(|| other).is_some() && !outages.hits(|| other));
-        outages.record(Observation::Answered, || read("/c/3", "c"), 0);
+        outages.record(ANSWERED, || read("/c/3", "c"), 0);
         assert_eq!(outages.silence(|| other), None);
+    }
+
+    #[test]
+    fn answer_to_an_earlier_call_does_not_end_a_hang() {
+        let outages = Outages::default();
+        let request = || read("/a/1", "a");
+        outages.record(Observation::TimedOut(WAIT), request, 10_000);
+        outages.record(Observation::Answered(2 * WAIT), request, 11_000);
+        assert!(outages.silence(request).is_some());
+        outages.record(Observation::Answered(WAIT), request, 11_000);
+        assert_eq!(outages.silence(request), None);
     }
 
     #[test]

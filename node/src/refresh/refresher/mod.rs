@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use futures::FutureExt as _;
 use holdfast_proto::{Key, Revision, ShardId};
 use holdfast_raft::{
-    Clock, Deadline, Leader, Replica, Replicas, View,
+    Clock, Deadline, InMemory, Leader, Replica, Replicas, View,
     task::{DUTY, Tasks},
 };
 use tokio::sync::{Semaphore, watch};
@@ -469,14 +469,21 @@ impl Refresher {
                 (Some(leader), None) if leader.is_self => FetchOutcome::NotLeading.into(),
                 (Some(leader), _) => {
                     let upstream = &policy.upstream;
-                    let began = self.node.clock.monotonic();
+                    let (began, began_at) = (self.node.clock.monotonic(), replica.now());
                     let report = self
                         .links
                         .forward_fetch(key, need, upstream, replica, leader, deadline);
                     let report = report.await;
                     let took = self.node.clock.monotonic().saturating_sub(began);
-                    if let Some(observation) = Observation::of_report(&report, took) {
-                        let call = ProxyCall::current();
+                    let call = ProxyCall::current();
+                    // As on the leader, a miss that times out may be a long poll.
+                    let may_be_long_poll = |seen: &Observation| {
+                        matches!(seen, Observation::Unanswered(_))
+                            && call.is_some()
+                            && matches!(replica.in_memory(key), InMemory::Absent)
+                    };
+                    let observation = Observation::of_report(&report, began_at, took);
+                    if let Some(observation) = observation.filter(|seen| !may_be_long_poll(seen)) {
                         self.breakers
                             .observe(key, policy, call.as_deref(), observation);
                     }
