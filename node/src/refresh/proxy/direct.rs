@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{reason, v1::FailureClass};
 use holdfast_raft::{Deadline, task};
+use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -11,7 +12,7 @@ use crate::{
     refresh::{
         Breakers, FetchQueue, FetchQueues, Flights, NodeContext,
         breaker::{
-            health::{Evidence, OriginHealth},
+            health::{BRIEF_WAIT, Evidence, OriginHealth},
             hold::hold_if_requested,
             outage::{Observation, RequestFeatures},
             replication::without_hold,
@@ -121,34 +122,41 @@ impl DirectCalls<'_> {
             FetchReason::Passed
         });
         let began = self.node.clock.monotonic();
-        let (result, causes) =
-            cause::capture(deadline.limit(Box::pin(http.call_directly(call)))).await;
+        let exchange = async {
+            let called = deadline.limit(http.call_directly(call)).await;
+            let mut response = called.unwrap_or(Err(FailureClass::Timeout.into()))?;
+            // Once the caller has the head, the stored response cannot replace a body that is cut off.
+            if request.has_fallback && response.status == StatusCode::OK {
+                let read = deadline.at_most(BRIEF_WAIT);
+                read.limit(response.read_ahead()).await.unwrap_or(Ok(()))?;
+            }
+            Ok(response)
+        };
+        let (result, causes) = cause::capture(Box::pin(exchange)).await;
         let took = self.node.clock.monotonic().saturating_sub(began);
         let observe = |failed: Option<&FetchFailed>| {
             if let Some(observation) = Observation::of_call(failed, took) {
                 outages.record(observation, features, self.node.now());
             }
         };
-        let response = result
-            .unwrap_or(Err(FailureClass::Timeout.into()))
-            .map_err(|failed| {
-                observe(Some(&failed));
-                queue.metrics.called(CallOutcome::Failed(&failed), took);
-                if queue.gate.may_warn(self.node.now()).is_some() {
-                    tracing::warn!(
-                        upstream,
-                        cause = causes.of(&failed),
-                        "cannot pass a request through"
-                    );
+        let response = result.map_err(|failed: FetchFailed| {
+            observe(Some(&failed));
+            queue.metrics.called(CallOutcome::Failed(&failed), took);
+            if queue.gate.may_warn(self.node.now()).is_some() {
+                tracing::warn!(
+                    upstream,
+                    cause = causes.of(&failed),
+                    "cannot pass a request through"
+                );
+            }
+            match failed.class {
+                // A status can only be a token issuer's.
+                FailureClass::Connect | FailureClass::Refused | FailureClass::Status => {
+                    error(upstream, failed.class, None).not_applied()
                 }
-                match failed.class {
-                    // A status can only be a token issuer's.
-                    FailureClass::Connect | FailureClass::Refused | FailureClass::Status => {
-                        error(upstream, failed.class, None).not_applied()
-                    }
-                    class => error(upstream, class, None).maybe_applied(),
-                }
-            })?;
+                class => error(upstream, class, None).maybe_applied(),
+            }
+        })?;
         let status = judged_status(response.status, &response.headers);
         let failed = FetchFailed::from_status(status.as_u16().into(), response.retry_after);
         let is_callers = is_callers_error(&failed, true, call.identity == Identity::Caller);

@@ -1,4 +1,4 @@
-//! Refreshes a caller's own entry in the background, with the credentials of the read that found it due.
+//! Fetches in the background with the request of a read, which a scheduled refresh does not have.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -36,21 +36,48 @@ impl Proxy {
         if next_attempt.map(instant) > now.map(instant) {
             return;
         }
+        self.spawn_get(key, request, true, Duration::ZERO, timeout);
+    }
+
+    /// Fetches a key after `delay`, unless it has an entry by then.
+    pub(super) fn fetch_later(
+        &self,
+        key: &Key,
+        request: &ProxyRequest,
+        delay: Duration,
+        timeout: Duration,
+    ) {
+        self.spawn_get(key, request, false, delay, timeout);
+    }
+
+    fn spawn_get(
+        &self,
+        key: &Key,
+        request: &ProxyRequest,
+        no_cache: bool,
+        delay: Duration,
+        timeout: Duration,
+    ) {
         let Some(claim) = self.refreshes.claim(key) else {
             return;
         };
         let get = v1::GetRequest {
             key: key.as_bytes().clone(),
-            no_cache: true,
+            no_cache,
             fetch_on_miss: v1::FetchOnMiss::Sync.into(),
             ..Default::default()
         };
         let (cache, call) = (self.cache.clone(), ProxyCall::new(request.clone()));
-        let deadline = self.node.replicas.clock().deadline(timeout);
+        let deadline = self.node.replicas.clock().deadline(delay + timeout);
         let calls = self.node.refresher.direct_calls();
         calls.run_detached(|stop| async move {
             let unmetered = Call::unmetered(&deadline);
-            let read = ProxyCall::scope(Some(call), cache.reads().get(get, &unmetered));
+            let read = async {
+                if !delay.is_zero() {
+                    tokio::time::sleep(delay).await;
+                }
+                ProxyCall::scope(Some(call), cache.reads().get(get, &unmetered)).await
+            };
             // The flight records a failure.
             let _ = stop.run_until_cancelled(read).await;
             drop(claim);

@@ -11,7 +11,7 @@ use serde_json::Map;
 
 use super::{
     CACHE_STATUS, ProxiedRequest, ProxiedResponse, Proxy,
-    direct::PassTerms,
+    direct::{PassTerms, ReportedError},
     lookup::{Entry, EntryLookup},
     selection,
     step::{Fault, Found, Step, is_outage, origin_status, step},
@@ -92,7 +92,8 @@ impl<'a> CachedRead<'a> {
         let get = requested_get(&self.control);
         if self.is_likely_slow().await {
             drop(parked);
-            return Box::pin(self.pass_slowly(upload, self.request.explicit_timeout())).await;
+            let timeout = self.request.explicit_timeout();
+            return Box::pin(self.pass_slowly(upload, timeout, Some(Duration::ZERO))).await;
         }
         let (mut found, mut entry) = self.find(&get, false).await;
         let passed_over = found;
@@ -113,6 +114,12 @@ impl<'a> CachedRead<'a> {
             (_, Found::Copy { .. } | Found::Unconfirmed)
             | (Found::Copy { .. }, Found::Failure(_) | Found::Unshared) => true,
             (_, Found::Unshared) => self.request.settings().is_graphql(&self.request.access.key),
+            // A write has ruled the entry out.
+            (_, Found::Nothing) if !get.only_if_cached => {
+                self.lookup.tolerate_superseded();
+                let (stored, _) = Box::pin(self.find(&stored_get(), false)).await;
+                Fault::Outage.allows(stored)
+            }
             (Found::Failure(_), _) => {
                 (get.no_cache || get.max_age.is_some()) && self.may_fall_back()
             }
@@ -176,6 +183,9 @@ impl<'a> CachedRead<'a> {
         {
             return Ok(stored);
         }
+        // The failed fetch may have sent another caller's request.
+        let may_be_storable = found == Found::Failure(Fault::Outage)
+            || error.as_ref().and_then(origin_status).is_some();
         let proxied = match (self.relayed(error.as_ref()), step(found, false), error) {
             (Ok(relayed), ..) => relayed,
             (Err(Unrelayed::Unknown), Step::RelayOrFail, Some(error)) => return Err(error),
@@ -188,7 +198,8 @@ impl<'a> CachedRead<'a> {
                 if is_limited || left.is_some_and(|left| left < BRIEF_WAIT) {
                     return Err(error);
                 }
-                return self.pass_slowly(upload, left).await;
+                let backoff = (found == Found::Failure(Fault::Timeout)).then(|| self.error_ttl());
+                return self.pass_slowly(upload, left, backoff).await;
             }
             _ if has_fallback && streamed.is_none() => return self.pass_or_fall_back(upload).await,
             _ => self.pass(upload, PassTerms::Plain).await?,
@@ -196,6 +207,9 @@ impl<'a> CachedRead<'a> {
         let (status, headers) = (proxied.response.status(), proxied.response.headers());
         if found == Found::Unshared && self.withdraws(status, headers) {
             self.proxy.follow_withdrawal(self.lookup.key()).await;
+        }
+        if may_be_storable && matches!(proxied.outcome, ProxyOutcome::Passed) {
+            self.store_later(status, self.error_ttl());
         }
         let cause = match found {
             Found::Nothing | Found::Failure(Fault::Cluster) => Some(Unprotected::Other),
@@ -223,18 +237,21 @@ impl<'a> CachedRead<'a> {
     }
 
     /// Passes through a read that no fetch can wait for, such as a long poll. Its response is not stored,
-    /// because it may only say that nothing has happened yet.
+    /// because it may only say that nothing has happened yet. If it is quick after all, as when a hang has
+    /// ended, a fetch follows after `fetch_delay`.
     async fn pass_slowly(
         &self,
         upload: Option<Operation>,
         timeout: Option<Duration>,
+        fetch_delay: Option<Duration>,
     ) -> Result<ProxiedResponse, Error> {
         let began = self.request.admission.elapsed();
         let passed = self.pass(upload, PassTerms::Slow(timeout)).await;
         let took = self.request.admission.elapsed().saturating_sub(began);
         let status = passed.as_ref().ok().map(|passed| passed.response.status());
         // With a `fetch_timeout` of its own, a fetch can outlast its reader and store the response.
-        let is_slow = took > Bounds::default().fetch_timeout
+        let is_quick = took <= Bounds::default().fetch_timeout;
+        let is_slow = !is_quick
             && self.request.settings().limits.fetch_timeout.is_none()
             && status.is_some_and(|status| !is_outage(status));
         let state = self.proxy.node.refresher.proxies();
@@ -242,8 +259,26 @@ impl<'a> CachedRead<'a> {
         if let Some(status) = status {
             self.proxy
                 .count_protection(status, Some(Unprotected::Streamed));
+            if let Some(delay) = fetch_delay.filter(|_| is_quick) {
+                self.store_later(status, delay);
+            }
         }
         passed
+    }
+
+    /// Fetches a request whose successful response has passed through, so that the next outage finds one.
+    fn store_later(&self, status: StatusCode, delay: Duration) {
+        if status.is_success() {
+            let (key, request) = (self.lookup.key(), &self.lookup.call().request);
+            self.proxy
+                .fetch_later(key, request, delay, self.request.hard_timeout());
+        }
+    }
+
+    /// Returns how long a failed miss keeps the key from being fetched.
+    fn error_ttl(&self) -> Duration {
+        let policy = self.request.rules.policy(self.lookup.key());
+        policy.map_or(Duration::ZERO, |policy| policy.error_ttl)
     }
 
     /// Passes the request through, but waits no longer than a fetch before it serves the stored entry.
@@ -258,7 +293,9 @@ impl<'a> CachedRead<'a> {
         let status = response.status();
         if self.withdraws(status, response.headers()) {
             self.proxy.withdraw(self.lookup.key()).await;
-        } else if is_outage(judged_status(status, response.headers())) {
+        } else if is_outage(judged_status(status, response.headers()))
+            || response.extensions().get::<ReportedError>().is_some()
+        {
             return self
                 .fall_back(Fault::Outage, Some(status))
                 .await
@@ -310,10 +347,11 @@ impl<'a> CachedRead<'a> {
         fault: Fault,
         status: Option<StatusCode>,
     ) -> Option<ProxiedResponse> {
+        let is_superseded = self.lookup.tolerate_superseded();
         let (found, entry) = self.find(&stored_get(), false).await;
         let mut entry = entry.ok().filter(|_| fault.allows(found))?;
-        if found != Found::Response {
-            // A copy's own lifetime only paces its rewrites.
+        if found != Found::Response || is_superseded {
+            // A copy's own lifetime only paces its rewrites, and a write has ended the other's.
             entry.answer.set_state(v1::State::StaleOnError);
             entry.answer.ttl_ms = None;
             let status = status.map(|status| status.as_u16().into());
@@ -391,6 +429,9 @@ impl<'a> CachedRead<'a> {
             && !response.request().is_some_and(is_same)
         {
             return Err(Unrelayed::Foreign);
+        }
+        if response.is_missing() {
+            return Err(Unrelayed::Unknown);
         }
         response
             .headers

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::stream;
 use holdfast_proto::{reason, v1::FailureClass};
-use http::{HeaderValue, Response, request::Parts};
+use http::{HeaderValue, Method, Response, request::Parts};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::body::Incoming;
@@ -56,6 +56,10 @@ pub(super) enum PassTerms {
     /// fill the default `max_concurrent`, so that does not apply.
     Slow(Option<Duration>),
 }
+
+/// Marks a successful response whose body reports an error, as GraphQL's do.
+#[derive(Clone, Copy)]
+pub(super) struct ReportedError;
 
 pub(super) fn check_write(head: &Parts) -> Result<(), Error> {
     match SECOND_TARGETS
@@ -124,6 +128,13 @@ impl Proxy {
         };
         let mut response = Response::new(Body::empty());
         *response.status_mut() = origin.status;
+        if terms == PassTerms::WithFallback {
+            let is_graphql = request.settings().is_graphql(&request.access.key)
+                && (request.head.method == Method::POST || request.target.contains('?'));
+            if request.http().reports_error(&origin, is_graphql).await {
+                response.extensions_mut().insert(ReportedError);
+            }
+        }
         *response.headers_mut() = std::mem::take(&mut origin.headers);
         response
             .headers_mut()

@@ -19,9 +19,12 @@ use super::{
 };
 use crate::{
     api::dispatch::{Read, Reader, SMALL_VALUE_BYTES},
-    cache::read::{
-        hits::{HitBatch, PlainAnswer, StagedKey},
-        provenance::{FetchStatus, Provenance},
+    cache::{
+        PurgeEffect,
+        read::{
+            hits::{HitBatch, PlainAnswer, StagedKey},
+            provenance::{FetchStatus, Provenance},
+        },
     },
     error::{Code, Error},
     policy::{ConfigVersion, proxy::ProxySettings},
@@ -51,6 +54,8 @@ pub(super) struct EntryLookup<'a> {
     account: Vec<u8>,
     /// Whether the keys include the account. Earlier releases and settings left it out.
     is_keyed_by_account: bool,
+    /// The strongest unapplied purge that does not hide an entry.
+    tolerated_purge: PurgeEffect,
     /// The key of the variant that the request needs, as far as it is known.
     key: Cow<'a, Key>,
     /// The response that `key` had in memory, and its version.
@@ -76,6 +81,7 @@ impl<'a> EntryLookup<'a> {
             trace,
             account: request.settings().account(&request.head.headers),
             is_keyed_by_account: true,
+            tolerated_purge: PurgeEffect::Invalidate,
             key: Cow::Borrowed(&request.access.key),
             peeked: None,
             call: OnceLock::new(),
@@ -136,6 +142,13 @@ impl<'a> EntryLookup<'a> {
         Some(earlier)
     }
 
+    /// Lets later Gets find a response that a write has made stale before the cluster knows of that.
+    /// Returns whether the current key has such a write.
+    pub(super) fn tolerate_superseded(&mut self) -> bool {
+        self.tolerated_purge = PurgeEffect::Supersede;
+        self.proxy.cache.purges().pending(&self.key) == Some(PurgeEffect::Supersede)
+    }
+
     pub(super) fn key(&self) -> &Key {
         &self.key
     }
@@ -164,7 +177,7 @@ impl<'a> EntryLookup<'a> {
     ) -> Result<Entry, Error> {
         let state = self.proxy.node.refresher.proxies();
         for _ in 0..GETS_MAX {
-            if self.proxy.cache.purges().is_outdated(&self.key) {
+            if self.is_purged(&self.key) {
                 break;
             }
             if let Some(marker) = state.streamed(&self.key) {
@@ -190,6 +203,10 @@ impl<'a> EntryLookup<'a> {
             }
         }
         Ok(Entry::without_response("", None))
+    }
+
+    fn is_purged(&self, key: &Key) -> bool {
+        self.proxy.cache.purges().pending(key) > Some(self.tolerated_purge)
     }
 
     fn first_key(&self) -> Cow<'a, Key> {
@@ -246,9 +263,7 @@ impl<'a> EntryLookup<'a> {
         response: &EncodedResponse,
     ) -> Option<Entry> {
         let (view, admission) = (plain.view.as_ref()?, &self.request.admission);
-        if self.proxy.cache.purges().is_outdated(key)
-            || self.proxy.node.refresher.proxies().streamed(key).is_some()
-        {
+        if self.is_purged(key) || self.proxy.node.refresher.proxies().streamed(key).is_some() {
             return None;
         }
         let (response, bytes) = (self.decode_own(response)?, view.value_len());

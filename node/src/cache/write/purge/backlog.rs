@@ -66,13 +66,11 @@ impl Backlog {
         self.pending.is_empty()
     }
 
-    /// Returns whether a purge forbids serving the stored response of `key`.
-    pub(super) fn supersedes(&self, key: &Key) -> bool {
-        let mut targets = prefixes(key, b"/?#").chain([PurgeTarget::Key(key.clone())]);
-        targets.any(|target| {
-            let pending = self.pending.get(&target);
-            pending.is_some_and(|pending| pending.effect > PurgeEffect::Invalidate)
-        })
+    /// Returns the strongest effect of the purges that cover `key`.
+    pub(super) fn effect_on(&self, key: &Key) -> Option<PurgeEffect> {
+        let targets = prefixes(key, b"/?#").chain([PurgeTarget::Key(key.clone())]);
+        let pending = targets.filter_map(|target| self.pending.get(&target));
+        pending.map(|pending| pending.effect).max()
     }
 
     /// Marks up to `count` purges as sent, and returns them.
@@ -139,6 +137,12 @@ mod tests {
 
     const EXPIRY: Duration = Duration::from_secs(600);
     const CAPACITY: usize = 4;
+
+    impl Backlog {
+        fn supersedes(&self, key: &Key) -> bool {
+            self.effect_on(key) > Some(PurgeEffect::Invalidate)
+        }
+    }
 
     fn key(text: &str) -> Key {
         Key::new(text.to_owned()).unwrap()

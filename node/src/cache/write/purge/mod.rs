@@ -42,6 +42,8 @@ use crate::{
 };
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A leader that is lost leaves the first attempt's outcome unknown. Its successor takes the second.
+const ATTEMPTS: usize = 2;
 /// The time from the start of a failed attempt to the next.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RETRIES_FOR: Duration = Duration::from_secs(600);
@@ -66,7 +68,7 @@ pub(crate) enum PurgeTarget {
 pub(crate) enum PurgeEffect {
     /// The responses become stale.
     Invalidate,
-    /// This node does not serve them until their shard has applied that.
+    /// Until their shard has applied that, this node serves them only in an outage.
     Supersede,
     Delete,
 }
@@ -120,16 +122,14 @@ impl Purges {
         Ok(())
     }
 
-    /// Returns whether this node must not serve the stored response of `key`, because the key's shard
-    /// has not applied its purge.
+    /// Returns the strongest effect on `key` that its shard has not applied.
     #[inline]
-    pub(crate) fn is_outdated(&self, key: &Key) -> bool {
-        self.has_backlog.load(Ordering::Acquire)
-            && self.router.route(key).is_some_and(|route| {
-                let backlogs = self.backlogs.read();
-                let backlog = backlogs.get(&route.shard());
-                backlog.is_some_and(|backlog| backlog.supersedes(key))
-            })
+    pub(crate) fn pending(&self, key: &Key) -> Option<PurgeEffect> {
+        if !self.has_backlog.load(Ordering::Acquire) {
+            return None;
+        }
+        let shard = self.router.route(key)?.shard();
+        self.backlogs.read().get(&shard)?.effect_on(key)
     }
 
     /// Adds purges to a shard's backlog. `committed` is their revision, if they only have to be applied.
@@ -158,7 +158,7 @@ impl Purges {
         }
     }
 
-    /// Makes one attempt in each shard, and defers what fails. The token covers the rest.
+    /// Commits in each shard, and defers what fails. The token covers the rest.
     async fn commit(
         self: &Arc<Self>,
         purges: &[Purge],
@@ -190,14 +190,18 @@ impl Purges {
         let shard = route.shard();
         let mut purges = self.for_shard(shard, purges);
         let is_stalled = (self.backlogs.read().get(&shard)).is_some_and(|it| it.is_stalled);
-        let mut revisions = Vec::new();
-        if !is_stalled {
-            revisions = self.send(route, &purges, deadline).await;
+        let mut committed = None;
+        for _ in 0..if is_stalled { 0 } else { ATTEMPTS } {
+            let revisions = self.send(route, &purges, deadline).await;
+            committed = revisions.iter().copied().fold(committed, Option::max);
+            let mut results = revisions.iter();
+            purges.retain(|_| results.next().is_none_or(Option::is_none));
+            if purges.is_empty() || route.leader().is_none() {
+                break;
+            }
         }
-        let mut results = revisions.iter();
-        purges.retain(|_| results.next().is_none_or(Option::is_none));
         self.defer(shard, &purges, None);
-        revisions.into_iter().flatten().max()
+        committed
     }
 
     fn for_shard(&self, shard: ShardId, purges: &[Purge]) -> Vec<Purge> {

@@ -20,7 +20,8 @@ use super::{
 };
 use crate::{
     policy::{
-        OnNotFound, OriginHeaders, Policy, accept::PreviousValue, millis, proxy::ProxySettings,
+        ConfigVersion, OnNotFound, OriginHeaders, Policy, accept::PreviousValue, millis,
+        proxy::ProxySettings,
     },
     refresh::{Need, ProxyCall, ProxyState, commit},
     upstream::{
@@ -128,11 +129,18 @@ impl FetchAttempt<'_> {
                 proxies.withdraw_url(key::of_target(&proxy.name, &request.target));
             }
         }
-        let error = match &unstored {
-            Some(Unstored::Error(response)) if result.is_err() => Some(&response[..]),
+        let error = match (&unstored, &result) {
+            (Some(Unstored::Error(response)), Err(_)) => Some(response.clone()),
+            // The origin may drop only one tenant's requests, so the others must know whose it was.
+            (None, Err(failed))
+                if failed.class == FailureClass::Incomplete
+                    && proxy.version >= ConfigVersion::V2 =>
+            {
+                Some(StoredResponse::missing(&request).encode())
+            }
             _ => None,
         };
-        proxies.set_error_response(key, error);
+        proxies.set_error_response(key, error.as_deref());
         // Without a response, the status is a token issuer's.
         let has_response = unstored.is_some();
         let is_relayed = has_response

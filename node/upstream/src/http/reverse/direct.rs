@@ -3,7 +3,7 @@
 //! A write is sent at most once. Direct calls have their own connections, so a caller that stops
 //! reading cannot use up the HTTP/2 window of the shared fetches.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::v1::FailureClass;
@@ -16,7 +16,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::sync::Semaphore;
 
-use super::{Identity, fields, links};
+use super::{Identity, fetch::BodyReport, fields, links};
 use crate::{
     FetchFailed, Parts,
     http::{
@@ -28,6 +28,8 @@ use crate::{
 
 /// How long a streamed body may pause.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Less than a connection's own buffer, so it needs no charge.
+const READ_AHEAD_BYTES: usize = 64 << 10;
 
 /// A request that is passed through.
 pub struct DirectCall {
@@ -45,6 +47,8 @@ pub struct DirectResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub retry_after: Option<Duration>,
+    /// The start of the body, if it has been read ahead.
+    buffered: VecDeque<Bytes>,
     body: Incoming,
     /// `None` once the body has ended.
     connection: Option<Connection>,
@@ -96,6 +100,18 @@ impl Http {
         result
     }
 
+    /// Returns whether a body that has been read ahead in full reports an error, as a fetch would find.
+    #[doc(hidden)]
+    pub async fn reports_error(&self, response: &DirectResponse, is_graphql: bool) -> bool {
+        let is_whole = response.connection.is_none() && !response.buffered.is_empty();
+        if !is_whole || !(is_graphql || self.spec.fail_if().is_some()) {
+            return false;
+        }
+        let body: Bytes = response.buffered.iter().flatten().copied().collect();
+        let report = self.body_report(&response.headers, &body, false, is_graphql);
+        matches!(report.await, Ok(BodyReport::Error(_)))
+    }
+
     async fn call_below(
         &self,
         base: &UrlTemplate,
@@ -138,6 +154,7 @@ impl Http {
             status: head.status,
             retry_after: response::retry_after(head.status, &headers, self.clock.wall_ms()),
             headers,
+            buffered: VecDeque::new(),
             body,
             connection: Some(connection),
             client: client.clone(),
@@ -149,11 +166,30 @@ impl Http {
 
 impl DirectResponse {
     pub fn has_body(&self) -> bool {
-        self.connection.is_some()
+        self.connection.is_some() || !self.buffered.is_empty()
+    }
+
+    /// Buffers a small body, or the start of a large one. Cancelling this loses nothing.
+    pub async fn read_ahead(&mut self) -> Result<(), FetchFailed> {
+        let mut bytes = 0;
+        while bytes < READ_AHEAD_BYTES
+            && let Some(chunk) = self.receive().await?
+        {
+            bytes += chunk.len();
+            self.buffered.push_back(chunk);
+        }
+        Ok(())
     }
 
     /// Returns the next part of the body, or `None` at its end. Trailers are dropped.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, FetchFailed> {
+        match self.buffered.pop_front() {
+            Some(chunk) => Ok(Some(chunk)),
+            None => self.receive().await,
+        }
+    }
+
+    async fn receive(&mut self) -> Result<Option<Bytes>, FetchFailed> {
         if self.connection.is_none() {
             return Ok(None);
         }

@@ -106,7 +106,7 @@ pub enum Unstored {
 }
 
 /// The result that a body reports, regardless of the HTTP status.
-enum BodyReport {
+pub(super) enum BodyReport {
     Value,
     /// GraphQL's form of a 404.
     NotFound {
@@ -231,7 +231,14 @@ impl Http {
             Ok(Err(unread)) => return Err(failed.unwrap_or(unread)),
             Err(_) => return Ok(unshared(UNSHARED_SLOW)),
         }
-        let report = || self.body_report(&response, is_close_delimited, fetch.is_graphql);
+        let report = || {
+            self.body_report(
+                &response.headers,
+                &response.body,
+                is_close_delimited,
+                fetch.is_graphql,
+            )
+        };
         if response.status.is_success() && failed.is_none() {
             match report().await? {
                 BodyReport::Value => {}
@@ -322,17 +329,18 @@ impl Http {
     }
 
     /// Returns what the body reports. Fails if the body is visibly truncated.
-    async fn body_report(
+    pub(super) async fn body_report(
         &self,
-        response: &StoredResponse,
+        headers: &HeaderMap,
+        body: &Bytes,
         is_close_delimited: bool,
         is_graphql: bool,
     ) -> Result<BodyReport, FetchFailed> {
         let is_checked = is_close_delimited || is_graphql || self.spec.fail_if().is_some();
-        let Some(coding) = Coding::of(&response.headers).filter(|_| is_checked) else {
+        let Some(coding) = Coding::of(headers).filter(|_| is_checked) else {
             return Ok(BodyReport::Value);
         };
-        let (spec, body) = (self.spec.clone(), response.body.clone());
+        let (spec, body) = (self.spec.clone(), body.clone());
         let bytes_max = spec.bounds.max_body_bytes;
         let work_bytes = if coding == Coding::Identity {
             body.len() as u64

@@ -55,6 +55,9 @@ pub struct StoredResponse {
     pub body: Bytes,
 }
 
+/// Marks [`StoredResponse::missing`]. It is hop-by-hop, so no origin's response keeps it.
+const MISSING: HeaderName = header::UPGRADE;
+
 /// The text of the request that a stored response answers.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredRequest<'a>(pub(super) &'a [u8]);
@@ -252,6 +255,20 @@ impl<'a> StoredRequest<'a> {
 }
 
 impl StoredResponse {
+    /// Stands for the response that a request did not get. It is never stored or relayed.
+    pub fn missing(request: &ProxyRequest) -> Self {
+        Self {
+            request: request.encode_stored(),
+            status: StatusCode::BAD_GATEWAY,
+            headers: HeaderMap::from_iter([(MISSING, HeaderValue::from_static("?1"))]),
+            body: Bytes::new(),
+        }
+    }
+
+    pub fn is_missing(&self) -> bool {
+        self.headers.contains_key(MISSING)
+    }
+
     pub fn encode(&self) -> Bytes {
         let head = head(format!("HTTP/1.1 {}", self.status.as_str()), &self.headers);
         [&self.request[..], &head, &self.body].concat().into()

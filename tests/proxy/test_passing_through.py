@@ -1,0 +1,73 @@
+"""A read passes through where the log or the shared fetch cannot serve it, and still survives an outage."""
+
+import signal
+import time
+
+import pytest
+from api import FRESH, call, stored, until
+
+DOWN = (503, {}, b"down")
+NO_STORE = {"Cache-Control": "no-store"}
+GOOD = b'{"data": {"a": 1}}'
+
+
+@pytest.fixture
+def lose_quorum(stack):
+    def freeze(followers):
+        for node in followers:
+            node.process.send_signal(signal.SIGSTOP)
+            stack.callback(node.process.send_signal, signal.SIGCONT)
+
+    return freeze
+
+
+def test_leader_relays_a_rejection_that_it_has_not_committed(start, own_api, lose_quorum):
+    *followers, leader = start({"url": own_api.url}, proxy={"fallback": "all"}, nodes=3)
+    own_api.routes["/a"] = (200, {"Cache-Control": "no-cache"}, b"good")
+    stored(leader.proxy_port, "/a")
+    own_api.routes["/a"] = (400, {}, b"")
+    lose_quorum(followers)
+    assert [call(leader.proxy_port, "/a").status for _ in range(5)] == [400] * 5
+
+
+def test_response_that_an_uncommitted_write_made_stale_serves_an_outage(start, own_api, lose_quorum):
+    *followers, leader = start({"url": own_api.url}, proxy={"fallback": "all"}, nodes=3)
+    own_api.routes["/list"] = (200, FRESH, b"old")
+    stored(leader.proxy_port, "/list?page=1")
+    lose_quorum(followers)
+    own_api.routes["/list"] = (200, FRESH, b"new")
+    assert call(leader.proxy_port, "/list", "POST", b"").status == 200
+    assert call(leader.proxy_port, "/list?page=1").body == b"new"
+    own_api.routes["/list"] = DOWN
+    response = call(leader.proxy_port, "/list?page=1")
+    assert response.body == b"old"
+    assert "STALE_ON_ERROR" in response.headers["Cache-Status"]
+
+
+@pytest.mark.parametrize("body", [[b'{"data":', None], b'{"errors": [{"message": "Internal"}]}'], ids=["cut", "errors"])
+def test_copy_replaces_a_failed_body_that_passes_through(start, own_api, body):
+    proxy = {"fallback": "all", "graphql": ["/graphql"]}
+    [node] = start({"url": own_api.url}, proxy=proxy, policy_defaults={"min_refresh_interval": "1m"})
+    target = "/graphql?extensions=hash"
+    own_api.routes["/graphql"] = (200, NO_STORE, GOOD)
+    call(node.proxy_port, target)
+    until(lambda: "bypass" in call(node.proxy_port, target).headers["Cache-Status"])
+    own_api.routes["/graphql"] = (200, NO_STORE, body)
+    assert call(node.proxy_port, target).body == GOOD
+
+
+def test_response_that_follows_a_hang_is_stored(start, own_api):
+    [node] = start({"url": own_api.url}, upstream={"fetch_timeout": None}, policy_defaults={"hard_timeout": None})
+    own_api.routes["/a"] = lambda _: time.sleep(5 * (len(own_api.requests) == 1)) or (200, FRESH, b"good")
+    assert call(node.proxy_port, "/a").body == b"good"
+    until(lambda: call(node.proxy_port, "/a", Cache_Control="only-if-cached").body == b"good")
+
+
+def test_dropped_request_of_one_tenant_fails_no_other(start, own_api):
+    follower, *_ = start({"url": own_api.url}, policy_defaults={"error_ttl": "1m"}, version=2, nodes=3)
+    own_api.routes["/a"] = lambda request: (200, {}, b"good") if request.headers["X-Shop"] == "b" else None
+    assert call(follower.proxy_port, "/a", X_Shop="a").status == 502
+    calls = len(own_api.requests)
+    assert call(follower.proxy_port, "/a", X_Shop="a").status == 502
+    assert len(own_api.requests) == calls
+    assert call(follower.proxy_port, "/a", X_Shop="b").body == b"good"
