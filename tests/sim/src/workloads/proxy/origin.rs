@@ -23,8 +23,8 @@ pub(super) struct Origin {
     pub(super) api: Api,
     pub(super) outages: Vec<Outage>,
     versions: RefCell<BTreeMap<Resource, Vec<Version>>>,
-    /// When each read arrived that the proxy could have answered or refused.
-    pub(super) reads: RefCell<Vec<Duration>>,
+    /// Each read that the proxy could have answered or refused: its arrival, and what selects its response.
+    pub(super) reads: RefCell<Vec<(Duration, String)>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -114,7 +114,10 @@ impl Origin {
             let route = self.api.route(&request);
             let now = world.time();
             if !route.is_write && request.header("range").is_none() {
-                self.reads.borrow_mut().push(now);
+                let selecting =
+                    ["authorization", "cookie", PAGE_TOKEN].map(|name| request.header(name));
+                let identity = format!("{} {:?} {selecting:?}", request.target(), route.resource);
+                self.reads.borrow_mut().push((now, identity));
             }
             let mut outages = self.outages.iter();
             let outage = outages.find(|one| one.hits(&route) && one.time.contains(&now));

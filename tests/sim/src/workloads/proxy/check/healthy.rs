@@ -1,13 +1,16 @@
 //! The guarantees for requests that the origin would answer: no added failure, no foreign answer,
 //! and bounded age.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use super::{Checker, Judged, RECOVERY, TRANSIT, Verdict};
-use crate::workloads::proxy::{
-    api::{Fate, HARD_TIMEOUT},
-    clients::Exchange,
-    faults::Outage,
+use super::{Checker, Judged, RECOVERY, TRANSIT, VARIETY, Verdict};
+use crate::{
+    workloads::proxy::{
+        api::{Fate, HARD_TIMEOUT},
+        clients::Exchange,
+        faults::{Outage, Scope},
+    },
+    world::FaultKind,
 };
 
 /// The default `min_refresh_interval`, for which any response may be reused.
@@ -77,6 +80,7 @@ impl Checker<'_> {
             ("recovery", self.is_hit(exchange, RECOVERY)),
             ("short_wait", self.may_stop_waiting(exchange)),
             ("node_down", self.is_down(exchange)),
+            ("timeout", self.may_time_out_by_a_fault(exchange)),
         ];
         if oldest > 0 && self.applies("ages", &exemptions) && version < oldest {
             let kind = match current {
@@ -112,9 +116,18 @@ impl Checker<'_> {
         };
         let is_recent = exchange.start.time < write.end.time + self.age_limit(exchange, fate);
         let is_unhealthy = self.is_node_unhealthy(exchange) || self.is_node_unhealthy(write);
+        // Only a failure after the write counts. A call from the end of a hang can time out much later.
+        let since_write = exchange.start.time - write.start.time;
+        let may_time_out = self.origin.outages.iter().any(|outage| {
+            outage.failure.causes_timeouts()
+                && outage.hits(&exchange.route)
+                && (outage.time.end..outage.time.end + HARD_TIMEOUT).contains(&write.start.time)
+        });
+        let is_hit = self.is_hit(exchange, RECOVERY.min(since_write))
+            || (may_time_out && self.is_hit(exchange, RECOVERY));
         let exemptions = [
             ("slow_read", exchange.route.latency > HARD_TIMEOUT),
-            ("outage", self.is_hit(exchange, Duration::ZERO)),
+            ("outage", is_hit),
             ("short_wait", self.may_stop_waiting(exchange)),
             ("unhealthy_node", is_unhealthy),
         ];
@@ -136,15 +149,42 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns true if the read follows a hang, and its fetch may have outlasted the short wait.
+    /// Returns true if a call may have timed out although the origin answered: its node was frozen, or
+    /// leader changes have repeated it.
+    fn may_time_out_by_a_fault(&self, exchange: &Exchange) -> bool {
+        let from = exchange.start.time.saturating_sub(RECOVERY);
+        let mut faults = self.faults.iter();
+        faults.any(|fault| {
+            fault.nodes.contains(&exchange.node)
+                && fault.overlaps(from, exchange.end.time, &[FaultKind::Pause])
+        }) || (exchange.duration() >= HARD_TIMEOUT && self.is_cluster_disturbed(exchange))
+    }
+
+    /// Returns true if one caller or tenant has hung with so many sets of headers that any other is like them.
+    fn hangs_for_any_headers(&self, outage: &Outage, until: Duration) -> bool {
+        let exchanges = self.history.iter().map(|judged| judged.exchange);
+        let hung = exchanges.filter(|one| {
+            outage.hits(&one.route)
+                && (outage.time.start..until.min(outage.time.end)).contains(&one.start.time)
+        });
+        matches!(outage.scope, Scope::Caller(_) | Scope::Tenant(_))
+            && BTreeSet::from_iter(hung.map(|one| &one.request.headers)).len() >= VARIETY
+    }
+
+    /// Returns true if the read follows a hang of requests like it, so that it may not have waited for its fetch.
     fn may_stop_waiting(&self, exchange: &Exchange) -> bool {
         let is_slow = exchange.route.latency.max(exchange.duration()) + TRANSIT >= SHORT_WAIT;
         let follows = |outage: &Outage| {
+            let after = if is_slow { DOUBT } else { RECOVERY };
             outage.failure.causes_timeouts()
-                && outage.hits(&exchange.route)
-                && (outage.time.start..outage.time.end + DOUBT).contains(&exchange.start.time)
+                && (outage.time.start..outage.time.end + after).contains(&exchange.start.time)
+                && if outage.hits(&exchange.route) {
+                    is_slow
+                } else {
+                    self.hangs_for_any_headers(outage, exchange.start.time)
+                }
         };
-        is_slow && self.origin.outages.iter().any(follows)
+        self.origin.outages.iter().any(follows)
     }
 
     fn age_limit(&self, exchange: &Exchange, fate: Fate) -> Duration {

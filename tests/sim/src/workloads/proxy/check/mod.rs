@@ -39,6 +39,7 @@ pub(crate) const CEILINGS: &[(&str, u64)] = &[
     ("proxy_ages.exempt.recovery", 30),
     ("proxy_ages.exempt.short_wait", 20),
     ("proxy_ages.exempt.node_down", 3),
+    ("proxy_ages.exempt.timeout", 3),
     ("proxy_own_writes.exempt.slow_read", 45),
     ("proxy_own_writes.exempt.outage", 20),
     ("proxy_own_writes.exempt.short_wait", 20),
@@ -59,6 +60,8 @@ const RECOVERY: Duration = Duration::from_secs(11);
 const TRANSIT: Duration = Duration::from_millis(100);
 /// How long a node may take to catch up after its fault, and the others to elect a leader.
 const CATCH_UP: Duration = Duration::from_secs(3);
+/// Once this many values of one part of a request have timed out, any other value is like them.
+const VARIETY: usize = 3;
 const STOPS_NODE: &[FaultKind] = &[FaultKind::Crash, FaultKind::Restart, FaultKind::Pause];
 
 struct Checker<'a> {
@@ -110,7 +113,7 @@ pub(super) fn run(world: World, origin: &Origin, history: &[Exchange], is_direct
         }
     }
     if !is_direct {
-        checker.check_spared();
+        checker.check_spared(world.plan().shards.into());
     }
     for (name, count) in checker.counts.take() {
         world.add(format!("proxy_{name}").leak(), count);

@@ -1,13 +1,13 @@
 //! The guarantee for outages: a response that was read before is served, only the first readers
 //! wait for a timeout, and an origin that is wholly down is spared.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-use super::{CATCH_UP, Checker, Judged, RECOVERY, TRANSIT, Verdict};
+use super::{CATCH_UP, Checker, Judged, RECOVERY, TRANSIT, VARIETY, Verdict};
 use crate::workloads::proxy::{
     api::{Fate, HARD_TIMEOUT},
     clients::Exchange,
-    faults::{Failure, Scope},
+    faults::{Failure, Outage, Scope},
 };
 
 /// The reads through one node that may run into a timeout, one after the other.
@@ -18,6 +18,11 @@ const WAIT_MAX: Duration = Duration::from_millis(1_300);
 const DETECTION: Duration = Duration::from_secs(6);
 /// An outage with fewer reads after that time says nothing about sparing.
 const READS_MIN: usize = 40;
+/// The default `error_ttl`, for which a failed miss is not fetched again.
+const ERROR_TTL: Duration = Duration::from_secs(1);
+/// A leader opens the breaker once this many keys have failed within the window.
+const BREAKER_KEYS: usize = 20;
+const BREAKER_WINDOW: Duration = Duration::from_secs(10);
 
 impl Checker<'_> {
     pub(super) fn check_served(&self, &Judged { exchange, verdict }: &Judged<'_>, is_placed: bool) {
@@ -42,7 +47,10 @@ impl Checker<'_> {
         let exemptions = [
             (
                 "passed_through",
-                is_passed || leaves_none(&|read, _| read.duration() > HARD_TIMEOUT),
+                is_passed
+                    || leaves_none(&|read, _| {
+                        read.duration() > HARD_TIMEOUT || self.is_stored_too_late(read)
+                    }),
             ),
             ("node_down", self.is_down(exchange)),
             (
@@ -63,7 +71,7 @@ impl Checker<'_> {
             return;
         }
         if verdict != Verdict::Failure {
-            return self.check_wait(exchange);
+            return self.check_wait(exchange, is_placed);
         }
         let kind = match exchange.response.as_ref().map(|response| response.status()) {
             Ok(200) => "graphql_failure_served",
@@ -75,8 +83,9 @@ impl Checker<'_> {
         self.violation("outage", kind, format_args!("{exchange}, after {read}"));
     }
 
-    /// Requires that an origin that is wholly down gets at most half of the reads that can be spared.
-    pub(super) fn check_spared(&self) {
+    /// Requires that an origin that is wholly down gets at most half of the reads that can be spared. While
+    /// the breaker may be closed, it gets one call a second for each instead.
+    pub(super) fn check_spared(&self, shards: usize) {
         for outage in &self.origin.outages {
             let is_seen = !matches!(outage.failure, Failure::Refuse | Failure::Unreachable);
             let time = outage.time.start + DETECTION..outage.time.end;
@@ -90,7 +99,7 @@ impl Checker<'_> {
             }
             let is_disturbed = reads.iter().any(|read| self.is_cluster_disturbed(read));
             let calls = self.origin.reads.borrow();
-            let calls = calls.iter().filter(|at| time.contains(*at)).count();
+            let calls = calls.iter().filter(|(at, _)| time.contains(at)).count();
             if !self.applies("whole_outages", &[("leader_change", is_disturbed)]) {
                 continue;
             }
@@ -112,14 +121,40 @@ impl Checker<'_> {
                 .flat_map(|read| [read.start.time, read.start.time + HARD_TIMEOUT])
                 .filter(|at| time.contains(at));
             let other_reads = reads.iter().filter(|read| !is_held(read));
-            if calls > held_calls.count() + other_reads.count() / 2 {
-                let details = format_args!("{calls} calls for {} reads in {outage:?}", reads.len());
+            let calls = calls.saturating_sub(held_calls.count());
+            if calls <= other_reads.count() / 2 {
+                continue;
+            }
+            let (keys, length) = (self.failing_keys(outage, &time), time.end - time.start);
+            let windows = length.div_duration_f64(BREAKER_WINDOW).ceil() as usize;
+            // Earlier successes keep a breaker closed for up to its window. A 408 blames the request.
+            let is_closed = keys < BREAKER_KEYS * shards * windows
+                || length < BREAKER_WINDOW
+                || outage.failure == Failure::Status(408);
+            if is_closed && calls <= keys * (length.as_secs() as usize + 1) {
+                self.count("whole_outages.checked.few_keys");
+            } else {
+                let reads = reads.len();
+                let details =
+                    format_args!("{calls} calls for {keys} keys and {reads} reads in {outage:?}");
                 self.violation("outage", "not_spared", details);
             }
         }
     }
 
-    fn check_wait(&self, exchange: &Exchange) {
+    /// Counts the keys that were called during `time`. In a hang, only those that were read before count.
+    fn failing_keys(&self, outage: &Outage, time: &Range<Duration>) -> usize {
+        let calls = self.origin.reads.borrow();
+        let keys_in = |time: &Range<Duration>| {
+            let calls = calls.iter().filter(|(at, _)| time.contains(at));
+            BTreeSet::from_iter(calls.map(|(_, key)| key))
+        };
+        let known = keys_in(&(Duration::ZERO..outage.time.start));
+        let counts = |key: &&String| outage.failure != Failure::Hang || known.contains(key);
+        keys_in(time).into_iter().filter(counts).count()
+    }
+
+    fn check_wait(&self, exchange: &Exchange, is_placed: bool) {
         let hang = self.origin.outages.iter().find(|outage| {
             outage.failure.causes_timeouts()
                 && outage.scope == Scope::Whole
@@ -128,25 +163,28 @@ impl Checker<'_> {
         let Some(hang) = hang else {
             return;
         };
-        // A new leader or a restarted node has to learn of the hang again.
+        // A new leader or a restarted node has to learn of the hang again. So do the readers of entries
+        // that a node invalidates once it is back.
         let faults = self.faults.iter().filter_map(|fault| fault.end);
         let faults = faults.filter(|end| *end < exchange.start);
-        let since = faults.fold(hang.time.start, |since, end| since.max(end.time));
+        let since = faults.fold(hang.time.start, |since, end| since.max(end.time + CATCH_UP));
         let timeouts = self.history.iter().filter(|other| {
             let (is_served, other) = (other.verdict != Verdict::Failure, other.exchange);
             is_served
                 && other.node == exchange.node
+                // The holder of each shard learns of a hang by itself.
+                && (!is_placed || other.request == exchange.request)
                 && since < other.start.time
                 && other.end.time + TRANSIT < exchange.start.time
                 && other.duration() > WAIT_MAX
         });
+        let timeouts = Vec::from_iter(timeouts.map(|other| other.exchange));
+        let is_first = timeouts.len() < TIMEOUTS_MAX
+            || (hang.failure == Failure::Hang && !resembles(exchange, &timeouts));
         let has_waited = exchange.duration() > WAIT_MAX;
         let exemptions = [
             ("leader_change", self.is_cluster_disturbed(exchange)),
-            (
-                "first_readers",
-                has_waited && timeouts.count() < TIMEOUTS_MAX,
-            ),
+            ("first_readers", has_waited && is_first),
         ];
         if self.applies("waits", &exemptions) && has_waited {
             self.violation("outage", "waits_again", exchange);
@@ -166,6 +204,17 @@ impl Checker<'_> {
             is_same.then_some((read, version))
         });
         reads.collect()
+    }
+
+    /// Returns true if the read passed through, and an outage began before a fetch could follow it.
+    fn is_stored_too_late(&self, read: &Exchange) -> bool {
+        let status = read.response.as_ref().ok();
+        let status = status.and_then(|response| response.header("cache-status"));
+        let fetched_by = read.end.time + ERROR_TTL + read.route.latency + TRANSIT;
+        let begins_soon =
+            |outage: &Outage| (read.start.time..fetched_by).contains(&outage.time.start);
+        status.is_some_and(|status| status.contains("fwd=bypass"))
+            && self.origin.outages.iter().any(begins_soon)
     }
 
     /// Returns the last time at which a PUT to the exact URL may have deleted a response for `read`.
@@ -195,4 +244,21 @@ impl Checker<'_> {
             since.any(|one| one.fate != Fate::Present && one.since <= later.end.time)
         })
     }
+}
+
+/// Returns true if a read is like those that have timed out: one had its headers, and each other part
+/// has timed out with the same value or with several.
+fn resembles(read: &Exchange, timeouts: &[&Exchange]) -> bool {
+    fn parts(read: &Exchange) -> [&str; 4] {
+        let target = &read.request.target()[1..];
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let (endpoint, id) = path.split_once('/').unwrap_or((path, ""));
+        [endpoint, id, query, &read.request.body]
+    }
+    let has_headers = |other: &&Exchange| other.request.headers == read.request.headers;
+    timeouts.iter().any(has_headers)
+        && parts(read).into_iter().enumerate().all(|(index, own)| {
+            let values = BTreeSet::from_iter(timeouts.iter().map(|other| parts(other)[index]));
+            values.contains(own) || values.len() >= VARIETY
+        })
 }
