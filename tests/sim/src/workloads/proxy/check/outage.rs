@@ -113,7 +113,7 @@ impl Checker<'_> {
                     && !read.route.is_write
                     && outage.time.contains(&read.start.time)
                     && (read.end.time >= time.end || read.duration() > HARD_TIMEOUT + WAIT_MAX)
-                    && self.earlier_reads(read).is_empty()
+                    && (read.route.latency > HARD_TIMEOUT || self.earlier_reads(read).is_empty())
             };
             let exchanges = self.history.iter().map(|judged| judged.exchange);
             let held_calls = exchanges
@@ -127,10 +127,10 @@ impl Checker<'_> {
             }
             let (keys, length) = (self.failing_keys(outage, &time), time.end - time.start);
             let windows = length.div_duration_f64(BREAKER_WINDOW).ceil() as usize;
-            // Earlier successes keep a breaker closed for up to its window. A 408 blames the request.
+            // Earlier successes keep a breaker closed for up to its window.
             let is_closed = keys < BREAKER_KEYS * shards * windows
                 || length < BREAKER_WINDOW
-                || outage.failure == Failure::Status(408);
+                || reads.iter().any(|read| is_blamed(read, outage.failure));
             if is_closed && calls <= keys * (length.as_secs() as usize + 1) {
                 self.count("whole_outages.checked.few_keys");
             } else {
@@ -243,6 +243,17 @@ impl Checker<'_> {
             let mut since = all[version..].iter();
             since.any(|one| one.fate != Fate::Present && one.since <= later.end.time)
         })
+    }
+}
+
+/// Returns true if a failure blames the request or the caller's own quota, and so opens no breaker.
+fn is_blamed(read: &Exchange, failure: Failure) -> bool {
+    match failure {
+        Failure::Status(408) => true,
+        Failure::Status(429) | Failure::RetryAfter(403 | 429, _) | Failure::QuotaSpent => {
+            !read.route.is_shared()
+        }
+        _ => false,
     }
 }
 
