@@ -469,7 +469,8 @@ impl Refresher {
                 (Some(leader), None) if leader.is_self => FetchOutcome::NotLeading.into(),
                 (Some(leader), _) => {
                     let upstream = &policy.upstream;
-                    let (began, began_at) = (self.node.clock.monotonic(), replica.now());
+                    let began = self.node.clock.monotonic();
+                    let began_at = replica.now();
                     let report = self
                         .links
                         .forward_fetch(key, need, upstream, replica, leader, deadline);

@@ -269,9 +269,10 @@ impl<'a> CachedRead<'a> {
     /// Fetches a request whose successful response has passed through, so that the next outage finds one.
     fn store_later(&self, status: StatusCode, delay: Duration) {
         if status.is_success() {
-            let (key, request) = (self.lookup.key(), &self.lookup.call().request);
+            let request = &self.lookup.call().request;
+            let timeout = self.request.hard_timeout();
             self.proxy
-                .fetch_later(key, request, delay, self.request.hard_timeout());
+                .fetch_later(self.lookup.key(), request, delay, timeout);
         }
     }
 

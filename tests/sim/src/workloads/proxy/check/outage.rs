@@ -125,7 +125,8 @@ impl Checker<'_> {
             if calls <= other_reads.count() / 2 {
                 continue;
             }
-            let (keys, length) = (self.failing_keys(outage, &time), time.end - time.start);
+            let keys = self.failing_keys(outage, &time);
+            let length = time.end - time.start;
             let windows = length.div_duration_f64(BREAKER_WINDOW).ceil() as usize;
             // Earlier successes keep a breaker closed for up to its window.
             let is_closed = keys < BREAKER_KEYS * shards * windows
