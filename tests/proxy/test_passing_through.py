@@ -71,3 +71,14 @@ def test_dropped_request_of_one_tenant_fails_no_other(start, own_api):
     assert call(follower.proxy_port, "/a", X_Shop="a").status == 502
     assert len(own_api.requests) == calls
     assert call(follower.proxy_port, "/a", X_Shop="b").body == b"good"
+
+
+def test_writer_waits_for_a_slow_origin_without_a_quorum(start, own_api, lose_quorum):
+    settings = {"proxy": {"fallback": "all"}, "policy_defaults": {"hard_timeout": None}}
+    *followers, leader = start({"url": own_api.url}, nodes=3, **settings)
+    own_api.routes["/list"] = (200, FRESH, b"old")
+    stored(leader.proxy_port, "/list?page=1")
+    lose_quorum(followers)
+    own_api.routes["/list"] = lambda request: time.sleep(5 * (request.method == "GET")) or (200, FRESH, b"new")
+    assert call(leader.proxy_port, "/list", "POST", b"").status == 200
+    assert call(leader.proxy_port, "/list?page=1").body == b"new"

@@ -282,12 +282,17 @@ impl<'a> CachedRead<'a> {
         policy.map_or(Duration::ZERO, |policy| policy.error_ttl)
     }
 
-    /// Passes the request through, but waits no longer than a fetch before it serves the stored entry.
+    /// Passes the request through, and serves the stored entry if that fails.
     async fn pass_or_fall_back(
         &mut self,
         upload: Option<Operation>,
     ) -> Result<ProxiedResponse, Error> {
-        let passed = self.pass(upload, PassTerms::WithFallback).await;
+        let terms = if self.lookup.tolerate_superseded() {
+            PassTerms::AfterWrite
+        } else {
+            PassTerms::WithFallback
+        };
+        let passed = self.pass(upload, terms).await;
         let Ok(ProxiedResponse { response, .. }) = &passed else {
             return self.fall_back(Fault::Outage, None).await.map_or(passed, Ok);
         };

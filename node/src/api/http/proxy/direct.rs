@@ -52,9 +52,17 @@ pub(super) enum PassTerms {
     Plain,
     /// A stored entry can be served instead, so it waits no longer than a fetch.
     WithFallback,
+    /// The stored entry lacks a write, so it replaces only a failure, and not a slow response.
+    AfterWrite,
     /// No fetch can wait long enough for it. It has this much left of a configured timeout. Long polls would
     /// fill the default `max_concurrent`, so that does not apply.
     Slow(Option<Duration>),
+}
+
+impl PassTerms {
+    fn has_fallback(self) -> bool {
+        matches!(self, Self::WithFallback | Self::AfterWrite)
+    }
 }
 
 /// Marks a successful response whose body reports an error, as GraphQL's do.
@@ -128,7 +136,7 @@ impl Proxy {
         };
         let mut response = Response::new(Body::empty());
         *response.status_mut() = origin.status;
-        if terms == PassTerms::WithFallback {
+        if terms.has_fallback() {
             let is_graphql = request.settings().is_graphql(&request.access.key)
                 && (request.head.method == Method::POST || request.target.contains('?'));
             if request.http().reports_error(&origin, is_graphql).await {
@@ -178,10 +186,10 @@ impl Proxy {
             },
             call,
             needs_slot: settings.limits.has_max_concurrent || is_limited,
-            has_fallback: terms == PassTerms::WithFallback,
+            has_fallback: terms.has_fallback(),
         };
         let timeout = match terms {
-            PassTerms::Plain | PassTerms::Slow(None) => TIMEOUT,
+            PassTerms::Plain | PassTerms::AfterWrite | PassTerms::Slow(None) => TIMEOUT,
             PassTerms::Slow(Some(timeout)) => timeout,
             PassTerms::WithFallback => request.hard_timeout(),
         };
