@@ -74,12 +74,17 @@ def test_range_of_items_passes_through(api, port):
 @pytest.mark.parametrize("method", ["PUT", "POST"])
 def test_write_reaches_every_query_of_its_path_and_keeps_it_for_an_outage(api, ports, method):
     path, targets = f"/kv/{method}", [f"/kv/{method}", f"/kv/{method}?fields=a"]
-    api.routes[path] = lambda _: (200, FRESH, b"%d" % sum(seen.method == method for seen in api.seen(path)))
+
+    def respond(request):
+        # The outage begins with the last write, or a refresh could follow that first.
+        writes = sum(seen.method == method for seen in api.seen(path))
+        return DOWN if request.method == "GET" and writes == len(ports) else (200, FRESH, b"%d" % writes)
+
+    api.routes[path] = respond
     for number, writer in enumerate(ports):
         for port in ports:
             assert [stored(port, target).body for target in targets] == [b"%d" % number] * 2
         assert call(writer, f"{path}?cas={number}", method).status == 200
-    api.routes[path] = DOWN
     assert [call(ports[0], target).body for target in targets] == [b"2"] * 2
 
 

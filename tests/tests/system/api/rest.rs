@@ -35,8 +35,9 @@ fn is(answer: &Response<Bytes>, status: u16) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn value_round_trips_across_rest_and_grpc() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().start().await?;
-    let client = cluster.client(0);
-    for web in [web(&cluster, 0), web(&cluster, 1).http2()] {
+    for (node, web) in [(0, web(&cluster, 0)), (1, web(&cluster, 1).http2())] {
+        // The client has no token of the REST write, so it reads where that is known to be applied.
+        let client = cluster.client(node);
         let binary: &[u8] = b"\x00\xff\r\n";
         let put = web.clone().with("content-type", "image/png");
         let put = put
