@@ -143,6 +143,12 @@ impl ProxySettings {
         }))
     }
 
+    /// Returns whether a read that the cluster cannot fetch in time goes to the origin, although it has a
+    /// stale response. Under a configured limit, that response is the better way to keep the limit.
+    pub(crate) fn bypasses_queue(&self) -> bool {
+        self.version >= ConfigVersion::V2 && !self.limits.restrict_calls()
+    }
+
     /// Returns the shortest timeout that the configuration sets for the reads of a policy.
     pub(crate) fn explicit_timeout(
         &self,

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use holdfast_proto::{
     Key, Revision, reason,
-    timeline::{Millis, Phase},
+    timeline::{Millis, Phase, after},
     v1::{self, FailureClass},
 };
 use holdfast_raft::{Deadline, Leader, ReadError, Replica, View};
@@ -31,6 +31,7 @@ use crate::{
     error::{Error, UpstreamFailure},
     policy::{
         ConfigVersion, Policy, millis,
+        proxy::ProxySettings,
         rules::{CurrentRules, Rules},
     },
     refresh::{
@@ -38,7 +39,7 @@ use crate::{
         Refresher, fetch_with_leader_check,
     },
     telemetry::metrics::usage::{ReadState, WaitingRead},
-    upstream::http::reverse::Fallback,
+    upstream::{BreakerSettings, http::reverse::Fallback},
 };
 
 /// How many fetches a read waits for, if each result is deleted or expires before it can be read.
@@ -174,7 +175,11 @@ impl KeyRead<'_> {
                 answer::note_failure(&mut answer, failure);
                 // An open breaker that has not refused a proxy's request is about other requests.
                 if status.is_some() && failure.is_none() && ProxyCall::current().is_some() {
-                    answer.last_error.take_if(|error| error.count == 0);
+                    let is_past =
+                        status == Some(FetchStatus::Skipped) && self.may_have_recovered(&view, now);
+                    answer
+                        .last_error
+                        .take_if(|error| error.count == 0 || is_past);
                 }
                 answer
             }
@@ -193,6 +198,17 @@ impl KeyRead<'_> {
         };
         read.settle(ReadState::of(&answer, provenance.is_fetched()));
         Ok((WaitResult::Local(answer), provenance))
+    }
+
+    /// Returns whether a proxy's caller, whose fetch did not run, should disregard the entry's last failure.
+    fn may_have_recovered(&self, view: &View, now: Millis) -> bool {
+        let proxy = self.rules.policy_set().proxy_of(self.key);
+        let trusted_ms = millis(BreakerSettings::DEFAULT.open);
+        let is_old = view
+            .failure()
+            .is_some_and(|failure| now >= after(failure.at_ms, trusted_ms));
+        self.replica.leader().is_none()
+            || (is_old && proxy.is_some_and(ProxySettings::bypasses_queue))
     }
 
     async fn wait(&self, wait: Wait, policy: Option<&Policy>) -> Result<WaitOutcome, Error> {
@@ -231,7 +247,10 @@ impl KeyRead<'_> {
             status: None,
             failure,
         };
-        if ProxyCall::current().is_some_and(|call| call.needs_other_variant(self.key, live)) {
+        if let Some(call) = ProxyCall::current()
+            && let Some(value) = live.value()
+            && call.needs_other_variant(self.key, (live.content_type(), &value))
+        {
             return Break(unfetched(None));
         }
         let health = self.refresher.origin_health(self.key, live, policy, limit);
@@ -395,7 +414,8 @@ impl KeyRead<'_> {
                 () = self.stays_queued(policy), if limit > policy.soft_timeout => FetchOutcome::Overloaded.into(),
             }
         };
-        let FetchReport { outcome, times } = Box::pin(fetch).instrument(wait_timer.span()).await;
+        let FetchReport { outcome, times, .. } =
+            Box::pin(fetch).instrument(wait_timer.span()).await;
         let unrefreshed = WaitOutcome::fallback(&outcome, began);
         let is_committed = matches!(outcome, FetchOutcome::Committed { .. });
         // A longer wait that ends in the queue says nothing about the origin.
@@ -490,7 +510,7 @@ impl KeyRead<'_> {
                 is_client_deadline,
                 fetch,
             );
-            let FetchReport { outcome, times } = fetch.instrument(wait_timer.span()).await;
+            let FetchReport { outcome, times, .. } = fetch.instrument(wait_timer.span()).await;
             let revision = match outcome {
                 FetchOutcome::Committed { revision } => revision,
                 FetchOutcome::Unstored {

@@ -54,16 +54,21 @@ pub(crate) struct Evidence {
     pub(crate) invalidated_at: Option<Millis>,
     /// The request comes through a proxy that takes writes, so it may be the writer's own.
     pub(crate) may_follow_write: bool,
-    /// For how long the key's fetch has been in flight.
+    /// For how long the key's fetch has been queued or in flight.
     pub(crate) fetch_age: Duration,
+    /// The reader asks the origin itself if that fetch is only queued, so its age alone shows no outage.
+    pub(crate) can_pass_through: bool,
     /// How long the reader would wait for a working origin.
     pub(crate) wait_limit: Duration,
 }
 
-/// A wait for the origin that ended without a response.
+/// Waits for the origin that ended without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Silence {
+    /// The longest of them.
     pub(crate) waited: Duration,
+    /// The latest start and the latest end of any.
+    pub(crate) began_at: Millis,
     pub(crate) ended_at: Millis,
 }
 
@@ -85,15 +90,16 @@ impl OriginHealth {
             .filter(|failure| failure.class == FailureClass::Timeout)
             .map(|failure| Silence {
                 waited: limit,
+                began_at: failure.at_ms.saturating_sub(millis(limit)),
                 ended_at: failure.at_ms,
             });
         let wait = [evidence.silence, own_silence]
             .into_iter()
             .flatten()
-            .filter(|silence| evidence.invalidated_at < Some(silence.began_at()))
+            .filter(|silence| evidence.invalidated_at < Some(silence.began_at))
             .map(|silence| silence.shorten(limit, now))
             .fold(limit, Duration::min);
-        let is_overdue = evidence.fetch_age >= wait;
+        let is_overdue = evidence.fetch_age >= wait && (wait < limit || !evidence.can_pass_through);
         Self::Callable {
             wait: if is_overdue { Duration::ZERO } else { wait },
         }
@@ -130,10 +136,6 @@ impl Evidence {
 }
 
 impl Silence {
-    fn began_at(self) -> Millis {
-        self.ended_at.saturating_sub(millis(self.waited))
-    }
-
     /// Returns how much of `limit` is still worth waiting.
     fn shorten(self, limit: Duration, now: Millis) -> Duration {
         let brief = limit.min(BRIEF_WAIT);
@@ -182,6 +184,7 @@ mod tests {
         invalidated_at: None,
         may_follow_write: false,
         fetch_age: Duration::ZERO,
+        can_pass_through: false,
         wait_limit: Duration::from_secs(4),
     };
 
@@ -199,6 +202,7 @@ mod tests {
     fn silence(waited_ms: Millis, ago_ms: Millis) -> Option<Silence> {
         Some(Silence {
             waited: Duration::from_millis(waited_ms),
+            began_at: NOW - ago_ms - waited_ms,
             ended_at: NOW - ago_ms,
         })
     }
@@ -212,6 +216,7 @@ mod tests {
         let hanging = Evidence { silence: silence(4_000, 1_000), ..READER };
         let doubted = Evidence { silence: silence(4_000, 30_000), ..READER };
         let writer = Evidence { invalidated_at: Some(NOW - 500), may_follow_write: true, ..READER };
+        let delayed = Evidence { fetch_age: READER.wait_limit, can_pass_through: true, ..READER };
         let broken = Evidence { open_breaker: failure(Breaker, 0), ..writer };
         for (name, evidence, expected) in [
             ("nothing has failed", READER, Ok(4_000)),
@@ -237,6 +242,9 @@ mod tests {
             ("but it tries again soon", Evidence { silence: silence(100, 1_000), ..hasty }, Ok(100)),
             ("fetch is young", Evidence { fetch_age: BRIEF_WAIT, ..READER }, Ok(4_000)),
             ("fetch is overdue", Evidence { fetch_age: BRIEF_WAIT, ..doubted }, Ok(0)),
+            ("fetch may be queued", delayed, Ok(4_000)),
+            ("but only it can answer", Evidence { can_pass_through: false, ..delayed }, Ok(0)),
+            ("or like requests hung", Evidence { silence: doubted.silence, ..delayed }, Ok(0)),
         ] {
             let found = match OriginHealth::of(&evidence, NOW) {
                 OriginHealth::Callable { wait } => Ok(millis(wait)),

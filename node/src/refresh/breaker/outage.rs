@@ -67,6 +67,7 @@ pub(crate) struct Outages {
 struct Extent {
     /// The values with which each feature has failed.
     values: [SmallVec<[u64; VARIETY_TO_REFUSE]>; FEATURES],
+    last_began_at: Millis,
     last_at: Millis,
     longest_wait: Duration,
     is_whole: bool,
@@ -167,6 +168,7 @@ impl Outages {
             .covers(&request(), VARIETY_TO_HURRY)
             .then_some(Silence {
                 waited: extent.longest_wait,
+                began_at: extent.last_began_at,
                 ended_at: extent.last_at,
             })
     }
@@ -226,6 +228,8 @@ impl Extent {
                 values.extend(value.filter(|value| !values.contains(value)));
             }
         }
+        let began_at = now.saturating_sub(millis(waited));
+        extent.last_began_at = extent.last_began_at.max(began_at);
         extent.last_at = now;
         extent.longest_wait = extent.longest_wait.max(waited);
         extent
@@ -264,6 +268,15 @@ mod tests {
         let outages = Outages::default();
         (0..20).for_each(|n| outages.record(Observation::Failed, || request(n), 0));
         outages
+    }
+
+    #[test]
+    fn silence_has_the_start_of_its_latest_wait() {
+        let (outages, request) = (Outages::default(), || read("/a", ""));
+        outages.record(Observation::Unreachable(WAIT / 2), request, 9_000);
+        outages.record(Observation::TimedOut(WAIT), request, 10_000);
+        let silence = outages.silence(request).unwrap();
+        assert_eq!((silence.waited, silence.began_at), (WAIT, 7_000));
     }
 
     #[test]

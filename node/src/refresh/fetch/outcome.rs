@@ -1,5 +1,7 @@
 //! The outcomes of a fetch and of its commit, and their wire form.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use holdfast_proto::{
     Key, Revision,
@@ -50,6 +52,8 @@ pub(crate) struct FetchReport {
     pub(crate) outcome: FetchOutcome,
     /// `None` if no response produced the outcome, or if the leader runs an older release.
     pub(crate) times: Option<FetchTimes>,
+    /// For a timeout, when this node learned of the call, on the monotonic clock.
+    pub(crate) unanswered_since: Option<Duration>,
 }
 
 /// The log times of an upstream response.
@@ -72,6 +76,7 @@ impl From<FetchOutcome> for FetchReport {
         Self {
             outcome,
             times: None,
+            unanswered_since: None,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Delivers the progress of a fetch to its waiters, whether it runs here or on the leader.
 
-use std::sync::OnceLock;
+use std::{sync::OnceLock, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -33,7 +33,8 @@ struct OnDrop(Option<Box<dyn FnOnce() + Send + Sync>>);
 struct FetchProgress {
     /// The number of updates so far.
     updates: u32,
-    is_called: bool,
+    /// When the upstream was called, on the monotonic clock.
+    called_at: Option<Duration>,
     /// The latest call sent validators.
     is_conditional: bool,
     report: Option<FetchReport>,
@@ -43,10 +44,10 @@ struct FetchProgress {
 
 impl ProgressReporter {
     /// Signals that the upstream call has started.
-    pub(crate) fn set_called(&self) {
+    pub(crate) fn set_called(&self, now: Duration) {
         self.publish(|progress| {
             progress.updates += 1;
-            progress.is_called = true;
+            progress.called_at = Some(now);
         });
     }
 
@@ -79,14 +80,14 @@ impl ProgressReporter {
         FetchWaiter {
             progress: channel.subscribe(),
             seen: 0,
-            missed_call: progress.is_called,
+            missed_call: progress.called_at.is_some(),
             missed_commit: matches!(outcome, Some(FetchOutcome::Committed { .. })),
             _on_drop: OnDrop(Some(Box::new(on_drop))),
         }
     }
 
     pub(crate) fn is_called(&self) -> bool {
-        self.progress.lock().is_called
+        self.progress.lock().called_at.is_some()
     }
 
     pub(crate) fn has_waiters(&self) -> bool {
@@ -146,7 +147,15 @@ impl FetchWaiter {
 
     /// Whether the upstream has been called.
     pub(crate) fn is_called(&self) -> bool {
-        self.progress.borrow().is_called
+        self.progress.borrow().called_at.is_some()
+    }
+
+    /// Returns the report for a waiter whose time is up, if the upstream has been called.
+    pub(crate) fn timeout(&self) -> Option<FetchReport> {
+        Some(FetchReport {
+            unanswered_since: Some(self.progress.borrow().called_at?),
+            ..FetchOutcome::TimedOut.into()
+        })
     }
 }
 
@@ -166,7 +175,7 @@ mod tests {
     async fn waiter_sees_the_outcome_before_the_end() {
         let reporter = ProgressReporter::default();
         let mut waiter = reporter.waiter(|| {});
-        reporter.set_called();
+        reporter.set_called(Duration::ZERO);
         assert!(waiter.changed().await && waiter.is_called());
         assert_eq!(waiter.outcome(), None);
         reporter.report(FetchOutcome::Overloaded);
@@ -180,7 +189,7 @@ mod tests {
     fn lateness_depends_on_the_progress_when_joining() {
         let reporter = ProgressReporter::default();
         let queued = reporter.waiter(|| {});
-        reporter.set_called();
+        reporter.set_called(Duration::ZERO);
         let called = reporter.waiter(|| {});
         reporter.report(FetchOutcome::Committed { revision: 7 });
         let committed = reporter.waiter(|| {});
@@ -195,7 +204,7 @@ mod tests {
     #[tokio::test]
     async fn late_waiter_sees_earlier_progress() {
         let reporter = ProgressReporter::default();
-        reporter.set_called();
+        reporter.set_called(Duration::ZERO);
         reporter.report(FetchOutcome::Overloaded);
         assert!(!reporter.has_waiters());
         let mut waiter = reporter.waiter(|| {});

@@ -14,12 +14,14 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{Key, timeline::Millis, v1::FailureClass};
-use holdfast_raft::View;
 use parking_lot::Mutex;
 
 use self::recent::RecentKeys;
-use super::{Failure, FetchOutcome};
-use crate::upstream::http::reverse::{ProxyRequest, StoredResponse};
+use super::{Failure, FetchOutcome, NodeContext};
+use crate::{
+    policy::Policy,
+    upstream::http::reverse::{ProxyRequest, StoredResponse},
+};
 
 tokio::task_local! {
     static CURRENT: Option<Arc<ProxyCall>>;
@@ -77,10 +79,8 @@ impl ProxyCall {
     }
 
     /// Returns whether the entry is a response whose `Vary` only leads this caller to another key.
-    pub(crate) fn needs_other_variant(&self, key: &Key, entry: &View) -> bool {
-        let caller = self.request.caller.as_ref();
-        let read = |value| StoredResponse::of_entry(key, (entry.content_type(), &value), caller);
-        let response = entry.value().and_then(read);
+    pub(crate) fn needs_other_variant(&self, key: &Key, entry: (&str, &Bytes)) -> bool {
+        let response = StoredResponse::of_entry(key, entry, self.request.caller.as_ref());
         response.is_some_and(|response| !response.matches(&self.request))
     }
 
@@ -167,6 +167,16 @@ impl Drop for WaitingCall<'_> {
             }
         }
     }
+}
+
+/// Returns whether a proxy's caller asks the origin itself if the key's fetch is delayed.
+pub(super) fn can_pass_through(node: &NodeContext, key: &Key, policy: &Policy) -> bool {
+    let rules = node.rules.load();
+    let policies = rules.policy_set();
+    policies.proxy_of(key).is_some_and(|proxy| {
+        let timeout = proxy.explicit_timeout(policy, policies.explicit(key));
+        proxy.bypasses_queue() && timeout.is_none()
+    })
 }
 
 /// Turns the marker of an unshared response into a failure, for a reader that is not a proxy's caller.

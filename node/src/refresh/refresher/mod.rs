@@ -16,8 +16,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    AccessTimes, Breakers, Failover, FetchOutcome, FetchQueues, FetchReport, Flights, Need,
-    NodeContext, ProxyCall, ProxyState, ReadTracker, Scheduler,
+    AccessTimes, BRIEF_WAIT, Breakers, Failover, FetchOutcome, FetchQueues, FetchReport, Flights,
+    Need, NodeContext, ProxyCall, ProxyState, ReadTracker, Scheduler,
     breaker::{health::OriginHealth, outage::Observation, replication::KeyFetch},
     failover::{NO_TERM, handback::Handback},
     fetch::queue::FlightRequest,
@@ -180,12 +180,22 @@ impl Refresher {
             queue.metrics.flight_refused();
             return FetchOutcome::Overloaded.into();
         };
+        let began = self.node.clock.monotonic();
         let deadline = self.node.clock.deadline(timeout);
         let fetch = Box::pin(self.route_fetch(key, policy, &deadline, need, allows_overlay));
         let mut report = tokio::select! {
             report = fetch => report,
             () = self.node.tasks.stopping().cancelled() => FetchOutcome::NotLeading.into(),
         };
+        // The timeout shows no outage if a queue or a leader change has used up the time, or if the
+        // response may not have reached this node.
+        let is_delayed = |called_at| called_at > began + BRIEF_WAIT || self.is_out_of_touch(key);
+        if report.unanswered_since.is_some_and(is_delayed)
+            && ProxyCall::current().is_some()
+            && proxy::can_pass_through(&self.node, key, policy)
+        {
+            return FetchOutcome::Overloaded.into();
+        }
         proxy::hide_marker(&mut report.outcome, || self.node.now());
         report
     }
@@ -327,6 +337,14 @@ impl Refresher {
         };
         let fetch = Trace::here().within(ProxyCall::scope(call, fetch));
         self.node.tasks.spawn_apart("fetch behind", fetch);
+    }
+
+    /// Returns whether the key's fetches depend on a leader that has not been confirmed for a while.
+    fn is_out_of_touch(&self, key: &Key) -> bool {
+        self.node.replica_of(key).is_some_and(|replica| {
+            replica.lag().is_none_or(|lag| lag > BRIEF_WAIT)
+                && !self.node.is_key_failing_over(&replica, key)
+        })
     }
 
     /// Returns whether some node fetches the key: a leader, or this one in failover mode.

@@ -182,10 +182,12 @@ impl LeaderLinks {
         };
         let mut report = match deadline.limit(reported).await {
             Ok(report) => report,
-            Err(_) if waiter.is_called() => FetchOutcome::TimedOut.into(),
-            // The leader has queued the fetch or is silent. `LeaderCheck` tells which.
-            Err(_) if link.stream.is_open() => FetchOutcome::Overloaded.into(),
-            Err(_) => FetchOutcome::NotLeading.into(),
+            Err(_) => match waiter.timeout() {
+                Some(report) => report,
+                // The leader has queued the fetch or is silent. `LeaderCheck` tells which.
+                None if link.stream.is_open() => FetchOutcome::Overloaded.into(),
+                None => FetchOutcome::NotLeading.into(),
+            },
         };
         // An older leader names no revision, but has checked the value against the request.
         if let FetchOutcome::Unstored { started, .. } = &mut report.outcome
@@ -286,7 +288,7 @@ impl LeaderLinks {
         let receive = |answer: FetchResponse| {
             peers.heard(replica.shard(), leader, answer.header.as_ref());
             self.keep_proxy_responses(link, &answer);
-            link.answered(answer);
+            link.answered(answer, self.node.clock.monotonic());
         };
         let until_idle = async {
             let (mut every, mut idle) = (task::every(SWEEP_INTERVAL), 0);
@@ -403,12 +405,12 @@ impl LeaderLink {
         found.flatten()
     }
 
-    fn answered(&self, answer: FetchResponse) {
+    fn answered(&self, answer: FetchResponse, now: Duration) {
         let mut pending = self.pending.lock();
         let Some(result) = answer.result else {
             self.stream.with_waiter(answer.id, |(want, _)| {
                 if let Some(question) = pending.get(want) {
-                    question.reporter.set_called();
+                    question.reporter.set_called(now);
                 }
             });
             return;
@@ -421,8 +423,8 @@ impl LeaderLink {
                 answered_at: answer.answered_at_ms,
             };
             question.reporter.report(FetchReport {
-                outcome: result.into(),
                 times: (times.answered_at != 0).then_some(times),
+                ..FetchOutcome::from(result).into()
             });
         }
     }
@@ -480,11 +482,12 @@ mod tests {
         for need in [Need::IfDue, Need::Anew, Need::Newest] {
             let link = link();
             let mut waiters = [0, 0, 400].map(|at_ms| request(&link, need, at_ms));
-            link.answered(FetchResponse {
+            let answer = FetchResponse {
                 id: 1,
                 result: Some(FetchOutcome::Committed { revision: 7 }.into()),
                 ..FetchResponse::default()
-            });
+            };
+            link.answered(answer, Duration::ZERO);
             let has_result = waiters.each_mut().map(|waiter| waiter.report().is_some());
             assert_eq!(has_result, [true, true, need == Need::IfDue], "{need:?}");
         }

@@ -95,8 +95,8 @@ impl CallResult {
             answered_at: self.answered_at,
         };
         FetchReport {
-            outcome,
             times: Some(times),
+            ..outcome.into()
         }
     }
 }
@@ -113,7 +113,7 @@ impl FetchAttempt<'_> {
         let span = trace::part(|| upstream.span());
         let headers = span.in_scope(trace::headers);
         // Before the check for a gap, which fences the flights that are already marked.
-        flight.reporter.set_called();
+        flight.reporter.set_called(clock.monotonic());
         let known = self.validators_to_send(&policy_tags);
         let (began, began_at) = (clock.monotonic(), flight.replica.now());
         let requested_ms = clock.wall_ms();

@@ -104,8 +104,7 @@ impl Flights {
                 Ok(Some(report)) => return report,
                 // The flight ended without an outcome that is valid for this request.
                 Ok(None) => {}
-                Err(_) if waiter.is_called() => return FetchOutcome::TimedOut.into(),
-                Err(_) => return FetchOutcome::Overloaded.into(),
+                Err(_) => return waiter.timeout().unwrap_or(FetchOutcome::Overloaded.into()),
             }
         }
     }
@@ -125,13 +124,13 @@ impl FlightRequest<'_> {
                 call_started.cancel();
             }
             let is_called = waiter.is_called();
-            if let Some(FetchReport { outcome, times }) = waiter.report()
-                && self.need.is_met_by(&outcome, is_called)
+            if let Some(report) = waiter.report()
+                && self.need.is_met_by(&report.outcome, is_called)
                 // The flight chose to send validators before this request joined it.
                 && !(self.need == Need::Newest && waiter.is_conditional())
-                && let Some(outcome) = self.validate(outcome, requested_at).await
+                && let Some(outcome) = self.validate(report.outcome, requested_at).await
             {
-                return Some(FetchReport { outcome, times });
+                return Some(FetchReport { outcome, ..report });
             }
             tokio::select! {
                 more = waiter.changed() => if !more { return None },
