@@ -2,6 +2,7 @@
 
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from api import FRESH, call, stored, until
@@ -19,6 +20,19 @@ def lose_quorum(stack):
             stack.callback(node.process.send_signal, signal.SIGCONT)
 
     return freeze
+
+
+def fill_refresh_slots(node, api, stack):
+    """Takes all of the default slots that a refresh can get, for three seconds."""
+    targets = [f"/slow?n={number}" for number in range(24)]
+    api.routes["/slow"] = (200, FRESH, b"slow")
+    for target in targets:
+        stored(node.proxy_port, target)
+    api.routes["/slow"] = lambda _: time.sleep(3) or (200, FRESH, b"slow")
+    readers = stack.enter_context(ThreadPoolExecutor(len(targets)))
+    for target in targets:
+        readers.submit(call, node.proxy_port, target, Cache_Control="no-cache")
+    until(lambda: len(api.seen("/slow")) >= 2 * len(targets))
 
 
 def test_leader_relays_a_rejection_that_it_has_not_committed(start, own_api, lose_quorum):
@@ -82,3 +96,43 @@ def test_writer_waits_for_a_slow_origin_without_a_quorum(start, own_api, lose_qu
     own_api.routes["/list"] = lambda request: time.sleep(5 * (request.method == "GET")) or (200, FRESH, b"new")
     assert call(leader.proxy_port, "/list", "POST", b"").status == 200
     assert call(leader.proxy_port, "/list?page=1").body == b"new"
+
+
+@pytest.mark.parametrize("headers", [FRESH, NO_STORE], ids=["response", "copy"])
+def test_time_in_the_fetch_queue_is_no_outage(start, own_api, stack, headers):
+    settings = {"proxy": {"fallback": "all"}, "policy_defaults": {"hard_timeout": None}}
+    [node] = start({"url": own_api.url}, version=2, upstream={"fetch_timeout": None}, **settings)
+    own_api.routes["/list"] = (200, headers, b"old")
+    call(node.proxy_port, "/list?page=1")
+    own_api.routes["/list"] = lambda request: time.sleep(2.5 * (request.method == "GET")) or (200, headers, b"new")
+    fill_refresh_slots(node, own_api, stack)
+    assert call(node.proxy_port, "/list", "POST", b"").status == 200
+    assert call(node.proxy_port, "/list?page=1").body == b"new"
+
+
+def test_old_failure_does_not_excuse_a_queued_refresh(start, own_api, stack):
+    policy = {"hard_timeout": None, "refresh": "never", "stale_while_revalidate": "0s"}
+    [node] = start({"url": own_api.url}, version=2, upstream={"fetch_timeout": None}, policy_defaults=policy)
+    own_api.routes["/a"] = (200, {"Cache-Control": "max-age=1"}, b"old")
+    stored(node.proxy_port, "/a")
+    own_api.routes["/a"] = DOWN
+    until(lambda: call(node.proxy_port, "/a").body == b"old" and len(own_api.seen("/a")) > 1)
+    own_api.routes["/a"] = (200, FRESH, b"new")
+    # The manual allows the old response for this long after a failure.
+    time.sleep(10)
+    fill_refresh_slots(node, own_api, stack)
+    assert call(node.proxy_port, "/a").body == b"new"
+
+
+def test_variant_that_joins_the_first_fetch_gets_a_copy(start, own_api, stack):
+    [node] = start({"url": own_api.url}, proxy={"fallback": "all"})
+
+    def read(shop):
+        return call(node.proxy_port, "/a", X_Shop=shop).body
+
+    headers = NO_STORE | {"Vary": "X-Shop"}
+    own_api.routes["/a"] = lambda request: time.sleep(0.5) or (200, headers, request.headers["X-Shop"].encode())
+    assert list(stack.enter_context(ThreadPoolExecutor(2)).map(read, "ab")) == [b"a", b"b"]
+    until(lambda: node.metric("memory_entries") == 2)
+    own_api.routes["/a"] = DOWN
+    assert [read(shop) for shop in "ab"] == [b"a", b"b"]

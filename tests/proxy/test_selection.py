@@ -88,6 +88,22 @@ def test_write_reaches_every_query_of_its_path_and_keeps_it_for_an_outage(api, p
     assert [call(ports[0], target).body for target in targets] == [b"2"] * 2
 
 
+def test_variant_serves_an_outage_after_the_first_response_is_withdrawn(start, own_api):
+    [node] = start({"url": own_api.url})
+
+    def read(language, **headers):
+        return call(node.proxy_port, "/greeting", X_Language=language, **headers)
+
+    own_api.routes["/greeting"] = echo("X-Language", Vary="X-Language")
+    for language in ("de", "fr"):
+        stored(node.proxy_port, "/greeting", X_Language=language)
+    own_api.routes["/greeting"] = (200, {"Cache-Control": "no-store"}, b"once")
+    assert read("de", Cache_Control="no-cache").body == b"once"
+    until(lambda: read("de", Cache_Control="only-if-cached").status == 504)
+    own_api.routes["/greeting"] = DOWN
+    assert [read(language).body for language in ("fr", "de")] == [b"fr", b"down"]
+
+
 def test_304_keeps_the_bodys_type(api, port):
     api.routes["/typed"] = (200, FRESH | {"ETag": '"a"'}, b"{}")
     stored(port, "/typed")

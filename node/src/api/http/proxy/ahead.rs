@@ -6,7 +6,9 @@ use holdfast_proto::{Key, timeline::timestamp, v1};
 use parking_lot::Mutex;
 
 use super::Proxy;
-use crate::{refresh::ProxyCall, request::Call, upstream::http::reverse::ProxyRequest};
+use crate::{
+    policy::Policy, refresh::ProxyCall, request::Call, upstream::http::reverse::ProxyRequest,
+};
 
 /// Beyond this, a later read starts the refresh.
 const REFRESHES_MAX: usize = 256;
@@ -36,52 +38,77 @@ impl Proxy {
         if next_attempt.map(instant) > now.map(instant) {
             return;
         }
-        self.spawn_get(key, request, true, Duration::ZERO, timeout);
+        let (cache, call) = (self.cache.clone(), ProxyCall::new(request.clone()));
+        let deadline = self.node.replicas.clock().deadline(timeout);
+        let refresh = v1::GetRequest {
+            no_cache: true,
+            ..get_of(key)
+        };
+        self.spawn(key, call, async move {
+            // The flight records a failure.
+            let _ = cache
+                .reads()
+                .get(refresh, &Call::unmetered(&deadline))
+                .await;
+        });
     }
 
-    /// Fetches a key after `delay`, unless it has an entry by then.
+    /// Fetches `key`, or `variant` if that holds another request's response, unless it has an entry. This waits
+    /// until a failed miss no longer keeps the key from being fetched, and a copy has been committed.
     pub(super) fn fetch_later(
         &self,
-        key: &Key,
+        [key, variant]: [Key; 2],
         request: &ProxyRequest,
-        delay: Duration,
-        timeout: Duration,
+        policy: &Policy,
     ) {
-        self.spawn_get(key, request, false, delay, timeout);
+        let (cache, call) = (self.cache.clone(), ProxyCall::new(request.clone()));
+        let delay = policy.error_ttl;
+        let deadline = self
+            .node
+            .replicas
+            .clock()
+            .deadline(delay + policy.hard_timeout);
+        self.spawn(&variant.clone(), call.clone(), async move {
+            tokio::time::sleep(delay).await;
+            let unmetered = Call::unmetered(&deadline);
+            let first = cache.reads().get(get_of(&key), &unmetered).await;
+            let answer = first
+                .ok()
+                .and_then(|(first, _)| first.answer)
+                .unwrap_or_default();
+            if answer
+                .value
+                .is_some_and(|value| call.needs_other_variant(&key, (&answer.content_type, &value)))
+            {
+                let _ = cache.reads().get(get_of(&variant), &unmetered).await;
+            }
+        });
     }
 
-    fn spawn_get(
+    /// Runs `read` on behalf of `call`, unless one is under way for `key`.
+    fn spawn(
         &self,
         key: &Key,
-        request: &ProxyRequest,
-        no_cache: bool,
-        delay: Duration,
-        timeout: Duration,
+        call: Arc<ProxyCall>,
+        read: impl Future<Output = ()> + Send + 'static,
     ) {
         let Some(claim) = self.refreshes.claim(key) else {
             return;
         };
-        let get = v1::GetRequest {
-            key: key.as_bytes().clone(),
-            no_cache,
-            fetch_on_miss: v1::FetchOnMiss::Sync.into(),
-            ..Default::default()
-        };
-        let (cache, call) = (self.cache.clone(), ProxyCall::new(request.clone()));
-        let deadline = self.node.replicas.clock().deadline(delay + timeout);
         let calls = self.node.refresher.direct_calls();
         calls.run_detached(|stop| async move {
-            let unmetered = Call::unmetered(&deadline);
-            let read = async {
-                if !delay.is_zero() {
-                    tokio::time::sleep(delay).await;
-                }
-                ProxyCall::scope(Some(call), cache.reads().get(get, &unmetered)).await
-            };
-            // The flight records a failure.
-            let _ = stop.run_until_cancelled(read).await;
+            stop.run_until_cancelled(ProxyCall::scope(Some(call), read))
+                .await;
             drop(claim);
         });
+    }
+}
+
+fn get_of(key: &Key) -> v1::GetRequest {
+    v1::GetRequest {
+        key: key.as_bytes().clone(),
+        fetch_on_miss: v1::FetchOnMiss::Sync.into(),
+        ..Default::default()
     }
 }
 

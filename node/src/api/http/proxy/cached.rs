@@ -6,7 +6,10 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{reason, v1};
-use http::{HeaderMap, HeaderValue, StatusCode, header::AGE};
+use http::{
+    HeaderMap, HeaderValue, StatusCode,
+    header::{AGE, VARY},
+};
 use serde_json::Map;
 
 use super::{
@@ -93,7 +96,7 @@ impl<'a> CachedRead<'a> {
         if self.is_likely_slow().await {
             drop(parked);
             let timeout = self.request.explicit_timeout();
-            return Box::pin(self.pass_slowly(upload, timeout, Some(Duration::ZERO))).await;
+            return Box::pin(self.pass_slowly(upload, timeout, true)).await;
         }
         let (mut found, mut entry) = self.find(&get, false).await;
         let passed_over = found;
@@ -125,7 +128,23 @@ impl<'a> CachedRead<'a> {
             }
             _ => false,
         };
-        Box::pin(self.without_cache(found, entry, has_fallback, upload)).await
+        if has_fallback
+            && found == Found::Failure(Fault::Queued)
+            && self.request.settings().bypasses_queue()
+            && self.request.explicit_timeout().is_none()
+        {
+            found = Found::Failure(Fault::Cluster);
+        }
+        let proxied = Box::pin(self.without_cache(found, entry, has_fallback, upload)).await?;
+        let (status, headers) = (proxied.response.status(), proxied.response.headers());
+        // The copy that the URL's first fetch has left may be another variant's.
+        if passed_over == Found::Unshared
+            && headers.contains_key(VARY)
+            && self.request.exposure_of_unshared(status, headers).is_none()
+        {
+            self.store_later(&proxied);
+        }
+        Ok(proxied)
     }
 
     async fn find(
@@ -133,17 +152,7 @@ impl<'a> CachedRead<'a> {
         get: &v1::GetRequest,
         has_copy: bool,
     ) -> (Found, Result<Entry, Error>) {
-        let mut entry = self.lookup.find(get, has_copy).await;
-        if let Ok(entry) = &mut entry
-            && matches!(
-                entry.provenance,
-                Provenance::Upstream(_, FetchStatus::Skipped)
-            )
-            && self.lacks_leader()
-        {
-            // Its backoff has ended, and no fetch can show that the origin has recovered.
-            entry.answer.last_error = None;
-        }
+        let entry = self.lookup.find(get, has_copy).await;
         let found = match &entry {
             Ok(entry) => entry.found(
                 self.control.max_stale.filter(|_| !get.no_cache),
@@ -154,15 +163,9 @@ impl<'a> CachedRead<'a> {
         (found, entry)
     }
 
-    fn lacks_leader(&self) -> bool {
-        let route = self.proxy.node.replicas.route(self.lookup.key());
-        let replica = route.and_then(|route| route.local());
-        replica.is_some_and(|replica| replica.leader().is_none())
-    }
-
     /// Answers a read that has found no response to serve.
     async fn without_cache(
-        mut self,
+        &mut self,
         found: Found,
         entry: Result<Entry, Error>,
         has_fallback: bool,
@@ -183,10 +186,26 @@ impl<'a> CachedRead<'a> {
         {
             return Ok(stored);
         }
+        let relayed = self.relayed(error.as_ref());
+        if let Found::Failure(fault @ (Fault::Outage | Fault::Timeout)) = found
+            && self.may_fall_back()
+            && self.lookup.find_alternative(&stored_get(), fault).await
+        {
+            // The failed fetch may have been for another variant.
+            let may_be_foreign =
+                fault == Fault::Timeout || matches!(relayed, Err(Unrelayed::Foreign));
+            if may_be_foreign && self.lookup.is_keyed_by_account() {
+                return self.pass_or_fall_back(upload).await;
+            }
+            let status = error.as_ref().and_then(origin_status);
+            if let Some(stored) = self.fall_back(fault, status).await {
+                return Ok(stored);
+            }
+        }
         // The failed fetch may have sent another caller's request.
         let may_be_storable = found == Found::Failure(Fault::Outage)
             || error.as_ref().and_then(origin_status).is_some();
-        let proxied = match (self.relayed(error.as_ref()), step(found, false), error) {
+        let proxied = match (relayed, step(found, false), error) {
             (Ok(relayed), ..) => relayed,
             (Err(Unrelayed::Unknown), Step::RelayOrFail, Some(error)) => return Err(error),
             (_, Step::PassSlowly, Some(error)) => {
@@ -198,8 +217,8 @@ impl<'a> CachedRead<'a> {
                 if is_limited || left.is_some_and(|left| left < BRIEF_WAIT) {
                     return Err(error);
                 }
-                let backoff = (found == Found::Failure(Fault::Timeout)).then(|| self.error_ttl());
-                return self.pass_slowly(upload, left, backoff).await;
+                let has_failed = found == Found::Failure(Fault::Timeout);
+                return self.pass_slowly(upload, left, has_failed).await;
             }
             _ if has_fallback && streamed.is_none() => return self.pass_or_fall_back(upload).await,
             _ => self.pass(upload, PassTerms::Plain).await?,
@@ -208,8 +227,8 @@ impl<'a> CachedRead<'a> {
         if found == Found::Unshared && self.withdraws(status, headers) {
             self.proxy.follow_withdrawal(self.lookup.key()).await;
         }
-        if may_be_storable && matches!(proxied.outcome, ProxyOutcome::Passed) {
-            self.store_later(status, self.error_ttl());
+        if may_be_storable {
+            self.store_later(&proxied);
         }
         let cause = match found {
             Found::Nothing | Found::Failure(Fault::Cluster) => Some(Unprotected::Other),
@@ -238,12 +257,12 @@ impl<'a> CachedRead<'a> {
 
     /// Passes through a read that no fetch can wait for, such as a long poll. Its response is not stored,
     /// because it may only say that nothing has happened yet. If it is quick after all, as when a hang has
-    /// ended, a fetch follows after `fetch_delay`.
+    /// ended, and `may_store` is set, a fetch follows.
     async fn pass_slowly(
         &self,
         upload: Option<Operation>,
         timeout: Option<Duration>,
-        fetch_delay: Option<Duration>,
+        may_store: bool,
     ) -> Result<ProxiedResponse, Error> {
         let began = self.request.admission.elapsed();
         let passed = self.pass(upload, PassTerms::Slow(timeout)).await;
@@ -259,27 +278,27 @@ impl<'a> CachedRead<'a> {
         if let Some(status) = status {
             self.proxy
                 .count_protection(status, Some(Unprotected::Streamed));
-            if let Some(delay) = fetch_delay.filter(|_| is_quick) {
-                self.store_later(status, delay);
-            }
+        }
+        if let Ok(passed) = &passed
+            && may_store
+            && is_quick
+        {
+            self.store_later(passed);
         }
         passed
     }
 
     /// Fetches a request whose successful response has passed through, so that the next outage finds one.
-    fn store_later(&self, status: StatusCode, delay: Duration) {
-        if status.is_success() {
-            let request = &self.lookup.call().request;
-            let timeout = self.request.hard_timeout();
+    fn store_later(&self, proxied: &ProxiedResponse) {
+        let (key, response) = (self.lookup.key(), &proxied.response);
+        if matches!(proxied.outcome, ProxyOutcome::Passed)
+            && response.status().is_success()
+            && let Some(policy) = self.request.rules.policy(key)
+        {
+            let keys = [key.clone(), self.lookup.variant_for(response.headers())];
             self.proxy
-                .fetch_later(self.lookup.key(), request, delay, timeout);
+                .fetch_later(keys, &self.lookup.call().request, policy);
         }
-    }
-
-    /// Returns how long a failed miss keeps the key from being fetched.
-    fn error_ttl(&self) -> Duration {
-        let policy = self.request.rules.policy(self.lookup.key());
-        policy.map_or(Duration::ZERO, |policy| policy.error_ttl)
     }
 
     /// Passes the request through, and serves the stored entry if that fails.
@@ -330,21 +349,10 @@ impl<'a> CachedRead<'a> {
     ) -> Option<ProxiedResponse> {
         let status = error.and_then(origin_status);
         let is_answer = |status: StatusCode| self.request.settings().relays(status.as_u16().into());
-        if fault == Fault::Cluster || status.is_some_and(is_answer) {
+        if !has_fallback || fault == Fault::Cluster || status.is_some_and(is_answer) {
             return None;
         }
-        if has_fallback && let Some(stored) = self.fall_back(fault, status).await {
-            return Some(stored);
-        }
-        let is_outage = matches!(fault, Fault::Outage | Fault::Timeout);
-        if !is_outage || !self.may_fall_back() {
-            return None;
-        }
-        let earlier = self.lookup.of_earlier_keys()?;
-        let own = std::mem::replace(&mut self.lookup, earlier);
-        let stored = self.fall_back(fault, status).await;
-        self.lookup = own;
-        stored
+        self.fall_back(fault, status).await
     }
 
     /// Serves the stored entry in place of a response with `status`, if the fault allows that.

@@ -11,11 +11,11 @@ use std::{
 use bytes::Bytes;
 use holdfast_proto::{Key, Token, v1};
 use holdfast_raft::InMemory;
-use http::Method;
+use http::{HeaderMap, Method};
 
 use super::{
     ProxiedRequest, Proxy,
-    step::{Found, origin_status},
+    step::{Fault, Found, origin_status},
 };
 use crate::{
     api::dispatch::{Read, Reader, SMALL_VALUE_BYTES},
@@ -27,7 +27,7 @@ use crate::{
         },
     },
     error::{Code, Error},
-    policy::{ConfigVersion, proxy::ProxySettings},
+    policy::proxy::ProxySettings,
     refresh::{ProxyCall, is_outage_status},
     request::{Answered, Delivery, Operation, ReplySpace, RequestInfo},
     telemetry::{methods, trace::Trace},
@@ -35,7 +35,7 @@ use crate::{
         freshness::forbids_stale,
         reverse::{
             EncodedResponse, Fallback, RESPONSE_TYPE, StoredResponse, UNSHARED_LARGE,
-            UNSHARED_SLOW, UNSHARED_TYPE, is_copy, key,
+            UNSHARED_SLOW, UNSHARED_TYPE, is_copy, key, selection_for,
         },
     },
 };
@@ -130,16 +130,46 @@ impl<'a> EntryLookup<'a> {
         }
     }
 
-    /// Returns a lookup by the keys without the account, under which its response may have been stored before
-    /// the header counted.
-    pub(super) fn of_earlier_keys(&self) -> Option<Self> {
-        if self.account.is_empty() {
-            return None;
+    /// Turns to another key of the request, if that has an entry which may be served after `fault`.
+    pub(super) async fn find_alternative(&mut self, get: &v1::GetRequest, fault: Fault) -> bool {
+        for mut other in self.alternatives() {
+            other.tolerate_superseded();
+            let entry = other.find(get, false).await;
+            if entry.is_ok_and(|entry| fault.allows(entry.found(None, None))) {
+                *self = other;
+                return true;
+            }
         }
-        let mut earlier = Self::new(self.proxy, self.request, self.trace);
-        earlier.is_keyed_by_account = false;
-        earlier.choose_variant();
-        Some(earlier)
+        false
+    }
+
+    pub(super) fn is_keyed_by_account(&self) -> bool {
+        self.is_keyed_by_account
+    }
+
+    /// Returns the key of the request's variant, for a response with these headers.
+    pub(super) fn variant_for(&self, response: &HeaderMap) -> Key {
+        self.variant_key(&selection_for(response, self.selecting_headers()))
+    }
+
+    /// Returns lookups by the other keys that may hold the request's response: those of variants whose first
+    /// response is gone, and the one without the account, from before its header counted.
+    fn alternatives(&self) -> Vec<Self> {
+        let new = || Self::new(self.proxy, self.request, self.trace);
+        let mut lookups = Vec::new();
+        if self.key == self.first_key() {
+            for selection in self.proxy.varies.selections(self.selecting_headers()) {
+                let key = Cow::Owned(self.variant_key(&selection));
+                lookups.push(Self { key, ..new() });
+            }
+        }
+        if !self.account.is_empty() {
+            let mut earlier = new();
+            earlier.is_keyed_by_account = false;
+            earlier.choose_variant();
+            lookups.push(earlier);
+        }
+        lookups
     }
 
     /// Lets later Gets find a response that a write has made stale before the cluster knows of that.
@@ -160,12 +190,15 @@ impl<'a> EntryLookup<'a> {
 
     /// Returns the key of the variant that the request needs, unless that is `response`.
     pub(super) fn other_variant(&self, response: &EncodedResponse) -> Option<Key> {
-        let headers = if self.is_shared_get() {
+        Some(self.variant_key(&response.other_selection(self.selecting_headers())?))
+    }
+
+    fn selecting_headers(&self) -> &HeaderMap {
+        if self.is_shared_get() {
             &self.request.head.headers
         } else {
             &self.call().request.headers
-        };
-        Some(self.variant_key(&response.other_selection(headers)?))
+        }
     }
 
     /// Gets the request's variant. A key whose response was streamed a moment ago yields that marker again.
@@ -309,6 +342,7 @@ impl<'a> EntryLookup<'a> {
         let (request, settings) = (self.request, self.request.settings());
         let caller = request.caller.as_ref();
         let response = EncodedResponse::of_entry(key, (content_type, value), caller)?;
+        self.proxy.varies.note(&response);
         let allows_copy = || {
             let judged = response.decode().zip(request.rules.policy(key));
             judged.is_some_and(|(copy, policy)| settings.allows_copy(key, &copy, policy))
@@ -421,14 +455,12 @@ impl Entry {
             state == v1::State::StaleOnError && (is_error || forbids_stale(&response.headers));
         let is_extended = is_strict && settings.fallback != Fallback::None;
         match failed_with {
-            // The cluster could not fetch. A stale response is the better way to keep a configured limit.
+            // The cluster could not fetch.
             None => {
                 // Within the stale window, only a write or the request itself makes a read wait.
                 let is_superseded = state == v1::State::Stale;
-                let is_bounded =
-                    settings.version >= ConfigVersion::V2 && !settings.limits.restrict_calls();
                 matches!(self.provenance, Provenance::Upstream(..))
-                    && (is_strict || is_superseded || is_bounded)
+                    && (is_strict || is_superseded || settings.bypasses_queue())
             }
             Some(status) if settings.relays(status) => true,
             Some(status) if is_outage_status(status) => false,

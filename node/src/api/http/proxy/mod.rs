@@ -57,7 +57,7 @@ use crate::{
     },
     upstream::http::{
         Http,
-        reverse::{CallerCredentials, ProxyRequest, key},
+        reverse::{CallerCredentials, KnownVaries, ProxyRequest, key},
     },
 };
 
@@ -71,6 +71,7 @@ pub(crate) struct Proxy {
     /// One permit for each byte that streamed responses may buffer, shared by the node's proxies.
     streams: Arc<Semaphore>,
     refreshes: CallerRefreshes,
+    varies: KnownVaries,
     /// One permit for each write whose invalidation is being retried.
     retrying: Semaphore,
     counters: ProxyCounters,
@@ -129,6 +130,7 @@ impl Proxy {
             node: node.clone(),
             streams: streams.clone(),
             refreshes: CallerRefreshes::default(),
+            varies: KnownVaries::default(),
             retrying: Semaphore::new(invalidation::RETRYING_MAX),
         };
         names.into_iter().map(proxy).map(Arc::new).collect()

@@ -97,6 +97,10 @@ impl EncodedResponse {
         StoredRequest(&self.value[..self.head_start])
     }
 
+    pub(super) fn varied(&self) -> &VariedHeaders {
+        &self.head.varied
+    }
+
     /// Returns the selection of a request with these headers, if it needs another variant.
     pub fn other_selection(&self, request: &HeaderMap) -> Option<Vec<u8>> {
         self.head.varied.other_selection(self.request(), request)

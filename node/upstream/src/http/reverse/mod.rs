@@ -32,6 +32,7 @@ pub use self::{
     },
     heads::EncodedResponse,
     message::{ProxyRequest, RESPONSE_TYPE, StoredRequest, StoredResponse, is_copy},
+    variants::{KnownVaries, selection_for},
     verdict::{Fallback, Previous, Restriction, StoreRules, is_answer, judged_status, withdraws},
 };
 pub(super) use self::{credentials::ConfiguredCredentials, direct::DirectClients};

@@ -3,15 +3,45 @@
 //! A *selection* lists a request's values of the varied headers, as a shared fetch would send them. Its
 //! digest is part of a variant's key, so its text is a stored format.
 
+use std::sync::OnceLock;
+
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-use super::{fields, message::StoredRequest};
+use super::{EncodedResponse, fields, message::StoredRequest};
 
 const USUAL_SELECTION_BYTES: usize = 128;
+const KNOWN_VARIES_MAX: usize = 16;
+
+/// The first few `Vary` lists of one origin. They lead to a URL's variants once its first response is gone.
+#[derive(Default)]
+pub struct KnownVaries([OnceLock<VariedHeaders>; KNOWN_VARIES_MAX]);
 
 /// The request headers that a response depends on, in order. Each is marked if a shared fetch sends it.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VariedHeaders(Vec<(HeaderName, bool)>);
+
+/// Returns the selection of `request` under the `Vary` of `response`.
+pub fn selection_for(response: &HeaderMap, request: &HeaderMap) -> Vec<u8> {
+    VariedHeaders::of(response).request_selection(request)
+}
+
+impl KnownVaries {
+    /// Adds a response's list, if it is new and there is room. A known list takes no lock.
+    pub fn note(&self, response: &EncodedResponse) {
+        let varied = response.varied();
+        for slot in &self.0 {
+            if varied.0.is_empty() || slot.get_or_init(|| varied.clone()) == varied {
+                return;
+            }
+        }
+    }
+
+    /// Returns the selection of `request` under each list.
+    pub fn selections(&self, request: &HeaderMap) -> impl Iterator<Item = Vec<u8>> {
+        let lists = self.0.iter().map_while(OnceLock::get);
+        lists.map(|varied| varied.request_selection(request))
+    }
+}
 
 impl VariedHeaders {
     /// A coded body varies even if the origin does not say so.
@@ -38,12 +68,16 @@ impl VariedHeaders {
         if self.0.is_empty() {
             return None;
         }
-        let wanted = self.selection(|name| {
+        let wanted = self.request_selection(request);
+        (wanted != self.stored_selection(stored)).then_some(wanted)
+    }
+
+    fn request_selection(&self, request: &HeaderMap) -> Vec<u8> {
+        self.selection(|name| {
             let is_hidden = name != header::ACCEPT_ENCODING && fields::is_listed(request, name);
             let lines = request.get_all(name).into_iter();
             lines.filter(move |_| !is_hidden).map(HeaderValue::as_bytes)
-        });
-        (wanted != self.stored_selection(stored)).then_some(wanted)
+        })
     }
 
     pub(super) fn stored_selection(&self, stored: StoredRequest<'_>) -> Vec<u8> {
