@@ -230,6 +230,12 @@ impl Client {
 }
 
 impl Exchange {
+    pub(super) fn has_cache_status(&self, parameter: &str) -> bool {
+        let response = self.response.as_ref().ok();
+        let status = response.and_then(|response| response.header("cache-status"));
+        status.is_some_and(|status| status.contains(parameter))
+    }
+
     pub(super) fn duration(&self) -> Duration {
         self.end.time - self.start.time
     }

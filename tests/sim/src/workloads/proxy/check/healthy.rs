@@ -80,7 +80,7 @@ impl Checker<'_> {
             ("recovery", self.is_hit(exchange, RECOVERY)),
             ("short_wait", self.may_stop_waiting(exchange)),
             ("node_down", self.is_down(exchange)),
-            ("timeout", self.may_time_out_by_a_fault(exchange)),
+            ("timeout", self.may_time_out_by_a_freeze(exchange)),
         ];
         if oldest > 0 && self.applies("ages", &exemptions) && version < oldest {
             let kind = match current {
@@ -149,15 +149,15 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns true if a call may have timed out although the origin answered: its node was frozen, or
-    /// leader changes have repeated it.
-    fn may_time_out_by_a_fault(&self, exchange: &Exchange) -> bool {
-        let from = exchange.start.time.saturating_sub(RECOVERY);
-        let mut faults = self.faults.iter();
-        faults.any(|fault| {
-            fault.nodes.contains(&exchange.node)
-                && fault.overlaps(from, exchange.end.time, &[FaultKind::Pause])
-        }) || (exchange.duration() >= HARD_TIMEOUT && self.is_cluster_disturbed(exchange))
+    /// Returns true if the read got an old response after a call may have timed out because its node was
+    /// frozen. With placement, any node may serve the read.
+    fn may_time_out_by_a_freeze(&self, exchange: &Exchange) -> bool {
+        let from = exchange.start.time.saturating_sub(doubted_for(exchange));
+        exchange.has_cache_status("STALE_ON_ERROR")
+            && self.faults.iter().any(|fault| {
+                (self.is_placed || fault.nodes.contains(&exchange.node))
+                    && fault.overlaps(from, exchange.end.time, &[FaultKind::Pause])
+            })
     }
 
     /// Returns true if one caller or tenant has hung with so many sets of headers that any other is like them.
@@ -173,13 +173,12 @@ impl Checker<'_> {
 
     /// Returns true if the read follows a hang of requests like it, so that it may not have waited for its fetch.
     fn may_stop_waiting(&self, exchange: &Exchange) -> bool {
-        let is_slow = exchange.route.latency.max(exchange.duration()) + TRANSIT >= SHORT_WAIT;
+        let after = doubted_for(exchange);
         let follows = |outage: &Outage| {
-            let after = if is_slow { DOUBT } else { RECOVERY };
             outage.failure.causes_timeouts()
                 && (outage.time.start..outage.time.end + after).contains(&exchange.start.time)
                 && if outage.hits(&exchange.route) {
-                    is_slow
+                    is_slow(exchange)
                 } else {
                     self.hangs_for_any_headers(outage, exchange.start.time)
                 }
@@ -196,4 +195,13 @@ impl Checker<'_> {
         };
         reusable_for + exchange.route.latency + TRANSIT + REUSE
     }
+}
+
+fn is_slow(exchange: &Exchange) -> bool {
+    exchange.route.latency.max(exchange.duration()) + TRANSIT >= SHORT_WAIT
+}
+
+/// Returns for how long a timeout can keep the read from waiting for its fetch.
+fn doubted_for(exchange: &Exchange) -> Duration {
+    if is_slow(exchange) { DOUBT } else { RECOVERY }
 }

@@ -68,6 +68,7 @@ struct Checker<'a> {
     origin: &'a Origin,
     history: Vec<Judged<'a>>,
     faults: Vec<Fault>,
+    is_placed: bool,
     counts: RefCell<BTreeMap<String, u64>>,
     /// The number of violations of each kind, and the first of them.
     violations: RefCell<BTreeMap<String, (u64, String)>>,
@@ -100,6 +101,7 @@ pub(super) fn run(world: World, origin: &Origin, history: &[Exchange], is_direct
         origin,
         history: judged.collect(),
         faults: world.faults(),
+        is_placed: world.plan().placement.is_some(),
         counts: RefCell::default(),
         violations: RefCell::default(),
     };
@@ -109,7 +111,7 @@ pub(super) fn run(world: World, origin: &Origin, history: &[Exchange], is_direct
         checker.check_age(judged);
         checker.check_own_write(judged);
         if !is_direct {
-            checker.check_served(judged, world.plan().placement.is_some());
+            checker.check_served(judged);
         }
     }
     if !is_direct {

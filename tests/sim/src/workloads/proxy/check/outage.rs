@@ -25,7 +25,7 @@ const BREAKER_KEYS: usize = 20;
 const BREAKER_WINDOW: Duration = Duration::from_secs(10);
 
 impl Checker<'_> {
-    pub(super) fn check_served(&self, &Judged { exchange, verdict }: &Judged<'_>, is_placed: bool) {
+    pub(super) fn check_served(&self, &Judged { exchange, verdict }: &Judged<'_>) {
         let is_refused_later = verdict == Verdict::Failure && self.is_hit(exchange, RECOVERY);
         if exchange.route.is_write || !(self.is_hit(exchange, Duration::ZERO) || is_refused_later) {
             return;
@@ -49,7 +49,7 @@ impl Checker<'_> {
                 "passed_through",
                 is_passed
                     || leaves_none(&|read, _| {
-                        read.duration() > HARD_TIMEOUT || self.is_stored_too_late(read)
+                        read.duration() > HARD_TIMEOUT || self.is_stored_too_late(read, exchange)
                     }),
             ),
             ("node_down", self.is_down(exchange)),
@@ -65,13 +65,13 @@ impl Checker<'_> {
                 "leader_change",
                 leaves_none(&|read, _| self.is_cluster_disturbed(read)),
             ),
-            ("not_replicated", own_fault.is_some() && is_placed),
+            ("not_replicated", own_fault.is_some() && self.is_placed),
         ];
         if !self.applies("outage_reads", &exemptions) {
             return;
         }
         if verdict != Verdict::Failure {
-            return self.check_wait(exchange, is_placed);
+            return self.check_wait(exchange);
         }
         let kind = match exchange.response.as_ref().map(|response| response.status()) {
             Ok(200) => "graphql_failure_served",
@@ -155,7 +155,7 @@ impl Checker<'_> {
         keys_in(time).into_iter().filter(counts).count()
     }
 
-    fn check_wait(&self, exchange: &Exchange, is_placed: bool) {
+    fn check_wait(&self, exchange: &Exchange) {
         let hang = self.origin.outages.iter().find(|outage| {
             outage.failure.causes_timeouts()
                 && outage.scope == Scope::Whole
@@ -170,18 +170,31 @@ impl Checker<'_> {
         let faults = faults.filter(|end| *end < exchange.start);
         let since = faults.fold(hang.time.start, |since, end| since.max(end.time + CATCH_UP));
         let timeouts = self.history.iter().filter(|other| {
-            let (is_served, other) = (other.verdict != Verdict::Failure, other.exchange);
-            is_served
+            let other = other.exchange;
+            other.has_cache_status("STALE_ON_ERROR")
                 && other.node == exchange.node
                 // The holder of each shard learns of a hang by itself.
-                && (!is_placed || other.request == exchange.request)
+                && (!self.is_placed || other.request == exchange.request)
                 && since < other.start.time
                 && other.end.time + TRANSIT < exchange.start.time
                 && other.duration() > WAIT_MAX
         });
         let timeouts = Vec::from_iter(timeouts.map(|other| other.exchange));
+        // A request on an open connection to an unreachable origin merely hangs.
+        let has_failed_to_connect = self.history.iter().any(
+            |&Judged {
+                 exchange: other, ..
+             }| {
+                let response = other.response.as_ref();
+                other.node == exchange.node
+                    && since < other.start.time
+                    && other.end.time < exchange.start.time
+                    && other.duration() > WAIT_MAX
+                    && response.is_ok_and(|response| response.body.contains(r#""class":"CONNECT""#))
+            },
+        );
         let is_first = timeouts.len() < TIMEOUTS_MAX
-            || (hang.failure == Failure::Hang && !resembles(exchange, &timeouts));
+            || !(has_failed_to_connect || resembles(exchange, &timeouts));
         let has_waited = exchange.duration() > WAIT_MAX;
         let exemptions = [
             ("leader_change", self.is_cluster_disturbed(exchange)),
@@ -207,15 +220,14 @@ impl Checker<'_> {
         reads.collect()
     }
 
-    /// Returns true if the read passed through, and an outage began before a fetch could follow it.
-    fn is_stored_too_late(&self, read: &Exchange) -> bool {
-        let status = read.response.as_ref().ok();
-        let status = status.and_then(|response| response.header("cache-status"));
+    /// Returns true if the read passed through, and an outage or the `later` read began before a fetch could
+    /// follow it.
+    fn is_stored_too_late(&self, read: &Exchange, later: &Exchange) -> bool {
         let fetched_by = read.end.time + ERROR_TTL + read.route.latency + TRANSIT;
         let begins_soon =
             |outage: &Outage| (read.start.time..fetched_by).contains(&outage.time.start);
-        status.is_some_and(|status| status.contains("fwd=bypass"))
-            && self.origin.outages.iter().any(begins_soon)
+        read.has_cache_status("fwd=bypass")
+            && (later.start.time < fetched_by || self.origin.outages.iter().any(begins_soon))
     }
 
     /// Returns the last time at which a PUT to the exact URL may have deleted a response for `read`.
