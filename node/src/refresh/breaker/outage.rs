@@ -24,12 +24,15 @@ use super::health::{BRIEF_WAIT, Silence, indicates_outage};
 use crate::{
     policy::{millis, proxy::ProxySettings},
     refresh::{FetchOutcome, FetchReport},
-    upstream::{FetchFailed, http::reverse::ProxyRequest},
+    upstream::{
+        FetchFailed,
+        http::reverse::{CallerCredentials, ProxyRequest},
+    },
 };
 
 /// The last of these holds all further segments.
 const SEGMENTS: usize = 7;
-const FEATURES: usize = SEGMENTS + 5;
+const FEATURES: usize = SEGMENTS + 6;
 /// A request is refused only if a feature has failed with this many values, or with its own.
 const VARIETY_TO_REFUSE: usize = 8;
 /// A shorter wait costs a reader far less than a refusal, so it takes fewer.
@@ -123,15 +126,17 @@ impl RequestFeatures {
         for feature in &mut features[..SEGMENTS] {
             *feature = Some(segments.next().map_or(0, xxh3_64));
         }
-        let [.., query, is_write, account, headers, body] = &mut features;
+        let [.., query, is_write, account, state, headers, body] = &mut features;
         *query = Some(parts.next().map_or(0, xxh3_64));
         *is_write = Some(0);
         if let Some((proxy, request)) = proxied {
             let mut hasher = Xxh3::new();
             hasher.update(&proxy.account(&request.headers));
-            if let Some(caller) = &request.caller {
-                hasher.update(&caller.fingerprint());
-            }
+            // One caller's cookies and paging tokens must not count as many accounts.
+            let fingerprints = request.caller.as_ref().map(CallerCredentials::fingerprints);
+            let [identity, own_state] = fingerprints.unwrap_or_default();
+            hasher.update(&identity);
+            *state = Some(xxh3_64(&own_state));
             *account = Some(hasher.digest());
             let lines = request.headers.iter();
             let hashes = lines.map(|(name, value)| {
@@ -145,7 +150,7 @@ impl RequestFeatures {
 
     /// Turns the description of a read into that of a write to the same URL.
     pub(crate) fn of_write(mut self) -> Self {
-        let [.., is_write, _, _, _] = &mut self.0;
+        let [.., is_write, _, _, _, _] = &mut self.0;
         *is_write = Some(1);
         self
     }
@@ -293,6 +298,21 @@ mod tests {
         ] {
             assert!(!outages.hits(|| spared));
         }
+    }
+
+    #[test]
+    fn cookies_of_one_caller_are_one_account() {
+        let read_as = |token: &str, cookie: usize| {
+            let mut credentials = HeaderMap::new();
+            credentials.insert("authorization", token.parse().unwrap());
+            credentials.insert("cookie", cookie.into());
+            let mut request = ProxyRequest::new("/a", &HeaderMap::new());
+            request.caller = Some(CallerCredentials::new(credentials, String::new()));
+            RequestFeatures::of(b"api/a", Some((&ProxySettings::example(), &request)))
+        };
+        let outages = failing(|cookie| read_as("ann", cookie));
+        assert!(outages.hits(|| read_as("ann", 99)));
+        assert!(!outages.hits(|| read_as("bob", 1)));
     }
 
     #[test]

@@ -16,6 +16,8 @@ use ring::{
     hkdf::{HKDF_SHA256, Prk, Salt},
 };
 
+use super::credentials::may_be_state;
+
 /// The most bytes that encryption adds to a value.
 pub(super) const SEAL_BYTES: usize = size_of::<u32>() + 2 * PART_BYTES;
 const PART_BYTES: usize = NONCE_LEN + MAX_TAG_LEN;
@@ -71,9 +73,22 @@ impl CallerCredentials {
             || self.headers.get(AUTHORIZATION).is_some_and(signs)
     }
 
-    /// Returns a digest that tells callers apart, and names no entry.
-    pub fn fingerprint(&self) -> [u8; 32] {
-        self.digest(b"", b"")
+    /// Returns digests that name no entry: of the credentials that identify the caller, and of those that may
+    /// only carry state. Each is zero if there are none.
+    pub fn fingerprints(&self) -> [[u8; 32]; 2] {
+        [(false, self.query.as_str()), (true, "")].map(|(is_state, query)| {
+            let fields = self
+                .headers
+                .iter()
+                .filter(|(name, _)| may_be_state(name) == is_state);
+            let headers: HeaderMap = fields
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect();
+            if headers.is_empty() && query.is_empty() {
+                return [0; 32];
+            }
+            Self::new(headers, query.to_owned()).digest(b"", b"")
+        })
     }
 
     /// Returns the digest that names this caller's entry for one variant of a URL.

@@ -128,13 +128,7 @@ impl ConfiguredCredentials {
     /// headers that do.
     pub fn are_replaced_by(&self, caller: &CallerCredentials, named: &[HeaderName]) -> bool {
         let identifies = |name: &HeaderName| {
-            let text = name.as_str();
-            let may_be_state = ["cookie", "token", "key"].map(|ending| text.ends_with(ending));
-            let has_any = |words: &[&str]| words.iter().any(|word| text.contains(word));
-            !may_be_state.contains(&true)
-                || (has_any(&IDENTIFYING_WORDS) && !has_any(&PAGING_WORDS))
-                || self.headers.contains_key(name)
-                || named.contains(name)
+            !may_be_state(name) || self.headers.contains_key(name) || named.contains(name)
         };
         let mut headers = caller.headers.iter();
         headers.any(|(name, value)| identifies(name) && !self.includes(name, value))
@@ -169,6 +163,16 @@ impl ConfiguredCredentials {
         let mut named = self.parameters.iter().filter(|(own, _)| own == name);
         named.any(|(_, own)| own.as_bytes().ct_eq(value.as_bytes()).into())
     }
+}
+
+/// Returns whether a credential header may only carry state, as a load balancer's cookie or a paging token does.
+pub(super) fn may_be_state(name: &HeaderName) -> bool {
+    let text = name.as_str();
+    let has_any = |words: &[&str]| words.iter().any(|word| text.contains(word));
+    ["cookie", "token", "key"]
+        .iter()
+        .any(|ending| text.ends_with(ending))
+        && (!has_any(&IDENTIFYING_WORDS) || has_any(&PAGING_WORDS))
 }
 
 impl std::fmt::Debug for ConfiguredCredentials {
