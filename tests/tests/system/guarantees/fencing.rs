@@ -177,6 +177,8 @@ async fn overtaken(
             && how != RacingWrite::SetThenDelete
         {
             let (wire, key) = (wire.clone(), key.clone());
+            // To a follower that lags, a local read arrives before the change.
+            wire.get("other", Consistency::Session, &token).await?;
             askers.spawn(async move { wire.get(&key, Consistency::Local, &Bytes::new()).await });
         }
     }
