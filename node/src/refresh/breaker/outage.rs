@@ -107,10 +107,12 @@ impl Observation {
             FailureClass::Breaker => Some(Self::Failed),
             // A backoff repeats an old failure, which may be another caller's.
             _ if failure.at_ms < began => None,
-            // No failure shows that the origin answers.
-            _ => {
-                Self::of_call(Some(&failed), took).filter(|seen| !matches!(seen, Self::Answered(_)))
-            }
+            // The origin was not called.
+            FailureClass::Unspecified
+            | FailureClass::Overloaded
+            | FailureClass::Paused
+            | FailureClass::Lease => None,
+            _ => Self::of_call(Some(&failed), took),
         }
     }
 }
@@ -257,6 +259,7 @@ mod tests {
     use http::HeaderMap;
 
     use super::*;
+    use crate::refresh::Failure;
 
     const WAIT: Duration = Duration::from_secs(4);
     const ANSWERED: Observation = Observation::Answered(Duration::ZERO);
@@ -273,6 +276,24 @@ mod tests {
         let outages = Outages::default();
         (0..20).for_each(|n| outages.record(Observation::Failed, || request(n), 0));
         outages
+    }
+
+    #[test]
+    fn follower_counts_a_new_rejection_as_an_answer() {
+        let observe = |class, status, at_ms| {
+            let failure = Failure {
+                status,
+                ..Failure::unstored(class, 1, at_ms)
+            };
+            Observation::of_report(&FetchOutcome::Failed(failure).into(), 1_000, Duration::ZERO)
+        };
+        assert_eq!(observe(FailureClass::Status, 400, 1_000), Some(ANSWERED));
+        assert_eq!(observe(FailureClass::Status, 400, 999), None);
+        assert_eq!(observe(FailureClass::Paused, 0, 1_000), None);
+        assert_eq!(
+            observe(FailureClass::Status, 503, 1_000),
+            Some(Observation::Failed)
+        );
     }
 
     #[test]
