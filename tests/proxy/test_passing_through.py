@@ -136,3 +136,14 @@ def test_variant_that_joins_the_first_fetch_gets_a_copy(start, own_api, stack):
     until(lambda: node.metric("memory_entries") == 2)
     own_api.routes["/a"] = DOWN
     assert [read(shop) for shop in "ab"] == [b"a", b"b"]
+
+
+def test_no_fetch_follows_a_pass_under_a_limit_of_version_1(start, own_api, stack):
+    [node] = start({"url": own_api.url}, proxy={"fallback": "all"}, upstream={"max_concurrent": 8})
+    headers = NO_STORE | {"Vary": "X-Shop"}
+    own_api.routes["/a"] = lambda request: time.sleep(0.5) or (200, headers, request.headers["X-Shop"].encode())
+    readers = stack.enter_context(ThreadPoolExecutor(2))
+    assert list(readers.map(lambda shop: call(node.proxy_port, "/a", X_Shop=shop).body, "ab")) == [b"a", b"b"]
+    # Such a fetch would start after a second.
+    time.sleep(2)
+    assert len(own_api.seen("/a")) == 2

@@ -2,6 +2,7 @@
 
 import json
 import signal
+import threading
 
 import pytest
 from api import FRESH, SERVICE_KEY, call, stored, until
@@ -102,6 +103,22 @@ def test_variant_serves_an_outage_after_the_first_response_is_withdrawn(start, o
     until(lambda: read("de", Cache_Control="only-if-cached").status == 504)
     own_api.routes["/greeting"] = DOWN
     assert [read(language).body for language in ("fr", "de")] == [b"fr", b"down"]
+
+
+def test_variant_without_a_first_response_waits_once_for_an_explicit_timeout(start, own_api, stack):
+    [node] = start({"url": own_api.url}, policy_defaults={"hard_timeout": "2s"})
+    own_api.routes["/greeting"] = echo("X-Language", Vary="X-Language")
+    for language in ("de", "fr"):
+        stored(node.proxy_port, "/greeting", X_Language=language)
+    own_api.routes["/greeting"] = (200, {"Cache-Control": "no-store"}, b"once")
+    call(node.proxy_port, "/greeting", X_Language="de", Cache_Control="no-cache")
+    until(lambda: call(node.proxy_port, "/greeting", X_Language="de", Cache_Control="only-if-cached").status == 504)
+    hang = threading.Event()
+    stack.callback(hang.set)
+    own_api.routes["/greeting"] = lambda _: hang.wait() and DOWN
+    calls = len(own_api.seen("/greeting"))
+    assert call(node.proxy_port, "/greeting", X_Language="fr").body == b"fr"
+    assert len(own_api.seen("/greeting")) == calls + 1
 
 
 def test_304_keeps_the_bodys_type(api, port):

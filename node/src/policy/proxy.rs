@@ -300,6 +300,15 @@ impl Policies {
             .find(|proxy| proxy.owns(key))
     }
 
+    /// Returns whether a proxy's caller asks the origin itself if the key's fetch is delayed.
+    pub(crate) fn can_pass_through(&self, key: &Key) -> bool {
+        self.proxy_of(key).is_some_and(|proxy| {
+            proxy.bypasses_queue()
+                && proxy.limits.fetch_timeout.is_none()
+                && !self.explicit(key).hard_timeout
+        })
+    }
+
     /// Returns whether a key is a proxy's entry for one caller.
     pub(crate) fn is_callers(&self, key: &[u8]) -> bool {
         key::is_callers(key) && self.proxy_of(key).is_some()

@@ -23,10 +23,7 @@ use super::{
 };
 use crate::{
     policy::{ConfigVersion, Policy, millis},
-    refresh::{
-        COMMIT_TIMEOUT, Failure, FetchQueue, FetchQueues, NodeContext, ProxyCall,
-        proxy::can_pass_through,
-    },
+    refresh::{COMMIT_TIMEOUT, Failure, FetchQueue, FetchQueues, NodeContext, ProxyCall},
 };
 
 /// The state of the upstreams' breakers, pauses and holds, as the cluster and this node know it.
@@ -178,7 +175,8 @@ impl Breakers {
             open_breaker: (known.open_breaker).or(queue.gate.awaiting_probes(record.as_ref(), now)),
             silence: queue.gate.outages.silence(|| self.features(key, call)),
             fetch_age: queue.in_flight.read(key).map(age).unwrap_or_default(),
-            can_pass_through: call.is_some() && can_pass_through(&self.node, key, policy),
+            can_pass_through: call.is_some()
+                && self.node.rules.load().policy_set().can_pass_through(key),
             wait_limit,
             ..known
         };

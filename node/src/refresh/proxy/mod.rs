@@ -17,11 +17,8 @@ use holdfast_proto::{Key, timeline::Millis, v1::FailureClass};
 use parking_lot::Mutex;
 
 use self::recent::RecentKeys;
-use super::{Failure, FetchOutcome, NodeContext};
-use crate::{
-    policy::Policy,
-    upstream::http::reverse::{ProxyRequest, StoredResponse},
-};
+use super::{Failure, FetchOutcome};
+use crate::upstream::http::reverse::{ProxyRequest, StoredResponse};
 
 tokio::task_local! {
     static CURRENT: Option<Arc<ProxyCall>>;
@@ -167,16 +164,6 @@ impl Drop for WaitingCall<'_> {
             }
         }
     }
-}
-
-/// Returns whether a proxy's caller asks the origin itself if the key's fetch is delayed.
-pub(super) fn can_pass_through(node: &NodeContext, key: &Key, policy: &Policy) -> bool {
-    let rules = node.rules.load();
-    let policies = rules.policy_set();
-    policies.proxy_of(key).is_some_and(|proxy| {
-        let timeout = proxy.explicit_timeout(policy, policies.explicit(key));
-        proxy.bypasses_queue() && timeout.is_none()
-    })
 }
 
 /// Turns the marker of an unshared response into a failure, for a reader that is not a proxy's caller.

@@ -192,7 +192,7 @@ impl Refresher {
         let is_delayed = |called_at| called_at > began + BRIEF_WAIT || self.is_out_of_touch(key);
         if report.unanswered_since.is_some_and(is_delayed)
             && ProxyCall::current().is_some()
-            && proxy::can_pass_through(&self.node, key, policy)
+            && self.node.rules.load().policy_set().can_pass_through(key)
         {
             return FetchOutcome::Overloaded.into();
         }

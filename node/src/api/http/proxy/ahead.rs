@@ -38,7 +38,8 @@ impl Proxy {
         if next_attempt.map(instant) > now.map(instant) {
             return;
         }
-        let (cache, call) = (self.cache.clone(), ProxyCall::new(request.clone()));
+        let cache = self.cache.clone();
+        let call = ProxyCall::new(request.clone());
         let deadline = self.node.replicas.clock().deadline(timeout);
         let refresh = v1::GetRequest {
             no_cache: true,
@@ -61,7 +62,8 @@ impl Proxy {
         request: &ProxyRequest,
         policy: &Policy,
     ) {
-        let (cache, call) = (self.cache.clone(), ProxyCall::new(request.clone()));
+        let cache = self.cache.clone();
+        let call = ProxyCall::new(request.clone());
         let delay = policy.error_ttl;
         let deadline = self
             .node
@@ -85,7 +87,7 @@ impl Proxy {
         });
     }
 
-    /// Runs `read` on behalf of `call`, unless one is under way for `key`.
+    /// Runs `read` on behalf of `call`, unless `key` already has a background read.
     fn spawn(
         &self,
         key: &Key,

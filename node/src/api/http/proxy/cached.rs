@@ -128,10 +128,10 @@ impl<'a> CachedRead<'a> {
             }
             _ => false,
         };
+        let policies = self.request.rules.policy_set();
         if has_fallback
             && found == Found::Failure(Fault::Queued)
-            && self.request.settings().bypasses_queue()
-            && self.request.explicit_timeout().is_none()
+            && policies.can_pass_through(&self.request.access.key)
         {
             found = Found::Failure(Fault::Cluster);
         }
@@ -191,10 +191,12 @@ impl<'a> CachedRead<'a> {
             && self.may_fall_back()
             && self.lookup.find_alternative(&stored_get(), fault).await
         {
-            // The failed fetch may have been for another variant.
-            let may_be_foreign =
-                fault == Fault::Timeout || matches!(relayed, Err(Unrelayed::Foreign));
-            if may_be_foreign && self.lookup.is_keyed_by_account() {
+            // The failed fetch may have been for another variant, but it has used up an explicit timeout.
+            let is_worth_a_call = match fault {
+                Fault::Timeout => self.request.explicit_timeout().is_none(),
+                _ => matches!(relayed, Err(Unrelayed::Foreign)),
+            };
+            if is_worth_a_call && self.lookup.is_keyed_by_account() {
                 return self.pass_or_fall_back(upload).await;
             }
             let status = error.as_ref().and_then(origin_status);
@@ -290,8 +292,14 @@ impl<'a> CachedRead<'a> {
 
     /// Fetches a request whose successful response has passed through, so that the next outage finds one.
     fn store_later(&self, proxied: &ProxiedResponse) {
-        let (key, response) = (self.lookup.key(), &proxied.response);
-        if matches!(proxied.outcome, ProxyOutcome::Passed)
+        let key = self.lookup.key();
+        let response = &proxied.response;
+        let settings = self.request.settings();
+        // A limit that is set for version 1 may have no call to spare.
+        let may_add_call =
+            settings.version >= ConfigVersion::V2 || !settings.limits.restrict_calls();
+        if may_add_call
+            && matches!(proxied.outcome, ProxyOutcome::Passed)
             && response.status().is_success()
             && let Some(policy) = self.request.rules.policy(key)
         {
@@ -395,9 +403,13 @@ impl<'a> CachedRead<'a> {
         let mut response = response
             .ok_or_else(|| Error::internal("an entry has no response", &self.proxy.name))?;
         if self.request.caller.is_some() && !self.control.only_if_cached {
-            let (key, request) = (self.lookup.key(), &self.lookup.call().request);
-            self.proxy
-                .refresh_ahead(key, &answer, request, self.request.hard_timeout());
+            let request = &self.lookup.call().request;
+            self.proxy.refresh_ahead(
+                self.lookup.key(),
+                &answer,
+                request,
+                self.request.hard_timeout(),
+            );
         }
         let cause = self.request.exposure_of_stored(&answer, response.status);
         self.proxy.count_protection(response.status, cause);
