@@ -150,3 +150,22 @@ def test_lagging_follower_does_not_serve_a_rejected_response(api, nodes):
         finally:
             threading.Timer(0.02, follower.process.send_signal, [signal.SIGCONT]).start()
         assert call(follower.proxy_port, path).status == 400
+
+
+def test_lagging_follower_does_not_inherit_the_failure_of_another_variant(start, own_api):
+    follower, _, leader = start({"url": own_api.url}, proxy={"fallback": "all", "allow_writes": True}, nodes=3)
+    headers = {"Cache-Control": "no-cache", "Vary": "X-Shop"}
+    for number in range(30):
+        path = f"/{number}"
+        own_api.routes[path] = (200, headers, b"old")
+        stored(follower.proxy_port, path, X_Shop="a")
+        follower.process.send_signal(signal.SIGSTOP)
+        try:
+            # The URL's first response becomes that of the shop which then fails.
+            call(leader.proxy_port, path, "PUT", b"")
+            stored(leader.proxy_port, path, X_Shop="b")
+            own_api.routes[path] = lambda request: DOWN if request.headers["X-Shop"] == "b" else (200, headers, b"new")
+            call(leader.proxy_port, path, X_Shop="b")
+        finally:
+            threading.Timer(0.02, follower.process.send_signal, [signal.SIGCONT]).start()
+        assert call(follower.proxy_port, path, X_Shop="a").body == b"new"

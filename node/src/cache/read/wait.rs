@@ -247,10 +247,7 @@ impl KeyRead<'_> {
             status: None,
             failure,
         };
-        if let Some(call) = ProxyCall::current()
-            && let Some(value) = live.value()
-            && call.needs_other_variant(self.key, (live.content_type(), &value))
-        {
+        if self.needs_other_variant(live) {
             return Break(unfetched(None));
         }
         let health = self.refresher.origin_health(self.key, live, policy, limit);
@@ -268,6 +265,11 @@ impl KeyRead<'_> {
             }
             Some(wait) => Continue(wait),
         }
+    }
+
+    /// Returns whether the entry only leads a proxy's caller to its own variant, whatever its age.
+    fn needs_other_variant(&self, view: &View) -> bool {
+        ProxyCall::current().is_some_and(|call| call.needs_other_variant_than(self.key, view))
     }
 
     /// Shortens a wait, so that the stored value can still reach the client before its deadline.
@@ -548,7 +550,9 @@ impl KeyRead<'_> {
             };
             let began = self.wait_began(start);
             let fetch = &self.options.fetch;
-            if !is_too_old(&view, fetch, need, revision, is_checked, began) {
+            if !is_too_old(&view, fetch, need, revision, is_checked, began)
+                || self.needs_other_variant(&view)
+            {
                 return Ok(WaitOutcome::Stored(view));
             }
             if need != Need::IfDue {

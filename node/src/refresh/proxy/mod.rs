@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{Key, timeline::Millis, v1::FailureClass};
+use holdfast_raft::View;
 use parking_lot::Mutex;
 
 use self::recent::RecentKeys;
@@ -79,6 +80,11 @@ impl ProxyCall {
     pub(crate) fn needs_other_variant(&self, key: &Key, entry: (&str, &Bytes)) -> bool {
         let response = StoredResponse::of_entry(key, entry, self.request.caller.as_ref());
         response.is_some_and(|response| !response.matches(&self.request))
+    }
+
+    pub(crate) fn needs_other_variant_than(&self, key: &Key, view: &View) -> bool {
+        view.value()
+            .is_some_and(|value| self.needs_other_variant(key, (view.content_type(), &value)))
     }
 
     pub(crate) fn current() -> Option<Arc<Self>> {

@@ -7,7 +7,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Key,
+    Key, Revision,
     limits::FETCH_TIMEOUT_MAX,
     peer::{FetchQuestion, FetchRequest, FetchResponse},
 };
@@ -108,12 +108,27 @@ impl FetchServer {
                 self.flights.renew_miss(key, policy, patience);
             }
         };
-        tokio::select! {
+        let report = tokio::select! {
             biased;
             report = self.flights.join(request, policy, &deadline, call_started) => report,
             never = renew => never,
+        };
+        if matches!(report.outcome, FetchOutcome::Failed(_))
+            && let Some(revision) = other_variant_since(key, replica).await
+        {
+            return FetchOutcome::Committed { revision }.into();
         }
+        report
     }
+}
+
+/// Returns the revision of the key's entry if a proxy's caller needs another variant. A follower that lags
+/// may not know that, and would take this variant's failure for the caller's own.
+async fn other_variant_since(key: &Key, replica: &Replica) -> Option<Revision> {
+    let call = ProxyCall::current()?;
+    let view = replica.read(key).await.ok()??;
+    (view.is_live(replica.now()) && call.needs_other_variant_than(key, &view))
+        .then(|| view.changed())
 }
 
 impl FollowerStream {
