@@ -12,7 +12,7 @@ use holdfast_proto::peer::{
 };
 
 use super::group::{Node, formed, patience, set, stop, until, value, write_on};
-use crate::{CallError, Replica, transport::proposals::ProposalStream};
+use crate::{CallError, Quotas, Replica, WriteError, transport::proposals::ProposalStream};
 
 /// Three nodes, which of them leads, and a follower's replica.
 async fn forwarding() -> (Vec<Node>, usize, Arc<Replica>) {
@@ -64,6 +64,23 @@ async fn writes_that_come_together_go_in_few_messages_and_each_has_its_own_outco
     }
     let entries = replica.applied().index - before;
     assert!(entries < 100, "{entries} entries for 600 writes");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_with_a_full_quota_refers_a_forwarded_write_to_the_leader() {
+    let (nodes, _, follower) = forwarding().await;
+    write_on(&follower, set("a", "v")).await;
+    let quotas = Arc::new(Quotas::new([Some(1)], |_| Some(0)));
+    follower.set_quotas(Some(quotas.clone()));
+    until("the quota is full", || quotas.has_full_class()).await;
+    let proposer = follower.proposer();
+    let outcomes = proposer.propose(message("b").into(), patience().left());
+    let outcomes = outcomes.await;
+    assert!(
+        matches!(outcomes[..], [Err(WriteError::NotLeader { .. })]),
+        "{outcomes:?}"
+    );
     stop(nodes).await;
 }
 

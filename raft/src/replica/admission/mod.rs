@@ -93,6 +93,10 @@ impl LocalProposer {
         }
         // Half of the time is left for the commit, or for the refusal to reach the client.
         let refusals = Box::pin(self.quotas.check(&commands, timeout / 2)).await;
+        if !self.quotas.is_leader() {
+            let leader = self.leadership.leader().map(|leader| leader.id);
+            return vec![Err(WriteError::NotLeader { leader }); commands.len()];
+        }
         let mut is_admitted = refusals.iter().map(Option::is_none);
         let mut commands = commands.into_commands();
         commands.retain(|_| is_admitted.next().unwrap_or(true));

@@ -256,7 +256,8 @@ impl QuotaGate {
                 }
                 waits_for_class |= class.is_evicting(now) || !class.is_stuck();
             }
-            if waited >= timeout || !waits_for_class && !self.expects_disk_space() {
+            let expects_room = || waits_for_class || self.expects_disk_space();
+            if waited >= timeout || !self.is_leader() || !expects_room() {
                 return (was_disk_full, full_classes);
             }
             if let Some(quotas) = quotas.filter(|_| waits_for_class) {
@@ -264,6 +265,13 @@ impl QuotaGate {
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
+    }
+
+    /// Returns whether this node may judge a write. Any other may see no eviction, or have an old state.
+    pub(super) fn is_leader(&self) -> bool {
+        self.leadership
+            .leader()
+            .is_some_and(|leader| leader.is_self)
     }
 
     /// Returns whether a command stores a value while some quota is full, or takes a lease too many.
