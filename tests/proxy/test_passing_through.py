@@ -1,6 +1,7 @@
 """A read passes through where the log or the shared fetch cannot serve it, and still survives an outage."""
 
 import signal
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -65,9 +66,39 @@ def test_copy_replaces_a_failed_body_that_passes_through(start, own_api, body):
     target = "/graphql?extensions=hash"
     own_api.routes["/graphql"] = (200, NO_STORE, GOOD)
     call(node.proxy_port, target)
-    until(lambda: "bypass" in call(node.proxy_port, target).headers["Cache-Status"])
+    until(lambda: node.metric("memory_entries") == 1)
+    assert "bypass" in call(node.proxy_port, target).headers["Cache-Status"]
     own_api.routes["/graphql"] = (200, NO_STORE, body)
     assert call(node.proxy_port, target).body == GOOD
+
+
+@pytest.mark.parametrize("failure", [DOWN, (200, NO_STORE, [b'{"data":', None])], ids=["status", "cut"])
+@pytest.mark.parametrize("path", ["/a", "/graphql"])
+def test_copy_serves_an_outage_that_begins_during_its_commit(start, own_api, lose_quorum, path, failure):
+    settings = {"proxy": {"fallback": "all", "graphql": ["/graphql"]}, "policy_defaults": {"soft_timeout": "10s"}}
+    *followers, leader = start({"url": own_api.url}, nodes=3, **settings)
+
+    def respond(_):
+        if len(own_api.requests) > 1:
+            return failure
+        lose_quorum(followers)
+        for node in followers:
+            threading.Timer(0.2, node.process.send_signal, [signal.SIGCONT]).start()
+        return 200, NO_STORE, GOOD
+
+    own_api.routes[path] = respond
+    assert [call(leader.proxy_port, f"{path}?extensions=hash").body for _ in range(2)] == [GOOD] * 2
+    assert len(own_api.requests) == 2
+
+
+def test_failed_variant_does_not_get_the_copy_of_a_fetch_that_it_joined(start, own_api, stack):
+    [node] = start({"url": own_api.url}, proxy={"fallback": "all"})
+    good = (200, NO_STORE | {"Vary": "X-Shop"}, b"a")
+    own_api.routes["/a"] = lambda request: DOWN if request.headers["X-Shop"] == "b" else time.sleep(0.5) or good
+    first = stack.enter_context(ThreadPoolExecutor(1)).submit(call, node.proxy_port, "/a", X_Shop="a")
+    until(lambda: own_api.requests)
+    assert call(node.proxy_port, "/a", X_Shop="b").body == b"down"
+    assert first.result().body == b"a"
 
 
 def test_response_that_follows_a_hang_is_stored(start, own_api):

@@ -11,7 +11,10 @@ use holdfast_proto::{
 };
 use holdfast_raft::Replica;
 
-use crate::{refresh::Failure, upstream::http::reverse::UNSHARED_TYPE};
+use crate::{
+    refresh::Failure,
+    upstream::http::reverse::{UNSHARED_COPIED, UNSHARED_TYPE},
+};
 
 /// The content type of an unstored value that stands for the upstream's "not found".
 pub(crate) const NOT_FOUND_TYPE: &str = "application/vnd.holdfast.not-found";
@@ -175,10 +178,10 @@ impl From<fetch_response::Result> for FetchOutcome {
 }
 
 impl FetchOutcome {
-    /// Returns the outcome that tells a proxy's callers to use a response of their own.
-    pub(crate) fn marker(started: Revision) -> Self {
+    /// Returns the marker that tells a proxy's callers to use a response of their own, and the copy if that fails.
+    pub(crate) fn copied(started: Revision) -> Self {
         Self::Unstored {
-            value: Bytes::new(),
+            value: Bytes::from_static(UNSHARED_COPIED),
             content_type: UNSHARED_TYPE.to_owned(),
             tags: Vec::new(),
             started,

@@ -43,6 +43,8 @@ pub(crate) struct DirectRequest {
     pub(crate) needs_slot: bool,
     /// A stored response is served if it fails, so it does not wait for an origin that hangs.
     pub(crate) has_fallback: bool,
+    /// The head waits briefly for the body, because nothing can replace a cut body once the caller has the head.
+    pub(crate) reads_ahead: bool,
 }
 
 pub(crate) struct DirectCalls<'a> {
@@ -125,8 +127,7 @@ impl DirectCalls<'_> {
         let exchange = async {
             let called = deadline.limit(http.call_directly(call)).await;
             let mut response = called.unwrap_or(Err(FailureClass::Timeout.into()))?;
-            // Once the caller has the head, the stored response cannot replace a body that is cut off.
-            if request.has_fallback && response.status == StatusCode::OK {
+            if request.reads_ahead && response.status == StatusCode::OK {
                 let read = deadline.at_most(BRIEF_WAIT);
                 read.limit(response.read_ahead()).await.unwrap_or(Ok(()))?;
             }

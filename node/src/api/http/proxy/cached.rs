@@ -191,7 +191,8 @@ impl<'a> CachedRead<'a> {
             && self.may_fall_back()
             && self.lookup.find_alternative(&stored_get(), fault).await
         {
-            // The failed fetch may have been for another variant, but it has used up an explicit timeout.
+            // The failed fetch may have sent another variant's request, so this one gets a call of its own,
+            // unless its explicit timeout has already passed.
             let is_worth_a_call = match fault {
                 Fault::Timeout => self.request.explicit_timeout().is_none(),
                 _ => matches!(relayed, Err(Unrelayed::Foreign)),
@@ -223,6 +224,13 @@ impl<'a> CachedRead<'a> {
                 return self.pass_slowly(upload, left, has_failed).await;
             }
             _ if has_fallback && streamed.is_none() => return self.pass_or_fall_back(upload).await,
+            _ if self.lookup.expects_copy() => {
+                let passed = self.pass(upload, PassTerms::BeforeCopy).await;
+                if self.has_failed(&passed) {
+                    return self.replace_failure(passed).await;
+                }
+                passed?
+            }
             _ => self.pass(upload, PassTerms::Plain).await?,
         };
         let (status, headers) = (proxied.response.status(), proxied.response.headers());
@@ -320,23 +328,40 @@ impl<'a> CachedRead<'a> {
             PassTerms::WithFallback
         };
         let passed = self.pass(upload, terms).await;
-        let Ok(ProxiedResponse { response, .. }) = &passed else {
-            return self.fall_back(Fault::Outage, None).await.map_or(passed, Ok);
-        };
-        let status = response.status();
-        if self.withdraws(status, response.headers()) {
+        if self.has_failed(&passed) {
+            return self.replace_failure(passed).await;
+        }
+        let passed = passed?;
+        let status = passed.response.status();
+        if self.withdraws(status, passed.response.headers()) {
             self.proxy.withdraw(self.lookup.key()).await;
-        } else if is_outage(judged_status(status, response.headers()))
-            || response.extensions().get::<ReportedError>().is_some()
-        {
-            return self
-                .fall_back(Fault::Outage, Some(status))
-                .await
-                .map_or(passed, Ok);
         } else {
             self.proxy.count_protection(status, None);
         }
-        passed
+        Ok(passed)
+    }
+
+    /// Returns whether a request that passed through has met an outage.
+    fn has_failed(&self, passed: &Result<ProxiedResponse, Error>) -> bool {
+        let Ok(ProxiedResponse { response, .. }) = passed else {
+            return true;
+        };
+        let (status, headers) = (response.status(), response.headers());
+        !self.withdraws(status, headers)
+            && (is_outage(judged_status(status, headers))
+                || response.extensions().get::<ReportedError>().is_some())
+    }
+
+    /// Serves the stored entry, if there is one, in place of a request that failed as it passed through.
+    async fn replace_failure(
+        &mut self,
+        failed: Result<ProxiedResponse, Error>,
+    ) -> Result<ProxiedResponse, Error> {
+        let status = failed.as_ref().ok().map(|failed| failed.response.status());
+        self.lookup.wait_for_copy(&stored_get()).await;
+        self.fall_back(Fault::Outage, status)
+            .await
+            .map_or(failed, Ok)
     }
 
     fn withdraws(&self, status: StatusCode, headers: &HeaderMap) -> bool {

@@ -54,6 +54,8 @@ pub(super) enum PassTerms {
     WithFallback,
     /// The stored entry lacks a write, so it replaces only a failure, and not a slow response.
     AfterWrite,
+    /// A copy is being committed. It may be refused or be another variant's, so the wait is not shortened.
+    BeforeCopy,
     /// No fetch can wait long enough for it. It has this much left of a configured timeout. Long polls would
     /// fill the default `max_concurrent`, so that does not apply.
     Slow(Option<Duration>),
@@ -187,9 +189,13 @@ impl Proxy {
             call,
             needs_slot: settings.limits.has_max_concurrent || is_limited,
             has_fallback: terms.has_fallback(),
+            reads_ahead: terms.has_fallback() || terms == PassTerms::BeforeCopy,
         };
         let timeout = match terms {
-            PassTerms::Plain | PassTerms::AfterWrite | PassTerms::Slow(None) => TIMEOUT,
+            PassTerms::Plain
+            | PassTerms::AfterWrite
+            | PassTerms::BeforeCopy
+            | PassTerms::Slow(None) => TIMEOUT,
             PassTerms::Slow(Some(timeout)) => timeout,
             PassTerms::WithFallback => request.hard_timeout(),
         };

@@ -28,14 +28,14 @@ use crate::{
     },
     error::{Code, Error},
     policy::proxy::ProxySettings,
-    refresh::{ProxyCall, is_outage_status},
+    refresh::{BRIEF_WAIT, ProxyCall, is_outage_status},
     request::{Answered, Delivery, Operation, ReplySpace, RequestInfo},
     telemetry::{methods, trace::Trace},
     upstream::http::{
         freshness::forbids_stale,
         reverse::{
-            EncodedResponse, Fallback, RESPONSE_TYPE, StoredResponse, UNSHARED_LARGE,
-            UNSHARED_SLOW, UNSHARED_TYPE, is_copy, key, selection_for,
+            EncodedResponse, Fallback, RESPONSE_TYPE, StoredResponse, UNSHARED_COPIED,
+            UNSHARED_LARGE, UNSHARED_SLOW, UNSHARED_TYPE, is_copy, key, selection_for,
         },
     },
 };
@@ -44,6 +44,8 @@ use crate::{
 const GETS_MAX: usize = 3;
 /// A read's time beyond the policy's `hard_timeout`.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+/// A copy's commit is polled, because this node may not hold its shard.
+const COPY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The Gets of one request.
 pub(super) struct EntryLookup<'a> {
@@ -60,6 +62,8 @@ pub(super) struct EntryLookup<'a> {
     key: Cow<'a, Key>,
     /// The response that `key` had in memory, and its version.
     peeked: Option<(u64, EncodedResponse)>,
+    /// The request's age up to which it waits for the copy that its fetch has announced.
+    copy_deadline: Option<Duration>,
     /// A hit of a shared GET does not need it.
     call: OnceLock<Arc<ProxyCall>>,
 }
@@ -84,6 +88,7 @@ impl<'a> EntryLookup<'a> {
             tolerated_purge: PurgeEffect::Invalidate,
             key: Cow::Borrowed(&request.access.key),
             peeked: None,
+            copy_deadline: None,
             call: OnceLock::new(),
         }
     }
@@ -228,14 +233,39 @@ impl<'a> EntryLookup<'a> {
                 Some(variant) => self.key = Cow::Owned(variant),
                 None => {
                     entry.response = response.and_then(|response| self.decode_own(&response));
-                    if let Some(marker) = entry.marker().filter(|it| is_streamed(it)) {
-                        state.set_streamed(&self.key, marker);
+                    match entry.marker() {
+                        Some(marker @ (UNSHARED_LARGE | UNSHARED_SLOW)) => {
+                            state.set_streamed(&self.key, marker)
+                        }
+                        Some(UNSHARED_COPIED) => self.copy_deadline = self.commit_deadline(),
+                        _ => {}
                     }
                     return Ok(entry);
                 }
             }
         }
         Ok(Entry::without_response("", None))
+    }
+
+    pub(super) fn expects_copy(&self) -> bool {
+        self.copy_deadline.is_some()
+    }
+
+    /// Waits briefly for the expected copy, or until it turns out to be another variant's.
+    pub(super) async fn wait_for_copy(&self, get: &v1::GetRequest) {
+        let is_missing = |entry: Entry| entry.answer.value.is_none();
+        while Some(self.request.admission.elapsed()) < self.copy_deadline
+            && self.get(get, false).await.is_ok_and(is_missing)
+        {
+            tokio::time::sleep(COPY_POLL_INTERVAL).await;
+        }
+    }
+
+    fn commit_deadline(&self) -> Option<Duration> {
+        let policy = self.request.rules.policy(&self.key)?;
+        let wait = policy.soft_timeout.max(BRIEF_WAIT);
+        let deadline = self.request.admission.elapsed().saturating_add(wait);
+        Some(deadline.min(policy.hard_timeout))
     }
 
     fn is_purged(&self, key: &Key) -> bool {
@@ -502,8 +532,4 @@ fn get_of(key: &Key, options: &v1::GetRequest) -> v1::GetRequest {
         get.set_fetch_on_miss(v1::FetchOnMiss::Sync);
     }
     get
-}
-
-fn is_streamed(marker: &[u8]) -> bool {
-    [UNSHARED_LARGE, UNSHARED_SLOW].contains(&marker)
 }

@@ -269,7 +269,7 @@ impl RunningFlight<'_> {
         attempt: &FetchAttempt<'_>,
         response: &CallResult,
     ) -> FlightResult {
-        let report = response.report(FetchOutcome::marker(attempt.started));
+        let report = response.report(FetchOutcome::copied(attempt.started));
         self.queue.gate.failures.forget(&self.flight.key);
         if !attempt.has_recent_copy() {
             self.flight.reporter.report(report.clone());

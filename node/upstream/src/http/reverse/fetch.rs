@@ -61,6 +61,8 @@ pub const UNSHARED_LARGE: &[u8] = b"stream";
 pub const UNSHARED_SLOW: &[u8] = b"slow";
 /// The marker's value if `origin: ignore` would have stored the response.
 pub const UNSHARED_NO_STORE: &[u8] = b"no-store";
+/// The marker's value if a copy is kept for outages. Its commit may still be in flight.
+pub const UNSHARED_COPIED: &[u8] = b"copied";
 /// The share of `fetch_timeout` before its end at which a body counts as slow. The marker has to reach
 /// the waiters before their own timeout, which is usually the same.
 const SLOW_MARGIN_SHARE: u32 = 8;

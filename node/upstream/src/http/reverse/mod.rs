@@ -27,8 +27,8 @@ pub use self::{
     credentials::split_query,
     direct::{DirectCall, DirectResponse},
     fetch::{
-        SharedFetch, UNSHARED_LARGE, UNSHARED_NO_STORE, UNSHARED_SLOW, UNSHARED_TYPE, Unstored,
-        unshared,
+        SharedFetch, UNSHARED_COPIED, UNSHARED_LARGE, UNSHARED_NO_STORE, UNSHARED_SLOW,
+        UNSHARED_TYPE, Unstored, unshared,
     },
     heads::EncodedResponse,
     message::{ProxyRequest, RESPONSE_TYPE, StoredRequest, StoredResponse, is_copy},
