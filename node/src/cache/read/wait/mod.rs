@@ -3,6 +3,9 @@
 //! No wait exceeds the policy's timeout or the request's deadline, and a reader that gets no value
 //! is told why.
 
+mod age;
+mod failure;
+
 use std::{
     ops::ControlFlow::{self, Break, Continue},
     pin::pin,
@@ -19,16 +22,20 @@ use holdfast_proto::{
 use holdfast_raft::{Deadline, Leader, ReadError, Replica, View};
 use tracing::Instrument as _;
 
+use self::{
+    age::{WaitStart, is_fetched, is_outdated, is_too_old},
+    failure::FailedRead,
+};
 use super::{
     answer::{self, UpstreamStatus},
     forward::{ConsistencyGate, Hop},
     freshness::Evaluator,
-    options::{FetchOptions, ReadOptions},
+    options::ReadOptions,
     provenance::{FetchStatus, ForwardReason, Provenance},
 };
 use crate::{
     cache::router::Router,
-    error::{Error, UpstreamFailure},
+    error::Error,
     policy::{
         ConfigVersion, Policy, millis,
         proxy::ProxySettings,
@@ -44,9 +51,6 @@ use crate::{
 
 /// How many fetches a read waits for, if each result is deleted or expires before it can be read.
 const FETCHES_MAX: usize = 3;
-/// A read still shares a call that ended this long before it: the time of an ordinary commit, and the
-/// difference between two replicas' times.
-const SHARED_CALL_MS: Millis = 20;
 
 /// A read of one key, on a replica that meets its consistency requirement.
 pub(super) struct KeyRead<'a> {
@@ -114,13 +118,6 @@ struct FetchRequirement {
     falls_back: bool,
     /// How long the reader waits.
     limit: Duration,
-}
-
-/// When a read began to wait, in the replica's time and on the monotonic clock.
-#[derive(Clone, Copy)]
-struct WaitStart {
-    time: Millis,
-    monotonic: Duration,
 }
 
 impl KeyRead<'_> {
@@ -753,16 +750,6 @@ impl WaitOutcome {
     }
 }
 
-impl WaitStart {
-    /// Dates the start back from `now`. A follower's time lags on a delayed link, and if it has caught up
-    /// during the wait, the read began later than it seemed.
-    fn revised(self, now: Millis, monotonic: Duration) -> Millis {
-        // Rounded up, so that the read's own fetch never seems to precede it.
-        let waited = millis(monotonic.saturating_sub(self.monotonic)).saturating_add(1);
-        self.time.max(now.saturating_sub(waited))
-    }
-}
-
 impl FetchRequirement {
     fn is_new(&self, view: &View) -> bool {
         let is_known = |known: &View| known.changed() >= view.changed();
@@ -777,227 +764,5 @@ fn is_timeout(outcome: &FetchOutcome, began: Millis) -> bool {
             failure.class == FailureClass::Timeout && failure.at_ms >= began
         }
         outcome => *outcome == FetchOutcome::TimedOut,
-    }
-}
-
-/// Returns whether the entry satisfies a waiting reader: it is servable, or was written by the
-/// reader's fetch and not changed since, however short its lifetime.
-fn is_fetched(view: &View, revision: Revision, now: Millis) -> bool {
-    view.is_live(now)
-        || view.changed() == revision
-        || (view.version() >= revision && view.changed() == view.version())
-}
-
-/// Returns whether a response arrived before the read began, and the read would not accept it as a
-/// stored value.
-fn is_outdated(times: FetchTimes, fetch: &FetchOptions, began: Millis) -> bool {
-    let age = began.saturating_sub(times.fetched_at);
-    began.saturating_sub(times.answered_at) > SHARED_CALL_MS
-        && (fetch.no_cache || fetch.max_age.is_some_and(|max_age| age > max_age))
-}
-
-/// Returns whether the entry predates the reader's wait and does not satisfy its request. This happens
-/// when a flight ends at `revision` without storing a value. `is_checked` means that it stored a
-/// response that the read accepts.
-fn is_too_old(
-    view: &View,
-    fetch: &FetchOptions,
-    need: Need,
-    revision: Revision,
-    is_checked: bool,
-    began: Millis,
-) -> bool {
-    if need == Need::IfDue {
-        // This replica missed a value that the leader had, and saw no need to fetch.
-        // A recent change proves nothing without a response: the entry may only have been touched.
-        (!is_checked || view.changed_at() < began) && !fetch.accepts_age(view, began)
-    } else {
-        // The fetch lost to a Set from before the reader joined.
-        view.origin() != v1::Origin::Fetched
-            && view.version() <= revision
-            && view.timeline().fetched_at < began
-    }
-}
-
-/// The context for the error of a read whose fetch did not succeed.
-struct FailedRead<'a> {
-    upstream: &'a str,
-    now: Millis,
-    /// The request's deadline was shorter than the policy's `hard_timeout`.
-    is_client_deadline: bool,
-    /// A value is stored, but the request does not accept it.
-    has_value: bool,
-}
-
-impl FailedRead<'_> {
-    fn error(&self, outcome: FetchOutcome) -> Error {
-        let upstream = self.upstream;
-        let failed = |class, status, next_attempt| {
-            Error::upstream_failed(UpstreamFailure {
-                upstream,
-                class,
-                status,
-                next_attempt,
-                has_value: self.has_value,
-            })
-        };
-        match outcome {
-            FetchOutcome::Failed(failure) => {
-                let wait_ms = failure.next_attempt_ms.saturating_sub(self.now);
-                let next_attempt = Duration::from_millis(wait_ms);
-                failed(failure.class, failure.status, Some(next_attempt))
-            }
-            FetchOutcome::TimedOut if self.is_client_deadline => {
-                Error::deadline().with(reason::UPSTREAM, upstream)
-            }
-            FetchOutcome::TimedOut => failed(FailureClass::Timeout, 0, None),
-            FetchOutcome::Overloaded => {
-                let message =
-                    format!("too many fetches from upstream `{upstream}` are in flight or waiting");
-                Error::new(reason::OVERLOADED, message).with(reason::UPSTREAM, upstream)
-            }
-            // The remaining outcomes are not the upstream's fault.
-            _ => Error::no_leader().with(reason::UPSTREAM, upstream),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use holdfast_proto::peer::EntryRecord;
-
-    use super::*;
-    use crate::{error::Code, refresh::Failure};
-
-    fn view(version: u64, changed: u64, fresh_until_ms: Millis) -> View {
-        View::from(EntryRecord {
-            version,
-            changed,
-            fresh_until_ms,
-            ..Default::default()
-        })
-    }
-
-    #[test]
-    fn waiter_accepts_its_own_expired_fetch() {
-        assert!(is_fetched(&view(5, 5, 2_000), 5, 1_000));
-        assert!(
-            is_fetched(&view(5, 5, 2_000), 5, 2_000),
-            "expired, but its own"
-        );
-        assert!(is_fetched(&view(6, 6, 2_000), 5, 2_000), "a newer one");
-        assert!(!is_fetched(&view(4, 4, 2_000), 5, 2_000), "from before");
-        assert!(
-            !is_fetched(&view(5, 6, 2_000), 5, 2_000),
-            "invalidated since"
-        );
-        assert!(
-            is_fetched(&view(3, 5, 2_000), 5, 2_000),
-            "expired, and found to be the same by its own"
-        );
-    }
-
-    #[test]
-    fn max_age_rejects_a_response_once_a_lagging_time_catches_up() {
-        let fetch = FetchOptions {
-            max_age: Some(100),
-            ..FetchOptions::default()
-        };
-        let times = FetchTimes {
-            fetched_at: 990,
-            answered_at: 1_000,
-        };
-        let start = WaitStart {
-            time: 1_000,
-            monotonic: Duration::from_millis(7_000),
-        };
-        // The wait takes 50 ms, in which the replica's time stands still, runs, or gains 400 ms.
-        for (now, expected) in [(1_000, 1_000), (1_051, 1_000), (1_450, 1_399)] {
-            let began = start.revised(now, Duration::from_millis(7_050));
-            assert_eq!(began, expected);
-            assert_eq!(is_outdated(times, &fetch, began), now == 1_450);
-        }
-    }
-
-    #[test]
-    fn max_age_rejects_an_old_value_that_was_touched_during_the_wait() {
-        let fetch = FetchOptions {
-            max_age: Some(100),
-            ..FetchOptions::default()
-        };
-        let rejects = |fetched_at_ms, is_checked| {
-            let view = View::from(EntryRecord {
-                version: 5,
-                changed: 6,
-                changed_at_ms: 2_010,
-                fetched_at_ms,
-                fresh_until_ms: 9_000,
-                ..Default::default()
-            });
-            is_too_old(&view, &fetch, Need::IfDue, 6, is_checked, 2_000)
-        };
-        assert!(rejects(1_000, false));
-        assert!(!rejects(1_900, false), "young enough");
-        assert!(!rejects(1_000, true), "the read's own slow fetch");
-    }
-
-    const READER: FailedRead<'_> = FailedRead {
-        upstream: "profiles",
-        now: 10_000,
-        is_client_deadline: false,
-        has_value: false,
-    };
-
-    fn error_for(outcome: FetchOutcome) -> Error {
-        READER.error(outcome)
-    }
-
-    #[test]
-    fn fetch_outcomes_map_to_read_errors() {
-        let failure = |class| Failure {
-            class,
-            status: 0,
-            count: 1,
-            at_ms: 9_000,
-            next_attempt_ms: 12_500,
-        };
-        let failed = error_for(FetchOutcome::Failed(failure(FailureClass::Connect)));
-        assert_eq!(
-            (failed.code(), failed.reason()),
-            (Code::Unavailable, reason::UPSTREAM_FAILED)
-        );
-        assert_eq!(
-            (
-                failed.metadata(reason::UPSTREAM),
-                failed.metadata(reason::CLASS)
-            ),
-            (Some("profiles"), Some("CONNECT"))
-        );
-
-        assert_eq!(
-            error_for(FetchOutcome::Overloaded).code(),
-            Code::ResourceExhausted
-        );
-        assert_eq!(
-            error_for(FetchOutcome::NotLeading).reason(),
-            reason::NO_LEADER
-        );
-    }
-
-    #[test]
-    fn client_deadline_differs_from_hard_timeout() {
-        let hard_timeout = error_for(FetchOutcome::TimedOut);
-        assert_eq!(
-            (hard_timeout.code(), hard_timeout.metadata(reason::CLASS)),
-            (Code::Unavailable, Some("TIMEOUT"))
-        );
-        let is_client_deadline = FailedRead {
-            is_client_deadline: true,
-            ..READER
-        };
-        assert_eq!(
-            is_client_deadline.error(FetchOutcome::TimedOut).code(),
-            Code::DeadlineExceeded
-        );
     }
 }
