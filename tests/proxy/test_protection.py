@@ -13,6 +13,8 @@ UNPROTECTED = {
     "cookie": (FRESH | {"Set-Cookie": "session=1"}, {}, "fallback: all"),
     "credential": (FRESH, {"Authorization": "Bearer own"}, "per_caller: true"),
 }
+# A response whose commit outlasts `soft_timeout` is handed over unstored, and counts as unprotected.
+AWAIT_COMMITS = {"soft_timeout": "10s"}
 
 
 def holdfast(node, *arguments):
@@ -24,7 +26,7 @@ def holdfast(node, *arguments):
 
 
 def test_every_node_reports_the_causes_of_all_nodes(start, own_api):
-    nodes = start({"url": own_api.url}, nodes=3)
+    nodes = start({"url": own_api.url}, policy_defaults=AWAIT_COMMITS, nodes=3)
     own_api.routes["/kept"] = (200, FRESH, b"{}")
     for cause, (headers, sent, _) in UNPROTECTED.items():
         own_api.routes[f"/{cause}"] = (200, headers, b"{}")
@@ -53,7 +55,7 @@ def test_every_node_reports_the_causes_of_all_nodes(start, own_api):
 
 
 def test_check_omits_a_proxy_whose_responses_survive(start, own_api):
-    [node] = start({"url": own_api.url})
+    [node] = start({"url": own_api.url}, policy_defaults=AWAIT_COMMITS)
     own_api.routes["/kept"] = (200, FRESH, b"{}")
     assert "no responses yet" in holdfast(node, "upstream", "show", "api")
     assert [call(node.proxy_port, "/kept").status for _ in range(2)] == [200] * 2
