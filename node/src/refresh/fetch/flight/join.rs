@@ -128,6 +128,7 @@ impl FlightRequest<'_> {
                 && self.need.is_met_by(&report.outcome, is_called)
                 // The flight chose to send validators before this request joined it.
                 && !(self.need == Need::Newest && waiter.is_conditional())
+                && !self.was_stored_by(&report, requested_at)
                 && let Some(outcome) = self.validate(report.outcome, requested_at).await
             {
                 return Some(FetchReport { outcome, ..report });
@@ -139,6 +140,16 @@ impl FlightRequest<'_> {
                 }
             }
         }
+    }
+
+    /// Returns whether the report's response was already stored at revision `requested_at`, so that the
+    /// request has found it insufficient. Readers see an entry before its flight learns of the commit.
+    fn was_stored_by(&self, report: &FetchReport, requested_at: Revision) -> bool {
+        let FetchOutcome::Committed { revision } = report.outcome else {
+            return false;
+        };
+        // In failover mode, the revision is only that of the fetch's start.
+        self.term != NO_TERM && report.times.is_some() && revision <= requested_at
     }
 
     /// Checks an outcome for a request made at revision `requested_at`. Returns `None` if the key
@@ -180,5 +191,46 @@ impl FlightRequest<'_> {
         let is_confirmed = catch_up(self.replica, CONFIRM_TIMEOUT).await.is_ok();
         let leads = |leader: Leader| leader.is_self && leader.term == self.term;
         is_confirmed && self.replica.leader().is_some_and(leads)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::refresh::{
+        fetch::waiter::ProgressReporter,
+        test_support::{Node, PATIENCE, key, policy},
+    };
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn request_ignores_a_response_that_was_stored_before_it() {
+        let (_origin, node) = Node::alone(policy()).await;
+        let key = key("a");
+        let policy = policy();
+        let refresher = &node.refresher;
+        let fetch = refresher.fetch_for_read(&key, &policy, PATIENCE, Need::IfDue, false);
+        let times = fetch.await.times;
+        node.applied(|node| node.view(&key).is_some()).await;
+        let revision = node.view(&key).unwrap().changed();
+        let report = FetchReport {
+            times,
+            ..FetchOutcome::Committed { revision }.into()
+        };
+        let term = node.replica().leads().unwrap();
+        for need in [Need::IfDue, Need::Anew] {
+            for (requested_at, is_shared) in [(revision - 1, true), (revision, false)] {
+                // The request joins before the flight has learned of its commit.
+                let reporter = ProgressReporter::default();
+                reporter.set_called(Duration::ZERO);
+                let mut waiter = reporter.waiter(|| {});
+                reporter.report(report.clone());
+                reporter.ended();
+                let request = FlightRequest::new(&key, node.replica(), term, need);
+                let call_started = CancellationToken::new();
+                let shared = request.wait(&mut waiter, requested_at, &call_started).await;
+                assert_eq!(shared.is_some(), is_shared, "{need:?} at {requested_at}");
+            }
+        }
+        node.stop().await;
     }
 }
