@@ -221,7 +221,7 @@ impl FetchAttempt<'_> {
         is_same_expiry(old, new, elapsed).then_some(RefreshPoint::AtExpiry { counts_down })
     }
 
-    fn lifetime(&self, response: &CallResult, has_validators: bool) -> peer::Lifetime {
+    pub(super) fn lifetime(&self, response: &CallResult, has_validators: bool) -> peer::Lifetime {
         let (point, random) = match self.repeated_expiry(response) {
             Some(point) => (point, 0.0),
             None => self.refresh_point(self.live.is_none()),

@@ -197,6 +197,19 @@ impl FetchAttempt<'_> {
             .is_some_and(|live| is_copy(live.content_type()) && live.phase(now) == Phase::Fresh)
     }
 
+    /// Returns whether a proxy stores the response, but must ask the origin before each reuse.
+    pub(super) fn is_single_use(&self, response: &CallResult) -> bool {
+        let is_candidate = self.proxy.is_some()
+            && !response.control.no_store
+            && response.control.lifetime == Some(Duration::ZERO);
+        if !is_candidate {
+            return false;
+        }
+        // The policy may still give it a lifetime or a stale window.
+        let lifetime = self.lifetime(response, false);
+        lifetime.fresh_ms <= millis(response.control.age) && lifetime.stale_while_revalidate_ms == 0
+    }
+
     /// Returns whether a response that is never reused, as with `no-cache`, would replace a recent one.
     pub(super) fn is_rewrite_too_soon(&self, response: &CallResult) -> bool {
         let is_recent = |live: &View| {

@@ -226,6 +226,9 @@ impl RunningFlight<'_> {
         if response.is_copy {
             return Some(Box::pin(self.keep_copy(attempt, &response)).await);
         }
+        if attempt.is_single_use(&response) {
+            flight.reporter.set_single_use();
+        }
         if attempt.is_rewrite_too_soon(&response)
             && let Some(outcome) = attempt.unstored(&response, FailureClass::Unspecified).await
         {
