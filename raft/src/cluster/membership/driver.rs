@@ -287,7 +287,10 @@ impl GroupDriver<'_> {
             progress.opened.insert(id);
             // With that entry in its log, the member does not delete its replica under an older map.
             let has_entry = matched.iter().any(|&(of, at)| of == id && at >= entry);
-            if report.holds_data && has_entry {
+            // A member that is added again holds data at once, but only from before its removal.
+            let view = self.opened.peers.view(self.group.shard(), id);
+            let has_applied = view.is_some_and(|view| view.applied_index >= entry);
+            if report.holds_data && has_entry && has_applied {
                 progress.complete.insert(id);
             }
         }

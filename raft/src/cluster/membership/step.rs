@@ -14,7 +14,7 @@ pub(super) struct GroupProgress {
     pub(super) opened: BTreeSet<u64>,
     /// The members that respond and are close behind the leader.
     pub(super) current: BTreeSet<u64>,
-    /// The members whose replica may vote, and has the group's latest membership entry.
+    /// The members whose replica may vote, and has applied the group's latest membership entry.
     pub(super) complete: BTreeSet<u64>,
     /// The members that still send their own clients' requests to their replica.
     pub(super) serving: BTreeSet<u64>,
