@@ -15,7 +15,7 @@ use super::{Case, Report, totals::Totals};
 use crate::{scenarios, workloads};
 
 /// The seeds of the fixed set.
-const FIXED_SEEDS: Range<u64> = 0..40;
+const FIXED_SEEDS: Range<u64> = 0..50;
 /// The seeds of the fixed set that run twice.
 const REPLAYED_SEEDS: Range<u64> = 0..4;
 const IDENTICAL_REPLAYS: &str = "replays.identical";
