@@ -5,6 +5,7 @@
 
 mod exporter;
 mod http_client;
+pub(crate) mod masking;
 pub mod methods;
 pub mod metrics;
 mod queue;
