@@ -1,19 +1,11 @@
 //! Accepts the `:authority` that gRPC's C core sends for an address list, such as `a:7400,b:7400`.
 //!
 //! `h2` resets a stream whose authority is not a valid URI authority, and has no option against it.
-//! This reader therefore turns such a list into `a:7400@xxxxxx` before `h2` sees it. The length stays
+//! This scanner therefore turns such a list into `a:7400@xxxxxx` before `h2` sees it. The length stays
 //! the same, so both sides' HPACK tables remain in step.
 //!
 //! C core writes the name and the value as plain literals, and repeats them whenever its table has
 //! evicted them. A connection whose first header block has no list is not scanned any further.
-
-use std::{
-    io::{self, IoSlice},
-    pin::Pin,
-    task::{Context, Poll, ready},
-};
-
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The name as an HPACK string. Its length is a line feed, which no header value may contain.
@@ -28,13 +20,7 @@ const LOW_BITS: u8 = 0x7f;
 /// A length of three more bytes already exceeds any header limit.
 const SHIFT_MAX: u32 = 14;
 
-/// A connection whose address lists are rewritten as they are read.
-pub(super) struct AuthorityRewriter<S> {
-    stream: S,
-    scanner: Scanner,
-}
-
-struct Scanner {
+pub(super) struct Scanner {
     frame: FrameState,
     field: FieldState,
     has_list: bool,
@@ -65,17 +51,8 @@ enum FieldState {
     },
 }
 
-impl<S> AuthorityRewriter<S> {
-    pub(super) fn new(stream: S) -> Self {
-        Self {
-            stream,
-            scanner: Scanner::new(),
-        }
-    }
-}
-
 impl Scanner {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             frame: FrameState::Preface(0),
             field: FieldState::Name(0),
@@ -84,7 +61,7 @@ impl Scanner {
     }
 
     /// Scans the connection's next bytes, which may start and end anywhere.
-    fn scan(&mut self, bytes: &mut [u8]) {
+    pub(super) fn scan(&mut self, bytes: &mut [u8]) {
         let mut at = 0;
         while at < bytes.len() {
             let mut taken = 1;
@@ -180,49 +157,6 @@ impl FieldState {
         } else {
             Self::Value { left, is_list }
         }
-    }
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        self.scanner.scan(&mut buffer.filled_mut()[before..]);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityRewriter<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
 

@@ -9,8 +9,10 @@ mod authority;
 mod connections;
 mod cork;
 mod encryption;
+mod lenient;
 mod limits;
 mod listeners;
+mod raw_query;
 mod ready_streams;
 pub(crate) mod resources;
 #[cfg(holdfast_sim)]
@@ -44,9 +46,9 @@ pub use self::limits::Limits;
 #[cfg(holdfast_sim)]
 pub(crate) use self::sim::{TcpListener, TcpSocket, TcpStream};
 use self::{
-    authority::AuthorityRewriter,
     connections::InFlight,
     cork::CorkedStream,
+    lenient::LenientStream,
     ready_streams::{ReadyStreams, StreamExecutor},
 };
 pub(crate) use self::{
@@ -340,7 +342,7 @@ async fn connection<S, B>(
     };
     let mut streams = ReadyStreams::in_this_task(caller.clone()).await;
     let builder = builder(protocol, &terms, streams.executor());
-    let stream = CorkedStream::new(AuthorityRewriter::new(stream));
+    let stream = CorkedStream::new(LenientStream::new(stream));
     let connection = builder.serve_connection(TokioIo::new(stream.clone()), service_fn(asked));
     let mut connection = Box::pin(connection);
     let mut must_end = polled_when_woken(caller.ended());
