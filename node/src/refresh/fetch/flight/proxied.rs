@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{
     policy::{
-        ConfigVersion, OnNotFound, OriginHeaders, Policy, accept::PreviousValue, millis,
-        proxy::ProxySettings,
+        ConfigVersion, OnNotFound, OriginHeaders, Policy, accept::PreviousValue, directives,
+        millis, proxy::ProxySettings,
     },
     refresh::{Need, ProxyCall, ProxyState, commit},
     upstream::{
@@ -184,10 +184,26 @@ impl FetchAttempt<'_> {
         } else if proxy.is_graphql(&self.flight.key) {
             // A write only makes it stale, and must be seen by the next read.
             lifetime.stale_while_revalidate_ms = 0;
+        } else if proxy.version >= ConfigVersion::V2 && self.states_only_lifetime(response) {
+            lifetime.stale_while_revalidate_ms = 0;
+            if let Some(pause) = response.pause {
+                directives::pace(lifetime, response.control.age, pause, self.policy);
+            }
         }
         if proxy.fallback != Fallback::None {
             lifetime.stale_if_error_ms = lifetime.stale_if_error_ms.max(window_ms);
         }
+    }
+
+    /// Returns whether the origin states a lifetime, and neither it nor the policy states a stale window.
+    fn states_only_lifetime(&self, response: &CallResult) -> bool {
+        let control = response
+            .directives
+            .as_ref()
+            .and_then(|received| received.cache_control);
+        response.control.lifetime.is_some()
+            && !self.explicit.stale_while_revalidate
+            && control.is_none_or(|control| control.stale_while_revalidate_ms.is_none())
     }
 
     /// Returns whether the entry is a copy that is too young to rewrite.
