@@ -63,7 +63,8 @@ def test_pages_cannot_use_the_upstreams_credential(api, port):
         ({"vary_headers": ["Authorization"]}, {}, {}, "must not be stored"),
         ({"vary_headers": ["x-tenant-*"]}, {}, {}, "list each header by its name"),
         ({"vary_headers": ["x-forwarded-user"]}, {}, {}, "no fetch sends"),
-        ({}, {}, {"version": 3}, "from 1 to 2"),
+        ({}, {}, {"version": 3}, "reads versions 1 and 2"),
+        ({"ignore_headers": ["X-Api-Key"]}, {}, {}, "`replace_credentials: true`"),
         ({"fallback": "yes"}, {}, {}, "expected `none` or `public` or `all`"),
         ({"graphql": ["graphql"]}, {}, {}, "is not a path"),
         ({"bypass": ["/a?b=*"]}, {}, {}, "leave out any query"),
@@ -78,6 +79,36 @@ def test_pages_cannot_use_the_upstreams_credential(api, port):
     ],
 )
 def test_bad_configuration_is_explained(tmp_path, proxy, http, more, message):
+    result = check_config(tmp_path, proxy, http, more)
+    assert result.returncode != 0
+    assert message in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("key", "text", "advice"),
+    [
+        ("bypass", "/users/{id}/code", "write `/users/*/code`"),
+        ("bypass", "/otp/", "write `/otp/*`"),
+        ("bypass", "/v1/otp", "write `/otp`"),
+        ("post_reads", "/:index/_search", "write `/*/_search`"),
+        ("credential_headers", "x-tenant-.*", "regular expression"),
+        ("credential_parameters", "key=", "not a single name"),
+        ("drop_headers", "x-amz-*", "list each header"),
+    ],
+)
+def test_item_that_matches_nothing_is_refused_or_warned_of(tmp_path, key, text, advice):
+    for version in (1, 2):
+        result = check_config(tmp_path, {key: [text]}, {"url": "http://127.0.0.1/v1"}, {"version": version})
+        assert advice in result.stderr
+        assert (result.returncode == 0) == (version == 1)
+
+
+def test_wrong_address_causes_one_error(tmp_path):
+    result = check_config(tmp_path, {"listen": "8080"}, {}, {"policies": [{"match": "api/a", "ttl": "1s"}]})
+    assert len(result.stderr.splitlines()) == 1
+
+
+def check_config(tmp_path, proxy, http, more):
     config = {
         "upstreams": {"api": {"http": {"url": "http://127.0.0.1"} | http}},
         "proxies": {"api": {"listen": "127.0.0.1:8080", "upstream": "api"} | proxy},
@@ -85,6 +116,4 @@ def test_bad_configuration_is_explained(tmp_path, proxy, http, more, message):
     }
     (tmp_path / "config.yaml").write_text(json.dumps(config))
     command = [Path(os.environ["HOLDFAST_BIN"], "holdfastd"), "check-config", tmp_path / "config.yaml"]
-    result = subprocess.run(command, capture_output=True, text=True)
-    assert result.returncode != 0
-    assert message in result.stderr
+    return subprocess.run(command, capture_output=True, text=True)

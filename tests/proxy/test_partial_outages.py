@@ -53,12 +53,12 @@ def test_long_polls_succeed_and_refuse_nothing(start, own_api):
     [node] = start({"url": own_api.url}, **DEFAULTS)
     own_api.routes["/kv"] = lambda request: time.sleep(5 * ("wait" in request.target)) or (200, {}, b"")
     with ThreadPoolExecutor(60) as pool:
-        polls = [pool.submit(call, node.proxy_port, f"/kv?index={number}&wait") for number in range(60)]
+        polls = [pool.submit(call, node.proxy_port, f"/kv?after={number}&wait") for number in range(60)]
         until(lambda: len(own_api.requests) > 60)
         assert [call(node.proxy_port, "/kv", method).status for method in ("GET", "PUT")] == [200] * 2
         assert {poll.result().status for poll in polls} == {200}
     before = len(own_api.requests)
-    assert call(node.proxy_port, "/kv?index=next&wait").status == 200
+    assert call(node.proxy_port, "/kv?after=next&wait").status == 200
     assert len(own_api.requests) == before + 1
 
 

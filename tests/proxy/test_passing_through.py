@@ -109,7 +109,8 @@ def test_response_that_follows_a_hang_is_stored(start, own_api):
 
 
 def test_dropped_request_of_one_tenant_fails_no_other(start, own_api):
-    follower, *_ = start({"url": own_api.url}, policy_defaults={"error_ttl": "1m"}, version=2, nodes=3)
+    settings = {"proxy": {"vary_headers": []}, "policy_defaults": {"error_ttl": "1m"}}
+    follower, *_ = start({"url": own_api.url}, version=2, nodes=3, **settings)
     own_api.routes["/a"] = lambda request: (200, {}, b"good") if request.headers["X-Shop"] == "b" else None
     assert call(follower.proxy_port, "/a", X_Shop="a").status == 502
     calls = len(own_api.requests)

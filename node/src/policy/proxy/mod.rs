@@ -1,5 +1,8 @@
 //! The settings of an HTTP proxy. The keys that begin with its name and a slash are its responses.
 
+mod account;
+mod dialects;
+mod patterns;
 mod reads;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -11,15 +14,18 @@ use holdfast_proto::{
     timeline::{Millis, Phase},
 };
 use holdfast_raft::View;
-use http::{HeaderMap, HeaderName, StatusCode};
+use http::{HeaderName, StatusCode, header::COOKIE};
 
-pub(crate) use self::reads::*;
-use super::{ConfigVersion, ExplicitSettings, OriginHeaders, Policies, Policy, glob::Glob};
+pub(crate) use self::{
+    patterns::{NameSet, Patterns},
+    reads::*,
+};
+use super::{ConfigVersion, ExplicitSettings, OriginHeaders, Policies, Policy};
 use crate::upstream::http::{
     Http,
     reverse::{
         CallerCredentials, Fallback, Identity, ProxyRequest, Restriction, StoredRequest,
-        StoredResponse, account, is_copy, key, split_query,
+        StoredResponse, is_copy, key, split_query,
     },
 };
 
@@ -33,11 +39,16 @@ pub(crate) struct ProxySettings {
     pub(crate) limits: ExplicitLimits,
     pub(crate) allows_writes: bool,
     /// Request headers that hold a caller's credential, besides the usual ones.
-    pub(crate) credential_headers: Vec<HeaderName>,
+    pub(crate) credential_headers: NameSet,
     /// The same for query parameters.
-    pub(crate) credential_parameters: Vec<String>,
+    pub(crate) credential_parameters: NameSet,
+    /// Whether a caller's credential is discarded, so that the origin gets the upstream's.
+    pub(crate) replaces_credentials: bool,
     /// Request headers that select a response, besides those in `Vary` and the well-known ones.
-    pub(crate) vary_headers: Vec<HeaderName>,
+    pub(crate) vary_headers: NameSet,
+    /// Whether every other header does too, unless it is incidental or ignored.
+    pub(crate) varies_by_all: bool,
+    pub(crate) ignore_headers: NameSet,
     /// Headers to discard from the responses that may be cached, before they are judged.
     pub(crate) drop_headers: Vec<HeaderName>,
     pub(crate) fallback: Fallback,
@@ -47,6 +58,8 @@ pub(crate) struct ProxySettings {
     pub(crate) ignore_parameters: Patterns,
     pub(crate) bypass: Patterns,
     pub(crate) withdraw_on: Vec<StatusCode>,
+    /// Describes the items of these lists that probably match nothing.
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The limits that a proxy's upstream sets. Unlike their defaults, these may fail a request.
@@ -60,22 +73,6 @@ pub(crate) struct ExplicitLimits {
 impl ExplicitLimits {
     pub(crate) fn restrict_calls(self) -> bool {
         self.has_max_concurrent || self.has_rate_limit
-    }
-}
-
-/// Patterns for paths, or for the names of query parameters.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Patterns(pub(crate) Vec<Glob>);
-
-impl Patterns {
-    pub(crate) fn matches(&self, text: &[u8]) -> bool {
-        self.0.iter().any(|pattern| pattern.matches(text))
-    }
-
-    /// Matches the path of a request target, so that no query can supply the end of a pattern.
-    pub(crate) fn matches_path(&self, target: impl AsRef<[u8]>) -> bool {
-        let mut parts = target.as_ref().split(|byte| matches!(byte, b'?' | b'#'));
-        !self.0.is_empty() && parts.next().is_some_and(|path| self.matches(path))
     }
 }
 
@@ -101,45 +98,35 @@ impl ProxySettings {
     }
 
     pub(crate) fn is_credential_header(&self, http: &Http, name: &HeaderName) -> bool {
-        (http.credentials.is_credential(name) && !self.vary_headers.contains(name))
-            || self.credential_headers.contains(name)
+        let text = name.as_str();
+        let is_exempt = || self.vary_headers.lists(text) || self.ignore_headers.lists(text);
+        (http.credentials.is_credential(name) && !is_exempt())
+            || self.credential_headers.matches(text)
+    }
+
+    /// Returns whether `replace_credentials` discards a credential header. One that may select a
+    /// response, such as a paging token, stays.
+    pub(crate) fn discards(&self, http: &Http, name: &HeaderName) -> bool {
+        self.replaces_credentials
+            && (name == COOKIE
+                || http.credentials.identifies(name)
+                || self.credential_headers.matches(name.as_str()))
     }
 
     /// Returns whose credentials the origin gets. A caller keeps the upstream's unless its own take their
     /// place, which a cookie or a paging token does not.
     pub(crate) fn identity(&self, http: &Http, caller: Option<&CallerCredentials>) -> Identity {
         let is_replaced = |caller: &CallerCredentials| {
-            self.version < ConfigVersion::V2
+            (self.version < ConfigVersion::V2 && !self.replaces_credentials)
                 || http
                     .credentials
-                    .are_replaced_by(caller, &self.credential_headers)
+                    .are_replaced_by(caller, |name| self.credential_headers.matches(name))
         };
         if caller.is_some_and(is_replaced) {
             Identity::Caller
         } else {
             Identity::Upstream
         }
-    }
-
-    /// Returns the selection of the headers that choose a request's account. It is usually empty.
-    pub(crate) fn account(&self, headers: &HeaderMap) -> Vec<u8> {
-        let fields = headers.iter();
-        self.account_in(fields.map(|(name, value)| (name.as_ref(), value.as_bytes())))
-    }
-
-    /// Like [`Self::account`], for the request of a stored response.
-    pub(crate) fn stored_account(&self, request: StoredRequest<'_>) -> Vec<u8> {
-        self.account_in(request.fields())
-    }
-
-    fn account_in<'a>(&self, fields: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Vec<u8> {
-        let lists = |names: &[HeaderName], name: &[u8]| {
-            names.iter().any(|own| own.as_str().as_bytes() == name)
-        };
-        account::selection(fields.filter(|(name, _)| {
-            (account::is_well_known(name) || lists(&self.vary_headers, name))
-                && !lists(&self.credential_headers, name)
-        }))
     }
 
     /// Returns whether a read that the cluster cannot fetch in time goes to the origin, although it has a
@@ -167,8 +154,7 @@ impl ProxySettings {
     }
 
     pub(crate) fn is_credential_parameter(&self, http: &Http, name: &str) -> bool {
-        let named = &self.credential_parameters;
-        http.credentials.is_credential_parameter(name, named)
+        http.credentials.is_credential_parameter(name) || self.credential_parameters.matches(name)
     }
 
     /// Returns whether the configuration names credentials, which an earlier one may have stored.
@@ -196,8 +182,7 @@ impl ProxySettings {
 
     fn has_named_parameter(&self, http: &Http, target: &str) -> bool {
         let is_parameter = |name: &str, _: &str| {
-            let mut named = self.credential_parameters.iter();
-            named.any(|it| it.eq_ignore_ascii_case(name))
+            self.credential_parameters.matches(name)
                 || http.credentials.added_names().any(|it| it == name)
         };
         split_query(target, is_parameter).is_some()
@@ -297,12 +282,15 @@ impl ProxySettings {
             name: "api".into(),
             version: ConfigVersion::V1,
             limits: ExplicitLimits::default(),
-            vary_headers: Vec::new(),
+            vary_headers: NameSet::default(),
+            varies_by_all: false,
+            ignore_headers: NameSet::default(),
             listen: ([127, 0, 0, 1], 0).into(),
             upstream: "api".into(),
             allows_writes: false,
-            credential_headers: Vec::new(),
-            credential_parameters: Vec::new(),
+            credential_headers: NameSet::default(),
+            credential_parameters: NameSet::default(),
+            replaces_credentials: false,
             drop_headers: Vec::new(),
             fallback: Fallback::None,
             is_per_caller: false,
@@ -311,6 +299,7 @@ impl ProxySettings {
             ignore_parameters: Patterns::default(),
             bypass: Patterns::default(),
             withdraw_on: Vec::new(),
+            warnings: Vec::new(),
         }
     }
 }

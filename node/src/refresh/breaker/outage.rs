@@ -133,7 +133,7 @@ impl RequestFeatures {
         *is_write = Some(0);
         if let Some((proxy, request)) = proxied {
             let mut hasher = Xxh3::new();
-            hasher.update(&proxy.account(&request.headers));
+            hasher.update(&proxy.named_account(&request.headers));
             // One caller's cookies and paging tokens must not count as many accounts.
             let fingerprints = request.caller.as_ref().map(CallerCredentials::fingerprints);
             let [identity, own_state] = fingerprints.unwrap_or_default();
@@ -144,7 +144,12 @@ impl RequestFeatures {
             let hashes = lines.map(|(name, value)| {
                 xxh3_64(name.as_ref()).rotate_left(1) ^ xxh3_64(value.as_bytes())
             });
-            *headers = Some(hashes.fold(0, u64::wrapping_add));
+            *headers = Some(if proxy.varies_by_all {
+                // One tenant's request IDs must not count as many tenants.
+                xxh3_64(&proxy.account(&request.headers))
+            } else {
+                hashes.fold(0, u64::wrapping_add)
+            });
             *body = Some(request.body.as_deref().map_or(0, xxh3_64));
         }
         Self(features)

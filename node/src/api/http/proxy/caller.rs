@@ -23,8 +23,8 @@ pub(super) struct RequestCredentials<'a> {
 }
 
 impl RequestCredentials<'_> {
-    /// Removes Holdfast's token, and returns it as an `Authorization` value. Also returns whether other
-    /// credentials remain.
+    /// Removes Holdfast's token, and returns it as an `Authorization` value. Also removes what
+    /// `replace_credentials` discards, and returns whether other credentials may remain.
     pub(super) fn take_token(self, session: &HttpSession) -> (Option<Bytes>, bool) {
         let Self {
             settings,
@@ -42,7 +42,9 @@ impl RequestCredentials<'_> {
         };
         let mut removed = SmallVec::<[HeaderName; 1]>::new();
         for (name, value) in &*headers {
-            if settings.is_credential_header(http, name) && is_token(value.as_bytes()) {
+            if settings.is_credential_header(http, name)
+                && (is_token(value.as_bytes()) || settings.discards(http, name))
+            {
                 removed.push(name.clone());
             }
         }
@@ -50,7 +52,8 @@ impl RequestCredentials<'_> {
             headers.remove(name);
         }
         let split = split_query(target, |name, value| {
-            settings.is_credential_parameter(http, name) && is_token(value.as_bytes())
+            settings.is_credential_parameter(http, name)
+                && (is_token(value.as_bytes()) || settings.replaces_credentials)
         });
         if let Some((rest, _)) = split {
             *target = rest;

@@ -53,9 +53,9 @@ pub(super) struct EntryLookup<'a> {
     request: &'a ProxiedRequest,
     trace: &'a Trace,
     /// The selection of the request's account.
-    account: Vec<u8>,
-    /// Whether the keys include the account. Earlier releases and settings left it out.
-    is_keyed_by_account: bool,
+    account: OnceLock<Vec<u8>>,
+    /// The part of the account that the keys include, if they are those of earlier settings.
+    earlier_account: Option<Vec<u8>>,
     /// The strongest unapplied purge that does not hide an entry.
     tolerated_purge: PurgeEffect,
     /// The key of the variant that the request needs, as far as it is known.
@@ -83,8 +83,8 @@ impl<'a> EntryLookup<'a> {
             proxy,
             request,
             trace,
-            account: request.settings().account(&request.head.headers),
-            is_keyed_by_account: true,
+            account: OnceLock::new(),
+            earlier_account: None,
             tolerated_purge: PurgeEffect::Invalidate,
             key: Cow::Borrowed(&request.access.key),
             peeked: None,
@@ -121,10 +121,24 @@ impl<'a> EntryLookup<'a> {
         Some(entry)
     }
 
-    /// Chooses the key of the first Get, by what is in memory.
+    /// Chooses the key of the first Get, by what is in memory. A response that earlier settings have stored
+    /// under another key stays in use, so that a reload does not empty the cache.
     pub(super) fn choose_variant(&mut self) {
+        if !self.follow_first_response()
+            && let Some(earlier) = self
+                .earlier_lookups()
+                .into_iter()
+                .find(Self::has_own_response)
+        {
+            *self = earlier;
+        }
+    }
+
+    /// Turns to the variant that the first response leads to. Returns false if that is not in memory.
+    fn follow_first_response(&mut self) -> bool {
         self.key = self.first_key();
         let first = self.peek(&self.key);
+        let is_found = first.is_some();
         match first.as_ref().and_then(|(_, it)| self.other_variant(it)) {
             Some(variant) => {
                 self.keep_first_response(&self.key);
@@ -133,6 +147,7 @@ impl<'a> EntryLookup<'a> {
             // A shared response must keep the buffer that its Get is charged for.
             None => self.peeked = first.filter(|_| self.delivery() != Delivery::InPlace),
         }
+        is_found
     }
 
     /// Turns to another key of the request, if that has an entry which may be served after `fault`.
@@ -149,7 +164,13 @@ impl<'a> EntryLookup<'a> {
     }
 
     pub(super) fn is_keyed_by_account(&self) -> bool {
-        self.is_keyed_by_account
+        self.earlier_account.is_none()
+    }
+
+    /// Returns the selection of the request's account.
+    pub(super) fn account(&self) -> &[u8] {
+        self.account
+            .get_or_init(|| self.request.settings().account(self.selecting_headers()))
     }
 
     /// Returns the key of the request's variant, for a response with these headers.
@@ -158,7 +179,7 @@ impl<'a> EntryLookup<'a> {
     }
 
     /// Returns lookups by the other keys that may hold the request's response: those of variants whose first
-    /// response is gone, and the one without the account, from before its header counted.
+    /// response is gone, and those of earlier settings.
     fn alternatives(&self) -> Vec<Self> {
         let new = || Self::new(self.proxy, self.request, self.trace);
         let mut lookups = Vec::new();
@@ -168,13 +189,31 @@ impl<'a> EntryLookup<'a> {
                 lookups.push(Self { key, ..new() });
             }
         }
-        if !self.account.is_empty() {
-            let mut earlier = new();
-            earlier.is_keyed_by_account = false;
-            earlier.choose_variant();
-            lookups.push(earlier);
-        }
+        lookups.extend(self.earlier_lookups());
         lookups
+    }
+
+    /// Returns lookups by the keys from before `vary_headers: all`, and from before any header counted.
+    fn earlier_lookups(&self) -> Vec<Self> {
+        let named = self
+            .request
+            .settings()
+            .named_account(self.selecting_headers());
+        let mut accounts = vec![named, Vec::new()];
+        accounts.dedup();
+        accounts.retain(|account| account != self.keyed_account());
+        let lookup = |account| {
+            let mut earlier = Self::new(self.proxy, self.request, self.trace);
+            earlier.earlier_account = Some(account);
+            earlier.follow_first_response();
+            earlier
+        };
+        accounts.into_iter().map(lookup).collect()
+    }
+
+    fn has_own_response(&self) -> bool {
+        self.peek(&self.key)
+            .is_some_and(|(_, response)| self.is_own(&response))
     }
 
     /// Lets later Gets find a response that a write has made stale before the cluster knows of that.
@@ -272,8 +311,14 @@ impl<'a> EntryLookup<'a> {
         self.proxy.cache.purges().pending(key) > Some(self.tolerated_purge)
     }
 
+    fn keyed_account(&self) -> &[u8] {
+        self.earlier_account
+            .as_deref()
+            .unwrap_or_else(|| self.account())
+    }
+
     fn first_key(&self) -> Cow<'a, Key> {
-        if self.is_shared_get() && (self.account.is_empty() || !self.is_keyed_by_account) {
+        if self.is_shared_get() && self.keyed_account().is_empty() {
             Cow::Borrowed(&self.request.access.key)
         } else {
             Cow::Owned(self.variant_key(b""))
@@ -282,10 +327,9 @@ impl<'a> EntryLookup<'a> {
 
     fn variant_key(&self, selection: &[u8]) -> Key {
         let url = &self.request.access.key;
-        let selection = if self.is_keyed_by_account && !self.account.is_empty() {
-            Cow::Owned([&self.account, selection].concat())
-        } else {
-            Cow::Borrowed(selection)
+        let selection = match (self.keyed_account(), selection) {
+            ([], only) | (only, []) => Cow::Borrowed(only),
+            (account, _) => Cow::Owned([account, selection].concat()),
         };
         if self.is_shared_get() {
             key::of_variant(url, &selection)
@@ -296,8 +340,11 @@ impl<'a> EntryLookup<'a> {
 
     /// Decodes a response, unless it is another account's.
     fn decode_own(&self, response: &EncodedResponse) -> Option<StoredResponse> {
-        let account = self.request.settings().stored_account(response.request());
-        (account == self.account).then(|| response.decode())?
+        self.is_own(response).then(|| response.decode())?
+    }
+
+    fn is_own(&self, response: &EncodedResponse) -> bool {
+        self.request.settings().stored_account(response.request()) == self.account()
     }
 
     fn is_shared_get(&self) -> bool {

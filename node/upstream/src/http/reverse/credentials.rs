@@ -1,6 +1,6 @@
 //! Recognizes the credentials in a caller's request, and those that are the upstream's own.
 
-use http::header::{ACCEPT_ENCODING, HeaderMap, HeaderName, HeaderValue};
+use http::header::{ACCEPT_ENCODING, COOKIE, HeaderMap, HeaderName, HeaderValue};
 use subtle::ConstantTimeEq as _;
 use url::form_urlencoded;
 
@@ -124,12 +124,19 @@ impl ConfiguredCredentials {
         own.is_some_and(|own| without_scheme(own).ct_eq(without_scheme(value)).into())
     }
 
-    /// Returns whether a caller's credentials identify it in place of the upstream's. `named` are more
-    /// headers that do.
-    pub fn are_replaced_by(&self, caller: &CallerCredentials, named: &[HeaderName]) -> bool {
-        let identifies = |name: &HeaderName| {
-            !may_be_state(name) || self.headers.contains_key(name) || named.contains(name)
-        };
+    /// Returns whether a credential header identifies its sender, and does not only carry state.
+    pub fn identifies(&self, name: &HeaderName) -> bool {
+        !may_be_state(name) || self.headers.contains_key(name)
+    }
+
+    /// Returns whether a caller's credentials identify it in place of the upstream's. `is_named` accepts
+    /// more headers that do.
+    pub fn are_replaced_by(
+        &self,
+        caller: &CallerCredentials,
+        is_named: impl Fn(&str) -> bool,
+    ) -> bool {
+        let identifies = |name: &HeaderName| self.identifies(name) || is_named(name.as_str());
         let mut headers = caller.headers.iter();
         headers.any(|(name, value)| identifies(name) && !self.includes(name, value))
             || !caller.query.is_empty()
@@ -144,11 +151,10 @@ impl ConfiguredCredentials {
             .chain(parameters)
     }
 
-    /// Returns whether a query parameter holds a credential. `named` are more names that count.
-    pub fn is_credential_parameter(&self, name: &str, named: &[String]) -> bool {
+    /// Returns whether a query parameter holds a credential.
+    pub fn is_credential_parameter(&self, name: &str) -> bool {
         self.parameters.iter().any(|(own, _)| own == name)
             || PARAMETERS.iter().any(|it| name.eq_ignore_ascii_case(it))
-            || named.iter().any(|it| name.eq_ignore_ascii_case(it))
     }
 
     /// Removes the upstream's parameters from a URL in which the origin has repeated them.
@@ -163,6 +169,11 @@ impl ConfiguredCredentials {
         let mut named = self.parameters.iter().filter(|(own, _)| own == name);
         named.any(|(_, own)| own.as_bytes().ct_eq(value.as_bytes()).into())
     }
+}
+
+/// Returns whether the name alone shows that a header can identify a caller.
+pub fn identifies_caller(name: &HeaderName) -> bool {
+    name == COOKIE || (ConfiguredCredentials::default().is_credential(name) && !may_be_state(name))
 }
 
 /// Returns whether a credential header may only carry state, as a load balancer's cookie or a paging token does.
@@ -242,9 +253,8 @@ mod tests {
         ] {
             let caller = HeaderMap::from_iter([header(name, value)]);
             let caller = CallerCredentials::new(caller, String::new());
-            let named = [HeaderName::from_static("x-listed-token")];
             assert_eq!(
-                upstream.are_replaced_by(&caller, &named),
+                upstream.are_replaced_by(&caller, |name| name == "x-listed-token"),
                 expected,
                 "{name}"
             );

@@ -47,7 +47,7 @@ pub(super) fn end_to_end(headers: &HeaderMap, keeps: impl Fn(&HeaderName) -> boo
 }
 
 /// Returns whether `Connection` names an end-to-end field, which then ends at the proxy.
-pub(super) fn is_listed(headers: &HeaderMap, name: &HeaderName) -> bool {
+pub fn is_listed(headers: &HeaderMap, name: &HeaderName) -> bool {
     let mut lines = headers.get_all(header::CONNECTION).iter();
     lines.any(|line| {
         line != "keep-alive"

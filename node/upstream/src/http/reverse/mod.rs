@@ -12,6 +12,7 @@ mod fetch;
 pub mod fields;
 pub mod graphql;
 mod heads;
+pub mod incidental;
 pub mod key;
 pub mod links;
 mod message;
@@ -24,7 +25,7 @@ use url::{Position, Url};
 
 pub use self::{
     caller::CallerCredentials,
-    credentials::split_query,
+    credentials::{identifies_caller, split_query},
     direct::{DirectCall, DirectResponse},
     fetch::{
         SharedFetch, UNSHARED_COPIED, UNSHARED_LARGE, UNSHARED_NO_STORE, UNSHARED_SLOW,

@@ -1,9 +1,13 @@
 //! Parses `proxies`, the listeners that put the cache in front of an HTTP upstream.
 
+mod lists;
+mod notation;
+
 use std::{net::SocketAddr, sync::Arc};
 
-use http::{HeaderName, StatusCode, header};
+use http::StatusCode;
 
+use self::lists::ListParser;
 use super::{
     Listen,
     error::{Place, Problems},
@@ -14,18 +18,14 @@ use super::{
     upstreams::{DeclaredUpstreams, needed},
 };
 use crate::{
-    policy::{
-        ConfigVersion, Policy,
-        glob::Glob,
-        proxy::{Patterns, ProxySettings},
-    },
+    policy::{ConfigVersion, Policy, glob::Glob, proxy::ProxySettings},
     request::auth::Access,
     upstream::{
         Spec,
         http::{
             HttpSpec, Verb,
             auth::{AuthSpec, hawk::ResponseSigning},
-            reverse::{Fallback, fields::is_shared},
+            reverse::Fallback,
         },
         template::UrlTemplate,
     },
@@ -37,7 +37,9 @@ pub(super) const PROXY: SectionKeys = SectionKeys::new(&[
     "allow_writes",
     "credential_headers",
     "credential_parameters",
+    "replace_credentials",
     "vary_headers",
+    "ignore_headers",
     "drop_headers",
     "fallback",
     "per_caller",
@@ -97,35 +99,50 @@ pub(super) fn proxies(
         taken.extend(listen);
         let upstream = needed(&mut fields, "upstream", |name| upstream(name, upstreams));
         // The other settings are checked even if these are wrong.
-        let is_complete = listen.is_some() && upstream.is_some();
-        let parameters = fields.texts("credential_parameters").into_iter();
-        let statuses = fields.integers("withdraw_on", 300..=599).into_iter();
+        let has_upstream = upstream.is_some();
         let upstream = upstream.unwrap_or_default();
-        let credential_headers = header_names(&mut fields, "credential_headers", |_| None);
+        let statuses = fields.integers("withdraw_on", 300..=599).into_iter();
+        let is_version_2 = version >= ConfigVersion::V2;
+        let fallback = fields.choice("fallback", FALLBACKS);
+        let mut parser = ListParser {
+            fields,
+            version,
+            base_path: base_path(&upstream, upstreams).unwrap_or_default(),
+            warnings: Vec::new(),
+        };
+        let credential_headers = parser.credential_headers();
+        let (vary_headers, varies_by_all) = parser.vary_headers(&credential_headers);
         let proxy = ProxySettings {
             name: name.into(),
             version,
             listen: listen.unwrap_or(([127, 0, 0, 1], 0).into()),
             limits: upstreams.explicit_limits(&upstream),
             upstream,
-            allows_writes: fields.boolean("allow_writes").unwrap_or(false),
-            vary_headers: header_names(&mut fields, "vary_headers", |name| {
-                why_not_varied(name, &credential_headers)
-            }),
+            allows_writes: parser.fields.boolean("allow_writes").unwrap_or(false),
+            ignore_headers: parser.ignore_headers(&credential_headers, &vary_headers),
+            vary_headers,
+            varies_by_all,
             credential_headers,
-            credential_parameters: parameters.map(|name| name.value).collect(),
-            drop_headers: header_names(&mut fields, "drop_headers", |_| None),
-            fallback: fields.choice("fallback", FALLBACKS).unwrap_or_default(),
-            is_per_caller: fields.boolean("per_caller").unwrap_or(false),
-            graphql: patterns(&mut fields, "graphql", path_pattern),
-            post_reads: patterns(&mut fields, "post_reads", path_pattern),
-            ignore_parameters: patterns(&mut fields, "ignore_parameters", pattern),
-            bypass: patterns(&mut fields, "bypass", path_pattern),
+            credential_parameters: parser.credential_parameters(),
+            replaces_credentials: parser
+                .fields
+                .boolean("replace_credentials")
+                .unwrap_or(false),
+            drop_headers: parser.drop_headers(),
+            fallback: fallback
+                .or(is_version_2.then_some(Fallback::Public))
+                .unwrap_or_default(),
+            is_per_caller: parser.fields.boolean("per_caller").unwrap_or(is_version_2),
+            graphql: parser.paths("graphql"),
+            post_reads: parser.paths("post_reads"),
+            ignore_parameters: parser.ignore_parameters(),
+            bypass: parser.paths("bypass"),
             withdraw_on: statuses
                 .filter_map(|it| StatusCode::from_u16(it.value.try_into().ok()?).ok())
                 .collect(),
+            warnings: parser.warnings,
         };
-        proxies.extend(is_complete.then_some(proxy));
+        proxies.extend(has_upstream.then_some(proxy));
     }
     // Their order in the file must not change the hash of the policies.
     proxies.sort_by(|one, other| one.name.cmp(&other.name));
@@ -243,62 +260,9 @@ fn unfit_setting(http: &HttpSpec) -> Option<&'static str> {
         .find_map(|(is_set, name)| is_set.then_some(name))
 }
 
-/// Parses a list of header names. `objection` says why a name does not belong in it.
-fn header_names(
-    fields: &mut Fields<'_>,
-    key: &str,
-    objection: impl Fn(&HeaderName) -> Option<&'static str>,
-) -> Vec<HeaderName> {
-    let mut names = Vec::new();
-    for text in fields.texts(key) {
-        let name = HeaderName::try_from(&text.value).map_err(|_| "is not a header name");
-        match name.and_then(|name| objection(&name).map_or(Ok(name), Err)) {
-            Ok(name) => names.push(name),
-            Err(why) => {
-                let reason = format!("contains `{}`, which {why}", text.value);
-                fields.report(&text.place, key, &reason);
-            }
-        }
-    }
-    names
-}
-
-fn why_not_varied(name: &HeaderName, credential_headers: &[HeaderName]) -> Option<&'static str> {
-    if name == "all" || name.as_str().contains('*') {
-        Some("names no single header; list each header by its name")
-    } else if [header::AUTHORIZATION, header::COOKIE].contains(name)
-        || credential_headers.contains(name)
-    {
-        Some("holds a credential and must not be stored; use `per_caller: true` instead")
-    } else if name == header::ACCEPT_ENCODING {
-        Some("already selects among compressed responses; remove it")
-    } else if !is_shared(name) {
-        Some("no fetch sends to the origin; remove it")
-    } else {
-        None
-    }
-}
-
-fn patterns(
-    fields: &mut Fields<'_>,
-    key: &str,
-    parse: fn(&str) -> Result<Glob, String>,
-) -> Patterns {
-    let (name, problems) = (fields.full(key), fields.problems);
-    let texts = fields.texts(key).into_iter();
-    let parsed = texts.filter_map(|text| problems.check(&text.place, &name, parse(&text.value)));
-    Patterns(parsed.collect())
-}
-
-fn pattern(text: &str) -> Result<Glob, String> {
-    Glob::parse(text).map_err(|error| format!("`{text}` is not a valid pattern: {error}"))
-}
-
-fn path_pattern(text: &str) -> Result<Glob, String> {
-    if !text.starts_with(['/', '*']) || text.contains('?') {
-        return Err(format!(
-            "`{text}` is not a path: begin it with `/`, after the upstream's base URL, and leave out any query"
-        ));
-    }
-    pattern(text)
+fn base_path(upstream: &str, upstreams: &DeclaredUpstreams) -> Option<String> {
+    let Spec::Http(http) = upstreams.get(upstream)?.1? else {
+        return None;
+    };
+    Some(http.urls.first()?.fixed()?.path().to_owned())
 }

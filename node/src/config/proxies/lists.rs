@@ -1,0 +1,188 @@
+//! Parses a proxy's lists of paths and names. An item that would match nothing is refused under
+//! version 2. Without that, it keeps its literal meaning and causes a warning.
+
+use http::{HeaderName, header};
+
+use super::notation::{name_mistake, path_mistake, prefix_mistake};
+use crate::{
+    config::fields::{Fields, Located},
+    policy::{
+        ConfigVersion,
+        glob::Glob,
+        proxy::{NameSet, Patterns},
+    },
+    upstream::http::reverse::{fields::is_shared, identifies_caller},
+};
+
+/// The section of one proxy, and the warnings about it so far.
+pub(super) struct ListParser<'p> {
+    pub(super) fields: Fields<'p>,
+    pub(super) version: ConfigVersion,
+    /// The path of the upstream's `url`.
+    pub(super) base_path: String,
+    pub(super) warnings: Vec<String>,
+}
+
+impl ListParser<'_> {
+    pub(super) fn credential_headers(&mut self) -> NameSet {
+        const KEY: &str = "credential_headers";
+        let items = self.headers(KEY, |_| None);
+        self.names(KEY, items, self.version >= ConfigVersion::V2)
+    }
+
+    pub(super) fn credential_parameters(&mut self) -> NameSet {
+        const KEY: &str = "credential_parameters";
+        let items = self.fields.texts(KEY);
+        self.names(KEY, items, self.version >= ConfigVersion::V2)
+    }
+
+    /// Returns the listed headers, and whether the setting includes `all`.
+    pub(super) fn vary_headers(&mut self, credentials: &NameSet) -> (NameSet, bool) {
+        const KEY: &str = "vary_headers";
+        if !self.fields.has(KEY) {
+            return (NameSet::default(), self.version >= ConfigVersion::V2);
+        }
+        if self.fields.peek_text(KEY) == Some("all") {
+            return (NameSet::default(), true);
+        }
+        let items = self.headers(KEY, |name| why_not_varied(name, credentials));
+        let names = self.names(KEY, items, false);
+        let has_all = names.lists("all");
+        (names, has_all)
+    }
+
+    pub(super) fn ignore_headers(&mut self, credentials: &NameSet, varied: &NameSet) -> NameSet {
+        const KEY: &str = "ignore_headers";
+        let items = self.headers(KEY, |name| {
+            if identifies_caller(name) || credentials.matches(name.as_str()) {
+                Some("holds a credential; to share responses among callers, set `replace_credentials: true`")
+            } else {
+                varied.lists(name.as_str()).then_some("is also in `vary_headers`; remove it from one")
+            }
+        });
+        self.names(KEY, items, true)
+    }
+
+    pub(super) fn drop_headers(&mut self) -> Vec<HeaderName> {
+        const KEY: &str = "drop_headers";
+        let items = self.headers(KEY, |_| None);
+        for item in &items {
+            if item.value.contains('*') || name_mistake(&item.value).is_some() {
+                self.doubt(
+                    KEY,
+                    item,
+                    "names no single header; list each header by its name",
+                );
+            }
+        }
+        items.iter().flat_map(|item| item.value.parse()).collect()
+    }
+
+    pub(super) fn ignore_parameters(&mut self) -> Patterns {
+        const KEY: &str = "ignore_parameters";
+        let items = self.fields.texts(KEY);
+        Patterns(
+            items
+                .iter()
+                .filter_map(|item| self.glob(KEY, item, &item.value))
+                .collect(),
+        )
+    }
+
+    pub(super) fn paths(&mut self, key: &str) -> Patterns {
+        let mut patterns = Patterns::default();
+        for item in self.fields.texts(key) {
+            let text = &item.value;
+            if !text.starts_with(['/', '*']) || text.contains('?') {
+                self.refuse(key, &item, "is not a path: begin it with `/`, after the upstream's base URL, and leave out any query");
+                continue;
+            }
+            // The other lists name endpoints, and many of those end in a slash.
+            let as_prefix = || prefix_mistake(text).filter(|_| key == "bypass");
+            if let Some(mistake) = path_mistake(text, &self.base_path).or_else(as_prefix) {
+                self.doubt(key, &item, &mistake);
+            }
+            patterns.0.extend(self.glob(key, &item, text));
+        }
+        patterns
+    }
+
+    /// Reads a list of header names. `objection` says why a name does not belong in it.
+    fn headers(
+        &mut self,
+        key: &str,
+        objection: impl Fn(&HeaderName) -> Option<&'static str>,
+    ) -> Vec<Located<String>> {
+        let mut items = self.fields.texts(key);
+        items.retain(|item| {
+            let name = HeaderName::try_from(&item.value);
+            let why = name.map_or(Some("is not a header name"), |name| objection(&name));
+            why.inspect(|why| self.refuse(key, item, why)).is_none()
+        });
+        items
+    }
+
+    fn names(&mut self, key: &str, items: Vec<Located<String>>, has_wildcards: bool) -> NameSet {
+        let mut names = NameSet::default();
+        for item in items {
+            let name = item.value.to_ascii_lowercase();
+            if let Some(mistake) = name_mistake(&item.value) {
+                self.doubt(key, &item, mistake);
+            } else if name.contains('*') && has_wildcards {
+                // Brackets are literal, as in `auth[token]`.
+                let pattern = self.glob(key, &item, &name.replace('[', "\\["));
+                names.patterns.0.extend(pattern);
+                continue;
+            } else if name.contains('*') {
+                self.warn(
+                    key,
+                    &item,
+                    "is a pattern only under `version: 2`; add that, or list each name",
+                );
+            }
+            names.exact.push(name);
+        }
+        names
+    }
+
+    fn glob(&self, key: &str, item: &Located<String>, text: &str) -> Option<Glob> {
+        let refuse = |error| self.refuse(key, item, &format!("is not a valid pattern: {error}"));
+        Glob::parse(text).map_err(refuse).ok()
+    }
+
+    fn doubt(&mut self, key: &str, item: &Located<String>, why: &str) {
+        if self.version >= ConfigVersion::V2 {
+            self.refuse(key, item, why);
+        } else {
+            self.warn(key, item, &format!("{why} (`version: 2` refuses it)"));
+        }
+    }
+
+    fn warn(&mut self, key: &str, item: &Located<String>, why: &str) {
+        let Located { value, place } = item;
+        let name = self.fields.full(key);
+        self.warnings
+            .push(format!("{place}: `{name}` contains `{value}`, which {why}"));
+    }
+
+    fn refuse(&self, key: &str, item: &Located<String>, why: &str) {
+        let reason = format!("contains `{}`, which {why}", item.value);
+        self.fields.report(&item.place, key, &reason);
+    }
+}
+
+fn why_not_varied(name: &HeaderName, credentials: &NameSet) -> Option<&'static str> {
+    if name.as_str().contains('*') {
+        Some("names no single header; list each header by its name, or write `all`")
+    } else if [header::AUTHORIZATION, header::COOKIE].contains(name)
+        || credentials.matches(name.as_str())
+    {
+        Some("holds a credential and must not be stored; use `per_caller: true` instead")
+    } else if name == header::ACCEPT_ENCODING {
+        Some("already selects among compressed responses; remove it")
+    } else if !is_shared(name) {
+        Some("no fetch sends to the origin; remove it")
+    } else {
+        None
+    }
+}

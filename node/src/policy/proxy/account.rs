@@ -1,0 +1,45 @@
+//! Decides which request headers a proxy adds to the key. Their values are the request's *account*.
+
+use http::HeaderMap;
+
+use super::ProxySettings;
+use crate::upstream::http::reverse::{StoredRequest, account, fields, incidental};
+
+impl ProxySettings {
+    /// Returns the account of a request whose headers hold no credential.
+    pub(crate) fn account(&self, headers: &HeaderMap) -> Vec<u8> {
+        self.account_of(headers, self.varies_by_all)
+    }
+
+    /// Returns the part of the account that would count without `vary_headers: all`.
+    pub(crate) fn named_account(&self, headers: &HeaderMap) -> Vec<u8> {
+        self.account_of(headers, false)
+    }
+
+    /// Like [`Self::account`], for the request of a stored response.
+    pub(crate) fn stored_account(&self, request: StoredRequest<'_>) -> Vec<u8> {
+        account::selection(request.fields().filter(|(name, value)| {
+            str::from_utf8(name).is_ok_and(|name| self.selects(name, value, self.varies_by_all))
+        }))
+    }
+
+    fn account_of(&self, headers: &HeaderMap, by_all: bool) -> Vec<u8> {
+        let selecting = headers.iter().filter(|(name, value)| {
+            self.selects(name.as_str(), value.as_bytes(), by_all)
+                && fields::is_shared(name)
+                && !fields::is_listed(headers, name)
+        });
+        account::selection(selecting.map(|(name, value)| (name.as_ref(), value.as_bytes())))
+    }
+
+    /// A wide pattern in `ignore_headers`, such as `x-*`, does not merge well-known accounts.
+    fn selects(&self, name: &str, value: &[u8], by_all: bool) -> bool {
+        if self.vary_headers.lists(name) {
+            true
+        } else if account::is_well_known(name.as_bytes()) {
+            !self.ignore_headers.lists(name)
+        } else {
+            by_all && !incidental::is_incidental(name, value) && !self.ignore_headers.matches(name)
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Conventions of widely used APIs that HTTP does not express. They apply under version 2.
+
+use http::{Method, request::Parts};
+
+use super::ProxySettings;
+use crate::policy::ConfigVersion;
+
+impl ProxySettings {
+    /// Returns whether a target waits for a change or rules out an old answer, as in Consul, Nomad,
+    /// Kubernetes and CouchDB. A stored "nothing has changed" would make its client spin.
+    pub(crate) fn asks_for_latest(&self, target: &str) -> bool {
+        let Some((_, query)) = target.split_once('?') else {
+            return false;
+        };
+        let has_index = || query.split('&').any(|pair| pair.starts_with("index="));
+        let is_live = |pair: &str| match pair.split_once('=').unwrap_or((pair, "")) {
+            ("wait", _) => has_index(),
+            ("consistent" | "watch", "" | "1" | "true" | "True") | ("feed", "longpoll") => true,
+            _ => false,
+        };
+        self.version >= ConfigVersion::V2 && query.split('&').any(is_live)
+    }
+
+    /// Turns Vault's method `LIST`, which would count as a write, into the GET that Vault takes for the same.
+    pub(crate) fn translate_list(&self, head: &mut Parts) {
+        let is_vaults = head.method == "LIST"
+            && self.version >= ConfigVersion::V2
+            && head
+                .headers
+                .keys()
+                .any(|name| name.as_str().starts_with("x-vault-"));
+        if !is_vaults {
+            return;
+        }
+        let separator = if head.uri.query().is_some() { '&' } else { '?' };
+        if let Ok(uri) = format!("{}{separator}list=true", head.uri).parse() {
+            head.uri = uri;
+            head.method = Method::GET;
+        }
+    }
+}

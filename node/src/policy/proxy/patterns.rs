@@ -1,0 +1,43 @@
+//! The lists of paths and names in a proxy's settings.
+
+use crate::policy::glob::Glob;
+
+/// Patterns for paths, or for the names of query parameters.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Patterns(pub(crate) Vec<Glob>);
+
+/// Names of headers or parameters, and patterns for them. All are in lower case, and match in any case.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct NameSet {
+    pub(crate) exact: Vec<String>,
+    pub(crate) patterns: Patterns,
+}
+
+impl Patterns {
+    pub(crate) fn matches(&self, text: &[u8]) -> bool {
+        self.0.iter().any(|pattern| pattern.matches(text))
+    }
+
+    /// Matches the path of a request target, so that no query can supply the end of a pattern.
+    pub(crate) fn matches_path(&self, target: impl AsRef<[u8]>) -> bool {
+        let mut parts = target.as_ref().split(|byte| matches!(byte, b'?' | b'#'));
+        !self.0.is_empty() && parts.next().is_some_and(|path| self.matches(path))
+    }
+}
+
+impl NameSet {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.exact.is_empty() && self.patterns.0.is_empty()
+    }
+
+    /// Returns whether the name is written out, and not only matched by a pattern.
+    pub(crate) fn lists(&self, name: &str) -> bool {
+        self.exact.iter().any(|own| own.eq_ignore_ascii_case(name))
+    }
+
+    pub(crate) fn matches(&self, name: &str) -> bool {
+        self.lists(name)
+            || (!self.patterns.0.is_empty()
+                && self.patterns.matches(name.to_ascii_lowercase().as_bytes()))
+    }
+}
