@@ -31,6 +31,9 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        if text.parse::<u16>().is_ok() {
+            return Err(format!("`{text}` has no host: write it like `host:{text}`"));
+        }
         let no_port = || {
             format!(
                 "`{text}` has no port: write it like `{}:7401`",
@@ -94,6 +97,7 @@ mod tests {
         for (text, reason) in [
             ("holdfast-0", "has no port: write it like `holdfast-0:7401`"),
             ("", "has no port"),
+            ("7401", "has no host: write it like `host:7401`"),
             (":7401", "is not a host name"),
             ("a b:1", "is not a host name"),
             ("http://a:1", "ambiguous"),

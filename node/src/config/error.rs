@@ -37,7 +37,11 @@ pub struct ConfigError {
 
 /// Collects problems, so that one run of `check-config` reports them all.
 #[derive(Debug, Default)]
-pub(super) struct Problems(RefCell<Vec<Problem>>);
+pub(super) struct Problems {
+    found: RefCell<Vec<Problem>>,
+    /// Each has the words by which a more specific problem at its place is recognized.
+    provisional: RefCell<Vec<(Problem, [String; 2])>>,
+}
 
 impl ConfigError {
     /// For a setting that loads but cannot be used, such as a directory that cannot be written.
@@ -56,10 +60,16 @@ impl Problem {
 
 impl Problems {
     pub(super) fn add(&self, place: &Place, reason: impl Into<String>) {
-        let mut problems = self.0.borrow_mut();
+        let mut problems = self.found.borrow_mut();
         if problems.len() < PROBLEMS_MAX {
             problems.push(Problem::new(place.clone(), reason));
         }
+    }
+
+    /// Reports a problem only if no other one at its place names the same setting or value.
+    pub(super) fn add_provisional(&self, problem: Problem, setting: &str, value: &str) {
+        let words = [setting, value].map(|word| format!("`{word}`"));
+        self.provisional.borrow_mut().push((problem, words));
     }
 
     /// Returns the value, or reports the error as a problem of the setting `name`.
@@ -74,7 +84,18 @@ impl Problems {
     }
 
     pub(super) fn finish(self) -> Result<(), ConfigError> {
-        let mut problems = self.0.into_inner();
+        let mut problems = self.found.into_inner();
+        let mut provisional = self.provisional.into_inner();
+        provisional.retain(|(own, words)| {
+            let mut others = problems.iter().filter(|other| other.place == own.place);
+            !others.any(|other| {
+                words
+                    .iter()
+                    .any(|word| other.reason.contains(word.as_str()))
+            })
+        });
+        problems.extend(provisional.into_iter().map(|(problem, _)| problem));
+        problems.truncate(PROBLEMS_MAX);
         if problems.is_empty() {
             return Ok(());
         }

@@ -6,7 +6,7 @@
 use std::{fmt::Display, ops::RangeInclusive, time::Duration};
 
 use super::{
-    error::{Place, Problems},
+    error::{Place, Problem, Problems},
     quantity::{bare_size, bare_time, parse_duration, parse_size},
     tree::{Key, Tree, Value},
 };
@@ -70,7 +70,7 @@ impl<'p> Fields<'p> {
         keys: &SectionKeys,
         problems: &'p Problems,
     ) -> Self {
-        let mut fields = Self::open_any(name, tree, problems);
+        let mut fields = Self::new(name.into(), tree, keys.built, problems);
         fields.entries.retain(|(key, _)| {
             let known = keys.built.contains(&key.name.as_str());
             if !known {
@@ -83,7 +83,10 @@ impl<'p> Fields<'p> {
 
     /// A section whose keys are names of the user's choice.
     pub(super) fn open_any(name: impl Into<String>, tree: Tree, problems: &'p Problems) -> Self {
-        let name = name.into();
+        Self::new(name.into(), tree, &[], problems)
+    }
+
+    fn new(name: String, tree: Tree, known: &[&str], problems: &'p Problems) -> Self {
         let is_section = matches!(tree.value, Value::Map(_) | Value::Null);
         let entries = match tree.value {
             Value::Map(entries) => entries,
@@ -94,7 +97,11 @@ impl<'p> Fields<'p> {
                 } else {
                     format!("`{name}`")
                 };
-                let reason = format!("{section} must be a mapping, not {}", kind(&other));
+                let form = match known.first() {
+                    Some(key) => format!(": write it like `{{{key}: …}}`"),
+                    None => String::new(),
+                };
+                let reason = format!("{section} must be a mapping, not {}{form}", kind(&other));
                 problems.add(&tree.place, reason);
                 Vec::new()
             }
@@ -138,10 +145,7 @@ impl<'p> Fields<'p> {
 
     /// Returns a string without consuming it.
     pub(super) fn peek_text(&self, key: &str) -> Option<&str> {
-        match &self.entry(key)?.1.value {
-            Value::Text(text) => Some(text),
-            _ => None,
-        }
+        self.entry(key)?.1.as_text()
     }
 
     /// Consumes the key if its value is the word `off`, and returns whether it was.
@@ -316,13 +320,19 @@ impl<'p> Fields<'p> {
         key: &str,
         choices: &[(&str, T)],
     ) -> Option<Located<T>> {
-        self.parsed(key, |text| {
-            if let Some((_, choice)) = choices.iter().find(|(word, _)| *word == text) {
-                return Ok(*choice);
-            }
+        let words = || {
             let words = choices.iter().map(|(word, _)| format!("`{word}`"));
-            let words = words.collect::<Vec<_>>().join(" or ");
-            Err(format!("`{text}` is not valid; expected {words}"))
+            words.collect::<Vec<_>>().join(" or ")
+        };
+        if matches!(self.entry(key)?.1.value, Value::List(_) | Value::Map(_)) {
+            let tree = self.take(key)?;
+            self.wrong(&tree, key, &words());
+            return None;
+        }
+        self.parsed(key, |text| {
+            let found = choices.iter().find(|(word, _)| *word == text);
+            let found = found.map(|(_, choice)| *choice);
+            found.ok_or_else(|| format!("`{text}` is not valid; expected {}", words()))
         })
     }
 
@@ -424,21 +434,28 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
+/// Reads a string. A number or a boolean is an error, but is returned as text: if quotes would not
+/// make it valid, the caller's error about it says more.
 pub(super) fn text(tree: Tree, name: &str, problems: &Problems) -> Option<Located<String>> {
-    let found = match tree.value {
+    let found = kind(&tree.value);
+    let reason = || format!("`{name}` must be a string, not {found}");
+    let unquoted = match tree.value {
         Value::Text(value) => return Some(Located::new(value, tree.place)),
-        // YAML gave the variable another type, but this setting wants its original string.
-        Value::Integer(_) | Value::Float(_) | Value::Bool(_) if tree.written.is_some() => {
-            return Some(Located::new(tree.written.unwrap_or_default(), tree.place));
+        Value::Integer(integer) => integer.to_string(),
+        Value::Float(float) => format!("{float:?}"),
+        Value::Bool(boolean) => boolean.to_string(),
+        Value::Null | Value::List(_) | Value::Map(_) => {
+            problems.add(&tree.place, reason());
+            return None;
         }
-        Value::Integer(_) | Value::Float(_) | Value::Bool(_) => {
-            format!("{}: put it in quotes", kind(&tree.value))
-        }
-        _ => kind(&tree.value).to_owned(),
     };
-    let reason = format!("`{name}` must be a string, not {found}");
-    problems.add(&tree.place, reason);
-    None
+    // YAML gave the variable another type, but this setting wants its original string.
+    if let Some(written) = tree.written {
+        return Some(Located::new(written, tree.place));
+    }
+    let problem = Problem::new(tree.place.clone(), reason() + ": put it in quotes");
+    problems.add_provisional(problem, name.trim_end_matches("[]"), &unquoted);
+    Some(Located::new(unquoted, tree.place))
 }
 
 fn kind(value: &Value) -> &'static str {

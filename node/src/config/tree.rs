@@ -87,6 +87,22 @@ impl Tree {
         Self::new(place, Value::Text(text.to_owned()))
     }
 
+    /// Returns the value of a key in a mapping, unless it is absent or empty.
+    pub(super) fn get(&self, name: &str) -> Option<&Self> {
+        let Value::Map(entries) = &self.value else {
+            return None;
+        };
+        let (_, child) = entries.iter().find(|(key, _)| key.name == name)?;
+        (!matches!(child.value, Value::Null)).then_some(child)
+    }
+
+    pub(super) fn as_text(&self) -> Option<&str> {
+        match &self.value {
+            Value::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+
     /// Puts `tree` at `path`, in the place of what is there. A list on the way is an error: its
     /// items have no names.
     pub(super) fn put(&mut self, path: &[&str], tree: Self) -> Result<(), Problem> {

@@ -788,3 +788,32 @@ fn a_data_directory_is_made_for_its_owner_or_refused_by_its_line() {
         "{error}"
     );
 }
+
+#[test]
+fn quotes_are_advised_only_where_they_help() {
+    let proxy = |settings: &str| {
+        format!(
+            "proxies: {{p: {{upstream: u, {settings}}}}}\nupstreams: {{u: {{http: {{url: 'http://h'}}}}}}"
+        )
+    };
+    refused(&proxy("listen: 8080"), 1, "like `127.0.0.1:8080`");
+    for (setting, advice) in [
+        ("fallback: true", "`none` or `public` or `all`"),
+        ("fallback: [all]", "`none` or `public` or `all`"),
+        ("bypass: [404]", "begin it with `/`"),
+        ("ignore_parameters: [1]", "put it in quotes"),
+    ] {
+        refused(
+            &proxy(&format!("listen: '127.0.0.1:1', {setting}")),
+            1,
+            advice,
+        );
+    }
+    refused("listen: 8080", 1, "like `{client: …}`");
+    refused("listen: {resp: 6379}", 1, "like `127.0.0.1:6379`");
+    refused(
+        "cluster: {expect: 1, discover: [7401]}",
+        1,
+        "like `host:7401`",
+    );
+}

@@ -34,26 +34,30 @@ const SECRET: &str = "${secret:";
 /// Describes the upstream whose section is `tree`.
 pub(super) fn describe(tree: &Tree) -> String {
     let mut kinds = super::KINDS.iter();
-    let kind = kinds.find_map(|kind| Some((kind.name, child(tree, kind.name)?)));
+    let kind = kinds.find_map(|kind| Some((kind.name, tree.get(kind.name)?)));
     let Some((kind, section)) = kind else {
         return String::new();
     };
-    let mut lines = match child(tree, "source_id") {
+    let mut lines = match tree.get("source_id") {
         Some(id) => vec![location(&text(id))],
         None => locations(section),
     };
     lines.push(format!("kind {kind}"));
     for (name, default) in REQUEST {
-        let value = child(section, name).map(text);
+        let value = section.get(name).map(text);
         let value = value.filter(|value| value.as_str() != default);
         lines.extend(value.map(|value| format!("{name} {value}")));
     }
-    if let Some(oauth2) = child(section, "auth").and_then(|auth| child(auth, "oauth2")) {
+    if let Some(oauth2) = section.get("auth").and_then(|auth| auth.get("oauth2")) {
         for name in GRANT {
-            lines.extend(child(oauth2, name).map(|value| format!("{name} {}", text(value))));
+            lines.extend(
+                oauth2
+                    .get(name)
+                    .map(|value| format!("{name} {}", text(value))),
+            );
         }
     }
-    let headers = child(section, "headers").or_else(|| child(section, "metadata"));
+    let headers = section.get("headers").or_else(|| section.get("metadata"));
     if let Some(Value::Map(headers)) = headers.map(|headers| &headers.value) {
         for (key, value) in headers {
             let name = key.name.to_ascii_lowercase();
@@ -70,14 +74,10 @@ pub(super) fn describe(tree: &Tree) -> String {
 fn locations(section: &Tree) -> Vec<String> {
     let mut found: Vec<&Tree> = LOCATION
         .iter()
-        .filter_map(|name| child(section, name))
+        .filter_map(|name| section.get(name))
         .collect();
-    if let Some(Value::List(endpoints)) = child(section, "endpoints").map(|list| &list.value) {
-        found.extend(
-            endpoints
-                .iter()
-                .filter_map(|endpoint| child(endpoint, "url")),
-        );
+    if let Some(Value::List(endpoints)) = section.get("endpoints").map(|list| &list.value) {
+        found.extend(endpoints.iter().filter_map(|endpoint| endpoint.get("url")));
     }
     found
         .into_iter()
@@ -97,14 +97,6 @@ fn location(address: &str) -> String {
     };
     let options: Vec<&str> = options.split('&').filter(chooses_data).collect();
     format!("at {server}?{}", options.join("&"))
-}
-
-fn child<'t>(tree: &'t Tree, name: &str) -> Option<&'t Tree> {
-    let Value::Map(entries) = &tree.value else {
-        return None;
-    };
-    let (_, child) = entries.iter().find(|(key, _)| key.name == name)?;
-    (!matches!(child.value, Value::Null)).then_some(child)
 }
 
 fn text(tree: &Tree) -> String {
