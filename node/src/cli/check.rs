@@ -1,6 +1,6 @@
 //! `check-config`, which validates a configuration without starting a node.
 //!
-//! Only the verdict goes to stdout. Notes go to stderr, and never change the exit code.
+//! Only the verdict goes to stdout. Warnings and notes go to stderr, and never change the exit code.
 
 use std::path::{Path, PathBuf};
 
@@ -10,6 +10,7 @@ use holdfast_raft::{Clock, MemoryBudget};
 use super::process::{CliError, path_parser};
 use crate::{
     config::{Config, ConfigError, Place, Problem},
+    policy::ConfigVersion,
     server,
     upstream::Shared,
 };
@@ -31,7 +32,12 @@ pub(crate) fn run(arguments: &CheckConfig) -> Result<(), CliError> {
     let verdict = match loaded {
         Ok(config) => {
             server::upstreams(&config, &Shared::new(Clock::system()))?;
-            notes.extend(connections_note(&config));
+            for warning in config.warnings() {
+                eprintln!("warning: {warning}");
+            }
+            if config.policies.node.version == ConfigVersion::V1 {
+                notes.extend(connections_note(&config));
+            }
             "ok"
         }
         Err(error) => {

@@ -33,6 +33,7 @@ mod tls;
 mod tree;
 mod upgrade;
 mod upstreams;
+mod version;
 
 #[cfg(test)]
 mod tests;
@@ -264,6 +265,12 @@ impl Config {
             .map(|proxy| (&*proxy.name, proxy.listen))
     }
 
+    /// Returns a message for each setting that is accepted but probably has no effect.
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = &String> {
+        let proxies = self.policies.node.proxies.iter();
+        proxies.flat_map(|proxy| &proxy.warnings)
+    }
+
     /// Returns whether an upstream has `limits_per: node`.
     pub fn limits_per_node(&self, upstream: &str) -> bool {
         self.policies.node.per_node_upstreams.contains(upstream)
@@ -294,8 +301,8 @@ impl Config {
         Ok(config)
     }
 
-    /// Validates a file, and also returns notes on where it may rely on the behaviour of 0.1.0.
-    /// It reads the file only once, because that may be a pipe.
+    /// Validates a file, and also returns notes on where it may rely on the behaviour of 0.1.0, and on
+    /// what `version: 2` would change. It reads the file only once, because that may be a pipe.
     pub(crate) fn check(
         file: &Path,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -306,7 +313,13 @@ impl Config {
             Err(error) => return (Err(error), Vec::new()),
         };
         let loaded = sections::read(tree.clone(), &environment, false);
-        let notes = upgrade::notes(tree, loaded.as_ref().ok());
+        let of_version = match tree.get("version").map(|version| &version.value) {
+            None => version::notes(&tree),
+            Some(tree::Value::Integer(1)) => Vec::new(),
+            Some(_) => return (loaded, Vec::new()),
+        };
+        let mut notes = upgrade::notes(tree, loaded.as_ref().ok());
+        notes.extend(of_version);
         (loaded, notes)
     }
 

@@ -96,6 +96,9 @@ impl NodeComponents {
         self.peer_links.encrypt(dialled);
         self.operations
             .set(config.access.clone(), config.logging, rules);
+        for warning in config.warnings() {
+            tracing::warn!("{warning}");
+        }
         let open: Vec<String> = config.open_to_all().map(|open| open.to_string()).collect();
         self.metrics.insecure(!open.is_empty());
         if !open.is_empty() {

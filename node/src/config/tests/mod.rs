@@ -14,6 +14,7 @@ mod security;
 mod sources;
 mod upgrade;
 mod variables;
+mod version;
 
 use std::{ffi::OsString, path::PathBuf};
 
@@ -167,7 +168,9 @@ fn empty_configuration_uses_the_defaults() {
 #[test]
 fn the_documented_configuration_is_the_defaults() {
     let none = Config::load(None, [], &Overrides::default()).unwrap();
-    assert_eq!(without_places(&load(DEFAULT_YAML)), without_places(&none));
+    let (documented, bare) = (load(DEFAULT_YAML), load("version: 2"));
+    assert_eq!(documented.policies.node.version, bare.policies.node.version);
+    assert_eq!(without_places(&documented), without_places(&bare));
     for empty in ["", "# nothing\n", "node:\nlisten: {}\npolicies:\n"] {
         assert_eq!(
             without_places(&load(empty)),
@@ -230,7 +233,7 @@ fn the_documented_examples_load_and_show_the_defaults() {
 
     // The policy of two lines has the same values as the one that says all of them.
     let bare = load(
-        "upstreams: {profiles: {http: {url: 'http://h/'}}}\npolicies:\n- {match: user/*/profile, upstream: profiles, tags: ['user:{1}']}\n",
+        "version: 2\nupstreams: {profiles: {http: {url: 'http://h/'}}}\npolicies:\n- {match: user/*/profile, upstream: profiles, tags: ['user:{1}']}\n",
     );
     assert_eq!(
         format!("{:?}", Vec::from_iter(bare.policies.iter())),

@@ -10,7 +10,10 @@ const LOW_LIMIT: &str = "policy_defaults: {max_value_bytes: 16KiB}\n";
 fn notes_of(fixture: &Fixture) -> Vec<String> {
     let (loaded, notes) = Config::check(&fixture.file(), fixture.environment.clone());
     loaded.unwrap_or_else(|error| panic!("{error}"));
-    notes.iter().map(Problem::to_string).collect()
+    let notes = notes.iter().map(Problem::to_string);
+    notes
+        .filter(|note| !note.contains("`version: 2`"))
+        .collect()
 }
 
 fn notes(yaml: &str) -> Vec<String> {

@@ -235,9 +235,11 @@ fn upgrade_notes_leave_stdout_and_the_exit_code_alone() -> anyhow::Result<()> {
     assert!(notes.contains(retry_after), "{notes}");
 
     let explicit = [("HOLDFAST__UPSTREAMS__U__RETRY_AFTER", "key")];
-    let (verdict, notes) = check("limits: {max_connections: 10000}\n", &explicit)?;
+    let (verdict, notes) = check("version: 1\nlimits: {max_connections: 10000}\n", &explicit)?;
     assert_eq!(verdict, "holdfastd.yaml: ok\n");
     assert_eq!(notes, "");
+
+    assert_eq!(check("version: 2\n", &[])?, (verdict, String::new()));
     Ok(())
 }
 
