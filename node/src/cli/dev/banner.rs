@@ -28,10 +28,11 @@ pub(super) struct Banner {
     upstreams: Vec<(String, String)>,
     /// The origin's base URL, and the first node's proxy for it.
     proxy: Option<(String, SocketAddr)>,
+    has_fallback: bool,
 }
 
 impl Banner {
-    pub(super) fn new(nodes: &[Node], arguments: &Arguments) -> Self {
+    pub(super) fn new(nodes: &[Node], arguments: &Arguments, has_fallback: bool) -> Self {
         let (first, other) = (&nodes[0], nodes.get(1).unwrap_or(&nodes[0]));
         Self {
             client: client(
@@ -43,6 +44,7 @@ impl Banner {
             admin: first.admin_address(),
             nodes: nodes.len(),
             regions: arguments.regions,
+            has_fallback,
             proxy: arguments
                 .proxy
                 .clone()
@@ -77,6 +79,7 @@ impl fmt::Display for Banner {
             regions,
             upstreams,
             proxy,
+            has_fallback,
         } = self;
         let here = if first.port() == CLIENT_PORT_DEFAULT {
             client.clone()
@@ -108,6 +111,8 @@ impl fmt::Display for Banner {
         }
         if let Some((origin, proxy)) = proxy {
             writeln!(f, "\nInstead of {origin}, use the base URL http://{proxy}")?;
+        }
+        if proxy.is_some() && *has_fallback {
             writeln!(
                 f,
                 "With `fallback: public`, it serves the last public response in an outage, whatever its cache headers say."
@@ -182,6 +187,7 @@ mod tests {
         let at = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
         let banner = |port: u16| Banner {
             proxy: None,
+            has_fallback: false,
             client: "holdfast".into(),
             first: at(port),
             other: at(port + 10),

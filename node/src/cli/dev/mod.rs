@@ -33,6 +33,7 @@ use super::process::{CliError, Signals, load, path_parser};
 use crate::{
     config::{Config, ConfigError, Engine, Overrides, Place},
     net::{BoundSocket, ListenError, resources},
+    policy::ConfigVersion,
     server::{Node, StartError, resident_target},
     upstream::http::reverse::Fallback,
 };
@@ -76,7 +77,8 @@ pub struct Arguments {
     /// Directory for the nodes' data; defaults to a temporary directory that is removed on exit
     #[arg(long, value_name = "DIR", value_parser = path_parser())]
     data_dir: Option<PathBuf>,
-    /// Configuration file (YAML) for all nodes; `dev` overrides names, addresses and directories
+    /// Configuration file (YAML) for all nodes; `dev` overrides names, addresses and directories.
+    /// Without a file, the nodes use `version: 2`
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     config: Option<PathBuf>,
     /// Fetch matching keys from a URL, such as 'user/*=http://127.0.0.1:8000/users/{1}'
@@ -164,6 +166,10 @@ async fn run_cluster(
     nodes: &mut Vec<Node>,
     arguments: &Arguments,
 ) -> Result<(), CliError> {
+    let has_fallback = configs
+        .iter()
+        .flat_map(|config| &config.policies.node.proxies)
+        .any(|proxy| &*proxy.name == PROXY && proxy.fallback != Fallback::None);
     for config in configs {
         nodes.push(Node::start(config, clock.clone()).await?);
     }
@@ -179,7 +185,7 @@ async fn run_cluster(
         why = first_failure(nodes) => return Err(CliError::Ended(why)),
         () = formed => {}
     }
-    Banner::new(nodes, arguments).print();
+    Banner::new(nodes, arguments, has_fallback).print();
     while !nodes.is_empty() {
         let drained = select_all(nodes.iter().map(|node| Box::pin(node.asked_to_drain())));
         let drained = tokio::select! {
@@ -325,7 +331,10 @@ impl Arguments {
         let mut config = load(self.config.as_deref(), &overrides)?;
         // The file's proxies, too, need another port on each node.
         for proxy in config.policies.node.proxies.iter_mut().map(Arc::make_mut) {
-            if self.proxy.is_some() && &*proxy.name == PROXY && proxy.fallback == Fallback::None {
+            // Under version 2, `none` is the user's choice.
+            let lacks_fallback =
+                proxy.version == ConfigVersion::V1 && proxy.fallback == Fallback::None;
+            if self.proxy.is_some() && &*proxy.name == PROXY && lacks_fallback {
                 proxy.fallback = Fallback::Public;
             }
             let port = proxy.listen.port();
@@ -514,6 +523,27 @@ mod tests {
             error.contains("--replicas") && error.contains("more than one shard"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn version_is_2_unless_a_file_is_given() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("own.yaml");
+        let strict = "version: 2\nproxies: {api: {fallback: none}}";
+        for (yaml, expected) in [
+            (None, (ConfigVersion::V2, Fallback::Public)),
+            (Some(""), (ConfigVersion::V1, Fallback::Public)),
+            (Some(strict), (ConfigVersion::V2, Fallback::None)),
+        ] {
+            let mut line = vec!["--proxy", "http://127.0.0.1:8000"];
+            if let Some(yaml) = yaml {
+                std::fs::write(&file, yaml).unwrap();
+                line.extend(["--config", file.to_str().unwrap()]);
+            }
+            let config = arguments(&line).config_of(1, dir.path(), &Overrides::default());
+            let node = config.unwrap().policies.node;
+            assert_eq!((node.version, node.proxies[0].fallback), expected);
+        }
     }
 
     #[test]
