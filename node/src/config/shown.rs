@@ -5,6 +5,7 @@
 use serde_json::{Value as Json, json};
 
 use super::tree::{Tree, Value};
+use crate::telemetry::masking::mask_parameters;
 
 /// The replacement for redacted text.
 const HIDDEN: &str = "[redacted]";
@@ -38,7 +39,7 @@ fn json(tree: &Tree, is_hidden: bool) -> Json {
         Value::List(items) => items.iter().map(|item| json(item, is_hidden)).collect(),
         Value::Text(text) if is_hidden => secrets_named(text).into(),
         _ if is_hidden => HIDDEN.into(),
-        Value::Text(text) => json!(text),
+        Value::Text(text) => json!(String::from_utf8_lossy(&mask_parameters(text.as_bytes()))),
         Value::Bool(yes) => json!(yes),
         Value::Float(number) => json!(number),
         Value::Integer(number) => match i64::try_from(*number) {
