@@ -11,8 +11,9 @@
 ## `proxies` except their names and `listen`, and `expect`, `discover` and `move_rate` of `cluster` are reloaded on SIGHUP
 ## and when their files change. Other changes need a restart. A reload is all or nothing, and a rejected one is logged.
 
-## 2 enables the guarantees for origins in full, including fixes that could break an earlier configuration. Default: 1.
-# version: 2
+## Selects the defaults that this file shows. A file without it keeps those of version 1, and `check-config` says what
+## adding it would change. Releases before 0.1.3 reject the key.
+version: 2
 
 node:
   ## Unique in the cluster; letters, digits, `-`, `_`, `.`. Default: the name in the data directory, or the host name
@@ -313,27 +314,34 @@ cluster:
 ##       ## Whether methods other than GET and HEAD pass through. They need a write grant, and invalidate their URL.
 ##       allow_writes: false
 ##       ## Request headers that hold a caller's own credential, besides Authorization, Cookie and names such as X-Api-Key.
-##       ## Such a request passes through uncached, unless `per_caller` is set.
+##       ## `*` matches any text, as in x-tenant-*. Such a request never uses the shared cache; see `per_caller`.
 ##       credential_headers: []
 ##       ## The same for query parameters, besides names such as access_token and api_key.
 ##       credential_parameters: []
-##       ## Request headers that select a response although the origin omits them from Vary, such as a tenant's. They
-##       ## become part of the key, like Stripe-Account and other well-known ones.
-##       vary_headers: []
+##       ## If true, the upstream's credential replaces any caller's, so a client with rotating tokens keeps its cache.
+##       ## The origin then checks no caller: all who may use the proxy act with the upstream's credential.
+##       replace_credentials: false
+##       ## Request headers that are part of the key. all: every one, except those known not to select a response, such as
+##       ## request IDs and user agents; [all, user-agent] adds one of those. A list without `all`, even an empty one: only
+##       ## its headers, those in Vary, and well-known ones such as Stripe-Account.
+##       vary_headers: all
+##       ## More headers that `all` leaves out of the key, such as x-debug-*. The origin still gets them.
+##       ignore_headers: []
 ##       ## Response headers to discard before a response is cached, such as a CDN's set-cookie.
 ##       drop_headers: []
 ##       ## Keeps the last response for outages, whatever its cache headers say: none, public or all. `all` includes
 ##       ## no-store, private and cookie-setting responses, and serves them to every caller that shares the cache.
-##       fallback: none
-##       ## Gives each caller's own credential a separate, encrypted cache.
-##       per_caller: false
+##       fallback: public
+##       ## Gives each caller's own credential a separate, encrypted cache. If false, such requests pass through.
+##       per_caller: true
 ##       ## Paths of GraphQL endpoints. Their queries are cached, and everything else is a write.
 ##       graphql: []
 ##       ## Paths at which every POST is a read. Its response is cached by the request's body.
 ##       post_reads: []
 ##       ## Query parameters that are left out of the key and of the fetch, such as utm_*.
 ##       ignore_parameters: []
-##       ## Paths that are never cached, such as /live/*.
+##       ## Paths that are never cached, such as /live/*. Other notations, such as {id}, :id or a regular expression, are
+##       ## refused in any list of paths. Without `version: 2`, they cause a warning.
 ##       bypass: []
 ##       ## Statuses that remove the stored response instead of counting as an outage, such as 403 and 451.
 ##       withdraw_on: []
@@ -341,7 +349,6 @@ cluster:
 ## Defaults for all policies. Accepts every policy key except match, upstream, leases, warm, tags and
 ## max_bytes. Its `eviction` and `max_value_bytes` also apply to keys that match no policy.
 # policy_defaults:
-#   refresh: by_rate
 #   stale_if_error: 30d
 
 ## Rules for the keys that match a pattern. The first match wins.
@@ -369,11 +376,12 @@ cluster:
 #     ## The fraction of the lifetime after which a refresh is due, 0 to 1. 0 disables refresh-ahead.
 #     ## Not for `refresh: by_rate`, which refreshes as late as is safe.
 #     # eager_refresh_threshold: 0.8
-#     ## The minimum time between refreshes of a key.
-#     min_refresh_interval: 1s
+#     ## The minimum time between refreshes of a key. Unless set, it shrinks if a short lifetime would make readers wait.
+#     # min_refresh_interval: 1s
 #     ## Which keys are refreshed ahead. by_rate: those that are expected to be read in their next lifetime.
 #     ## on_access: those read since their last refresh. always: all. never: none; a key is refreshed only when a read
-#     ## finds it stale. Default: on_access.
+#     ## finds it stale. If eager_refresh_threshold is set, the default is on_access. At lifetimes below 2s, by_rate acts
+#     ## like on_access.
 #     refresh: by_rate
 #     ## high, normal or low. Decides which fetches go first when the upstream is saturated.
 #     priority: normal
@@ -389,8 +397,9 @@ cluster:
 #     fetch_on_miss: sync
 #     # placeholder: ""
 #     ## How long a stale value is served without waiting while it is refreshed, or `forever`. Unless set here or in
-#     ## policy_defaults, it ends no later than the origin's stale-if-error.
-#     stale_while_revalidate: 10min
+#     ## policy_defaults, it ends no later than the origin's stale-if-error, and a proxied response that states a
+#     ## lifetime gets only its own.
+#     # stale_while_revalidate: 10min
 #     ## How long a stale value is served while the upstream fails, or `forever`. If set here or in policy_defaults, it
 #     ## overrides no-cache, must-revalidate and s-maxage, but not no-store or the origin's own stale-if-error. Raising
 #     ## it extends stored values, including those within `keep`. Lowering it takes effect at each value's next fetch.
@@ -399,24 +408,24 @@ cluster:
 #     ## can make it fresh again.
 #     keep: 1h
 #     ## How long a reader waits for a fetch before it gets a value past stale_while_revalidate. 0s never waits.
-#     ## Under `version: 2`, it waits until hard_timeout unless this is set.
-#     soft_timeout: 100ms
+#     ## Unless this is set, it waits until hard_timeout.
+#     # soft_timeout: 100ms
 #     ## How long a reader waits when there is no value at all.
 #     hard_timeout: 4s
 #     ## How long "not found" (404, 410) is cached. It is then served for as long again while it is refetched. With 0s,
 #     ## "not found" is a failed fetch. If the key has a value, on_not_found decides: keep_old counts a failed fetch,
 #     ## and negative removes the value. If on_not_found is not set, the value is also removed when "not found" follows
-#     ## a change notification (PostgreSQL `listen`, files).
+#     ## a change notification (PostgreSQL `listen`, files), or comes from a PostgreSQL primary.
 #     negative_ttl: 5s
-#     on_not_found: keep_old
+#     # on_not_found: keep_old
 #     ## How long a failed fetch is cached for a key without a value.
 #     error_ttl: 1s
 #     ## Backoff after a failure. The delay starts at retry_base (default: 5% of ttl, at least 1s), grows by the
 #     ## multiplier up to the cap, and is randomised to 50-100%. Retry-After is honoured up to ten times the cap.
-#     ## Under `version: 2`, a value past stale_while_revalidate is retried within 10s unless the cap is set.
+#     ## A value past stale_while_revalidate is retried within 10s unless the cap is set.
 #     retry_base: 3s
 #     retry_multiplier: 1.5
-#     retry_cap: 60s
+#     # retry_cap: 60s
 #     ## Content types to accept, such as [application/json, "text/*"]. Others fail the fetch. Default: all, except that
 #     ## HTML never replaces a value that was not HTML, because it is usually a login or error page.
 #     # accept: [application/json]

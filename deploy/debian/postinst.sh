@@ -1,5 +1,5 @@
 #!/bin/sh
-# Creates the user, and takes over an installation of release 0.1.0.
+# Creates the user, and takes over an installation of an earlier release.
 # The service is neither enabled nor restarted: a cluster is configured first, and upgraded node by node.
 set -e
 
@@ -62,12 +62,26 @@ UNIT
     echo "holdfast: the data stays in /var/lib/private/holdfast, which is on another file system; see $drop_in"
 }
 
+# dpkg replaces an unedited file with one that has `version: 2`, which would change the upstreams that variables define.
+keep_configuration_version() {
+    config=/etc/holdfast/holdfastd.yaml
+    [ -f "$config" ] || return 0
+    checksum=$(md5sum <"$config")
+    dpkg-query --status holdfast | grep -Fq "$config ${checksum%% *}" || return 0
+    # Any other file of variables may define them too.
+    grep -ERiqs '^[^#]*(HOLDFAST__UPSTREAMS|EnvironmentFile)' /etc/holdfast/environment \
+        /etc/systemd/system/holdfastd.service /etc/systemd/system/holdfastd.service.d || return 0
+    sed -i 's/^version: 2$/# &/' "$config"
+    echo "holdfast: 'version: 2' is commented out in $config, so that the service's upstreams keep their defaults"
+}
+
 [ "$1" = configure ] || exit 0
 getent passwd holdfast >/dev/null || create_user
 if dpkg --compare-versions "$2" lt-nl 0.1.1; then
     keep_data_directory
     keep_dynamic_user_until_stop
 fi
+if dpkg --compare-versions "$2" lt-nl 0.1.3; then keep_configuration_version; fi
 keep_mounted_data_in_place
 if [ ! -e /var/lib/holdfast ] && [ ! -L /var/lib/holdfast ] && [ ! -e /var/lib/private/holdfast ]; then
     install -d -m 700 -o holdfast -g holdfast /var/lib/holdfast

@@ -1,9 +1,11 @@
 ## A single node that fetches from the example loaders: `holdfastd --config holdfastd.yaml`.
 
+version: 2
+
 upstreams:
   shop:
     grpc: {url: "http://127.0.0.1:50051"}
     batch_size: 100
 
 policies:
-  - {match: price/*, upstream: shop, refresh: by_rate}
+  - {match: price/*, upstream: shop}

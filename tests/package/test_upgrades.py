@@ -72,6 +72,17 @@ def test_running_service_upgrades_with_its_data(machine, earlier_deb, deb, files
     assert_upgraded(machine, directory)
 
 
+@pytest.mark.parametrize(
+    ("variables", "line"),
+    [("", "version: 2"), ("HOLDFAST__UPSTREAMS__API__HTTP__URL=http://127.0.0.1:8000\n", "# version: 2")],
+)
+def test_upgrade_adds_the_version_only_without_upstreams(machine, earlier_deb, deb, variables, line):
+    install_deb(machine, earlier_deb)
+    machine.write(ENVIRONMENT, variables)
+    install_deb(machine, deb)
+    assert line in machine.run(f"cat {CONFIG}").splitlines()
+
+
 def test_directory_outside_the_state_directory_upgrades(machine, earlier_deb, deb):
     install_deb(machine, earlier_deb)
     machine.write(ENVIRONMENT, f"{VARIABLE}=/srv/cache\n")

@@ -1,4 +1,6 @@
 # Shared by the nodes of compose.yaml. Changes to upstreams and policies are reloaded when this file is saved.
+version: 2
+
 listen:
   client: 0.0.0.0:7400
   peer: 0.0.0.0:7401
@@ -26,4 +28,3 @@ policies:
   - match: user/*
     upstream: demo
     ttl: 10s
-    refresh: by_rate
