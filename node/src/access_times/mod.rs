@@ -40,7 +40,7 @@ const SAME_READ_MS: Millis = 20;
 pub(crate) const BURST_MS: Millis = BURST_SECONDS * 1_000;
 /// It must fit into the two bits of a packed span.
 const BURST_SECONDS: u64 = 3;
-/// Maximum keys of each kind (read, due) that a stripe holds for the next report.
+/// Maximum keys of each kind that a stripe holds for the next report.
 const REPORTED_MAX: usize = 1024;
 /// Size of the lock-free table that deduplicates reads within a tick.
 const RECENT: usize = 4096;
@@ -110,7 +110,9 @@ struct Stripe {
     /// The previous generation, dropped when `current` is full.
     previous: AccessTable,
     read: QueuedReads,
-    due: DueKeys,
+    due: UrgentKeys,
+    /// Read keys that would come due before the next full report.
+    short_lived: UrgentKeys,
 }
 
 /// The keys that were read since the last report. They share a buffer, so that queueing one neither
@@ -121,9 +123,9 @@ struct QueuedReads {
     reads: Vec<(KeyHash, Millis, Range<usize>)>,
 }
 
-/// A bounded set of due keys for the next report, with their last read times.
+/// A bounded set of keys for the next tick's report, with their last read times.
 #[derive(Default)]
-struct DueKeys(HashMap<Key, Millis>);
+struct UrgentKeys(HashMap<Key, Millis>);
 
 impl KeyHash {
     pub(crate) fn of(key: &[u8]) -> Self {
@@ -227,7 +229,8 @@ impl AccessTimes {
             current: AccessTable::new(hasher.clone()),
             previous: AccessTable::new(hasher.clone()),
             read: QueuedReads::default(),
-            due: DueKeys::default(),
+            due: UrgentKeys::default(),
+            short_lived: UrgentKeys::default(),
         };
         Self {
             tick: AtomicU64::new(1),
@@ -334,6 +337,25 @@ impl AccessTimes {
         }
     }
 
+    /// Like [`Self::try_report`] for a key that is not due, but reports it at the next tick.
+    pub(crate) fn try_report_soon(
+        &self,
+        hashed: KeyHash,
+        key: &[u8],
+        at: Millis,
+        scale: ReadScale,
+    ) {
+        let is_kept = self.stripes[hashed.stripe()]
+            .try_lock()
+            .is_some_and(|mut stripe| {
+                stripe.record(hashed, at, scale);
+                stripe.short_lived.insert_copy(key, at)
+            });
+        if !is_kept {
+            self.drop_one();
+        }
+    }
+
     /// Counts a read that could not be recorded.
     pub(crate) fn drop_one(&self) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -407,13 +429,14 @@ impl AccessTimes {
         })
     }
 
-    /// Drains the due keys and, if `all` is set, the read keys too.
+    /// Drains the due and short-lived keys and, if `all` is set, the other read keys too.
     pub(crate) fn take_report(&self, all: bool) -> ReadReport {
         let mut report = ReadReport::default();
         for (stripe, location) in self.stripes.iter().zip(&self.locations) {
             let mut stripe = stripe.lock();
             stripe.current.publish(location);
             report.due.extend(stripe.due.0.drain());
+            report.read.extend(stripe.short_lived.0.drain());
             if all {
                 stripe.take_reads(&mut report.read);
             }
@@ -504,7 +527,7 @@ impl Stripe {
     }
 }
 
-impl DueKeys {
+impl UrgentKeys {
     /// Like [`Self::insert_if_room`], and copies the key only if it is new.
     fn insert_copy(&mut self, key: &[u8], at: Millis) -> bool {
         if let Some(known) = self.0.get_mut(key) {
@@ -627,6 +650,15 @@ mod tests {
         assert!(times.is_repeated(hashed(1), true));
         times.report_due(&key, 2);
         assert_eq!(times.take_report(false).due.len(), 1);
+    }
+
+    #[test]
+    fn short_lived_key_is_reported_at_the_next_tick() {
+        let times = AccessTimes::new(BYTES_MAX);
+        let key = 1usize.to_be_bytes();
+        times.try_report_soon(hashed(1), &key, 7, SCALE);
+        assert_eq!(times.take_report(false).read, [(own_key(&key).unwrap(), 7)]);
+        assert!(times.take_report(true).is_empty());
     }
 
     #[test]

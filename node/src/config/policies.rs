@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{
     policy::{
-        Eviction, ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy,
-        Priority, Read, Refresh, Retention,
+        ConfigVersion, Eviction, ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders,
+        Policies, Policy, Priority, Read, Refresh, Retention,
         accept::{AcceptRules, MediaRange, OnEmpty},
         cover_index::CoverIndex,
         default_retry_base,
@@ -134,12 +134,17 @@ const QUOTA_BYTES_MIN: u64 = 1 << 10;
 pub(super) fn policies(
     items: Vec<Tree>,
     mut defaults: Fields<'_>,
+    version: ConfigVersion,
     redact_keys: bool,
     upstreams: &DeclaredUpstreams,
     proxies: &[ProxySettings],
     problems: &Problems,
 ) -> Policies {
-    let mut inherited = explicit_settings(&defaults, ExplicitSettings::default());
+    let built_in = ExplicitSettings {
+        refreshes_by_rate: version >= ConfigVersion::V2,
+        ..ExplicitSettings::default()
+    };
+    let mut inherited = explicit_settings(&defaults, built_in);
     read_recheck_interval(&mut defaults, &mut inherited);
     let default_retention = retention(&mut defaults, Retention::default());
     let defaults = parameters(defaults, &Policy::new(Glob::default(), ""), &mut inherited);
@@ -224,6 +229,8 @@ fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> Explic
         soft_timeout: inherited.soft_timeout || fields.has("soft_timeout"),
         hard_timeout: inherited.hard_timeout || fields.has("hard_timeout"),
         retry_cap: inherited.retry_cap || fields.has("retry_cap"),
+        refresh: inherited.refresh || fields.has("refresh"),
+        min_refresh_interval: inherited.min_refresh_interval || fields.has("min_refresh_interval"),
         ..inherited
     }
 }
@@ -363,7 +370,7 @@ fn policy(
         Some(proxy) if !fields.has("upstream") && !fields.has("leases") => {
             Some(Located::new(proxy.upstream.clone(), fields.place.clone()))
         }
-        _ => source(&mut fields, upstreams),
+        _ => source(&mut fields, pattern.as_ref(), upstreams, proxies),
     };
     let tags = tags(&mut fields, pattern.as_ref());
     if let (Some(pattern), Some(upstream)) = (&pattern, &upstream) {
@@ -531,7 +538,10 @@ fn refresh_ahead(
     let own_threshold = fields.number("eager_refresh_threshold", 0.0..=1.0);
     let refresh = fields.choice("refresh", &choices);
     let is_said = refresh.is_some() || own_threshold.is_some();
-    let (refresh, by_rate) = refresh.unwrap_or((default.refresh, explicit.refreshes_by_rate));
+    // `by_rate` has no threshold, so it gives way to one unless it is explicit too.
+    let inherits_by_rate =
+        explicit.refreshes_by_rate && (explicit.refresh || own_threshold.is_none());
+    let (refresh, by_rate) = refresh.unwrap_or((default.refresh, inherits_by_rate));
     explicit.refreshes_by_rate = by_rate;
     let threshold = own_threshold.unwrap_or(default.eager_refresh_threshold);
     if refresh == Refresh::Never && own_threshold.is_some_and(|own| own != 0.0) {
@@ -586,12 +596,23 @@ fn required<T, E: std::fmt::Display>(
 }
 
 /// Reads the name of the policy's upstream. Without one, only applications write the values.
-fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Located<Arc<str>>> {
+fn source(
+    fields: &mut Fields<'_>,
+    pattern: Option<&Located<Glob>>,
+    upstreams: &DeclaredUpstreams,
+    proxies: &[ProxySettings],
+) -> Option<Located<Arc<str>>> {
     let (place, problems) = (fields.place_of("leases"), fields.problems);
     if fields.boolean("leases") != Some(true) {
         if !fields.has("upstream") && OF_STORAGE.iter().any(|key| fields.has(key)) {
             check_storage_only(fields);
             return Some(Located::new("".into(), place));
+        }
+        if !fields.has("upstream") && !proxies.is_empty() {
+            // An invalid pattern has its own error, and may well be meant for a proxy.
+            let pattern = pattern?;
+            problems.add(&pattern.place, missing_prefix(&pattern.value, proxies));
+            return None;
         }
         return required(fields, "upstream", |name| find_upstream(name, upstreams));
     }
@@ -603,6 +624,24 @@ fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Loca
         problems.add(&fields.place_of(key), reason);
     }
     Some(Located::new("".into(), place))
+}
+
+/// Explains a pattern that neither begins with a proxy's name nor has an upstream.
+fn missing_prefix(pattern: &Glob, proxies: &[ProxySettings]) -> String {
+    let text = pattern.as_str();
+    let path = match text.split_once("://") {
+        Some((_, address)) => address.split_once('/').map_or("*", |(_, path)| path),
+        None => text.trim_start_matches('/'),
+    };
+    let prefixed = |proxy: &ProxySettings| match path.strip_prefix(&*proxy.name) {
+        Some("" | "*") => format!("`{}/*`", proxy.name),
+        _ => format!("`{}/{path}`", proxy.name),
+    };
+    let examples: Vec<String> = proxies.iter().take(NAMES_SHOWN_MAX).map(prefixed).collect();
+    format!(
+        "`{pattern}` does not begin with a proxy's name and `/`, as its keys do: write {}, or set `upstream` if the policy is for other keys",
+        examples.join(" or ")
+    )
 }
 
 /// Rejects the settings that would have no effect without an upstream or leases, such as a `ttl`,

@@ -101,10 +101,7 @@ pub(super) fn read(
     let problems = Problems::default();
     let shown = shown::shown(&tree);
     let mut top = Fields::open("", without_anchors(tree), &TOP, &problems);
-    let version = match top.integer("version", 1..=2).map(|number| number.value) {
-        Some(2) => ConfigVersion::V2,
-        _ => ConfigVersion::V1,
-    };
+    let version = version(&mut top);
     let node_fields = top.section("node", &NODE);
     let has_name = node_fields.has("name");
     let (mut node, name_place, data_dir_place, role_place) = node(node_fields);
@@ -167,6 +164,7 @@ pub(super) fn read(
     let mut policies = policies::policies(
         top.list("policies"),
         defaults,
+        version,
         logging.redact_keys,
         &declared,
         &proxies,
@@ -241,6 +239,22 @@ pub(super) fn read(
         },
         shown,
     })
+}
+
+fn version(top: &mut Fields<'_>) -> ConfigVersion {
+    let Some(tree) = top.take("version") else {
+        return ConfigVersion::V1;
+    };
+    let reason = match tree.value {
+        Value::Integer(1) => return ConfigVersion::V1,
+        Value::Integer(2) => return ConfigVersion::V2,
+        Value::Integer(number @ 3..) => format!(
+            "{number} is unknown to this release, which reads versions 1 and 2: upgrade holdfastd, or write `version: 2`"
+        ),
+        _ => "must be 1 or 2, without quotes or a decimal point: write `version: 2`".to_owned(),
+    };
+    top.report(&tree.place, "version", &reason);
+    ConfigVersion::V2
 }
 
 /// Removes the top-level `x-…` keys, which hold YAML anchors as in Compose files.

@@ -19,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, content_hash,
+    Key,
     database::{self, DATABASES, Database},
     limits::{TAG_BYTES_MAX, VALUE_BYTES_DEFAULT},
     peer::Lifetime,
@@ -601,15 +601,6 @@ impl Policy {
 
     pub fn has_upstream(&self) -> bool {
         !self.upstream.is_empty()
-    }
-
-    /// Formats a key for logs, as a hash if keys are redacted.
-    pub(crate) fn shown(&self, key: &Key) -> String {
-        if self.redact_keys {
-            format!("xxh3:{:016x}", content_hash(key))
-        } else {
-            key.to_string()
-        }
     }
 
     /// Computes the lifetime of a value that was just fetched, given the origin's directives.

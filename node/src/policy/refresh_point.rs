@@ -2,11 +2,18 @@
 
 use std::time::Duration;
 
-use holdfast_proto::timeline::{FOREVER, Millis};
+use holdfast_proto::{
+    peer::Lifetime,
+    timeline::{FOREVER, Millis},
+};
 
 use super::{Policy, Refresh, millis, scaled};
 use crate::upstream::CacheDirectives;
 
+/// A shorter lifetime leaves no room for a late refresh, and ends before a read rate can be learnt.
+pub(crate) const RATED_LIFETIME_MIN: Duration = Duration::from_secs(2);
+/// A refresh that only a read can start is due earlier by the lifetime divided by this.
+const READ_WAIT_SHARE: Millis = 10;
 /// An early refresh starts at least this many average fetch latencies before the value goes stale, to
 /// allow for a slow fetch and a retry.
 const FETCH_TIMES_AHEAD: u32 = 4;
@@ -43,7 +50,50 @@ pub(crate) fn is_same_expiry(before: Millis, after: Millis, elapsed: Millis) -> 
     before.abs_diff(after) < SAME_EXPIRY_MS.min(elapsed / 2)
 }
 
+/// Brings a late refresh forward, so that a read is likely to start it in time. The value arrives with
+/// this `age`.
+pub(crate) fn allow_for_a_read(lifetime: &mut Lifetime, age: Duration) {
+    if lifetime.refresh_after_ms < lifetime.fresh_ms {
+        let remaining_ms = lifetime.fresh_ms.saturating_sub(millis(age));
+        let half_ms = lifetime.fresh_ms - remaining_ms / 2;
+        let room_ms = lifetime.refresh_after_ms.saturating_sub(half_ms);
+        lifetime.refresh_after_ms -= room_ms.min(remaining_ms / READ_WAIT_SHARE);
+    }
+}
+
+/// Shortens the least interval between fetches if it would make readers wait for each refresh. Fetches
+/// stay half a lifetime apart, so a slower upstream keeps its interval.
+pub(crate) fn fit_interval(lifetime: &mut Lifetime, age: Duration, took: Duration) {
+    let remaining_ms = lifetime.fresh_ms.saturating_sub(millis(age));
+    let fetch_ms = millis(took);
+    let room_ms = (remaining_ms / 2).saturating_sub(fetch_ms);
+    let interval_ms = lifetime.min_refresh_interval_ms;
+    if lifetime.refresh_after_ms >= lifetime.fresh_ms || !(1..interval_ms).contains(&room_ms) {
+        return;
+    }
+    let replaced_after_ms = (fetch_ms + interval_ms).saturating_add(late_lead_ms(took));
+    if replaced_after_ms > remaining_ms.saturating_add(lifetime.stale_while_revalidate_ms) {
+        lifetime.min_refresh_interval_ms = room_ms;
+    }
+}
+
+fn late_lead_ms(usual_fetch: Duration) -> Millis {
+    let fetch_ms = millis(usual_fetch);
+    fetch_ms.saturating_add(fetch_ms.max(LATE_MARGIN_MS))
+}
+
 impl Policy {
+    /// Returns whether `by_rate` acts like `on_access` for a value under `version: 2`. `None` stands for a
+    /// cached "not found". Jitter and age do not count, so that a key does not alternate between the two.
+    pub(crate) fn is_short_lived(&self, caching: Option<&CacheDirectives>) -> bool {
+        let lifetime = caching.map_or(self.negative_ttl, |caching| {
+            let stated = caching.lifetime.unwrap_or(self.ttl);
+            let bounded = stated.max(self.min_ttl).min(self.max_ttl);
+            bounded.min(caching.ends_in.unwrap_or(Duration::MAX))
+        });
+        lifetime < RATED_LIFETIME_MIN
+    }
+
     pub(super) fn is_refreshed_ahead(&self) -> bool {
         self.eager_refresh_threshold != 0.0 && self.refresh != Refresh::Never
     }
@@ -75,8 +125,7 @@ impl Policy {
             RefreshPoint::AtExpiry { counts_down: false } => fresh_ms,
             RefreshPoint::AtExpiry { counts_down: true } => fresh_ms.saturating_add(1_000),
             RefreshPoint::Late { is_batched } => {
-                let fetch_ms = millis(usual_fetch);
-                let lead_ms = fetch_ms.saturating_add(fetch_ms.max(LATE_MARGIN_MS));
+                let lead_ms = late_lead_ms(usual_fetch);
                 let window_ms = if is_batched {
                     batch_window_ms(fresh_ms)
                 } else {
@@ -120,6 +169,45 @@ mod tests {
         assert_eq!(due(5_000, 4_000, false), 2_500);
         assert_eq!(due(60_000, 200, false), 58_800);
         assert_eq!(due(60_000, 200, true), 57_600);
+    }
+
+    #[test]
+    fn interval_shrinks_only_to_spare_readers_a_wait() {
+        let interval = |fresh_ms, stale_while_revalidate_ms, fetch_ms| {
+            let mut lifetime = Lifetime {
+                fresh_ms,
+                refresh_after_ms: fresh_ms / 2,
+                stale_while_revalidate_ms,
+                min_refresh_interval_ms: 1_000,
+                ..Lifetime::default()
+            };
+            fit_interval(
+                &mut lifetime,
+                Duration::ZERO,
+                Duration::from_millis(fetch_ms),
+            );
+            lifetime.min_refresh_interval_ms
+        };
+        assert_eq!(interval(1_000, 0, 300), 200);
+        assert_eq!(interval(2_000, 0, 600), 400);
+        assert_eq!(interval(2_000, 0, 300), 1_000);
+        assert_eq!(interval(1_000, FOREVER, 300), 1_000);
+        assert_eq!(interval(1_000, 0, 500), 1_000);
+        assert_eq!(interval(0, 0, 0), 1_000);
+    }
+
+    #[test]
+    fn allowance_for_a_read_ends_at_half_the_lifetime() {
+        let due = |refresh_after_ms| {
+            let mut lifetime = Lifetime {
+                fresh_ms: 10_000,
+                refresh_after_ms,
+                ..Lifetime::default()
+            };
+            allow_for_a_read(&mut lifetime, Duration::ZERO);
+            lifetime.refresh_after_ms
+        };
+        assert_eq!([9_400, 5_500, FOREVER].map(due), [8_400, 5_000, FOREVER]);
     }
 
     #[test]

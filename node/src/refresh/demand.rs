@@ -6,7 +6,8 @@ use holdfast_raft::View;
 use super::AccessTimes;
 use crate::{
     access_times::{KeyHash, ReadScale},
-    policy::ExplicitSettings,
+    policy::{ConfigVersion, Policies},
+    upstream::directives::interpret,
 };
 
 /// A value's age counts up to this many lifetimes, so that very old values do not displace the most read.
@@ -81,12 +82,25 @@ pub(crate) fn is_wanted(
     times: &AccessTimes,
     key: &Key,
     view: &View,
-    settings: ExplicitSettings,
+    policies: &Policies,
     now: Millis,
 ) -> bool {
-    if settings.refreshes_by_rate {
+    if goes_by_rate(key, view, policies) {
         times.rate(key, view, now).expects_read()
     } else {
         times.was_read_since(key, view)
     }
+}
+
+/// Returns whether the key's read rate decides on the refresh of this value.
+pub(crate) fn goes_by_rate(key: &Key, view: &View, policies: &Policies) -> bool {
+    let explicit = policies.explicit(key);
+    if !explicit.refreshes_by_rate || policies.node.version < ConfigVersion::V2 {
+        return explicit.refreshes_by_rate;
+    }
+    policies.of(key).is_some_and(|policy| {
+        let stored = view.directives().unwrap_or_default();
+        let caching = policy.heeded(interpret(&stored, explicit));
+        !policy.is_short_lived((!view.is_negative()).then_some(&caching))
+    })
 }

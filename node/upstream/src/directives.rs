@@ -20,9 +20,11 @@ pub struct ExplicitSettings {
     pub soft_timeout: bool,
     pub hard_timeout: bool,
     pub retry_cap: bool,
+    pub refresh: bool,
+    pub min_refresh_interval: bool,
     /// How long a fetch satisfies `no_cache` and `network_first` reads. Zero unless it is set.
     pub min_recheck_interval: Duration,
-    /// `refresh: by_rate`, which narrows `on_access`.
+    /// `refresh: by_rate`, which narrows `on_access`. It is also set where that is the default.
     pub refreshes_by_rate: bool,
 }
 

@@ -11,7 +11,7 @@ use super::inspect::until;
 use crate::{
     access_times::{AccessTimes, KeyHash, ReadRate, ReadScale},
     policy::{Refresh, rules::Rules},
-    refresh::demand::is_wanted,
+    refresh::demand::{goes_by_rate, is_wanted},
     upstream::http::reverse::is_copy,
 };
 
@@ -40,7 +40,7 @@ pub(super) fn forecast(
     is_leader: bool,
     now: Millis,
 ) -> Option<v1::RefreshForecast> {
-    let (policy, settings) = (rules.policy(key)?, rules.policy_set().explicit(key));
+    let policy = rules.policy(key)?;
     let access = times.access(KeyHash::of(key));
     let scale = live.map_or(ReadScale::UNKNOWN, ReadScale::of);
     let rate = access.map_or_else(ReadRate::default, |it| it.rate(scale, now));
@@ -48,8 +48,8 @@ pub(super) fn forecast(
         Some(view) => explain(&RefreshFacts {
             view,
             refresh: policy.refresh,
-            rate: settings.refreshes_by_rate.then_some(rate),
-            is_wanted: is_wanted(times, key, view, settings, now),
+            rate: goes_by_rate(key, view, rules.policy_set()).then_some(rate),
+            is_wanted: is_wanted(times, key, view, rules.policy_set(), now),
             needs_caller: rules.policy_set().is_callers(key) || is_copy(view.content_type()),
             now,
         }),

@@ -279,3 +279,38 @@ fn an_upstream_has_one_url_or_several_and_the_near_ones_come_first() {
     };
     assert_eq!([of("us"), of("eu"), of("ap")], ["bdac", "cabd", "abcd"]);
 }
+
+#[test]
+fn default_by_rate_gives_way_to_a_threshold() {
+    let threshold = "eager_refresh_threshold: 0.5";
+    for (defaults, own, is_by_rate) in [
+        ("", "ttl: 1h", true),
+        ("", threshold, false),
+        ("", "eager_refresh_threshold: 0", false),
+        ("eager_refresh_threshold: 0", "ttl: 1h", false),
+        ("refresh: on_access", "ttl: 1h", false),
+        (threshold, "refresh: by_rate", true),
+    ] {
+        let policy = policy_with(own);
+        let yaml = format!("version: 2\npolicy_defaults: {{{defaults}}}\n{policy}");
+        let explicit = load(&yaml).policies.explicit(b"a/b");
+        assert_eq!(explicit.refreshes_by_rate, is_by_rate, "{yaml}");
+    }
+}
+
+#[test]
+fn unknown_version_is_refused() {
+    refused("version: 3\n", 1, "3 is unknown to this release");
+    for version in ["0", "'2'", "2.1", "v2"] {
+        refused(&format!("version: {version}\n"), 1, "must be 1 or 2");
+    }
+}
+
+#[test]
+fn pattern_without_its_proxys_name_gets_a_suggestion() {
+    let proxy = "upstreams: {u: {http: {url: 'http://h/'}}}\nproxies: {api: {listen: '127.0.0.1:8080', upstream: u}}";
+    for pattern in ["/rates*", "rates*", "http://h/rates*"] {
+        let yaml = format!("{proxy}\npolicies: [{{match: '{pattern}', ttl: 1h}}]\n");
+        refused(&yaml, 3, "write `api/rates*`");
+    }
+}

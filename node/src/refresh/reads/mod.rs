@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, mpsc};
 use super::{AccessTimes, Flights, NodeContext, ROUNDING_MS, Scheduler, fetch::queue::FetchCause};
 use crate::{
     access_times::{KeyHash, ReadScale, own_key},
-    policy::rules::Rules,
+    policy::{ConfigVersion, millis, refresh_point::RATED_LIFETIME_MIN, rules::Rules},
 };
 
 /// Capacity of the channel of keys that local readers found due. Excess keys are dropped, and the
@@ -135,7 +135,7 @@ impl ReadTracker {
         let at = |now: Millis| now.saturating_sub(if due { ROUNDING_MS } else { 0 });
         match &route.local() {
             Some(replica) => self.record_read(replica, hashed, key, due, at(replica.now()), scale),
-            None => times.try_report(hashed, key, due, at(self.node.now()), scale),
+            None => self.queue_report(hashed, key, due, at(self.node.now()), scale),
         }
     }
 
@@ -149,7 +149,7 @@ impl ReadTracker {
         scale: ReadScale,
     ) {
         if replica.leads().is_none() {
-            self.access_times.try_report(hashed, key, due, at, scale);
+            self.queue_report(hashed, key, due, at, scale);
             return;
         }
         self.access_times.try_record(hashed, at, scale);
@@ -158,6 +158,17 @@ impl ReadTracker {
             && self.hints.try_send(key).is_err()
         {
             self.access_times.drop_one();
+        }
+    }
+
+    fn queue_report(&self, hashed: KeyHash, key: &[u8], due: bool, at: Millis, scale: ReadScale) {
+        let is_urgent = !due
+            && matches!(scale, ReadScale::Lifetime(lifetime) if lifetime <= millis(RATED_LIFETIME_MIN))
+            && self.node.rules.load().policy_set().node.version >= ConfigVersion::V2;
+        if is_urgent {
+            self.access_times.try_report_soon(hashed, key, at, scale);
+        } else {
+            self.access_times.try_report(hashed, key, due, at, scale);
         }
     }
 

@@ -1,6 +1,6 @@
-//! Sends a follower's reads to the leader: due keys promptly, the rest once a second, and all known
-//! access times to a new leader. This bypasses the Raft log; if a report is lost with its leader,
-//! the key's next reader requests the refresh.
+//! Sends a follower's reads to the leader: due and short-lived keys promptly, the rest once a second,
+//! and all known access times to a new leader. This bypasses the Raft log; if a report is lost with its
+//! leader, the key's next reader requests the refresh.
 //!
 //! Messages are bounded, with one in flight per shard. A key that was read on any node stays
 //! refreshed across leader changes and moves, as long as a holder that knows of the read is alive.

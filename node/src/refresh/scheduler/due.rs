@@ -489,10 +489,13 @@ impl Scheduler {
     /// Returns whether the key has had enough reads, using only in-memory state.
     fn is_wanted(&self, rules: &Rules, replica: &Replica, key: &Key) -> bool {
         match replica.in_memory(key) {
-            InMemory::Found(view) => {
-                let settings = rules.policy_set().explicit(key);
-                is_wanted(&self.access_times, key, &view, settings, replica.now())
-            }
+            InMemory::Found(view) => is_wanted(
+                &self.access_times,
+                key,
+                &view,
+                rules.policy_set(),
+                replica.now(),
+            ),
             InMemory::Absent => false,
             // The flight checks the entry on disk.
             InMemory::Unknown => self.access_times.read_at(key).is_some(),

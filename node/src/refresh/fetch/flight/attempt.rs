@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Revision,
+    Feature, Revision, content_hash,
     limits::VALUE_BYTES_MAX,
     peer::{self, CommitFetch, commit_fetch},
     timeline::{Millis, after},
@@ -17,7 +17,7 @@ use crate::{
     policy::{
         ConfigVersion, ExplicitSettings, Policy, directives, millis,
         proxy::ProxySettings,
-        refresh_point::{RefreshPoint, is_same_expiry},
+        refresh_point::{RefreshPoint, allow_for_a_read, fit_interval, is_same_expiry},
         source::SourceHash,
     },
     refresh::{
@@ -29,7 +29,8 @@ use crate::{
             queue::{FetchQueue, Flight},
         },
     },
-    upstream::{BreakerSettings, FetchFailed, Upstream, cause},
+    telemetry::masking::mask_parameters,
+    upstream::{BreakerSettings, FetchFailed, Upstream, cause, http::reverse::key::is_callers},
 };
 
 /// How soon a value from a lagging replica is due for another fetch.
@@ -76,6 +77,19 @@ impl FetchAttempt<'_> {
         let rules = self.node.rules.load();
         let (current, source) = rules.policy_set().sourced(&self.flight.key);
         source != self.source && current.is_some_and(|it| it.upstream == self.policy.upstream)
+    }
+
+    pub(super) fn config_version(&self) -> ConfigVersion {
+        self.node.rules.load().policy_set().node.version
+    }
+
+    fn logged_key(&self) -> String {
+        let key = &self.flight.key;
+        if self.policy.redact_keys {
+            format!("xxh3:{:016x}", content_hash(key))
+        } else {
+            mask_parameters(key).escape_ascii().to_string()
+        }
     }
 
     pub(super) fn has_directives(&self) -> bool {
@@ -167,7 +181,7 @@ impl FetchAttempt<'_> {
             }
             (FetchedBody::Nothing, None) => {
                 let latency = self.queue.average_latency();
-                let (point, random) = self.refresh_point(false);
+                let (point, random) = self.refresh_point(response, false);
                 let lifetime = self.policy.negative_lifetime_with(point, random, latency);
                 let tags = if self.flight.replica.has_barriers() {
                     response.tags.clone()
@@ -186,14 +200,18 @@ impl FetchAttempt<'_> {
     }
 
     /// Returns the policy's refresh point, and the random number for the lifetime's jitter.
-    fn refresh_point(&self, after_miss: bool) -> (RefreshPoint, f64) {
+    fn refresh_point(&self, response: &CallResult, after_miss: bool) -> (RefreshPoint, f64) {
         if !self.explicit.refreshes_by_rate {
             return (RefreshPoint::Early { after_miss }, rand::random());
         }
-        let is_batched = self.upstream.limits().batch.keys > 1;
         // Jitter costs calls, and once is enough to spread keys that were loaded together.
         let is_refetched = self.live.is_some_and(|it| it.origin() == Origin::Fetched);
         let random = if is_refetched { 0.0 } else { rand::random() };
+        let caching = (!matches!(response.body, FetchedBody::Nothing)).then_some(&response.control);
+        if self.config_version() >= ConfigVersion::V2 && self.policy.is_short_lived(caching) {
+            return (RefreshPoint::Early { after_miss }, random);
+        }
+        let is_batched = self.upstream.limits().batch.keys > 1;
         (RefreshPoint::Late { is_batched }, random)
     }
 
@@ -224,10 +242,17 @@ impl FetchAttempt<'_> {
     pub(super) fn lifetime(&self, response: &CallResult, has_validators: bool) -> peer::Lifetime {
         let (point, random) = match self.repeated_expiry(response) {
             Some(point) => (point, 0.0),
-            None => self.refresh_point(self.live.is_none()),
+            None => self.refresh_point(response, self.live.is_none()),
         };
-        let (policy, latency) = (self.policy, self.queue.average_latency());
-        let mut lifetime = policy.lifetime_with(point, &response.control, random, latency);
+        let is_v2 = self.config_version() >= ConfigVersion::V2;
+        let mut latency = self.queue.average_latency();
+        if is_v2 {
+            // One endpoint can be much slower than its upstream's average.
+            latency = latency.max(response.took);
+        }
+        let mut lifetime = self
+            .policy
+            .lifetime_with(point, &response.control, random, latency);
         if let Some(pause) = response.pause {
             directives::pace(&mut lifetime, response.control.age, pause, self.policy);
         }
@@ -240,7 +265,29 @@ impl FetchAttempt<'_> {
             lifetime.keep_ms = 0;
         }
         self.adjust_lifetime(&mut lifetime, response);
+        if is_v2 && response.pause.is_none() {
+            self.avoid_waits(&mut lifetime, point, response);
+        }
         lifetime
+    }
+
+    /// Lets the refresh of a value with little or no stale window end before its readers have to wait.
+    fn avoid_waits(
+        &self,
+        lifetime: &mut peer::Lifetime,
+        point: RefreshPoint,
+        response: &CallResult,
+    ) {
+        let needs_read = self.proxy.is_some() && is_callers(&self.flight.key);
+        if needs_read
+            && lifetime.stale_while_revalidate_ms == 0
+            && matches!(point, RefreshPoint::Late { .. })
+        {
+            allow_for_a_read(lifetime, response.control.age);
+        }
+        if !self.explicit.min_refresh_interval {
+            fit_interval(lifetime, response.control.age, response.took);
+        }
     }
 
     /// Gives the waiters a value that is not stored.
@@ -319,7 +366,7 @@ impl FetchAttempt<'_> {
         {
             tracing::warn!(
                 upstream = &**self.queue.upstream(),
-                key = self.policy.shown(key),
+                key = self.logged_key(),
                 bytes,
                 max_value_bytes = self.policy.max_value_bytes,
                 in_a_row = failure.count,
@@ -356,7 +403,7 @@ impl FetchAttempt<'_> {
         if !is_callers && let Some(suppressed) = gate.may_warn(now) {
             tracing::warn!(
                 upstream = &**self.queue.upstream(),
-                key = self.policy.shown(key),
+                key = self.logged_key(),
                 failure = %failed,
                 cause,
                 in_a_row = failure.count,
@@ -386,8 +433,7 @@ impl FetchAttempt<'_> {
     /// Returns a shorter delay than the policy's, if that would hide the origin's recovery from the
     /// readers of a value past its stale window.
     fn bounded_backoff(&self, policy: &Policy, now: Millis) -> Option<Duration> {
-        let version = self.node.rules.load().policy_set().node.version;
-        let is_bounded = version >= ConfigVersion::V2 && !self.explicit.retry_cap;
+        let is_bounded = self.config_version() >= ConfigVersion::V2 && !self.explicit.retry_cap;
         let live = self.live.filter(|_| is_bounded)?;
         let window_left = Duration::from_millis(live.timeline().stale_until().saturating_sub(now));
         let longest = window_left.max(BreakerSettings::DEFAULT.open);

@@ -8,11 +8,11 @@ use holdfast_raft::{InMemory, Replica, View};
 use super::Flights;
 use crate::{
     access_times::ReadScale,
-    policy::{ExplicitSettings, Policy, refresh_point::batch_window_ms},
+    policy::{Policy, refresh_point::batch_window_ms},
     refresh::{
         Need,
         breaker::replication::KeyFetch,
-        demand::is_wanted,
+        demand::{goes_by_rate, is_wanted},
         fetch::queue::{CollectedKeys, FetchCause, FetchQueue, FlightRequest},
         is_due,
     },
@@ -23,7 +23,6 @@ use crate::{
 #[derive(Clone, Copy)]
 struct BackgroundRefresh<'a> {
     policy: &'a Policy,
-    explicit: ExplicitSettings,
     replica: &'a Arc<Replica>,
     key: &'a Key,
     cause: FetchCause,
@@ -40,17 +39,14 @@ impl Flights {
         cause: FetchCause,
         need: Need,
     ) {
-        let rules = self.node.rules.load();
-        let explicit = rules.policy_set().explicit(key);
         let refresh = BackgroundRefresh {
             policy,
-            explicit,
             replica,
             key,
             cause,
             need,
         };
-        self.start_refresh(&refresh, explicit.refreshes_by_rate);
+        self.start_refresh(&refresh, true);
     }
 
     /// Starts a refresh if the key needs one. With `may_collect`, it may wait for a batch first.
@@ -93,7 +89,6 @@ impl Flights {
     fn is_needed(&self, refresh: &BackgroundRefresh<'_>, view: &View, now: Millis) -> bool {
         let BackgroundRefresh {
             policy,
-            explicit,
             replica,
             key,
             cause,
@@ -103,11 +98,13 @@ impl Flights {
         if !may_be_fetched || !is_due(view, policy, now) {
             return false;
         }
-        if cause == FetchCause::Due && !is_wanted(&self.access_times, key, view, explicit, now) {
+        let rules = self.node.rules.load();
+        if cause == FetchCause::Due
+            && !is_wanted(&self.access_times, key, view, rules.policy_set(), now)
+        {
             return false;
         }
         // A background fetch lacks a caller's credentials, and no read would use its result.
-        let rules = self.node.rules.load();
         let needs_caller = rules
             .policy_set()
             .proxy_of(key)
@@ -137,6 +134,7 @@ impl Flights {
             return false;
         };
         if batch_keys <= 1
+            || !goes_by_rate(key, view, self.node.rules.load().policy_set())
             || refresh.need != Need::IfDue
             || view.is_invalidated()
             || view.failure().is_some()
@@ -161,14 +159,12 @@ impl Flights {
         let rules = self.node.rules.load_full();
         for (key, &cause) in &batch {
             if let (Some(policy), Some(replica)) = (rules.policy(key), &self.node.replica_of(key)) {
-                let (explicit, need) = (rules.policy_set().explicit(key), Need::IfDue);
                 let refresh = BackgroundRefresh {
                     policy,
-                    explicit,
                     replica,
                     key,
                     cause,
-                    need,
+                    need: Need::IfDue,
                 };
                 self.start_refresh(&refresh, false);
             }

@@ -20,7 +20,7 @@ use super::{
     call::CallResult,
 };
 use crate::{
-    policy::{ExplicitSettings, Matched, rules::Rules},
+    policy::{Matched, Policies, rules::Rules},
     refresh::{
         Failure,
         breaker::{
@@ -118,7 +118,7 @@ impl RunningFlight<'_> {
         let live = stored.as_ref().filter(|stored| stored.is_live(now));
         let may_be_absent = flight.may_be_absent(stored.is_some());
         let explicit = rules.policy_set().explicit(key);
-        let is_unread = live.is_some_and(|view| self.is_unread(view, explicit, now));
+        let is_unread = live.is_some_and(|view| self.is_unread(view, rules.policy_set(), now));
         if let Some(outcome) = outcome_if_unwanted(live, may_be_absent, is_unread) {
             return Some(outcome.into());
         }
@@ -289,23 +289,37 @@ impl RunningFlight<'_> {
 
     /// Returns whether only the scheduler wants the flight, and the key has had too few reads. The
     /// scheduler cannot tell that for an entry that is not in memory, or foresee it for a queued one.
-    fn is_unread(&self, live: &View, explicit: ExplicitSettings, now: Millis) -> bool {
+    fn is_unread(&self, live: &View, policies: &Policies, now: Millis) -> bool {
         let (access_times, key) = (&self.flights.access_times, &self.flight.key);
         self.cause == FetchCause::Due
             && !self.flight.reporter.has_waiters()
-            && !is_wanted(access_times, key, live, explicit, now)
+            && !is_wanted(access_times, key, live, policies, now)
     }
 
     fn reason(&self, live: Option<&View>) -> FetchReason {
         match self.cause {
             FetchCause::Miss => FetchReason::Miss,
             FetchCause::Warm => FetchReason::Warm,
-            _ if self.flight.need() != Need::IfDue => FetchReason::Forced,
+            _ if self.is_forced(live) => FetchReason::Forced,
             _ if live.is_some_and(View::is_invalidated) => FetchReason::Invalidated,
             FetchCause::Requested => FetchReason::Read,
             FetchCause::Recovery | FetchCause::Always | FetchCause::Due | FetchCause::Repeat => {
                 FetchReason::Scheduled
             }
+        }
+    }
+
+    /// A proxy also uses `Need::Anew` for the routine refresh of a copy or of a caller's entry.
+    fn is_forced(&self, live: Option<&View>) -> bool {
+        let is_routine = |view: &View| {
+            let rules = self.flights.node.rules.load();
+            let is_callers = rules.policy_set().is_callers(&self.flight.key);
+            is_copy(view.content_type()) || (is_callers && view.is_due(self.flight.replica.now()))
+        };
+        match self.flight.need() {
+            Need::IfDue => false,
+            Need::Anew => !live.is_some_and(is_routine),
+            Need::Newest => true,
         }
     }
 
