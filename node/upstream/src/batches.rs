@@ -58,6 +58,12 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
         0
     }
 
+    /// See [`Source::standby_misses`].
+    #[doc(hidden)]
+    fn standby_misses(&self) -> Option<u64> {
+        None
+    }
+
     /// See [`Source::notification_problem`].
     fn notification_problem(&self) -> Option<String> {
         None
@@ -182,6 +188,10 @@ impl<S: BatchSource> Source for Batches<S> {
 
     fn lagging_calls(&self) -> u64 {
         self.0.source.lagging_calls()
+    }
+
+    fn standby_misses(&self) -> Option<u64> {
+        self.0.source.standby_misses()
     }
 
     fn take_batched_fetches(&self) -> u64 {

@@ -165,6 +165,13 @@ pub trait Source: fmt::Debug + Send + Sync {
         0
     }
 
+    /// Counts the keys that a standby did not find, if the source can tell one from a primary. Unless the
+    /// count rises during a fetch, its "not found" is the primary's.
+    #[doc(hidden)]
+    fn standby_misses(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns how many fetches have shared the call of another since this was last called.
     #[doc(hidden)]
     fn take_batched_fetches(&self) -> u64 {
@@ -517,6 +524,12 @@ impl Upstream {
     #[doc(hidden)]
     pub fn lagging_calls(&self) -> u64 {
         self.source.lagging_calls()
+    }
+
+    /// See [`Source::standby_misses`].
+    #[doc(hidden)]
+    pub fn standby_misses(&self) -> Option<u64> {
+        self.source.standby_misses()
     }
 
     /// See [`Source::take_batched_fetches`].

@@ -57,7 +57,9 @@ impl KeyRequest {
                 })
             }
             Some(Loaded::NotModified(true)) if is_conditional => Content::Unchanged,
-            Some(Loaded::NotFound(true)) => return Err(FetchFailed::NOT_FOUND),
+            Some(Loaded::NotFound(true)) => {
+                return Err(FetchFailed::NOT_FOUND.because("the loader returned `not_found`"));
+            }
             Some(Loaded::Value(_)) => return Err(malformed("an invalid content_type")),
             Some(Loaded::NotModified(true)) => {
                 return Err(malformed("not_modified for a request without an etag"));

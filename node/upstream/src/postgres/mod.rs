@@ -158,6 +158,7 @@ impl Postgres {
             batch: parts.limits.batch,
             bytes_max: spec.bounds.max_body_bytes,
             transaction: ReadTransaction::new(spec.bounds.fetch_timeout),
+            standby_misses: AtomicU64::new(0),
         };
         let settings = (&spec.server, &spec.query, spec.result, &spec.version_query);
         Ok(Self {
@@ -332,6 +333,10 @@ impl BatchSource for Postgres {
         self.lagging_calls.load(Ordering::SeqCst)
     }
 
+    fn standby_misses(&self) -> Option<u64> {
+        Some(self.query.standby_misses.load(Ordering::SeqCst))
+    }
+
     fn notification_problem(&self) -> Option<String> {
         self.listen_problem.lock().clone()
     }
@@ -339,7 +344,8 @@ impl BatchSource for Postgres {
 
 impl KeyQuery<'_> {
     fn answer(&self, found: KeyResult) -> Result<Fetched, FetchFailed> {
-        let value = found?.ok_or(FetchFailed::NOT_FOUND)?;
+        let no_row = || FetchFailed::NOT_FOUND.because("the query returned no row");
+        let value = found?.ok_or_else(no_row)?;
         Ok(self.fetched(Content::Value(value)))
     }
 

@@ -8,6 +8,8 @@
 //! An oversized value is not transferred. Rows are matched to keys by the server's own comparison,
 //! and an error caused by one key does not fail the others.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use bytes::Bytes;
 use holdfast_proto::v1::FailureClass;
 use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
@@ -16,13 +18,14 @@ use super::{
     failure::{CallError, Redacted, key_failure},
     parameters::TextParam,
     statement::Statement,
-    transaction::ReadTransaction,
+    transaction::{ReadTransaction, ServerRole},
 };
 use crate::{Batch, FetchFailed, Value};
 
 /// The column of a batch query that identifies each row's key.
 const KEY: &str = "key";
 const ONE_COLUMN: &str = "`result: value` needs exactly one column";
+const NO_ROW_ON_STANDBY: &str = "the query returned no row on a standby, which may be behind";
 /// Maximum total size of the rows from one query.
 const ROWS_BYTES_MAX: usize = 128 << 20;
 
@@ -38,7 +41,7 @@ pub enum Shape {
 }
 
 /// A configured statement and the shape of its result.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct Query {
     pub(super) statement: Statement,
     pub(super) shape: Shape,
@@ -46,6 +49,8 @@ pub(super) struct Query {
     pub(super) batch: Batch,
     pub(super) bytes_max: u64,
     pub(super) transaction: ReadTransaction,
+    /// Counts the keys for which a standby had no row.
+    pub(super) standby_misses: AtomicU64,
 }
 
 /// The result for one key. `None` means not found.
@@ -139,9 +144,16 @@ impl Query {
             }
             Ok(())
         };
-        self.transaction
+        let role = self
+            .transaction
             .query(client, sql, parameters, on_row)
             .await?;
+        if role == ServerRole::Standby {
+            for result in found.iter_mut().filter(|result| matches!(result, Ok(None))) {
+                self.standby_misses.fetch_add(1, Ordering::SeqCst);
+                *result = Err(FetchFailed::NOT_FOUND.because(NO_ROW_ON_STANDBY));
+            }
+        }
         Ok(found)
     }
 
@@ -190,7 +202,7 @@ impl Query {
         match self.transaction.query(client, &sql, no_keys, on_row).await {
             // `$1` has a scalar type that cannot parse an empty array.
             Err(error) if error.code() == Some(&SqlState::INVALID_TEXT_REPRESENTATION) => {}
-            described => described?,
+            described => _ = described?,
         }
         let all = columns.len();
         columns.retain(|column| column != KEY);

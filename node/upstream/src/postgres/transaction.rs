@@ -9,7 +9,7 @@ use std::{pin::pin, time::Duration};
 
 use futures::{TryStreamExt as _, future::join3};
 use tokio_postgres::{
-    Client, Error, Row,
+    Client, Error, Row, SimpleQueryMessage,
     types::{Kind, Type},
 };
 
@@ -23,6 +23,13 @@ pub(super) struct ReadTransaction {
     inferred: Type,
 }
 
+/// The role of the server that ran a transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ServerRole {
+    Primary,
+    Standby,
+}
+
 impl ReadTransaction {
     pub(super) fn new(fetch_timeout: Duration) -> Self {
         // The server times out first, so that it reports the reason.
@@ -30,7 +37,8 @@ impl ReadTransaction {
         Self {
             begin: format!(
                 "BEGIN READ ONLY; SET LOCAL statement_timeout = {timeout_ms}; \
-                 SET LOCAL client_min_messages = error; SET LOCAL standard_conforming_strings = on"
+                 SET LOCAL client_min_messages = error; SET LOCAL standard_conforming_strings = on; \
+                 SELECT pg_catalog.pg_is_in_recovery()"
             ),
             inferred: Type::new(String::new(), 0, Kind::Pseudo, String::new()),
         }
@@ -43,7 +51,7 @@ impl ReadTransaction {
         sql: &str,
         parameters: Vec<TextParam>,
         mut on_row: impl FnMut(Row) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+    ) -> Result<ServerRole, Error> {
         let parameters = parameters
             .into_iter()
             .map(|text| (text, self.inferred.clone()));
@@ -53,16 +61,25 @@ impl ReadTransaction {
             while let Some(row) = rows.try_next().await? {
                 on_row(row)?;
             }
-            Ok(())
+            Ok::<(), Error>(())
         };
         // Each future sends its request when first polled, and `join3` polls in order. COMMIT also
         // ends a transaction that has failed.
         let (begun, queried, committed) = join3(
-            client.batch_execute(&self.begin),
+            client.simple_query(&self.begin),
             query,
             client.batch_execute("COMMIT"),
         )
         .await;
-        begun.and(queried).and(committed)
+        let is_primary = begun?.iter().any(|message| match message {
+            SimpleQueryMessage::Row(row) => matches!(row.try_get(0), Ok(Some("f"))),
+            _ => false,
+        });
+        queried.and(committed)?;
+        Ok(if is_primary {
+            ServerRole::Primary
+        } else {
+            ServerRole::Standby
+        })
     }
 }

@@ -257,7 +257,7 @@ impl Redis {
             }
         }
         match <[Reply; 3]>::try_from(executed) {
-            Ok([Reply::Int(-2), ..]) => Err(FetchFailed::NOT_FOUND),
+            Ok([Reply::Int(-2), ..]) => Err(FetchFailed::NOT_FOUND.because("no such key")),
             Ok(
                 [
                     Reply::Int(left_ms),

@@ -15,7 +15,9 @@ use tracing::Instrument as _;
 
 use super::{attempt::FetchAttempt, proxied::Revalidation};
 use crate::{
-    policy::{Matched, OnNotFound, Window, accept::PreviousValue, directives, millis},
+    policy::{
+        ConfigVersion, Matched, OnNotFound, Window, accept::PreviousValue, directives, millis,
+    },
     refresh::{
         ProxyState,
         fetch::{
@@ -119,6 +121,7 @@ impl FetchAttempt<'_> {
         let requested_ms = clock.wall_ms();
         flight.reporter.set_conditional(known.is_some());
         let lagging_calls = upstream.lagging_calls();
+        let standby_misses = upstream.standby_misses();
         let params = FetchParams {
             key: &flight.key,
             captures: matched.captures.as_slice(),
@@ -136,6 +139,8 @@ impl FetchAttempt<'_> {
         let result = tokio::time::timeout(FETCH_TIMEOUT_MAX, call.instrument(span)).await;
         let result = result.unwrap_or(Err(FailureClass::Timeout.into()));
         let may_lag = upstream.lagging_calls() != lagging_calls;
+        let is_from_primary =
+            standby_misses.is_some() && upstream.standby_misses() == standby_misses;
         let http_directives = result.as_ref().ok().and_then(|(_, directives)| *directives);
         let result = result.map(|(fetched, _)| fetched);
         let latency = clock.monotonic().saturating_sub(began);
@@ -154,7 +159,9 @@ impl FetchAttempt<'_> {
         let answered_at = flight.replica.now();
         let took = latency.min(Duration::from_millis(answered_at.saturating_sub(began_at)));
         let mut fetched = match result {
-            Err(failure) if !may_lag && self.accepts_not_found(&failure.failed) => {
+            Err(failure)
+                if !may_lag && self.accepts_not_found(&failure.failed, is_from_primary) =>
+            {
                 return Ok(CallResult {
                     tags: policy_tags,
                     took,
@@ -317,7 +324,8 @@ impl FetchAttempt<'_> {
     }
 
     /// Returns whether `failed` is a "not found" that counts as a result rather than a failure.
-    fn accepts_not_found(&self, failed: &FetchFailed) -> bool {
+    /// `is_from_primary` means that a database's primary reported it.
+    fn accepts_not_found(&self, failed: &FetchFailed, is_from_primary: bool) -> bool {
         let (flight, policy) = (self.flight, self.policy);
         let is_not_found =
             failed.class == FailureClass::Status && matches!(failed.status, 404 | 410);
@@ -332,8 +340,9 @@ impl FetchAttempt<'_> {
         // Without a notification, or a gap that may have hidden one, a 404 may be the upstream's fault.
         let is_notified = (self.upstream.has_notifications() && live.is_invalidated())
             || self.may_have_changed(live);
+        let is_certain = is_from_primary && self.config_version() >= ConfigVersion::V2;
         let is_deleted = policy.on_not_found == OnNotFound::Negative
-            || (!self.explicit.on_not_found && is_notified);
+            || (!self.explicit.on_not_found && (is_notified || is_certain));
         is_deleted && (caches_absence || self.has_directives())
     }
 }

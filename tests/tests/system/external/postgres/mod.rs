@@ -5,6 +5,7 @@ mod batch_of_one;
 mod gaps;
 mod notified;
 mod pooled;
+mod removed;
 mod served;
 mod urls;
 
