@@ -1,7 +1,8 @@
 //! The request log, and the audit log of refusals and admin operations.
 //!
 //! Request and refusal lines are rate-limited, and a later line reports how many were dropped. Keys
-//! follow `redact_keys`. Values, tokens and upstream responses are never logged.
+//! follow `redact_keys`, and query parameters that may be secrets are masked. Values, tokens and upstream
+//! responses are never logged.
 
 use std::{
     fmt,
@@ -16,7 +17,10 @@ use arc_swap::ArcSwap;
 use holdfast_proto::content_hash;
 
 use crate::{
-    net::Caller, policy::rules::Rules, request::auth::Subject, telemetry::methods::Method,
+    net::Caller,
+    policy::rules::Rules,
+    request::auth::Subject,
+    telemetry::{masking::mask_parameters, methods::Method},
 };
 
 /// The maximum lines per second, for requests and for refusals.
@@ -241,7 +245,7 @@ impl fmt::Display for SubjectDisplay<'_> {
             if self.redacted {
                 write!(f, "xxh3:{:016x}", content_hash(key))
             } else {
-                write!(f, "{}", cut(key).escape_ascii())
+                write!(f, "{}", mask_parameters(cut(key)).escape_ascii())
             }
         };
         match self.subject {
