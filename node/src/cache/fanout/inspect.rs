@@ -12,7 +12,7 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Inspected, KeyLease, Replica, View};
 
-use super::{forecast::forecast, query::Query};
+use super::{forecast::forecast, query::Query, variants::VariantSearch};
 use crate::{
     cache::{
         Cache, checked_key,
@@ -55,7 +55,7 @@ impl Cache {
         call: &Call,
     ) -> Result<v1::InspectResponse, Error> {
         let key = request.key.clone();
-        let mut response = self.inspect_on_replica(request, call).await?;
+        let mut response = self.inspect_on_replica(request.clone(), call).await?;
         if let Some(own) = response.forecast.as_mut().filter(|it| !it.from_leader)
             && let Some(leaders) = Box::pin(self.leaders_forecast(key, call)).await
         {
@@ -64,10 +64,20 @@ impl Cache {
             }
             *own = leaders;
         }
+        let rules = Arc::clone(&self.rules());
+        if let Some(proxy) = rules.policy_set().proxy_of(&request.key) {
+            let search = VariantSearch {
+                cache: self,
+                proxy,
+                request: &request,
+                call,
+            };
+            Box::pin(search.explain(&mut response)).await;
+        }
         Ok(response)
     }
 
-    /// Like [`Self::inspect`], but never waits for the leader's forecast.
+    /// Like [`Self::inspect`], but without the leader's forecast and a URL's variants.
     pub(crate) async fn inspect_on_replica(
         &self,
         request: v1::InspectRequest,
@@ -246,7 +256,11 @@ fn explain(facts: &KeyFacts<'_>) -> Vec<String> {
     why.extend(facts.refresh.map(str::to_owned));
     why.extend(facts.failure.map(|failure| {
         let class = class_name(failure.class);
-        let status = if failure.status == 0 { String::new() } else { format!(" {}", failure.status) };
+        let status = match failure.status {
+            0 => String::new(),
+            404 => " 404 (not found)".to_owned(),
+            status => format!(" {status}"),
+        };
         let next = until(facts.now, failure.next_attempt_ms);
         format!("the last {} fetches failed, most recently with {class}{status}; the next attempt is due {next}", failure.count)
     }));

@@ -14,6 +14,7 @@ pub(super) mod query;
 pub(super) mod rows;
 pub(super) mod scan;
 pub(super) mod stats;
+mod variants;
 
 use holdfast_raft::{CallError, Deadline, Replica, Route};
 
