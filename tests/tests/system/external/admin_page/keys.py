@@ -30,7 +30,7 @@ def put(key, value=b"x", query=""):
 with ThreadPoolExecutor(16) as pool:
     list(pool.map(put, [f"big/{number:03}" for number in range(230)] + ["big0", "job:1", "job:2"]))
 put("config/limits/eu", NUMBERS.encode(), f"ttl=1h&stale_while_revalidate=1d&stale_if_error={FOREVER}&tags=a,b&tags=c")
-put("config/limits/us")
+put("config/limits/us", "a\u202eb".encode(), "tags=c%E2%80%AEd")
 put("config/name")
 put(b"odd/\xff", b"\x00\xff")
 
@@ -88,9 +88,14 @@ with open_page(f"{url}/ui/") as page:
     view.get_by_label("Folder separator").select_option("/")
     go_up("All keys")
 
-    # Numbers are shown as stored, and editing keeps the metadata.
+    # Neither a value nor a tag can reorder the text around it.
     click("config/")
     click("config/limits/")
+    select("config/limits/us")
+    expect(value).to_have_text("a\\u{202e}b")
+    expect(view.locator("dl")).to_contain_text("c\\u{202e}d")
+
+    # Numbers are shown as stored, and editing keeps the metadata.
     select("config/limits/eu")
     assert value.text_content() == INDENTED, value.text_content()
     before = get("config/limits/eu", "inspect").json()

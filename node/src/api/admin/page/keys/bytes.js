@@ -5,6 +5,7 @@ import { element } from "../dom.js";
 
 /** Control and format characters, which are invisible or reorder the text around them. */
 const INVISIBLE = /([\p{Cc}\p{Cf}\p{Zl}\p{Zp}])/u;
+const BIDI_CONTROL = /(\p{Bidi_Control})/u;
 const NOT_PRINTABLE_ASCII = /([^ -~])/;
 
 /**
@@ -33,6 +34,17 @@ export function display(key) {
 export function label(key) {
   const marked = parts(key).map((part, index) => (index % 2 ? element("mark", {}, part) : part));
   return element("bdi", {}, ...marked);
+}
+
+/**
+ * Replaces the characters that would reorder a text with highlighted escapes.
+ * @param {string} text
+ * @returns {DocumentFragment}
+ */
+export function inOrder(text) {
+  const shown = new DocumentFragment();
+  text.split(BIDI_CONTROL).forEach((part, index) => shown.append(index % 2 ? element("mark", {}, display(fromText(part))) : part));
+  return shown;
 }
 
 /**

@@ -2,7 +2,7 @@
 
 import { element, span } from "../dom.js";
 import { bytes } from "../format.js";
-import { hex, label } from "./bytes.js";
+import { hex, inOrder, label } from "./bytes.js";
 import { indent } from "./json.js";
 
 const TEXT_PREVIEW_MAX = 65536;
@@ -25,8 +25,8 @@ export function detail(key, entry, inspection, buttons) {
   if (inspection !== null) {
     panel.append(
       element("h2", {}, "Explanation"),
-      element("pre", {}, known?.why.join("\n")),
-      element("details", {}, element("summary", {}, "Details"), element("pre", {}, indent(inspection))));
+      element("pre", {}, inOrder(known?.why.join("\n") ?? "")),
+      element("details", {}, element("summary", {}, "Details"), element("pre", {}, inOrder(indent(inspection)))));
   }
   return panel;
 }
@@ -58,7 +58,7 @@ function facts(entry, policy) {
     ["Upstream", entry.upstream],
     ["Tags", entry.entry?.tags.join(", ")],
   ].filter(([, value]) => value);
-  return element("dl", {}, ...rows.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]));
+  return element("dl", {}, ...rows.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, inOrder(value ?? ""))]));
 }
 
 /**
@@ -71,7 +71,7 @@ function preview(entry) {
   const value = entry.value_base64 === undefined ? entry.value ?? "" : atob(entry.value_base64);
   const limit = binary ? BINARY_PREVIEW_MAX : TEXT_PREVIEW_MAX;
   const start = value.slice(0, limit);
-  const shown = element("pre", {}, binary ? Array.from(start, hex).join(" ") : indent(start));
+  const shown = element("pre", {}, binary ? Array.from(start, hex).join(" ") : inOrder(indent(start)));
   if (value.length <= limit) return [shown];
   const note = `Showing the first ${limit.toLocaleString("en")} ${binary ? "bytes" : "characters"}. Use holdfast get for the whole value.`;
   return [shown, element("p", { class: "warn" }, note)];
