@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{Sample, metrics::NodeCounters};
 use crate::{
-    BreakerState, ClusterStatus, NodeStatus, ShardStatus, Upstream, UpstreamAtNode, UpstreamState,
+    ClusterStatus, NodeStatus, ShardStatus, Upstream, UpstreamAtNode, UpstreamState,
     cli::output::{display_bytes, safe},
 };
 
@@ -462,7 +462,6 @@ fn hot_key_rows(upstream: &Upstream) -> impl Iterator<Item = Vec<Cell>> {
 fn state(upstream: &Upstream) -> (&'static str, bool) {
     match upstream.state {
         UpstreamState::Paused => ("paused", true),
-        UpstreamState::Failing if upstream.breaker == BreakerState::Open => ("open", true),
         UpstreamState::Failing => ("failing", true),
         UpstreamState::Probed => ("probed", true),
         UpstreamState::Degraded => ("degraded", true),
