@@ -1,9 +1,15 @@
 """Operators learn before an outage which responses would not survive it, and what helps."""
 
+import gzip
+import hashlib
 import json
+import re
+import signal
 import subprocess
+import tarfile
 
-from api import FRESH, call
+import pytest
+from api import FRESH, SERVICE_KEY, call, until
 from harness.holdfast import under_test
 
 # By cause: the origin's headers, the caller's headers, and the setting that helps.
@@ -13,7 +19,7 @@ UNPROTECTED = {
     "cookie": (FRESH | {"Set-Cookie": "session=1"}, {}, "fallback: all"),
     "credential": (FRESH, {"Authorization": "Bearer own"}, "per_caller: true"),
 }
-# A response whose commit outlasts `soft_timeout` is handed over unstored, and counts as unprotected.
+# A response whose commit outlasts `soft_timeout` is handed over unstored, so the next read may miss too.
 AWAIT_COMMITS = {"soft_timeout": "10s"}
 
 
@@ -23,6 +29,22 @@ def holdfast(node, *arguments):
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
+
+
+def causes(node):
+    proxies = json.loads(call(node.client_port, "/v1/upstreams").body)["upstreams"][0]["proxies"]
+    return {cause["cause"]: cause for cause in proxies[0]["causes"]}
+
+
+def follow_advice(node, cause, proxy=(), http=()):
+    """Reloads with more settings, and waits until the cause no longer asks for them."""
+    path = node.data_dir.with_suffix(".yaml")
+    config = json.loads(path.read_text())
+    config["proxies"]["api"].update(proxy)
+    config["upstreams"]["api"]["http"].update(http)
+    path.write_text(json.dumps(config))
+    node.process.send_signal(signal.SIGHUP)
+    until(lambda: "`" not in causes(node)[cause]["remedy"])
 
 
 def test_every_node_reports_the_causes_of_all_nodes(start, own_api):
@@ -35,23 +57,24 @@ def test_every_node_reports_the_causes_of_all_nodes(start, own_api):
 
     for node in nodes:
         [proxy] = json.loads(holdfast(node, "upstream", "show", "api", "-o", "json"))["proxies"]
-        assert (proxy["name"], proxy["unprotected"], proxy["responses"]) == ("api", 12, 16)
-        assert {it["cause"]: it["responses"] for it in proxy["causes"]} == dict.fromkeys(UNPROTECTED, 3)
+        assert (proxy["name"], proxy["unprotected"], proxy["responses"]) == ("api", 13, 16)
+        assert {it["cause"]: it["responses"] for it in proxy["causes"]} == dict.fromkeys(UNPROTECTED, 3) | {"miss": 1}
         [upstream] = json.loads(call(node.client_port, "/v1/upstreams").body)["upstreams"]
         assert upstream["proxies"][0]["causes"] == proxy["causes"]
 
         shown, checked = holdfast(node, "upstream", "show", "api"), holdfast(node, "check")
         assert checked.startswith("OK ")
         for text in (shown, checked):
-            assert "75% of recent responses (12 of 16) would not survive an outage" in text
+            assert "81% of recent responses (13 of 16) would not survive an outage" in text
             for cause, (_, _, setting) in UNPROTECTED.items():
                 [line] = [line for line in text.splitlines() if f"18% {cause}:" in line]
                 assert f"`{setting}`" in line
+                assert f"Recent URL: api/{cause}\n" in text
 
         for cause, (_, _, setting) in UNPROTECTED.items():
             labels = f'proxy="api",unprotected="{cause}",setting="{setting.replace(" ", "")}"'
             assert node.metric("proxy_responses_total", labels) == 1
-    assert [node.metric("proxy_responses_total", 'unprotected="none"') for node in nodes] == [4, 0, 0]
+    assert [node.metric("proxy_responses_total", 'unprotected="none"') for node in nodes] == [3, 0, 0]
 
 
 def test_check_omits_a_proxy_whose_responses_survive(start, own_api):
@@ -59,6 +82,138 @@ def test_check_omits_a_proxy_whose_responses_survive(start, own_api):
     own_api.routes["/kept"] = (200, FRESH, b"{}")
     assert "no responses yet" in holdfast(node, "upstream", "show", "api")
     assert [call(node.proxy_port, "/kept").status for _ in range(2)] == [200] * 2
-    assert "0% of recent responses (0 of 2)" in holdfast(node, "upstream", "show", "api")
+    assert "50% of recent responses (1 of 2)" in holdfast(node, "upstream", "show", "api")
     assert len(holdfast(node, "check").splitlines()) == 1
     assert json.loads(holdfast(node, "check", "-o", "json")) == {"status": "OK", "findings": []}
+
+
+def test_advice_protects_a_client_that_keeps_missing(start, own_api):
+    http = {"url": own_api.url, "headers": {"authorization": SERVICE_KEY}}
+    [node] = start(http, version=2, proxy={"allow_writes": False}, policy_defaults=AWAIT_COMMITS)
+    # By cause: the request, in which `{}` changes with each run, the setting that helps, and what else is named.
+    clients = {
+        "new_parameter": ({"target": "/a?q=up&time={}"}, {"ignore_parameters": ["time"]}, "`time`"),
+        "new_header": ({"target": "/a", "X_Lap": "hush{}", "X_Plan": "1"}, {"ignore_headers": ["x-lap"]}, "`x-lap`"),
+        "new_credential": ({"target": "/a", "Authorization": "Bearer hush{}"}, {"replace_credentials": True}, "token"),
+        "post_read": ({"target": "/git-upload-pack", "method": "POST"}, {"post_reads": ["/git-*"]}, "path"),
+        "refused": ({"target": "/a", "method": "POST"}, {"post_reads": ["/git-*", "/a"]}, "`allow_writes: true`"),
+    }
+    own_api.routes["/a"] = own_api.routes["/git-upload-pack"] = (200, FRESH, b"{}")
+
+    def send(request, run):
+        return call(node.proxy_port, **{name: text.format(run) for name, text in request.items()}).status
+
+    for cause, (request, settings, named) in clients.items():
+        for run in range(25):
+            send(request, run)
+        checked = holdfast(node, "check")
+        [line] = [line for line in checked.splitlines() if f"% {cause}:" in line]
+        assert named in line and all(f"`{setting}" in line for setting in settings)
+        assert f"Recent URL: api{request['target'].format(24)}\n" in checked and "hush" not in checked
+        follow_advice(node, cause, settings)
+        assert send(request, 25) == 200
+    own_api.close()
+    assert [send(request, 26) for request, _, _ in clients.values()] == [200] * len(clients)
+
+
+def test_advice_fits_a_cache_for_each_caller(start, own_api):
+    [node] = start({"url": own_api.url}, version=2, policy_defaults=AWAIT_COMMITS)
+    own_api.routes["/a"] = (200, {"Cache-Control": "no-store"}, b"{}")
+    call(node.proxy_port, "/a", Authorization="Bearer own")
+    assert "own encrypted copy" in causes(node)["no_store"]["remedy"]
+    follow_advice(node, "no_store", {"fallback": "all"})
+
+    own_api.routes["/signed"] = (403, {}, b"SignatureDoesNotMatch")
+    call(node.proxy_port, "/signed", Authorization="AWS4-HMAC-SHA256 Signature=1")
+    assert "`auth.aws`" in causes(node)["signed"]["remedy"]
+
+    own_api.routes["/b"] = lambda _: (200, FRESH | {"Set-Cookie": f"visit={len(own_api.requests)}"}, b"{}")
+    cookie = "visit=0"
+    for _ in range(12):
+        cookie = call(node.proxy_port, "/b", Cookie=cookie).headers["Set-Cookie"]
+    assert "`drop_headers: [set-cookie]`" in causes(node)["new_cookie"]["remedy"]
+    follow_advice(node, "new_cookie", {"drop_headers": ["set-cookie"]})
+    assert "Set-Cookie" not in call(node.proxy_port, "/b", Cookie=cookie).headers
+    own_api.close()
+    assert call(node.proxy_port, "/b", Cookie=cookie).status == 200
+
+
+def test_tarballs_past_the_proxy_are_named(start, own_api):
+    def metadata(request):
+        body = json.dumps({"dist": {"tarball": f"http://{request.headers['Host']}/a.tgz"}})
+        return 200, FRESH | {"Content-Encoding": "gzip"}, gzip.compress(body.encode())
+
+    own_api.routes["/a"] = own_api.routes["/b"] = metadata
+    [node] = start({"url": own_api.url}, version=2)
+    host = f"127.0.0.1:{node.proxy_port}"
+    npm = {"User_Agent": "npm/10.8.2", "Accept_Encoding": "gzip"}
+    call(node.proxy_port, "/a", **npm)
+    assert f'`headers: {{host: "{host}"}}`' in holdfast(node, "check")
+    follow_advice(node, "body_links", http={"headers": {"host": host}})
+    assert host.encode() in gzip.decompress(call(node.proxy_port, "/b", **npm).body)
+    assert causes(node)["body_links"]["responses"] == 1
+
+
+@pytest.mark.parametrize("failure", [(503, {}, b"down"), (403, {"X-RateLimit-Remaining": "0"}, b"spent"), None])
+def test_read_that_meets_an_outage_has_failed(start, own_api, failure):
+    [node] = start({"url": own_api.url, "fail_if": ["/error"]}, proxy={"bypass": ["/live"]})
+    own_api.routes["/a"] = own_api.routes["/live"] = failure
+    own_api.routes["/wrong"] = (400, {}, b"wrong")
+    own_api.routes["/reported"] = (200, {}, b'{"error": "down"}')
+    for target in ("/wrong", "/reported", "/a", "/live"):
+        call(node.proxy_port, target)
+    call(node.proxy_port, "/a", Authorization="Bearer own")
+    assert json.loads(holdfast(node, "upstream", "show", "api", "-o", "json"))["usage"]["reads"]["failed"] == 4
+    assert node.metric("proxy_requests_total", 'outcome="failed"') == 4
+    assert {name: cause["responses"] for name, cause in causes(node).items()} == {"failed": 2, "credential": 1}
+
+
+def test_refusal_says_why(start, own_api):
+    [node] = start({"url": own_api.url}, proxy={"allow_writes": False, "graphql": ["/graphql"]})
+    own_api.routes["/graphql"] = own_api.routes["/search"] = own_api.routes["/orders"] = (200, {}, b'{"data": {}}')
+
+    def post(target, request):
+        return call(node.proxy_port, target, "POST", json.dumps(request), Content_Type="application/json")
+
+    for target, request, why in [
+        ("/orders", {}, "`post_reads`"),
+        ("/graphql?op=A", {"query": "{a}"}, "query string"),
+        ("/graphql", {"query": "{a"}, "syntax error"),
+        ("/graphql", {"query": "{a" * 130 + "}" * 130}, "128 levels"),
+        ("/graphql", {"query": "{a}" + " " * 300_000}, "256 KiB"),
+        ("/graphql", {"query": "{a}", "operationName": "B"}, "`operationName`"),
+        ("/graphql", {"query": "{a}", "documentId": "1"}, "`documentId`"),
+        ("/graphql", {"extensions": {"persistedQuery": {}}}, "persisted"),
+        ("/graphql", {"query": "mutation {a}"}, "mutation"),
+    ]:
+        refused = post(target, request)
+        detail = json.loads(refused.body)["detail"]
+        assert refused.status == 405 and why in detail and "`allow_writes: true`" in detail
+    follow_advice(node, "not_read", {"allow_writes": True})
+    assert [post(path, {"query": "mutation {a}"}).status for path in own_api.routes] == [200] * 3
+    counts = {name: cause["responses"] for name, cause in causes(node).items()}
+    assert counts == {"not_read": 8, "refused": 1, "post_read": 1}
+
+
+def test_recent_urls_are_masked_and_need_a_read_grant(start, own_api, tmp_path, monkeypatch):
+    clients = {
+        name: {"token_sha256": [hashlib.sha256(name.encode()).hexdigest()], "read": read, "admin": True}
+        for name, read in {"all": ["*"], "some": ["api/open*"], "none": []}.items()
+    }
+    settings = {"auth": {"clients": clients}, "policies": [{"match": "api/redacted*", "redact_keys": True}]}
+    used, _, asked = start({"url": own_api.url}, nodes=3, proxy={"allow_writes": False}, **settings)
+    for path in ("/open", "/closed", "/redacted"):
+        own_api.routes[path] = (200, {"Cache-Control": "no-store"}, b"{}")
+        assert call(used.proxy_port, f"{path}?key=hush", Authorization="Bearer all").status == 200
+    assert call(used.proxy_port, "/stranger", "POST").status == 405
+
+    for token, expected in {"none": [], "some": ["api/open?key=***"], "all": ["api/closed?key=***"]}.items():
+        monkeypatch.setenv("HOLDFAST_TOKEN", token)
+        page = call(asked.admin_port, "/v1/overview", Authorization=f"Bearer {token}").body.decode()
+        for text in (holdfast(asked, "check"), holdfast(asked, "upstream", "show", "api"), page):
+            assert re.findall(r'Recent URL: ([^"\s]+)', text) == expected and "hush" not in text
+    holdfast(asked, "debug", "bundle", str(tmp_path / "bundle.tar.gz"))
+    with tarfile.open(tmp_path / "bundle.tar.gz") as bundle:
+        for name in ("check.txt", "upstreams.json"):
+            text = bundle.extractfile(f"holdfast-debug/{name}").read()
+            assert b"no_store" in text and b"api/closed" not in text

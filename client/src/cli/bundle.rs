@@ -146,6 +146,7 @@ impl Bundle {
         let arguments = CheckArguments {
             format: CheckFormat::Text,
             lag: 1_000,
+            hides_urls: true,
         };
         let checked = check::check(client, arguments, &mut output).await;
         self.add_output("check.txt", checked, output, &printed);

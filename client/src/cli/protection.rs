@@ -3,11 +3,36 @@
 
 use std::time::Duration;
 
+use holdfast_proto::verdict::RECENT_URL;
+
 use super::output::{self, safe};
 use crate::ProxyProtection;
 
 /// After this long without a response, the summary says how old it is.
 const QUIET_AFTER: Duration = Duration::from_secs(60);
+/// Every cache has first reads, also by new users. Misses below this number or this share are ordinary.
+const MISSES_MIN: u64 = 20;
+const MISSES_PERCENT_MIN: u64 = 10;
+
+/// Returns whether a proxy has more unprotected responses than a few ordinary misses.
+pub(super) fn is_notable(proxy: &ProxyProtection) -> bool {
+    proxy.causes.iter().any(|cause| {
+        let is_many = cause.responses >= MISSES_MIN;
+        let is_frequent =
+            cause.responses.saturating_mul(100) / proxy.responses.max(1) >= MISSES_PERCENT_MIN;
+        match cause.cause.as_str() {
+            "miss" => is_many && is_frequent,
+            changing if changing.starts_with("new_") => is_many || is_frequent,
+            _ => true,
+        }
+    })
+}
+
+/// Removes the recent URL from a cause's explanation, and returns it.
+pub(super) fn take_url(explanation: &mut String) -> Option<String> {
+    let ending = explanation.split_off(explanation.find(RECENT_URL)?);
+    Some(ending[RECENT_URL.len()..].to_owned())
+}
 
 /// Returns a line such as `25% of recent responses (1 of 4) would not survive an outage`.
 pub(super) fn summary(proxy: &ProxyProtection) -> String {
@@ -23,12 +48,14 @@ pub(super) fn summary(proxy: &ProxyProtection) -> String {
     format!("{share} of recent responses ({unprotected} of {all}) would not survive an outage{age}")
 }
 
-/// Returns a line for each cause, with its share of all responses and its remedy.
+/// Returns a line for each cause, with its share of all responses and its remedy, and one for its URL.
 pub(super) fn causes(proxy: &ProxyProtection) -> impl Iterator<Item = String> {
-    proxy.causes.iter().map(|it| {
-        let share = percent(it.responses, proxy.responses);
-        let (cause, explanation, remedy) = (&it.cause, &it.explanation, &it.remedy);
-        safe(&format!("{share} {cause}: {explanation} {remedy}"))
+    proxy.causes.iter().flat_map(|cause| {
+        let share = percent(cause.responses, proxy.responses);
+        let mut explanation = cause.explanation.clone();
+        let url = take_url(&mut explanation).map(|url| format!("   {RECENT_URL}{url}"));
+        let advice = format!("{share} {}: {explanation} {}", cause.cause, cause.remedy);
+        std::iter::once(advice).chain(url).map(|line| safe(&line))
     })
 }
 

@@ -105,7 +105,15 @@ pub(super) async fn upstream(
 ) -> Result<Outcome, Failure> {
     let upstreams = client.upstreams();
     match command {
-        UpstreamCommand::List => list(&upstreams.list().await?, output)?,
+        UpstreamCommand::List => {
+            let mut listed = upstreams.list().await?;
+            // Debug bundles include the list, so it names no keys.
+            let proxies = listed.iter_mut().flat_map(|upstream| &mut upstream.proxies);
+            for cause in proxies.flat_map(|proxy| &mut proxy.causes) {
+                protection::take_url(&mut cause.explanation);
+            }
+            list(&listed, output)?;
+        }
         UpstreamCommand::Show { name } => {
             let listed = upstreams.list().await?;
             match listed.iter().find(|upstream| upstream.name == name) {

@@ -113,7 +113,7 @@ pub struct HotKey {
 #[non_exhaustive]
 pub struct ProxyProtection {
     pub name: String,
-    /// The number of reads that got a response of the origin, including those in `unprotected`.
+    /// The number of reads and refused POSTs, including those in `unprotected`.
     pub responses: u64,
     pub unprotected: u64,
     /// Divides `unprotected`. The most frequent cause comes first.
@@ -129,7 +129,7 @@ pub struct UnprotectedCause {
     /// A stable name, such as `no_store`.
     pub cause: String,
     pub responses: u64,
-    /// Explains the cause to an operator.
+    /// Explains the cause to an operator. Ends with a recent URL, if the client may read one.
     pub explanation: String,
     /// Names the setting that helps, or says that there is none.
     pub remedy: String,

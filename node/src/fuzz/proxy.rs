@@ -37,13 +37,13 @@ pub fn proxy(input: &[u8]) -> bool {
         );
     }
     if let Some((_, query)) = target.split_once('?') {
-        graphql::is_query_string(query);
+        _ = graphql::check_query_string(query);
     }
     let body = request.body.unwrap_or_default();
-    graphql::is_query("application/json", &body);
-    if graphql::is_query("application/graphql", &body) {
+    _ = graphql::check_query("application/json", &body);
+    if graphql::check_query("application/graphql", &body).is_ok() {
         let extended = [&body[..], b"\nmutation { a }"].concat();
-        assert!(!graphql::is_query("application/graphql", &extended));
+        assert!(graphql::check_query("application/graphql", &extended).is_err());
     }
     true
 }

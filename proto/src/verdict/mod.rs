@@ -26,6 +26,8 @@ pub const JOINING: &str = "it is joining, and still copies the cluster's data";
 pub const IN_MEMORY: &str = "it uses the memory engine, so a restart empties it";
 /// The default number of log entries that a node may lag without a warning.
 pub const LAG_MAX: u64 = 1_000;
+/// Precedes the key with which the explanation of an unprotected response may end.
+pub const RECENT_URL: &str = " Recent URL: ";
 /// A voter that the quorum depends on may be down this long, as for a restart, before that is critical.
 pub const VOTER_OUTAGE_MAX: Duration = Duration::from_secs(15 * 60);
 
@@ -568,11 +570,16 @@ fn upstream_finding(upstream: &Upstream) -> Option<Detected> {
     }
     let failure = upstream.ongoing_failure();
     let cause = failure.map_or_else(String::new, |last| format!(" ({})", failure_class(last)));
+    let usage = upstream.usage.as_ref();
+    let failed = usage.and_then(|usage| usage.reads.get("failed"));
+    let effect = failed.map_or_else(String::new, |reads| {
+        format!("{reads} of its reads failed in the last 5 min. ")
+    });
     Some(found(
         Condition::UpstreamFailing,
         format!("upstream {name} is failing{cause}"),
         format!(
-            "Stale values are served until their stale windows end. For the cause, run: holdfast upstream show {name}"
+            "{effect}Stale values are served until their stale windows end. For the cause, run: holdfast upstream show {name}"
         ),
     ))
 }

@@ -32,6 +32,9 @@ pub(super) struct CheckArguments {
     /// node always reports that it is behind
     #[arg(long, value_name = "ENTRIES", default_value_t = verdict::LAG_MAX)]
     pub(super) lag: u64,
+    /// Leaves out recent URLs, for a report that is passed on.
+    #[arg(skip)]
+    pub(super) hides_urls: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -69,7 +72,10 @@ pub(super) async fn check(
     let report = Report::fetch(client, arguments.lag).await;
     match arguments.format {
         CheckFormat::Text => {
-            let report = report?;
+            let mut report = report?;
+            if arguments.hides_urls {
+                report.hide_urls();
+            }
             print(&report, output)?;
             Ok(Outcome::degraded_unless(report.severity() == Severity::Ok))
         }
@@ -126,12 +132,22 @@ impl Report {
         verdict::healthy_summary(&self.status, &self.upstreams)
     }
 
+    fn hide_urls(&mut self) {
+        let proxies = self
+            .upstreams
+            .iter_mut()
+            .flat_map(|upstream| &mut upstream.proxies);
+        for cause in proxies.flat_map(|proxy| &mut proxy.causes) {
+            protection::take_url(&mut cause.explanation);
+        }
+    }
+
     /// Returns the proxies with responses that would not survive an outage. They are not findings,
     /// because an operator may have chosen to follow the origin's headers.
     fn unprotected_proxies(&self) -> Vec<ProxyProtection> {
         let proxies = self.upstreams.iter().flat_map(|it| &it.proxies);
-        let unprotected = proxies.filter(|proxy| proxy.unprotected > 0);
-        unprotected.cloned().map(Into::into).collect()
+        let proxies = proxies.cloned().map(ProxyProtection::from);
+        proxies.filter(protection::is_notable).collect()
     }
 }
 

@@ -1,8 +1,8 @@
 //! The metrics of HTTP proxies.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use holdfast_proto::peer::ProxySample;
+use holdfast_proto::peer::{ProxyExample, ProxySample};
 use parking_lot::Mutex;
 use prometheus_client::{encoding::EncodeLabelSet, metrics::family::Family};
 
@@ -10,7 +10,7 @@ pub(crate) use super::unprotected::Unprotected;
 use super::{
     Metrics, Registrar,
     counter::FrequentCounter,
-    protection::{ByCause, PROTECTED, ResponseHistory},
+    protection::{ByCause, PROTECTED, RecentExamples, ResponseHistory},
     unprotected::CAUSES,
 };
 
@@ -25,7 +25,7 @@ pub(crate) enum ProxyOutcome {
     Fetched,
     Passed,
     Write,
-    /// With an error of its own.
+    /// With an error of its own, or for a read with the origin's sign of an outage.
     Failed,
 }
 
@@ -34,6 +34,7 @@ pub(crate) enum ProxyOutcome {
 pub(crate) struct ProxyCounters {
     requests: [FrequentCounter; OUTCOMES.len()],
     responses: ByCause<FrequentCounter>,
+    examples: Arc<RecentExamples>,
 }
 
 #[derive(Debug)]
@@ -67,14 +68,16 @@ impl Metrics {
     /// Ends an interval in the history of each proxy's responses. `now` is monotonic.
     pub(crate) fn sample_proxies(&self, now: Duration) {
         for (counters, history) in self.proxies.by_name.lock().values_mut() {
-            history.sample(counters.response_totals(), now);
+            history.sample(counters.response_totals(), &counters.examples, now);
         }
     }
 
     /// Returns a proxy's recent responses on this node. `now` is monotonic.
     pub(crate) fn proxy_samples(&self, name: &str, now: Duration) -> Vec<ProxySample> {
         match self.proxies.by_name.lock().get(name) {
-            Some((counters, history)) => history.report(counters.response_totals(), now),
+            Some((counters, history)) => {
+                history.report(counters.response_totals(), &counters.examples, now)
+            }
             None => Vec::new(),
         }
     }
@@ -85,8 +88,15 @@ impl ProxyCounters {
         self.requests[outcome as usize].inc();
     }
 
-    /// Counts a read that got an origin's response. Without a `cause`, it would survive an outage.
-    pub(crate) fn count_protection(&self, cause: Option<Unprotected>) {
+    /// Counts a read. Without a `cause`, it would survive an outage. `example` need not set its cause.
+    pub(crate) fn count_protection(
+        &self,
+        cause: Option<Unprotected>,
+        example: impl FnOnce() -> ProxyExample,
+    ) {
+        if let Some(cause) = cause {
+            self.examples.offer(cause, example);
+        }
         self.responses[cause.map_or(CAUSES.len(), |cause| cause as usize)].inc();
     }
 
@@ -133,6 +143,7 @@ impl ProxyFamilies {
         ProxyCounters {
             requests,
             responses,
+            examples: Arc::default(),
         }
     }
 }

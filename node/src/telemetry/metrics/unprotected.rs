@@ -11,6 +11,7 @@ macro_rules! causes {
 
         /// In the order of [`Unprotected`].
         pub(super) const CAUSES: &[Cause] = &[$(Cause {
+            kind: Unprotected::$name,
             label: $label,
             setting: $setting,
             explanation: $explanation,
@@ -21,11 +22,13 @@ macro_rules! causes {
 
 /// The labels and advice that describe one [`Unprotected`] variant.
 pub(super) struct Cause {
+    pub(super) kind: Unprotected,
     /// A stable name, which peers also exchange.
     pub(super) label: &'static str,
     /// The setting that helps, as a metric label. Empty if there is none.
     pub(super) setting: &'static str,
     pub(super) explanation: &'static str,
+    /// `{}` stands for the names in an example.
     pub(super) remedy: &'static str,
 }
 
@@ -47,13 +50,43 @@ causes! {
         "Set `fallback: all` on the proxy, if its callers may see each other's responses.";
     Credential: "credential", "per_caller:true",
         "The caller sends its own credential.",
-        "Set `per_caller: true` on the proxy.";
+        "Set `per_caller: true` on the proxy, or `replace_credentials: true` if its tokens keep changing.";
     Signed: "signed", "",
         "The caller signs each request with its own key.",
-        "No setting helps. Sign with the upstream's key, or send no credential.";
+        "Sign with the key in the upstream's `auth.aws`, or send no credential.";
     Post: "post", "graphql",
         "The request is a POST to a GraphQL endpoint that the proxy does not list.",
         "Add its path to the proxy's `graphql`.";
+    PostRead: "post_read", "post_reads",
+        "The request is a POST that looks like a read, at a path that the proxy does not list.",
+        "Add its path to the proxy's `post_reads`, if no POST to it changes anything.";
+    Refused: "refused", "post_reads",
+        "The proxy refused a POST with 405.",
+        "If it changes nothing, add its path to the proxy's `post_reads` or `graphql`. Otherwise set `allow_writes: true`.";
+    NotRead: "not_read", "allow_writes:true",
+        "The proxy refused a POST at a listed path, because it may be a write. The 405 says why.",
+        "Correct the request, or set `allow_writes: true` on the proxy to pass it on.";
+    Miss: "miss", "",
+        "Nothing was stored for the request yet.",
+        "This is normal while the cache warms up. If it lasts, the requests do not repeat, or the cluster is too full to keep them.";
+    NewCredential: "new_credential", "replace_credentials:true",
+        "The same request keeps missing, each time with a new credential.",
+        "If these are rotating tokens, set `replace_credentials: true` on the proxy. All callers then share the upstream's credential, such as one from `auth.oauth2`.";
+    NewCookie: "new_cookie", "drop_headers",
+        "The same request keeps missing, each time with a new cookie.",
+        "If the origin does not need its cookies, set `drop_headers: [set-cookie]` on the proxy.";
+    NewHeader: "new_header", "ignore_headers",
+        "The same request keeps missing, each time with a new value in a header.",
+        "Add `{}` to the proxy's `ignore_headers`, if callers with different values may share a response.";
+    NewParameter: "new_parameter", "ignore_parameters",
+        "The same request keeps missing, each time with a new value in a query parameter.",
+        "Add `{}` to the proxy's `ignore_parameters`, but only if the response is right without it: the origin no longer gets it.";
+    BodyLinks: "body_links", "headers",
+        "The response sends a package manager past the proxy for its downloads.",
+        "Set `headers: {host: \"{}\"}` in the upstream's `http`, if the origin builds its URLs from that header.";
+    Failed: "failed", "",
+        "The read failed, and no stored response could be served.",
+        "While the origin works, the other causes show what is not stored.";
     TooLarge: "too_large", "max_value_bytes",
         "The response is too large to store.",
         "Raise the policy's `max_value_bytes`, up to 8MiB. `fallback` raises its default.";

@@ -14,7 +14,7 @@ use serde_json::Map;
 
 use super::{
     CACHE_STATUS, ProxiedRequest, ProxiedResponse, Proxy,
-    direct::{PassTerms, ReportedError},
+    direct::PassTerms,
     lookup::{Entry, EntryLookup},
     selection,
     step::{Fault, Found, Step, is_outage, origin_status, step},
@@ -36,8 +36,8 @@ use crate::{
     upstream::{
         Bounds,
         http::reverse::{
-            EncodedResponse, Fallback, ProxyRequest, UNSHARED_LARGE, UNSHARED_SLOW, judged_status,
-            withdraws,
+            EncodedResponse, Fallback, ProxyRequest, UNSHARED_LARGE, UNSHARED_SLOW, is_answer,
+            judged_status, withdraws,
         },
     },
 };
@@ -49,6 +49,8 @@ pub(super) struct CachedRead<'a> {
     trace: &'a Trace,
     control: CacheControl,
     lookup: EntryLookup<'a>,
+    /// Whether a Get found nothing stored, so that the read would have failed in an outage.
+    has_missed: bool,
 }
 
 /// Why the response to a failed fetch is not relayed.
@@ -71,6 +73,7 @@ impl<'a> CachedRead<'a> {
             trace,
             control: CacheControl::of(&request.head.headers),
             lookup: EntryLookup::new(proxy, request, trace),
+            has_missed: false,
         }
     }
 
@@ -153,6 +156,8 @@ impl<'a> CachedRead<'a> {
         has_copy: bool,
     ) -> (Found, Result<Entry, Error>) {
         let entry = self.lookup.find(get, has_copy).await;
+        let miss = Provenance::Upstream(ForwardReason::Miss, FetchStatus::Succeeded);
+        self.has_missed |= entry.as_ref().is_ok_and(|entry| entry.provenance == miss);
         let found = match &entry {
             Ok(entry) => entry.found(
                 self.control.max_stale.filter(|_| !get.no_cache),
@@ -209,6 +214,11 @@ impl<'a> CachedRead<'a> {
         let may_be_storable = found == Found::Failure(Fault::Outage)
             || error.as_ref().and_then(origin_status).is_some();
         let proxied = match (relayed, step(found, false), error) {
+            // A body may report an outage although the status is 200.
+            (Ok(mut relayed), Step::RelayOrFail, _) => {
+                relayed.read = Some(ReadState::Failed);
+                return Ok(relayed);
+            }
             (Ok(relayed), ..) => relayed,
             (Err(Unrelayed::Unknown), Step::RelayOrFail, Some(error)) => return Err(error),
             (_, Step::PassSlowly, Some(error)) => {
@@ -244,8 +254,17 @@ impl<'a> CachedRead<'a> {
             Found::Nothing | Found::Failure(Fault::Cluster) => Some(Unprotected::Other),
             _ => streamed.or_else(|| self.request.exposure_of_unshared(status, headers)),
         };
-        self.proxy.count_protection(status, cause);
+        self.count_protection(status, cause);
         Ok(proxied)
+    }
+
+    /// Records whether the read is protected from an outage, unless its response is an error.
+    fn count_protection(&self, status: StatusCode, cause: Option<Unprotected>) {
+        match cause {
+            _ if !is_answer(status) => {}
+            None if self.has_missed => self.proxy.count_miss(self.request, self.lookup.account()),
+            _ => self.proxy.count_protection(self.request, cause),
+        }
     }
 
     async fn pass(
@@ -286,8 +305,7 @@ impl<'a> CachedRead<'a> {
         let state = self.proxy.node.refresher.proxies();
         state.set_slow(&self.request.url_form(), is_slow);
         if let Some(status) = status {
-            self.proxy
-                .count_protection(status, Some(Unprotected::Streamed));
+            self.count_protection(status, Some(Unprotected::Streamed));
         }
         if let Ok(passed) = &passed
             && may_store
@@ -336,20 +354,17 @@ impl<'a> CachedRead<'a> {
         if self.withdraws(status, passed.response.headers()) {
             self.proxy.withdraw(self.lookup.key()).await;
         } else {
-            self.proxy.count_protection(status, None);
+            self.count_protection(status, None);
         }
         Ok(passed)
     }
 
     /// Returns whether a request that passed through has met an outage.
     fn has_failed(&self, passed: &Result<ProxiedResponse, Error>) -> bool {
-        let Ok(ProxiedResponse { response, .. }) = passed else {
+        let Ok(passed) = passed else {
             return true;
         };
-        let (status, headers) = (response.status(), response.headers());
-        !self.withdraws(status, headers)
-            && (is_outage(judged_status(status, headers))
-                || response.extensions().get::<ReportedError>().is_some())
+        passed.is_outage() && !self.withdraws(passed.response.status(), passed.response.headers())
     }
 
     /// Serves the stored entry, if there is one, in place of a request that failed as it passed through.
@@ -381,8 +396,9 @@ impl<'a> CachedRead<'a> {
         has_fallback: bool,
     ) -> Option<ProxiedResponse> {
         let status = error.and_then(origin_status);
-        let is_answer = |status: StatusCode| self.request.settings().relays(status.as_u16().into());
-        if !has_fallback || fault == Fault::Cluster || status.is_some_and(is_answer) {
+        let is_relayed =
+            |status: StatusCode| self.request.settings().relays(status.as_u16().into());
+        if !has_fallback || fault == Fault::Cluster || status.is_some_and(is_relayed) {
             return None;
         }
         self.fall_back(fault, status).await
@@ -436,8 +452,11 @@ impl<'a> CachedRead<'a> {
                 self.request.hard_timeout(),
             );
         }
-        let cause = self.request.exposure_of_stored(&answer, response.status);
-        self.proxy.count_protection(response.status, cause);
+        let cause = self.request.exposure_of_stored(&answer, &response);
+        let is_new = cause.is_none() && provenance.is_fetched();
+        if !(is_new && self.proxy.count_body_links(self.request, &response)) {
+            self.count_protection(response.status, cause);
+        }
         let mut status = String::with_capacity(64);
         write_cache_status(&mut status, &answer, provenance);
         if let Ok(status) = HeaderValue::try_from(status) {

@@ -80,7 +80,7 @@ impl ProxyConnection {
     ) -> Result<ServeFuture, Box<Response<Body>>> {
         let mut request = self.proxy.admit(&self.session, head)?;
         let next = if body.is_end_stream() {
-            NextStage::Run(request.decide()?)
+            NextStage::Run(request.decide(&self.proxy)?)
         } else {
             NextStage::Receive(body)
         };
@@ -109,16 +109,18 @@ impl ProxyConnection {
             NextStage::Receive(body) => {
                 let received = Box::pin(trace.clone().within(direct::receive(request, body)));
                 let upload = received.await.map_err(failure)?;
-                (trace.enter(|| request.decide())?, Some(upload))
+                (trace.enter(|| request.decide(&self.proxy))?, Some(upload))
             }
         };
-        let proxied = if treatment == Treatment::Cache {
+        let mut proxied = if treatment == Treatment::Cache {
             let read = CachedRead::new(&self.proxy, request, trace);
             read.run(upload).await
         } else {
             let pass = self.proxy.pass_uncached(request, upload, treatment);
             Box::pin(trace.clone().within(pass)).await
         };
+        self.proxy
+            .note_failed_read(request, treatment, proxied.as_mut().ok());
         Ok(self.finish(request, proxied))
     }
 

@@ -25,7 +25,7 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::Guard;
 use bytes::Bytes;
 use holdfast_proto::{Key, reason};
-use http::{Method as Verb, Response, StatusCode, request::Parts};
+use http::{HeaderValue, Method as Verb, Response, StatusCode, header::ALLOW, request::Parts};
 use serde_json::Map;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
@@ -35,7 +35,8 @@ use self::{
     ahead::CallerRefreshes,
     cached::not_cached,
     caller::RequestCredentials,
-    step::origin_status,
+    protection::MissHistory,
+    step::{is_outage, origin_status},
     treatment::{RequestParts, Treatment, treatment},
 };
 use super::{headers::CacheControl, problem, rest::CACHE_STATUS};
@@ -57,7 +58,7 @@ use crate::{
     },
     upstream::http::{
         Http,
-        reverse::{CallerCredentials, KnownVaries, ProxyRequest, key},
+        reverse::{CallerCredentials, KnownVaries, ProxyRequest, is_answer, judged_status, key},
     },
 };
 
@@ -75,6 +76,7 @@ pub(crate) struct Proxy {
     /// One permit for each write whose invalidation is being retried.
     retrying: Semaphore,
     counters: ProxyCounters,
+    misses: MissHistory,
 }
 
 /// A request that has been charged and authorized.
@@ -131,6 +133,7 @@ impl Proxy {
             streams: streams.clone(),
             refreshes: CallerRefreshes::default(),
             varies: KnownVaries::default(),
+            misses: MissHistory::default(),
             retrying: Semaphore::new(invalidation::RETRYING_MAX),
         };
         names.into_iter().map(proxy).map(Arc::new).collect()
@@ -147,13 +150,42 @@ impl Proxy {
                 return Ok(not_cached());
             }
             Treatment::Pass(cause) => cause,
-            _ => request.is_unlisted_graphql().then_some(Unprotected::Post),
+            _ => request.exposure_of_write(),
         };
         let proxied = self.pass(request, upload, direct::PassTerms::Plain).await?;
-        if cause.is_some() {
-            self.count_protection(proxied.response.status(), cause);
+        let status = proxied.response.status();
+        // A signature covers the proxy's host, so the origin usually rejects it.
+        let is_missigned = cause == Some(Unprotected::Signed)
+            && matches!(status.as_u16(), 401 | 403)
+            && !proxied.is_outage();
+        if is_missigned || (cause.is_some() && is_answer(status)) {
+            self.count_protection(request, cause);
         }
         Ok(proxied)
+    }
+
+    /// Counts a read as failed and unprotected if it has no response, or one that reports an outage.
+    fn note_failed_read(
+        &self,
+        request: &ProxiedRequest,
+        treatment: Treatment,
+        proxied: Option<&mut ProxiedResponse>,
+    ) {
+        let cause = match treatment {
+            Treatment::Cache => Some(Unprotected::Failed),
+            Treatment::Pass(cause) => cause,
+            Treatment::Write => return,
+        };
+        if let Some(proxied) = proxied {
+            if proxied.read.is_none() || !proxied.is_outage() {
+                return;
+            }
+            proxied.outcome = ProxyOutcome::Failed;
+            proxied.read = Some(ReadState::Failed);
+        }
+        if cause.is_some() {
+            self.count_protection(request, cause);
+        }
     }
 
     /// Checks all that the head of a request shows.
@@ -173,6 +205,7 @@ impl Proxy {
             ))
             .into());
         };
+        settings.translate_list(&mut head);
         // The response to a TRACE would show the upstream's credential.
         let is_never_allowed = |name| head.method.as_str().eq_ignore_ascii_case(name);
         if is_write(&head)
@@ -202,9 +235,6 @@ impl Proxy {
         }
         let may_be_read =
             !is_write(&head) || (head.method == Verb::POST && settings.may_read_by_post(&target));
-        if !may_be_read && !settings.allows_writes {
-            return Err(writes_not_allowed());
-        }
         let credentials = RequestCredentials {
             settings,
             http,
@@ -213,6 +243,19 @@ impl Proxy {
         };
         let (token, has_credentials) = credentials.take_token(session);
         let admission = session.admission(token.as_deref());
+        if !may_be_read && !settings.allows_writes {
+            if head.method != Verb::POST {
+                return Err(writes_not_allowed("Allowed methods: GET, HEAD."));
+            }
+            let key = settings.url_key(http, &target);
+            // A stranger must not put URLs or advice before the operator.
+            if key::check_target(&target).is_ok() && admission.may_read(&key) {
+                self.count_refused(settings, &target, &key);
+            }
+            return Err(writes_not_allowed(
+                "Allowed methods: GET, HEAD. If this POST changes nothing, add its path to the proxy's `post_reads` or `graphql`.",
+            ));
+        }
         if let Err(why) = key::check_target(&target) {
             let error = admission.reject(method_of(!may_be_read), Error::field("path", why));
             return Err(problem::of(error).into());
@@ -322,7 +365,7 @@ impl ProxiedRequest {
 
     /// Sorts the credentials of a complete request, and chooses its treatment. A request that was admitted
     /// as a read, but turns out to be a write, is checked again.
-    fn decide(&mut self) -> Result<Treatment, Box<Response<Body>>> {
+    fn decide(&mut self, proxy: &Proxy) -> Result<Treatment, Box<Response<Body>>> {
         let (settings, http) = proxy_at(&self.rules, self.position).expect(ADMITTED);
         if let Err(why) = http.accept_aws_request(&mut self.head, &mut self.body) {
             let error = Error::field("body", why);
@@ -351,7 +394,13 @@ impl ProxiedRequest {
         let treatment = treatment(settings, &parts);
         if treatment == Treatment::Write {
             if !settings.allows_writes {
-                return Err(writes_not_allowed());
+                if self.head.method == Verb::POST {
+                    proxy.count_protection(self, Some(Unprotected::NotRead));
+                }
+                let why = parts.check_read(settings).err().unwrap_or_default();
+                return Err(writes_not_allowed(&format!(
+                    "The request counts as a write, because {why}."
+                )));
             }
             self.access.is_write = true;
             let authorized = self.admission.authorize(method_of(true), &self.access);
@@ -362,6 +411,18 @@ impl ProxiedRequest {
                 .map_err(problem::of)?;
         }
         Ok(treatment)
+    }
+}
+
+impl ProxiedResponse {
+    fn is_outage(&self) -> bool {
+        let response = &self.response;
+        self.read == Some(ReadState::Failed)
+            || is_outage(judged_status(response.status(), response.headers()))
+            || response
+                .extensions()
+                .get::<direct::ReportedError>()
+                .is_some()
     }
 }
 
@@ -398,8 +459,17 @@ fn method_of(is_write: bool) -> &'static Method {
     }
 }
 
-fn writes_not_allowed() -> Box<Response<Body>> {
-    problem::not_allowed(&[Verb::GET, Verb::HEAD]).into()
+fn writes_not_allowed(why: &str) -> Box<Response<Body>> {
+    let mut response = problem::problem(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "Method not allowed for this path.",
+        &format!("{why} To pass writes to the origin, set `allow_writes: true` on the proxy."),
+        Map::new(),
+    );
+    response
+        .headers_mut()
+        .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+    response.into()
 }
 
 /// Builds the response for an error, with a gateway's status if the origin gave no response.

@@ -8,13 +8,13 @@ use http::{
 use crate::{
     policy::proxy::{ProxySettings, READ_BODY_BYTES_MAX},
     telemetry::metrics::proxy::Unprotected,
-    upstream::http::reverse::{CallerCredentials, fields},
+    upstream::http::reverse::{CallerCredentials, fields, graphql::WriteReason},
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Treatment {
     Cache,
-    /// A read that goes to the origin. It has no cause if the operator has asked for that.
+    /// A read that goes to the origin. It has no cause if the operator or the caller has asked for that.
     Pass(Option<Unprotected>),
     Write,
 }
@@ -29,6 +29,24 @@ pub(super) struct RequestParts<'a> {
     pub(super) caller: Option<&'a CallerCredentials>,
 }
 
+impl RequestParts<'_> {
+    /// Checks that the request changes nothing at the origin.
+    pub(super) fn check_read(&self, settings: &ProxySettings) -> Result<(), WriteReason> {
+        let posted = match *self.method {
+            Method::GET | Method::HEAD
+                if self.body.is_empty() || !settings.graphql.matches_path(self.target) =>
+            {
+                None
+            }
+            // Some servers run the document in the body, whatever the method.
+            Method::GET | Method::HEAD => return Err("it is a GET with a body".into()),
+            Method::POST => Some(self.body),
+            _ => return Err("its method is not GET, HEAD or POST".into()),
+        };
+        settings.check_read(self.target, self.headers, posted)
+    }
+}
+
 pub(super) fn treatment(settings: &ProxySettings, request: &RequestParts<'_>) -> Treatment {
     let RequestParts {
         method,
@@ -37,18 +55,15 @@ pub(super) fn treatment(settings: &ProxySettings, request: &RequestParts<'_>) ->
         body,
         caller,
     } = *request;
-    let (posted, body_bytes_max) = match *method {
-        // Some servers run the document in the body, whatever the method.
-        Method::GET | Method::HEAD if body.is_empty() || !settings.graphql.matches_path(target) => {
-            (None, 0)
-        }
-        Method::POST => (Some(body), READ_BODY_BYTES_MAX),
-        _ => return Treatment::Write,
-    };
-    if !settings.is_read(target, headers, posted) {
+    if request.check_read(settings).is_err() {
         return Treatment::Write;
     }
-    if settings.bypass.matches_path(target) {
+    let body_bytes_max = if *method == Method::POST {
+        READ_BODY_BYTES_MAX
+    } else {
+        0
+    };
+    if settings.bypass.matches_path(target) || settings.asks_for_latest(target) {
         return Treatment::Pass(None);
     }
     // Only an origin can evaluate these preconditions (RFC 9111 §4.3.2), or page by a range of items.

@@ -26,6 +26,7 @@ use super::{
     Metrics, Registrar, UpstreamMetrics,
     upstream::{FetchReason, FetchTotals},
 };
+use crate::telemetry::masking::mask_parameters;
 
 /// The intervals in five minutes.
 const INTERVALS: usize = 30;
@@ -162,20 +163,23 @@ pub(crate) fn sum(reports: &[&UpstreamReport], nodes: usize) -> v1::UpstreamUsag
     sum
 }
 
-/// Returns the keys that are read most over all reports, among those that `is_visible` accepts.
+/// Returns the keys that are read most over all reports, among those that `is_visible` accepts. Keys that
+/// differ only in a masked value count as one.
 pub(crate) fn hottest(
     reports: &[&UpstreamReport],
     is_visible: impl Fn(&[u8]) -> bool,
 ) -> Vec<v1::HotKey> {
-    let mut rates: BTreeMap<&Bytes, f64> = BTreeMap::new();
-    for hot in reports.iter().flat_map(|report| &report.hot_keys) {
-        *rates.entry(&hot.key).or_default() += hot.reads_per_second;
+    let mut rates: BTreeMap<Bytes, f64> = BTreeMap::new();
+    let reported = reports.iter().flat_map(|report| &report.hot_keys);
+    for hot in reported.filter(|hot| is_visible(&hot.key)) {
+        let key = mask_parameters(&hot.key).into_owned();
+        *rates.entry(key.into()).or_default() += hot.reads_per_second;
     }
-    let mut rates = Vec::from_iter(rates.into_iter().filter(|(key, _)| is_visible(key)));
+    let mut rates = Vec::from_iter(rates);
     rates.sort_by(|(_, one), (_, other)| other.total_cmp(one));
     let hottest = rates.into_iter().take(LISTED_KEYS);
-    let hot_key = |(key, reads_per_second): (&Bytes, f64)| v1::HotKey {
-        key: key.clone(),
+    let hot_key = |(key, reads_per_second): (Bytes, f64)| v1::HotKey {
+        key,
         reads_per_second,
     };
     hottest.map(hot_key).collect()

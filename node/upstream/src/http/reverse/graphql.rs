@@ -3,6 +3,8 @@
 //! Servers differ in which of two conflicting inputs they obey, so a request with any part that is not
 //! understood here is no query.
 
+use std::borrow::Cow;
+
 use apollo_parser::{
     Parser,
     cst::{Definition, OperationDefinition},
@@ -16,11 +18,16 @@ use url::form_urlencoded;
 
 /// The same as `serde_json`'s limit for the body around the document.
 const NESTING_MAX: usize = 128;
+/// A parser's message may quote any amount of its input.
+const MESSAGE_CHARS_MAX: usize = 200;
+
+/// Why a request may be a write, as a clause for its caller.
+pub type WriteReason = Cow<'static, str>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct GraphqlRequest {
-    query: String,
+    query: Option<String>,
     operation_name: Option<String>,
     #[serde(rename = "variables")]
     _variables: Option<Value>,
@@ -45,29 +52,41 @@ pub(super) enum GraphqlResult {
     Failed,
 }
 
-/// Returns whether a POST's body is certainly a query, or a batch of them.
-pub fn is_query(content_type: &str, body: &[u8]) -> bool {
+/// Checks that a POST's body is certainly a query, or a batch of them.
+pub fn check_query(content_type: &str, body: &[u8]) -> Result<(), WriteReason> {
     let content_type = content_type.to_ascii_lowercase().replace([' ', '"'], "");
     match content_type.trim_end_matches(";charset=utf-8") {
-        "application/json" => batch::<GraphqlRequest>(body)
-            .is_some_and(|batch| !batch.is_empty() && batch.iter().all(GraphqlRequest::is_query)),
-        "application/graphql" => str::from_utf8(body).is_ok_and(|text| selects_query(text, "")),
-        _ => false,
+        "application/json" => match batch::<GraphqlRequest>(body) {
+            Ok(batch) if batch.is_empty() => Err("its batch is empty".into()),
+            Ok(batch) => batch.iter().try_for_each(GraphqlRequest::check),
+            Err(error) => {
+                let message = error.to_string();
+                Err(format!(
+                    "its JSON is not a valid GraphQL request: {message:.MESSAGE_CHARS_MAX$}"
+                )
+                .into())
+            }
+        },
+        "application/graphql" => {
+            let document = str::from_utf8(body).map_err(|_| "its body is not valid UTF-8")?;
+            check_document(document, "")
+        }
+        _ => Err("its Content-Type is not application/json or application/graphql in UTF-8".into()),
     }
 }
 
-/// Returns whether the query string of a GET has no document, or one that is certainly a query.
-pub fn is_query_string(query: &str) -> bool {
+/// Checks that the query string of a GET has no document, or one that is certainly a query.
+pub fn check_query_string(query: &str) -> Result<(), WriteReason> {
     let values = |wanted: &str| -> Vec<_> {
         let pairs = form_urlencoded::parse(query.as_bytes());
         let named = pairs.filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
         named.map(|(_, value)| value).collect()
     };
     match (&values("query")[..], &values("operationName")[..]) {
-        ([], _) => true,
-        ([document], []) => selects_query(document, ""),
-        ([document], [name]) => selects_query(document, name),
-        _ => false,
+        ([], _) => Ok(()),
+        ([document], []) => check_document(document, ""),
+        ([document], [name]) => check_document(document, name),
+        _ => Err("it repeats the parameter `query` or `operationName`".into()),
     }
 }
 
@@ -110,32 +129,39 @@ fn is_not_found(error: &Value) -> bool {
 }
 
 impl GraphqlRequest {
-    fn is_query(&self) -> bool {
+    fn check(&self) -> Result<(), WriteReason> {
         // A server may run the persisted operation instead of the document.
         let mut extensions = self.extensions.iter().flat_map(Map::keys);
-        !extensions.any(|name| name.to_ascii_lowercase().contains("persisted"))
-            && selects_query(
-                &self.query,
-                self.operation_name.as_deref().unwrap_or_default(),
-            )
+        if extensions.any(|name| name.to_ascii_lowercase().contains("persisted")) {
+            return Err("it names a persisted query, which is a read only in a GET".into());
+        }
+        let document = self.query.as_deref().ok_or("it has no `query`")?;
+        check_document(document, self.operation_name.as_deref().unwrap_or_default())
     }
 }
 
 /// Parses one JSON object, or a list of them.
-fn batch<T: DeserializeOwned>(json: &[u8]) -> Option<Vec<T>> {
+fn batch<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<Vec<T>> {
     if json.trim_ascii_start().starts_with(b"[") {
-        serde_json::from_slice(json).ok()
+        serde_json::from_slice(json)
     } else {
-        serde_json::from_slice(json).ok().map(|one| vec![one])
+        serde_json::from_slice(json).map(|one| vec![one])
     }
 }
 
-/// Returns whether the document is valid, and each operation that `name` can select is a query. An
+/// Checks that the document is valid, and each operation that `name` can select is a query. An
 /// empty name can select any.
-fn selects_query(document: &str, name: &str) -> bool {
+fn check_document(document: &str, name: &str) -> Result<(), WriteReason> {
     let tree = Parser::new(document).recursion_limit(NESTING_MAX).parse();
-    if tree.errors().next().is_some() {
-        return false;
+    if tree.errors().any(apollo_parser::Error::is_limit) {
+        return Err(format!("its document nests deeper than {NESTING_MAX} levels").into());
+    }
+    if let Some(error) = tree.errors().next() {
+        let (index, message) = (error.index(), error.message());
+        return Err(format!(
+            "its document has a syntax error at byte {index}: {message:.MESSAGE_CHARS_MAX$}"
+        )
+        .into());
     }
     let is_selected = |operation: &OperationDefinition| {
         name.is_empty() || operation.name().is_some_and(|own| &*own.text() == name)
@@ -146,20 +172,27 @@ fn selects_query(document: &str, name: &str) -> bool {
             Definition::OperationDefinition(operation) if is_selected(&operation) => {
                 let kind = operation.operation_type();
                 if kind.is_some_and(|kind| kind.query_token().is_none()) {
-                    return false;
+                    return Err("it has a mutation or a subscription".into());
                 }
                 is_found = true;
             }
             Definition::OperationDefinition(_) | Definition::FragmentDefinition(_) => {}
-            _ => return false,
+            _ => return Err("its document has a schema definition".into()),
         }
     }
-    is_found
+    if !is_found {
+        return Err("its document has no operation, or none that matches `operationName`".into());
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn is_query(content_type: &str, body: &[u8]) -> bool {
+        check_query(content_type, body).is_ok()
+    }
 
     #[test]
     fn only_certain_queries_are_reads() {
@@ -257,7 +290,7 @@ mod tests {
             ("query={a}&query=mutation{a}", false),
             ("query=query+Q{a}mutation+M{a}&operationName=M", false),
         ] {
-            assert_eq!(is_query_string(query), expected, "{query}");
+            assert_eq!(check_query_string(query).is_ok(), expected, "{query}");
         }
     }
 

@@ -2,9 +2,12 @@
 
 import { element, span, table } from "../dom.js";
 import { percent } from "../format.js";
+import { fromText, label } from "../keys/bytes.js";
 
 /** After this long without a response, the summary says how old it is. */
 const QUIET_MS = 60_000;
+/** Precedes the key with which an explanation may end. */
+const RECENT_URL = " Recent URL: ";
 
 /** @typedef {import("./feed.js").UnprotectedCause} UnprotectedCause */
 
@@ -25,9 +28,19 @@ export function proxyProtection({ name, responses, unprotected, causes, idle_ms:
     element("p", {}, `Proxy ${name}: `, ...summary),
     causes.length === 0 ? null : table([
       ["Share", (/** @type {UnprotectedCause} */ cause) => share(cause.responses), true],
-      ["Cause", (/** @type {UnprotectedCause} */ cause) => cause.explanation],
+      ["Cause", (/** @type {UnprotectedCause} */ cause) => cause.explanation.split(RECENT_URL)[0]],
+      ["Recent URL", recentUrl],
       ["Remedy", remedy],
     ], causes));
+}
+
+/**
+ * @param {UnprotectedCause} cause
+ * @returns {HTMLElement | null} Nothing if the viewer may read none of the recent keys.
+ */
+function recentUrl(cause) {
+  const key = cause.explanation.split(RECENT_URL)[1];
+  return key ? label(fromText(key)) : null;
 }
 
 /**

@@ -1,5 +1,7 @@
 //! Lists, pauses and resumes upstreams for operators.
 
+mod remedy;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -124,12 +126,16 @@ impl UpstreamAdmin {
             }
         }
         let is_visible = |key: &[u8]| call.principal().may_read(key) && !rules.redacts(key);
+        let presenter = protection::CausePresenter {
+            is_visible: &is_visible,
+            fitted_remedy: &|cause, example| remedy::fitted(&rules, cause, example),
+        };
         for listed in upstreams.values_mut() {
             let own = Vec::from_iter(usages.iter().filter_map(|node| node.get(&listed.name)));
             listed.usage = Some(usage::sum(&own, usages.len() + unreachable.len()));
             listed.hot_keys = usage::hottest(&own, is_visible);
             listed.nodes.sort_by(|one, other| one.node.cmp(&other.node));
-            listed.proxies = protection::of_upstream(&listed.name, &proxies);
+            listed.proxies = protection::of_upstream(&listed.name, &proxies, &presenter);
             // Only leaders call upstreams, and an unreachable node may have led until just now.
             let has_succeeded = listed.nodes.iter().any(|at| at.last_success.is_some());
             let is_uncertain = lacks_leader || (!unreachable.is_empty() && !has_succeeded);
