@@ -52,7 +52,7 @@ help:
 	@echo "make test-django     Test the Python client and django-cacheback under Django, gunicorn, Celery and RQ"
 	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
 	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
-	@echo "make test-proxy      Test the HTTP proxy with stock clients, SeaweedFS and http-cache-tests; as root, install them"
+	@echo "make test-proxy      Test the HTTP proxy with stock clients, real servers and http-cache-tests; as root, install them"
 	@echo "make test-remedies   Produce the problems that check, logs and alerts report, and follow their advice"
 	@echo "make test-examples   Run the Go, Java and Node examples through a leader kill, also behind proxies; as root, install their tools"
 	@echo "make test-failover   Run every client past a lost node, a lost region and a slow link; as root, install them"
@@ -175,8 +175,9 @@ test-frameworks: deps
 test-proxy: deps
 	@sh .ci/prepare proxy
 	@$(CARGO) build $(ALL) $(BINARIES)
-	@target=$$(cd "$(TARGET)" && pwd) && HOLDFAST_BIN="$$target/release" CACHE_TESTS="$$target/cache-tests/node_modules/http-cache-tests" \
-	PATH="$$PATH:$$target/seaweedfs/bin:/usr/sbin" "$$target/proxy/bin/python" -B -m pytest -q tests/proxy/peers $(ARGS)
+	@target=$$(cd "$(TARGET)" && pwd) && HOLDFAST_BIN="$$target/release" NODE_PACKAGES="$$target/proxy-node/node_modules" \
+	PATH="$$target/hashicorp/bin:$$PATH:$$target/seaweedfs/bin:/usr/sbin" \
+	"$$target/proxy/bin/python" -B -m pytest -q tests/proxy/peers $(ARGS)
 
 test-remedies: deps tools
 	@$(CARGO) build $(ALL) $(BINARIES)

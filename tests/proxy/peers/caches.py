@@ -1,4 +1,4 @@
-"""Starts Holdfast clusters and nginx, each with one proxy for every API in `stock_apis`."""
+"""Starts Holdfast clusters and nginx, each with one proxy for every given API."""
 
 import json
 import os
@@ -19,29 +19,31 @@ class Cluster:
     size = 3
     settings = {"shards": 1}
 
-    def __init__(self, stack, directory, apis, secrets):
+    def __init__(self, stack, directory, apis):
         self.directory, self.servers = directory, []
         names = [*LISTENERS, *(api.name for api in apis)]
         free = iter(free_ports(self.size * len(names)))
         self.ports = {f"node{number}": {name: next(free) for name in names} for number in range(self.size)}
         peers = [f"127.0.0.1:{ports['peer']}" for ports in self.ports.values()]
-        lifetime = f"{LIFETIME_SECONDS}s"
         for node, ports in self.ports.items():
             listen = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
             config = {
+                "version": 2,
                 "node": {"name": node, "data_dir": str(directory / node)},
                 "listen": {name: listen[name] for name in LISTENERS},
                 "cluster": {"expect": self.size, "discover": peers} | self.settings,
-                "secrets": secrets,
-                # Tests share a busy machine, so the timeouts are longer.
-                "upstreams": {it.name: {"http": {"url": it.url} | it.upstream, "fetch_timeout": "20s"} for it in apis},
-                "policy_defaults": {"ttl": lifetime, "negative_ttl": lifetime, "hard_timeout": "20s"},
+                "secrets": {name: secret for api in apis for name, secret in api.secrets.items()},
+                "upstreams": {api.name: self.upstream(api) for api in apis},
                 "proxies": {it.name: {"listen": listen[it.name], "upstream": it.name} | it.proxy for it in apis},
             }
             path, log = directory / f"{node}.yaml", directory / f"{node}.log"
             path.write_text(json.dumps(config))
             server = stack.enter_context(spawn([under_test(), "--config", path], log, is_graceful=False))
             self.servers.append(Node(server.process, log, directory / node, ports["client"], ports["admin"], 0, 0))
+
+    def upstream(self, api):
+        settings = json.dumps(api.upstream).replace("PROXY", f"127.0.0.1:{self.ports['node0'][api.name]}")
+        return {"http": {"url": api.url} | json.loads(settings)}
 
     def wait_until_ready(self):
         """Also chooses the node that clients use, because a restart can change the roles."""
@@ -56,6 +58,17 @@ class Cluster:
 
     def port(self, api):
         return self.ports[self.node.name][api.name]
+
+    def url(self, api):
+        return f"http://127.0.0.1:{self.port(api)}"
+
+
+class SingleNode(Cluster):
+    name = "single"
+    size = 1
+
+    def choose(self):
+        return self.servers[0]
 
 
 class PlacedCluster(Cluster):

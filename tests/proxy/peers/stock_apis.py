@@ -52,10 +52,37 @@ class Phase(enum.Enum):
         return self in (Phase.COLD, Phase.EXPIRED)
 
 
-class ScriptedApi:
-    """An API whose origin runs in this process."""
+class StockApi:
+    """`upstream` has at most one setting, which `upstream_advice` names. In it, PROXY is the proxy's address."""
 
     upstream = {}
+    upstream_advice = None
+    proxy = {}
+    secrets = {}
+    nginx = None
+    revision = 0
+
+    @classmethod
+    def advice(cls):
+        """Returns the words that name each setting, in the order in which a user adds them."""
+        words = [f"`{key}: {value}`" if key == "fallback" else f"`{key}" for key, value in cls.proxy.items()]
+        return [cls.upstream_advice, *words] if cls.upstream_advice else words
+
+    def keep_settings(self, count):
+        self.upstream = self.upstream if count else {}
+        self.proxy = dict(list(self.proxy.items())[: count - len(self.upstream)])
+
+    def change(self):
+        """Changes the data at the origin, if its responses use `revision`."""
+        self.revision += 1
+
+    def stop(self):
+        self.server.process.kill()
+        self.server.process.wait()
+
+
+class ScriptedApi(StockApi):
+    """An API whose origin runs in this process."""
 
     def __init__(self, stack):
         self.origin = stack.enter_context(closing(Api()))
@@ -68,7 +95,7 @@ class ScriptedApi:
 class GitHub(ScriptedApi):
     name = "github"
     title = "PyGithub, with two users' tokens"
-    proxy = {"per_caller": True, "fallback": "public"}
+    readme = {"raw": "# Demo", "html": "<h1>Demo</h1>"}
     nginx = """
         proxy_cache_key "$request_uri $http_authorization";
         proxy_ignore_headers Cache-Control;
@@ -84,13 +111,13 @@ class GitHub(ScriptedApi):
 
     def __init__(self, stack, directory):
         super().__init__(stack)
-        self.origin.routes = dict.fromkeys(["/user", "/user/repos"], self.respond)
+        self.origin.routes = dict.fromkeys(["/user", "/user/repos", "/repos/a/b/readme"], self.respond)
         self.revalidations = 0
 
     def respond(self, request):
         if not (login := CALLERS.get(request.headers.get("Authorization", "").removeprefix("token "))):
             return 401, {}, b'{"message": "Bad credentials"}'
-        target, document = urlsplit(request.target), {"login": login}
+        target, document = urlsplit(request.target), {"login": login, "followers": self.revision}
         headers = {
             "Cache-Control": f"private, max-age={LIFETIME_SECONDS}, s-maxage={LIFETIME_SECONDS}",
             "Vary": "Accept, Authorization, Cookie, X-GitHub-OTP",
@@ -102,6 +129,9 @@ class GitHub(ScriptedApi):
             other, relations = (2, ("next", "last")) if page == 1 else (1, ("prev", "first"))
             headers["Link"] = ", ".join(f'<{self.url}/user/repos?page={other}>; rel="{it}"' for it in relations)
         body = json.dumps(document).encode()
+        if target.path.endswith("/readme"):
+            headers["Content-Type"] = f"{request.headers['Accept']}; charset=utf-8"
+            body = self.readme[request.headers["Accept"].rpartition(".")[2]].encode()
         headers["ETag"] = f'W/"{hashlib.sha256(body).hexdigest()}"'
         if request.headers["If-None-Match"] == headers["ETag"]:
             self.revalidations += 1
@@ -113,7 +143,7 @@ class GitHub(ScriptedApi):
         for token, login in CALLERS.items():
             with github.Github(base_url=f"http://127.0.0.1:{port}", auth=github.Auth.Token(token)) as client:
                 user = client.get_user()
-                assert user.login == login
+                assert (user.login, user.followers) == (login, self.revision)
                 assert [it.name for it in user.get_repos()] == [f"{login}-{number}" for number in range(45)]
         assert phase != Phase.EXPIRED or self.revalidations > revalidations
         for stranger in ({}, {"Authorization": "token other"}):
@@ -169,7 +199,7 @@ class GraphQl(ScriptedApi):
 class OpenAi(ScriptedApi):
     name = "openai"
     title = "OpenAI SDK's embeddings, with two callers' keys"
-    proxy = {"per_caller": True, "post_reads": ["/v1/embeddings"], "fallback": "all"}
+    proxy = {"post_reads": ["/v1/embeddings"], "fallback": "all"}
     nginx = """
         proxy_cache_methods POST;
         client_body_buffer_size 256k;
@@ -208,10 +238,11 @@ class OpenAi(ScriptedApi):
                     assert response.data[0].embedding == self.embedding(key, text)
 
 
-class S3:
+class S3(StockApi):
     name = "s3"
     title = "boto3, signing, against SeaweedFS"
     upstream = {"auth": {"aws": {"region": "us-east-1", "access_key_id": "id", "secret_access_key": "${secret:s3}"}}}
+    upstream_advice = "auth.aws"
     proxy = {"allow_writes": True}
     # The signature covers the method, `Host` and `Range`. It differs in each request, so it cannot be in the key.
     nginx = f"""
@@ -241,12 +272,9 @@ class S3:
         # The first upload waits for a volume.
         direct.put_object(Bucket="bucket", Key="first", Body=bytes(100_000))
 
-    def stop(self):
-        self.server.process.kill()
-        self.server.process.wait()
-
     def check(self, cache, phase):
         client = self.session.client("s3", "us-east-1", endpoint_url=f"http://127.0.0.1:{cache.port(self)}")
+        assert client.get_object(Bucket="bucket", Key="first")["Body"].read() == bytes(100_000)
         name = {"Bucket": "bucket", "Key": cache.name}
         for _ in range(2):
             if phase.is_up:
@@ -265,7 +293,6 @@ class S3:
 class Apt(ScriptedApi):
     name = "apt"
     title = "apt, with a flat repository and a 2 MB package"
-    proxy = {"fallback": "public"}
     nginx = "location / { proxy_pass ORIGIN/; }"
     nginx_maps = ""
     control = "Package: demo\nVersion: 1.0\nArchitecture: all\nMaintainer: Test <test@example.com>\nDescription: Demo\n"

@@ -1,4 +1,4 @@
-"""Runs the http-cache-tests suite against Holdfast, nginx and Varnish. CACHE_TESTS names the package's directory."""
+"""Runs the http-cache-tests suite against Holdfast, nginx and Varnish. NODE_PACKAGES names its `node_modules`."""
 
 import json
 import os
@@ -9,16 +9,18 @@ from api import call
 from compare.peers import NGINX
 from harness.process import free_ports, spawn
 
-SUITE = Path(os.environ["CACHE_TESTS"])
+SUITE = Path(os.environ["NODE_PACKAGES"], "http-cache-tests")
 # Nothing is served stale or fetched without a request, and nothing is fresh unless the origin says so.
 STRICT = {"ttl": "1ms", "min_refresh_interval": "1ms", "ttl_jitter": 0, "refresh": "never", "soft_timeout": "4s"}
 STRICT |= dict.fromkeys(["stale_while_revalidate", "stale_if_error", "negative_ttl", "error_ttl"], "0s")
+# The runner numbers its requests in this header, so each would have its own key.
+PROXY = {"ignore_headers": ["req-num"]}
 # The suite's server has no setting for its address.
 SERVE = """
 import net from "net";
 const listen = net.Server.prototype.listen;
 net.Server.prototype.listen = function (port) { return listen.call(this, port, "127.0.0.1"); };
-await import(process.env.CACHE_TESTS + "/server/server.mjs");
+await import(process.env.NODE_PACKAGES + "/http-cache-tests/server/server.mjs");
 """
 LIST = "import suites from './tests/index.mjs'; console.log(JSON.stringify(suites.flatMap((suite) => suite.tests)))"
 
@@ -68,7 +70,7 @@ def test_holdfast_passes_as_many_required_tests_as_the_better_peer(start, stack,
     for port, command in commands.items():
         server = stack.enter_context(spawn(command, tmp_path / f"{command[0]}.log"))
         server.wait_until_ready(lambda port=port: call(port, "/state/none").status == 404)
-    follower, *_ = start({"url": f"http://127.0.0.1:{origin}"}, nodes=3, policy_defaults=STRICT)
+    follower, *_ = start({"url": f"http://127.0.0.1:{origin}"}, nodes=3, version=2, proxy=PROXY, policy_defaults=STRICT)
 
     tests = {test["id"]: test for test in node("--input-type=module", "-e", LIST)}
     required = [

@@ -1,14 +1,21 @@
-"""Stock clients survive their API's outage and a restart of the cache. Prints the manual's comparison with nginx."""
+"""Stock clients survive their API's outage and a restart of the cache. Prints the comparison with nginx."""
 
 import time
 import traceback
 from contextlib import suppress
 
+import pytest
 from caches import Cluster, Nginx, PlacedCluster
 from harness.process import restart
 from harness.report import table
+from hosted_apis import GitLab, OAuth, Octokit, Stripe
+from real_apis import Consul, Git, Npm, Vault
 from stock_apis import CALLERS, LIFETIME_SECONDS, S3, Apt, GitHub, GraphQl, OpenAi, Phase
 
+APIS = [GitHub, Octokit, GitLab, Apt, Stripe, Vault, Consul, Npm, Git, GraphQl, OpenAi, S3, OAuth]
+# Of a response that states no lifetime.
+DEFAULT_TTL_SECONDS = 60
+LISTING = "hvac's `list_secrets`"
 ENCRYPTED = "Callers' credentials and responses are unreadable on disk"
 UNSIGNED = "An unsigned S3 read is refused"
 
@@ -25,30 +32,36 @@ def check_disk(cache, phase):
 
 
 def cell(failures):
+    if failures is None:
+        return "Not run"
     usual = {(): "Yes", tuple(Phase): "No", (Phase.OUTAGE, Phase.RESTART): "Until the outage"}
     return usual.get(tuple(failures), f"Fails: {', '.join(phase.value for phase in failures)}")
 
 
-def test_stock_clients_survive_an_outage_and_a_restart(stack, tmp_path_factory, monkeypatch, capsys):
+@pytest.mark.timeout(900)
+def test_stock_clients_survive_an_outage_and_a_restart(stack, tmp_path_factory, capsys):
     directory = tmp_path_factory.mktemp
-    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    monkeypatch.setenv("AWS_CONFIG_FILE", str(directory("aws") / "config"))
-    monkeypatch.setenv("no_proxy", "127.0.0.1")
-    apis = [kind(stack, directory(kind.name)) for kind in (GitHub, GraphQl, OpenAi, S3, Apt)]
-    s3, caches = apis[3], []
+    apis = [kind(stack, directory(kind.name)) for kind in APIS]
+    compared = [api for api in apis if api.nginx]
+    caches = []
     for kind in (Cluster, PlacedCluster):
-        caches.append(kind(stack, directory(kind.name), apis, s3.secrets))
+        caches.append(kind(stack, directory(kind.name), apis))
         caches[-1].wait_until_ready()
     follower, placed = caches
-    caches.append(nginx := Nginx(stack, directory("nginx"), apis))
-    checks = {api.title: api.check for api in apis} | {ENCRYPTED: check_disk, UNSIGNED: s3.check_unsigned}
-    failures = {(title, cache): {} for title in checks for cache in caches}
+    caches.append(nginx := Nginx(stack, directory("nginx"), compared))
+    checks = {api.title: api.check for api in apis} | {LISTING: apis[APIS.index(Vault)].check_listing}
+    checks |= {ENCRYPTED: check_disk, UNSIGNED: apis[APIS.index(S3)].check_unsigned}
+    failures = {(title, cache): {} for title in checks for cache in (follower, placed)}
+    failures |= {(title, nginx): {} for title in (*(api.title for api in compared), ENCRYPTED, UNSIGNED)}
 
     for phase in Phase:
         if phase == Phase.OUTAGE:
             for api in apis:
                 api.stop()
-        if phase in (Phase.EXPIRED, Phase.OUTAGE):
+            time.sleep(DEFAULT_TTL_SECONDS + 1)
+        if phase == Phase.EXPIRED:
+            for api in apis:
+                api.change()
             # nginx counts whole seconds.
             time.sleep(LIFETIME_SECONDS + 1)
         for cache in caches:
@@ -57,20 +70,23 @@ def test_stock_clients_survive_an_outage_and_a_restart(stack, tmp_path_factory, 
             cache.wait_until_ready()
             for title, check in checks.items():
                 try:
-                    check(cache, phase)
+                    if (title, cache) in failures:
+                        check(cache, phase)
                 except Exception as error:
                     failures[title, cache][phase] = error
 
-    rows = {title: [cell(failures[title, cache]) for cache in caches] for title in checks}
+    rows = {title: [cell(failures.get((title, cache))) for cache in caches] for title in checks}
+    counts = {api.title: str(len(api.upstream) + len(api.proxy)) for api in apis}
+    heading = ["", "Holdfast's settings", *(cache.title for cache in caches)]
     with capsys.disabled():
-        print("\n" + table(["", *(cache.title for cache in caches)], ([title, *rows[title]] for title in rows)))
+        print("\n" + table(heading, ([title, counts.get(title, ""), *rows[title]] for title in rows)))
     for (title, cache), errors in failures.items():
         for phase, error in errors.items():
             print(f"{title}; {cache.name}; {phase.value}:", *traceback.format_exception(error))
     # Without `auth`, Holdfast signs for a caller that sends no credential.
     expected = {title: ["No" if title == UNSIGNED else "Yes"] * 2 for title in checks}
     assert {title: cells[:2] for title, cells in rows.items()} == expected
-    assert not any(Phase.COLD in failures[api.title, nginx] for api in apis), "nginx is misconfigured"
+    assert not any(Phase.COLD in failures[api.title, nginx] for api in compared), "nginx is misconfigured"
     # The counters start at the restart.
     assert placed.node.metric("reads_routed_total")
     for cluster in (follower, placed):

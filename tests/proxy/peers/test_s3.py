@@ -36,6 +36,7 @@ def test_private_bucket(start, weed, tmp_path):
     node, *_ = start(
         {"url": url, "auth": AUTH},
         nodes=3,
+        version=2,
         secrets={"key": {"file": str(tmp_path / "key")}},
         upstreams={"objects": {"http": {"url": url + "/bucket/{1:path}", "auth": AUTH}}},
         policies=[{"match": "object/*", "upstream": "objects"}],
@@ -52,7 +53,7 @@ def test_private_bucket(start, weed, tmp_path):
     assert call(port, "/bucket/large", "PUT", large).status == 200
     assert call(port, "/bucket/large").body == large
     assert call(port, "/bucket/large", Range="bytes=5-9")[::2] == (206, large[5:10])
-    assert call(port, "/bucket/plain", Cookie="own").status == 403
+    assert call(port, "/bucket/plain", Authorization="AWS other:signature").status == 403
     server.process.kill()
     assert call(port, "/bucket/plain", Cache_Control="max-age=0").body == b"new"
 
@@ -66,8 +67,7 @@ def test_boto3_changes_only_its_endpoint(start, weed, tmp_path, monkeypatch, sch
     if scheme == "https":
         authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "node.pem")
         config["tls"] = {"client": {"cert": str(tmp_path / "node.pem"), "key": str(tmp_path / "node.pem")}}
-    node, *_ = start({"url": url, "auth": AUTH}, nodes=3, policy_defaults={"ttl": "1h"}, **config)
-    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    node, *_ = start({"url": url, "auth": AUTH}, nodes=3, version=2, policy_defaults={"ttl": "1h"}, **config)
     monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca.pem"))
     client = partial(boto3.Session().client, "s3", "us-east-1", aws_access_key_id="id", aws_secret_access_key="key")
     endpoint = f"{scheme}://127.0.0.1:{node.proxy_port}"
