@@ -18,6 +18,7 @@ from ...settings import HOLDFAST, Settings
 
 INSTANCES = 3
 ON_ACCESS, BY_RATE = "on_access", "by_rate"
+VERSION_2 = {"version": 2}
 # The cache that the targets apply to, and their reference.
 UNDER_TEST = f"{HOLDFAST}, `{BY_RATE}`"
 THREE_NGINX = "Three nginx"
@@ -47,8 +48,13 @@ class Testbed:
         """Starts a cluster that is read through its proxy, or by the same paths through REST."""
         origin, is_proxy = self._origin(), is_proxy and build.has_proxies()
         url = f"http://127.0.0.1:{origin.port}/{'' if is_proxy else '{1}'}"
-        policy = {"ttl": f"{self.ttl_seconds * 1000:.0f}ms", "refresh": refresh, **self.policy}
+        policy = {"ttl": f"{self.ttl_seconds * 1000:.0f}ms", **self.policy}
+        version = VERSION_2 if build.accepts(VERSION_2, self.settings.directory) else {}
+        # The build under test is measured with its default, which a baseline may not share.
+        if not version or refresh != BY_RATE or build.name != HOLDFAST:
+            policy["refresh"] = refresh
         config: dict[str, object] = {
+            **version,
             "upstreams": {"origin": {"http": {"url": url}, **self.upstream}},
             "policies": [{"match": "key/*", "upstream": "origin", **policy}],
         }
