@@ -15,7 +15,8 @@ ALL = {"Proxy_Authorization": "Bearer all"}
 def nodes(start_for_module):
     grants = {"all": ["*"], "urls": ["api/inspected/hidden"]}
     clients = {
-        name: {"token_sha256": [hashlib.sha256(name.encode()).hexdigest()], "read": read} for name, read in grants.items()
+        name: {"token_sha256": [hashlib.sha256(name.encode()).hexdigest()], "read": read}
+        for name, read in grants.items()
     }
     settings = {"version": 2, "auth": {"clients": clients}, "logging": {"requests": "on"}}
     return start_for_module({}, proxy={"post_reads": ["/inspected/*"]}, nodes=3, shards=2, **settings)
