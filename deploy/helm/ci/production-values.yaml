@@ -15,6 +15,7 @@ secrets:
   web_token: {name: cache-credentials, key: web}
 
 config:
+  version: 2
   # Keep serving and refreshing values in us-east if eu-west is lost.
   failover: {after: 10s}
   upstreams:
@@ -23,7 +24,7 @@ config:
         url: https://api.example.com/users/{1}
         headers: {authorization: "Bearer ${secret:profiles_token}"}
   policies:
-    - {match: "user/*/profile", upstream: profiles, ttl: 60s, refresh: by_rate, stale_if_error: forever}
+    - {match: "user/*/profile", upstream: profiles, ttl: 60s, stale_if_error: forever}
   auth:
     clients:
       web: {tokens: [web_token], read: ["user/*"]}

@@ -8,6 +8,7 @@ secrets:
   jobs_token_next: {name: cache-tokens, key: jobs-next}
   orders_token: {name: upstreams, key: orders}
 config:
+  version: 2
   tls:
     # While clients migrate to TLS.
     client: {mode: permissive}
@@ -21,7 +22,7 @@ config:
         url: https://orders.{{ .Release.Namespace }}.svc/{key}
         headers: {x-api-key: "${secret:orders_token}"}
   policies:
-    - {match: "order/*", upstream: orders, refresh: by_rate}
+    - {match: "order/*", upstream: orders}
 ingress:
   enabled: true
   className: nginx

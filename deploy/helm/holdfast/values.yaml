@@ -23,13 +23,15 @@ learners: []
 
 # Contents of holdfastd.yaml, such as upstreams, policies, auth and limits; see `holdfastd default-config`. Templates
 # such as "{{ .Release.Namespace }}" are expanded, and a request body's escapes, such as {{key}, are kept.
+# Give a new release `version: 2`, which selects the defaults that the manual describes. It needs an image from 0.1.3 on.
 # The chart sets and rejects `listen`, `advertise`, `storage.engine`, all of `node` except `zone`, and `cluster.expect`
 # unless there are `peers`.
-# Changes to upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain, doors, failover,
+# Changes to version, upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain, doors, failover,
 # cluster.expect, cluster.discover and storage.max_bytes are reloaded about a minute after an upgrade. Any other change
 # causes a rolling restart.
 # Placement keeps each shard on some of the nodes, so that more nodes store more. It needs `persistence`.
 #   config:
+#     version: 2
 #     cluster:
 #       shards: 25         # fixed at the install; plan two or three per node at the largest size
 #       slot_rule: redis
