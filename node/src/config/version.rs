@@ -112,6 +112,11 @@ const PROXY_CHANGES: &[VersionChange] = &[
         applies: |_| true,
     },
     VersionChange {
+        effect: "watches and consistent reads pass through, and Vault's `LIST` is a read",
+        kept_by: None,
+        applies: |_| true,
+    },
+    VersionChange {
         effect: "a request with a cookie or a paging token also gets any credential of the upstream",
         kept_by: None,
         applies: |keys| keys.may_have_credential(),
