@@ -1,4 +1,4 @@
-"""A reload adds `version: 2` without losing an entry. So does one that removes it, if `vary_headers: all` stays."""
+"""A reload adds or removes `version: 2` without losing an entry."""
 
 import json
 import signal
@@ -32,10 +32,8 @@ def reload(node, version):
     assert node.metric("config_reload_failed") == 0
 
 
-@pytest.mark.parametrize(
-    ("first", "second", "kept"), [(None, 2, {}), (2, None, {"vary_headers": "all"})], ids=["added", "removed"]
-)
-def test_entries_survive_a_reload_and_an_outage(start, own_api, first, second, kept):
+@pytest.mark.parametrize(("first", "second"), [(None, 2), (2, None)], ids=["added", "removed"])
+def test_entries_survive_a_reload_and_an_outage(start, own_api, first, second):
     for path, _, headers in [*READS, ("/value", {}, FRESH)]:
         own_api.routes[path] = lambda request, headers=headers: (
             200,
@@ -46,7 +44,7 @@ def test_entries_survive_a_reload_and_an_outage(start, own_api, first, second, k
         {"url": own_api.url},
         version=first,
         nodes=3,
-        proxy={"per_caller": True} | kept,
+        proxy={"per_caller": True},
         upstreams={"plain": {"http": {"url": own_api.url + "/{1}"}}},
         policies=[{"match": "plain/*", "upstream": "plain"}],
     )

@@ -16,6 +16,11 @@ impl ProxySettings {
         self.account_of(headers, false)
     }
 
+    /// Returns the account that the request would have with `vary_headers: all`.
+    pub(crate) fn widest_account(&self, headers: &HeaderMap) -> Vec<u8> {
+        self.account_of(headers, true)
+    }
+
     /// Like [`Self::account`], for the request of a stored response.
     pub(crate) fn stored_account(&self, request: StoredRequest<'_>) -> Vec<u8> {
         account::selection(request.fields().filter(|(name, value)| {

@@ -54,7 +54,7 @@ pub(super) struct EntryLookup<'a> {
     trace: &'a Trace,
     /// The selection of the request's account.
     account: OnceLock<Vec<u8>>,
-    /// The part of the account that the keys include, if they are those of earlier settings.
+    /// The account that the keys include, if they are those of earlier settings.
     earlier_account: Option<Vec<u8>>,
     /// The strongest unapplied purge that does not hide an entry.
     tolerated_purge: PurgeEffect,
@@ -190,6 +190,13 @@ impl<'a> EntryLookup<'a> {
             }
         }
         lookups.extend(self.earlier_lookups());
+        let widest = self
+            .request
+            .settings()
+            .widest_account(self.selecting_headers());
+        if widest != self.keyed_account() {
+            lookups.push(self.keyed_by(widest));
+        }
         lookups
     }
 
@@ -202,13 +209,17 @@ impl<'a> EntryLookup<'a> {
         let mut accounts = vec![named, Vec::new()];
         accounts.dedup();
         accounts.retain(|account| account != self.keyed_account());
-        let lookup = |account| {
-            let mut earlier = Self::new(self.proxy, self.request, self.trace);
-            earlier.earlier_account = Some(account);
-            earlier.follow_first_response();
-            earlier
-        };
-        accounts.into_iter().map(lookup).collect()
+        accounts
+            .into_iter()
+            .map(|account| self.keyed_by(account))
+            .collect()
+    }
+
+    fn keyed_by(&self, account: Vec<u8>) -> Self {
+        let mut earlier = Self::new(self.proxy, self.request, self.trace);
+        earlier.earlier_account = Some(account);
+        earlier.follow_first_response();
+        earlier
     }
 
     fn has_own_response(&self) -> bool {
