@@ -45,6 +45,12 @@ impl ListParser<'_> {
         if self.fields.peek_text(KEY) == Some("all") {
             return (NameSet::default(), true);
         }
+        if self.fields.switch(KEY).is_some() {
+            let place = self.fields.value_place(KEY);
+            self.fields
+                .report(&place, KEY, "must be `all` or a list of header names");
+            return (NameSet::default(), false);
+        }
         let items = self.headers(KEY, |name| why_not_varied(name, credentials));
         let names = self.names(KEY, items, false);
         let has_all = names.lists("all");
