@@ -40,6 +40,8 @@ pub(super) struct Api {
     /// The policy's `ttl` and `negative_ttl`.
     pub(super) ttl: Duration,
     pub(super) stale_window: Duration,
+    /// Whether the policy sets that window also for the responses that state a lifetime.
+    pub(super) widens_lifetimes: bool,
 }
 
 #[derive(Debug)]
@@ -54,6 +56,8 @@ pub(super) struct Endpoint {
     pub(super) errors_have_lifetime: bool,
     pub(super) lifetime: Duration,
     pub(super) stale_window: Duration,
+    /// Whether its policy sets `stale_while_revalidate`.
+    sets_window: bool,
     /// The longest time that a read takes.
     pub(super) latency: Duration,
     pub(super) validation: Validation,
@@ -113,6 +117,7 @@ impl Api {
             sets_cookie: world.chance(0.15),
             ttl: Duration::from_secs(world.pick(&[2, 3])),
             stale_window: Duration::from_secs(world.pick(&[0, 1, 1, 3])),
+            widens_lifetimes: world.chance(0.3),
         };
         for name in &["users", "orders", "prices", "reviews"][..2 + world.index(3)] {
             let style = if world.chance(0.6) {
@@ -146,24 +151,36 @@ impl Api {
         let fallback = if needs_all { "all" } else { "public" };
         setup.set("proxies.api.listen", format!("'127.0.0.1:{PORT}'"));
         setup.set("proxies.api.upstream", "api");
-        setup.set("proxies.api.fallback", fallback);
+        if needs_all {
+            setup.set("proxies.api.fallback", fallback);
+        }
         setup.set("proxies.api.allow_writes", "true");
-        setup.set("proxies.api.per_caller", "true");
         setup.set("proxies.api.graphql", "['/graphql']");
         setup.set("version", "2");
-        if self.tenant_header == Some("x-tenant") && !self.sends_vary {
-            setup.set("proxies.api.vary_headers", "[x-tenant]");
+        // With a list, requests that differ in other headers share a key.
+        if world.chance(0.3) {
+            let list = if self.sends_vary { "[]" } else { "[x-tenant]" };
+            setup.set("proxies.api.vary_headers", list);
         }
 
         let refresh = world.pick(&["by_rate", "by_rate", "on_access", "never"]);
         world.trace(format_args!("fallback: {fallback}, refresh: {refresh}"));
-        setup.set("policy_defaults.refresh", refresh);
-        for (name, time) in [
-            ("policy_defaults.ttl", self.ttl),
-            ("policy_defaults.negative_ttl", self.ttl),
-            ("policy_defaults.stale_while_revalidate", self.stale_window),
-        ] {
-            setup.set(name, format!("{}s", time.as_secs()));
+        if refresh != "by_rate" {
+            setup.set("policy_defaults.refresh", refresh);
+        }
+        for name in ["policy_defaults.ttl", "policy_defaults.negative_ttl"] {
+            setup.set(name, format!("{}s", self.ttl.as_secs()));
+        }
+        // The default window of a response without a lifetime would outlast the run.
+        let windowed = self
+            .endpoints
+            .iter()
+            .filter(|endpoint| endpoint.sets_window);
+        let seconds = self.stale_window.as_secs();
+        for Endpoint { name, .. } in windowed {
+            setup.policy(format!(
+                "{{match: 'api/{name}*', stale_while_revalidate: {seconds}s}}"
+            ));
         }
     }
 
@@ -177,6 +194,15 @@ impl Api {
             Style::PersistedGraphql => world.pick(&[Fate::GraphqlNotFound, Fate::HashForgotten]),
             _ => Fate::Status(world.pick(&[301, 302, 307, 400, 401, 403, 404, 409, 410, 422])),
         };
+        let errors_have_lifetime = world.chance(0.3);
+        let sets_window = self.widens_lifetimes
+            || control.is_none()
+            || (fate == Fate::Status(301) && !errors_have_lifetime);
+        let policy_window = if sets_window {
+            self.stale_window
+        } else {
+            Duration::ZERO
+        };
         let latencies = [2, 2, 20, 20, 60, 60, 300, 400, 400, 900, 2000, 6000];
         self.endpoints.push(Endpoint {
             name,
@@ -187,9 +213,10 @@ impl Api {
                 &[2, 6, 40]
             }),
             cache_control: control.map(|(text, ..)| text),
-            errors_have_lifetime: world.chance(0.3),
+            errors_have_lifetime,
             lifetime: control.map_or(self.ttl, |(_, lifetime, _)| Duration::from_secs(lifetime)),
-            stale_window: own_window.map_or(self.stale_window, Duration::from_secs),
+            stale_window: own_window.map_or(policy_window, Duration::from_secs),
+            sets_window,
             latency: Duration::from_millis(world.pick(&latencies)),
             validation: world.pick(&[None, None, Etag, Etag, Bare304, Html304]),
             change_interval: Duration::from_secs(world.pick(&[1, 4, 10])),

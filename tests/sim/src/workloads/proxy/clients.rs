@@ -141,7 +141,7 @@ impl Client {
             }
             _ if view == 0 => get(""),
             Style::WatchedItems if view == 2 => {
-                get(&format!("?wait=long&index={}", self.world.index(50)))
+                get(&format!("?wait=long&after={}", self.world.index(50)))
             }
             Style::Items | Style::WatchedItems => get("?fields=name"),
             Style::ListByQuery => get(&format!("?page={view}")),
