@@ -17,7 +17,8 @@ DEFAULTS = {"upstream": {"breaker": {}, "fetch_timeout": None}, "policy_defaults
 
 @pytest.fixture(scope="module")
 def nodes(start_for_module):
-    proxy = {"fallback": "all", "per_caller": True, "graphql": ["/graphql/*"]}
+    # With a list, requests that differ in other headers share a key, and can disturb each other.
+    proxy = {"fallback": "all", "vary_headers": [], "graphql": ["/graphql/*"]}
     return start_for_module({}, proxy=proxy, policy_defaults={"stale_while_revalidate": "0s"}, version=2, nodes=3)
 
 
