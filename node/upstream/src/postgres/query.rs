@@ -25,7 +25,8 @@ use crate::{Batch, FetchFailed, Value};
 /// The column of a batch query that identifies each row's key.
 const KEY: &str = "key";
 const ONE_COLUMN: &str = "`result: value` needs exactly one column";
-const NO_ROW_ON_STANDBY: &str = "the query returned no row on a standby, which may be behind";
+const NO_ROW_ON_STANDBY: &str =
+    "the query returned no row, but the server may be a lagging standby";
 /// Maximum total size of the rows from one query.
 const ROWS_BYTES_MAX: usize = 128 << 20;
 

@@ -7,7 +7,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use futures::{TryStreamExt as _, future::join3};
+use futures::{TryStreamExt as _, future::join4};
 use tokio_postgres::{
     Client, Error, Row, SimpleQueryMessage,
     types::{Kind, Type},
@@ -27,6 +27,7 @@ pub(super) struct ReadTransaction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ServerRole {
     Primary,
+    /// Also a server that does not tell.
     Standby,
 }
 
@@ -37,8 +38,7 @@ impl ReadTransaction {
         Self {
             begin: format!(
                 "BEGIN READ ONLY; SET LOCAL statement_timeout = {timeout_ms}; \
-                 SET LOCAL client_min_messages = error; SET LOCAL standard_conforming_strings = on; \
-                 SELECT pg_catalog.pg_is_in_recovery()"
+                 SET LOCAL client_min_messages = error; SET LOCAL standard_conforming_strings = on"
             ),
             inferred: Type::new(String::new(), 0, Kind::Pseudo, String::new()),
         }
@@ -63,19 +63,21 @@ impl ReadTransaction {
             }
             Ok::<(), Error>(())
         };
-        // Each future sends its request when first polled, and `join3` polls in order. COMMIT also
+        // Each future sends its request when first polled, and `join4` polls in order. COMMIT also
         // ends a transaction that has failed.
-        let (begun, queried, committed) = join3(
-            client.simple_query(&self.begin),
+        let (begun, queried, role, committed) = join4(
+            client.batch_execute(&self.begin),
             query,
+            // This follows the query, which must not fail if the server denies the function.
+            client.simple_query("SELECT pg_catalog.pg_is_in_recovery()"),
             client.batch_execute("COMMIT"),
         )
         .await;
-        let is_primary = begun?.iter().any(|message| match message {
+        let is_primary = role.iter().flatten().any(|message| match message {
             SimpleQueryMessage::Row(row) => matches!(row.try_get(0), Ok(Some("f"))),
             _ => false,
         });
-        queried.and(committed)?;
+        begun.and(queried).and(committed)?;
         Ok(if is_primary {
             ServerRole::Primary
         } else {

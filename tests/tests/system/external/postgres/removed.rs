@@ -52,6 +52,13 @@ async fn only_a_primary_removes_a_value_by_default() -> anyhow::Result<()> {
     let pooled = config(&database, 2, 5, "").replace(&direct, &pooler.address().to_string());
     assert!(is_removed(pooled).await?);
 
+    let privilege = "EXECUTE ON FUNCTION pg_is_in_recovery";
+    let revoke = format!("REVOKE {privilege} FROM PUBLIC");
+    database.server.execute(&revoke).await?;
+    assert!(!is_removed(config(&database, 2, 1, "")).await?);
+    let grant = format!("GRANT {privilege} TO PUBLIC");
+    database.server.execute(&grant).await?;
+
     database.server.execute("CHECKPOINT").await?;
     database.server.kill();
     fs::write(database.server.data_dir().join("standby.signal"), "")?;
