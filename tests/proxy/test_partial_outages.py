@@ -19,7 +19,9 @@ DEFAULTS = {"upstream": {"breaker": {}, "fetch_timeout": None}, "policy_defaults
 def nodes(start_for_module):
     # With a list, requests that differ in other headers share a key, and can disturb each other.
     proxy = {"fallback": "all", "vary_headers": [], "graphql": ["/graphql/*"]}
-    return start_for_module({}, proxy=proxy, policy_defaults={"stale_while_revalidate": "0s"}, version=2, nodes=3)
+    # The interval lets a brief response expire, so that a caller's request causes the fetch.
+    policy = {"stale_while_revalidate": "0s", "min_refresh_interval": "1s"}
+    return start_for_module({}, proxy=proxy, policy_defaults=policy, version=2, nodes=3)
 
 
 @pytest.mark.parametrize(
