@@ -18,7 +18,8 @@ pub(super) fn fitted(
     cause: Unprotected,
     example: &ProxyExample,
 ) -> Option<&'static str> {
-    let (policies, key) = (rules.policy_set(), &example.key[..]);
+    let policies = rules.policy_set();
+    let key = &example.key[..];
     let proxy = policies.proxy_of(key)?;
     let bytes_max = || Some(proxy.value_bytes_max(rules.policy(key)?, policies.explicit(key)));
     Some(match cause {

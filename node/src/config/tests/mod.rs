@@ -168,7 +168,8 @@ fn empty_configuration_uses_the_defaults() {
 #[test]
 fn the_documented_configuration_is_the_defaults() {
     let none = Config::load(None, [], &Overrides::default()).unwrap();
-    let (documented, bare) = (load(DEFAULT_YAML), load("version: 2"));
+    let documented = load(DEFAULT_YAML);
+    let bare = load("version: 2");
     assert_eq!(documented.policies.node.version, bare.policies.node.version);
     assert_eq!(without_places(&documented), without_places(&bare));
     for empty in ["", "# nothing\n", "node:\nlisten: {}\npolicies:\n"] {

@@ -47,14 +47,14 @@ const TRACING_ENDINGS: [&str; 3] = ["correlationid", "requestid", "traceid"];
 #[derive(Default)]
 pub(in crate::api::http::proxy) struct MissHistory(Mutex<Vec<Slot>>);
 
-/// What the key of a read that missed is made of.
+/// The components of a missed read's cache key.
 #[derive(Default)]
 pub(super) struct MissedRead<'a> {
     pub(super) target: &'a str,
     pub(super) body: &'a [u8],
     /// The selecting headers, as lines of `name, value`.
     pub(super) account: &'a [u8],
-    /// Whether `account` has headers that nobody has listed.
+    /// Whether `account` includes headers that `vary_headers` does not name.
     pub(super) varies_by_all: bool,
     /// The digests of the caller's identity and of its state, such as cookies.
     pub(super) fingerprints: Option<[[u8; 32]; 2]>,

@@ -113,11 +113,12 @@ impl ProxiedRequest {
         status: StatusCode,
         headers: &HeaderMap,
     ) -> Option<Unprotected> {
-        let (key, policies) = (&self.access.key, self.rules.policy_set());
+        let key = &self.access.key;
+        let policies = self.rules.policy_set();
         let policy = policies.of(key)?;
         let length = headers
             .get(CONTENT_LENGTH)
-            .and_then(|it| it.to_str().ok()?.parse().ok());
+            .and_then(|value| value.to_str().ok()?.parse().ok());
         let honours_origin = policy.origin == OriginHeaders::Honour;
         let restriction = Restriction::of(headers, honours_origin, self.caller.is_some());
         Some(match restriction {
