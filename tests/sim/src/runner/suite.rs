@@ -39,15 +39,27 @@ impl Suite {
         };
         let cases = scenarios.chain(self.cases(FIXED_SEEDS));
         let go_on = |_: &Totals| ControlFlow::Continue(());
-        let mut has_passed = self.run_all(cases, run, go_on).conclude();
-        for (solo, seeds) in workloads::SOLO.iter().filter(|_| self.workload.is_none()) {
-            let cases = (0..*seeds).map(|seed| Case::Seed {
-                seed,
-                workload: Some(solo.name.to_owned()),
-            });
-            has_passed &= self.run_all(cases, run_child, go_on).conclude();
+        let mut failed_sets = Vec::new();
+        if !self.run_all(cases, run, go_on).conclude() {
+            failed_sets.push(self.workload.as_deref().unwrap_or("shared"));
         }
-        has_passed
+        for solo in workloads::SOLO.iter().filter(|_| self.workload.is_none()) {
+            let name = solo.registration.name;
+            let cases = (0..solo.fixed_seeds).map(|seed| Case::Seed {
+                seed,
+                workload: Some(name.to_owned()),
+            });
+            if !self.run_all(cases, run_child, go_on).conclude() {
+                failed_sets.push(name);
+            }
+        }
+        // The counts of later sets bury the failure of an earlier one.
+        if failed_sets.is_empty() {
+            println!("all sets passed");
+        } else {
+            println!("FAILED: the sets {}", failed_sets.join(", "));
+        }
+        failed_sets.is_empty()
     }
 
     pub(crate) fn replay(&self, seeds: Range<u64>) -> bool {
@@ -78,17 +90,17 @@ impl Suite {
             .conclude()
     }
 
-    /// Divides the time among the shared workloads and the solo ones, as the fixed set does its seeds.
+    /// Gives each solo workload its share of the time, and the shared workloads the rest.
     pub(crate) fn search_all(&self, from: u64, duration: Duration, keep_going: bool) -> bool {
-        let solos = workloads::SOLO.iter();
-        let mut shares = vec![(None, FIXED_SEEDS.end)];
-        shares.extend(solos.map(|(solo, seeds)| (Some(solo.name.to_owned()), *seeds)));
-        let total: u64 = shares.iter().map(|(_, seeds)| seeds).sum();
+        let solos = workloads::SOLO
+            .iter()
+            .map(|solo| (Some(solo.registration.name.to_owned()), solo.search_percent));
+        let rest = 100 - solos.clone().map(|(_, percent)| percent).sum::<u32>();
         let mut has_passed = true;
-        for (workload, seeds) in shares {
+        for (workload, percent) in [(None, rest)].into_iter().chain(solos) {
             if has_passed || keep_going {
                 let suite = Self { workload, ..*self };
-                let share = duration.mul_f64(seeds as f64 / total as f64);
+                let share = duration * percent / 100;
                 has_passed &= suite.search(from..u64::MAX, share, keep_going);
             }
         }

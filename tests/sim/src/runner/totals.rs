@@ -143,12 +143,15 @@ impl Totals {
     /// Describes each counter that is below its minimum or above its ceiling.
     fn shortfalls(&self) -> Vec<String> {
         let runs = |name: &str| self.workloads.get(name).copied().unwrap_or(0);
-        let solo = workloads::SOLO.iter().find(|(one, _)| runs(one.name) > 0);
-        if self.seeds < solo.map_or(SEEDS_MIN, |(_, fixed_seeds)| *fixed_seeds) {
+        let solo = workloads::SOLO
+            .iter()
+            .find(|solo| runs(solo.registration.name) > 0);
+        if self.seeds < solo.map_or(SEEDS_MIN, |solo| solo.fixed_seeds) {
             return Vec::new();
         }
         let mut minimums = Vec::new();
-        for workload in workloads::ALL.iter().chain(solo.map(|(one, _)| one)) {
+        let solo = solo.map(|solo| &solo.registration);
+        for workload in workloads::ALL.iter().chain(solo) {
             let each = workload.minimums.iter();
             minimums.extend(each.map(|&(name, least)| (name, least * runs(workload.name))));
         }

@@ -30,23 +30,47 @@ pub(crate) const ALL: &[Registration] = &[
     Registration::of::<eviction::Eviction>(),
 ];
 
-/// The workloads that run only when they are named, each with its number of fixed seeds. Their bounds on
-/// time need a calm cluster, so they start from [`Plan::calm`] and inject their own faults.
+/// The workloads that run only when they are named. Their bounds on time need a calm cluster, so they
+/// start from [`Plan::calm`] and inject their own faults.
 ///
 /// [`Plan::calm`]: crate::world::Plan::calm
-pub(crate) const SOLO: &[(Registration, u64)] = &[
-    (Registration::of::<pressure::Pressure>(), 8),
-    (Registration::of::<proxy::Proxy<false>>(), 8),
-    (Registration::of::<proxy::Proxy<true>>(), 1),
+pub(crate) const SOLO: &[SoloWorkload] = &[
+    SoloWorkload {
+        registration: Registration::of::<pressure::Pressure>(),
+        fixed_seeds: 8,
+        search_percent: 12,
+    },
+    SoloWorkload {
+        registration: Registration::of::<proxy::Proxy<false>>(),
+        fixed_seeds: 8,
+        search_percent: 12,
+    },
+    // A seed's few outages decide how much it exempts, so only many seeds say anything about the ceilings.
+    SoloWorkload {
+        registration: Registration::of::<proxy::Proxy<true>>(),
+        fixed_seeds: 40,
+        search_percent: 2,
+    },
 ];
 
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-    let solo = SOLO.iter().map(|(one, _)| one);
-    ALL.iter().chain(solo).map(|one| one.name)
+    ALL.iter().chain(solos()).map(|workload| workload.name)
 }
 
 pub(crate) fn solo(name: &str) -> Option<&'static Registration> {
-    SOLO.iter().map(|(one, _)| one).find(|one| one.name == name)
+    solos().find(|workload| workload.name == name)
+}
+
+fn solos() -> impl Iterator<Item = &'static Registration> {
+    SOLO.iter().map(|solo| &solo.registration)
+}
+
+pub(crate) struct SoloWorkload {
+    pub(crate) registration: Registration,
+    /// Its number of seeds in the fixed set. A smaller set is not held to minimums or ceilings.
+    pub(crate) fixed_seeds: u64,
+    /// Its share of the time of a search.
+    pub(crate) search_percent: u32,
 }
 
 /// A [`Workload`] without its type.
