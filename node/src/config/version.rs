@@ -46,7 +46,7 @@ const POLICY_CHANGES: &[VersionChange] = &[
         },
     },
     VersionChange {
-        effect: "a value with a lifetime below 2 s is refreshed whenever it was read",
+        effect: "a value with a lifetime below 2 s is refreshed much as under `on_access`",
         kept_by: None,
         applies: |keys| keys.says("refresh", "by_rate") && keys.is_short_lived(),
     },
