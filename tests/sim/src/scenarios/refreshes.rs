@@ -69,7 +69,7 @@ async fn read_until_refreshed(world: World, node: NodeId, origin: &Origin) -> an
     let old = local_read(world, node, STEADY).await?;
     let mut new = old.clone();
     while new.value == old.value {
-        sleep(READ_PAUSE).await;
+        sleep(pause_after(&new)).await;
         new = local_read(world, node, STEADY).await?;
     }
     let fetches = origin.fetches(STEADY);
@@ -82,6 +82,16 @@ async fn read_until_refreshed(world: World, node: NodeId, origin: &Origin) -> an
         "the value was refreshed after {interval:?}"
     );
     Ok(())
+}
+
+/// Returns a pause that does not end while the value is due, because that read would start the refresh.
+fn pause_after(read: &Answer) -> Duration {
+    let fresh_for = ms(read.ttl_ms.unwrap_or_default().unsigned_abs());
+    if (READ_PAUSE..READ_PAUSE + LEAD_MAX).contains(&fresh_for) {
+        READ_PAUSE + LEAD_MAX
+    } else {
+        READ_PAUSE
+    }
 }
 
 /// Reads a key, and expects a fresh value.
