@@ -15,7 +15,7 @@ use crate::{
 
 /// A value's age counts up to this many lifetimes, so that very old values do not displace the most read.
 const AGE_MAX: f32 = 4.0;
-/// The reads that waited for a fetch get its value within the lifetime divided by this.
+/// A read within the lifetime divided by this, from the commit, counts as one that waited for the fetch.
 const ARRIVAL_SHARE: Millis = 4;
 
 /// How much the readers of a key gain from its refresh.
@@ -93,6 +93,7 @@ pub(crate) fn is_wanted(
     if goes_by_rate(key, view, policies) {
         return times.rate(key, view, now).expects_read();
     }
+    // A `by_rate` key gets here only with a short lifetime, under version 2.
     let is_short_lived = policies.explicit(key).refreshes_by_rate;
     times.was_read_since(key, view) && !(is_short_lived && is_futile(times, key, view, now))
 }
