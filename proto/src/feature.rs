@@ -74,11 +74,13 @@ pub enum Feature {
     /// A fetch or lease that only an invalidation overtook stores its result as stale. Followers also accept
     /// an unstored "not found".
     OvertakenResults,
+    /// `RenewLease`, leases that lapse without it, and a lease's "not found".
+    RenewedLeases,
 }
 
 impl Feature {
     /// The highest feature level that this version supports.
-    pub const LATEST_LEVEL: u32 = Self::OvertakenResults.level();
+    pub const LATEST_LEVEL: u32 = Self::RenewedLeases.level();
 
     /// Returns the first level that has this feature.
     #[inline]
@@ -109,6 +111,7 @@ impl Feature {
             Self::Placement => 17,
             Self::ValuePatches => 18,
             Self::OvertakenResults => 19,
+            Self::RenewedLeases => 20,
         }
     }
 

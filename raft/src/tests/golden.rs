@@ -47,6 +47,7 @@ fn log_entries() {
         ("log/hash-commands.14", hash_ops_of_level_14()),
         ("log/commands.17", ops_of_level_17()),
         ("log/commands.18", ops_of_level_18()),
+        ("log/commands.20", ops_of_level_20()),
     ] {
         let commands = peer::LogEntry {
             format: u32::from(record::FORMAT),
@@ -147,6 +148,7 @@ fn the_state() {
             Family::Lease => {
                 stored("state/lease.5", &lease_record());
                 stored("state/lease.19", &overtaken_lease_record());
+                stored("state/lease.20", &renewed_lease_record());
             }
             Family::Tombstone => {
                 stored("state/tombstone.1", &tombstone_record());
@@ -230,6 +232,10 @@ fn the_hash_of_a_state() {
         (
             "state/hash-lease-overtaken.1",
             hash::lease(b"user/7", &overtaken_lease_record()),
+        ),
+        (
+            "state/hash-lease-renewed.1",
+            hash::lease(b"user/7", &renewed_lease_record()),
         ),
         (
             "state/hash-client.1",
@@ -893,6 +899,30 @@ fn ops_of_level_7() -> Vec<Op> {
     })]
 }
 
+fn ops_of_level_20() -> Vec<Op> {
+    let key = || Bytes::from("user/7");
+    vec![
+        Op::AcquireLease(peer::AcquireLease {
+            key: key(),
+            id: 17,
+            timeout_ms: 60_000,
+            renewal_ms: 5_000,
+            replaces_negative: true,
+        }),
+        Op::RenewLease(peer::RenewLease { key: key(), id: 17 }),
+        Op::CompleteLease(peer::CompleteLease {
+            key: key(),
+            id: 17,
+            value: Bytes::new(),
+            content_type: String::new(),
+            tags: vec!["team".into()],
+            lifetime: Some(lifetime()),
+            expires_at_ms: None,
+            is_negative: true,
+        }),
+    ]
+}
+
 fn ops_of_level_6() -> Vec<Op> {
     vec![Op::PromoteMember(peer::PromoteMember {
         id: 4,
@@ -907,6 +937,8 @@ fn ops_of_level_5() -> Vec<Op> {
             key: key(),
             id: 17,
             timeout_ms: 60_000,
+            renewal_ms: 0,
+            replaces_negative: false,
         }),
         Op::CompleteLease(peer::CompleteLease {
             key: key(),
@@ -916,6 +948,7 @@ fn ops_of_level_5() -> Vec<Op> {
             tags: vec!["team".into()],
             lifetime: Some(lifetime()),
             expires_at_ms: Some(1_800_000_060_000),
+            is_negative: false,
         }),
         Op::AbandonLease(peer::AbandonLease {
             key: key(),
@@ -1148,6 +1181,7 @@ fn lease_record() -> peer::LeaseRecord {
         is_overtaken: false,
         overtaken: Vec::new(),
         stale_revision: 0,
+        renewal: None,
     }
 }
 
@@ -1159,10 +1193,22 @@ fn overtaken_lease_record() -> peer::LeaseRecord {
             revision: 3,
             given_at_ms: 1_799_999_999_000,
             until_ms: 1_800_000_059_000,
+            has_only_lapsed: false,
         }],
         stale_revision: 6,
         ..lease_record()
     }
+}
+
+fn renewed_lease_record() -> peer::LeaseRecord {
+    let mut record = overtaken_lease_record();
+    record.overtaken[0].has_only_lapsed = true;
+    record.renewal = Some(peer::LeaseRenewal {
+        period_ms: 5_000,
+        lapses_at_ms: 1_800_000_005_000,
+        limit_ms: 1_800_000_060_000,
+    });
+    record
 }
 
 fn client_record() -> peer::ClientRecord {

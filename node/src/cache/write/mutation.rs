@@ -129,6 +129,5 @@ response! {
     TouchResponse: existed = existed;
     DeleteResponse: existed = existed;
     InvalidateResponse: existed = existed;
-    CompleteLeaseResponse: version = revision;
     AbandonLeaseResponse: existed = existed;
 }

@@ -147,7 +147,37 @@ impl CheckedSet {
             tags,
             lifetime: Some(lifetime),
             expires_at_ms: self.times.freshness.until(),
+            is_negative: false,
         }))
+    }
+
+    /// Builds the command that completes a lease with "not found", which has no stale windows. Unless
+    /// the shard `has_negatives`, it stores an expired value, so that the old one is gone.
+    pub(crate) fn into_not_found(
+        self,
+        lease_id: u64,
+        rules: &Rules,
+        random: f64,
+        took: Duration,
+        has_negatives: bool,
+    ) -> Op {
+        let mut policy = rules.leased(&self.key).clone();
+        if let Freshness::Ttl(ttl) = self.times.freshness {
+            policy.negative_ttl = Duration::from_millis(ttl);
+        }
+        let policy_tags = rules.for_write(&self.key).tags(&self.key);
+        Op::CompleteLease(peer::CompleteLease {
+            key: self.key.into(),
+            id: lease_id,
+            tags: policy_tags_first(&policy_tags, self.request.tags),
+            lifetime: Some(Lifetime {
+                stale_while_revalidate_ms: 0,
+                ..policy.negative_lifetime(random, took)
+            }),
+            expires_at_ms: (!has_negatives).then_some(0),
+            is_negative: has_negatives,
+            ..Default::default()
+        })
     }
 }
 

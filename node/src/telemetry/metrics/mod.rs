@@ -67,7 +67,15 @@ const COMMITS: [&str; 6] = [
 ];
 
 /// The outcomes of leases. `held` counts readers that found one already taken.
-const LEASES: [&str; 6] = ["won", "held", "completed", "lost", "abandoned", "failed"];
+const LEASES: [&str; 7] = [
+    "won",
+    "held",
+    "renewed",
+    "completed",
+    "lost",
+    "abandoned",
+    "failed",
+];
 
 /// Buckets from a memory lookup to the longest deadline.
 const REQUEST_SECONDS: [f64; 16] = [

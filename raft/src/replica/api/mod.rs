@@ -137,6 +137,11 @@ impl Replica {
         self.supports(Feature::Leases)
     }
 
+    /// Returns true if all members support renewed leases, and a lease's "not found".
+    pub fn has_renewed_leases(&self) -> bool {
+        self.supports(Feature::RenewedLeases)
+    }
+
     /// Returns true if all members accept batches of forwarded commands.
     pub(crate) fn can_forward_batches(&self) -> bool {
         self.supports(Feature::ForwardedBatches)

@@ -237,6 +237,12 @@ pub fn lease(key: &[u8], record: &LeaseRecord) -> u64 {
     }
     for lease in &record.overtaken {
         fields.numbers([lease.id, lease.revision, lease.given_at_ms, lease.until_ms]);
+        if lease.has_only_lapsed {
+            fields.number(b'l'.into());
+        }
+    }
+    if let Some(renewal) = &record.renewal {
+        fields.numbers([renewal.period_ms, renewal.lapses_at_ms, renewal.limit_ms]);
     }
     fields.digest()
 }

@@ -5,6 +5,7 @@
 //! vacant ─► won ─┬─► completed: the value is stored like a fetched one
 //!    ▲           ├─► void: the key was written or deleted, or the lease timed out
 //!    │           ├─► overtaken: the key was invalidated
+//!    │           ├─► lapsed: its holder stopped renewing it
 //!    │           └─► abandoned ─► backoff, if the holder reported a failure
 //!    └───────────────────────────┘
 //! ```
@@ -14,6 +15,8 @@
 //! An invalidation frees the lease for the next caller, who computes a current value. The overtaken holder
 //! may still store its own as stale, unless a later one has stored first. A function that is slower than
 //! its invalidations thus still updates its key.
+//!
+//! A lapse frees the lease in the same way, but leaves the holder's value fresh. The holder may only be stalled.
 
 use std::{
     io,
@@ -61,9 +64,25 @@ impl KeyLease {
         self.record.id
     }
 
-    /// Returns the time at which the lease expires and can be acquired again.
+    /// Returns the time at which the lease can be acquired again, unless it is renewed.
     pub fn until(&self) -> Millis {
-        self.record.until_ms
+        lapses_at(&self.record)
+    }
+
+    /// Returns the time at which the lease can be acquired again, even if it is renewed.
+    pub fn expires_at(&self) -> Millis {
+        expires_at(&self.record)
+    }
+
+    /// Returns how long each renewal lasts, if the lease needs renewals.
+    pub fn renewal_period(&self) -> Option<Millis> {
+        self.record.renewal.map(|renewal| renewal.period_ms)
+    }
+
+    /// Returns the time until which any of the key's holders may complete.
+    fn kept_until(&self) -> Millis {
+        let earlier = self.record.overtaken.iter().map(|holder| holder.until_ms);
+        earlier.fold(self.record.until_ms, Millis::max)
     }
 
     /// Returns the shard's revision when the lease was granted.
@@ -80,10 +99,22 @@ impl KeyLease {
         self.record.failure.as_ref()
     }
 
-    /// Resolves when the lease is ended or replaced, after the change that did so is readable.
+    /// Resolves when the lease is ended, renewed or replaced, after the change that did so is readable.
     pub async fn ended(&self) {
         self.over.cancelled().await;
     }
+}
+
+pub(super) fn lapses_at(lease: &LeaseRecord) -> Millis {
+    lease
+        .renewal
+        .map_or(lease.until_ms, |renewal| renewal.lapses_at_ms)
+}
+
+pub(super) fn expires_at(lease: &LeaseRecord) -> Millis {
+    lease
+        .renewal
+        .map_or(lease.until_ms, |renewal| renewal.limit_ms)
 }
 
 impl Leases {
@@ -124,7 +155,7 @@ impl Leases {
     /// due index for each would cost more.
     pub(super) fn expired(&self, now: Millis, limit: usize) -> Vec<SweepKey> {
         let out = self.out.pin();
-        let expired = out.iter().filter(|(_, lease)| now >= lease.until());
+        let expired = out.iter().filter(|(_, lease)| now >= lease.kept_until());
         let swept = expired.map(|(key, lease)| SweepKey {
             key: key.clone(),
             changed: lease.record.id,
@@ -135,7 +166,7 @@ impl Leases {
     /// Returns the revision at which the oldest unexpired lease was granted.
     pub fn oldest(&self, now: Millis) -> Option<Revision> {
         let out = self.out.pin();
-        let running = out.values().filter(|lease| now < lease.until());
+        let running = out.values().filter(|lease| now < lease.record.until_ms);
         running.map(|lease| lease.record.revision).min()
     }
 

@@ -160,7 +160,7 @@ class RequestId(_message.Message):
     def __init__(self, client: _Optional[bytes] = ..., seq: _Optional[int] = ..., done_below: _Optional[int] = ...) -> None: ...
 
 class GetRequest(_message.Message):
-    __slots__ = ("key", "consistency", "token", "max_staleness", "max_age", "only_if_cached", "no_cache", "if_version_not", "fetch_on_miss", "lease", "lease_timeout", "request_id", "on_behind")
+    __slots__ = ("key", "consistency", "token", "max_staleness", "max_age", "only_if_cached", "no_cache", "if_version_not", "fetch_on_miss", "lease", "lease_timeout", "request_id", "on_behind", "lease_renewal", "accept_not_found", "renew_lease_id")
     KEY_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -174,6 +174,9 @@ class GetRequest(_message.Message):
     LEASE_TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     ON_BEHIND_FIELD_NUMBER: _ClassVar[int]
+    LEASE_RENEWAL_FIELD_NUMBER: _ClassVar[int]
+    ACCEPT_NOT_FOUND_FIELD_NUMBER: _ClassVar[int]
+    RENEW_LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     consistency: Consistency
     token: bytes
@@ -187,7 +190,10 @@ class GetRequest(_message.Message):
     lease_timeout: _duration_pb2.Duration
     request_id: RequestId
     on_behind: OnBehind
-    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., token: _Optional[bytes] = ..., max_staleness: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_age: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., only_if_cached: bool = ..., no_cache: bool = ..., if_version_not: _Optional[int] = ..., fetch_on_miss: _Optional[_Union[FetchOnMiss, str]] = ..., lease: bool = ..., lease_timeout: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., on_behind: _Optional[_Union[OnBehind, str]] = ...) -> None: ...
+    lease_renewal: _duration_pb2.Duration
+    accept_not_found: bool
+    renew_lease_id: int
+    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., token: _Optional[bytes] = ..., max_staleness: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_age: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., only_if_cached: bool = ..., no_cache: bool = ..., if_version_not: _Optional[int] = ..., fetch_on_miss: _Optional[_Union[FetchOnMiss, str]] = ..., lease: bool = ..., lease_timeout: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., on_behind: _Optional[_Union[OnBehind, str]] = ..., lease_renewal: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., accept_not_found: bool = ..., renew_lease_id: _Optional[int] = ...) -> None: ...
 
 class GetResponse(_message.Message):
     __slots__ = ("answer", "replica", "token", "lease")
@@ -202,14 +208,16 @@ class GetResponse(_message.Message):
     def __init__(self, answer: _Optional[_Union[Answer, _Mapping]] = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ...) -> None: ...
 
 class Lease(_message.Message):
-    __slots__ = ("state", "id", "expires_in_ms")
+    __slots__ = ("state", "id", "expires_in_ms", "renew_in_ms")
     STATE_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_IN_MS_FIELD_NUMBER: _ClassVar[int]
+    RENEW_IN_MS_FIELD_NUMBER: _ClassVar[int]
     state: LeaseState
     id: int
     expires_in_ms: int
-    def __init__(self, state: _Optional[_Union[LeaseState, str]] = ..., id: _Optional[int] = ..., expires_in_ms: _Optional[int] = ...) -> None: ...
+    renew_in_ms: int
+    def __init__(self, state: _Optional[_Union[LeaseState, str]] = ..., id: _Optional[int] = ..., expires_in_ms: _Optional[int] = ..., renew_in_ms: _Optional[int] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("value", "state", "version", "age_ms", "ttl_ms", "expires_in_ms", "refresh_due", "refreshing", "stored", "upstream", "last_error", "content_type")
@@ -450,7 +458,7 @@ class ExchangeReply(_message.Message):
     def __init__(self, id: _Optional[int] = ..., error: _Optional[_Union[KeyError, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., set: _Optional[_Union[SetResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., invalidate: _Optional[_Union[InvalidateResponse, _Mapping]] = ..., touch: _Optional[_Union[TouchResponse, _Mapping]] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class CompleteLeaseRequest(_message.Message):
-    __slots__ = ("key", "lease_id", "value", "ttl", "expires_at", "stale_while_revalidate", "stale_if_error", "tags", "content_type", "request_id")
+    __slots__ = ("key", "lease_id", "value", "ttl", "expires_at", "stale_while_revalidate", "stale_if_error", "tags", "content_type", "request_id", "not_found")
     KEY_FIELD_NUMBER: _ClassVar[int]
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -461,6 +469,7 @@ class CompleteLeaseRequest(_message.Message):
     TAGS_FIELD_NUMBER: _ClassVar[int]
     CONTENT_TYPE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    NOT_FOUND_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     lease_id: int
     value: bytes
@@ -471,17 +480,26 @@ class CompleteLeaseRequest(_message.Message):
     tags: _containers.RepeatedScalarFieldContainer[str]
     content_type: str
     request_id: RequestId
-    def __init__(self, key: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., value: _Optional[bytes] = ..., ttl: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., stale_while_revalidate: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., stale_if_error: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., tags: _Optional[_Iterable[str]] = ..., content_type: _Optional[str] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ...) -> None: ...
+    not_found: LeaseNotFound
+    def __init__(self, key: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., value: _Optional[bytes] = ..., ttl: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., stale_while_revalidate: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., stale_if_error: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., tags: _Optional[_Iterable[str]] = ..., content_type: _Optional[str] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., not_found: _Optional[_Union[LeaseNotFound, _Mapping]] = ...) -> None: ...
+
+class LeaseNotFound(_message.Message):
+    __slots__ = ("ttl",)
+    TTL_FIELD_NUMBER: _ClassVar[int]
+    ttl: _duration_pb2.Duration
+    def __init__(self, ttl: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class CompleteLeaseResponse(_message.Message):
-    __slots__ = ("version", "replica", "token")
+    __slots__ = ("version", "replica", "token", "stale")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
     version: int
     replica: Replica
     token: bytes
-    def __init__(self, version: _Optional[int] = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ...) -> None: ...
+    stale: bool
+    def __init__(self, version: _Optional[int] = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., stale: bool = ...) -> None: ...
 
 class AbandonLeaseRequest(_message.Message):
     __slots__ = ("key", "lease_id", "failed", "retry_after", "request_id")

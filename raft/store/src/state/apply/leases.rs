@@ -1,11 +1,11 @@
-//! Applies the commands that acquire, complete and abandon leases.
+//! Applies the commands that acquire, renew, complete and abandon leases.
 
 use holdfast_proto::{
     Key, Revision, content_hash,
     limits::{FETCH_TIMEOUT_MAX, LEASES_MAX},
     peer::{
-        AbandonLease, AcquireLease, CompleteLease, EntryRecord, LeaseRecord, Leased, LogId,
-        Outcome, OvertakenLease, outcome,
+        AbandonLease, AcquireLease, CompleteLease, EntryRecord, LeaseRecord, LeaseRenewal, Leased,
+        LogId, Outcome, OvertakenLease, RenewLease, outcome,
     },
     reason,
     timeline::{Millis, Timeline, after},
@@ -20,6 +20,7 @@ use super::{
     fence::Overtaken,
     key, mark_overtaken,
 };
+use crate::state::leases::{expires_at, lapses_at};
 
 /// A key keeps this many overtaken holders. Later ones lose their lease, because the oldest finish first.
 const OVERTAKEN_MAX: usize = 16;
@@ -36,6 +37,7 @@ impl ApplyBatch<'_> {
         let is_good = entry.as_ref().is_some_and(|entry| {
             let timeline = Timeline::from(&entry.record);
             now < timeline.due_at().min(timeline.expires_at())
+                && !(entry.record.is_negative && acquire.replaces_negative)
         });
         if is_good {
             return Ok(self.unchanged());
@@ -48,15 +50,22 @@ impl ApplyBatch<'_> {
             until_ms: after(now, acquire.timeout_ms.min(timeout_max)),
             ..LeaseRecord::default()
         };
+        if acquire.renewal_ms != 0 {
+            lease.renewal = Some(LeaseRenewal {
+                period_ms: acquire.renewal_ms,
+                lapses_at_ms: after(now, acquire.renewal_ms).min(lease.until_ms),
+                limit_ms: lease.until_ms,
+            });
+            lease.until_ms = after(now, timeout_max);
+        }
         if let Some(old) = self.lease(&key) {
             let overtaken = self.lease_overtaken(&key, entry.as_ref(), &old, &[])?;
-            if now < old.until_ms && overtaken == Overtaken::No {
-                let is_own = old.id == acquire.id && old.failure.is_none();
-                return Ok(leased(log_id, &old, is_own));
+            if now < lapses_at(&old) && overtaken == Overtaken::No {
+                return Ok(leased(log_id, &old, is_held_by(&old, acquire.id)));
             }
             if overtaken != Overtaken::ByWrite {
                 lease.stale_revision = old.stale_revision;
-                lease.overtaken = holders(&old);
+                lease.overtaken = holders(&old, overtaken == Overtaken::No);
                 lease.overtaken.retain(|holder| now < holder.until_ms);
                 lease.overtaken.truncate(OVERTAKEN_MAX);
             }
@@ -65,6 +74,30 @@ impl ApplyBatch<'_> {
         }
         let outcome = leased(log_id, &lease, true);
         self.put_lease(&key, Some(lease));
+        Ok(outcome)
+    }
+
+    /// Renews the current lease, even one that has lapsed but has not passed on.
+    pub(crate) fn renew_lease(
+        &mut self,
+        log_id: LogId,
+        renew: &RenewLease,
+    ) -> Result<Outcome, ApplyError> {
+        let key = key(log_id, &renew.key)?;
+        let entry = self.entry(&key)?;
+        let now = self.applied.log_time_ms;
+        let Some(mut lease) = self.lease(&key).filter(|lease| is_held_by(lease, renew.id)) else {
+            return Ok(self.fenced());
+        };
+        let overtaken = self.lease_overtaken(&key, entry.as_ref(), &lease, &[])?;
+        if now >= expires_at(&lease) || overtaken != Overtaken::No {
+            return Ok(self.fenced());
+        }
+        let outcome = leased(log_id, &lease, true);
+        if let Some(renewal) = &mut lease.renewal {
+            renewal.lapses_at_ms = after(now, renewal.period_ms).min(renewal.limit_ms);
+            self.put_lease(&key, Some(lease));
+        }
         Ok(outcome)
     }
 
@@ -104,6 +137,7 @@ impl ApplyBatch<'_> {
             content_hash: content_hash(value),
             content_type: complete.content_type.clone(),
             tags: complete.tags.clone(),
+            is_negative: complete.is_negative,
             ..at(timeline)
         });
         self.put_entry(&key, old, record, Some(value));
@@ -122,12 +156,14 @@ impl ApplyBatch<'_> {
         let now = self.applied.log_time_ms;
         let is_running = |it: &OvertakenLease| it.id == abandon.id && now < it.until_ms;
         let lease = self.lease(&key);
-        let lease = lease.filter(|lease| holders(lease).iter().any(is_running));
+        let lease = lease.filter(|lease| holders(lease, false).iter().any(is_running));
+        let is_current = lease.as_ref().is_some_and(|lease| lease.id == abandon.id);
         let Some(lease) = lease.and_then(|_| self.end_lease(&key, abandon.id)) else {
             return Ok(self.fenced());
         };
         let failed = match self.lease_overtaken(&key, entry.as_ref(), &lease, &[])? {
-            Overtaken::No => abandon.failed.as_ref(),
+            // A backoff would replace the lease of a later holder.
+            Overtaken::No => abandon.failed.as_ref().filter(|_| is_current),
             // The failure does not apply to a key that has changed since.
             Overtaken::ByInvalidation => None,
             Overtaken::ByWrite => return Ok(self.fenced()),
@@ -139,6 +175,7 @@ impl ApplyBatch<'_> {
         let rests = LeaseRecord {
             until_ms: failure.next_attempt_ms,
             failure: Some(failure),
+            renewal: None,
             ..lease
         };
         self.put_lease(&key, Some(rests));
@@ -156,6 +193,9 @@ impl ApplyBatch<'_> {
     pub(super) fn overtake_lease(&mut self, key: &Key) {
         if let Some(mut lease) = self.lease(key).filter(|lease| !lease.is_overtaken) {
             lease.is_overtaken = true;
+            for holder in &mut lease.overtaken {
+                holder.has_only_lapsed = false;
+            }
             self.put_lease(key, Some(lease));
         }
     }
@@ -179,7 +219,7 @@ impl ApplyBatch<'_> {
     /// Removes and returns the lease of one holder. The key's other holders keep theirs.
     fn end_lease(&mut self, key: &Key, id: u64) -> Option<LeaseRecord> {
         let mut lease = self.lease(key)?;
-        if lease.id == id && lease.failure.is_none() {
+        if is_held_by(&lease, id) {
             let previous = lease
                 .overtaken
                 .split_last()
@@ -210,13 +250,19 @@ impl ApplyBatch<'_> {
     }
 }
 
-/// Returns the clients that may still complete, oldest first.
-fn holders(lease: &LeaseRecord) -> Vec<OvertakenLease> {
+fn is_held_by(lease: &LeaseRecord, id: u64) -> bool {
+    lease.id == id && lease.failure.is_none()
+}
+
+/// Returns the clients that may still complete, oldest first. `is_unchanged` means that the key has not
+/// changed since the last one's grant.
+fn holders(lease: &LeaseRecord, is_unchanged: bool) -> Vec<OvertakenLease> {
     let last = lease.failure.is_none().then_some(OvertakenLease {
         id: lease.id,
         revision: lease.revision,
         given_at_ms: lease.given_at_ms,
         until_ms: lease.until_ms,
+        has_only_lapsed: is_unchanged && lease.renewal.is_some(),
     });
     lease.overtaken.iter().copied().chain(last).collect()
 }
@@ -227,15 +273,17 @@ fn record_of(holder: &OvertakenLease, stale_revision: Revision) -> LeaseRecord {
         revision: holder.revision,
         given_at_ms: holder.given_at_ms,
         until_ms: holder.until_ms,
-        is_overtaken: true,
+        is_overtaken: !holder.has_only_lapsed,
         stale_revision,
+        // Its holder has stopped renewing, so the lease stays free for the next caller.
+        renewal: holder.has_only_lapsed.then(LeaseRenewal::default),
         ..LeaseRecord::default()
     }
 }
 
 fn leased(log_id: LogId, lease: &LeaseRecord, is_own: bool) -> Outcome {
     let leased = Leased {
-        until_ms: lease.until_ms,
+        until_ms: expires_at(lease),
         index: log_id.index,
     };
     if is_own {

@@ -323,6 +323,7 @@ impl ApplyBatch<'_> {
             Op::PauseUpstream(pause) => Ok(self.pause_upstream(pause)),
             Op::AcquireLease(acquire) => self.acquire_lease(log_id, acquire),
             Op::CompleteLease(complete) => self.complete_lease(log_id, complete),
+            Op::RenewLease(renew) => self.renew_lease(log_id, renew),
             Op::AbandonLease(abandon) => self.abandon_lease(log_id, abandon),
             Op::SetPace(pace) => {
                 self.applied.pace = Some(*pace);

@@ -29,6 +29,7 @@ fn acquire(id: u64) -> Op {
         key: "k".into(),
         id,
         timeout_ms: 10_000,
+        ..Default::default()
     })
 }
 

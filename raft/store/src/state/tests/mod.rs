@@ -10,6 +10,7 @@ mod leases;
 mod overtaken;
 mod reads;
 mod removals;
+mod renewal;
 mod revalidation;
 mod rows;
 mod touch;

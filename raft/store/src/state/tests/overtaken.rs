@@ -117,6 +117,7 @@ fn acquire(state: &Arc<State>, id: u64) -> bool {
         key: "k".into(),
         id,
         timeout_ms: 10_000,
+        ..Default::default()
     };
     let outcome = apply(state, Op::AcquireLease(acquire));
     matches!(outcome, Some(OutcomeResult::Won(_)))

@@ -321,6 +321,7 @@ async fn transaction_voids_a_lease_and_fences_a_fetch() {
         key: "k".into(),
         id: 1,
         timeout_ms: 60_000,
+        ..Default::default()
     };
     applied(&state, 1, NOW, Op::AcquireLease(acquire));
     assert_eq!(state.generation().leases.count(), 1);

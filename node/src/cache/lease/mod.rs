@@ -12,14 +12,15 @@
 //! A value that an invalidation overtook is stored as stale. It ends the wait of the readers who arrived
 //! before that invalidation, even without a stale window. Later readers wait for the next value.
 
+mod request;
+
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Key, Revision, content_hash,
-    limits::{CLIENT_ID_BYTES, FETCH_TIMEOUT_MAX, LEASE_TIMEOUT_DEFAULT},
+    Feature, Key, Revision,
     peer::{
-        self, AbandonLease, AcquireLease, FetchFailed, LeaseProgress, Leased, command::Op,
-        key_call::Request, key_reply::Response, outcome,
+        self, AbandonLease, AcquireLease, FetchFailed, LeaseProgress, Leased, RenewLease,
+        command::Op, key_call::Request, key_reply::Response, outcome,
     },
     reason, redis_hash,
     timeline::{Millis, Phase},
@@ -28,13 +29,15 @@ use holdfast_proto::{
 use holdfast_raft::{Deadline, InMemory, KeyLease, Replica, Route, View};
 use tracing::Instrument as _;
 
+pub(crate) use self::request::assign_lease_id;
+pub(super) use self::request::reject_lease_fields;
+use self::request::{LeaseRequest, PROPOSAL_BITS, RENEWAL_MIN};
 use super::{
     Acknowledged, checked_key, not_caught_up,
     read::{
         answer::{self, UpstreamStatus},
         forward::ConsistencyGate,
         freshness::Evaluator,
-        options::{ConsistencyParams, FetchOptions, ReadOptions},
         session::key_position,
     },
     relay::{Relay, unexpected_response, while_in_service},
@@ -49,10 +52,7 @@ use super::{
 };
 use crate::{
     error::Error,
-    policy::{
-        Policy,
-        rules::{CurrentRules, Rules},
-    },
+    policy::{Policy, rules::CurrentRules},
     refresh::Failure,
     request::Call,
     telemetry::metrics::Metrics,
@@ -62,16 +62,13 @@ use crate::{
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before proposing again for a lease that has expired by this replica's clock.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The largest integer that every JSON parser represents exactly.
-const ID_MAX: u64 = (1 << 53) - 1;
-/// The bits of a lease's ID that differ between the proposals of one request. If they were equal, a
-/// delayed proposal could bring back a lease that a write has voided.
-const PROPOSAL_BITS: u64 = (1 << 16) - 1;
+/// A holder renews this often in each period, so that it may miss a renewal.
+const RENEWALS_PER_PERIOD: Millis = 3;
 /// The longest backoff after a failure.
 const RETRY_AFTER_MAX: Millis = 86_400_000;
 
 part! {
-    /// Grants, completes and abandons leases. The log holds their state.
+    /// Grants, renews, completes and abandons leases. The log holds their state.
     pub(super) struct Leases {
         router: Router,
         tokens: Arc<SessionTokens>,
@@ -84,17 +81,6 @@ part! {
     }
 }
 
-/// A validated Get with `lease`.
-struct LeaseRequest<'r> {
-    key: Key,
-    options: ReadOptions,
-    /// The lease ID without [`PROPOSAL_BITS`], by which a retry recognizes its lease. Never 0.
-    owner: u64,
-    timeout_ms: Millis,
-    policy: &'r Policy,
-    is_async: bool,
-}
-
 /// The client that computes the next value of a key that is absent or due.
 enum LeaseHolder {
     /// Another client has already stored a value that is not due.
@@ -102,6 +88,7 @@ enum LeaseHolder {
     Caller {
         id: u64,
         until: Millis,
+        renewal_ms: Option<Millis>,
     },
     Other {
         until: Millis,
@@ -110,31 +97,6 @@ enum LeaseHolder {
     },
     /// The log could not decide.
     Unavailable(Error),
-}
-
-/// Gives a lease request an id if it has none. A response may take two reads, which must share a lease.
-#[inline]
-pub(crate) fn assign_lease_id(request: &mut v1::GetRequest) {
-    if request.lease && request.request_id.is_none() {
-        request.request_id = Some(v1::RequestId {
-            client: rand::random::<[u8; CLIENT_ID_BYTES]>().to_vec().into(),
-            seq: 1,
-            done_below: 0,
-        });
-    }
-}
-
-/// Rejects lease fields on a Get without `lease`.
-#[inline]
-pub(super) fn reject_lease_fields(request: &v1::GetRequest) -> Result<(), Error> {
-    let fields = [
-        ("lease_timeout", request.lease_timeout.is_some()),
-        ("request_id", request.request_id.is_some()),
-    ];
-    match fields.into_iter().find(|&(_, given)| given) {
-        Some((field, _)) => Err(Error::field(field, "only valid together with `lease`")),
-        None => Ok(()),
-    }
 }
 
 impl Leases {
@@ -172,7 +134,13 @@ impl Leases {
         };
         let revisions = self.tokens.shard_revisions();
         let read_position = replica.read_position();
-        let (answer, lease) = self.answer_leased(request, replica, deadline).await?;
+        let (answer, lease) = match request.renews {
+            None => self.answer_leased(request, replica, deadline).await?,
+            Some(id) => {
+                let lease = self.renew(request, id, replica, deadline).await?;
+                (answer::miss(UpstreamStatus::default()), Some(lease))
+            }
+        };
         let (read, options) = (read_position.showing(answer.version), &request.options);
         // The disk has a write a moment before memory does.
         let changed = replica.last_change(&request.key).max(answer.version);
@@ -204,7 +172,9 @@ impl Leases {
         loop {
             let now = replica.now();
             let view = replica.read(&request.key).await;
-            let mut view = view.map_err(|error| Error::disk(&error))?;
+            let view = view.map_err(|error| Error::disk(&error))?;
+            let mut view =
+                view.filter(|view| !(view.is_negative() && request.replaces_negative(replica)));
             if let Some(lease) = &awaited
                 && let Some(stale) = view.take_if(|view| view.is_invalidated())
                 && is_in_time(replica, &request.key, &stale, lease, arrived_at)
@@ -212,7 +182,9 @@ impl Leases {
                 let mut answer = self
                     .evaluator
                     .stored_answer(&request.key, &stale, now, None);
-                answer.set_state(v1::State::Stale);
+                if !stale.is_negative() {
+                    answer.set_state(v1::State::Stale);
+                }
                 return Ok((answer, None));
             }
             let live = view.filter(|view| view.is_live(now));
@@ -228,6 +200,7 @@ impl Leases {
                 state: state.into(),
                 id,
                 expires_in_ms: until.saturating_sub(now),
+                renew_in_ms: 0,
             };
             let (lease, failure) = match (lease_holder, &live) {
                 (LeaseHolder::NotNeeded, _) if deadline.has_passed() => {
@@ -237,9 +210,16 @@ impl Leases {
                     is_current = true;
                     continue;
                 }
-                (LeaseHolder::Caller { id, until }, _) => {
+                (
+                    LeaseHolder::Caller {
+                        id,
+                        until,
+                        renewal_ms,
+                    },
+                    _,
+                ) => {
                     self.metrics.lease("won");
-                    (lease(LeaseState::Won, id, until), None)
+                    (won(id, until.saturating_sub(now), renewal_ms), None)
                 }
                 (LeaseHolder::Unavailable(error), None) => return Err(error),
                 (LeaseHolder::Unavailable(_), Some(_)) => {
@@ -305,11 +285,15 @@ impl Leases {
         let now = replica.now();
         let known = || {
             let lease = replica.lease(&request.key, live)?;
-            let (id, until) = (lease.id(), lease.until());
+            let (id, until) = (lease.id(), lease.expires_at());
             let failure = lease.failure().copied().map(Failure::from);
             let is_own = id & !PROPOSAL_BITS == request.owner && failure.is_none();
-            (now < until).then_some(if is_own {
-                LeaseHolder::Caller { id, until }
+            (now < lease.until()).then_some(if is_own {
+                LeaseHolder::Caller {
+                    id,
+                    until,
+                    renewal_ms: lease.renewal_period(),
+                }
             } else {
                 LeaseHolder::Other { until, failure }
             })
@@ -322,10 +306,15 @@ impl Leases {
             None => deadline.clone(),
         };
         let id = request.owner | rand::random::<u64>() & PROPOSAL_BITS;
-        match self.acquire(request, id, replica, &wait_deadline).await {
+        let renewal_ms = request.renewal_ms.filter(|_| replica.has_renewed_leases());
+        match self
+            .acquire(request, id, renewal_ms, replica, &wait_deadline)
+            .await
+        {
             Ok(outcome::Result::Won(Leased { until_ms, .. })) => LeaseHolder::Caller {
                 id,
                 until: until_ms,
+                renewal_ms,
             },
             Ok(outcome::Result::Held(Leased { until_ms, index })) => {
                 // Apply the lease locally, so that a retry recognizes it and a waiter sees it end.
@@ -352,6 +341,7 @@ impl Leases {
         &self,
         request: &LeaseRequest<'_>,
         id: u64,
+        renewal_ms: Option<Millis>,
         replica: &Replica,
         wait_deadline: &Deadline,
     ) -> Result<outcome::Result, Error> {
@@ -363,10 +353,49 @@ impl Leases {
             key: request.key.as_bytes().clone(),
             id,
             timeout_ms: request.timeout_ms,
+            renewal_ms: renewal_ms.unwrap_or(0),
+            replaces_negative: request.replaces_negative(replica),
         });
+        self.propose(&request.key, op, wait_deadline).await
+    }
+
+    async fn renew(
+        &self,
+        request: &LeaseRequest<'_>,
+        id: u64,
+        replica: &Replica,
+        deadline: &Deadline,
+    ) -> Result<v1::Lease, Error> {
+        if !wait_for_feature(|| replica.has_renewed_leases(), deadline).await {
+            let message = "a cluster member runs a version that does not renew leases; upgrade every member first";
+            return Err(Error::new(reason::MEMBERSHIP, message));
+        }
+        let key = request.key.as_bytes().clone();
+        let op = Op::RenewLease(RenewLease { key, id });
+        let outcome::Result::Won(leased) = self.propose(&request.key, op, deadline).await? else {
+            return Ok(v1::Lease {
+                state: LeaseState::Held.into(),
+                ..Default::default()
+            });
+        };
+        self.metrics.lease("renewed");
+        // A replica that has not applied the grant yet must not report that renewals are needless.
+        let _ = replica.wait_for_index(leased.index, deadline).await;
+        let lease = replica.lease(&request.key, None);
+        let renewal_ms = lease.map_or(Some(RENEWAL_MIN), |lease| lease.renewal_period());
+        let left = leased.until_ms.saturating_sub(replica.now());
+        Ok(won(id, left, renewal_ms))
+    }
+
+    async fn propose(
+        &self,
+        key: &Key,
+        op: Op,
+        deadline: &Deadline,
+    ) -> Result<outcome::Result, Error> {
         let peers = self.router.require_peers()?;
-        let route = self.router.route_of(&request.key)?;
-        let outcome = self.writes.propose(&peers, route, op, None, wait_deadline);
+        let route = self.router.route_of(key)?;
+        let outcome = self.writes.propose(&peers, route, op, None, deadline);
         match outcome.await?.result {
             Some(outcome::Result::Rejected(rejected)) => Err(rejection_error(rejected)),
             Some(result) => Ok(result),
@@ -377,7 +406,7 @@ impl Leases {
         }
     }
 
-    /// Waits until the lease ends for any reason, or `wait_deadline` passes. Returns that lease, if this
+    /// Waits until the lease ends or is renewed, or `wait_deadline` passes. Returns that lease, if this
     /// replica has it.
     async fn wait_for_end(
         &self,
@@ -410,16 +439,25 @@ impl Leases {
         let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
         let build_command = async {
             let request_id = check_request_id(request.request_id)?;
-            let set = CheckedSet::check(v1::SetRequest {
+            let entry = v1::SetRequest {
                 key: request.key,
-                value: request.value,
-                ttl: request.ttl,
-                expires_at: request.expires_at,
-                stale_while_revalidate: request.stale_while_revalidate,
-                stale_if_error: request.stale_if_error,
                 tags: request.tags,
-                content_type: request.content_type,
                 ..Default::default()
+            };
+            let set = CheckedSet::check(match request.not_found {
+                Some(not_found) => v1::SetRequest {
+                    ttl: not_found.ttl,
+                    ..entry
+                },
+                None => v1::SetRequest {
+                    value: request.value,
+                    ttl: request.ttl,
+                    expires_at: request.expires_at,
+                    stale_while_revalidate: request.stale_while_revalidate,
+                    stale_if_error: request.stale_if_error,
+                    content_type: request.content_type,
+                    ..entry
+                },
             })?;
             let (route, progress) = self.ending_lease(set.key(), &call.deadline).await?;
             let (lease_id, now) = (request.lease_id, progress.now_ms);
@@ -427,7 +465,18 @@ impl Leases {
                 took: Duration::from_millis(progress.held_ms),
                 after_miss: progress.failures.is_none(),
             };
-            let op = set.into_completion(lease_id, &rules, now, rand::random(), computation)?;
+            let op = if request.not_found.is_some() {
+                let has_negatives = Feature::RenewedLeases.is_in(route.feature_level());
+                set.into_not_found(
+                    lease_id,
+                    &rules,
+                    rand::random(),
+                    computation.took,
+                    has_negatives,
+                )
+            } else {
+                set.into_completion(lease_id, &rules, now, rand::random(), computation)?
+            };
             Ok::<_, Error>((route, op, request_id))
         };
         let (route, op, request_id) = build_command.await.map_err(Error::not_applied)?;
@@ -443,9 +492,19 @@ impl Leases {
             self.metrics.lease("lost");
             return Err(lease_lost().with_leader(self.router.client_address_of(route.leader())));
         }
+        let stale =
+            matches!(&outcome.result, Some(outcome::Result::Done(done)) if done.is_overtaken);
         let written = writes.acknowledger(&peers, route, &revisions)(outcome)?;
         self.metrics.lease("completed");
-        Ok(written.into())
+        Ok(Acknowledged {
+            response: v1::CompleteLeaseResponse {
+                version: written.revision,
+                replica: Some(written.replica),
+                token: written.token.encode(),
+                stale,
+            },
+            leader: written.leader,
+        })
     }
 
     pub(super) async fn abandon(
@@ -550,6 +609,15 @@ fn is_in_time(
                 && replica.unchanged_until(key, &tags, granted_at) >= arrived_at)
 }
 
+fn won(id: u64, expires_in_ms: Millis, renewal_ms: Option<Millis>) -> v1::Lease {
+    v1::Lease {
+        state: LeaseState::Won.into(),
+        id,
+        expires_in_ms,
+        renew_in_ms: renewal_ms.unwrap_or(0) / RENEWALS_PER_PERIOD,
+    }
+}
+
 fn lease_lost() -> Error {
     let message = "the lease is no longer valid: it expired, or the key was written or deleted after it was granted";
     Error::new(reason::LEASE_LOST, message).not_applied()
@@ -568,136 +636,5 @@ fn next_failure(before: Option<u32>, policy: &Policy, retry_after: Option<Millis
         status: 0,
         count,
         retry_after_ms: retry_after.unwrap_or(delay),
-    }
-}
-
-impl<'r> LeaseRequest<'r> {
-    fn check(request: v1::GetRequest, rules: &'r Rules) -> Result<Self, Error> {
-        let others = [
-            ("max_staleness", request.max_staleness.is_some()),
-            ("on_behind", request.on_behind != 0),
-            ("max_age", request.max_age.is_some()),
-            ("only_if_cached", request.only_if_cached),
-            ("no_cache", request.no_cache),
-        ];
-        if let Some((field, _)) = others.into_iter().find(|&(_, given)| given) {
-            return Err(Error::field(field, "cannot be combined with `lease`"));
-        }
-        let fetch = FetchOptions::of(&request)?;
-        let timeout_max = FETCH_TIMEOUT_MAX.as_millis() as Millis;
-        let timeout_ms = match request.lease_timeout {
-            None => LEASE_TIMEOUT_DEFAULT.as_millis() as Millis,
-            Some(timeout) => match millis("lease_timeout", timeout)? {
-                0 => return Err(Error::field("lease_timeout", "must be greater than 0")),
-                timeout if timeout > timeout_max => {
-                    return Err(Error::field("lease_timeout", "must be at most 5 minutes"));
-                }
-                timeout => timeout,
-            },
-        };
-        let hash = match check_request_id(request.request_id)? {
-            Some(id) => content_hash(&[&id.client[..], &id.seq.to_be_bytes()].concat()),
-            None => rand::random(),
-        };
-        let key = checked_key(request.key)?;
-        if let Some(policy) = rules.policy(&key) {
-            let upstream = &policy.upstream;
-            let message = format_args!(
-                "not available for this key, because its values come from upstream `{upstream}`"
-            );
-            return Err(Error::field("lease", message));
-        }
-        let policy = rules.leased(&key);
-        let params = ConsistencyParams {
-            consistency: request.consistency,
-            token: request.token,
-            ..ConsistencyParams::default()
-        };
-        Ok(Self {
-            options: ReadOptions::parse(params)?,
-            owner: (hash & ID_MAX & !PROPOSAL_BITS).max(PROPOSAL_BITS + 1),
-            timeout_ms,
-            is_async: fetch.is_async(policy),
-            policy,
-            key,
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::error::Code;
-
-    fn invalid_field(change: impl FnOnce(&mut v1::GetRequest)) -> String {
-        let mut request = v1::GetRequest {
-            key: "k".into(),
-            lease: true,
-            ..Default::default()
-        };
-        change(&mut request);
-        let error = LeaseRequest::check(request, &Rules::default())
-            .err()
-            .unwrap();
-        assert_eq!(error.code(), Code::InvalidArgument);
-        error.metadata("field").unwrap().to_owned()
-    }
-
-    fn seconds(seconds: i64) -> Option<prost_types::Duration> {
-        Some(prost_types::Duration { seconds, nanos: 0 })
-    }
-
-    #[test]
-    fn invalid_lease_request_names_its_field() {
-        assert_eq!(invalid_field(|get| get.max_age = seconds(1)), "max_age");
-        assert_eq!(
-            invalid_field(|get| get.only_if_cached = true),
-            "only_if_cached"
-        );
-        assert_eq!(invalid_field(|get| get.no_cache = true), "no_cache");
-        assert_eq!(
-            invalid_field(|get| get.lease_timeout = seconds(0)),
-            "lease_timeout"
-        );
-        let too_long = seconds(301);
-        assert_eq!(
-            invalid_field(|get| get.lease_timeout = too_long),
-            "lease_timeout"
-        );
-        assert_eq!(invalid_field(|get| get.key.clear()), "key");
-    }
-
-    #[test]
-    fn lease_fields_require_a_lease() {
-        let field = |change: fn(&mut v1::GetRequest)| {
-            let mut request = v1::GetRequest::default();
-            change(&mut request);
-            let error = reject_lease_fields(&request).err()?;
-            error.metadata("field").map(str::to_owned)
-        };
-        assert_eq!(field(|_| ()), None);
-        let timeout = field(|get| get.lease_timeout = Some(Default::default()));
-        assert_eq!(timeout.as_deref(), Some("lease_timeout"));
-        let id = field(|get| get.request_id = Some(Default::default()));
-        assert_eq!(id.as_deref(), Some("request_id"));
-    }
-
-    /// The second read of one answer, and a client's retry, have the lease of the first.
-    #[test]
-    fn a_request_has_one_lease() {
-        let rules = Rules::default();
-        let id =
-            |request: &v1::GetRequest| LeaseRequest::check(request.clone(), &rules).unwrap().owner;
-        let mut request = v1::GetRequest {
-            key: "k".into(),
-            lease: true,
-            ..Default::default()
-        };
-        let mut other = request.clone();
-        assign_lease_id(&mut request);
-        assign_lease_id(&mut other);
-        assert_eq!(id(&request), id(&request));
-        assert_ne!(id(&request), id(&other));
-        assert!((1..=ID_MAX).contains(&id(&request)));
     }
 }
