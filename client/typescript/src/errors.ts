@@ -35,6 +35,11 @@ export function isNodeFault(error: unknown): boolean {
   return hasReason(error, ...NODE_FAULTS);
 }
 
+/** Returns whether the cluster could not serve a request that may be valid. */
+export function isUnavailable(error: unknown): boolean {
+  return isNodeFault(error) || hasReason(error, "DEADLINE", "OVERLOADED", "RATE_LIMITED");
+}
+
 export function hasReason(error: unknown, ...reasons: string[]): boolean {
   return error instanceof HoldfastError && reasons.includes(error.reason);
 }

@@ -2,7 +2,7 @@
 
 import { onAbort, sleep } from "./abort";
 import * as convert from "./convert";
-import { connectionError, hasReason, isNodeFault } from "./errors";
+import { connectionError, hasReason, isUnavailable } from "./errors";
 import type { WatchResponse__Output as Message } from "./generated/holdfast/v1/WatchResponse";
 import { cache } from "./schema";
 import { parseToken, type SessionToken } from "./token";
@@ -114,18 +114,22 @@ export class Watcher implements Watch {
     return this.#stream.next().finally(() => clearTimeout(timer));
   }
 
-  /** Opens the next stream. It keeps trying for as long as nodes respond that they have no leader. */
+  /** Opens the next stream. It keeps trying for as long as the cluster is unavailable. */
   async #resume(error: unknown): Promise<void> {
     this.#ended.signal.throwIfAborted();
-    if (!isNodeFault(error) && !hasReason(error, "COMPACTED")) throw error;
-    for (;;) {
+    if (!isUnavailable(error) && !hasReason(error, "COMPACTED")) throw error;
+    for (let failures = 0; ;) {
       await sleep(RESUME_PAUSE_MS * (1 + Math.random()), this.#ended.signal);
       try {
         return await this.#open();
       } catch (error) {
-        if (hasReason(error, "COMPACTED") && this.options.firstState) this.#position = undefined;
-        else if (!isNodeFault(error) || hasReason(error, "CONNECTION")) throw error;
-        else await sleep(10 * RESUME_PAUSE_MS, this.#ended.signal);
+        if (hasReason(error, "COMPACTED") && this.options.firstState) {
+          this.#position = undefined;
+          continue;
+        }
+        if (!isUnavailable(error)) throw error;
+        if (failures++ === 0) this.#transport.warn("a watch is waiting for the cluster", error);
+        await sleep(10 * RESUME_PAUSE_MS, this.#ended.signal);
       }
     }
   }

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { before, test } from "node:test";
 import { Client, type HoldfastError, type Watch } from "../src";
-import { open, PATIENCE_MS, Relay, startCluster, until, type Node } from "./harness";
+import { deferred, freeAddress, open, PATIENCE_MS, Relay, startCluster, until, type Node } from "./harness";
 
 let nodes: Node[];
 let endpoints: string[];
@@ -137,4 +137,25 @@ test("a watch that has lost its position reports that, or starts again from the 
     if (events.some(({ entry }) => String(entry?.value) === "missed")) break;
   }
   assert.equal(resets, 2);
+});
+
+test("a watch waits for an unreachable node, until it is aborted or closed", async (t) => {
+  const relay = await Relay.start(t, endpoints[0]!);
+  const [allWait, controller] = [deferred(), new AbortController()];
+  let waiting = 0;
+  const client = open(t, relay.address, { timeoutMs: 2000, onWarning: () => ++waiting === 3 && allWait.resolve() });
+  const resumed = firstKeys(await client.watch("absence"), 1);
+  const aborted = firstKeys(await client.watch("absence", { signal: controller.signal }), 1);
+  const closable = await client.watch("absence");
+  const closed = firstKeys(closable, 1);
+  relay.target = await freeAddress();
+  relay.disconnect();
+  await Promise.race([allWait.promise, resumed]);
+  controller.abort(new RangeError());
+  await assert.rejects(aborted, RangeError);
+  closable.close();
+  assert.deepEqual(await closed, []);
+  await open(t, endpoints).set("absence", "1");
+  relay.target = endpoints[0]!;
+  assert.deepEqual(await resumed, ["absence"]);
 });
