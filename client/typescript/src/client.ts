@@ -1,6 +1,8 @@
 /** The entry point: a session that owns the connections. */
 
 import type * as grpc from "@grpc/grpc-js";
+import { Loads } from "./load";
+import { describeUnknown, NAMES } from "./options";
 import { Session } from "./session";
 import { settings } from "./settings";
 import { Transport } from "./transport";
@@ -12,18 +14,25 @@ const STUB_KEEPALIVE = { "grpc.keepalive_time_ms": 5000, "grpc.keepalive_timeout
 /** A client of one cluster. Create one and share it. It connects on the first call. */
 export class Client extends Session {
   readonly #transport: Transport;
+  readonly #loads: Loads;
   readonly #stubs = new Map<unknown, { stub: grpc.Client; dialer: Dialer }>();
 
   /** @param endpoints `host:port` addresses in order of preference, as an array or separated by commas. */
   constructor(endpoints: string | readonly string[], options: ClientOptions = {}) {
     const transport = new Transport(settings(endpoints, options));
-    super(transport);
+    const loads = new Loads(transport);
+    super(transport, loads);
     this.#transport = transport;
+    this.#loads = loads;
+    const tls = typeof options.tls === "object" ? (options.tls ?? {}) : {};
+    for (const unknown of [describeUnknown("Client", options, NAMES.client), describeUnknown("tls", tls, NAMES.tls)]) {
+      if (unknown) transport.warnOnce(unknown);
+    }
   }
 
   /** Returns a separate session on the same connections. It continues from `sessionToken`, if given. */
   session(sessionToken = ""): Session {
-    const session = new Session(this.#transport);
+    const session = new Session(this.#transport, this.#loads);
     session.observe(sessionToken);
     return session;
   }

@@ -81,14 +81,17 @@ export function readFields({ consistency = "session", onBehind }: ReadOptions) {
   };
 }
 
+export function tags(list: readonly string[] = []): string[] {
+  check(isArray(list) && list.every((tag) => typeof tag === "string"), "tags", "an array of strings", list);
+  return [...list];
+}
+
 export function valueFields(options: ValueOptions) {
-  const { tags = [] } = options;
-  check(isArray(tags) && tags.every((tag) => typeof tag === "string"), "tags", "an array of strings", tags);
   return {
     ttl: duration("ttlMs", options.ttlMs),
     staleWhileRevalidate: duration("staleWhileRevalidateMs", options.staleWhileRevalidateMs),
     staleIfError: duration("staleIfErrorMs", options.staleIfErrorMs),
-    tags: [...tags],
+    tags: tags(options.tags),
     contentType: options.contentType,
   };
 }

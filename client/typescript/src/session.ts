@@ -3,7 +3,11 @@
 import * as convert from "./convert";
 import { fromKeyError, type HoldfastError } from "./errors";
 import type { Replica__Output } from "./generated/holdfast/v1/Replica";
-import { Load } from "./load";
+import * as json from "./json";
+import type { Loads } from "./load";
+import { Caller } from "./load/caller";
+import { encoded, LoadResult } from "./load/result";
+import { describeUnknown, NAMES, refuseUnknown } from "./options";
 import { cache } from "./schema";
 import { parseToken, SessionToken } from "./token";
 import type { Method, Options, Transport } from "./transport";
@@ -13,11 +17,13 @@ import { Watcher } from "./watch";
 /** A view of the cache that reads its own writes and never goes back in time, on any node. */
 export class Session {
   readonly #transport: Transport;
+  readonly #loads: Loads;
   readonly #token = new SessionToken();
 
   /** @internal */
-  constructor(transport: Transport) {
+  constructor(transport: Transport, loads: Loads) {
     this.#transport = transport;
+    this.#loads = loads;
   }
 
   /** Everything that this session has seen, as text that fits a header or a cookie. */
@@ -32,7 +38,7 @@ export class Session {
 
   /** Reads a key. A miss is a result without a value, not an error. */
   async get(key: types.Bytes, options: types.GetOptions = {}): Promise<types.Entry & types.Result> {
-    convert.checkOptions(options);
+    this.#warnUnknown("get", options, NAMES.get);
     const request = {
       key: convert.bytes("key", key),
       ...convert.readFields(options),
@@ -48,12 +54,22 @@ export class Session {
     return { ...convert.entry(response.answer!), ...this.#result(response) };
   }
 
+  /** Reads a key, and parses its value as JSON. */
+  async getJson<T = unknown>(
+    key: types.Bytes,
+    options: types.GetOptions = {},
+  ): Promise<types.JsonEntry<T> & types.Result> {
+    refuseUnknown("getJson", options, NAMES.get);
+    const entry = await this.get(key, options);
+    return { ...entry, value: entry.value && json.parse<T>(key, entry.value) };
+  }
+
   /** Reads up to 1,000 keys. Each has its own entry or error, in order; together they are not a snapshot. */
   async batchGet(
     keys: readonly types.Bytes[],
     options: types.ReadOptions = {},
   ): Promise<{ entries: (types.Entry | HoldfastError)[] } & types.Result> {
-    convert.checkOptions(options);
+    this.#warnUnknown("batchGet", options, NAMES.read);
     convert.check(convert.isArray(keys), "keys", "an array", keys);
     const request = { keys: keys.map((key) => convert.bytes("key", key)), ...convert.readFields(options) };
     const response = await this.#read(options, (token, plan) =>
@@ -71,7 +87,7 @@ export class Session {
     value: types.Bytes,
     options: types.SetOptions = {},
   ): Promise<{ version: number } & types.Result> {
-    convert.checkOptions(options);
+    this.#warnUnknown("set", options, NAMES.set);
     const request = {
       key: convert.bytes("key", key),
       value: convert.bytes("value", value),
@@ -83,8 +99,19 @@ export class Session {
     return { version: Number(response.version), ...this.#result(response) };
   }
 
+  /** Like `set`, for a value that `JSON.stringify` can serialize. */
+  async setJson<T>(
+    key: types.Bytes,
+    value: T,
+    options: types.SetOptions = {},
+  ): Promise<{ version: number } & types.Result> {
+    refuseUnknown("setJson", options, NAMES.set);
+    return this.set(key, json.serialize(key, value), json.withContentType(options));
+  }
+
   /** Removes entries. `existed` tells whether a single key had a value. */
   async delete(target: types.Target, options: types.CallOptions = {}): Promise<{ existed: boolean } & types.Result> {
+    this.#warnUnknown("delete", options, NAMES.call);
     const response = await this.#write(cache.Delete, convert.target(target), options);
     return { existed: response.existed, ...this.#result(response) };
   }
@@ -94,25 +121,62 @@ export class Session {
     target: types.Target,
     options: types.CallOptions = {},
   ): Promise<{ existed: boolean } & types.Result> {
+    this.#warnUnknown("invalidate", options, NAMES.call);
     const response = await this.#write(cache.Invalidate, convert.target(target), options);
     return { existed: response.existed, ...this.#result(response) };
   }
 
   /**
-   * Returns the key's value. If it is missing, one caller in the cluster runs `load` while the others wait. A value
-   * that is due or stale is returned at once, and refreshed in the background. While the cluster is unavailable, each
-   * caller runs `load` itself.
+   * Returns the key's value and its state. If it is missing, one caller in the cluster runs `loader` while the others
+   * wait. A value that is due or stale is returned at once, and refreshed in the background. While the cluster is
+   * unavailable, the callers of this client share one load.
    */
+  async load(
+    key: types.Bytes,
+    loader: types.ResultLoader<types.Bytes>,
+    options: types.LoadOptions = {},
+  ): Promise<types.Loaded> {
+    refuseUnknown("load", options, NAMES.load);
+    checkLoader(loader);
+    const encode = (value: types.Bytes) => convert.bytes("a loader's value, plain or in found(value, options),", value);
+    return this.#load(key, async (signal) => encoded(await loader(signal), encode), options, true);
+  }
+
+  /** Like `load`, for a JSON value. Each caller gets its own parsed copy, which is not checked against `T`. */
+  async loadJson<T>(
+    key: types.Bytes,
+    loader: types.ResultLoader<T>,
+    options: types.LoadOptions = {},
+  ): Promise<types.Loaded<T>> {
+    refuseUnknown("loadJson", options, NAMES.load);
+    checkLoader(loader);
+    const load = async (signal: AbortSignal) => encoded(await loader(signal), (value) => json.serialize(key, value));
+    const entry = await this.#load(key, load, json.withContentType(options), true);
+    return entry.value ? { ...entry, value: json.parse<T>(key, entry.value) } : entry;
+  }
+
+  /** Like `load`, but returns only the value, which may be stale. A stored "not found" counts as a missing value. */
   async getOrLoad(key: types.Bytes, load: types.Loader, options: types.LoadOptions = {}): Promise<Buffer> {
-    convert.checkOptions(options);
-    convert.check(typeof load === "function", "load", "a function", load);
-    return new Load(this.#transport, this.#token, convert.bytes("key", key), load, options).run();
+    this.#warnUnknown("getOrLoad", options, NAMES.load);
+    checkLoader(load);
+    const run = async (signal: AbortSignal) => new LoadResult(convert.bytes("the loader's result", await load(signal)));
+    return (await this.#load(key, run, options, false)).value!;
   }
 
   /** Follows changes, in order and without gaps or duplicates, also across a node's loss. Resolves once it has begun. */
   async watch(target: types.Target, options: types.WatchOptions = {}): Promise<types.Watch> {
-    convert.checkOptions(options);
+    this.#warnUnknown("watch", options, NAMES.watch);
     return new Watcher(this.#transport, this.#token, target, options).start();
+  }
+
+  /** The calls of release 0.1.2 accepted unknown options, so they must not refuse them. */
+  #warnUnknown(call: string, options: object, valid: ReadonlySet<string>): void {
+    const message = describeUnknown(call, options, valid);
+    if (message) this.#transport.warnOnce(message);
+  }
+
+  #load(key: types.Bytes, load: Caller["load"], options: types.LoadOptions, acceptsNotFound: boolean) {
+    return this.#loads.run(new Caller(this.#transport, this.#token, key, load, options, acceptsNotFound));
   }
 
   #read<T>(options: types.ReadOptions, send: (token: Buffer | undefined, plan: Options) => Promise<T>): Promise<T> {
@@ -127,7 +191,6 @@ export class Session {
   }
 
   #write<Q extends object, R>(method: Method<Q, R>, request: NoInfer<Q>, options: types.CallOptions): Promise<R> {
-    convert.checkOptions(options);
     this.#transport.closing.throwIfAborted();
     return this.#transport.write(method, request, options);
   }
@@ -136,4 +199,8 @@ export class Session {
     this.#token.merge(response.token);
     return { replica: convert.replica(response.replica), sessionToken: response.token.toString("base64url") };
   }
+}
+
+function checkLoader(loader: unknown): void {
+  convert.check(typeof loader === "function", "the loader", "a function", loader);
 }

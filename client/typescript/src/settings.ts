@@ -33,6 +33,10 @@ export function settings(endpoints: string | readonly string[], options: ClientO
   return {
     endpoints: parsed.map(({ address }) => address),
     security: { tls: tls ? secureContext(identity) : undefined, serverName: identity.serverName || undefined, token },
+    /** The TLS settings in a form that can be passed to a worker. */
+    pem: tls
+      ? { ca: identity.ca?.toString(), cert: identity.cert?.toString(), key: identity.key?.toString() }
+      : undefined,
     discover: options.discover ?? region !== undefined,
     region,
     zone,

@@ -1,5 +1,7 @@
 /** The options and results of the public API. */
 
+import type { LoadResult } from "./load/result";
+
 /** A key or a value. Strings are encoded as UTF-8. */
 export type Bytes = string | Uint8Array;
 
@@ -19,7 +21,7 @@ export interface ClientOptions {
   tls?: boolean | TlsOptions | undefined;
   /** The time limit of each call, including its retries. Defaults to 5,000. A write gets at most 5 minutes. */
   timeoutMs?: number | undefined;
-  /** Receives the failures that no call reports, such as a background refresh's. Defaults to a process warning. */
+  /** Receives unknown options, and the failures that no call reports. Defaults to a process warning. */
   onWarning?: ((warning: Error) => void) | undefined;
 }
 
@@ -79,13 +81,29 @@ export interface SetOptions extends ValueOptions, CallOptions {
   ifAbsent?: boolean | undefined;
 }
 
-/** Computes a value. The signal aborts when the caller cancels or the client closes. */
+/** Computes a value. The signal aborts when no caller waits for it any more, or the client closes. */
 export type Loader = (signal: AbortSignal) => Bytes | Promise<Bytes>;
 
+/** A `Loader` that may also return `found(value, options)` or `notFound(options)`. */
+export type ResultLoader<T> = (signal: AbortSignal) => T | LoadResult<T> | PromiseLike<T | LoadResult<T>>;
+
+export interface ResultOptions {
+  /** Replaces the call's `ttlMs`. With zero or less, the callers get the result and the cache is left without a value. */
+  ttlMs?: number | undefined;
+  /** Adds to the call's `tags`. */
+  tags?: readonly string[] | undefined;
+}
+
+/** The result of `load` or `loadJson`. The state `negative` means "not found". */
+export type Loaded<T = Buffer> =
+  | { value: T; state: "fresh" | "stale" | "stale_on_error"; ageMs: number }
+  | { value: undefined; state: "negative"; ageMs: number };
+
+/** Unset lifetimes come from the policy. Its stale windows default to 10 minutes, and 30 days if the loader fails. */
 export interface LoadOptions extends ValueOptions, CallOptions {
   /** How long the loader may take before another caller takes over. Defaults to 1 minute, and is at most 5. */
   leaseTimeoutMs?: number | undefined;
-  /** Limits each request, and the wait for another caller's load. Without it, that wait lasts as long as the lease. */
+  /** Limits each request, and the wait for another caller's load. Without it, that wait has no limit of its own. */
   timeoutMs?: number | undefined;
 }
 
@@ -117,6 +135,11 @@ export interface Entry {
   contentType: string;
   /** Why the last fetch or load failed, with the upstream's status and the number of consecutive failures. */
   lastError: { class: string; status: number; count: number } | undefined;
+}
+
+export interface JsonEntry<T> extends Omit<Entry, "value"> {
+  /** Undefined for a miss. It is parsed, but not checked against `T`. */
+  value: T | undefined;
 }
 
 /** The node that served a call. */

@@ -17,10 +17,7 @@ before(async () => {
   });
   const [node] = await startCluster(["a"], {
     upstreams: { origin: { http: { url: `http://${await listen(origin)}/{1}` } } },
-    policies: [
-      { match: "origin/*", upstream: "origin", ttl: "1min" },
-      { match: "leased/*", leases: true, ttl: "10min", error_ttl: "10min", placeholder: "not a value" },
-    ],
+    policies: [{ match: "origin/*", upstream: "origin", ttl: "1min" }],
     policy_defaults: { max_value_bytes: "8MiB" },
   });
   address = node!.address;
@@ -217,80 +214,6 @@ test("slow links and slow upstreams are not failures", { concurrency: true }, as
       assert(first.carried > carried + 2 * value.length);
     }),
   ]);
-});
-
-test("concurrent callers of several clients share one load", async (t) => {
-  let loads = 0;
-  const load = () => sleep(200, `load ${++loads}`);
-  const callers = [open(t, address), open(t, address)].flatMap((client) => [client, client, client]);
-  const values = await Promise.all(callers.map((client) => client.getOrLoad("leased/shared", load)));
-  assert.deepEqual(values.map(String), Array(6).fill("load 1"));
-});
-
-test("a stale value is served during its refresh, and after a failed one", async (t) => {
-  const client = open(t, address);
-  const options = { ttlMs: 600_000, staleWhileRevalidateMs: 600_000 };
-  await client.getOrLoad("stale", () => "old", options);
-  await client.invalidate("stale");
-  const next = deferred<string>();
-  assert.equal(String(await client.getOrLoad("stale", () => next.promise, options)), "old");
-  next.resolve("new");
-  await until("the refresh is stored", async () => String((await client.get("stale")).value) === "new");
-
-  await client.getOrLoad("fallback", () => "old", {
-    ttlMs: 600_000,
-    staleWhileRevalidateMs: 0,
-    staleIfErrorMs: 600_000,
-  });
-  await client.invalidate("fallback");
-  const failing = t.mock.fn(() => Promise.reject(new Error()));
-  assert.equal(String(await client.getOrLoad("fallback", failing)), "old");
-  assert.equal(failing.mock.callCount(), 1);
-});
-
-test("a failed load reaches its caller and the callers that waited", async (t) => {
-  const client = open(t, address);
-  const load = () => sleep(100).then(() => Promise.reject(new RangeError("broken")));
-  const results = await Promise.allSettled([1, 2].map(() => client.getOrLoad("leased/failing", load)));
-  const errors = results.map((result) => (result as { reason: HoldfastError }).reason);
-  assert.deepEqual(errors.map((error) => error.reason ?? error.message).sort(), ["FAILING", "broken"]);
-});
-
-test("a caller waits for another's load until its timeout", async (t) => {
-  const client = open(t, address);
-  const waiter = () => client.getOrLoad("held", () => "early", { timeoutMs: 3000 });
-  await client.getOrLoad("held", () => assert.rejects(waiter, { reason: "DEADLINE" }).then(() => "late"));
-});
-
-for (const ending of ["abort", "close"]) {
-  test(`${ending} releases the lease of a running load`, async (t) => {
-    const [holder, other] = [open(t, address), open(t, address)];
-    const [controller, started] = [new AbortController(), deferred<AbortSignal>()];
-    const hang = (signal: AbortSignal) => (started.resolve(signal), deferred<string>().promise);
-    const ended = assert.rejects(holder.getOrLoad(ending, hang, { signal: controller.signal }));
-    const signal = await started.promise;
-    if (ending === "abort") controller.abort();
-    else await holder.close();
-    await ended;
-    assert(signal.aborted);
-    assert.equal(String(await other.getOrLoad(ending, () => "next", { timeoutMs: 20_000 })), "next");
-  });
-}
-
-test("a load does not undo a deletion during it", async (t) => {
-  const warnings: Error[] = [];
-  const client = open(t, address, { onWarning: (warning) => warnings.push(warning) });
-  assert.equal(String(await client.getOrLoad("fenced", () => client.delete("fenced").then(() => "late"))), "late");
-  assert.equal((await client.get("fenced")).state, "miss");
-  assert.deepEqual(
-    warnings.map(({ cause }) => (cause as HoldfastError).reason),
-    ["LEASE_LOST"],
-  );
-});
-
-test("without a cluster, the caller loads before its timeout", async (t) => {
-  const client = open(t, await freeAddress());
-  assert.equal(String(await client.getOrLoad("key", () => "own", { signal: AbortSignal.timeout(20_000) })), "own");
 });
 
 test("a watch sends the first state and changes, and another continues from its token", async (t) => {

@@ -50,6 +50,17 @@ export function deferred<T = void>() {
   return { promise: new Promise<T>((done) => (resolve = done)), resolve };
 }
 
+/** Blocks the event loop for longer than a lease lasts without renewal, and returns the lease state that another sees. */
+export function leaseStateAfterBlocking(address: string, key: string, options: ClientOptions = {}): string {
+  const script = `const [library, address, key, options] = JSON.parse(process.argv[1]);
+    const { Client, v1 } = require(library);
+    const request = { key: Buffer.from(key), lease: true, fetchOnMiss: "FETCH_ON_MISS_ASYNC" };
+    const print = (error, response) => process.stdout.write(String(error ?? response.lease.state));
+    setTimeout(() => new Client(address, options).stub(v1.CacheService).get(request, print), 7000);`;
+  const input = JSON.stringify([require.resolve("../src"), address, key, options]);
+  return execFileSync(process.execPath, ["-e", script, input], { encoding: "utf8" });
+}
+
 export async function listen(server: Server, port = 0): Promise<string> {
   await once(server.listen(port, "127.0.0.1").unref(), "listening");
   return `127.0.0.1:${(server.address() as AddressInfo).port}`;

@@ -42,7 +42,10 @@ test("the README's examples pass a strict type check, and run as an ES module", 
   const blocks = [...readFileSync(join(installed, "README.md"), "utf8").matchAll(/^```ts\n(.*?)^```$/gms)];
   const program = blocks.map(([, block]) => block).join("");
   writeFileSync(join(project, "readme.mts"), program.replaceAll(/127\.0\.0\.1:74\d0/g, address));
-  const commonJs = `import { Client } from "holdfast-client";
+  const commonJs = `import { Client, found, notFound, type Loaded } from "holdfast-client";
+    export const plain: Promise<Loaded<{ value: number }>> = new Client("").loadJson("", async () => ({ value: 1 }));
+    // @ts-expect-error The loader's value is not a string.
+    void new Client("").loadJson<string>("", () => (Math.random() ? found(1) : notFound()));
     // @ts-expect-error A key is not a number.
     void new Client("").get(7);`;
   writeFileSync(join(project, "required.cts"), commonJs);
@@ -59,7 +62,7 @@ test("the README's examples pass a strict type check, and run as an ES module", 
   await run("node", require.resolve("typescript/bin/tsc"), ...options, "readme.mts", "required.cts");
   assert.match(
     await run("node", "readme.mjs"),
-    /^hello fresh \d+\nfresh\nmiss\n.*"total":42.*stored cart\/7 3 items\n1\n$/s,
+    /^hello fresh \d+\nfresh\nmiss\ndark\ntotal: 42 fresh \d+\nAda\nno such user\n.*stored cart\/7 3 items\n1\n$/s,
   );
 });
 
@@ -77,7 +80,43 @@ test("a CommonJS program exits without close, although some endpoints never resp
 
   const program = `const { Client } = require("holdfast-client");
     const client = new Client(process.argv.slice(2), { region: "a", timeoutMs: 30_000 });
-    client.set("exit", "done").then(() => client.get("exit")).then(({ value }) => console.log(String(value)));`;
+    client.getOrLoad("exit", () => "done").then(() => client.get("exit")).then(({ value }) => console.log(String(value)));`;
   writeFileSync(join(project, "idle.cjs"), program);
   assert.equal(await run("node", "idle.cjs", `127.0.0.1:${port}`, mute, address), "done\n");
+});
+
+/** Loads for the given time, and prints any warning and then the lease state that another caller sees. */
+const LOADING = `const { Client, v1 } = require("holdfast-client");
+  const [address, key, ms] = process.argv.slice(2);
+  const client = new Client(address, { timeoutMs: 30_000, onWarning: ({ message }) => console.log(message) });
+  client.getOrLoad(key, async () => {
+    await new Promise((resolve) => setTimeout(resolve, Number(ms)));
+    const request = { key: Buffer.from(key), lease: true, fetchOnMiss: "FETCH_ON_MISS_ASYNC" };
+    return new Promise((resolve) => client.stub(v1.CacheService).get(request, (_, { lease }) => resolve(lease.state)));
+  }).then((state) => console.log(String(state), process.getActiveResourcesInfo().includes("MessagePort")));`;
+
+test("the worker runs no preloads, and does not keep the process alive", async () => {
+  writeFileSync(join(project, "loading.cjs"), LOADING);
+  writeFileSync(join(project, "preload.cjs"), `require("assert")(require("worker_threads").isMainThread);`);
+  const preload = "--require=./preload.cjs";
+  const output = await run(
+    "env",
+    `NODE_OPTIONS=${preload}`,
+    "node",
+    preload,
+    "loading.cjs",
+    address,
+    "preload",
+    "2000",
+  );
+  assert.equal(output, "LEASE_STATE_HELD false\n");
+});
+
+test("where no worker can start, the main thread renews the lease", async () => {
+  writeFileSync(join(project, "loading.cjs"), LOADING);
+  // The permission model forbids workers. Its flags differ between Node's versions.
+  const known = (...flags: string[]) => flags.filter((flag) => process.allowedNodeEnvironmentFlags.has(flag));
+  const flags = [known("--permission", "--experimental-permission")[0]!, ...known("--allow-net"), "--allow-fs-read=*"];
+  const output = await run("node", ...flags, "loading.cjs", address, "denied", "7000");
+  assert.match(output, /^without a worker thread.*\nLEASE_STATE_HELD false\n$/);
 });

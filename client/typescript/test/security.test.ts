@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { before, test } from "node:test";
 import { promisify } from "node:util";
 import { v1 } from "../src";
-import { open, Relay, scratch, startCluster } from "./harness";
+import { freeAddress, leaseStateAfterBlocking, open, Relay, scratch, startCluster } from "./harness";
 
 const directory = scratch();
 const pem = (name: string) => readFileSync(join(directory, name));
@@ -70,4 +70,16 @@ test("a client stays with its endpoint if the members' addresses are unusable", 
   const client = open(t, endpoint, { tls: { ca: pem("ca.crt") }, token: "secret", region: "a" });
   await client.set("mine/4", Buffer.alloc(100_000));
   assert(relay.carried > 100_000);
+});
+
+test("the worker renews a lease with a token or a certificate, past a dead endpoint", async (t) => {
+  const tls = { ca: pem("ca.crt"), serverName: "localhost" };
+  const byToken = open(t, [await freeAddress(), address], { tls, token: "secret" });
+  const byCertificate = open(t, address, { tls: { ...tls, cert: pem("jobs.crt"), key: pem("jobs.key") } });
+  const observer = { tls: { ...tls, ca: String(tls.ca) }, token: "secret" };
+  for (const [index, client] of [byToken, byCertificate].entries()) {
+    const key = `mine/blocked/${index}`;
+    const state = await client.getOrLoad(key, () => leaseStateAfterBlocking(address, key, observer));
+    assert.equal(String(state), "LEASE_STATE_HELD");
+  }
 });

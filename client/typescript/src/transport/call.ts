@@ -23,7 +23,7 @@ const REFUSALS_MAX = 3;
 const GRACE_MS = 250;
 /** How long a call with `failFast` waits for any node to become reachable. */
 const FAIL_FAST_MS = 250;
-/** How long a call to a single address, which may be a load balancer's, looks for a node with a leader. */
+/** How long a call without `failFast` looks for a node with a leader behind one address, which may be a load balancer's. */
 const REDRAW_MS = 2000;
 const FINISHED = new Error("the call has finished");
 
@@ -32,7 +32,7 @@ export interface Plan {
   timeoutMs: number;
   /** Whether a failure must tell if the request was applied. */
   isWrite?: boolean;
-  /** Gives up early if no node can be reached, for callers that can do without the cluster. */
+  /** Gives up early if no node can serve the call, for callers that can do without the cluster. */
   failFast?: boolean;
 }
 
@@ -127,7 +127,10 @@ export class Call {
     }
     // An outage that has outlasted the whole timeout is unlikely to end within it.
     const isLongOutage = errors.every((error) => Number(error.metadata.leaderless_ms) > timeoutMs);
-    return (isLongOutage && (attempts > 1 || this.#elapsedMs > REDRAW_MS)) || this.#elapsedMs + askedMs > timeoutMs;
+    return (
+      (isLongOutage && (attempts > 1 || failFast || this.#elapsedMs > REDRAW_MS)) ||
+      this.#elapsedMs + askedMs > timeoutMs
+    );
   }
 
   /** Resolves when the next attempt is due. */

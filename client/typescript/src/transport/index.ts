@@ -22,6 +22,8 @@ const WRITE_MS_MAX = 300_000;
 const CLOSE_MS = 1000;
 /** The least interval between two of the default warnings. */
 const WARNING_INTERVAL_MS = 60_000;
+/** The number of different warnings that `warnOnce` reports. */
+const WARNED_MAX = 100;
 
 export interface Method<Q, R> extends RawMethod<R> {
   requestSerialize: (request: Q) => Buffer;
@@ -39,13 +41,12 @@ export interface Stream<T> {
 
 export class Transport {
   readonly cluster: Cluster;
-  /** The keys, in Latin-1, that are being refreshed in the background. */
-  readonly refreshing = new Set<string>();
   readonly #discovery: Discovery | undefined;
   readonly #requestIds = new RequestIds();
   readonly #closing = new AbortController();
   readonly #closed = new AbortController();
   readonly #tasks = new Set<Promise<unknown>>();
+  readonly #warned = new Set<string>();
   #nextWarningAt = 0;
 
   constructor(readonly settings: Settings) {
@@ -82,15 +83,18 @@ export class Transport {
   }
 
   warn(what: string, cause?: unknown): void {
-    if (this.closing.aborted) return;
-    const warning = new Error(cause instanceof Error ? `${what}: ${cause.message}` : what, { cause });
-    warning.name = "HoldfastWarning";
-    const { onWarning } = this.settings;
-    // An exception from the callback must not skip the release of a lease.
-    if (onWarning) return queueMicrotask(() => onWarning(warning));
-    if (performance.now() < this.#nextWarningAt) return;
-    this.#nextWarningAt = performance.now() + WARNING_INTERVAL_MS;
-    process.emitWarning(warning);
+    if (!this.settings.onWarning) {
+      if (performance.now() < this.#nextWarningAt) return;
+      this.#nextWarningAt = performance.now() + WARNING_INTERVAL_MS;
+    }
+    this.#emit(what, cause);
+  }
+
+  /** Reports a lasting condition. It neither uses nor obeys the rate limit of `warn`. */
+  warnOnce(what: string, cause?: unknown): void {
+    if (this.#warned.has(what) || this.#warned.size >= WARNED_MAX) return;
+    this.#warned.add(what);
+    this.#emit(what, cause);
   }
 
   async close(): Promise<void> {
@@ -101,6 +105,16 @@ export class Transport {
     }
     this.#closed.abort(closedError());
     this.cluster.close();
+  }
+
+  #emit(what: string, cause: unknown): void {
+    if (this.closing.aborted) return;
+    const warning = new Error(cause instanceof Error ? `${what}: ${cause.message}` : what, { cause });
+    warning.name = "HoldfastWarning";
+    const { onWarning } = this.settings;
+    // An exception from the callback must not skip the release of a lease.
+    if (onWarning) queueMicrotask(() => onWarning(warning));
+    else process.emitWarning(warning);
   }
 
   async #call<T>(options: Options, run: (call: Call) => Promise<T>, discovery = this.#discovery ?? null): Promise<T> {
