@@ -201,9 +201,10 @@ func (r *retries) shouldRetry(result attemptResult) bool {
 	if result.conn == r.latest {
 		r.latest = nil
 	}
-	// An outage that has outlasted the whole timeout is unlikely to end within it. One node's may be its own.
+	// An outage that has outlasted the whole timeout is unlikely to end within it. One node's may be its own,
+	// unless the others are unreachable.
 	leaderless, _ := strconv.Atoi(failure.Metadata["leaderless_ms"])
-	isHopeless := time.Duration(leaderless)*time.Millisecond > r.timeout && len(r.tried) > 1
+	isHopeless := time.Duration(leaderless)*time.Millisecond > r.timeout && len(r.tried)+r.pool.unreachable() > 1
 	switch {
 	case failure.Is(ErrOverloaded):
 		r.setbacks++

@@ -158,6 +158,18 @@ func (p *pool) outage() (failure *Error, isMisconfigured bool) {
 	return failure, isMisconfigured
 }
 
+// unreachable returns the number of nodes to which repeated connections have failed.
+func (p *pool) unreachable() (count int) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	for _, n := range p.nodes {
+		if n.conn == nil && n.failure != nil {
+			count++
+		}
+	}
+	return count
+}
+
 // interruption returns why a call must stop, or nil.
 func (p *pool) interruption(ctx context.Context) error {
 	if p.ctx.Err() != nil {
