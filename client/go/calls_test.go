@@ -91,7 +91,6 @@ func TestConditionalWrites(t *testing.T) {
 
 func TestInvalidArgumentsAreNotApplied(t *testing.T) {
 	ctx, client, key := begin(t)
-	second := func(_ any, err error) error { return err }
 	for _, err := range []error{
 		second(holdfast.New(holdfast.Config{})),
 		second(holdfast.New(holdfast.Config{Endpoints: []string{"http://127.0.0.1:7400"}})),

@@ -46,6 +46,7 @@ type Client struct {
 	pool    *pool
 	ids     *requestIDs
 	tasks   *tasks
+	loads   *loadState
 	session *session
 }
 
@@ -68,11 +69,11 @@ func New(config Config) (*Client, error) {
 	config.Timeout = cmp.Or(config.Timeout, 5*time.Second)
 	config.Logger = cmp.Or(config.Logger, slog.Default())
 	config.TLS = config.TLS.Clone()
-	return &Client{pool: newPool(config), ids: newRequestIDs(), tasks: newTasks(), session: &session{}}, nil
+	return &Client{pool: newPool(config), ids: newRequestIDs(), tasks: newTasks(), loads: &loadState{}, session: &session{}}, nil
 }
 
 // Close cancels running loads, releases their leases and closes the connections, for all sessions of the client.
-// It waits for background loads to return. Calls in flight and later calls fail with [ErrClosed].
+// It waits for background refreshes to return. Calls in flight and later calls fail with [ErrClosed].
 func (c *Client) Close() error {
 	// An unreachable cluster must not delay a shutdown. Its leases expire by themselves.
 	limit := time.AfterFunc(2*time.Second, c.pool.cancel)
@@ -89,6 +90,11 @@ func (c *Client) withTimeout(ctx context.Context) (context.Context, context.Canc
 		return ctx, func() {}
 	}
 	return context.WithTimeout(ctx, c.pool.config.Timeout)
+}
+
+// detach returns a context for one request that outlives ctx. It has the values of ctx, and the default timeout.
+func (c *Client) detach(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(context.WithoutCancel(ctx), c.pool.config.Timeout)
 }
 
 func isAddress(address string) bool {

@@ -264,3 +264,5 @@ func get(t *testing.T, client *holdfast.Client, key string, options ...holdfast.
 	check(t, err)
 	return entry
 }
+
+func second[T any](_ T, err error) error { return err }

@@ -28,12 +28,14 @@ var (
 	ErrUnavailable = errors.New("holdfast: unavailable")
 	// ErrOverloaded means that a node or a rate limit refused the call.
 	ErrOverloaded = errors.New("holdfast: overloaded")
-	// ErrUpstream means that the key has no value because its upstream, or another caller's load, failed.
+	// ErrUpstream means that the key has no value because its upstream, or an earlier load, failed.
 	ErrUpstream = errors.New("holdfast: the upstream failed")
 	// ErrCompacted means that the nodes no longer have the changes that a watch needs.
 	ErrCompacted = errors.New("holdfast: the changes were compacted")
 	// ErrInvalid means that an argument is invalid or too large.
 	ErrInvalid = errors.New("holdfast: invalid argument")
+	// ErrDecode means that a value is not the JSON of the requested type.
+	ErrDecode = errors.New("holdfast: cannot decode the value")
 	// ErrDenied means that the credentials are missing, wrong or insufficient.
 	ErrDenied = errors.New("holdfast: access denied")
 )
@@ -52,10 +54,15 @@ type Error struct {
 	isOutcomeUnknown bool
 	// cause is why the client stopped retrying: the context's error, or ErrClosed.
 	cause error
+	// wrapped is the error of a load function, or of encoding a value.
+	wrapped error
 }
 
 func (e *Error) Error() string {
 	text := fmt.Sprintf("holdfast: %s: %s", cmp.Or(e.Reason, e.Code.String()), e.Message)
+	if e.wrapped != nil {
+		text += ": " + e.wrapped.Error()
+	}
 	if e.cause != nil && e.cause.Error() != e.Message {
 		text += fmt.Sprintf(" (%v)", e.cause)
 	}
@@ -91,6 +98,9 @@ func (e *Error) Is(target error) bool {
 	}
 	return false
 }
+
+// Unwrap returns the error of the load or the encoding that failed, or nil.
+func (e *Error) Unwrap() error { return e.wrapped }
 
 // GRPCStatus lets [status.Code] read the error's code.
 func (e *Error) GRPCStatus() *status.Status {

@@ -3,7 +3,6 @@ package holdfast
 import (
 	"context"
 	"errors"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -11,83 +10,155 @@ import (
 	pb "holdfast/v1"
 )
 
-// lease is one request for a key's lease, and the lease if the request wins it.
+// leaseRenewal is how long a lease lasts without a renewal, and so how long a dead holder blocks its key.
+const leaseRenewal = 5 * time.Second
+
+// lease is a lease that a loader has won. Its owner must call complete or abandon.
 type lease struct {
-	client    *Client
-	key       []byte
-	requestID *pb.RequestId
-	// id is 0 unless the request is known to have won.
+	*loader
 	id uint64
-	// mayBeHeld is set from when the request may have won until the lease has ended.
-	mayBeHeld atomic.Bool
+	// renewEvery is 0 if the cluster has no renewals.
+	renewEvery time.Duration
 }
 
-// acquire requests the lease without waiting for another holder. Whatever it may have won is released in the
-// background once the context ends, which the caller must bring about, at the latest when the client closes.
-func (c *Client) acquire(ctx context.Context, key string, duration time.Duration) (*lease, *pb.GetResponse, error) {
-	if !c.tasks.begin() {
+// requestLease requests the lease without waiting for another holder, and returns it if it is won.
+//
+// It gives up with errNoResponse once hurried is closed and the cluster has had briefWait. During an outage, either is
+// enough. With a nil channel, it waits for the response. The request always continues, and abandons a late lease.
+func requestLease(ctx context.Context, l *loader, hurried <-chan struct{}) (*lease, *pb.GetResponse, error) {
+	client, leases := l.client, &l.client.loads.leases
+	isOutage, isProbe := leases.begin()
+	if isOutage && !isProbe {
+		return nil, nil, errNoResponse
+	}
+	replies, left := make(chan leaseReply), make(chan struct{})
+	defer close(left)
+	isSent := client.tasks.spawn(func() {
+		reply := sendLeaseRequest(ctx, l, isProbe)
+		select {
+		case replies <- reply:
+		case <-left:
+			if reply.held != nil {
+				reply.held.abandon(ctx, false, outcome{})
+			}
+		}
+	})
+	if !isSent {
 		return nil, nil, interrupted(ErrClosed, nil)
 	}
-	l := &lease{client: c, key: []byte(key), requestID: &pb.RequestId{Client: randomClientID(), Seq: 1}}
-	response, err := l.request(ctx, duration)
-	isUndecided := errors.Is(err, ErrOutcomeUnknown) || response.GetLease().GetState() == pb.LeaseState_LEASE_STATE_UNAVAILABLE
-	if l.id == 0 && !isUndecided {
-		c.tasks.running.Done()
-		return l, response, err
+	var giveUp <-chan struct{}
+	if isProbe {
+		giveUp = hurried
 	}
-	l.mayBeHeld.Store(true)
-	context.AfterFunc(ctx, func() {
-		defer c.tasks.running.Done()
-		l.release(context.WithoutCancel(ctx), false)
-	})
-	return l, response, err
+	for waited := time.After(briefWait); ; {
+		select {
+		case reply := <-replies:
+			return reply.held, reply.response, reply.err
+		case <-waited:
+			if giveUp != nil {
+				return nil, nil, errNoResponse
+			}
+			giveUp = hurried
+		case <-giveUp:
+			return nil, nil, errNoResponse
+		case <-ctx.Done():
+			return nil, nil, interrupted(ctx.Err(), nil)
+		}
+	}
 }
 
-func (l *lease) request(ctx context.Context, duration time.Duration) (*pb.GetResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, l.client.pool.config.Timeout)
-	defer cancel()
-	response, err := l.client.get(ctx, writeCall, &pb.GetRequest{
-		Key: l.key, Token: l.client.session.token(), FetchOnMiss: pb.FetchOnMiss_FETCH_ON_MISS_ASYNC,
-		Lease: true, LeaseTimeout: durationpb.New(duration), RequestId: l.requestID,
-	})
-	l.id = response.GetLease().GetId()
-	return response, err
+type leaseReply struct {
+	held     *lease
+	response *pb.GetResponse
+	err      error
 }
 
-// complete stores the value, and returns its version.
-func (l *lease) complete(ctx context.Context, value []byte, entry *pb.SetRequest) (*pb.CompleteLeaseResponse, error) {
-	request := &pb.CompleteLeaseRequest{
-		Key: l.key, LeaseId: l.id, Value: value, Ttl: entry.Ttl, ExpiresAt: entry.ExpiresAt, Tags: entry.Tags,
-		StaleWhileRevalidate: entry.StaleWhileRevalidate, StaleIfError: entry.StaleIfError, ContentType: entry.ContentType,
-	}
-	ctx, cancel := context.WithTimeout(ctx, l.client.pool.config.Timeout)
+func sendLeaseRequest(ctx context.Context, l *loader, isProbe bool) leaseReply {
+	client, leases := l.client, &l.client.loads.leases
+	ctx, cancel := client.detach(ctx)
 	defer cancel()
+	if isProbe {
+		defer leases.endProbe()
+		// Close waits for a request that may win a lease, but a probe is unlikely to.
+		defer context.AfterFunc(client.tasks.closing, cancel)()
+	}
+	start := time.Now()
+	response, err := client.get(ctx, writeCall, &pb.GetRequest{
+		Key: []byte(l.key), Token: client.session.token(), FetchOnMiss: pb.FetchOnMiss_FETCH_ON_MISS_ASYNC,
+		Lease: true, LeaseTimeout: durationpb.New(l.leaseTimeout), LeaseRenewal: durationpb.New(leaseRenewal),
+		AcceptNotFound: l.acceptsNotFound, RequestId: &pb.RequestId{Client: randomClientID(), Seq: 1},
+	})
+	reply := leaseReply{response: response, err: err}
+	switch granted := response.GetLease(); granted.GetState() {
+	case pb.LeaseState_LEASE_STATE_WON:
+		reply.held = &lease{loader: l, id: granted.Id, renewEvery: time.Duration(granted.RenewInMs) * time.Millisecond}
+	case pb.LeaseState_LEASE_STATE_UNAVAILABLE:
+		err = errNoResponse
+	}
+	leases.record(err, start)
+	return reply
+}
+
+// renew returns when the lease is lost or the context ends. A failed renewal is not a loss.
+func (l *lease) renew(ctx context.Context) {
+	ticker := time.NewTicker(l.renewEvery)
+	defer ticker.Stop()
+	request := &pb.GetRequest{Key: []byte(l.key), Lease: true, LeaseRenewal: durationpb.New(leaseRenewal), RenewLeaseId: l.id}
+	for {
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return
+		}
+		// The timeout keeps the next renewal on time.
+		attempt, cancel := context.WithTimeout(ctx, l.renewEvery)
+		response, _ := call(attempt, l.client.pool, writeCall, pb.CacheServiceClient.Get, request)
+		cancel()
+		if response.GetLease().GetState() == pb.LeaseState_LEASE_STATE_HELD {
+			return
+		}
+	}
+}
+
+// complete stores a result, even if no caller waits any more. It returns the result with what the cluster reported.
+func (l *lease) complete(ctx context.Context, request *pb.CompleteLeaseRequest, result outcome) outcome {
+	ctx, cancel := l.client.detach(ctx)
+	defer cancel()
+	request.Key, request.LeaseId = []byte(l.key), l.id
 	response, err := write(ctx, l.client, pb.CacheServiceClient.CompleteLease, request, &request.RequestId)
 	if err == nil {
-		l.mayBeHeld.Store(false)
+		result.token = response.Token
+		result.entry.Version, result.entry.Replica, result.entry.Token = response.Version, response.Replica, tokenOf(response.Token)
+		if response.Stale {
+			if result.audience = earlyCallers; result.entry.State == Fresh {
+				result.entry.State = Stale
+			}
+		}
+		return result
 	}
-	return response, err
+	l.warn("cannot store a loaded value", err)
+	var failure *Error
+	switch {
+	case errors.As(err, &failure) && failure.Reason == "LEASE_LOST":
+		result.audience = earlyCallers
+	case isUnserved(err):
+		// The callers must not wait for a second timeout.
+		l.client.tasks.spawn(func() { l.abandon(ctx, false, outcome{}) })
+	default:
+		return l.abandon(ctx, false, result)
+	}
+	return result
 }
 
-// release lets the next caller load the value, after a backoff if this load failed.
-func (l *lease) release(ctx context.Context, hasFailed bool) {
-	if !l.mayBeHeld.Load() {
-		return
-	}
-	ctx, cancel := context.WithTimeout(ctx, l.client.pool.config.Timeout)
+// abandon lets the next client load the value, after a backoff if this load failed. It returns the result with what the
+// cluster reported.
+func (l *lease) abandon(ctx context.Context, hasFailed bool, result outcome) outcome {
+	ctx, cancel := l.client.detach(ctx)
 	defer cancel()
-	request := &pb.AbandonLeaseRequest{Key: l.key, LeaseId: l.id, Failed: hasFailed}
-	var err error
-	if request.LeaseId == 0 {
-		// Only repeating the request reveals the ID of a lease that it has won.
-		repeat := &lease{client: l.client, key: l.key, requestID: l.requestID}
-		_, err = repeat.request(ctx, l.client.pool.config.Timeout)
-		request.LeaseId = repeat.id
+	request := &pb.AbandonLeaseRequest{Key: []byte(l.key), LeaseId: l.id, Failed: hasFailed}
+	response, err := write(ctx, l.client, pb.CacheServiceClient.AbandonLease, request, &request.RequestId)
+	if result.token = response.GetToken(); err == nil && !response.Existed && result.audience == allCallers {
+		result.audience = earlyCallers
 	}
-	if request.LeaseId != 0 {
-		_, err = write(ctx, l.client, pb.CacheServiceClient.AbandonLease, request, &request.RequestId)
-	}
-	if err == nil {
-		l.mayBeHeld.Store(false)
-	}
+	return result
 }

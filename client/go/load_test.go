@@ -1,13 +1,18 @@
+// These tests cover what is particular to Go. tests/loading has the scenarios that all libraries share.
+
 package holdfast_test
 
 import (
 	"context"
 	"errors"
-	"sync/atomic"
+	"runtime"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"holdfast"
+	pb "holdfast/v1"
 )
 
 type loadFunc = func(context.Context) ([]byte, error)
@@ -18,8 +23,6 @@ func constant(value string) loadFunc {
 	return func(context.Context) ([]byte, error) { return []byte(value), nil }
 }
 
-func failing(context.Context) ([]byte, error) { return nil, errLoad }
-
 func blocking(started chan<- struct{}) loadFunc {
 	return func(ctx context.Context) ([]byte, error) {
 		close(started)
@@ -28,124 +31,217 @@ func blocking(started chan<- struct{}) loadFunc {
 	}
 }
 
-// loadPromptly fails if a lease of the default length is still held.
+// loadPromptly fails unless the key's lease is released, and no backoff follows. A lapse takes longer than it waits.
 func loadPromptly(t *testing.T, key string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
-	defer cancel()
-	entry, err := connect(t, holdfast.Config{}).GetOrLoad(ctx, key, constant("next"))
+	client, start := connect(t, holdfast.Config{}), time.Now()
+	entry, err := client.GetOrLoad(t.Context(), key, constant("next"))
 	check(t, err)
 	equal(t, string(entry.Value), "next")
 	equal(t, entry.Version > 0, true)
+	equal(t, time.Since(start) < 3*time.Second, true)
 }
 
-func TestCallersOnAllNodesShareOneLoad(t *testing.T) {
+// intercepting returns a client that calls before ahead of each request.
+func intercepting(t *testing.T, before func(request any)) *holdfast.Client {
+	intercept := func(
+		ctx context.Context, method string, request, response any, conn *grpc.ClientConn, send grpc.UnaryInvoker, options ...grpc.CallOption,
+	) error {
+		before(request)
+		return send(ctx, method, request, response, conn, options...)
+	}
+	return connect(t, holdfast.Config{DialOptions: []grpc.DialOption{grpc.WithUnaryInterceptor(intercept)}})
+}
+
+// join calls GetOrLoad in the background, and gives that call the time to join the key's flight.
+func join(t *testing.T, client *holdfast.Client, key string, load loadFunc) <-chan holdfast.Result {
+	results := make(chan holdfast.Result, 1)
+	go func() {
+		entry, err := client.GetOrLoad(t.Context(), key, load)
+		results <- holdfast.Result{Entry: entry, Err: err}
+	}()
+	time.Sleep(500 * time.Millisecond)
+	return results
+}
+
+func TestPanicReachesOnlyTheStarter(t *testing.T) {
 	ctx, client, key := begin(t)
-	var loads atomic.Int32
-	load := func(context.Context) ([]byte, error) {
-		loads.Add(1)
-		time.Sleep(500 * time.Millisecond)
-		return []byte("v"), nil
-	}
-	values := make(chan string)
-	for _, endpoint := range shared.endpoints {
-		client := connect(t, holdfast.Config{Endpoints: []string{endpoint}})
-		for range 5 {
-			go func() {
-				entry, err := client.GetOrLoad(ctx, key, load, holdfast.TTL(time.Hour), holdfast.ContentType("a/b"))
-				if err != nil {
-					t.Error(err)
-				}
-				values <- string(entry.Value)
-			}()
-		}
-	}
-	for range 15 {
-		equal(t, <-values, "v")
-	}
-	equal(t, loads.Load(), 1)
-	equal(t, get(t, client, key, holdfast.Linearizable()).ContentType, "a/b")
+	var other <-chan holdfast.Result
+	defer func() {
+		equal(t, recover(), any(errLoad))
+		equal(t, string((<-other).Value), "own")
+	}()
+	client.GetOrLoad(ctx, key, func(context.Context) ([]byte, error) {
+		other = join(t, client, key, constant("own"))
+		panic(errLoad)
+	})
 }
 
-func TestStaleValueIsServedWhileItRefreshes(t *testing.T) {
+func TestGoexitEndsTheStarterAndReleasesTheLease(t *testing.T) {
+	ctx, client, key := begin(t)
+	ended := make(chan any)
+	go func() {
+		defer func() { ended <- recover() }()
+		client.GetOrLoad(ctx, key, func(context.Context) ([]byte, error) {
+			runtime.Goexit()
+			return nil, nil
+		})
+		t.Error("the call returned")
+	}()
+	equal(t, <-ended, nil)
+	loadPromptly(t, key)
+}
+
+func TestOthersStartOverIfTheLoadEndsWithItsStarter(t *testing.T) {
+	for name, end := range map[string]func(context.Context) error{
+		"panic":        func(context.Context) error { panic("bug") },
+		"cancellation": context.Context.Err,
+	} {
+		t.Run(name, func(t *testing.T) {
+			ctx, client, key := begin(t)
+			starter, cancel := context.WithCancel(ctx)
+			joined, left := make(chan (<-chan holdfast.Result), 1), make(chan struct{})
+			_, err := client.GetOrLoad(starter, key, func(context.Context) ([]byte, error) {
+				joined <- join(t, client, key, constant("own"))
+				cancel()
+				<-left
+				return nil, end(starter)
+			})
+			close(left)
+			equal(t, err, context.Canceled)
+			equal(t, string((<-<-joined).Value), "own")
+		})
+	}
+}
+
+func TestLoadHasTheValuesOfItsStarterButNoDeadline(t *testing.T) {
+	ctx, client, key := begin(t)
+	type name struct{}
+	ctx, cancel := context.WithTimeout(context.WithValue(ctx, name{}, "traced"), patience)
+	defer cancel()
+	entry, err := client.GetOrLoad(ctx, key, func(ctx context.Context) ([]byte, error) {
+		if _, ok := ctx.Deadline(); ok {
+			return nil, errors.New("the context has a deadline")
+		}
+		return []byte(ctx.Value(name{}).(string)), nil
+	})
+	check(t, err)
+	equal(t, string(entry.Value), "traced")
+}
+
+func TestRefreshOutlivesItsCallButNotTheClient(t *testing.T) {
 	ctx, client, key := begin(t)
 	set(t, client, key, "old", holdfast.TTL(time.Millisecond), holdfast.StaleWhileRevalidate(time.Hour))
 	until(t, "the value is stale", func() bool { return get(t, client, key).State == holdfast.Stale })
 	request, cancel := context.WithCancel(ctx)
-	entry, err := client.GetOrLoad(request, key, func(ctx context.Context) ([]byte, error) {
-		<-request.Done()
-		return []byte("new"), ctx.Err()
-	}, holdfast.TTL(time.Hour))
+	started, hasReturned := make(chan struct{}), false
+	_, err := client.GetOrLoad(request, key, func(ctx context.Context) ([]byte, error) {
+		if <-request.Done(); ctx.Err() != nil {
+			t.Error("the refresh ended with its call")
+		}
+		defer func() { hasReturned = true }()
+		return blocking(started)(ctx)
+	})
 	cancel()
 	check(t, err)
-	equal(t, string(entry.Value), "old")
-	until(t, "the value is refreshed", func() bool { return string(get(t, client, key).Value) == "new" })
+	<-started
+	check(t, client.Close())
+	equal(t, hasReturned, true)
 }
 
-func TestFailedLoadServesTheStaleValue(t *testing.T) {
+func TestCloseDoesNotWaitForALoadThatIgnoresIt(t *testing.T) {
 	ctx, client, key := begin(t)
-	set(t, client, key, "old", holdfast.TTL(time.Millisecond), holdfast.StaleIfError(time.Hour))
-	until(t, "the value is stale", func() bool { return get(t, client, key).State == holdfast.StaleOnError })
-	entry, err := client.GetOrLoad(ctx, key, failing)
-	check(t, err)
-	equal(t, string(entry.Value), "old")
-	equal(t, get(t, client, key, holdfast.Linearizable()).Answer.LastError.GetCount(), 1)
+	closed := make(chan struct{})
+	_, err := client.GetOrLoad(ctx, key, func(context.Context) ([]byte, error) {
+		client.Close()
+		close(closed)
+		return []byte("too late"), nil
+	})
+	fails(t, err, holdfast.ErrClosed)
+	<-closed
+	loadPromptly(t, key)
 }
 
-func TestFailedLoadStartsABackoff(t *testing.T) {
+func TestEachCallerGetsItsOwnBytes(t *testing.T) {
+	ctx, client, key := begin(t)
+	buffer, session := []byte("v"), client.NewSession()
+	var other <-chan holdfast.Result
+	entry, err := client.GetOrLoad(ctx, key, func(context.Context) ([]byte, error) {
+		other = join(t, session, key, constant("own"))
+		return buffer, nil
+	}, holdfast.ContentType("a/b"))
+	check(t, err)
+	buffer[0], entry.Value[0] = 'x', 'y'
+	result := <-other
+	equal(t, string(result.Value), "v")
+	equal(t, result.ContentType, "a/b")
+	equal(t, result.Version, entry.Version)
+	equal(t, get(t, session, key).Version, entry.Version)
+}
+
+func TestErrNotFoundFromALoadIsAFailure(t *testing.T) {
 	t.Parallel()
 	nodes := ownCluster(t, 1, nil, object{"policy_defaults": object{"error_ttl": "1m"}})
 	client := connect(t, holdfast.Config{Endpoints: nodes.endpoints})
-	_, err := client.GetOrLoad(t.Context(), "key", failing)
-	fails(t, err, errLoad)
+	_, err := client.GetOrLoad(t.Context(), "key", func(context.Context) ([]byte, error) { return nil, holdfast.ErrNotFound })
+	equal(t, err, holdfast.ErrNotFound)
 	_, err = client.GetOrLoad(t.Context(), "key", constant("v"))
 	fails(t, err, holdfast.ErrUpstream)
+	fails(t, err, holdfast.ErrNotFound)
+	equal(t, err.(*holdfast.Error).RetryAfter > 0, true)
 }
 
-func TestCancelledLoadReleasesItsLease(t *testing.T) {
-	ctx, client, key := begin(t)
-	ctx, cancel := context.WithCancel(ctx)
-	_, err := client.GetOrLoad(ctx, key, func(ctx context.Context) ([]byte, error) {
-		cancel()
-		return nil, ctx.Err()
+func TestSlowReadThatSucceedsFirstIsUsed(t *testing.T) {
+	ctx, writer, key := begin(t)
+	set(t, writer, key, "stored")
+	loading := make(chan struct{})
+	client := intercepting(t, func(request any) {
+		if _, ok := request.(*pb.GetRequest); ok {
+			<-loading
+		}
 	})
-	fails(t, err, context.Canceled)
-	loadPromptly(t, key)
-}
-
-func TestPanickingLoadReleasesItsLease(t *testing.T) {
-	ctx, client, key := begin(t)
-	defer func() {
-		equal(t, recover(), any("bug"))
-		loadPromptly(t, key)
-	}()
-	client.GetOrLoad(ctx, key, func(context.Context) ([]byte, error) { panic("bug") })
-}
-
-func TestWaiterTakesOverAnExpiredLease(t *testing.T) {
-	ctx, client, key := begin(t)
-	started := make(chan struct{})
-	go client.GetOrLoad(ctx, key, blocking(started), holdfast.LeaseTimeout(time.Second))
-	<-started
-	loadPromptly(t, key)
-}
-
-func TestLoadDoesNotUndoAWrite(t *testing.T) {
-	ctx, client, key := begin(t)
-	entry, err := client.GetOrLoad(ctx, key, func(context.Context) ([]byte, error) {
-		set(t, client, key, "written")
-		return []byte("loaded"), nil
-	})
+	check(t, client.Observe(writer.Token()))
+	ctx, cancel := context.WithTimeout(ctx, 4*time.Second)
+	defer cancel()
+	entry, err := client.GetOrLoad(ctx, key, blocking(loading))
 	check(t, err)
-	equal(t, string(entry.Value), "loaded")
-	equal(t, entry.Version, 0)
-	equal(t, string(get(t, client, key).Value), "written")
+	equal(t, string(entry.Value), "stored")
 }
 
-func TestLoadWorksWithoutACluster(t *testing.T) {
-	t.Parallel()
-	client := connect(t, holdfast.Config{Endpoints: []string{freeAddress()}, Timeout: time.Second})
-	entry, err := client.GetOrLoad(t.Context(), "key", constant("v"))
+func TestLateLeaseIsAbandoned(t *testing.T) {
+	ctx, _, key := begin(t)
+	returned, abandoned := make(chan struct{}), make(chan struct{}, 8)
+	client := intercepting(t, func(request any) {
+		if get, ok := request.(*pb.GetRequest); ok && get.Lease {
+			<-returned
+		} else if _, ok := request.(*pb.AbandonLeaseRequest); ok {
+			abandoned <- struct{}{}
+		}
+	})
+	ctx, cancel := context.WithTimeout(ctx, 4*time.Second)
+	defer cancel()
+	entry, err := client.GetOrLoad(ctx, key, constant("early"))
+	close(returned)
+	check(t, err)
+	equal(t, entry.Version, 0)
+	<-abandoned
+	loadPromptly(t, key)
+}
+
+func TestSlowCompletionOutlivesItsCaller(t *testing.T) {
+	ctx, _, key := begin(t)
+	returned := make(chan struct{})
+	client := intercepting(t, func(request any) {
+		if _, ok := request.(*pb.CompleteLeaseRequest); ok {
+			<-returned
+		}
+	})
+	brief, cancel := context.WithTimeout(ctx, 4*time.Second)
+	defer cancel()
+	entry, err := client.GetOrLoad(brief, key, constant("v"))
+	cancel()
+	close(returned)
 	check(t, err)
 	equal(t, string(entry.Value), "v")
+	until(t, "the value is stored", func() bool { return second(client.Get(ctx, key)) == nil })
 }

@@ -20,7 +20,7 @@ const (
 	Fresh        = pb.State_STATE_FRESH          // within its TTL
 	Stale        = pb.State_STATE_STALE          // past its TTL, within stale_while_revalidate
 	StaleOnError = pb.State_STATE_STALE_ON_ERROR // older still, and no newer value was available
-	Negative     = pb.State_STATE_NEGATIVE       // the upstream has no such key
+	Negative     = pb.State_STATE_NEGATIVE       // the upstream or a load found no such key
 	Placeholder  = pb.State_STATE_PLACEHOLDER    // the first fetch has not finished
 	Miss         = pb.State_STATE_MISS           // no value
 )

@@ -8,7 +8,7 @@ import (
 // maxRefreshes limits a client's background refreshes. A later read starts one that was left out.
 const maxRefreshes = 64
 
-// tasks owns the goroutines that refresh values and release leases. Close waits for them while the connections are open.
+// tasks owns the goroutines of flights, refreshes and leases. Close waits for them while the connections are open.
 type tasks struct {
 	// closing ends when Close is called.
 	closing context.Context
@@ -25,14 +25,18 @@ func newTasks() *tasks {
 	return t
 }
 
-// begin delays Close until the caller calls running.Done. It returns false if the client is closing.
-func (t *tasks) begin() bool {
+// spawn runs the function in the background. It returns false instead if the client is closing.
+func (t *tasks) spawn(run func()) bool {
 	t.mutex.Lock()
 	defer t.mutex.Unlock()
 	if t.closing.Err() != nil {
 		return false
 	}
 	t.running.Add(1)
+	go func() {
+		defer t.running.Done()
+		run()
+	}()
 	return true
 }
 

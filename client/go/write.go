@@ -13,7 +13,7 @@ import (
 // SetOption changes a [Client.Set]. Every [EntryOption] is one.
 type SetOption interface{ applyToSet(*pb.SetRequest) }
 
-// EntryOption describes a value that [Client.Set] or [Client.GetOrLoad] stores.
+// EntryOption describes a value that [Client.Set] or [Client.Load] stores.
 type EntryOption func(*pb.SetRequest)
 
 func (o EntryOption) applyToSet(r *pb.SetRequest) { o(r) }

@@ -1,0 +1,184 @@
+// The Go driver of the get-or-load scenarios. tests/loading/driver.py describes its protocol.
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"log"
+	"os"
+	"strings"
+	"sync"
+	"time"
+
+	"holdfast"
+)
+
+type command struct {
+	Op, Client, Key, Value string
+	ID, Rounds, Repeat     int
+	Tags                   []string
+	Released, Error        bool
+	NotFound               bool    `json:"not_found"`
+	TTL                    *millis `json:"ttl_ms"`
+	Stale                  *millis `json:"stale_ms"`
+	StaleIfError           *millis `json:"stale_if_error_ms"`
+	LeaseTimeout           *millis `json:"lease_timeout_ms"`
+	Deadline               *millis `json:"deadline_ms"`
+	Block                  millis  `json:"block_ms"`
+}
+
+type millis int64
+
+func (m millis) duration() time.Duration { return time.Duration(m) * time.Millisecond }
+
+type fields = map[string]any
+
+var errLoader = errors.New("the loader failed")
+
+var output sync.Mutex
+
+func emit(event string, id int, f fields) {
+	output.Lock()
+	defer output.Unlock()
+	f["event"], f["id"] = event, id
+	json.NewEncoder(os.Stdout).Encode(f)
+}
+
+func main() {
+	clients := map[string]*holdfast.Client{}
+	finishes := map[int]chan command{}
+	cancels := map[int]context.CancelFunc{}
+	emit("ready", 0, fields{})
+	for input := json.NewDecoder(os.Stdin); input.More(); {
+		c := command{Repeat: 1}
+		check(input.Decode(&c))
+		if c.Client != "" && clients[c.Client] == nil {
+			client, err := holdfast.New(holdfast.Config{Endpoints: os.Args[1:]})
+			check(err)
+			clients[c.Client] = client
+		}
+		switch c.Op {
+		case "call":
+			ctx, cancel := context.WithCancel(context.Background())
+			finishes[c.ID], cancels[c.ID] = make(chan command, 1), cancel
+			go call(ctx, clients[c.Client], c, finishes[c.ID])
+		case "finish":
+			finishes[c.ID] <- c
+		case "cancel":
+			cancels[c.ID]()
+		case "compare":
+			compare(clients[c.Client], c)
+		}
+	}
+}
+
+func call(ctx context.Context, client *holdfast.Client, c command, finish <-chan command) {
+	if c.Deadline != nil {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, c.Deadline.duration())
+		defer cancel()
+	}
+	var options []holdfast.LoadOption
+	for _, option := range c.entryOptions() {
+		options = append(options, option)
+	}
+	if c.LeaseTimeout != nil {
+		options = append(options, holdfast.LeaseTimeout(c.LeaseTimeout.duration()))
+	}
+	load := func(ctx context.Context) (loaded holdfast.Loaded[[]byte], err error) {
+		emit("loading", c.ID, fields{})
+		time.Sleep(c.Block.duration())
+		select {
+		case end := <-finish:
+			if end.Error {
+				return loaded, errLoader
+			}
+			loaded = holdfast.Found(bytes.Repeat([]byte(end.Value), end.Repeat), end.entryOptions()...)
+			loaded.NotFound = end.NotFound
+			return loaded, nil
+		case <-ctx.Done():
+			emit("aborted", c.ID, fields{})
+			return loaded, ctx.Err()
+		}
+	}
+	var entry holdfast.Entry
+	var err error
+	if c.Released {
+		entry, err = client.GetOrLoad(ctx, c.Key, func(ctx context.Context) ([]byte, error) {
+			loaded, err := load(ctx)
+			return loaded.Value, err
+		}, options...)
+	} else {
+		entry, err = client.Load(ctx, c.Key, load, options...)
+	}
+	result := describe(entry, err)
+	clear(entry.Value)
+	emit("result", c.ID, result)
+}
+
+func (c command) entryOptions() []holdfast.EntryOption {
+	options := []holdfast.EntryOption{holdfast.Tags(c.Tags...)}
+	add := func(value *millis, option func(time.Duration) holdfast.EntryOption) {
+		if value != nil {
+			options = append(options, option(value.duration()))
+		}
+	}
+	add(c.TTL, holdfast.TTL)
+	add(c.Stale, holdfast.StaleWhileRevalidate)
+	add(c.StaleIfError, holdfast.StaleIfError)
+	return options
+}
+
+func describe(entry holdfast.Entry, err error) fields {
+	switch {
+	case err == nil:
+		state := strings.ToLower(strings.TrimPrefix(entry.State.String(), "STATE_"))
+		return fields{"state": state, "value": string(entry.Value[:min(len(entry.Value), 100)]), "size": len(entry.Value)}
+	case errors.Is(err, holdfast.ErrNotFound) && entry.State == holdfast.Negative:
+		return fields{"state": "not_found"}
+	case errors.Is(err, holdfast.ErrUpstream) && errors.Is(err, errLoader):
+		return fields{"error": "failing", "cause": "loader"}
+	case errors.Is(err, holdfast.ErrUpstream):
+		return fields{"error": "failing"}
+	case err == errLoader:
+		return fields{"error": "loader"}
+	case errors.Is(err, context.Canceled):
+		return fields{"error": "cancelled"}
+	case errors.Is(err, context.DeadlineExceeded):
+		return fields{"error": "deadline"}
+	}
+	return fields{"error": err.Error()}
+}
+
+func compare(client *holdfast.Client, c command) {
+	ctx := context.Background()
+	if c.Deadline != nil {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, c.Deadline.duration())
+		defer cancel()
+	}
+	load := func(context.Context) (holdfast.Loaded[[]byte], error) { return holdfast.Loaded[[]byte]{}, errLoader }
+	var gets, loads []float64
+	for range c.Rounds {
+		gets = append(gets, seconds(func() (holdfast.Entry, error) { return client.Get(ctx, c.Key) }))
+		loads = append(loads, seconds(func() (holdfast.Entry, error) { return client.Load(ctx, c.Key, load, holdfast.TTL(time.Hour)) }))
+	}
+	emit("result", c.ID, fields{"get": gets, "load": loads})
+}
+
+func seconds(read func() (holdfast.Entry, error)) float64 {
+	start := time.Now()
+	for range 1000 {
+		_, err := read()
+		check(err)
+	}
+	return time.Since(start).Seconds()
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
