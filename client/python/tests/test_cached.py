@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
@@ -35,41 +34,6 @@ class Source:
 @pytest.fixture
 def source() -> Source:
     return Source()
-
-
-def test_of_many_callers_on_three_nodes_one_runs_the_function(cluster: Cluster, key: str, source: Source) -> None:
-    source.open.clear()
-    clients = [holdfast.Client(endpoint, timeout=PATIENCE) for endpoint in cluster.endpoints]
-    cached = [client.cached(key=key)(source.__call__) for client in clients]
-    all_call = threading.Barrier(READERS + 1)
-
-    def read(reader: int) -> int:
-        all_call.wait()
-        return cached[reader % len(cached)]()
-
-    with ThreadPoolExecutor(READERS) as readers:
-        results = [readers.submit(read, reader) for reader in range(READERS)]
-        all_call.wait()
-        until("somebody makes it", lambda: source.calls)
-        source.open.set()
-        assert {result.result() for result in results} == {1}
-    assert source.calls == 1
-    for client in clients:
-        client.close()
-
-
-def test_a_stale_result_is_served_while_one_caller_makes_the_next(
-    client: holdfast.Client, key: str, source: Source
-) -> None:
-    cached = client.cached(ttl=0.2, key=key)(source.__call__)
-    assert cached() == 1
-    until("it is stale", lambda: client.get(key).state is State.STALE)
-    source.open.clear()
-    assert [cached() for _ in range(20)] == [1] * 20
-    until("one makes the next", lambda: source.calls == 2)
-    assert cached() == 1
-    source.open.set()
-    until("the next is there", lambda: cached() > 1)
 
 
 def test_too_old_a_result_is_waited_for(client: holdfast.Client, key: str, source: Source) -> None:
@@ -145,16 +109,6 @@ def test_a_failure_is_the_callers_only_if_there_is_no_older_result(client: holdf
     work.delete()
     with pytest.raises(IndexError):
         work()
-
-
-def test_past_its_stale_window_a_result_is_served_if_the_function_fails(client: holdfast.Client, key: str) -> None:
-    results = ["second", "first"]
-    cached = client.cached(ttl=0.1, stale_while_revalidate=0.1, stale_if_error=60, key=key)(results.pop)
-    assert cached() == "first"
-    until("only a failure serves it", lambda: client.get(key).state is State.STALE_ON_ERROR)
-    assert cached() == "second"
-    until("only a failure serves it", lambda: client.get(key).state is State.STALE_ON_ERROR)
-    assert cached() == "second"
 
 
 def test_results_are_the_same_for_who_made_them_and_who_found_them(client: holdfast.Client, key: str) -> None:

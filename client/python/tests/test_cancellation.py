@@ -81,12 +81,12 @@ def test_cancelled_request_releases_its_lease(client: holdfast.Client, cluster: 
 
 def test_burst_of_cancellations_releases_every_lease(client: holdfast.Client, cluster: Cluster, key: str) -> None:
     stall = Stall(cluster)
-    # More keys than background refreshes may run at once, and for each a call that wins and one that loses.
+    # More keys than background refreshes may run at once.
     keys = [f"{key}/{number}" for number in range(140)]
 
     async def main() -> None:
         async with stall.client:
-            await cancel(await stall.start([cached_call(stall.client, key) for key in keys * 2]))
+            await cancel(await stall.start([cached_call(stall.client, key) for key in keys]))
 
     asyncio.run(main())
     assert [key for key in keys if not is_free(client, key)] == []

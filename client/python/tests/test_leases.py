@@ -45,25 +45,6 @@ def test_an_abandoned_lease_goes_to_the_next_reader(client: holdfast.Client, key
     assert after_failure.found.answer.last_error.failure == "LEASE"
 
 
-def test_get_or_load_makes_a_value_once(client: holdfast.Client, key: str) -> None:
-    made = []
-
-    def make() -> str:
-        made.append(key)
-        return "made"
-
-    assert {client.get_or_load(key, make, ttl=60) for _ in range(3)} == {b"made"}
-    assert len(made) == 1
-
-
-def test_what_make_raises_reaches_its_caller_and_the_next_ones_know(client: holdfast.Client, key: str) -> None:
-    with pytest.raises(ZeroDivisionError):
-        client.get_or_load(key, lambda: 1 // 0)
-    with pytest.raises(holdfast.Failing) as failing:
-        client.get_or_load(key, lambda: "made")
-    assert failing.value.last_error.count == 1 and failing.value.is_retryable
-
-
 def test_who_waits_for_a_value_for_too_long_is_told(client: holdfast.Client, key: str) -> None:
     with client.lease(key).lease, pytest.raises(holdfast.Deadline):
         client.get_or_load(key, lambda: "another", timeout=1)

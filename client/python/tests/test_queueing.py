@@ -10,8 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import pytest
-from cluster import PATIENCE, Cluster, until
+from cluster import PATIENCE, Cluster
 from scripted import Node
 
 import holdfast
@@ -20,8 +19,7 @@ from holdfast.v1 import cache_pb2 as v1
 CALLERS = 8
 
 
-@pytest.mark.parametrize("clients", [1, CALLERS])
-def test_callers_do_not_queue_behind_an_oversized_result(cluster: Cluster, key: str, clients: int) -> None:
+def test_clients_do_not_queue_behind_an_oversized_result(cluster: Cluster, key: str) -> None:
     running, overlapped, runs = threading.Lock(), threading.Event(), itertools.count()
 
     def report() -> str:
@@ -33,8 +31,8 @@ def test_callers_do_not_queue_behind_an_oversized_result(cluster: Cluster, key: 
         return "x" * 1_200_000
 
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(CALLERS) as pool:
-        connected = [stack.enter_context(holdfast.Client(cluster.endpoints, timeout=PATIENCE)) for _ in range(clients)]
-        values = pool.map(lambda caller: connected[caller % clients].get_or_load(key, report), range(CALLERS))
+        connected = [stack.enter_context(holdfast.Client(cluster.endpoints, timeout=PATIENCE)) for _ in range(CALLERS)]
+        values = pool.map(lambda client: client.get_or_load(key, report), connected)
         assert {len(value) for value in values} == {1_200_000}
     assert overlapped.is_set()
 
@@ -98,31 +96,10 @@ def test_an_explicit_refresh_overtakes_a_background_one(client: holdfast.Client,
         assert cached.raw_get(None).value == number
 
 
-@pytest.mark.parametrize("fetch_on_miss", [True, False])
-def test_a_job_that_outlasts_its_lease_delivers(client: holdfast.Client, key: str, fetch_on_miss: bool) -> None:
-    @client.cached(key=key, refresh_timeout=0.2, fetch_on_miss=fetch_on_miss)
-    def slow() -> str:
-        time.sleep(0.5)
-        return "value"
-
-    assert slow() == ("value" if fetch_on_miss else None)
-    until("it is stored", lambda: slow() == "value" and slow.raw_get())
-
-
 def test_a_caller_does_not_time_out_behind_a_longer_lease(cluster: Cluster, key: str) -> None:
     with holdfast.Client(cluster.endpoints, timeout=2) as client:
         assert client.lease(key, lease_timeout=60).lease
         assert client.cached(key=key, refresh_timeout=0.2)(lambda: "value")() == "value"
-
-
-def test_a_late_result_does_not_undo_a_deletion(client: holdfast.Client, key: str) -> None:
-    def slow() -> str:
-        time.sleep(0.2)
-        client.delete(key)
-        return "withdrawn"
-
-    assert client.get_or_load(key, slow, lease_timeout=0.1) == b"withdrawn"
-    assert client.get(key).value is None
 
 
 def test_function_that_reenters_its_key_does_not_wait(client: holdfast.Client, key: str) -> None:

@@ -39,6 +39,7 @@ from .error import (
     UpstreamFailed,
 )
 from .lease import Leased, Maker
+from .loading.result import Entry, Loaded, NotFound
 from .read import AtomicRead, Batch
 from .refresh import Refreshed
 from .scan import Page, Scanned, StoredEntry
@@ -69,6 +70,7 @@ __all__ = [
     "Deadline",
     "DiskFull",
     "Done",
+    "Entry",
     "Error",
     "Event",
     "Failing",
@@ -82,10 +84,12 @@ __all__ = [
     "Lease",
     "LeaseLost",
     "Leased",
+    "Loaded",
     "Maker",
     "Member",
     "Membership",
     "NotBuilt",
+    "NotFound",
     "NotInteger",
     "OutOfRange",
     "Overflow",

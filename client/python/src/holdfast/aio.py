@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Iterable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Callable, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Callable, Protocol, TypeVar, overload
 
 from .cached import LIFETIME, REFRESH_TIMEOUT, STALE, Cached, Rules
 from .discovery import locality
 from .handle import CONNECT_TIMEOUT, RETRIES, TIMEOUT, Shared
 from .lease import Lease
 from .load import Loads
+from .loading.result import Loaded, NotFound
 from .loop import Loop
 from .members import Members
 from .naming import Key, Tags
@@ -67,7 +68,7 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
 
     async def close(self) -> None:
         """Waits for what is made in the background, and ends all connections, those of its sessions too."""
-        await self._shared.waiting.close()
+        await self._shared.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -76,6 +77,12 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
+
+    @overload
+    def cached(self, function: Callable[P, Awaitable[Loaded[R]]], /) -> Cached[P, R]: ...
+
+    @overload
+    def cached(self, function: Callable[P, Awaitable[Loaded[R] | NotFound]], /) -> Cached[P, R | None]: ...
 
     @overload
     def cached(self, function: Callable[P, Awaitable[R]], /) -> Cached[P, R]: ...
@@ -95,7 +102,7 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
         key: Key | None = ...,
         tags: Tags = ...,
         serializer: Serializer | None = ...,
-    ) -> Callable[[Callable[P, Awaitable[R]]], Cached[P, R]]: ...
+    ) -> _Decorator: ...
 
     def cached(
         self,
@@ -131,3 +138,18 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
             return Cached(self, function, rules)
 
         return decorate if function is None else decorate(function)
+
+
+if TYPE_CHECKING:
+
+    class _Decorator(Protocol):
+        """The result of `cached(...)`, which unwraps the function's return type."""
+
+        @overload
+        def __call__(self, function: Callable[P, Awaitable[Loaded[R]]], /) -> Cached[P, R]: ...
+
+        @overload
+        def __call__(self, function: Callable[P, Awaitable[Loaded[R] | NotFound]], /) -> Cached[P, R | None]: ...
+
+        @overload
+        def __call__(self, function: Callable[P, Awaitable[R]], /) -> Cached[P, R]: ...

@@ -16,7 +16,9 @@ _IDLE_SECONDS = 1.0
 
 
 class Alarms:
-    def __init__(self) -> None:
+    def __init__(self, start: Callable[[Callable[[], None]], bool] | None = None) -> None:
+        """`start` may start the thread that keeps the time. If it returns False, an ordinary thread is used."""
+        self._start = start
         self._due: dict[Work, Timer] = {}
         self._is_running = False
 
@@ -25,7 +27,7 @@ class Alarms:
         self._due[work] = Timer(delay)
         if not self._is_running:
             self._is_running = True
-            if not _start(self._run):
+            if not ((self._start and self._start(self._run)) or _start(self._run)):
                 self._is_running = False
         return lambda: self._due.pop(work, None)
 

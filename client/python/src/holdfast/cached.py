@@ -10,14 +10,16 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Callable, Generic, TypeVar, cast, overload
 
-from .answer import Answer, Done, Stored
+from .answer import Answer, Done, State, Stored
 from .arguments import Arguments
-from .deadline import Timer
 from .job import FunctionJob, FunctionState
-from .load import Load, Loads, Terms
+from .load import Loads
+from .loading.caller import Load
+from .loading.result import Entry
+from .loading.terms import Terms
 from .naming import Key, Naming, Tags
 from .serializer import Json, Serializer
-from .times import Seconds, seconds, span
+from .times import Seconds
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -54,7 +56,6 @@ class Rules:
     ) -> None:
         self.serializer: Serializer = serializer or Json()
         self.placeholder = placeholder
-        self.refresh_timeout = seconds(refresh_timeout)
         self.key = key
         self.tags = tags
         self.terms = Terms(
@@ -65,7 +66,7 @@ class Rules:
             content_type=self.serializer.content_type,
             lease_timeout=refresh_timeout,
             fetch_on_miss=fetch_on_miss,
-            fetch_on_stale_threshold=None if fetch_on_stale_threshold is None else span(fetch_on_stale_threshold),
+            fetch_on_stale_threshold=fetch_on_stale_threshold,
         )
 
 
@@ -83,10 +84,12 @@ class Cached(Generic[P, R]):
         self.fn = function
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        # Who waits for a result that takes longer than that is the next to make it.
-        timer = Timer(self._rules.refresh_timeout + self._client._shared.timeout)
-        data = await self._load(args, kwargs).run(timer)
-        return cast(R, self._rules.placeholder if data is None else self._rules.serializer.loads(data))
+        return self._decode(await self._load(args, kwargs).run())
+
+    async def load(self, *args: P.args, **kwargs: P.kwargs) -> Entry[R]:
+        """Like a call, but also returns the result's state and age."""
+        entry = await self._load(args, kwargs).run()
+        return Entry(self._decode(entry), entry.state, entry.age)
 
     # On the class, this may also be a class method or a static method, so the arguments stay unchecked.
     @overload
@@ -125,8 +128,7 @@ class Cached(Generic[P, R]):
         load = self._load(args, kwargs)
         await load.await_lease_request()
         await self._client.invalidate(load.key)
-        data = await load.refresh()
-        return cast(R, self._rules.placeholder if data is None else self._rules.serializer.loads(data))
+        return self._decode(await load.refresh())
 
     async def raw_get(self, *args: P.args, **kwargs: P.kwargs) -> Answer[R] | None:
         """What is stored for these arguments, with its state, age and version; None if nothing is. It never begins a
@@ -156,6 +158,12 @@ class Cached(Generic[P, R]):
     async def delete(self, *args: P.args, **kwargs: P.kwargs) -> Done:
         """Nothing is stored for these arguments any more: the next caller waits for the result."""
         return await self._client.delete(self._key(args, kwargs))
+
+    def _decode(self, entry: Entry[bytes | None]) -> R:
+        """Decodes the caller's own copy of the result."""
+        if entry.state is State.PLACEHOLDER:
+            return cast(R, self._rules.placeholder)
+        return cast(R, None if entry.value is None else self._rules.serializer.loads(entry.value))
 
     def _key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         return self._naming.key(self._bound + args, kwargs)

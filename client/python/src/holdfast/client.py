@@ -7,7 +7,7 @@ import functools
 import inspect
 from collections.abc import Coroutine, Iterable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Callable, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Callable, Generic, Protocol, TypeVar, overload
 
 from . import aio, cached
 from .answer import Answer, Done, Stored
@@ -16,6 +16,7 @@ from .discovery import locality
 from .handle import CONNECT_TIMEOUT, RETRIES, TIMEOUT, Shared
 from .lease import Leased, Leases
 from .load import Loads
+from .loading.result import Entry, Loaded, NotFound
 from .members import Members
 from .naming import Key, Tags
 from .read import Reads
@@ -124,7 +125,7 @@ class Client:
             region as long as a node there responds.
         :param zone: The client's zone within its region, matched against `node.zone`.
         :param wait_at_exit: Wraps `os._exit`, so that it waits for this client's background refreshes. If false, they
-            are lost, and their keys stay leased until `refresh_timeout` ends.
+            are lost, and their leases lapse after a few seconds.
         """
         shared = Shared(
             Threads,
@@ -157,6 +158,7 @@ class Client:
     refresh_many = _blocking(Refreshes.refresh_many)
     lease = _leasing(Leases.lease)
     get_or_load = _blocking(Loads.get_or_load)
+    load = _blocking(Loads.load)
     watch = _watching(Watches.watch)
     watch_many = _watching(Watches.watch_many)
     members = _blocking(Members.members)
@@ -190,7 +192,7 @@ class Client:
 
     def close(self) -> None:
         """Waits for what is made in the background, and ends all connections, those of its sessions too."""
-        finished(self._calls._shared.waiting.close())
+        finished(self._calls._shared.close())
 
     def __enter__(self) -> Self:
         return self
@@ -199,6 +201,12 @@ class Client:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+    @overload
+    def cached(self, function: Callable[P, Loaded[R]], /) -> Cached[P, R]: ...
+
+    @overload
+    def cached(self, function: Callable[P, Loaded[R] | NotFound], /) -> Cached[P, R | None]: ...
 
     @overload
     def cached(self, function: Callable[P, R], /) -> Cached[P, R]: ...
@@ -218,7 +226,7 @@ class Client:
         key: Key | None = ...,
         tags: Tags = ...,
         serializer: Serializer | None = ...,
-    ) -> Callable[[Callable[P, R]], Cached[P, R]]: ...
+    ) -> _Decorator: ...
 
     def cached(
         self,
@@ -238,6 +246,8 @@ class Client:
     ) -> Any:
         """Keeps the results of a function in the cluster. Of all who call it with the same arguments one runs it; a
         result that is stale is served while the next is made in the background.
+
+        The function may return `Loaded` to set its result's TTL and tags, or `NotFound`, for which callers get None.
 
         :param ttl: How long a result is fresh: 10 minutes if not given. It is made anew a little before.
         :param stale_while_revalidate: How long after that it is still served: 30 days if not given.
@@ -356,6 +366,10 @@ class Cached(Generic[P, R]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         return finished(self._calls(*args, **kwargs))
 
+    def load(self, *args: P.args, **kwargs: P.kwargs) -> Entry[R]:
+        """Like a call, but also returns the result's state and age."""
+        return finished(self._calls.load(*args, **kwargs))
+
     # On the class, this may also be a class method or a static method, so the arguments stay unchecked.
     @overload
     def __get__(self, instance: None, owner: Any = None) -> Cached[..., R]: ...
@@ -406,3 +420,15 @@ if TYPE_CHECKING:
         """The type of a bound method, whose `fn` still takes the instance."""
 
         fn: Callable[..., Any]
+
+    class _Decorator(Protocol):
+        """The result of `cached(...)`, which unwraps the function's return type."""
+
+        @overload
+        def __call__(self, function: Callable[P, Loaded[R]], /) -> Cached[P, R]: ...
+
+        @overload
+        def __call__(self, function: Callable[P, Loaded[R] | NotFound], /) -> Cached[P, R | None]: ...
+
+        @overload
+        def __call__(self, function: Callable[P, R], /) -> Cached[P, R]: ...

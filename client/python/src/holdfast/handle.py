@@ -24,7 +24,8 @@ from .discovery import Discovery, Locality
 from .endpoint import addresses
 from .error import Error
 from .fork import renew_in_child
-from .load_state import LoadState
+from .loading.sidecar import Sidecar
+from .loading.state import LoadState
 from .mutation import Mutation, Mutations
 from .process_exit import finish_before_exit
 from .retry import Budget, Kind
@@ -68,7 +69,9 @@ class Shared:
         wait_at_exit: bool,
     ) -> None:
         nodes, tls = addresses(endpoints, tls)
-        self.waiting = waiting(Wiring(tls, token and token.strip(), seconds(connect_timeout)))
+        wiring = Wiring(tls, token and token.strip(), seconds(connect_timeout))
+        self.waiting = waiting(wiring)
+        self.sidecar = Sidecar(wiring)
         self.routes = Routes(nodes, follow_leader, self.waiting.dial)
         #: The same nodes over connections of their own: a watch that is read slowly fills its connection, and calls
         #: must not wait.
@@ -87,6 +90,11 @@ class Shared:
         self.mutations = Mutations()
         self.loads = LoadState()
         self.waiting.renew()
+        self.sidecar.renew()
+
+    async def close(self) -> None:
+        await self.waiting.close()
+        self.sidecar.close()
 
 
 class Acknowledged(Protocol):

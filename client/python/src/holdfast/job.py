@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Callable, Protocol
 
+from .answer import State
 from .arguments import Arguments, Originals
 from .deadline import Timer
+from .loading.result import Entry, Loaded, NotFound
 from .naming import Naming
 from .serializer import Serializer
-from .value import Bytes, as_bytes
+from .times import Seconds
+from .value import Bytes, as_bytes, as_tuple
 from .waiting import Waiting
 
 _log = logging.getLogger("holdfast")
@@ -22,10 +26,23 @@ _FOREGROUND_SECONDS = 600
 
 @dataclass(frozen=True)
 class JobResult:
-    value: bytes
+    #: None for "not found".
+    value: bytes | None
     tags: Iterable[str]
+    ttl: Seconds | None = None
     #: False if the value may belong to another key, and so must not be stored.
     matches_key: bool = True
+
+    @staticmethod
+    def of(returned: object, encode: Callable[[Any], Bytes], tags: Iterable[str]) -> JobResult:
+        """Converts a loader's return value. `tags` are those of the call."""
+        result = returned if isinstance(returned, (Loaded, NotFound)) else Loaded(returned)
+        value = as_bytes(encode(result.value)) if isinstance(result, Loaded) else None
+        return JobResult(value, itertools.chain(tags, as_tuple(result.tags)), result.ttl)
+
+    @property
+    def entry(self) -> Entry[bytes | None]:
+        return Entry(self.value, State.NEGATIVE if self.value is None else State.FRESH)
 
 
 class Job(Protocol):
@@ -39,11 +56,11 @@ class Job(Protocol):
 class CallbackJob:
     """The callback of `get_or_load`, which takes no arguments."""
 
-    callback: Callable[[], Awaitable[Bytes]]
+    callback: Callable[[], Awaitable[object]]
     tags: tuple[str, ...]
 
     async def run(self) -> JobResult:
-        return JobResult(as_bytes(await self.callback()), self.tags)
+        return JobResult.of(await self.callback(), as_bytes, self.tags)
 
     def detach(self) -> Job:
         return self
@@ -91,7 +108,7 @@ class FunctionJob:
             self.state.foreground = Timer(_FOREGROUND_SECONDS)
             _log.warning("the key for %r changed during a refresh: now refreshing in the foreground", self.function)
         tags = self.state.naming.tags(arguments.positional, arguments.kwargs)
-        return JobResult(as_bytes(self.state.serializer.dumps(result)), tags, matches_key)
+        return replace(JobResult.of(result, self.state.serializer.dumps, tags), matches_key=matches_key)
 
     def detach(self) -> Job | None:
         if self.state.foreground.left():

@@ -46,6 +46,9 @@ class Maker(enum.Enum):
     UNAVAILABLE = enum.auto()
 
 
+#: A lease of get-or-load passes on if it is not renewed for this many seconds.
+_RENEWAL_SECONDS = 5
+
 _MAKERS = {v1.LEASE_STATE_WON: Maker.CALLER, v1.LEASE_STATE_HELD: Maker.OTHER}
 
 
@@ -91,6 +94,7 @@ class Leases(Reads, Writes):
         fetch_on_miss: bool | None,
         timeout: Seconds | None,
         consistency: Consistency = Consistency.SESSION,
+        is_renewed: bool = False,
     ) -> Leased[Lease]:
         timer = self._timer(timeout)
         request = v1.GetRequest(
@@ -100,6 +104,8 @@ class Leases(Reads, Writes):
             lease=True,
             lease_timeout=duration(lease_timeout),
             request_id=request_id,
+            lease_renewal=duration(_RENEWAL_SECONDS) if is_renewed else None,
+            accept_not_found=is_renewed,
         )
         with self._sending(self._token_for(consistency)) as request.token:
             response = await self._call(Kind.WRITE, contract.GET, request, timer)
@@ -107,7 +113,8 @@ class Leases(Reads, Writes):
         if not response.HasField("lease"):
             return Leased(found, Maker.NOBODY, None, None)
         maker = _MAKERS.get(response.lease.state, Maker.UNAVAILABLE)
-        lease = Lease(self, request.key, response.lease.id) if maker is Maker.CALLER else None
+        renew_in = response.lease.renew_in_ms / 1000
+        lease = Lease(self, request.key, response.lease.id, renew_in) if maker is Maker.CALLER else None
         return Leased(found, maker, lease, milliseconds(response.lease.expires_in_ms))
 
     async def _release(self, key: Bytes, request_id: v1.RequestId) -> None:
@@ -140,10 +147,12 @@ class Leases(Reads, Writes):
 class Lease:
     """The caller is to make the value. Left as a context without one, it is abandoned, and the next reader gets it."""
 
-    def __init__(self, client: Leases, key: bytes, id: int) -> None:
+    def __init__(self, client: Leases, key: bytes, id: int, renew_in: float = 0) -> None:
         self._client = client
         self.key = key
         self.id = id
+        #: The seconds between renewals, or 0 if the lease needs none.
+        self._renew_in = renew_in
         self._is_over = False
 
     async def complete(

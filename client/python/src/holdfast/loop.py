@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import inspect
-from typing import Any, Callable
+from collections.abc import Coroutine
+from typing import Any, Callable, TypeVar
 
 import grpc
 import grpc.aio
@@ -19,8 +21,11 @@ from .deadline import Timer
 from .loop_state import LoopStates
 from .route import Node
 from .security import Wiring
+from .shield import shield
 from .status import error_of, watch_ended
 from .waiting import Probe, Work, finished
+
+T = TypeVar("T")
 
 #: Things done in the background at once.
 _BACKGROUND_MAX = 128
@@ -114,6 +119,15 @@ class Loop:
         made = make()
         return await made if inspect.isawaitable(made) else made
 
+    def signal(self) -> LoopSignal:
+        return LoopSignal()
+
+    def event_loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()
+
+    async def shield(self, work: Coroutine[Any, Any, T], is_wanted: Callable[[], object]) -> T:
+        return await shield(work, is_wanted, self.clean_up)
+
     def can_defer(self) -> bool:
         return self._loops.can_defer()
 
@@ -158,6 +172,19 @@ def _has_headers(call: Any) -> bool:
     except RuntimeError:
         return False
     return True
+
+
+class LoopSignal:
+    def __init__(self) -> None:
+        self._future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def set(self) -> None:
+        # The waiter's loop may be closed.
+        with contextlib.suppress(RuntimeError):
+            self._future.get_loop().call_soon_threadsafe(self._future.cancel)
+
+    async def wait(self, seconds: float) -> None:
+        await asyncio.wait([self._future], timeout=seconds)
 
 
 class LoopStream:

@@ -10,6 +10,7 @@ connection that is dialled in the background is ready.
 
 from __future__ import annotations
 
+import copy
 import enum
 import itertools
 import math
@@ -160,6 +161,12 @@ class Routes:
         self._holders: _Holders | None = None
         #: Never changed, only replaced: other threads look at it.
         self._learned: list[Node] = []
+
+    def passive(self) -> Routes:
+        """Returns a snapshot over the same nodes that neither dials nor discovers, for use outside the event loop."""
+        routes = copy.copy(self)
+        routes._dial, routes.discovery = lambda _: None, None
+        return routes
 
     def candidates(self, kind: Kind, key: bytes | None) -> list[Node]:
         """Returns the nodes in order of preference, with those that are set aside last."""

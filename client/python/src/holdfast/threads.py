@@ -8,9 +8,9 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from concurrent.futures import Future
-from typing import Any, Callable
+from typing import Any, Callable, TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -29,6 +29,8 @@ from .route import Contact, Node
 from .security import Wiring
 from .status import error_of, watch_ended
 from .waiting import Probe, Work, finished
+
+T = TypeVar("T")
 
 _log = logging.getLogger("holdfast")
 
@@ -131,6 +133,16 @@ class Threads:
     async def result(self, make: Callable[[], Any]) -> Any:
         return make()
 
+    def signal(self) -> BlockingSignal:
+        return BlockingSignal()
+
+    def event_loop(self) -> None:
+        return None
+
+    async def shield(self, work: Coroutine[Any, Any, T], is_wanted: Callable[[], object]) -> T:
+        # A loader may depend on its thread's locals and transaction, so it ends with its caller.
+        return await work
+
     def can_defer(self) -> bool:
         if not is_pool_worker():
             return True
@@ -201,6 +213,17 @@ def _interrupt(call: Any) -> None:
 
 def _is_joinable(thread: threading.Thread) -> bool:
     return thread.is_alive() and thread is not threading.current_thread()
+
+
+class BlockingSignal:
+    def __init__(self) -> None:
+        self._event = threading.Event()
+
+    def set(self) -> None:
+        self._event.set()
+
+    async def wait(self, seconds: float) -> None:
+        self._event.wait(seconds)
 
 
 class BlockingStream:

@@ -4,6 +4,7 @@ neither.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Coroutine
 from typing import Any, Callable, Protocol, TypeVar
 
@@ -37,6 +38,15 @@ class Probe(Protocol):
     def cancel(self) -> bool: ...
 
 
+class Signal(Protocol):
+    """Wakes one waiting caller."""
+
+    def set(self) -> None:
+        """May be called from any thread."""
+
+    async def wait(self, seconds: float) -> None: ...
+
+
 class Waiting(Protocol):
     def connection(self, node: Node) -> Connection: ...
 
@@ -58,6 +68,14 @@ class Waiting(Protocol):
 
     async def result(self, make: Callable[[], Any]) -> Any:
         """Of a function of the caller's."""
+
+    def signal(self) -> Signal: ...
+
+    def event_loop(self) -> asyncio.AbstractEventLoop | None:
+        """Returns the loop that the caller runs in, or None if calls block."""
+
+    async def shield(self, work: Coroutine[Any, Any, T], is_wanted: Callable[[], object]) -> T:
+        """Runs `work` in the caller's context. If the caller is cancelled, it continues as long as `is_wanted`."""
 
     def can_defer(self) -> bool:
         """Whether background work can be expected to continue after the current call returns."""

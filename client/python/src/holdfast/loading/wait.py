@@ -9,8 +9,8 @@ import random
 import time
 from datetime import timedelta
 
-from .deadline import Timer
-from .waiting import Waiting
+from ..deadline import Timer
+from ..waiting import Waiting
 
 #: One holder may crash or be invalidated. When a second one stores nothing either, the next is unlikely to.
 _HANDOVERS_MAX = 2
@@ -21,25 +21,28 @@ _PAUSE_SECONDS_MAX = 0.5
 
 
 class LeaseWait:
-    def __init__(self) -> None:
-        self.handovers = 0
+    def __init__(self, patience: float) -> None:
+        """`patience` is the seconds to wait for one holder, whose lease may be longer than the caller expects."""
+        self._handovers = 0
+        self._patience = Timer(patience)
         self._began_at = self._polled_at = time.monotonic()
         #: The latest time at which the current holder's lease can expire.
         self._expires_by: float | None = None
 
     def observe(self, expires_in: timedelta | None) -> None:
-        """Records the response to a poll. Leases cannot be extended, so a later expiry means a new holder."""
+        """Records the response to a poll. Renewals do not move the expiry, so a later expiry means a new holder."""
         if expires_in is None:
             return
         left = expires_in.total_seconds()
         is_new = self._expires_by is not None and self._polled_at + left > self._expires_by
         if is_new:
-            self.handovers += 1
+            self._handovers += 1
+            self._patience = Timer(self._patience.total)
         if is_new or self._expires_by is None:
             self._expires_by = time.monotonic() + left + _SKEW_SECONDS
 
     def is_futile(self) -> bool:
-        return self.handovers >= _HANDOVERS_MAX
+        return self._handovers >= _HANDOVERS_MAX or not self._patience.left()
 
     async def pause(self, waiting: Waiting, timer: Timer) -> None:
         """Sleeps for a fraction of the time waited so far, which keeps the added latency proportional."""
