@@ -1,0 +1,156 @@
+"""Drives the Python library; see ../driver.py. The arguments are `threads` or `asyncio`, and then the endpoints."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+import os
+import queue
+import sys
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Any
+
+import holdfast
+
+Command = dict[str, Any]
+
+KIND, *ENDPOINTS = sys.argv[1:]
+BATCH = 1000
+OPTIONS = {
+    "ttl_ms": "ttl",
+    "stale_ms": "stale_while_revalidate",
+    "stale_if_error_ms": "stale_if_error",
+    "lease_timeout_ms": "lease_timeout",
+}
+
+
+class LoaderError(Exception):
+    pass
+
+
+ERRORS = {
+    LoaderError: "loader",
+    holdfast.Failing: "failing",
+    asyncio.CancelledError: "cancelled",
+    asyncio.TimeoutError: "deadline",
+}
+
+
+def emit(event: str, command: Command, **fields: object) -> None:
+    os.write(1, json.dumps({"event": event, "id": command["id"], **fields}).encode() + b"\n")
+
+
+def seconds(command: Command, field: str) -> float | None:
+    return command[field] / 1000 if field in command else None
+
+
+def start(client: holdfast.Client | holdfast.aio.Client, call: Command, loader: Callable[[], object]) -> Any:
+    options: dict[str, Any] = {name: seconds(call, field) for field, name in OPTIONS.items()}
+    method = client.get_or_load if call.get("released") else client.load
+    return method(call["key"], loader, tags=call.get("tags", ()), **options)
+
+
+def begin_loading(call: Command) -> None:
+    emit("loading", call)
+    time.sleep(seconds(call, "block_ms") or 0)
+
+
+def loaded(call: Command, finish: Command) -> object:
+    if finish.get("error"):
+        raise LoaderError
+    ttl, tags = seconds(finish, "ttl_ms"), finish.get("tags", ())
+    if finish.get("not_found"):
+        return holdfast.NotFound(ttl, tags)
+    value = finish["value"] * finish.get("repeat", 1)
+    return value if call.get("released") else holdfast.Loaded(value, ttl, tags)
+
+
+def report(call: Command, result: holdfast.Entry[bytes | None] | bytes | BaseException | None) -> None:
+    if isinstance(result, BaseException):
+        cause = "loader" if isinstance(result.__cause__, LoaderError) else ""
+        emit("result", call, error=ERRORS.get(type(result), repr(result)), cause=cause)
+        return
+    entry = result if isinstance(result, holdfast.Entry) else holdfast.Entry(result, holdfast.State.FRESH)
+    state = "not_found" if entry.state is holdfast.State.NEGATIVE else entry.state.name.lower()
+    value = entry.value or b""
+    emit("result", call, state=state, value=value[:100].decode(), size=len(value))
+
+
+async def compare(client: holdfast.Client | holdfast.aio.Client, command: Command) -> None:
+    key = command["key"]
+    calls: dict[str, Callable[[], Any]] = {"get": lambda: client.get(key), "load": lambda: client.load(key, bytes)}
+    times: dict[str, list[float]] = {name: [] for name in calls}
+    for _ in range(command["rounds"]):
+        for name, call in calls.items():
+            began = time.perf_counter()
+            for _ in range(BATCH):
+                await call() if KIND == "asyncio" else call()
+            times[name].append(time.perf_counter() - began)
+    emit("result", command, **times)
+
+
+def run_threads() -> None:
+    clients: dict[str, holdfast.Client] = defaultdict(functools.partial(holdfast.Client, ENDPOINTS, wait_at_exit=False))
+    finishes: dict[int, queue.SimpleQueue[Command]] = {}
+
+    def run(client: holdfast.Client, call: Command) -> None:
+        def loader() -> object:
+            begin_loading(call)
+            return loaded(call, finishes[call["id"]].get())
+
+        try:
+            report(call, start(client, call, loader))
+        except Exception as error:
+            report(call, error)
+
+    for command in map(json.loads, sys.stdin):
+        if command["op"] == "call":
+            finishes[command["id"]] = queue.SimpleQueue()
+            threading.Thread(target=run, args=(clients[command["client"]], command)).start()
+        elif command["op"] == "finish":
+            finishes[command["id"]].put(command)
+        elif command["op"] == "compare":
+            asyncio.run(compare(clients[command["client"]], command))
+    # Loaders may still be waiting for `finish`.
+    os._exit(0)
+
+
+async def run_asyncio() -> None:
+    clients: dict[str, holdfast.aio.Client] = defaultdict(functools.partial(holdfast.aio.Client, ENDPOINTS))
+    finishes: dict[int, asyncio.Queue[Command]] = defaultdict(asyncio.Queue)
+    tasks: dict[int, asyncio.Task[None]] = {}
+
+    async def run(client: holdfast.aio.Client, call: Command) -> None:
+        async def loader() -> object:
+            begin_loading(call)
+            try:
+                return loaded(call, await finishes[call["id"]].get())
+            except asyncio.CancelledError:
+                emit("aborted", call)
+                raise
+
+        try:
+            report(call, await asyncio.wait_for(start(client, call, loader), seconds(call, "deadline_ms")))
+        except (Exception, asyncio.CancelledError) as error:
+            report(call, error)
+
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        command = json.loads(line)
+        if command["op"] == "call":
+            tasks[command["id"]] = asyncio.create_task(run(clients[command["client"]], command))
+        elif command["op"] == "finish":
+            finishes[command["id"]].put_nowait(command)
+        elif command["op"] == "cancel":
+            tasks[command["id"]].cancel()
+        elif command["op"] == "compare":
+            await compare(clients[command["client"]], command)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    emit("ready", {"id": 0})
+    run_threads() if KIND == "threads" else asyncio.run(run_asyncio())
