@@ -73,6 +73,13 @@ func TestWritesAndWatchesSurviveTheLeader(t *testing.T) {
 	equal(t, errors.Is(err, holdfast.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded), true)
 	equal(t, string(get(t, client, "key").Value), "39")
 
+	// The only node that responds has had no leader for longer than the timeout, so a write does not use all of it.
+	impatient := connect(t, holdfast.Config{Endpoints: nodes.endpoints, Timeout: 2 * time.Second})
+	until(t, "a write fails early", func() bool {
+		err := second(impatient.Set(t.Context(), "key", nil))
+		return errors.Is(err, holdfast.ErrUnavailable) && !errors.Is(err, context.DeadlineExceeded)
+	})
+
 	// Behind a load balancer, only a new connection leads from the survivor to a node with a leader.
 	balancer := newLink(t, survivor, shared.endpoints[0])
 	set(t, connect(t, holdfast.Config{Endpoints: []string{balancer.address}}), t.Name(), "v")

@@ -20,7 +20,8 @@ const maxHandovers = 2
 // flight obtains one key's value for all callers of a client, with the loader and the session of its starter.
 type flight struct {
 	*loader
-	starter context.Context
+	starter     context.Context
+	starterLeft chan struct{}
 	// ctx ends when no caller waits.
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -68,7 +69,7 @@ const (
 
 func newFlight(starter context.Context, l *loader) *flight {
 	f := &flight{
-		loader: l, starter: starter,
+		loader: l, starter: starter, starterLeft: make(chan struct{}),
 		hurried: make(chan struct{}), overdue: make(chan struct{}), loaded: make(chan struct{}), done: make(chan struct{}),
 	}
 	f.ctx, f.cancel = context.WithCancel(context.WithoutCancel(starter))
@@ -213,6 +214,10 @@ func (f *flight) await(held *lease) (Loaded[[]byte], outcome) {
 		case <-f.ctx.Done():
 			return Loaded[[]byte]{}, abandoned
 		case r := <-returns:
+			if f.starter.Err() != nil {
+				// The function may have noticed that before the starter did, which may be the last caller.
+				<-f.starterLeft
+			}
 			switch {
 			case f.ctx.Err() != nil:
 				// A cancelled function may return a partial value.

@@ -54,6 +54,9 @@ func (c *caller) attempt(ctx context.Context) (Entry, error) {
 	} else if f == nil {
 		return Entry{}, interrupted(ErrClosed, nil)
 	}
+	if f.loader == c.loader {
+		defer close(f.starterLeft)
+	}
 	defer c.client.loads.flights.leave(f)
 	return c.wait(ctx, f, pending, halfway)
 }

@@ -114,6 +114,17 @@ func TestOthersStartOverIfTheLoadEndsWithItsStarter(t *testing.T) {
 	}
 }
 
+func TestResultOfACancelledLoadIsNotStored(t *testing.T) {
+	ctx, client, key := begin(t)
+	ctx, cancel := context.WithCancel(ctx)
+	_, err := client.GetOrLoad(ctx, key, func(context.Context) ([]byte, error) {
+		cancel()
+		return []byte("partial"), nil
+	})
+	equal(t, err, context.Canceled)
+	loadPromptly(t, key)
+}
+
 func TestLoadHasTheValuesOfItsStarterButNoDeadline(t *testing.T) {
 	ctx, client, key := begin(t)
 	type name struct{}
