@@ -280,6 +280,11 @@ cluster:
 #       ## row, as bytes for bytea and as text otherwise. For row and value, no row or NULL means "not found", and
 #       ## several rows fail the fetch.
 #       result: rows
+#       ## A text or text[] column whose values, from all rows, become tags of the entry. It is not part of the value.
+#       # tags_column: tags
+#       ## Replaces the column's tags if one is not 1 to 256 bytes long, or the entry would have more than 64. Notify
+#       ## one of these with every change. Default: none, so such a result is served but not stored.
+#       # overflow_tags: ["users:any"]
 #       ## A cheap query with the same parameters. While its result is unchanged, the main query is skipped, except
 #       ## after a notification, an invalidation or an explicit refresh.
 #       # version_query: SELECT max(updated_at) FROM users WHERE id = $1

@@ -71,7 +71,7 @@ use self::{
     http::{Http, HttpSpec, InvalidHttp, OwnListeners, auth::TokenExchange},
     limits::CallSlots,
     no_store::NoStoreTracker,
-    postgres::{InvalidPostgres, PostgresSpec},
+    postgres::{InvalidPostgres, PostgresSpec, ResultTags},
     redis::{InvalidRedis, RedisSpec},
     secret::Secrets,
     tls::SystemRoots,
@@ -277,6 +277,7 @@ pub struct Upstream {
     name: String,
     kind: &'static str,
     source: Arc<dyn Source>,
+    result_tags: Option<ResultTags>,
     /// The source, if a proxy can use it.
     http: Option<Arc<Http>>,
     has_notifications: AtomicBool,
@@ -432,8 +433,13 @@ impl Upstream {
             }
             _ => (kind.build(parts)?, None),
         };
+        let result_tags = match spec {
+            Spec::Postgres(spec) => spec.server.result_tags.clone(),
+            _ => None,
+        };
         Ok(Self {
             source,
+            result_tags,
             http,
             has_notifications: AtomicBool::new(false),
             no_store: NoStoreTracker::default(),
@@ -530,6 +536,12 @@ impl Upstream {
     #[doc(hidden)]
     pub fn standby_misses(&self) -> Option<u64> {
         self.source.standby_misses()
+    }
+
+    /// Returns the settings of a query that takes tags from its result.
+    #[doc(hidden)]
+    pub fn result_tags(&self) -> Option<&ResultTags> {
+        self.result_tags.as_ref()
     }
 
     /// See [`Source::take_batched_fetches`].

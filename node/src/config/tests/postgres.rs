@@ -63,6 +63,19 @@ fn invalid_query_or_url_fails_at_load() {
             "`rows` or `row` or `value`",
         ),
         (format!("{URL}, {QUERY}, listen: ''"), "63 bytes"),
+        (format!("{URL}, {QUERY}, tags_column: ''"), "column name"),
+        (
+            format!("{URL}, {QUERY}, overflow_tags: [a]"),
+            "without `tags_column`",
+        ),
+        (
+            format!("{URL}, {QUERY}, tags_column: t, overflow_tags: ['']"),
+            "1 to 256 bytes",
+        ),
+        (
+            format!("{URL}, {QUERY}, tags_column: t, overflow_tags: ['a:{{1}}']"),
+            "without placeholders",
+        ),
         (
             format!("{URL}, {QUERY}, listen: a, listen_tags: a"),
             "must differ",

@@ -8,6 +8,8 @@ use crate::{
 
 const HTTP: &str = "http: {url: 'http://h/{1}', select: [a], headers: {x-tenant: a, x-key: '${secret:one}', authorization: inline}}";
 const POSTGRES: &str = "postgres: {url: 'postgres://u@localhost/db', query: 'SELECT $1'}";
+const TAGGED: &str =
+    "postgres: {url: 'postgres://u@localhost/db', query: 'SELECT $1', tags_column: t}";
 
 fn source(upstream: &str, from: &str, to: &str) -> SourceHash {
     let yaml = format!(
@@ -31,6 +33,8 @@ fn another_request_is_another_source() {
         (HTTP, "'k/*'", "'*'"),
         (POSTGRES, "/db", "/other"),
         (POSTGRES, "SELECT $1", "SELECT 1, $1"),
+        (POSTGRES, "query:", "tags_column: tags, query:"),
+        (TAGGED, "query:", "overflow_tags: [a], query:"),
         ("file: {path: '/a/{1}'}", "/a/", "/b/"),
         ("redis: {url: 'redis://h/0'}", "h/0", "h/1"),
         ("grpc: {url: 'http://h:1'}", "'k/*'", "'*'"),

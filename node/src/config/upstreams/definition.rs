@@ -8,7 +8,7 @@ use crate::config::tree::{Tree, Value};
 /// The settings of any kind that say where the upstream is. `source_id` takes their place.
 const LOCATION: [&str; 4] = ["url", "unix", "path", "api"];
 /// The other settings that decide the request or shape the value, with the text of their defaults.
-const REQUEST: [(&str, &str); 13] = [
+const REQUEST: [(&str, &str); 15] = [
     ("method", "GET"),
     ("body", ""),
     ("pointer", ""),
@@ -20,6 +20,8 @@ const REQUEST: [(&str, &str); 13] = [
     ("query", ""),
     ("params", ""),
     ("result", "rows"),
+    ("tags_column", ""),
+    ("overflow_tags", "[]"),
     ("app", ""),
     ("config_vars", ""),
 ];

@@ -1,5 +1,7 @@
 //! Parses `postgres` upstreams.
 
+use holdfast_proto::limits::{TAG_BYTES_MAX, TAGS_MAX};
+
 use super::{Kind, UpstreamContext, http::check_secrets};
 use crate::{
     config::{
@@ -7,9 +9,10 @@ use crate::{
         fields::{Fields, Located, SectionKeys},
         tls,
     },
+    policy::is_tag,
     upstream::{
         Spec,
-        postgres::{PostgresSpec, Server, Shape, Statement},
+        postgres::{PostgresSpec, ResultTags, Server, Shape, Statement},
         template::TextTemplate,
     },
 };
@@ -28,6 +31,8 @@ pub(in crate::config) const POSTGRES: SectionKeys = SectionKeys::new(&[
     "query",
     "params",
     "result",
+    "tags_column",
+    "overflow_tags",
     "version_query",
     "listen",
     "listen_tags",
@@ -58,13 +63,14 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
         ("value", Shape::Value),
     ];
     let result = postgres.choice("result", &shapes);
+    let result_tags = result_tags(&mut postgres);
     let has_channel = postgres.has("listen") || postgres.has("listen_tags");
     if let Some(url) = listen_server.as_ref().filter(|_| !has_channel) {
         let reason = "has no effect without a channel: set `listen` or `listen_tags`";
         postgres.report(&url.place, "listen_url", reason);
     }
-    let listen = postgres.parsed("listen", channel);
-    let listen_tags = postgres.parsed("listen_tags", channel);
+    let listen = postgres.parsed("listen", |name| identifier("channel", name));
+    let listen_tags = postgres.parsed("listen_tags", |name| identifier("channel", name));
     if let (Some(keys), Some(tags)) = (&listen, &listen_tags)
         && keys.value == tags.value
     {
@@ -75,7 +81,7 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
     let statements = [Some(&query), version_query.as_ref()];
     let params = params(&mut postgres, statements.into_iter().flatten(), context)?;
     Some(Spec::Postgres(Box::new(PostgresSpec {
-        server: server?.value.with_listening(
+        server: server?.value.with_result_tags(result_tags).with_listening(
             listen_server.map(|set| set.value),
             listen_tags.map(|set| set.value),
         ),
@@ -90,13 +96,40 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
     })))
 }
 
-fn channel(name: &str) -> Result<String, String> {
+fn identifier(kind: &str, name: &str) -> Result<String, String> {
     match name.len() {
         1..=NAME_BYTES_MAX if !name.contains('\0') => Ok(name.to_owned()),
         _ => Err(format!(
-            "a channel name must be 1 to {NAME_BYTES_MAX} bytes long"
+            "a {kind} name must be 1 to {NAME_BYTES_MAX} bytes long"
         )),
     }
+}
+
+/// Reads `tags_column` and `overflow_tags`.
+fn result_tags(postgres: &mut Fields<'_>) -> Option<ResultTags> {
+    let has_column = postgres.has("tags_column");
+    let column = postgres.parsed("tags_column", |name| identifier("column", name));
+    let mut overflow = Vec::new();
+    for Located { value, place } in postgres.texts("overflow_tags") {
+        if !has_column {
+            let reason = "has no effect without `tags_column`";
+            postgres.report(&place, "overflow_tags", reason);
+            return None;
+        }
+        // A placeholder would be taken literally, and no notification would match it.
+        if !is_tag(&value) || value.contains('{') || overflow.len() == TAGS_MAX {
+            let reason = format!(
+                "must be at most {TAGS_MAX} tags of 1 to {TAG_BYTES_MAX} bytes, without placeholders"
+            );
+            postgres.report(&place, "overflow_tags", &reason);
+            return None;
+        }
+        overflow.push(value);
+    }
+    Some(ResultTags {
+        column: column?.value,
+        overflow,
+    })
 }
 
 /// Reads the password, which must come from secrets. Errors never show the text.

@@ -8,14 +8,31 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::policy::is_tag;
 
-/// Merges both lists. Returns `None` if an upstream tag is invalid or there are too many tags.
-pub(crate) fn merge(policy_tags: Vec<String>, mut own: Vec<String>) -> Option<Vec<String>> {
+/// Merges both lists. Returns them as the error if an entry cannot hold them: an upstream tag is
+/// invalid, or there are too many tags.
+pub(crate) fn merge(
+    policy_tags: &[String],
+    mut own: Vec<String>,
+) -> Result<Vec<String>, Vec<String>> {
     // The upstream may send tags in any order, and may repeat the policy's.
     own.retain(|tag| !policy_tags.contains(tag));
     own.sort_unstable();
     own.dedup();
     let is_valid = own.iter().all(|tag| is_tag(tag)) && policy_tags.len() + own.len() <= TAGS_MAX;
-    is_valid.then(|| [policy_tags, own].concat())
+    own.splice(..0, policy_tags.iter().cloned());
+    if is_valid { Ok(own) } else { Err(own) }
+}
+
+/// Like [`merge`], but replaces the upstream's tags with `overflow`, if any, when they do not fit.
+pub(crate) fn merge_or_replace(
+    policy_tags: &[String],
+    own: Vec<String>,
+    overflow: &[String],
+) -> Result<Vec<String>, Vec<String>> {
+    match merge(policy_tags, own) {
+        Err(_) if !overflow.is_empty() => merge(policy_tags, overflow.to_vec()),
+        merged => merged,
+    }
 }
 
 /// Mixes the policy's tags into the validators' `source` hash. Applying it again restores the
@@ -42,20 +59,20 @@ mod tests {
 
     #[test]
     fn the_upstreams_tags_follow_the_policys_each_once_and_in_order() {
-        let both = merge(tags(&["z", "a"]), tags(&["c", "a", "b", "c"]));
-        assert_eq!(both, Some(tags(&["z", "a", "b", "c"])));
-        assert_eq!(merge(tags(&["z"]), Vec::new()), Some(tags(&["z"])));
+        let both = merge(&tags(&["z", "a"]), tags(&["c", "a", "b", "c"]));
+        assert_eq!(both, Ok(tags(&["z", "a", "b", "c"])));
+        assert_eq!(merge(&tags(&["z"]), Vec::new()), Ok(tags(&["z"])));
     }
 
     #[test]
     fn invalid_or_excess_tags_are_rejected() {
         let longest = "t".repeat(TAG_BYTES_MAX);
-        assert!(merge(Vec::new(), tags(&[&longest])).is_some());
-        assert!(merge(Vec::new(), tags(&[&format!("{longest}t")])).is_none());
-        assert!(merge(Vec::new(), tags(&["a", ""])).is_none());
+        assert!(merge(&[], tags(&[&longest])).is_ok());
+        assert!(merge(&[], tags(&[&format!("{longest}t")])).is_err());
+        assert!(merge(&[], tags(&["a", ""])).is_err());
         let many: Vec<String> = (0..TAGS_MAX).map(|n| n.to_string()).collect();
-        assert!(merge(Vec::new(), many.clone()).is_some());
-        assert!(merge(tags(&["one more"]), many).is_none());
+        assert!(merge(&[], many.clone()).is_ok());
+        assert!(merge(&tags(&["one more"]), many).is_err());
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod route;
 mod server;
 mod sessions;
 mod statement;
+mod tags;
 mod transaction;
 
 use std::{
@@ -32,11 +33,13 @@ use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use http::HeaderMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+#[doc(hidden)]
+pub use self::tags::ResultTags;
 use self::{
     changes::{Channels, ListenProblem, Listener},
     failure::CallError,
     parameters::TextParam,
-    query::{KeyResult, Query},
+    query::{KeyResult, KeyRows, Query},
     route::Routes,
     sessions::{PooledSession, SessionPool},
     transaction::ReadTransaction,
@@ -152,21 +155,27 @@ impl Kind for PostgresSpec {
 impl Postgres {
     fn new(spec: &PostgresSpec, parts: Parts<'_>) -> Result<Self, InvalidPostgres> {
         let routes = Arc::new(Routes::new(spec, parts)?);
-        let query = |statement: &Statement, shape| Query {
+        let query = |statement: &Statement, shape, tags| Query {
             statement: statement.clone(),
             shape,
+            tags,
             batch: parts.limits.batch,
             bytes_max: spec.bounds.max_body_bytes,
             transaction: ReadTransaction::new(spec.bounds.fetch_timeout),
             standby_misses: AtomicU64::new(0),
         };
         let settings = (&spec.server, &spec.query, spec.result, &spec.version_query);
+        let tags = spec.server.result_tags.as_ref();
+        let tags = tags.map(|tags| format!("{tags:?}")).unwrap_or_default();
         Ok(Self {
             name: parts.name.to_owned(),
             params: spec.params.clone(),
-            query: query(&spec.query, spec.result),
-            version_query: spec.version_query.as_ref().map(|of| query(of, Shape::Rows)),
-            config_hash: xxh3_64(format!("{settings:?}").as_bytes()),
+            query: query(&spec.query, spec.result, spec.server.result_tags.clone()),
+            version_query: spec
+                .version_query
+                .as_ref()
+                .map(|of| query(of, Shape::Rows, None)),
+            config_hash: xxh3_64(format!("{settings:?}{tags}").as_bytes()),
             channels: Channels {
                 keys: spec.listen.clone(),
                 tags: spec.server.listen_tags.clone(),
@@ -344,9 +353,12 @@ impl BatchSource for Postgres {
 
 impl KeyQuery<'_> {
     fn answer(&self, found: KeyResult) -> Result<Fetched, FetchFailed> {
+        let KeyRows { value, tags } = found?;
         let no_row = || FetchFailed::NOT_FOUND.because("the query returned no row");
-        let value = found?.ok_or_else(no_row)?;
-        Ok(self.fetched(Content::Value(value)))
+        let value = value.or_else(|| (!tags.is_empty()).then(ResultTags::null));
+        let mut fetched = self.fetched(Content::Value(value.ok_or_else(no_row)?));
+        fetched.said.tags = tags;
+        Ok(fetched)
     }
 
     fn fetched(&self, content: Content) -> Fetched {
@@ -377,7 +389,7 @@ fn filter_changed<'w>(
     let mut changed = Vec::new();
     for (mut key_query, version) in questions.into_iter().zip(versions) {
         let version = match version {
-            Ok(version) => version,
+            Ok(version) => version.value,
             Err(failed) => {
                 answers[key_query.place] = Err(failed);
                 continue;

@@ -18,13 +18,20 @@ use super::{
     failure::{CallError, Redacted, key_failure},
     parameters::TextParam,
     statement::Statement,
+    tags::ResultTags,
     transaction::{ReadTransaction, ServerRole},
 };
 use crate::{Batch, FetchFailed, Value};
 
 /// The column of a batch query that identifies each row's key.
 const KEY: &str = "key";
+/// Expressions for [`Query::describe`]. The second yields nothing unless `$1` is an array.
+const COLUMN_NAMES: &str = "json_object_keys(row_to_json(holdfast_row))";
+const COLUMN_NAMES_IF_ARRAY: &str =
+    "json_object_keys(CASE WHEN pg_typeof($1)::text LIKE '%[]' THEN row_to_json(holdfast_row) END)";
+const NO_TAGS: &str = "'{}'::text[]";
 const ONE_COLUMN: &str = "`result: value` needs exactly one column";
+const ONE_COLUMN_AND_TAGS: &str = "`result: value` needs exactly one column besides `tags_column`";
 const NO_ROW_ON_STANDBY: &str =
     "the query returned no row, but the server may be a lagging standby";
 /// Maximum total size of the rows from one query.
@@ -46,6 +53,7 @@ pub enum Shape {
 pub(super) struct Query {
     pub(super) statement: Statement,
     pub(super) shape: Shape,
+    pub(super) tags: Option<ResultTags>,
     /// Decides whether the statement takes an array of keys. With a size of 1, it may or may not.
     pub(super) batch: Batch,
     pub(super) bytes_max: u64,
@@ -54,20 +62,38 @@ pub(super) struct Query {
     pub(super) standby_misses: AtomicU64,
 }
 
-/// The result for one key. `None` means not found.
-pub(super) type KeyResult = Result<Option<Value>, FetchFailed>;
+/// The SQL that wraps a [`Query`].
+#[derive(Debug)]
+pub(super) struct GeneratedSql {
+    text: String,
+    /// Whether `$1` is an array of keys.
+    takes_array: bool,
+}
+
+/// What the rows of one key amount to.
+#[derive(Debug, Clone)]
+pub(super) struct KeyRows {
+    /// `None` means not found.
+    pub(super) value: Option<Value>,
+    pub(super) tags: Vec<String>,
+}
+
+pub(super) type KeyResult = Result<KeyRows, FetchFailed>;
 
 impl Query {
     /// Returns a result for each key's parameters, in order. `cached_sql` belongs to the session.
     pub(super) async fn fetch(
         &self,
         client: &Client,
-        cached_sql: &mut Option<String>,
+        cached_sql: &mut Option<GeneratedSql>,
         keys: &[&[TextParam]],
     ) -> Result<Vec<KeyResult>, CallError> {
         let sql = match cached_sql.take() {
             Some(sql) => sql,
-            None => self.sql(client).await?,
+            None => match self.sql(client, keys).await? {
+                Ok(sql) => sql,
+                Err(failed) => return Ok(vec![Err(failed); keys.len()]),
+            },
         };
         let sql = cached_sql.insert(sql);
         let mut found = Vec::with_capacity(keys.len());
@@ -97,40 +123,68 @@ impl Query {
         Ok(found)
     }
 
-    /// Returns the SQL to run, in the form that the configuration and the statement call for.
-    async fn sql(&self, client: &Client) -> Result<String, CallError> {
+    /// Returns the SQL to run, in the form that the configuration and the statement call for. The
+    /// inner error is that of the only key, with whose parameters the statement was described.
+    async fn sql(
+        &self,
+        client: &Client,
+        keys: &[&[TextParam]],
+    ) -> Result<Result<GeneratedSql, FetchFailed>, CallError> {
         let is_required = self.batch.keys > 1;
         if is_required || (self.batch == Batch::OF_ONE && self.statement.parameters() == 1) {
-            match self.describe(client).await {
-                Ok(columns) => return Ok(self.limit_size(&self.batch_sql(&columns))),
+            match self.batch_columns(client).await {
+                Ok(columns) => {
+                    let no_keys = self.parameters(&[], true);
+                    let columns = self.without_tags(client, columns, no_keys).await?;
+                    return Ok(Ok(self.limit_size(&self.grouped_sql(&columns, true), true)));
+                }
                 Err(CallError::WrongShape(_)) if !is_required => {}
                 // A scalar type, such as `date`, has rejected the empty array.
                 Err(CallError::Query(error)) if !is_required && key_failure(&error).is_some() => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(self.limit_size(&self.single_sql()))
+        if self.tags.is_none() {
+            return Ok(Ok(self.limit_size(&self.single_sql(), false)));
+        }
+        let parameters = self.parameters(keys, false);
+        let columns = match self
+            .describe(client, COLUMN_NAMES, parameters.clone())
+            .await
+        {
+            Ok(columns) => self.without_tags(client, columns, parameters).await?,
+            Err(error) => {
+                return match key_failure(&error) {
+                    Some(failed) => Ok(Err(failed.because(Redacted(&error)))),
+                    None => Err(error.into()),
+                };
+            }
+        };
+        Ok(Ok(
+            self.limit_size(&self.grouped_sql(&columns, false), false)
+        ))
     }
 
-    /// Returns whether `sql`, a result of [`Self::sql`], takes an array of keys.
-    fn takes_array(&self, sql: &str) -> bool {
-        self.batch.keys > 1
-            || (self.batch == Batch::OF_ONE && sql != self.limit_size(&self.single_sql()))
+    fn parameters(&self, keys: &[&[TextParam]], as_array: bool) -> Vec<TextParam> {
+        if as_array {
+            vec![TextParam::array(keys.iter().filter_map(|key| key.first()))]
+        } else {
+            let all = keys.iter().copied().flatten();
+            all.take(self.statement.parameters()).cloned().collect()
+        }
     }
 
     async fn run(
         &self,
         client: &Client,
-        sql: &str,
+        sql: &GeneratedSql,
         keys: &[&[TextParam]],
     ) -> Result<Vec<KeyResult>, Error> {
-        let parameters = if self.takes_array(sql) {
-            vec![TextParam::array(keys.iter().filter_map(|key| key.first()))]
-        } else {
-            let all = keys.iter().copied().flatten();
-            all.take(self.statement.parameters()).cloned().collect()
+        let parameters = self.parameters(keys, sql.takes_array);
+        let no_rows = KeyRows {
+            value: (self.shape == Shape::Rows).then(|| value(b"[]", Type::JSON.oid())),
+            tags: Vec::new(),
         };
-        let no_rows = (self.shape == Shape::Rows).then(|| value(b"[]", Type::JSON.oid()));
         let mut found: Vec<KeyResult> = vec![Ok(no_rows); keys.len()];
         let mut left = ROWS_BYTES_MAX;
         let on_row = |row: Row| {
@@ -147,12 +201,16 @@ impl Query {
         };
         let role = self
             .transaction
-            .query(client, sql, parameters, on_row)
+            .query(client, &sql.text, parameters, on_row)
             .await?;
         if role == ServerRole::Standby {
-            for result in found.iter_mut().filter(|result| matches!(result, Ok(None))) {
-                self.standby_misses.fetch_add(1, Ordering::SeqCst);
-                *result = Err(FetchFailed::NOT_FOUND.because(NO_ROW_ON_STANDBY));
+            for result in &mut found {
+                if let Ok(KeyRows { value: None, tags }) = result {
+                    self.standby_misses.fetch_add(1, Ordering::SeqCst);
+                    if tags.is_empty() {
+                        *result = Err(FetchFailed::NOT_FOUND.because(NO_ROW_ON_STANDBY));
+                    }
+                }
             }
         }
         Ok(found)
@@ -166,11 +224,22 @@ impl Query {
                 failed.because("the query returns more than one row for a key")
             ));
         }
-        Ok(match row.try_get::<_, Option<&[u8]>>(4)? {
-            Some(body) => Ok(Some(value(body, row.try_get(3)?))),
-            None if is_null => Ok(None),
-            None => Err(FailureClass::TooLarge.into()),
-        })
+        let too_large = Ok(Err(FailureClass::TooLarge.into()));
+        let value = match row.try_get::<_, Option<&[u8]>>(4)? {
+            Some(body) => Some(value(body, row.try_get(3)?)),
+            None if is_null => None,
+            None => return too_large,
+        };
+        let Some(tags) = row.try_get::<_, Option<Vec<String>>>(5)? else {
+            return too_large;
+        };
+        // Tags that do not fit an entry still travel between nodes with the value.
+        let value_bytes = value.as_ref().map_or(0, |value| value.body.len());
+        let bytes = value_bytes + tags.iter().map(String::len).sum::<usize>();
+        if bytes as u64 > self.bytes_max {
+            return too_large;
+        }
+        Ok(Ok(KeyRows { value, tags }))
     }
 
     fn query_failure(&self, error: Error) -> CallError {
@@ -184,34 +253,70 @@ impl Query {
         }
     }
 
-    /// Checks a batch query without reading a row, and returns its column names other than `key`.
-    /// This uses SQL because `tokio-postgres` describes only named statements.
-    async fn describe(&self, client: &Client) -> Result<Vec<String>, CallError> {
+    /// Evaluates a text `expression` on `holdfast_row`, a row of nulls with the query's columns, without
+    /// reading a row. This uses SQL because `tokio-postgres` describes only named statements.
+    async fn describe(
+        &self,
+        client: &Client,
+        expression: &str,
+        parameters: Vec<TextParam>,
+    ) -> Result<Vec<String>, Error> {
         let sql = format!(
-            "SELECT json_object_keys(row_to_json(holdfast_row)), pg_typeof($1)::text LIKE '%[]' \
+            "SELECT {expression} \
              FROM (SELECT holdfast_empty.* FROM (SELECT 1) AS holdfast_one \
              LEFT JOIN (SELECT * FROM ({}) AS holdfast_query LIMIT 0) AS holdfast_empty ON true) AS holdfast_row",
             self.statement
         );
-        let (mut columns, mut takes_array) = (Vec::<String>::new(), false);
+        let mut texts = Vec::new();
         let on_row = |row: Row| {
-            columns.push(row.try_get(0)?);
-            takes_array = row.try_get(1)?;
+            texts.push(row.try_get(0)?);
             Ok(())
         };
-        let no_keys = vec![TextParam::array(std::iter::empty())];
-        match self.transaction.query(client, &sql, no_keys, on_row).await {
-            // `$1` has a scalar type that cannot parse an empty array.
-            Err(error) if error.code() == Some(&SqlState::INVALID_TEXT_REPRESENTATION) => {}
-            described => _ = described?,
+        self.transaction
+            .query(client, &sql, parameters, on_row)
+            .await?;
+        Ok(texts)
+    }
+
+    /// Checks the tags column, if there is one, and returns the other `columns`.
+    async fn without_tags(
+        &self,
+        client: &Client,
+        mut columns: Vec<String>,
+        parameters: Vec<TextParam>,
+    ) -> Result<Vec<String>, CallError> {
+        let Some(tags) = &self.tags else {
+            return Ok(columns);
+        };
+        tags.remove_from(&mut columns)?;
+        if self.shape == Shape::Value && columns.len() != 1 {
+            return Err(CallError::WrongShape(ONE_COLUMN_AND_TAGS.to_owned()));
         }
+        let type_name = self.describe(client, &tags.type_sql(), parameters).await?;
+        tags.check_type(&type_name.concat())?;
+        Ok(columns)
+    }
+
+    /// Checks a batch query, and returns its column names other than `key`.
+    async fn batch_columns(&self, client: &Client) -> Result<Vec<String>, CallError> {
+        let mut columns = match self
+            .describe(client, COLUMN_NAMES_IF_ARRAY, self.parameters(&[], true))
+            .await
+        {
+            // `$1` has a scalar type that cannot parse an empty array.
+            Err(error) if error.code() == Some(&SqlState::INVALID_TEXT_REPRESENTATION) => {
+                Vec::new()
+            }
+            described => described?,
+        };
+        let takes_array = !columns.is_empty();
         let all = columns.len();
         columns.retain(|column| column != KEY);
         let problem = if !takes_array {
             "with `batch_size`, `$1` must be an array, as in `WHERE id = ANY($1)`"
         } else if all - columns.len() != 1 {
             "with `batch_size`, it must return one column named `key` that identifies each row"
-        } else if self.shape == Shape::Value && columns.len() != 1 {
+        } else if self.shape == Shape::Value && self.tags.is_none() && columns.len() != 1 {
             ONE_COLUMN
         } else {
             return Ok(columns);
@@ -219,17 +324,19 @@ impl Query {
         Err(CallError::WrongShape(problem.to_owned()))
     }
 
-    /// Wraps a query for `(place, row count, type OID, text)` so that it returns the value as bytes,
-    /// or null if the value is too large.
-    fn limit_size(&self, inner: &str) -> String {
-        // `bytea` doubles in size as text. `Batches` enforces the exact limit.
+    /// Wraps a query for `(place, row count, type OID, text, tags)` so that it returns the value as
+    /// bytes. The value and the tags are null if they are too large.
+    fn limit_size(&self, inner: &str, takes_array: bool) -> GeneratedSql {
+        // `bytea` doubles in size as text. `found` enforces the exact limit.
         let sent_max = 2 * self.bytes_max + 2;
-        format!(
+        let text = format!(
             "SELECT place, number, value IS NULL, type, \
              CASE WHEN octet_length(value) > {sent_max} THEN NULL \
-             WHEN type = 'bytea'::regtype THEN value::bytea ELSE convert_to(value, 'UTF8') END \
-             FROM ({inner} OFFSET 0) AS holdfast_answer(place, number, type, value)"
-        )
+             WHEN type = 'bytea'::regtype THEN value::bytea ELSE convert_to(value, 'UTF8') END, \
+             CASE WHEN octet_length(array_to_string(tags, '')) <= {sent_max} THEN tags END \
+             FROM ({inner} OFFSET 0) AS holdfast_answer(place, number, type, value, tags)"
+        );
+        GeneratedSql { text, takes_array }
     }
 
     /// Returns SQL that yields one row, with a null value if nothing matches. The server rejects
@@ -247,13 +354,13 @@ impl Query {
         };
         let (oid, text) = type_and_text("value");
         format!(
-            "SELECT 1::bigint, 1::bigint, {oid}, {text} FROM (SELECT ({value}) OFFSET 0) AS holdfast_value(value)"
+            "SELECT 1::bigint, 1::bigint, {oid}, {text}, {NO_TAGS} FROM (SELECT ({value}) OFFSET 0) AS holdfast_value(value)"
         )
     }
 
-    /// Returns SQL that yields a value and a row count for each element of `$1` that has rows. The
-    /// configured query comes first, because the server infers the type of `$1` from it.
-    fn batch_sql(&self, columns: &[String]) -> String {
+    /// Returns SQL that yields a row count, a value and tags for each key that has rows. The configured
+    /// query comes first, because the server infers the type of `$1` from it.
+    fn grouped_sql(&self, columns: &[String], takes_array: bool) -> String {
         let query = &self.statement;
         let names = columns.iter().map(|column| quoted(column));
         let columns: Vec<String> = names.map(|name| format!("holdfast_rows.{name}")).collect();
@@ -269,10 +376,17 @@ impl Query {
                 format!("min({oid}), (array_agg({text}))[1]")
             }
         };
+        let tags = self.tags.as_ref();
+        let tags = tags.map_or_else(|| NO_TAGS.to_owned(), ResultTags::union_sql);
+        let wanted = if takes_array {
+            "unnest($1) WITH ORDINALITY AS holdfast_wanted(key, place) ON holdfast_wanted.key = holdfast_rows.key"
+        } else {
+            "(SELECT 1::bigint) AS holdfast_wanted(place) ON true"
+        };
         format!(
-            "SELECT holdfast_wanted.place, count(*), {value} \
+            "SELECT holdfast_wanted.place, count(*), {value}, {tags} \
              FROM (SELECT *, row_number() OVER () AS holdfast_number FROM ({query}) AS holdfast_query) AS holdfast_rows \
-             JOIN unnest($1) WITH ORDINALITY AS holdfast_wanted(key, place) ON holdfast_wanted.key = holdfast_rows.key \
+             JOIN {wanted} \
              CROSS JOIN LATERAL (SELECT {columns}) AS holdfast_row \
              GROUP BY holdfast_wanted.place"
         )

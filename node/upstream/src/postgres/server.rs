@@ -5,6 +5,8 @@ use std::{fmt, path::PathBuf};
 
 use holdfast_postgres::{ConnectOptions, SslMode, UrlError};
 
+use super::ResultTags;
+
 /// Connection options, without the password.
 #[derive(Clone)]
 pub struct Server {
@@ -13,6 +15,7 @@ pub struct Server {
     pub(super) listen_options: Option<Box<ConnectOptions>>,
     /// The channel whose payloads are tags that have changed.
     pub(super) listen_tags: Option<String>,
+    pub(crate) result_tags: Option<ResultTags>,
 }
 
 /// A hash of this output is stored with each version, so it must not change.
@@ -76,6 +79,7 @@ impl Server {
             options,
             listen_options: None,
             listen_tags: None,
+            result_tags: None,
         })
     }
 
@@ -85,6 +89,15 @@ impl Server {
         Self {
             listen_options: server.map(|server| Box::new(server.options)),
             listen_tags,
+            ..self
+        }
+    }
+
+    /// Adds the settings `tags_column` and `overflow_tags`.
+    #[doc(hidden)]
+    pub fn with_result_tags(self, result_tags: Option<ResultTags>) -> Self {
+        Self {
+            result_tags,
             ..self
         }
     }

@@ -25,6 +25,7 @@ use tokio_postgres::{CancelToken, Client};
 use super::{
     connection::Dialer,
     failure::{CallError, Redacted},
+    query::GeneratedSql,
     route::{RoutedConnection, Routes},
 };
 
@@ -52,8 +53,8 @@ struct IdleSessions {
 pub(super) struct Session {
     pub(super) client: Client,
     /// The generated SQL of the two queries. It depends on the schema, so it ends with the session.
-    pub(super) query_sql: Option<String>,
-    pub(super) version_sql: Option<String>,
+    pub(super) query_sql: Option<GeneratedSql>,
+    pub(super) version_sql: Option<GeneratedSql>,
     dialer: Arc<Dialer>,
     /// The task that owns the socket.
     driver: AbortHandle,

@@ -21,7 +21,7 @@ use crate::{
         source::SourceHash,
     },
     refresh::{
-        NodeContext,
+        NOT_FOUND_TYPE, NodeContext,
         breaker::health::indicates_outage,
         failover::NO_TERM,
         fetch::{
@@ -83,7 +83,7 @@ impl FetchAttempt<'_> {
         self.node.rules.load().policy_set().node.version
     }
 
-    fn logged_key(&self) -> String {
+    pub(super) fn logged_key(&self) -> String {
         let key = &self.flight.key;
         if self.policy.redact_keys {
             format!("xxh3:{:016x}", content_hash(key))
@@ -125,7 +125,7 @@ impl FetchAttempt<'_> {
     /// Returns whether the stored entry must go although `response` is not stored in its place.
     pub(super) fn is_withdrawn_by(&self, response: &CallResult) -> bool {
         let is_superseded = |stored: &View| match response.body {
-            FetchedBody::Nothing => !stored.is_negative(),
+            FetchedBody::Nothing => !stored.is_negative() || response.control.no_store,
             FetchedBody::New(_) | FetchedBody::Same(_) => response.control.no_store,
         };
         self.stored.is_some_and(is_superseded) && self.has_directives()
@@ -327,6 +327,9 @@ impl FetchAttempt<'_> {
         class: FailureClass,
     ) -> Option<FetchOutcome> {
         let (value, content_type) = match &response.body {
+            FetchedBody::Nothing if response.control.no_store => {
+                return self.unstored_not_found(response);
+            }
             FetchedBody::Nothing => return None,
             FetchedBody::New(value) => (value.body.clone(), value.content_type.clone()),
             FetchedBody::Same(same) => (self.value_of(same).await?, same.content_type().to_owned()),
@@ -337,6 +340,19 @@ impl FetchAttempt<'_> {
             tags: response.tags.clone(),
             started: self.started,
             class,
+        })
+    }
+
+    /// Returns the outcome for waiters when a "not found" is not stored.
+    pub(super) fn unstored_not_found(&self, response: &CallResult) -> Option<FetchOutcome> {
+        // An older follower would serve this as a value.
+        let is_supported = self.flight.replica.supports(Feature::OvertakenResults);
+        is_supported.then(|| FetchOutcome::Unstored {
+            value: Bytes::new(),
+            content_type: NOT_FOUND_TYPE.to_owned(),
+            tags: response.tags.clone(),
+            started: self.started,
+            class: FailureClass::Unspecified,
         })
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{FutureExt as _, TryFutureExt as _};
 use holdfast_proto::{
     content_hash,
-    limits::FETCH_TIMEOUT_MAX,
+    limits::{FETCH_TIMEOUT_MAX, TAG_BYTES_MAX, TAGS_MAX},
     peer::{Directives, Validators, ValuePatch},
     timeline::Millis,
     v1::FailureClass,
@@ -142,7 +142,18 @@ impl FetchAttempt<'_> {
         let is_from_primary =
             standby_misses.is_some() && upstream.standby_misses() == standby_misses;
         let http_directives = result.as_ref().ok().and_then(|(_, directives)| *directives);
-        let result = result.map(|(fetched, _)| fetched);
+        let mut result = result.map(|(fetched, _)| fetched);
+        let mut not_found_tags = Vec::new();
+        if let Ok(fetched) = &mut result
+            && upstream
+                .result_tags()
+                .is_some_and(|tags| tags.is_null(fetched))
+        {
+            not_found_tags = std::mem::take(&mut fetched.said.tags);
+            result = Err(FetchFailed::NOT_FOUND
+                .because("the query returned null")
+                .into());
+        }
         let latency = clock.monotonic().saturating_sub(began);
         let outcome = match &result {
             Ok(fetched) if fetched.content == Content::Unchanged => CallOutcome::Unchanged,
@@ -162,8 +173,13 @@ impl FetchAttempt<'_> {
             Err(failure)
                 if !may_lag && self.accepts_not_found(&failure.failed, is_from_primary) =>
             {
+                let (tags, no_store) = self.entry_tags(&policy_tags, not_found_tags)?;
                 return Ok(CallResult {
-                    tags: policy_tags,
+                    control: CacheDirectives {
+                        no_store,
+                        ..CacheDirectives::default()
+                    },
+                    tags,
                     took,
                     answered_at,
                     ..CallResult::default()
@@ -180,11 +196,17 @@ impl FetchAttempt<'_> {
         let validators = validators.map(|new| tags::mix_into(&new, &policy_tags));
         let received =
             http_directives.unwrap_or_else(|| directives::from_cache_directives(&fetched.said));
-        let (directives, control, pause) =
+        let (directives, mut control, pause) =
             self.resolve_directives(&fetched, received, requested_ms, began_at);
         let is_copy = self.proxy.is_some()
             && matches!(&fetched.content, Content::Value(value) if is_copy(&value.content_type));
-        let (body, tags) = self.body_and_tags(fetched, policy_tags, known.is_some(), may_lag)?;
+        let own_tags = match fetched.content {
+            Content::Value(_) => fetched.said.tags,
+            Content::Unchanged => Vec::new(),
+        };
+        let (tags, no_store) = self.entry_tags(&policy_tags, own_tags)?;
+        control.no_store |= no_store;
+        let (body, tags) = self.body_and_tags(fetched.content, tags, known.is_some(), may_lag)?;
         self.queue.record_latency(latency);
         Ok(CallResult {
             patch: revalidation
@@ -249,16 +271,45 @@ impl FetchAttempt<'_> {
         (directives, control, pause)
     }
 
+    /// Returns a response's tags, and whether they keep it from being stored. Without one of its tags, an
+    /// entry would outlive that tag's invalidation. An unstored response keeps them all, so that it does
+    /// not reach a reader that arrives after one was invalidated.
+    fn entry_tags(
+        &self,
+        policy_tags: &[String],
+        own: Vec<String>,
+    ) -> Result<(Vec<String>, bool), FailureClass> {
+        let Some(settings) = self.upstream.result_tags() else {
+            let merged = tags::merge(policy_tags, own).map_err(|_| FailureClass::Malformed)?;
+            return Ok((merged, false));
+        };
+        let unfit = match tags::merge_or_replace(policy_tags, own, &settings.overflow) {
+            Ok(merged) => return Ok((merged, false)),
+            Err(unfit) => unfit,
+        };
+        if let Some(suppressed) = self.queue.gate.may_warn(self.flight.replica.now()) {
+            tracing::warn!(
+                upstream = self.upstream.name(),
+                key = self.logged_key(),
+                tags = unfit.len(),
+                not_told = suppressed,
+                "a result is not stored, because an entry holds at most {TAGS_MAX} tags of 1 to {TAG_BYTES_MAX} bytes; \
+                 every read of its key runs the query; set `overflow_tags`, or return fewer tags"
+            );
+        }
+        Ok((unfit, true))
+    }
+
     /// Checks the response's content against the policy, and compares it with the stored value.
     fn body_and_tags(
         &self,
-        fetched: Fetched,
-        policy_tags: Vec<String>,
+        content: Content,
+        tags: Vec<String>,
         is_conditional: bool,
         may_lag: bool,
     ) -> Result<(FetchedBody, Vec<String>), FailureClass> {
         let stored = self.stored_from_source();
-        let Content::Value(value) = fetched.content else {
+        let Content::Value(value) = content else {
             // "Not modified" is valid only in response to a conditional request.
             let stored = stored.filter(|_| is_conditional);
             let stored = stored.ok_or(FailureClass::Malformed)?;
@@ -269,7 +320,6 @@ impl FetchAttempt<'_> {
             let before = self.live.filter(|live| !live.is_negative()).map(before);
             self.policy.wanted.judge(&value, before)?;
         }
-        let tags = tags::merge(policy_tags, fetched.said.tags).ok_or(FailureClass::Malformed)?;
         let is_known = |stored: &&View| stored.tags().to_vec() == tags && is_same(stored, &value);
         let stored = stored.filter(|stored| !may_lag || stored.validators().is_none());
         match stored.filter(|stored| self.flight.replica.can_revalidate() && is_known(stored)) {
@@ -308,6 +358,8 @@ impl FetchAttempt<'_> {
             && !matches!(&response.body, FetchedBody::New(marker) if marker.body == UNSHARED_NO_STORE);
         let is_cancelled = response.control.no_store
             && !is_other
+            // A query's result goes unstored only for its tags.
+            && self.upstream.result_tags().is_none()
             && self.explicit.stale_if_error
             && self.policy.stale_if_error != Window::For(Duration::ZERO);
         let (key, now) = (&self.flight.key, self.node.clock.monotonic());

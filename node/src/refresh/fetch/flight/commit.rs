@@ -50,7 +50,7 @@ impl FetchAttempt<'_> {
             }
         };
         self.queue.gate.failures.forget(&self.flight.key);
-        if matches!(response.body, FetchedBody::Nothing) {
+        if matches!(response.body, FetchedBody::Nothing) && unstored.is_none() {
             return Some(self.not_found());
         }
         self.note_first_unstored(class, response.bytes());

@@ -7,14 +7,13 @@
 //! The outcome names the last revision before the change, and each waiter compares it with the revision at
 //! its own arrival. However often the key changes, a reader thus waits for two calls at most.
 
-use bytes::Bytes;
-use holdfast_proto::{Feature, v1::FailureClass};
+use holdfast_proto::v1::FailureClass;
 
 use super::{
     attempt::{FetchAttempt, FlightResult},
     call::{CallResult, FetchedBody},
 };
-use crate::refresh::{FetchOutcome, NOT_FOUND_TYPE, Need, is_due};
+use crate::refresh::{FetchOutcome, Need, is_due};
 
 impl FetchAttempt<'_> {
     pub(super) async fn has_changed(&self, response: &CallResult) -> bool {
@@ -64,17 +63,10 @@ impl FetchAttempt<'_> {
     ) -> Option<FlightResult> {
         let (flight, replica) = (self.flight, &self.flight.replica);
         flight.set_overtaken();
-        // An older follower would serve this as a value.
-        let is_not_found = matches!(response.body, FetchedBody::Nothing)
-            && replica.supports(Feature::OvertakenResults);
-        let not_found = is_not_found.then(|| FetchOutcome::Unstored {
-            value: Bytes::new(),
-            content_type: NOT_FOUND_TYPE.to_owned(),
-            tags: response.tags.clone(),
-            started: self.started,
-            class: FailureClass::Unspecified,
-        });
-        let mut outcome = unstored.or(not_found)?;
+        let mut outcome = match response.body {
+            FetchedBody::Nothing => self.unstored_not_found(response)?,
+            FetchedBody::New(_) | FetchedBody::Same(_) => unstored?,
+        };
         if let FetchOutcome::Unstored { started, .. } = &mut outcome
             && flight.reporter.has_waiters()
         {

@@ -7,6 +7,7 @@ mod notified;
 mod pooled;
 mod removed;
 mod served;
+mod tagged;
 mod urls;
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};

@@ -19,7 +19,12 @@ const TABLES: &str = "CREATE DOMAIN user_id AS int; CREATE TYPE plan AS ENUM ('f
     CREATE TABLE users AS SELECT n::user_id AS id, 'name ' || n AS name, 'salary ' || n AS salary, 'gold'::plan
     FROM generate_series(1, 50) AS n";
 
-fn pooled(database: &Database, pooler: &PgBouncer, postgres: &str, around: &str) -> String {
+pub(super) fn pooled(
+    database: &Database,
+    pooler: &PgBouncer,
+    postgres: &str,
+    around: &str,
+) -> String {
     let direct = database.server.address().to_string();
     database
         .users(postgres, around, "")
