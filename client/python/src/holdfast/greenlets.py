@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import sys
-from typing import Callable
 
 import grpc
 
@@ -13,31 +12,15 @@ import grpc
 _POOL_SIZE = 1024
 
 
+def is_patched() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
 def cooperate_with_gevent() -> None:
     """Runs before each new channel, because a server may patch its workers after the client was created."""
-    if _is_patched():
+    if is_patched():
         _initialize()
-
-
-def start_native_thread(target: Callable[[], None]) -> bool:
-    """Runs `target` in a thread that a blocking greenlet cannot stall. Returns False if every thread is like that."""
-    if not _is_patched():
-        return False
-
-    def run() -> None:
-        hub = sys.modules["gevent"].get_hub()
-        try:
-            target()
-            # The threads that `target` started are greenlets of this hub.
-            hub.join()
-        finally:
-            hub.destroy(destroy_loop=True)
-
-    try:
-        sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run, ())
-    except RuntimeError:
-        return False
-    return True
 
 
 def exclude_new_channel() -> None:
@@ -52,11 +35,6 @@ def exclude_new_channel() -> None:
 def close_excluded_channel(channel: grpc.Channel) -> None:
     _adjust_count("gevent_increment_channel_count")
     channel.close()
-
-
-def _is_patched() -> bool:
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def _adjust_count(function: str) -> None:

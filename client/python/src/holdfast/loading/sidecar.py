@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Callable, TypeVar
 
 from ..alarms import Alarms
 from ..deadline import Timer
-from ..greenlets import start_native_thread
+from ..native_thread import start_native_thread
 from ..security import Wiring
 from ..threads import Threads
 
