@@ -1,9 +1,9 @@
 //! Checks that a key has one lease at a time, that an expired or voided lease cannot write, and that an
-//! overtaken one writes only a stale value.
+//! overtaken one writes only a stale value. That includes an invalidation of a tag that only its result has.
 
 use std::collections::BTreeSet;
 
-use holdfast_proto::Revision;
+use holdfast_proto::{Revision, limits::FETCH_TIMEOUT_MAX};
 
 use crate::workloads::key_group::{ClusterTime, Span};
 
@@ -23,7 +23,17 @@ pub(super) struct Grant {
     /// From the first attempt to the response.
     pub(super) span: Span,
     pub(super) timeout_ms: u64,
+    pub(super) renewal: Option<Renewal>,
+    /// Its value has the tag that only some results have.
+    pub(super) has_result_tag: bool,
     pub(super) ending: Option<Ending>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Renewal {
+    pub(super) period_ms: u64,
+    /// The last renewal that succeeded, or else the grant.
+    pub(super) last: Span,
 }
 
 #[derive(Clone, Copy)]
@@ -39,6 +49,8 @@ pub(super) enum Ending {
 pub(super) struct Change {
     pub(super) key: usize,
     pub(super) is_invalidation: bool,
+    /// It targets the tag that only some results have. It must affect their leases, and may affect others.
+    pub(super) is_of_result_tag: bool,
     pub(super) span: Span,
     /// `None` if the outcome is unknown.
     pub(super) revision: Option<Revision>,
@@ -67,13 +79,18 @@ impl History {
         let Some(Ending::Completed(span, revision, value)) = grant.ending else {
             return Ok(());
         };
-        if *time.elapsed(grant.span, span).start() >= grant.timeout_ms.cast_signed() {
+        let limit_ms = grant
+            .renewal
+            .map_or(grant.timeout_ms, |_| FETCH_TIMEOUT_MAX.as_millis() as u64);
+        if *time.elapsed(grant.span, span).start() >= limit_ms.cast_signed() {
             return Err(format!("{grant} had expired when it wrote at {span}"));
         }
         let of_key = self.changes.iter().filter(|change| change.key == grant.key);
         let is_fresh = self.served_fresh.contains(&value);
         let mut later = of_key.filter(|change| {
-            grant.span.precedes(change.span) && (is_fresh || !change.is_invalidation)
+            grant.span.precedes(change.span)
+                && (is_fresh || !change.is_invalidation)
+                && (grant.has_result_tag || !change.is_of_result_tag)
         });
         if let Some(change) = later.find(|change| change.revision.is_some_and(|at| at < revision)) {
             return Err(format!(
@@ -82,7 +99,7 @@ impl History {
             ));
         }
         // A lease that writes was valid from its grant until then. One that an invalidation has passed on
-        // writes a stale value, and only before its successor does.
+        // writes a stale value, and only before its successor does. One that has lapsed also writes only before that.
         let interrupts = |other: &&Grant| {
             let has_written =
                 matches!(other.ending, Some(Ending::Completed(_, at, _)) if at < revision);
@@ -95,7 +112,8 @@ impl History {
             other.key == grant.key
                 && grant.span.precedes(other.span)
                 && other.span.precedes(span)
-                && (is_fresh || has_written || !self.changes.iter().any(passes_on))
+                && (has_written
+                    || grant.renewal.is_none() && (is_fresh || !self.changes.iter().any(passes_on)))
         };
         match self.grants.iter().find(interrupts) {
             Some(other) => Err(format!("{grant} wrote at {span}, after {other}")),
@@ -108,8 +126,21 @@ impl History {
         let is_between = |span: Span| !span.precedes(first.span) && !second.span.precedes(span);
         let is_voided = |change: &Change| change.key == first.key && is_between(change.span);
         let is_ended = |(Ending::Completed(span, ..) | Ending::Released(span))| is_between(span);
+        let has_lapsed = |renewal: Renewal| {
+            *time.elapsed(renewal.last, second.span).end() >= renewal.period_ms.cast_signed()
+        };
+        // The value of a holder whose lease has lapsed makes its successor's needless.
+        let is_preempted = |earlier: &Grant| {
+            earlier.key == first.key
+                && earlier.id != second.id
+                && earlier.renewal.is_some()
+                && !first.span.precedes(earlier.span)
+                && earlier.ending.is_some_and(is_ended)
+        };
         !second.span.precedes(first.span)
             && (first.ending.is_some_and(is_ended)
+                || self.grants.iter().any(is_preempted)
+                || first.renewal.is_some_and(has_lapsed)
                 || self.changes.iter().any(is_voided)
                 || *time.elapsed(first.span, second.span).end() >= first.timeout_ms.cast_signed())
     }
@@ -140,6 +171,8 @@ mod tests {
             id: won,
             span: at(won),
             timeout_ms: 1_000,
+            renewal: None,
+            has_result_tag: false,
             ending: completed.map(|ms| Ending::Completed(at(ms), 5, won)),
         }
     }
@@ -148,6 +181,7 @@ mod tests {
         let change = |&(ms, revision): &(u64, Revision)| Change {
             key: 0,
             is_invalidation: false,
+            is_of_result_tag: false,
             span: at(ms),
             revision: Some(revision),
         };
@@ -178,6 +212,7 @@ mod tests {
             changes: vec![Change {
                 key: 0,
                 is_invalidation: true,
+                is_of_result_tag: false,
                 span: at(50),
                 revision: Some(1),
             }],
@@ -190,6 +225,19 @@ mod tests {
         history.served_fresh.clear();
         history.grants[1].ending = Some(Ending::Completed(at(150), 4, 100));
         assert!(!is_accepted(&history));
+    }
+
+    #[test]
+    fn a_renewed_lease_passes_on_only_after_a_lapse() {
+        let renewed = |last| Grant {
+            renewal: Some(Renewal {
+                period_ms: 300,
+                last: at(last),
+            }),
+            ..grant(0, Some(2_000))
+        };
+        assert!(is_accepted(vec![renewed(100), grant(500, None)], &[]));
+        assert!(!is_accepted(vec![renewed(400), grant(500, None)], &[]));
     }
 
     #[test]

@@ -2,12 +2,16 @@
 
 mod check;
 
-use std::cell::{Cell, RefCell};
+use std::{
+    cell::{Cell, RefCell},
+    time::Duration,
+};
 
 use futures::future::{join, join_all};
 use holdfast_proto::v1::{self, FetchOnMiss, LeaseState};
+use tokio::time::sleep;
 
-use self::check::{Change, Ending, Grant, History};
+use self::check::{Change, Ending, Grant, History, Renewal};
 use super::key_group::{
     ClusterTime, KeyGroup, Operation, Span, Target,
     client::{Client, Outcome, TIMEOUT, Write},
@@ -23,6 +27,9 @@ const CLIENTS: usize = 5;
 const ATTEMPTS: usize = 3;
 /// Every value has this tag.
 const TAG: usize = 0;
+/// A holder decides only at the end whether its value has this tag.
+const RESULT_TAG: usize = 1;
+const RENEWAL_MS: u64 = 1_000;
 
 pub(crate) struct Leases {
     /// Only names the keys, which have several writers.
@@ -38,6 +45,8 @@ impl Workload for Leases {
         ("leases.held", 100),
         ("leases.completed", 30),
         ("leases.rejected", 10),
+        ("leases.renewed", 10),
+        ("leases.with_result_tag", 10),
     ];
 
     fn new(setup: &mut Setup, world: World) -> Self {
@@ -68,8 +77,9 @@ impl Leases {
             if let Some(mut grant) = self.acquire(world, &mut client).await {
                 // Some holders outlast their lease, and some never return.
                 let work_ms = world.pick(&[20, 200, 200, grant.timeout_ms * 2]);
-                world.pause(0..work_ms).await;
+                self.work(world, &mut grant, world.range(0..work_ms)).await;
                 if world.chance(0.9) {
+                    grant.has_result_tag = world.chance(0.3);
                     grant.ending = Some(self.end(world, &mut client, &grant).await);
                 }
                 self.history.borrow_mut().grants.push(grant);
@@ -78,12 +88,48 @@ impl Leases {
         }
     }
 
+    /// Spends this long, and renews the lease meanwhile. Some holders stall instead.
+    async fn work(&self, world: World, grant: &mut Grant, mut left_ms: u64) {
+        while let Some(renewal) = &mut grant.renewal
+            && left_ms > RENEWAL_MS / 3
+            && world.chance(0.9)
+        {
+            sleep(Duration::from_millis(RENEWAL_MS / 3)).await;
+            left_ms -= RENEWAL_MS / 3;
+            let request = v1::GetRequest {
+                key: self.names.key(grant.key),
+                lease: true,
+                renew_lease_id: grant.id,
+                ..Default::default()
+            };
+            let start = world.now();
+            let reply = world.request(world.any_node(), TIMEOUT, |cache, call| async move {
+                cache.get(request, &call).await
+            });
+            let reply = reply.await;
+            let lease = reply.result.ok().and_then(|response| response.lease);
+            let state = lease.unwrap_or_default().state();
+            world.trace(format_args!("leases/ renewal of {}: {state:?}", grant.id));
+            if state == LeaseState::Won {
+                world.count("leases.renewed");
+                renewal.last = Span {
+                    start,
+                    end: reply.end,
+                };
+            }
+        }
+        sleep(Duration::from_millis(left_ms)).await;
+    }
+
     async fn acquire(&self, world: World, client: &mut Client) -> Option<Grant> {
-        let (key, timeout_ms) = (world.index(KEYS), world.pick(&[150, 600, 2_500]));
+        let key = world.index(KEYS);
+        let timeout_ms = world.pick(&[150, 600, 2_500]);
+        let is_renewed = world.chance(0.5);
         let request = v1::GetRequest {
             key: self.names.key(key),
             lease: true,
             lease_timeout: duration(timeout_ms),
+            lease_renewal: duration(RENEWAL_MS).filter(|_| is_renewed),
             fetch_on_miss: world.pick(&[FetchOnMiss::Sync, FetchOnMiss::Async]).into(),
             request_id: Some(client.next_request_id()),
             ..Default::default()
@@ -121,11 +167,17 @@ impl Leases {
                 LeaseState::Won => {
                     world.count("leases.won");
                     world.acknowledged(node);
+                    let span = Span { start, end };
                     return Some(Grant {
                         key,
                         id,
-                        span: Span { start, end },
+                        span,
                         timeout_ms,
+                        renewal: (lease.renew_in_ms != 0).then_some(Renewal {
+                            period_ms: RENEWAL_MS,
+                            last: span,
+                        }),
+                        has_result_tag: false,
                         ending: None,
                     });
                 }
@@ -143,6 +195,9 @@ impl Leases {
         let (key, shard) = self.names.keys[grant.key].clone();
         let value = world.chance(0.8).then(|| self.next_value());
         let write = if let Some(value) = value {
+            let tags = [TAG]
+                .into_iter()
+                .chain(grant.has_result_tag.then_some(RESULT_TAG));
             Write::Complete(v1::CompleteLeaseRequest {
                 key,
                 lease_id: grant.id,
@@ -150,7 +205,7 @@ impl Leases {
                 ttl: duration(world.range(50..500)),
                 stale_while_revalidate: duration(world.pick(&[0, 1_000])),
                 stale_if_error: duration(0),
-                tags: vec![self.names.tag(TAG)],
+                tags: tags.map(|tag| self.names.tag(tag)).collect(),
                 ..Default::default()
             })
         } else {
@@ -171,6 +226,9 @@ impl Leases {
         match (value, outcome) {
             (Some(value), Outcome::Applied { token, .. }) => {
                 world.count("leases.completed");
+                if grant.has_result_tag {
+                    world.count("leases.with_result_tag");
+                }
                 Ending::Completed(span, token.revision(shard), value)
             }
             (Some(value), Outcome::Rejected) => {
@@ -189,7 +247,12 @@ impl Leases {
             world.pause(20..800).await;
             let key = world.index(KEYS);
             // Each key has a folder of its own.
-            let target = world.pick(&[Target::Key(key), Target::Folder(key), Target::Tag(TAG)]);
+            let target = world.pick(&[
+                Target::Key(key),
+                Target::Folder(key),
+                Target::Tag(TAG),
+                Target::Tag(RESULT_TAG),
+            ]);
             let set = Operation::Set {
                 key,
                 value: self.next_value(),
@@ -218,6 +281,7 @@ impl Leases {
             let changes = keys.map(|key| Change {
                 key,
                 is_invalidation: matches!(operation, Operation::Invalidate(_)),
+                is_of_result_tag: matches!(operation.target(), Target::Tag(RESULT_TAG)),
                 span,
                 revision: token.as_ref().map(|at| at.revision(self.names.keys[key].1)),
             });
