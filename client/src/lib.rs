@@ -145,7 +145,7 @@ pub use ops::{
     cluster::{Cluster, ClusterStatus, NodeStatus, ShardStatus},
     diagnosis::Diagnosis,
     lease::{AbandonLease, CompleteLease, GetLease, Lease, Leased, Maker},
-    load::{GetOrLoad, LoadError},
+    load::{GetOrLoad, Load, LoadEntry, LoadError, Loaded},
     placement::{PlacementPlan, PlacementStatus, SetPlacement, ShardMove, ShardPlan, ZoneRisk},
     read::{BatchGet, FetchOnMiss, Get, Inspect},
     recovery::{

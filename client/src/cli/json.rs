@@ -448,6 +448,7 @@ mod tests {
         let last = answer(None).last_error.unwrap();
         let objects = [
             object(&Stored {
+                stale: false,
                 version: 1,
                 replica: replica.clone(),
                 token: token.clone(),

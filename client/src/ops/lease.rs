@@ -1,22 +1,26 @@
 //! Leases, for values that the application computes. Of all callers that find a value missing or
 //! due for a refresh, one is granted the lease to compute the next.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use holdfast_proto::v1;
+use tokio::time::MissedTickBehavior;
 
 use crate::{
-    Client, Done, Error, FetchOnMiss, Found, Stored, Value,
+    Client, Done, Error, FetchOnMiss, Found, Loaded, Stored, Value,
     ops::{
         builder::{send_when_awaited, setters},
         read::{ReadOptions, encoded},
         write::{check_value_size, done, kind, stored},
     },
     request_id::RequestIdGuard,
-    transport::stub::timed,
+    transport::{retry::CallKind, stub::timed},
     types::times::{duration, times},
 };
+
+/// How long the lease of a get-or-load outlives a holder that has stopped renewing it.
+const RENEWAL_PERIOD: Duration = Duration::from_secs(5);
 
 /// A request that reads a key and tries to acquire the lease to compute its next value. Created by
 /// [`Client::lease`].
@@ -28,6 +32,8 @@ pub struct GetLease {
     options: ReadOptions,
     fetch_on_miss: Option<FetchOnMiss>,
     lasts: Option<Duration>,
+    renewal: Option<Duration>,
+    accepts_not_found: bool,
 }
 
 /// The stored value and the state of the key's lease.
@@ -61,6 +67,8 @@ pub struct Lease {
     key: Bytes,
     id: u64,
     expires_in: Duration,
+    /// Zero if the lease needs no renewal.
+    renew_in: Duration,
     is_over: bool,
 }
 
@@ -100,6 +108,8 @@ impl Client {
             options: ReadOptions::default(),
             fetch_on_miss: None,
             lasts: None,
+            renewal: None,
+            accepts_not_found: false,
         }
     }
 
@@ -153,6 +163,13 @@ impl GetLease {
 
     setters!(consistency, read_timeout);
 
+    /// Requests a lease that lapses without [`Lease::renew_until_lost`].
+    pub(crate) fn for_load(mut self, accepts_not_found: bool) -> Self {
+        self.renewal = Some(RENEWAL_PERIOD);
+        self.accepts_not_found = accepts_not_found;
+        self
+    }
+
     async fn send(self) -> Result<Leased, Error> {
         let (client, options) = (&self.client, &self.options);
         let token = options.token_for(client);
@@ -166,6 +183,8 @@ impl GetLease {
             fetch_on_miss: FetchOnMiss::to_wire(self.fetch_on_miss),
             lease: true,
             lease_timeout: self.lasts.map(duration),
+            lease_renewal: self.renewal.map(duration),
+            accept_not_found: self.accepts_not_found,
             request_id: mutation.as_ref().map(RequestIdGuard::id),
             ..Default::default()
         };
@@ -194,6 +213,7 @@ impl Maker {
                 key,
                 id: lease.id,
                 expires_in,
+                renew_in: Duration::from_millis(lease.renew_in_ms),
                 is_over: false,
             }),
             v1::LeaseState::Held => Self::Other { expires_in },
@@ -235,6 +255,39 @@ impl Lease {
         self.is_over = true;
         self.id
     }
+
+    /// Renews the lease until the cluster reports it lost. Never ends if the lease needs no renewal.
+    pub(crate) fn renew_until_lost(&self) -> impl Future<Output = ()> + use<> {
+        let client = self.client.clone();
+        let interval = self.renew_in;
+        let request = v1::GetRequest {
+            key: self.key.clone(),
+            lease: true,
+            renew_lease_id: self.id,
+            ..Default::default()
+        };
+        async move {
+            if interval.is_zero() {
+                return std::future::pending().await;
+            }
+            let mut ticks = tokio::time::interval(interval);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            ticks.tick().await;
+            loop {
+                ticks.tick().await;
+                let key = Some(&request.key[..]);
+                let deadline = client.deadline(Some(interval));
+                let renewal =
+                    client.call_leader(CallKind::IdempotentWrite, key, deadline, |wire, left| {
+                        wire.get(request.clone(), left)
+                    });
+                let lease = renewal.await.ok().and_then(|response| response.lease);
+                if lease.is_some_and(|lease| lease.state() == v1::LeaseState::Held) {
+                    return;
+                }
+            }
+        }
+    }
 }
 
 impl Drop for Lease {
@@ -254,6 +307,28 @@ times!(CompleteLease);
 
 impl CompleteLease {
     setters!(tag, content_type, timeout);
+
+    /// Applies what a loader returned beside its value.
+    pub(crate) fn with_result(mut self, loaded: Loaded) -> Self {
+        self.request.tags.extend(loaded.tags);
+        self.request.tags.sort_unstable();
+        self.request.tags.dedup();
+        let is_expired = loaded.ttl == Some(Duration::ZERO);
+        match (loaded.value, loaded.ttl) {
+            (Some(_), None) => return self,
+            (Some(_), Some(ttl)) if !is_expired => return self.ttl(ttl),
+            (None, ttl) if !is_expired => {
+                let ttl = ttl.map(duration);
+                self.request.not_found = Some(v1::LeaseNotFound { ttl });
+            }
+            _ => self.request.value.clear(),
+        }
+        // An expired value removes the old one, also on a node that ignores `not_found`.
+        self.request.content_type.clear();
+        self.expires_at(UNIX_EPOCH)
+            .stale_while_revalidate(Duration::ZERO)
+            .stale_if_error(Duration::ZERO)
+    }
 
     async fn send(self) -> Result<Stored, Error> {
         let Self {
@@ -277,7 +352,10 @@ impl CompleteLease {
             lease.keep();
         }
         let response = response?;
-        stored(&client, response.version, response.replica, &response.token)
+        Ok(Stored {
+            stale: response.stale,
+            ..stored(&client, response.version, response.replica, &response.token)?
+        })
     }
 }
 

@@ -252,6 +252,7 @@ pub(super) fn stored(
     client.see(&token);
     Ok(Stored {
         version,
+        stale: false,
         replica: answer::replica(replica, true)?,
         token,
     })

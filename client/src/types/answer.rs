@@ -39,7 +39,7 @@ pub enum State {
     /// The value is past `stale_while_revalidate` but within `stale_if_error`, and no newer value
     /// was available in time.
     StaleOnError,
-    /// The upstream reported that the key does not exist.
+    /// The upstream or a loader reported that the key does not exist.
     Negative,
     /// Nothing is stored and the read did not wait for the first fetch. The value is the policy's
     /// placeholder, if it has one.
@@ -163,6 +163,8 @@ pub struct KeyError {
 pub struct Stored {
     /// The version of the value now stored.
     pub version: Revision,
+    /// Whether the value was stored as stale, because an invalidation overtook its lease.
+    pub stale: bool,
     pub replica: Replica,
     pub token: Token,
 }

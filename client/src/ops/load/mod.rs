@@ -1,4 +1,5 @@
-//! `get_or_load`: reads a value, and computes it if this caller is granted the lease.
+//! Get-or-load: reads a value, and computes it if this caller is granted the lease. All of Holdfast's
+//! libraries follow one contract, `docs/dev/loading.md` in the repository.
 //!
 //! ```text
 //! fresh         returned
@@ -7,51 +8,77 @@
 //! missing       one caller computes the value; the others wait for it
 //! ```
 
+mod caller;
+mod flight;
+mod outage;
+mod result;
 mod state;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
+pub use self::result::{LoadEntry, LoadError, Loaded};
 pub(crate) use self::state::LoadState;
-use crate::{
-    Applied, Client, CompleteLease, Error, LastError, Lease, Leased, Maker, State, Value,
-    transport::deadline::Deadline,
+use self::{
+    caller::Failure,
+    flight::{LoadParams, Loader, SharedError, Store},
 };
-
-type Store = Box<dyn FnOnce(CompleteLease) -> CompleteLease + Send>;
+use crate::{Client, CompleteLease, Value};
 
 /// A request that reads a key and computes its value if needed. Created by [`Client::get_or_load`].
 #[must_use = "nothing is read until it is awaited"]
 pub struct GetOrLoad<F> {
-    client: Client,
-    key: Bytes,
+    params: LoadParams,
     load: F,
     store: Store,
-    lasts: Option<Duration>,
-    timeout: Option<Duration>,
 }
 
-/// The error returned by [`Client::get_or_load`].
-#[derive(Debug, Clone, thiserror::Error)]
-#[non_exhaustive]
-pub enum LoadError<E> {
-    /// This caller's load function failed.
-    #[error("{0}")]
-    Load(E),
-    /// The last attempt to compute the value failed, and its backoff has not passed.
-    #[error("the last load failed; retry later")]
-    Failing(LastError),
-    #[error(transparent)]
-    Call(#[from] Error),
+/// Like [`GetOrLoad`], with a loader that returns [`Loaded`]. Created by [`Client::load`].
+#[must_use = "nothing is read until it is awaited"]
+pub struct Load<F> {
+    params: LoadParams,
+    load: F,
+    store: Store,
 }
 
 impl Client {
-    /// Returns the key's value, calling `load` if it is missing or due for a refresh.
+    /// Returns the key's entry, calling `load` if it is missing or due for a refresh.
     ///
-    /// Only one caller in the cluster runs `load` at a time. If the cluster is unreachable, each
-    /// caller computes its own value.
+    /// One caller in the cluster runs `load` at a time. The callers of one client share its value or
+    /// its error, also while the cluster is unavailable, and it runs while any of them waits.
+    ///
+    /// By default, a value is returned as stale for 10 minutes after its TTL, and for 30 days if `load`
+    /// fails. [`LoadEntry::state`] tells which. This token is never returned after its TTL:
+    ///
+    /// ```no_run
+    /// # use std::{io, time::Duration};
+    /// # use holdfast_client::Loaded;
+    /// # async fn log_in() -> io::Result<(String, Duration)> { Err(io::ErrorKind::Other.into()) }
+    /// # async fn example(client: holdfast_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let token = client
+    ///     .load("token", || async {
+    ///         let (token, expires_in) = log_in().await?;
+    ///         Ok::<_, io::Error>(Loaded::value(token).ttl(expires_in))
+    ///     })
+    ///     .store(|value| value.stale_while_revalidate(Duration::ZERO).stale_if_error(Duration::ZERO))
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn load<F>(&self, key: impl AsRef<[u8]>, load: F) -> Load<F> {
+        Load {
+            params: LoadParams::new(self, key.as_ref(), true),
+            load,
+            store: Box::new(|value| value),
+        }
+    }
+
+    /// Like [`load`](Self::load), for a loader that returns only a value. The value may be stale.
+    ///
+    /// The loader's error cannot be shared, so the other callers get [`LoadError::Failing`].
     ///
     /// ```no_run
     /// # use std::{io, time::Duration};
@@ -65,161 +92,72 @@ impl Client {
     /// ```
     pub fn get_or_load<F>(&self, key: impl AsRef<[u8]>, load: F) -> GetOrLoad<F> {
         GetOrLoad {
-            client: self.clone(),
-            key: Bytes::copy_from_slice(key.as_ref()),
+            params: LoadParams::new(self, key.as_ref(), false),
             load,
             store: Box::new(|value| value),
-            lasts: None,
-            timeout: None,
         }
     }
 }
 
-impl<F> GetOrLoad<F> {
-    /// Sets the options, such as the TTL and tags, for storing a value that this caller computes.
-    pub fn store(
-        mut self,
-        say: impl FnOnce(CompleteLease) -> CompleteLease + Send + 'static,
-    ) -> Self {
-        self.store = Box::new(say);
-        self
-    }
+macro_rules! load_options {
+    ($($builder:ident),+) => {$(
+        impl<F> $builder<F> {
+            /// Sets the options, such as the TTL and tags, for storing a value that this caller computes.
+            pub fn store(
+                mut self,
+                options: impl FnOnce(CompleteLease) -> CompleteLease + Send + 'static,
+            ) -> Self {
+                self.store = Box::new(options);
+                self
+            }
 
-    /// Sets how long `load` may run before another caller takes over. Defaults to 1 minute; the
-    /// maximum is 5 minutes.
-    pub fn lasts(mut self, time: Duration) -> Self {
-        self.lasts = Some(time);
-        self
-    }
+            /// Sets how long `load` may run before another caller takes over. Defaults to 1 minute; the
+            /// maximum is 5 minutes.
+            pub fn lasts(mut self, time: Duration) -> Self {
+                self.params.lasts = time;
+                self
+            }
 
-    /// Overrides the client's timeout for waiting on the cluster and on another caller's load. Time
-    /// spent in `load` does not count.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self
-    }
+            /// Limits the wait for another caller's load, and overrides the client's timeout for each
+            /// request. Time spent in this caller's `load` does not count.
+            pub fn timeout(mut self, timeout: Duration) -> Self {
+                self.params.timeout = Some(timeout);
+                self
+            }
+        }
+
+        impl<F> std::fmt::Debug for $builder<F> {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.debug_struct(stringify!($builder))
+                    .field("timeout", &self.params.timeout)
+                    .finish_non_exhaustive()
+            }
+        }
+    )+};
 }
 
-impl<F, L, V, E> GetOrLoad<F>
+load_options!(GetOrLoad, Load);
+
+impl<F, L, E> IntoFuture for Load<F>
 where
     F: FnOnce() -> L + Send + 'static,
-    L: Future<Output = Result<V, E>> + Send + 'static,
-    V: Into<Value> + Send + 'static,
-    E: Send + 'static,
+    L: Future<Output = Result<Loaded, E>> + Send + 'static,
+    E: Send + Sync + 'static,
 {
-    async fn run(self) -> Result<Bytes, LoadError<E>> {
-        let deadline = self.client.deadline(self.timeout);
-        // Any node can serve this read, and it is usually sufficient.
-        let found = self.client.get(&self.key).timeout(deadline.left()).await;
-        if let Ok(found) = found
-            && matches!(found.answer.state, State::Fresh | State::Stale)
-            && let Some(value) = found.answer.value
-        {
-            if found.answer.state == State::Stale || found.answer.refresh_due {
-                self.refresh_in_background(found.answer.version);
-            }
-            return Ok(value);
-        }
-        let leased = leased(&self.client, &self.key, self.lasts, &deadline);
-        let Leased { found, maker } = match leased.await {
-            Ok(leased) => leased,
-            Err(Error::Unavailable { .. } | Error::Connect { .. } | Error::Overloaded { .. }) => {
-                return self.load_unstored().await;
-            }
-            Err(error) => return Err(error.into()),
+    type Output = Result<LoadEntry, LoadError<Arc<E>>>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let loader = || {
+            Loader::new(self.store, async {
+                let loaded = (self.load)().await;
+                loaded.map_err(|error| Arc::new(error) as SharedError)
+            })
         };
-        let answer = found.answer;
-        match (maker, answer.value) {
-            (Maker::Caller(lease), Some(old)) if answer.state != State::StaleOnError => {
-                tokio::spawn(async move { drop(self.make(lease).await) });
-                Ok(old)
-            }
-            // Holding the lease would make the other callers queue for a value that is never stored.
-            (Maker::Caller(lease), None) if self.client.shared.loads.is_oversized(&self.key) => {
-                let _ = lease.abandon().await;
-                self.load_unstored().await
-            }
-            (Maker::Caller(lease), old) => match (self.make(lease).await, old) {
-                (Ok(value), _) | (Err(_), Some(value)) => Ok(value),
-                (Err(error), None) => Err(LoadError::Load(error)),
-            },
-            (_, Some(value)) => Ok(value),
-            (_, None) => match answer.last_error {
-                Some(error) => Err(LoadError::Failing(error)),
-                None => Err(Error::deadline(deadline.total(), Some(Applied::No)).into()),
-            },
-        }
-    }
-
-    /// Requests the lease in the background too, because that takes a quorum.
-    fn refresh_in_background(self, version: u64) {
-        let Some(permit) = self.client.shared.loads.admit(&self.key) else {
-            return;
-        };
-        tokio::spawn(async move {
-            let deadline = self.client.deadline(self.timeout);
-            let leased = leased(&self.client, &self.key, self.lasts, &deadline).await;
-            drop(permit);
-            match leased {
-                // The lease does not fence a write or a deletion that came before it.
-                Ok(Leased {
-                    found,
-                    maker: Maker::Caller(lease),
-                }) if found.answer.version == version => {
-                    drop(self.make(lease).await);
-                }
-                Ok(_) => {}
-                Err(error) => {
-                    tracing::warn!(%error, "cannot get the lease for a background refresh")
-                }
-            }
-        });
-    }
-
-    /// Computes and stores the value. Returns it even if it could not be stored.
-    async fn make(self, lease: Lease) -> Result<Bytes, E> {
-        match (self.load)().await {
-            Ok(value) => {
-                let value = value.into().into_bytes();
-                let stored = (self.store)(lease.complete(&value)).await;
-                if matches!(stored, Err(Error::TooLarge { .. })) {
-                    self.client.shared.loads.mark_oversized(self.key);
-                }
-                Ok(value)
-            }
-            Err(error) => {
-                let _ = lease.abandon().failed().await;
-                Err(error)
-            }
-        }
-    }
-
-    async fn load_unstored(self) -> Result<Bytes, LoadError<E>> {
-        let value = (self.load)().await.map_err(LoadError::Load)?;
-        Ok(value.into().into_bytes())
-    }
-}
-
-/// Requests the lease until there is a value, no other caller is computing one, or time runs out.
-async fn leased(
-    client: &Client,
-    key: &Bytes,
-    lasts: Option<Duration>,
-    deadline: &Deadline,
-) -> Result<Leased, Error> {
-    loop {
-        let mut lease = client.lease(key).timeout(deadline.left());
-        if let Some(lasts) = lasts {
-            lease = lease.lasts(lasts);
-        }
-        let leased = lease.await?;
-        let answer = &leased.found.answer;
-        let waits_on = answer.value.is_none()
-            && answer.last_error.is_none()
-            && matches!(leased.maker, Maker::Other { .. });
-        if !waits_on || deadline.left().is_zero() {
-            return Ok(leased);
-        }
+        Box::pin(async move {
+            let entry = caller::run(self.params, loader).await;
+            entry.map_err(|failure| failure.into_error(|error, _| error.downcast().ok()))
+        })
     }
 }
 
@@ -232,15 +170,23 @@ where
 {
     type Output = Result<Bytes, LoadError<E>>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
-    }
-}
 
-impl<F> std::fmt::Debug for GetOrLoad<F> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GetOrLoad")
-            .field("timeout", &self.timeout)
-            .finish_non_exhaustive()
+    fn into_future(self) -> Self::IntoFuture {
+        // `E` need not be `Sync` or `Clone`, so only the caller whose loader failed can take it.
+        let loader = || {
+            Loader::new(self.store, async {
+                let loaded = (self.load)().await.map(Loaded::value);
+                loaded.map_err(|error| Arc::new(Mutex::new(Some(error))) as SharedError)
+            })
+        };
+        let take = |error: SharedError, is_own: bool| {
+            let error = error.downcast_ref::<Mutex<Option<E>>>().filter(|_| is_own);
+            error?.lock().take()
+        };
+        Box::pin(async move {
+            let entry = caller::run(self.params, loader).await;
+            let entry = entry.map_err(|failure: Failure| failure.into_error(take))?;
+            Ok(entry.value.unwrap_or_default())
+        })
     }
 }

@@ -1,7 +1,7 @@
 //! Leases for application-computed values: one caller computes each value, and its result never
 //! overwrites a newer one.
 
-mod queueing;
+mod loading;
 
 use std::{
     sync::{
@@ -63,21 +63,25 @@ async fn waiting(cluster: &Cluster) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_readers_load_a_value_once() -> anyhow::Result<()> {
+async fn concurrent_readers_get_one_lease() -> anyhow::Result<()> {
     let cluster = cluster("").await?;
     let clients: Vec<Client> = (0..cluster.len())
         .map(|node| cluster.client(node))
         .collect();
-    let (made, gate) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
+    let made = Arc::new(AtomicUsize::new(0));
+    let gate = Arc::new(Semaphore::new(0));
     let readers = (0..READERS).map(|reader| {
         let (made, gate) = (made.clone(), gate.clone());
-        let load = move || async move {
+        let read = clients[reader % clients.len()].lease("job/7");
+        tokio::spawn(async move {
+            let leased = read.timeout(PATIENCE).await?;
+            let Maker::Caller(lease) = leased.maker else {
+                return Ok(leased.found.answer.value.unwrap_or_default());
+            };
             made.fetch_add(1, Ordering::Relaxed);
             drop(gate.acquire().await);
-            Ok::<_, Error>("made")
-        };
-        let read = clients[reader % clients.len()].get_or_load("job/7", load);
-        tokio::spawn(read.timeout(PATIENCE).into_future())
+            lease.complete("made").await.map(|_| "made".into())
+        })
     });
     let readers: Vec<_> = readers.collect();
     until("many wait for the value", async || {
