@@ -23,8 +23,9 @@ type lease struct {
 
 // requestLease requests the lease without waiting for another holder, and returns it if it is won.
 //
-// It gives up with errNoResponse once hurried is closed and the cluster has had briefWait. During an outage, either is
-// enough. With a nil channel, it waits for the response. The request always continues, and abandons a late lease.
+// It gives up with errNoResponse once hurried is closed and the cluster has had twice its usual time, or a slow link would
+// never fill the cache. During an outage, hurried or briefWait is enough. With a nil channel, it waits for the response.
+// The request always continues, and abandons a late lease.
 func requestLease(ctx context.Context, l *loader, hurried <-chan struct{}) (*lease, *pb.GetResponse, error) {
 	client, leases := l.client, &l.client.loads.leases
 	isOutage, isProbe := leases.begin()
@@ -47,10 +48,11 @@ func requestLease(ctx context.Context, l *loader, hurried <-chan struct{}) (*lea
 		return nil, nil, interrupted(ErrClosed, nil)
 	}
 	var giveUp <-chan struct{}
+	patience := max(briefWait, 2*time.Duration(client.loads.grantTime.Load()))
 	if isProbe {
-		giveUp = hurried
+		giveUp, patience = hurried, briefWait
 	}
-	for waited := time.After(briefWait); ; {
+	for waited := time.After(patience); ; {
 		select {
 		case reply := <-replies:
 			return reply.held, reply.response, reply.err
@@ -92,6 +94,7 @@ func sendLeaseRequest(ctx context.Context, l *loader, isProbe bool) leaseReply {
 	switch granted := response.GetLease(); granted.GetState() {
 	case pb.LeaseState_LEASE_STATE_WON:
 		reply.held = &lease{loader: l, id: granted.Id, renewEvery: time.Duration(granted.RenewInMs) * time.Millisecond}
+		client.loads.grantTime.Store(int64(time.Since(start)))
 	case pb.LeaseState_LEASE_STATE_UNAVAILABLE:
 		err = errNoResponse
 	}

@@ -27,6 +27,8 @@ type loadState struct {
 	flights       flights
 	reads, leases outage
 	errors        loadErrors
+	// grantTime is how long the last lease that was won took to arrive.
+	grantTime atomic.Int64
 }
 
 // flights has the flight of each key that admits callers.

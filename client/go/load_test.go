@@ -239,6 +239,21 @@ func TestLateLeaseIsAbandoned(t *testing.T) {
 	loadPromptly(t, key)
 }
 
+func TestSlowLeasesStillFillTheCache(t *testing.T) {
+	ctx, _, key := begin(t)
+	client := intercepting(t, func(request any) {
+		if get, ok := request.(*pb.GetRequest); ok && get.Lease {
+			time.Sleep(1200 * time.Millisecond)
+		}
+	})
+	until(t, "a value is stored", func() bool {
+		ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+		defer cancel()
+		entry, _ := client.GetOrLoad(ctx, key, constant("v"))
+		return entry.Version > 0
+	})
+}
+
 func TestSlowCompletionOutlivesItsCaller(t *testing.T) {
 	ctx, _, key := begin(t)
 	returned := make(chan struct{})
