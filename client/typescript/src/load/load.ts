@@ -42,7 +42,7 @@ export class Load {
   async run(fallback: Loaded | undefined, asksForLease: boolean): Promise<Outcome> {
     let response;
     try {
-      if (asksForLease) response = await this.#awaitTurn();
+      if (asksForLease) response = await this.#awaitTurn(fallback?.state === "stale_on_error");
     } catch (error) {
       const isStartersFault = error instanceof HoldfastError && error.metadata.field === "lease_timeout";
       return { kind: "fatal", error, cutoff: isStartersFault ? STARTER_ONLY : undefined };
@@ -59,13 +59,14 @@ export class Load {
   /**
    * Polls until there is a value, this flight has the lease, or the holder has failed. Returns undefined if the cluster
    * is unavailable or the holders keep storing nothing. A node that waited on the flight's behalf would not report that.
+   * With a fallback, the node waits for another holder's value for as long as the key's policy allows.
    */
-  async #awaitTurn(): Promise<Response | undefined> {
+  async #awaitTurn(nodeWaits: boolean): Promise<Response | undefined> {
     const startedAt = performance.now();
     let expiresBy: number | undefined;
     for (let handovers = 0; handovers < HANDOVERS_MAX;) {
       const polledAt = performance.now();
-      const response = await this.#requestLease();
+      const response = await this.#requestLease(nodeWaits);
       if (response?.lease?.state !== "LEASE_STATE_HELD") return response;
       if (this.starter.entry(response) || response.answer?.lastError) return response;
       this.flight.enter("held");
@@ -82,14 +83,14 @@ export class Load {
   }
 
   /** The request outlives a cancelled flight, so that its lease can be abandoned. */
-  #requestLease(): Promise<Response | undefined> {
+  #requestLease(nodeWaits: boolean): Promise<Response | undefined> {
     const { transport, leaseOutage } = this.shared;
     const request = {
       lease: true,
       leaseTimeout: convert.duration("leaseTimeoutMs", this.starter.leaseTimeoutMs),
       leaseRenewal: convert.duration("the renewal period", RENEWAL_MS),
       acceptNotFound: this.starter.acceptsNotFound,
-      fetchOnMiss: convert.fetchOnMiss(false),
+      fetchOnMiss: convert.fetchOnMiss(nodeWaits),
       requestId: leaseRequestId(),
     };
     return leaseOutage.attempt(
