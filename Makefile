@@ -151,8 +151,11 @@ earlier: deps
 
 test-upgrade: earlier tools
 	@HOLDFAST_EARLIER="$$(cd "$(TARGET)/earlier$${EARLIER:+-$$EARLIER}" && pwd)" $(CARGO) test $(ALL) --test upgrade
-	@$(CARGO) build $(ALL) $(BINARIES)
+	@$(CARGO) build $(ALL) $(BINARIES) --bin loading-driver
 	@.ci/test-clients
+	@.ci/client-go build-driver
+	@.ci/client-typescript build-driver
+	@[ -n "$${EARLIER-}" ] || HOLDFAST_BIN="$(TARGET)/earlier" "$(TARGET)/tools/bin/python" -B -m pytest -q tests/loading
 
 test-django: deps
 	@sh .ci/prepare servers

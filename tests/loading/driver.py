@@ -1,0 +1,138 @@
+"""Runs a small program on one library, whose get-or-load calls and loaders a scenario controls.
+
+A driver takes the endpoints as its arguments. It reads one JSON command a line, and prints one JSON event a line. It
+prints `{"event": "ready", "id": 0}` once it has started, and exits at the end of its input. Absent fields mean defaults.
+
+| `op` | Fields besides `id` | Effect |
+|--|--|--|
+| `call` | `client`, `key` | Starts a call. A client is created with default settings when it is first named. |
+| | `ttl_ms`, `stale_ms`, `stale_if_error_ms`, `tags` | The call's options. `stale_ms` is `stale_while_revalidate`. |
+| | `lease_timeout_ms`, `deadline_ms` | The deadline is set in the language's usual way. |
+| | `released` | Uses the call of release 0.1.2, whose loader returns only a value. Its `state` is not checked. |
+| | `block_ms` | The loader first sleeps without yielding its thread or event loop. |
+| `finish` | `value`, `repeat`, `ttl_ms`, `tags` | The call's loader returns `value`, `repeat` times over. |
+| | `not_found`, `error` | It returns "not found", or fails with the driver's own error. |
+| `cancel` | | Cancels the call. |
+| `compare` | `client`, `key`, `rounds` | Times 1,000 Gets and 1,000 get-or-loads of a stored key in turn, `rounds` times. |
+
+| `event` | Fields besides `id` | Meaning |
+|--|--|--|
+| `loading` | | The call's loader has started, and waits for `finish`. |
+| `aborted` | | That loader was cancelled. |
+| `result` | `state`, `value`, `size` | `fresh`, `stale`, `stale_on_error` or `not_found`, and the first 100 bytes. |
+| | `error`, `cause` | `loader`, `failing`, `cancelled`, `deadline` or a message. `cause` is `loader` if it wraps that. |
+| | `get`, `load` | The seconds that each round of `compare` took, as two lists. |
+
+After it has noted a result, a driver overwrites the bytes if the language allows that.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+#: The limit of every wait that a scenario does not bound itself.
+PATIENCE_SECONDS = 30.0
+
+_TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or Path.home() / ".cache/holdfast-target")
+_PYTHON = [sys.executable, "-B", str(Path(__file__).with_name("drivers") / "python_client.py")]
+COMMANDS = {
+    "rust": [str(_TARGET / "release/loading-driver")],
+    "threads": [*_PYTHON, "threads"],
+    "asyncio": [*_PYTHON, "asyncio"],
+    "go": [str(_TARGET / "client-go/loading-driver")],
+    "typescript": ["node", str(_TARGET / "client-typescript/driver/typescript_loading.mjs")],
+}
+
+Event = dict[str, Any]
+
+
+class Driver:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self.process = process
+        self._ids = itertools.count(1)
+        self._events: dict[tuple[str, int], Event] = {}
+        self._changed = threading.Condition()
+        threading.Thread(target=self._read, daemon=True).start()
+        assert self.wait(lambda: self.event("ready", 0)), f"{process.args!r} did not start"
+
+    def call(self, key: str, op: str = "call", client: str = "a", **options: object) -> Call:
+        call = Call(self, next(self._ids))
+        self.send(op, call.id, key=key, client=client, **options)
+        return call
+
+    def send(self, op: str, id: int, **fields: object) -> None:
+        print(json.dumps({"op": op, "id": id, **fields}), file=self.process.stdin, flush=True)
+
+    def event(self, name: str, id: int) -> Event | None:
+        return self._events.get((name, id))
+
+    def wait(self, condition: Callable[[], object], seconds: float = PATIENCE_SECONDS) -> bool:
+        with self._changed:
+            return bool(self._changed.wait_for(condition, seconds))
+
+    def _read(self) -> None:
+        assert self.process.stdout
+        with self.process.stdout as lines:
+            for event in map(json.loads, lines):
+                with self._changed:
+                    self._events[event["event"], event["id"]] = event
+                    self._changed.notify_all()
+
+
+@dataclass(frozen=True)
+class Call:
+    driver: Driver
+    id: int
+
+    def has(self, event: str) -> bool:
+        return self.driver.event(event, self.id) is not None
+
+    def expect(self, event: str, seconds: float = PATIENCE_SECONDS) -> Event:
+        self.driver.wait(lambda: self.has(event), seconds)
+        found = self.driver.event(event, self.id)
+        assert found, f"no `{event}` within {seconds} s; the result is {self.driver.event('result', self.id)}"
+        return found
+
+    def loading(self, seconds: float = PATIENCE_SECONDS) -> Call:
+        self.expect("loading", seconds)
+        return self
+
+    def finish(self, value: str = "", **result: object) -> Call:
+        """Ends the loader, once it has started."""
+        self.loading().driver.send("finish", self.id, value=value, **result)
+        return self
+
+    def cancel(self) -> None:
+        self.driver.send("cancel", self.id)
+
+    def result(self, seconds: float = PATIENCE_SECONDS) -> tuple[str, str]:
+        """Returns the state and the value, or else the error and its cause."""
+        event = self.expect("result", seconds)
+        if event.get("error"):
+            return event["error"], event.get("cause") or ""
+        return event["state"], event.get("value") or ""
+
+
+@contextmanager
+def running(library: str, endpoints: Sequence[str]) -> Iterator[Driver]:
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2] / "client/python/src")}
+    command = [*COMMANDS[library], *endpoints]
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment)
+    try:
+        yield Driver(process)
+    finally:
+        process.kill()
+        process.wait()
+        assert process.stdin
+        with suppress(OSError):
+            process.stdin.close()

@@ -1,0 +1,376 @@
+"""The contract of get-or-load (docs/dev/loading.md), as scenarios that every library must pass.
+
+Clients with different names share nothing but the cluster, like separate processes. Where `has_renewal` is false, the
+servers are those of release 0.1.2, and the scenario checks what remains.
+"""
+
+import signal
+import time
+from dataclasses import dataclass
+from functools import partial
+
+from driver import COMMANDS
+from harness.process import request
+from scene import until
+
+ALL = tuple(COMMANDS)
+#: A blocking Python call cannot be cancelled.
+CANCELLABLE = tuple(library for library in ALL if library != "threads")
+#: Longer than a lease that is not renewed.
+LAPSE_SECONDS = 8
+HOUR_MS = 3_600_000
+
+
+@dataclass(frozen=True)
+class Scenario:
+    name: str
+    run: object
+    libraries: tuple
+    #: The size of a cluster of its own, or 0 for the shared one.
+    nodes: int
+
+
+TABLE = []
+
+
+def scenario(libraries=ALL, nodes=0, **variants):
+    """Adds the function to the table, once for each variant, which is its second argument."""
+
+    def add(function):
+        runs = {f"{function.__name__}-{name}": partial(function, variant=it) for name, it in variants.items()}
+        for name, run in (runs or {function.__name__: function}).items():
+            TABLE.append(Scenario(name, run, libraries, nodes))
+
+    return add
+
+
+def results(calls):
+    return {call.result() for call in calls}
+
+
+# ---- Leases ----
+
+
+@scenario(killed=signal.SIGKILL, frozen=signal.SIGSTOP)
+def dead_holder_costs_seconds(s, variant):
+    holder = s.process()
+    holder.call(s.key, **({} if s.has_renewal else {"lease_timeout_ms": 8000})).loading()
+    time.sleep(2)
+    holder.process.send_signal(variant)
+    assert s.call().loading(15).finish("next").result() == ("fresh", "next")
+    assert s.stored() == ("fresh", "next")
+
+
+@scenario(awaiting=0, blocking=(LAPSE_SECONDS + 1) * 1000)
+def slow_loader_keeps_its_lease(s, variant):
+    waiter = s.app
+    slow = s.process().call(s.key, block_ms=variant).loading()
+    calls = [waiter.call(s.key), slow.driver.call(s.key)]
+    s.keep_waiting(calls, LAPSE_SECONDS)
+    assert results([slow.finish("slow"), *calls]) == {("fresh", "slow")}
+
+
+@scenario()
+def stalled_holder_still_stores_its_value(s):
+    holder = s.process()
+    stalled = holder.call(s.key).loading()
+    holder.process.send_signal(signal.SIGSTOP)
+    time.sleep(LAPSE_SECONDS)
+    second = s.call()
+    if s.has_renewal:
+        second.loading()
+    holder.process.send_signal(signal.SIGCONT)
+    assert stalled.finish("first").result() == ("fresh", "first")
+    assert s.stored() == ("fresh", "first")
+
+
+@scenario(same_client="a", other_client="b")
+def hung_loader_is_replaced_after_the_lease_timeout(s, variant):
+    hung = s.call(lease_timeout_ms=2000).loading()
+    assert s.call(variant).finish("next").result() == ("fresh", "next")
+    hung.finish("late").result()
+    assert s.stored() == ("fresh", "next")
+
+
+@scenario()
+def result_after_the_lease_timeout_is_stored(s):
+    slow = s.call(lease_timeout_ms=1000).loading()
+    time.sleep(2.5)
+    assert slow.finish("late").result() == ("fresh", "late")
+    assert s.stored() == (("fresh", "late") if s.has_renewal else ("miss", ""))
+
+
+@scenario(nodes=3, killed=signal.SIGKILL, frozen=signal.SIGSTOP)
+def lease_outlives_its_leader(s, variant):
+    slow = s.call().loading()
+    s.nodes[-1].process.send_signal(variant)
+    s.nodes = s.nodes[:-1]
+    time.sleep(LAPSE_SECONDS)
+    waiter = s.process().call(s.key)
+    s.keep_waiting([waiter])
+    assert results([slow.finish("slow"), waiter]) == {("fresh", "slow")}
+
+
+# ---- Outages ----
+
+
+@scenario(nodes=1, dead=signal.SIGKILL, frozen=signal.SIGSTOP)
+def callers_share_a_load_without_a_cluster(s, variant):
+    app = s.app
+    s.nodes[0].process.send_signal(variant)
+    calls = s.calls(30)
+    s.only_loader(calls).finish("direct")
+    assert results(calls) == {("fresh", "direct")}
+    for number in range(3):
+        assert app.call(f"next/{number}").loading(1.5).finish("direct").result(1.5) == ("fresh", "direct")
+
+
+@scenario(nodes=1)
+def caching_resumes_after_an_outage(s):
+    s.call().finish("stored").result()
+    s.nodes[0].process.send_signal(signal.SIGSTOP)
+    assert s.app.call("other").finish("direct").result() == ("fresh", "direct")
+    s.nodes[0].process.send_signal(signal.SIGCONT)
+
+    def is_cached():
+        call = s.call()
+        s.app.wait(lambda: call.has("loading") or call.has("result"))
+        return (call.finish("direct") if call.has("loading") else call).result() == ("fresh", "stored")
+
+    until("the stored value is served", is_cached)
+    s.delete()
+    assert s.call().finish("new").result() == ("fresh", "new")
+    assert s.stored() == ("fresh", "new")
+
+
+@scenario(nodes=3)
+def caller_loads_at_once_without_a_quorum(s):
+    s.call().finish("stored").result()
+    s.stored()
+    for node in s.nodes[1:]:
+        node.process.kill()
+    until("the node has no leader", lambda: request(s.nodes[0].admin_port, "GET", "/readyz/write")[0] != 200)
+    # The survivor reports for how long it has had no leader, and a library compares that with its timeout.
+    time.sleep(6)
+    for number in range(4):
+        call = s.app.call(f"missing/{number}", deadline_ms=3000)
+        assert call.loading(1.8).finish("direct").result() == ("fresh", "direct")
+    assert s.call().result() == ("fresh", "stored")
+
+
+@scenario(("go",), nodes=1)
+def known_deadline_leaves_time_to_load(s):
+    app = s.app
+    s.nodes[0].process.send_signal(signal.SIGSTOP)
+    assert app.call(s.key, deadline_ms=3000).finish("direct").result() == ("fresh", "direct")
+
+
+@scenario(CANCELLABLE, nodes=1)
+def callers_with_deadlines_recover_from_a_frozen_cluster(s):
+    app = s.app
+    s.nodes[0].process.send_signal(signal.SIGSTOP)
+    app.call("first", deadline_ms=2000).result()
+    assert app.call(s.key, deadline_ms=2000).finish("direct").result() == ("fresh", "direct")
+
+
+# ---- Sharing ----
+
+
+@scenario(entry=False, released=True)
+def callers_of_all_clients_share_one_load(s, variant):
+    calls = [call for client in "abc" for call in s.calls(5, client, released=variant)]
+    s.only_loader(calls).finish("shared")
+    assert {value for _, value in results(calls)} == {"shared"}
+    assert s.stored() == ("fresh", "shared")
+
+
+@scenario(entry=False, released=True)
+def waiter_never_gets_a_placeholder(s, variant):
+    s.key = f"async/{s.key}"
+    first = s.call().loading()
+    waiter = s.call("b", released=variant)
+    s.keep_waiting([waiter])
+    first.finish("real")
+    assert waiter.result()[1] == "real"
+
+
+@scenario()
+def callers_share_a_value_that_is_too_large(s):
+    calls = s.calls(10)
+    s.only_loader(calls).finish("x", repeat=1_200_000)
+    assert results(calls) == {("fresh", "x" * 100)}
+    assert {call.expect("result")["size"] for call in calls} == {1_200_000}
+    assert s.call("b").loading(3)
+
+
+@scenario(CANCELLABLE)
+def load_runs_while_any_caller_waits(s):
+    first = s.call().loading()
+    second = s.call()
+    s.keep_waiting([second])
+    first.cancel()
+    assert first.result() == ("cancelled", "")
+    s.keep_waiting([second])
+    assert not first.has("aborted")
+    first.finish("shared")
+    assert second.result() == ("fresh", "shared")
+    assert s.stored() == ("fresh", "shared")
+
+
+@scenario(CANCELLABLE)
+def last_caller_cancels_the_load_and_releases_its_lease(s):
+    first = s.call().loading()
+    second = s.call()
+    s.keep_waiting([second])
+    first.cancel()
+    second.cancel()
+    first.expect("aborted")
+    assert s.call("b").loading(3).finish("next").result() == ("fresh", "next")
+
+
+@scenario()
+def callers_share_the_loaders_error(s):
+    calls = s.calls(10)
+    s.only_loader(calls).finish(error=True)
+    assert results(calls) == {("loader", "")}
+    s.stored()
+    assert s.call().result() == (("loader", "") if s.library == "rust" else ("failing", "loader"))
+    assert s.call("b").result() == ("failing", "")
+
+
+@scenario()
+def waiter_takes_over_from_a_client_that_stores_nothing(s):
+    first = s.call().loading()
+    calls = s.calls(5, "b")
+    s.keep_waiting(calls)
+    first.finish("x", repeat=1_200_000)
+    s.only_loader(calls).finish("small")
+    assert results(calls) == {("fresh", "small")}
+
+
+# ---- Changes during a load ----
+
+
+@scenario()
+def load_does_not_undo_a_write(s):
+    call = s.call().loading()
+    s.store("written")
+    assert call.finish("loaded").result()[1] == "loaded"
+    assert s.stored() == ("fresh", "written")
+
+
+@scenario(deleted=lambda s: s.delete(), invalidated=lambda s: s.invalidate(), tag=lambda s: s.invalidate(tag=s.tag))
+def caller_after_a_change_does_not_get_the_earlier_load(s, variant):
+    no_windows = {"stale_ms": 0, "stale_if_error_ms": 0}
+    before = s.call(**no_windows).loading()
+    variant(s)
+    after = s.call(**no_windows)
+    time.sleep(0.5)
+    assert before.finish("old", tags=[s.tag]).result()[1] == "old"
+    assert after.finish("new", tags=[s.tag]).result() == ("fresh", "new")
+    assert s.stored() == ("fresh", "new")
+
+
+@scenario()
+def result_tag_invalidated_during_the_load_counts(s):
+    call = s.call().loading()
+    s.invalidate(tag=s.tag)
+    state, value = call.finish("old", tags=[s.tag]).result()
+    assert value == "old"
+    if s.has_renewal:
+        assert (state, s.stored()) == ("stale", ("stale", "old"))
+    else:
+        assert s.stored() == ("miss", "")
+
+
+# ---- Stale values ----
+
+
+@scenario()
+def stale_value_is_marked_and_refreshed_once(s):
+    s.store("old", "ttl=1ms&stale_while_revalidate=1h")
+    s.await_stored("stale", "old")
+    calls = s.calls(5) + s.calls(5, "b")
+    assert results(calls) == {("stale", "old")}
+    assert s.app.wait(lambda: any(call.has("loading") for call in calls))
+    time.sleep(1)
+    (refresh,) = [call for call in calls if call.has("loading")]
+    refresh.finish("new")
+    s.await_stored("fresh", "new")
+    assert s.call().result() == ("fresh", "new")
+
+
+@scenario()
+def failed_load_falls_back_to_a_marked_value(s):
+    s.store("old", "ttl=1ms&stale_if_error=1h")
+    s.await_stored("stale_on_error", "old")
+    call = s.call().loading()
+    # A caller with a fallback joins no flight.
+    assert results([s.call("a"), s.call("b")]) == {("stale_on_error", "old")}
+    assert call.finish(error=True).result() == ("stale_on_error", "old")
+    assert s.call().result() == ("stale_on_error", "old")
+
+
+@scenario()
+def default_windows_serve_a_value_past_its_ttl(s):
+    s.call(ttl_ms=1000).finish("old").result()
+    s.await_stored("stale", "old")
+    assert s.call().result() == ("stale", "old")
+
+
+# ---- The loader's result ----
+
+
+@scenario()
+def token_follows_the_ttl_of_its_result(s):
+    options = {"ttl_ms": HOUR_MS, "stale_ms": 0, "stale_if_error_ms": 0}
+    s.call(**options).finish("first", ttl_ms=2000).result()
+    s.await_stored("miss")
+    assert s.call(**options).finish("second").result() == ("fresh", "second")
+
+
+@scenario()
+def expired_result_is_returned_but_not_served(s):
+    s.store("old", "ttl=1ms&stale_if_error=1h")
+    s.await_stored("stale_on_error", "old")
+    assert s.call().finish("expired", ttl_ms=0).result()[1] == "expired"
+    assert s.stored() == ("miss", "")
+
+
+@scenario(of_the_options=0, of_the_result=1)
+def value_has_the_tags(s, variant):
+    tags = [f"{s.tag}/option", f"{s.tag}/result"]
+    s.call(tags=tags[:1]).finish("report", tags=tags[1:]).result()
+    s.invalidate(tag=tags[variant])
+    assert s.stored() == ("stale", "report")
+
+
+@scenario()
+def not_found_is_shared_and_cached_until_its_tag_changes(s):
+    calls = s.calls(5)
+    s.only_loader(calls).finish(not_found=True, ttl_ms=HOUR_MS, tags=[s.tag])
+    assert results(calls) == {("not_found", "")}
+    assert s.stored() == ("negative" if s.has_renewal else "miss", "")
+    if s.has_renewal:
+        assert s.call("b").result() == ("not_found", "")
+    s.invalidate(tag=s.tag)
+    assert s.call("b").finish("created").result() == ("fresh", "created")
+
+
+@scenario()
+def not_found_replaces_a_stale_value_and_has_the_negative_ttl(s):
+    s.store("deleted", "ttl=1ms&stale_while_revalidate=1h")
+    s.await_stored("stale", "deleted")
+    call = s.call(ttl_ms=HOUR_MS)
+    assert call.result() == ("stale", "deleted")
+    call.finish(not_found=True)
+    if s.has_renewal:
+        s.await_stored("negative")
+    s.await_stored("miss")
+
+
+# Python's released call returns None for it.
+@scenario(("rust", "go", "typescript"))
+def released_call_loads_over_not_found(s):
+    s.call().finish(not_found=True, ttl_ms=HOUR_MS).result()
+    assert s.call("b", released=True).finish("value").result()[1] == "value"

@@ -1,0 +1,118 @@
+"""What a scenario works with: a library, a cluster and a key of its own."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from functools import cached_property
+from pathlib import Path
+
+import driver
+from driver import PATIENCE_SECONDS, Call, Driver
+from harness.holdfast import Node, cluster, under_test
+
+#: The first feature level with renewed leases and "not found".
+RENEWAL_LEVEL = 20
+#: How long calls get to do what they must not.
+QUIET_SECONDS = 1.5
+
+CONFIG = {
+    "storage": {"engine": "memory"},
+    "policy_defaults": {"placeholder": "placeholder", "error_ttl": "1m", "min_refresh_interval": "1ms"},
+    "policies": [{"match": "async/*", "leases": True, "fetch_on_miss": "async"}],
+}
+
+
+@contextmanager
+def started(directory: Path, nodes: int, shards: int = 1) -> Iterator[list[Node]]:
+    """Yields the nodes of a new cluster, followers first."""
+    with cluster(under_test(), directory, CONFIG, nodes=nodes, shards=shards) as running:
+        until("the feature level has risen", lambda: all(_level(node) > 1 for node in running))
+        yield sorted(running, key=lambda node: node.metric("is_leader"))
+
+
+class Scene:
+    def __init__(self, library: str, nodes: Sequence[Node], stack: ExitStack) -> None:
+        self.library = library
+        self.nodes = nodes
+        self.key = f"key/{uuid.uuid4()}"
+        self.tag = f"tag:{uuid.uuid4()}"
+        self.has_renewal = _level(nodes[0]) >= RENEWAL_LEVEL
+        self._stack = stack
+
+    def process(self) -> Driver:
+        """Starts another application, which has connected to the cluster."""
+        endpoints = [f"127.0.0.1:{node.client_port}" for node in self.nodes]
+        app = self._stack.enter_context(driver.running(self.library, endpoints))
+        assert app.call(f"key/{uuid.uuid4()}").finish("warm").result() == ("fresh", "warm")
+        return app
+
+    @cached_property
+    def app(self) -> Driver:
+        return self.process()
+
+    def call(self, client: str = "a", **options: object) -> Call:
+        return self.app.call(self.key, "call", client, **options)
+
+    def calls(self, count: int, client: str = "a", **options: object) -> list[Call]:
+        return [self.call(client, **options) for _ in range(count)]
+
+    def only_loader(self, calls: Sequence[Call], seconds: float = PATIENCE_SECONDS) -> Call:
+        """Returns the one call that loads, once the others have had the time to join it."""
+        assert self.app.wait(lambda: any(call.has("loading") for call in calls), seconds), "no call loads"
+        loader = next(call for call in calls if call.has("loading"))
+        self.keep_waiting([call for call in calls if call is not loader])
+        return loader
+
+    def keep_waiting(self, calls: Sequence[Call], seconds: float = QUIET_SECONDS) -> None:
+        time.sleep(seconds)
+        for call in calls:
+            assert not call.has("loading"), "a second loader runs"
+            assert not call.has("result"), f"a waiting call returned {call.result()}"
+
+    def store(self, value: str, query: str = "") -> None:
+        self._write("PUT", f"/v1/kv/{self.key}?{query}", value)
+
+    def delete(self) -> None:
+        self._write("DELETE", f"/v1/kv/{self.key}", "")
+
+    def invalidate(self, **target: str) -> None:
+        self._write("POST", "/v1/invalidate", json.dumps(target or {"key": self.key}))
+
+    def stored(self) -> tuple[str, str]:
+        """Returns the key's state and value, once every node has them."""
+        for node in self.nodes:
+            status, state, body = _request(node, "GET", f"/v1/kv/{self.key}", "")
+            assert status in (200, 404), body
+        return state.lower(), body if status == 200 else ""
+
+    def await_stored(self, state: str, value: str = "") -> None:
+        until(f"the key is {state} with {value!r}", lambda: self.stored() == (state, value))
+
+    def _write(self, method: str, path: str, body: str) -> None:
+        status, _, text = _request(self.nodes[0], method, path, body)
+        assert status // 100 == 2, text
+        self.stored()
+
+
+def until(what: str, condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
+        time.sleep(0.05)
+
+
+def _level(node: Node) -> float:
+    return min(node.samples("feature_level"), default=0)
+
+
+def _request(node: Node, method: str, path: str, body: str) -> tuple[int, str, str]:
+    headers = {"holdfast-consistency": "linearizable"} if method == "GET" else {}
+    with closing(http.client.HTTPConnection("127.0.0.1", node.client_port, timeout=PATIENCE_SECONDS)) as connection:
+        connection.request(method, path, body or None, headers)
+        response = connection.getresponse()
+        return response.status, response.getheader("holdfast-state", ""), response.read().decode()

@@ -1,0 +1,34 @@
+"""Runs the table of scenarios against each library. HOLDFAST_BIN names the directory of holdfastd.
+
+The scenarios mostly wait, so the selected ones run side by side, and each test reports one outcome.
+"""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from scenarios import TABLE
+from scene import Scene, started
+
+AT_ONCE = 10
+ROWS = {f"{scenario.name}-{library}": (scenario, library) for scenario in TABLE for library in scenario.libraries}
+
+
+@pytest.fixture(scope="session")
+def outcomes(request, tmp_path_factory):
+    directory = tmp_path_factory.mktemp("clusters")
+
+    def run(scenario, library):
+        with ExitStack() as stack:
+            nodes = stack.enter_context(started(directory, scenario.nodes)) if scenario.nodes else shared
+            scenario.run(Scene(library, nodes, stack))
+
+    rows = [item.callspec.params["row"] for item in request.session.items if item.originalname == "test_scenario"]
+    with started(directory, nodes=3, shards=2) as shared, ThreadPoolExecutor(AT_ONCE) as pool:
+        yield {row: pool.submit(run, *ROWS[row]) for row in rows}
+        pool.shutdown(cancel_futures=True)
+
+
+@pytest.mark.parametrize("row", ROWS)
+def test_scenario(row, outcomes):
+    outcomes[row].result()
