@@ -371,7 +371,7 @@ fn phase(view: &View, now: Millis) -> String {
 fn origin(view: &View, has_upstream: bool) -> &'static str {
     match (view.origin(), has_upstream) {
         _ if view.is_negative() => {
-            "negative entry: the upstream reported that the key does not exist"
+            "negative entry: the upstream or a loader reported that the key does not exist"
         }
         (Origin::Fetched, false) if view.fetched_by().is_none() => {
             "an application computed the value under a lease"

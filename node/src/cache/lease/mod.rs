@@ -492,8 +492,7 @@ impl Leases {
             self.metrics.lease("lost");
             return Err(lease_lost().with_leader(self.router.client_address_of(route.leader())));
         }
-        let stale =
-            matches!(&outcome.result, Some(outcome::Result::Done(done)) if done.is_overtaken);
+        let stale = is_overtaken(&outcome);
         let written = writes.acknowledger(&peers, route, &revisions)(outcome)?;
         self.metrics.lease("completed");
         Ok(Acknowledged {
@@ -539,6 +538,7 @@ impl Leases {
         let (writes, revisions) = (&self.writes, self.tokens.shard_revisions());
         let outcome = writes.propose(&peers, route, op, request_id, &call.deadline);
         let mut outcome = outcome.await?;
+        let stale = is_overtaken(&outcome);
         let done = |revision, existed| {
             outcome::Result::Done(peer::Done {
                 revision,
@@ -557,7 +557,15 @@ impl Leases {
         } else {
             "abandoned"
         });
-        Ok(written.into())
+        Ok(Acknowledged {
+            response: v1::AbandonLeaseResponse {
+                existed: written.existed,
+                replica: Some(written.replica),
+                token: written.token.encode(),
+                stale,
+            },
+            leader: written.leader,
+        })
     }
 
     /// Asks a replica about a lease. The command that ends it takes the write path, which knows
@@ -607,6 +615,10 @@ fn is_in_time(
         && (computed_from > awaited.given_at()
             || computed_from == awaited.given_at()
                 && replica.unchanged_until(key, &tags, granted_at) >= arrived_at)
+}
+
+fn is_overtaken(outcome: &peer::Outcome) -> bool {
+    matches!(&outcome.result, Some(outcome::Result::Done(done)) if done.is_overtaken)
 }
 
 fn won(id: u64, expires_in_ms: Millis, renewal_ms: Option<Millis>) -> v1::Lease {

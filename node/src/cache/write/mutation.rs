@@ -129,5 +129,4 @@ response! {
     TouchResponse: existed = existed;
     DeleteResponse: existed = existed;
     InvalidateResponse: existed = existed;
-    AbandonLeaseResponse: existed = existed;
 }

@@ -132,11 +132,16 @@ impl CheckedSet {
     ) -> Result<Op, Error> {
         let (policy, rules) = (rules.leased(&self.key), rules.for_write(&self.key));
         check_size(self.request.value.len(), rules)?;
-        let lifetime = Lifetime {
+        let mut lifetime = Lifetime {
             // No upstream can revalidate the value, so it is not kept after it expires.
             keep_ms: 0,
             ..self.times.lifetime(Some(policy), now, random, computation)
         };
+        // The interval would keep the value of a slow load fresh past its expiry. With 0, it would
+        // look invalidated.
+        if self.times.is_expiry() {
+            lifetime.min_refresh_interval_ms = 1;
+        }
         let request = self.request;
         let tags = policy_tags_first(&rules.tags(&self.key), request.tags);
         Ok(Op::CompleteLease(peer::CompleteLease {
@@ -250,9 +255,12 @@ impl RequestedLifetime {
     /// Returns the lifetime of a Set or Touch. Without stale windows the TTL is an expiry, which the
     /// policy's jitter must not shorten.
     fn of_write(&self, policy: Option<&Policy>, now: Millis, random: f64) -> Lifetime {
-        let is_expiry = self.stale_while_revalidate == Some(0) && self.stale_if_error == Some(0);
-        let random = if is_expiry { 0.0 } else { random };
+        let random = if self.is_expiry() { 0.0 } else { random };
         self.lifetime(policy, now, random, LeaseComputation::default())
+    }
+
+    fn is_expiry(&self) -> bool {
+        self.stale_while_revalidate == Some(0) && self.stale_if_error == Some(0)
     }
 
     /// Returns the lifetime that the request specifies. For a key with a policy, the policy supplies

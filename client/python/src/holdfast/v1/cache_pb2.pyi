@@ -516,14 +516,16 @@ class AbandonLeaseRequest(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., failed: bool = ..., retry_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ...) -> None: ...
 
 class AbandonLeaseResponse(_message.Message):
-    __slots__ = ("existed", "replica", "token")
+    __slots__ = ("existed", "replica", "token", "stale")
     EXISTED_FIELD_NUMBER: _ClassVar[int]
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
     existed: bool
     replica: Replica
     token: bytes
-    def __init__(self, existed: bool = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ...) -> None: ...
+    stale: bool
+    def __init__(self, existed: bool = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., stale: bool = ...) -> None: ...
 
 class DeleteRequest(_message.Message):
     __slots__ = ("key", "tag", "prefix", "all", "request_id")

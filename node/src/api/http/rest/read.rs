@@ -251,7 +251,7 @@ fn shown(
                 (StatusCode::NOT_FOUND, "Key not found.")
             };
             let detail = match answer.state() {
-                State::Negative => "The upstream reported that the key does not exist.",
+                State::Negative => "The upstream or a loader reported that the key does not exist.",
                 State::Placeholder if answer.refreshing => {
                     "The value is being fetched. Retry shortly."
                 }

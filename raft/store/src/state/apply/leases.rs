@@ -165,7 +165,7 @@ impl ApplyBatch<'_> {
             // A backoff would replace the lease of a later holder.
             Overtaken::No => abandon.failed.as_ref().filter(|_| is_current),
             // The failure does not apply to a key that has changed since.
-            Overtaken::ByInvalidation => None,
+            Overtaken::ByInvalidation => return Ok(mark_overtaken(self.done(true), true)),
             Overtaken::ByWrite => return Ok(self.fenced()),
         };
         let Some(failed) = failed else {
@@ -191,7 +191,10 @@ impl ApplyBatch<'_> {
 
     /// Frees the lease on a key that a client invalidated for the next caller, which wakes its waiters.
     pub(super) fn overtake_lease(&mut self, key: &Key) {
-        if let Some(mut lease) = self.lease(key).filter(|lease| !lease.is_overtaken) {
+        let may_be_fresh = |lease: &LeaseRecord| {
+            !lease.is_overtaken || lease.overtaken.iter().any(|holder| holder.has_only_lapsed)
+        };
+        if let Some(mut lease) = self.lease(key).filter(may_be_fresh) {
             lease.is_overtaken = true;
             for holder in &mut lease.overtaken {
                 holder.has_only_lapsed = false;

@@ -148,6 +148,36 @@ async fn lapsed_holder_is_fenced_like_any_other() {
 }
 
 #[tokio::test]
+async fn invalidation_reaches_holders_behind_an_overtaken_one() {
+    let shard = Shard::new();
+    let key = || "k".into();
+    let other_write = Op::Delete(peer::Delete { key: "j".into() });
+    let expired = peer::Set {
+        key: key(),
+        tags: vec!["t".into()],
+        ..Default::default()
+    };
+    shard.apply(0, Op::Set(expired));
+    for id in 1..=3 {
+        assert!(shard.acquire(id * PERIOD, id));
+        shard.apply(id * PERIOD, other_write.clone());
+    }
+    let now = 3 * PERIOD;
+    shard.apply(now, tag_barrier(false));
+    assert!(shard.acquire(now, 4));
+    shard.abandon(now, 4, false);
+    shard.apply(now, Op::Invalidate(peer::Invalidate { key: key() }));
+    for id in [1, 2] {
+        let untagged = peer::CompleteLease {
+            tags: Vec::new(),
+            ..completion(id)
+        };
+        let outcome = shard.apply(now, Op::CompleteLease(untagged));
+        assert!(matches!(outcome, OutcomeResult::Done(done) if done.is_overtaken));
+    }
+}
+
+#[tokio::test]
 async fn lapsed_holders_failure_spares_its_successor() {
     let shard = Shard::new();
     assert!(shard.acquire(0, 1) && shard.acquire(PERIOD, 2));
