@@ -160,7 +160,7 @@ func (l *lease) abandon(ctx context.Context, hasFailed bool, result outcome) out
 	defer cancel()
 	request := &pb.AbandonLeaseRequest{Key: []byte(l.key), LeaseId: l.id, Failed: hasFailed}
 	response, err := write(ctx, l.client, pb.CacheServiceClient.AbandonLease, request, &request.RequestId)
-	if result.token = response.GetToken(); err == nil && !response.Existed && result.audience == allCallers {
+	if result.token = response.GetToken(); err == nil && (response.Stale || !response.Existed) && result.audience == allCallers {
 		result.audience = earlyCallers
 	}
 	return result

@@ -454,6 +454,7 @@ mod tests {
                 token: token.clone(),
             }),
             object(&Done {
+                stale: false,
                 existed: true,
                 replica: replica.clone(),
                 token: token.clone(),

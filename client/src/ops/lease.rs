@@ -388,7 +388,10 @@ impl AbandonLease {
                 async move { channel.cache().abandon_lease(request).await }
             });
         let response = response.await?;
-        done(client, response.existed, response.replica, &response.token)
+        Ok(Done {
+            stale: response.stale,
+            ..done(client, response.existed, response.replica, &response.token)?
+        })
     }
 }
 

@@ -267,6 +267,7 @@ pub(super) fn done(
     let token = answer::token(token, true)?;
     client.see(&token);
     Ok(Done {
+        stale: false,
         existed,
         replica: answer::replica(replica, true)?,
         token,

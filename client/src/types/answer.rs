@@ -175,6 +175,8 @@ pub struct Stored {
 pub struct Done {
     /// Whether the key had a servable value. Always false for bulk operations.
     pub existed: bool,
+    /// Whether an invalidation overtook the lease that was abandoned. False for any other request.
+    pub stale: bool,
     pub replica: Replica,
     pub token: Token,
 }

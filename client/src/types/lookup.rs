@@ -32,7 +32,7 @@ pub enum Lookup<T = Bytes> {
         /// The time since the value was fetched or set.
         age: Duration,
     },
-    /// The upstream reported that the key does not exist.
+    /// The upstream or a loader reported that the key does not exist.
     Negative,
     /// There is no value to serve.
     Miss,

@@ -200,13 +200,19 @@ class Lease:
         :param failed: It could not be made: nobody tries again for as long as the key's policy says.
         :param retry_after: With `failed`: for how long.
         """
+        return self._client._done(await self._abandon(failed, retry_after, timeout))
+
+    async def _abandon(
+        self, failed: bool, retry_after: Seconds | None, timeout: Seconds | None
+    ) -> v1.AbandonLeaseResponse:
         self.keep()
         request = v1.AbandonLeaseRequest(
             key=self.key, lease_id=self.id, failed=failed, retry_after=duration(retry_after)
         )
         send = functools.partial(self._client._mutate, contract.ABANDON_LEASE, request, timeout)
         with self._client._if_interrupted(send):
-            return self._client._done(await send())
+            response: v1.AbandonLeaseResponse = await send()
+        return response
 
     def keep(self) -> int:
         """Leaves it to whoever knows its id: it is not abandoned where this context ends."""

@@ -1,6 +1,6 @@
 //! One call: reads the key, then starts or joins its flight, and decides whether the outcome applies.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use tokio::{runtime::Handle, sync::watch, time::Instant};
@@ -51,7 +51,7 @@ pub(super) async fn run(
 async fn read(params: &LoadParams) -> Read {
     let get = params.client.get(&params.key);
     let get = get.timeout(params.request_timeout()).into_future();
-    let answer = match params.client.shared.loads.reads.send(get, true).await {
+    let answer = match params.client.shared.loads.reads.send(get).await {
         Ok(Some(found)) => found.answer,
         Ok(None) => return Read::Unavailable,
         // The lease request reports the error too, unless the session has just been reset.
@@ -106,7 +106,7 @@ async fn resolve(
                 let outcome = StartedFlight::new(running, registration).finish().await?;
                 return accept(&params, outcome, true);
             }
-            Seat::Joiner(outcome) => wait(outcome, deadline).await?,
+            Seat::Joiner(outcome) => wait(&params, outcome, deadline).await?,
         };
         match &outcome {
             Outcome::Cached(_, token) => params.client.see(token),
@@ -142,19 +142,23 @@ async fn replace(flight: Flight, old: LoadEntry) -> Result<LoadEntry, Failure> {
 }
 
 async fn wait(
-    mut outcome: watch::Receiver<Option<Outcome>>,
+    params: &LoadParams,
+    mut joined: watch::Receiver<Option<Outcome>>,
     deadline: Option<Deadline>,
 ) -> Result<Outcome, Error> {
-    let ended = async move {
-        let ended = outcome.wait_for(Option::is_some).await;
-        let ended = ended.ok().and_then(|outcome| outcome.clone());
-        ended.unwrap_or(Outcome::StartOver)
-    };
-    let Some(deadline) = deadline else {
-        return Ok(ended.await);
-    };
-    let ended = tokio::time::timeout(deadline.left(), ended).await;
-    ended.map_err(|_| Error::deadline(deadline.total(), Some(Applied::No)))
+    // A flight makes no progress while its starter's future is not polled.
+    let patience = params.lasts.saturating_add(params.request_timeout());
+    let left = deadline.map_or(Duration::MAX, |deadline| deadline.left());
+    let ended = tokio::time::timeout(patience.min(left), joined.wait_for(Option::is_some));
+    if ended.await.is_err() {
+        match deadline {
+            Some(deadline) if left <= patience => {
+                return Err(Error::deadline(deadline.total(), Some(Applied::No)));
+            }
+            _ => params.client.shared.loads.dismiss(&params.key, &joined),
+        }
+    }
+    Ok(joined.borrow().clone().unwrap_or(Outcome::StartOver))
 }
 
 fn accept(params: &LoadParams, outcome: Outcome, is_own: bool) -> Result<LoadEntry, Failure> {

@@ -11,10 +11,10 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{LoadEntry, Loaded, state::Registration};
+use super::{LoadEntry, Loaded, outage::is_unserved, state::Registration};
 use crate::{
-    Applied, Client, CompleteLease, Error, FetchOnMiss, LastError, Lease, Leased, Maker, Revision,
-    State, Token,
+    AbandonLease, Applied, Client, CompleteLease, Error, FetchOnMiss, LastError, Lease, Leased,
+    Maker, Revision, State, Token,
     transport::deadline::{Deadline, now},
 };
 
@@ -88,7 +88,8 @@ impl LoadParams {
         let lease = self.client.lease(&self.key).lasts(self.lasts);
         let lease = lease.for_load(self.accepts_not_found).fetch_on_miss(wait);
         let lease = lease.timeout(self.request_timeout()).into_future();
-        self.client.shared.loads.leases.send(lease, false).await
+        let outage = &self.client.shared.loads.leases;
+        outage.send(lease).await
     }
 }
 
@@ -150,17 +151,20 @@ impl Flight {
         let loaded = self.loader.load.await;
         let ended_at = now();
         drop(keeper);
-        client.shared.loads.record_load(key, loaded.as_ref().err());
+        // The error of `get_or_load` goes only to its own caller, so keeping it would be a leak.
+        let shareable = loaded
+            .as_ref()
+            .err()
+            .filter(|_| self.params.accepts_not_found);
+        client.shared.loads.record_load(key, shareable);
         let (result, is_overtaken) = match (loaded, lease) {
             (Ok(loaded), Some(lease)) => {
-                let (entry, is_overtaken) = complete(lease, loaded, self.loader.store).await;
+                let (entry, is_overtaken) =
+                    complete(&self.params, lease, loaded, self.loader.store).await;
                 (Ok(entry), is_overtaken)
             }
             (Ok(loaded), None) => (Ok(LoadEntry::unstored(loaded.value)), false),
-            (Err(error), Some(lease)) => {
-                let abandoned = lease.abandon().failed().await;
-                (Err(error), abandoned.is_ok_and(|done| !done.existed))
-            }
+            (Err(error), Some(lease)) => (Err(error), abandon(lease.abandon().failed()).await),
             (Err(error), None) => (Err(error), false),
         };
         Outcome::Loaded {
@@ -209,21 +213,40 @@ async fn keep(
 }
 
 /// Stores a result. Returns it even if that fails, and whether the key changed during the load.
-async fn complete(lease: Lease, loaded: Loaded, store: Store) -> (LoadEntry, bool) {
+async fn complete(
+    params: &LoadParams,
+    lease: Lease,
+    loaded: Loaded,
+    store: Store,
+) -> (LoadEntry, bool) {
     let mut entry = LoadEntry::unstored(loaded.value.clone());
-    let request = store(lease.complete(loaded.value.clone().unwrap_or_default()));
+    let value = loaded.value.clone().unwrap_or_default();
+    let request = store(params.client.complete_lease(&params.key, lease.id(), value));
     match request.with_result(loaded).await {
         Ok(stored) => {
+            lease.keep();
             entry.version = stored.version;
             if stored.stale && entry.state == State::Fresh {
                 entry.state = State::Stale;
             }
             (entry, stored.stale)
         }
-        Err(Error::LeaseLost { .. }) => (entry, true),
+        Err(Error::LeaseLost { .. }) => {
+            lease.keep();
+            (entry, true)
+        }
         Err(error) => {
             tracing::warn!(%error, "cannot store a loaded value");
-            (entry, false)
+            // The callers must not wait for a second timeout. Dropping the lease abandons it too.
+            (
+                entry,
+                !is_unserved(&error) && abandon(lease.abandon()).await,
+            )
         }
     }
+}
+
+/// Ends a lease without a value. Returns whether the key changed during the load.
+async fn abandon(request: AbandonLease) -> bool {
+    request.await.is_ok_and(|done| done.stale || !done.existed)
 }

@@ -11,7 +11,7 @@ use std::{
 use futures::future::BoxFuture;
 use tokio::{sync::Mutex, time::Instant};
 
-use crate::{Error, transport::deadline::now};
+use crate::{Error, Found, Leased, Maker, transport::deadline::now};
 
 /// How long a caller waits for a request during an outage.
 const PATIENCE: Duration = Duration::from_millis(100);
@@ -26,6 +26,15 @@ pub(super) struct Outage {
     probe: Arc<Mutex<()>>,
 }
 
+/// The response to one kind of request.
+pub(super) trait Response: Send + 'static {
+    /// Whether cancelling its request leaves nothing behind.
+    const IS_CANCELLABLE: bool;
+
+    /// Returns whether a node responded, but could not serve the request.
+    fn is_unavailable(&self) -> bool;
+}
+
 /// Records a long silence, also if the request is cancelled.
 struct SilenceGuard<'o> {
     outage: &'o Outage,
@@ -35,11 +44,10 @@ struct SilenceGuard<'o> {
 
 impl Outage {
     /// Sends a request. Returns `None` if the cluster is unavailable. During an outage, only one request
-    /// is sent at a time, unless it `is_harmless` to cancel one.
-    pub(super) async fn send<T: Send + 'static>(
+    /// is sent at a time, unless one can be cancelled.
+    pub(super) async fn send<T: Response>(
         self: &Arc<Self>,
         request: BoxFuture<'static, Result<T, Error>>,
-        is_harmless: bool,
     ) -> Result<Option<T>, Error> {
         if !self.is_on.load(Relaxed) {
             return self.observe(request).await;
@@ -54,14 +62,14 @@ impl Outage {
                 });
                 Box::pin(async { probe.await.unwrap_or(Ok(None)) })
             }
-            Err(_) if is_harmless => request,
+            Err(_) if T::IS_CANCELLABLE => request,
             Err(_) => return Ok(None),
         };
         let response = tokio::time::timeout(PATIENCE, request).await;
         response.unwrap_or(Ok(None))
     }
 
-    async fn observe<T>(
+    async fn observe<T: Response>(
         &self,
         request: BoxFuture<'static, Result<T, Error>>,
     ) -> Result<Option<T>, Error> {
@@ -72,18 +80,13 @@ impl Outage {
         let result = request.await;
         if !matches!(result, Err(Error::Deadline { .. })) {
             silence.sent_at = None;
-            self.set(matches!(
-                result,
-                Err(Error::Unavailable { .. } | Error::Connect { .. })
-            ));
+            self.set(match &result {
+                Ok(response) => response.is_unavailable(),
+                Err(error) => matches!(error, Error::Unavailable { .. } | Error::Connect { .. }),
+            });
         }
         match result {
-            Err(
-                Error::Unavailable { .. }
-                | Error::Connect { .. }
-                | Error::Deadline { .. }
-                | Error::Overloaded { .. },
-            ) => Ok(None),
+            Err(error) if is_unserved(&error) => Ok(None),
             result => result.map(Some),
         }
     }
@@ -93,6 +96,33 @@ impl Outage {
         if self.is_on.load(Relaxed) != is_on && self.is_on.swap(is_on, Relaxed) != is_on && is_on {
             tracing::warn!("the cluster is unavailable, so loaded values are not cached");
         }
+    }
+}
+
+/// Returns whether a caller must do without the cluster after this error.
+pub(super) fn is_unserved(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Unavailable { .. }
+            | Error::Connect { .. }
+            | Error::Deadline { .. }
+            | Error::Overloaded { .. }
+    )
+}
+
+impl Response for Found {
+    const IS_CANCELLABLE: bool = true;
+
+    fn is_unavailable(&self) -> bool {
+        false
+    }
+}
+
+impl Response for Leased {
+    const IS_CANCELLABLE: bool = false;
+
+    fn is_unavailable(&self) -> bool {
+        matches!(self.maker, Maker::Unavailable)
     }
 }
 

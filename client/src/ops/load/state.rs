@@ -69,6 +69,16 @@ impl LoadState {
         })
     }
 
+    /// Makes the callers of a flight start over, and admits no others, unless it has ended.
+    pub(super) fn dismiss(&self, key: &Bytes, joined: &watch::Receiver<Option<Outcome>>) {
+        let mut flights = self.flights.lock();
+        if joined.borrow().is_none()
+            && let Some(flight) = flights.remove(key)
+        {
+            flight.send_replace(Some(Outcome::StartOver));
+        }
+    }
+
     /// Admits one background lease request per key, up to a limit.
     pub(super) fn admit(&self, key: &Bytes) -> Option<LeaseRequestPermit> {
         let mut in_flight = self.lease_requests.lock();

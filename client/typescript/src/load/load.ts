@@ -144,13 +144,9 @@ export class Load {
       return { kind: "start_over" };
     }
     if (lease) this.shared.failures.remember(this.starter.name, error);
+    const sentAt = performance.now();
     const abandoned = await lease?.abandon(true);
-    return {
-      kind: "failed",
-      error,
-      token: abandoned?.token,
-      cutoff: abandoned?.existed === false ? startedAt : undefined,
-    };
+    return { kind: "failed", error, token: abandoned?.token, cutoff: isOvertaken(abandoned) ? startedAt : sentAt };
   }
 
   /** Offers the result to the cluster, whose response tells which callers may have changed the key before they came. */
@@ -164,10 +160,15 @@ export class Load {
       let isLost = hasReason(error, "LEASE_LOST");
       // The callers have waited long enough for a cluster that does not respond.
       if (isUnavailable(error)) void lease.abandon(false);
-      else isLost ||= (await lease.abandon(false))?.existed === false;
-      return { isStale: false, cutoff: isLost ? startedAt : undefined };
+      else isLost ||= isOvertaken(await lease.abandon(false));
+      return { isStale: false, cutoff: isLost ? startedAt : sentAt };
     }
   }
+}
+
+/** Returns whether the key changed under an abandoned lease. */
+function isOvertaken(abandoned: { existed: boolean; stale: boolean } | undefined): boolean {
+  return abandoned !== undefined && (abandoned.stale || !abandoned.existed);
 }
 
 /** Returns whether a loader seems to have failed because it used the signal of its own caller. */

@@ -78,10 +78,11 @@ class Holder:
     async def _abandon(self, entry: Entry[bytes | None] | None = None, error: Exception | None = None) -> Outcome:
         sent_at = time.monotonic()
         try:
-            done = await self._lease.abandon(failed=error is not None)
+            response = await self._lease._abandon(error is not None, None, None)
         except Error:
             return Outcome(entry, error, sent_at)
-        return Outcome(entry, error, sent_at if done.existed else self._started_at, done.token)
+        _, token = self._client._seen(response)
+        return Outcome(entry, error, self._started_at if response.stale or not response.existed else sent_at, token)
 
     def _completion(self, result: JobResult) -> v1.CompleteLeaseRequest:
         """Builds the request, without the value."""

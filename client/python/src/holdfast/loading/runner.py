@@ -125,7 +125,9 @@ class Runner:
         release = functools.partial(client._release, flight.key, flight.request_id)
         with contextlib.nullcontext() if flight.is_background else client._if_interrupted(release):
             lease_timeout = self._terms.lease_timeout
-            return await client._lease(flight.key, flight.request_id, lease_timeout, False, timeout, is_renewed=True)
+            # With a fallback, the node waits for another holder's value for as long as the key's policy allows.
+            waits = self.stored is not None and self._terms.fetch_on_miss
+            return await client._lease(flight.key, flight.request_id, lease_timeout, waits, timeout, is_renewed=True)
 
     async def _load(self, lease: Lease) -> Outcome:
         self._flight.has_holder = True

@@ -3,7 +3,7 @@
 use std::{future::pending, time::Duration};
 
 use anyhow::ensure;
-use holdfast_client::{Error, LoadError};
+use holdfast_client::{Client, Error, LoadError};
 use holdfast_raft::Clock;
 use holdfast_tests::cluster::until;
 use tokio::sync::oneshot;
@@ -68,6 +68,21 @@ async fn panic_reaches_only_the_loaders_caller() -> anyhow::Result<()> {
     drop(release);
     assert!(panics.await.unwrap_err().is_panic());
     assert_eq!(other.await??, "own");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn call_that_is_no_longer_polled_blocks_no_other() -> anyhow::Result<()> {
+    let cluster = cluster("").await?;
+    let client = Client::builder().endpoints([cluster.addresses(0).client.to_string()]);
+    let client = client.timeout(Duration::from_secs(2)).build()?;
+    let other_holder = super::won(&client, "job").await?;
+    let load = |value| client.get_or_load("job", move || async move { Ok::<_, Error>(value) });
+    let mut parked = load("parked").lasts(Duration::from_secs(1)).into_future();
+    let polled = tokio::time::timeout(Duration::from_secs(1), &mut parked);
+    assert!(polled.await.is_err());
+    other_holder.abandon().await?;
+    assert_eq!(load("own").lasts(Duration::from_secs(1)).await?, "own");
     cluster.stop().await
 }
 
