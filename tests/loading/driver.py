@@ -1,7 +1,7 @@
 """Runs a small program on one library, whose get-or-load calls and loaders a scenario controls.
 
 A driver takes the endpoints as its arguments. It reads one JSON command a line, and prints one JSON event a line. It
-prints `{"event": "ready", "id": 0}` once it has started, and exits at the end of its input. Absent fields mean defaults.
+prints `{"event": "ready", "id": 0}` once it has started, and exits at the end of its input. Absent fields are unset.
 
 | `op` | Fields besides `id` | Effect |
 |--|--|--|
@@ -13,14 +13,14 @@ prints `{"event": "ready", "id": 0}` once it has started, and exits at the end o
 | `finish` | `value`, `repeat`, `ttl_ms`, `tags` | The call's loader returns `value`, `repeat` times over. |
 | | `not_found`, `error` | It returns "not found", or fails with the driver's own error. |
 | `cancel` | | Cancels the call. |
-| `compare` | `client`, `key`, `rounds` | Times 1,000 Gets and 1,000 get-or-loads of a stored key in turn, `rounds` times. |
+| `compare` | `client`, `key`, `rounds` | Times 1,000 Gets, then 1,000 get-or-loads, of a stored key in each round. |
 
 | `event` | Fields besides `id` | Meaning |
 |--|--|--|
 | `loading` | | The call's loader has started, and waits for `finish`. |
 | `aborted` | | That loader was cancelled. |
 | `result` | `state`, `value`, `size` | `fresh`, `stale`, `stale_on_error` or `not_found`, and the first 100 bytes. |
-| | `error`, `cause` | `loader`, `failing`, `cancelled`, `deadline` or a message. `cause` is `loader` if it wraps that. |
+| | `error`, `cause` | `loader`, `failing`, `cancelled`, `deadline` or a message. `cause` may be `loader`. |
 | | `get`, `load` | The seconds that each round of `compare` took, as two lists. |
 
 After it has noted a result, a driver overwrites the bytes if the language allows that.

@@ -4,6 +4,7 @@ Clients with different names share nothing but the cluster, like separate proces
 servers are those of release 0.1.2, and the scenario checks what remains.
 """
 
+import os
 import signal
 import time
 from dataclasses import dataclass
@@ -44,6 +45,12 @@ def scenario(libraries=ALL, nodes=0, **variants):
     return add
 
 
+def halt(process, how):
+    """Returns once all threads of the process have stopped or ended."""
+    process.send_signal(how)
+    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
+
 def results(calls):
     return {call.result() for call in calls}
 
@@ -56,7 +63,7 @@ def dead_holder_costs_seconds(s, variant):
     holder = s.process()
     holder.call(s.key, **({} if s.has_renewal else {"lease_timeout_ms": 8000})).loading()
     time.sleep(2)
-    holder.process.send_signal(variant)
+    halt(holder.process, variant)
     assert s.call().loading(15).finish("next").result() == ("fresh", "next")
     assert s.stored() == ("fresh", "next")
 
@@ -74,7 +81,7 @@ def slow_loader_keeps_its_lease(s, variant):
 def stalled_holder_still_stores_its_value(s):
     holder = s.process()
     stalled = holder.call(s.key).loading()
-    holder.process.send_signal(signal.SIGSTOP)
+    halt(holder.process, signal.SIGSTOP)
     time.sleep(LAPSE_SECONDS)
     second = s.call()
     if s.has_renewal:
@@ -103,7 +110,7 @@ def result_after_the_lease_timeout_is_stored(s):
 @scenario(nodes=3, killed=signal.SIGKILL, frozen=signal.SIGSTOP)
 def lease_outlives_its_leader(s, variant):
     slow = s.call().loading()
-    s.nodes[-1].process.send_signal(variant)
+    halt(s.nodes[-1].process, variant)
     s.nodes = s.nodes[:-1]
     time.sleep(LAPSE_SECONDS)
     waiter = s.process().call(s.key)
@@ -117,7 +124,7 @@ def lease_outlives_its_leader(s, variant):
 @scenario(nodes=1, dead=signal.SIGKILL, frozen=signal.SIGSTOP)
 def callers_share_a_load_without_a_cluster(s, variant):
     app = s.app
-    s.nodes[0].process.send_signal(variant)
+    halt(s.nodes[0].process, variant)
     calls = s.calls(30)
     s.only_loader(calls).finish("direct")
     assert results(calls) == {("fresh", "direct")}
@@ -128,7 +135,7 @@ def callers_share_a_load_without_a_cluster(s, variant):
 @scenario(nodes=1)
 def caching_resumes_after_an_outage(s):
     s.call().finish("stored").result()
-    s.nodes[0].process.send_signal(signal.SIGSTOP)
+    halt(s.nodes[0].process, signal.SIGSTOP)
     assert s.app.call("other").finish("direct").result() == ("fresh", "direct")
     s.nodes[0].process.send_signal(signal.SIGCONT)
 
@@ -161,14 +168,14 @@ def caller_loads_at_once_without_a_quorum(s):
 @scenario(("go",), nodes=1)
 def known_deadline_leaves_time_to_load(s):
     app = s.app
-    s.nodes[0].process.send_signal(signal.SIGSTOP)
+    halt(s.nodes[0].process, signal.SIGSTOP)
     assert app.call(s.key, deadline_ms=3000).finish("direct").result() == ("fresh", "direct")
 
 
 @scenario(CANCELLABLE, nodes=1)
 def callers_with_deadlines_recover_from_a_frozen_cluster(s):
     app = s.app
-    s.nodes[0].process.send_signal(signal.SIGSTOP)
+    halt(s.nodes[0].process, signal.SIGSTOP)
     app.call("first", deadline_ms=2000).result()
     assert app.call(s.key, deadline_ms=2000).finish("direct").result() == ("fresh", "direct")
 
@@ -271,6 +278,16 @@ def caller_after_a_change_does_not_get_the_earlier_load(s, variant):
     assert s.stored() == ("fresh", "new")
 
 
+@scenario(too_large={"value": "x", "repeat": 1_200_000}, failed={"error": True})
+def caller_after_an_invalidation_does_not_get_an_unstored_outcome(s, variant):
+    before = s.call().loading()
+    s.invalidate()
+    after = s.call()
+    time.sleep(0.5)
+    before.finish(**variant).result()
+    assert after.finish("new").result() == ("fresh", "new")
+
+
 @scenario()
 def result_tag_invalidated_during_the_load_counts(s):
     call = s.call().loading()
@@ -311,6 +328,17 @@ def failed_load_falls_back_to_a_marked_value(s):
     assert s.call().result() == ("stale_on_error", "old")
 
 
+@scenario(tuple(library for library in ALL if library != "go"))
+def caller_with_a_fallback_waits_for_the_policys_soft_timeout(s):
+    s.key = f"patient/{s.key}"
+    s.store("old", "ttl=1ms&stale_while_revalidate=0s&stale_if_error=1h")
+    s.await_stored("stale_on_error", "old")
+    first = s.call().loading()
+    waiter = s.call("b")
+    s.keep_waiting([waiter])
+    assert results([first.finish("new"), waiter]) == {("fresh", "new")}
+
+
 @scenario()
 def default_windows_serve_a_value_past_its_ttl(s):
     s.call(ttl_ms=1000).finish("old").result()
@@ -327,6 +355,16 @@ def token_follows_the_ttl_of_its_result(s):
     s.call(**options).finish("first", ttl_ms=2000).result()
     s.await_stored("miss")
     assert s.call(**options).finish("second").result() == ("fresh", "second")
+
+
+@scenario()
+def slow_load_does_not_lengthen_a_tokens_life(s):
+    s.key = f"patient/{s.key}"
+    call = s.call(stale_ms=0, stale_if_error_ms=0).loading()
+    time.sleep(1.5)
+    assert call.finish("token", ttl_ms=1000).result()[1] == "token"
+    time.sleep(0.2)
+    assert s.stored() == (("miss", "") if s.has_renewal else ("fresh", "token"))
 
 
 @scenario()

@@ -23,7 +23,10 @@ QUIET_SECONDS = 1.5
 CONFIG = {
     "storage": {"engine": "memory"},
     "policy_defaults": {"placeholder": "placeholder", "error_ttl": "1m", "min_refresh_interval": "1ms"},
-    "policies": [{"match": "async/*", "leases": True, "fetch_on_miss": "async"}],
+    "policies": [
+        {"match": "async/*", "leases": True, "fetch_on_miss": "async"},
+        {"match": "patient/*", "leases": True, "soft_timeout": "4s", "min_refresh_interval": "30s"},
+    ],
 }
 
 
