@@ -175,7 +175,19 @@ func (c *caller) take(f *flight, o outcome) (Entry, error) {
 
 func recordedGet(ctx context.Context, client *Client, key string) Result {
 	start := time.Now()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	// A Get would wait its whole timeout for a node to return.
+	defer time.AfterFunc(reconnectWait, func() {
+		if failure, _ := client.pool.outage(); failure != nil {
+			cancel(errNoResponse)
+		}
+	}).Stop()
 	entry, err := client.Get(ctx, key)
+	if err != nil && context.Cause(ctx) == errNoResponse {
+		// The pool remembers this outage, and notices its end.
+		return Result{Err: errNoResponse}
+	}
 	client.loads.reads.record(err, start)
 	return Result{entry, err}
 }

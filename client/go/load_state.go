@@ -15,6 +15,8 @@ import (
 const (
 	// briefWait is enough for a working cluster to respond. A caller waits this long for a request during an outage.
 	briefWait = 100 * time.Millisecond
+	// reconnectWait is how long a read waits if no node accepts a connection.
+	reconnectWait = 500 * time.Millisecond
 	// maxLoadErrors limits the load errors that a client remembers.
 	maxLoadErrors = 1024
 )

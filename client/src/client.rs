@@ -27,6 +27,9 @@ use crate::{
     },
 };
 
+/// The retry rounds without a reachable node, for a caller that can do without the cluster.
+const IMPATIENT_RETRIES: u32 = 3;
+
 /// A handle to a Holdfast cluster.
 ///
 /// Cloning is cheap. Clones share connections, request IDs and the session. Use [`Client::session`]
@@ -35,6 +38,7 @@ use crate::{
 pub struct Client {
     pub(crate) shared: Arc<ClientInner>,
     session: Arc<Session>,
+    is_impatient: bool,
 }
 
 /// The state that all sessions of a client share.
@@ -60,6 +64,7 @@ impl Client {
         Self {
             shared: Arc::new(shared),
             session: Arc::default(),
+            is_impatient: false,
         }
     }
 
@@ -72,6 +77,15 @@ impl Client {
         Self {
             shared: self.shared.clone(),
             session: Arc::default(),
+            is_impatient: false,
+        }
+    }
+
+    /// Returns a handle to the same session, whose calls soon give up if no node is reachable.
+    pub(crate) fn impatient(&self) -> Self {
+        Self {
+            is_impatient: true,
+            ..self.clone()
         }
     }
 
@@ -421,7 +435,12 @@ impl Client {
     fn begin(&self, kind: CallKind, deadline: Deadline) -> Call<'_> {
         let shared = &self.shared;
         shared.members.follow(shared);
-        Call::new(&shared.routes, kind, deadline, &shared.retry_policy)
+        let call = Call::new(&shared.routes, kind, deadline, &shared.retry_policy);
+        if self.is_impatient {
+            call.with_unreachable_retries(IMPATIENT_RETRIES)
+        } else {
+            call
+        }
     }
 }
 

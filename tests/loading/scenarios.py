@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
-from driver import COMMANDS
+from driver import COMMANDS, PATIENCE_SECONDS
 from harness.process import request
 from scene import until
 
@@ -126,7 +126,7 @@ def callers_share_a_load_without_a_cluster(s, variant):
     app = s.app
     halt(s.nodes[0].process, variant)
     calls = s.calls(30)
-    s.only_loader(calls).finish("direct")
+    s.only_loader(calls, 2.5 if variant == signal.SIGKILL else PATIENCE_SECONDS).finish("direct")
     assert results(calls) == {("fresh", "direct")}
     for number in range(3):
         assert app.call(f"next/{number}").loading(1.5).finish("direct").result(1.5) == ("fresh", "direct")

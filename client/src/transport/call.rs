@@ -140,6 +140,12 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Lowers the number of retry rounds in which no node is reachable.
+    pub(crate) fn with_unreachable_retries(mut self, rounds: u32) -> Self {
+        self.unreachable_left = self.unreachable_left.min(rounds);
+        self
+    }
+
     /// Routes a mutation to the leader of this key's shard, and a read to one of its holders.
     pub(crate) fn with_key(mut self, key: Option<&'a [u8]>) -> Self {
         self.key = key;

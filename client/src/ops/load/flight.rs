@@ -71,7 +71,7 @@ pub(super) struct Flight {
 impl LoadParams {
     pub(super) fn new(client: &Client, key: &[u8], accepts_not_found: bool) -> Self {
         Self {
-            client: client.clone(),
+            client: client.impatient(),
             key: Bytes::copy_from_slice(key),
             lasts: LEASE_TIMEOUT_DEFAULT,
             timeout: None,
