@@ -87,7 +87,7 @@ class Scene:
         self._write("POST", "/v1/invalidate", json.dumps(target or {"key": self.key}))
 
     def stored(self) -> tuple[str, str]:
-        """Returns the key's state and value, once every node has them."""
+        """Returns the key's state and value, once every node has the earlier writes."""
         for node in self.nodes:
             status, state, body = _request(node, "GET", f"/v1/kv/{self.key}", "")
             assert status in (200, 404), body
@@ -95,6 +95,8 @@ class Scene:
 
     def await_stored(self, state: str, value: str = "") -> None:
         until(f"the key is {state} with {value!r}", lambda: self.stored() == (state, value))
+        # The change may have come after the first nodes were read.
+        self.stored()
 
     def _write(self, method: str, path: str, body: str) -> None:
         status, _, text = _request(self.nodes[0], method, path, body)

@@ -118,7 +118,9 @@ def test_go_archive_has_its_licence_and_no_relative_link(tmp_path):
     assert run(tmp_path, ["client-go", "pack"]).returncode == 0
     files = contents(tmp_path / f"dist/holdfast-go-{VERSION}.tar.gz")
     assert files["LICENSE"] == LICENSE
-    assert not RELATIVE_LINK.search(files["README.md"].decode())
+    # A call of a generic function, such as `f[T](x)`, is no link.
+    prose = re.sub(r"(?s)```.*?```", "", files["README.md"].decode())
+    assert "Computing values" in prose and not RELATIVE_LINK.search(prose)
 
 
 @pytest.mark.parametrize("package", ["client", "client/python", "client/typescript", "deploy/helm/holdfast"])
