@@ -22,7 +22,7 @@ pub(super) enum Failure {
     Call(Box<Error>),
 }
 
-/// What a read found.
+/// The result of a caller's read.
 enum Read {
     Entry { entry: LoadEntry, is_due: bool },
     Missing,

@@ -1,4 +1,4 @@
-//! What a loader returns, and what its callers get.
+//! A loader's result, and the entry or error that its callers get.
 
 use std::time::Duration;
 

@@ -285,7 +285,8 @@ impl Leases {
         let now = replica.now();
         let known = || {
             let lease = replica.lease(&request.key, live)?;
-            let (id, until) = (lease.id(), lease.expires_at());
+            let id = lease.id();
+            let until = lease.expires_at();
             let failure = lease.failure().copied().map(Failure::from);
             let is_own = id & !PROPOSAL_BITS == request.owner && failure.is_none();
             (now < lease.until()).then_some(if is_own {

@@ -1,4 +1,4 @@
-//! What only Rust's get-or-load does. `tests/loading` checks the contract of all libraries.
+//! Get-or-load behaviour that is specific to Rust. `tests/loading` checks the contract of all libraries.
 
 use std::{future::pending, time::Duration};
 
