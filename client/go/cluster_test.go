@@ -17,10 +17,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	health "google.golang.org/grpc/health/grpc_health_v1"
-
 	"holdfast"
 )
 
@@ -57,9 +53,6 @@ func TestMain(m *testing.M) {
 		"policy_defaults": object{"max_value_bytes": "8MiB"},
 	})
 	defer shared.stop()
-	if err == nil {
-		err = shared.awaitServing()
-	}
 	if err != nil {
 		panic(err)
 	}
@@ -150,27 +143,6 @@ func (c *cluster) awaitReady(node int) error {
 	}
 	log, _ := os.ReadFile(c.path(node, "log"))
 	return fmt.Errorf("node %d is not ready:\n%s", node, log)
-}
-
-// awaitServing waits for the gRPC health status of all nodes, which follows /readyz with a delay.
-func (c *cluster) awaitServing() error {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	defer cancel()
-	for _, endpoint := range c.endpoints {
-		conn, err := grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()))
-		if err != nil {
-			return err
-		}
-		defer conn.Close()
-		statuses, err := health.NewHealthClient(conn).Watch(ctx, &health.HealthCheckRequest{})
-		for last := (*health.HealthCheckResponse)(nil); err == nil && last.GetStatus() != health.HealthCheckResponse_SERVING; {
-			last, err = statuses.Recv()
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 func (c *cluster) kill(node int) {

@@ -18,7 +18,6 @@ import (
 func TestReadsFailOverAndReturn(t *testing.T) {
 	t.Parallel()
 	nodes := ownCluster(t, 3, nil, nil)
-	check(t, nodes.awaitServing())
 	// The other regions are known only from the member list.
 	client := connect(t, holdfast.Config{Endpoints: nodes.endpoints[1:2], Region: "r1"})
 	region := func() string {

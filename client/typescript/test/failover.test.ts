@@ -15,7 +15,6 @@ before(async () => {
     await client.get("stored", { consistency: "linearizable" });
     await client.close();
   }
-  await Promise.all(nodes.map((node) => node.serving()));
 });
 
 async function readRegion(client: Client): Promise<string> {

@@ -1,6 +1,5 @@
 /** Real holdfastd processes from HOLDFAST_BIN, and relays that make the links to them slow or silent. */
 
-import * as grpc from "@grpc/grpc-js";
 import assert from "node:assert/strict";
 import { execFileSync, spawn, type ChildProcess } from "node:child_process";
 import { randomInt } from "node:crypto";
@@ -15,8 +14,6 @@ import { Client, type ClientOptions } from "../src";
 
 /** The limit of a wait that a busy machine must not exceed. */
 export const PATIENCE_MS = 30_000;
-
-const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 
 const children = new Set<ChildProcess>();
 const directories: string[] = [];
@@ -112,21 +109,6 @@ export class Node {
       assert.equal(this.#process.exitCode, null, readFileSync(log, "utf8"));
       return (await fetch(`http://${this.admin}/readyz/write`).catch(() => undefined))?.ok;
     });
-  }
-
-  /** Waits for the gRPC health status, which follows /readyz with a delay. Meanwhile, clients prefer other nodes. */
-  async serving(): Promise<void> {
-    const client = new grpc.Client(this.address, grpc.credentials.createInsecure(), { "grpc.enable_http_proxy": 0 });
-    const isServing = (bytes: Buffer) => bytes.equals(Buffer.from([0x08, 0x01]));
-    const check = (done: (result?: boolean) => void) =>
-      client.makeUnaryRequest(
-        HEALTH_CHECK,
-        () => Buffer.alloc(0),
-        isServing,
-        {},
-        (_, result) => done(result),
-      );
-    await until("a node passes health checks", () => new Promise(check)).finally(() => client.close());
   }
 
   async freeze(): Promise<void> {

@@ -12,33 +12,9 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 
-use holdfast_proto::v1::{
-    cache_service_server, cluster_service_server, placement_service_server, txn_service_server,
-    upstream_service_server,
-};
-use holdfast_raft::{Membership, Replica, Replicas, task};
-use tonic_health::{
-    ServingStatus,
-    pb::{HealthCheckRequest, health_check_response, health_server::Health as _},
-    server::{HealthReporter, HealthService},
-};
-
-/// How often the gRPC health status is updated while the node is not ready.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often it is updated otherwise. A shutdown or a change of membership updates it at once.
-const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The names that the health service reports on: the whole node, and each service.
-const SERVICES: [&str; 6] = [
-    "",
-    cache_service_server::SERVICE_NAME,
-    cluster_service_server::SERVICE_NAME,
-    placement_service_server::SERVICE_NAME,
-    txn_service_server::SERVICE_NAME,
-    upstream_service_server::SERVICE_NAME,
-];
+use holdfast_raft::{Membership, Replica, Replicas};
 
 pub struct Readiness {
     replicas: Arc<Replicas>,
@@ -116,28 +92,6 @@ impl Readiness {
         checks
     }
 
-    /// Keeps the gRPC health status up to date. Never returns.
-    pub(crate) async fn report(self: Arc<Self>, health: HealthReporter) {
-        let mut membership = self.replicas.membership();
-        let mut reported = None;
-        loop {
-            let is_ready = self.to_read().all_hold();
-            if reported.replace(is_ready) != Some(is_ready) {
-                tracing::info!(ready = is_ready, "readiness changed");
-                set_health(&health, is_ready).await;
-            }
-            let period = if is_ready {
-                READY_POLL_INTERVAL
-            } else {
-                POLL_INTERVAL
-            };
-            tokio::select! {
-                () = task::until_next(period) => {}
-                Ok(()) = membership.changed() => {}
-            }
-        }
-    }
-
     fn shards_where(&self, holds: impl Fn(&Replica) -> bool) -> String {
         let serving = self.replicas.serving();
         let shards = serving
@@ -146,29 +100,6 @@ impl Readiness {
             .map(|replica| format!("shard {}", replica.shard()));
         shards.collect::<Vec<_>>().join(", ")
     }
-}
-
-/// Sets the health status of every service. Skips unchanged ones, because the reporter would notify
-/// watchers even without a change.
-pub(crate) async fn set_health(health: &HealthReporter, is_ready: bool) {
-    let status = if is_ready {
-        ServingStatus::Serving
-    } else {
-        ServingStatus::NotServing
-    };
-    let current = HealthService::from_health_reporter(health.clone());
-    let serving = health_check_response::ServingStatus::from(status);
-    for service in SERVICES {
-        let known = current.check(request_for(service)).await;
-        if !known.is_ok_and(|known| known.get_ref().status() == serving) {
-            health.set_service_status(service, status).await;
-        }
-    }
-}
-
-fn request_for(service: &str) -> tonic::Request<HealthCheckRequest> {
-    let service = service.to_owned();
-    tonic::Request::new(HealthCheckRequest { service })
 }
 
 impl Check {
@@ -206,21 +137,7 @@ impl fmt::Display for Checks {
 
 #[cfg(test)]
 mod tests {
-    use futures::{FutureExt as _, StreamExt as _};
-
     use super::*;
-
-    #[tokio::test]
-    async fn a_health_watch_is_sent_each_change_once() {
-        let health = HealthReporter::new();
-        let service = HealthService::from_health_reporter(health.clone());
-        let mut watch = service.watch(request_for("")).await.unwrap().into_inner();
-        watch.next().await.unwrap().unwrap();
-        for (is_ready, is_sent) in [(true, false), (false, true), (false, false), (true, true)] {
-            set_health(&health, is_ready).await;
-            assert_eq!(watch.next().now_or_never().is_some(), is_sent);
-        }
-    }
 
     #[test]
     fn probe_lists_failed_checks_with_reasons() {

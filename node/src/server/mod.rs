@@ -30,10 +30,6 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use tonic::service::Routes;
-use tonic_health::{
-    pb::health_server::{Health, HealthServer},
-    server::{HealthReporter, health_reporter},
-};
 use tower::Layer as _;
 use tracing::Span;
 
@@ -49,7 +45,7 @@ use crate::{
         grpc,
         http::{Http, HttpHandler, cachish::CachishPaths},
         peer,
-        ready::{self, Readiness},
+        ready::Readiness,
         relay,
         usage::UsageSources,
     },
@@ -113,7 +109,7 @@ pub enum StartError {
 
 /// A running node.
 pub struct Node {
-    health: HealthReporter,
+    health: grpc::HealthService,
     /// The configuration in effect.
     config: Mutex<Config>,
     /// The node's own background tasks.
@@ -290,7 +286,7 @@ impl Node {
         parts.apply_security(&config);
         warn_of_risks(&config, engine);
         match ports.open(&parts.raft_threads) {
-            Ok(listeners) => parts.serve(config, listeners, addresses).await,
+            Ok(listeners) => parts.serve(config, listeners, addresses),
             Err(error) => {
                 parts.replicas.close().await;
                 Err(error.into())
@@ -341,7 +337,7 @@ impl Node {
         self.parts.readiness.stop();
         self.parts.replicas.decline_leadership();
         self.tasks.stop().await;
-        ready::set_health(&self.health, false).await;
+        self.health.refresh();
     }
 
     async fn end(self) {
@@ -431,15 +427,14 @@ impl Node {
 }
 
 impl NodeComponents {
-    async fn serve(
+    fn serve(
         self,
         config: Config,
         opened: OpenListeners,
         addresses: ListenAddresses,
     ) -> Result<Node, StartError> {
-        let (health, health_service) = health_reporter();
-        ready::set_health(&health, false).await;
-        let client = self.serve_clients(&config, opened.client, health_service)?;
+        let health = grpc::HealthService::new(self.readiness.clone());
+        let client = self.serve_clients(&config, opened.client, health.clone())?;
         let redis = addresses.resp.map(|bound| self.build_resp(&config, bound));
         let peer = self.serve_peers(opened.peer, redis.clone());
         let admin_policy = Arc::new(ArcSwap::from_pointee(DataPolicy::new(&config)));
@@ -453,9 +448,10 @@ impl NodeComponents {
         self.refresher.start();
         tracing::info!(client = %addresses.client, peer = %addresses.peer, admin = %addresses.admin, "listening");
         let tasks = Tasks::new(self.metrics.clone());
-        let (readiness, reporter) = (self.readiness.clone(), health.clone());
+        let polled = health.clone();
+        let replicas = self.replicas.clone();
         tasks.duty("health", Span::current(), move || {
-            readiness.clone().report(reporter.clone())
+            polled.clone().poll(replicas.clone())
         });
         let monitor = ConditionMonitor::attach(self.shown.clone());
         let watcher = monitor.clone();
@@ -482,11 +478,11 @@ impl NodeComponents {
         })
     }
 
-    fn serve_clients<H: Health>(
+    fn serve_clients(
         &self,
         config: &Config,
         listener: TcpListener,
-        health: HealthServer<H>,
+        health: grpc::HealthService,
     ) -> Result<ServerHandle, StartError> {
         let bytes_max = grpc::CONTROL_MESSAGE_BYTES_MAX;
         let described = || {
@@ -511,7 +507,7 @@ impl NodeComponents {
             config.placement().allows_memory_engine,
         ))
         .add_service(grpc::upstream_service(self.cache.clone()))
-        .add_service(health.max_decoding_message_size(bytes_max))
+        .add_service(health.into_server())
         .add_service(described().build_v1()?.max_decoding_message_size(bytes_max))
         .add_service(
             described()

@@ -6,6 +6,7 @@ mod cache;
 mod cluster;
 mod exchange;
 mod gzip;
+mod health;
 mod routing;
 mod session;
 #[cfg(test)]
@@ -28,7 +29,8 @@ pub use self::{
     upstream::{UpstreamServer, upstream_service},
 };
 pub(crate) use self::{
-    cluster::placement_service, gzip::GzipLayer, txn::txn_service, unary_get::GetService,
+    cluster::placement_service, gzip::GzipLayer, health::HealthService, txn::txn_service,
+    unary_get::GetService,
 };
 use crate::{
     error::Error,

@@ -209,10 +209,7 @@ async fn probes_and_health_track_readiness_and_shutdown() {
         assert_eq!(probe(admin, path).await.0, 200, "{path}");
     }
     for service in ["", "holdfast.v1.CacheService", "holdfast.v1.ClusterService"] {
-        until("it is serving", async || {
-            health(&channel, service).await == ServingStatus::Serving
-        })
-        .await;
+        assert_eq!(health(&channel, service).await, ServingStatus::Serving);
     }
 
     node.mark_not_ready().await;
@@ -229,6 +226,52 @@ async fn probes_and_health_track_readiness_and_shutdown() {
     assert_eq!(probe(admin, "/livez").await.0, 200);
     node.stop().await;
     assert!(TcpStream::connect(admin).await.is_err());
+}
+
+#[tokio::test]
+async fn health_check_does_not_wait_for_the_next_poll() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = alone(dir.path()).await;
+    let channel = channel(&node).await;
+    // The health status is polled by one of these tasks.
+    node.tasks.stop().await;
+    assert_eq!(health(&channel, "").await, ServingStatus::Serving);
+    node.readiness().stop();
+    assert_eq!(health(&channel, "").await, ServingStatus::NotServing);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn health_watch_gets_each_change_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = alone(dir.path()).await;
+    let channel = channel(&node).await;
+    let mut client = HealthClient::new(channel.clone());
+    let watch = client.watch(HealthCheckRequest::default()).await;
+    let mut watch = watch.unwrap().into_inner();
+    let mut next = async || watch.message().await.unwrap().unwrap().status();
+    assert_eq!(next().await, ServingStatus::Serving.into());
+
+    assert_eq!(health(&channel, "").await, ServingStatus::Serving);
+    node.readiness().stop();
+    assert_eq!(next().await, ServingStatus::NotServing.into());
+    drop(watch);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn health_of_an_unknown_service_is_not_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = alone(dir.path()).await;
+    let mut client = HealthClient::new(channel(&node).await);
+    let request = HealthCheckRequest {
+        service: "other.Service".into(),
+    };
+    let check = client.check(request.clone()).await;
+    assert_eq!(check.unwrap_err().code(), Code::NotFound);
+    let watch = client.watch(request).await;
+    assert_eq!(watch.unwrap_err().code(), Code::NotFound);
+    node.stop().await;
 }
 
 #[tokio::test]
