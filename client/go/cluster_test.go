@@ -28,7 +28,8 @@ const originDelay = 3 * time.Second
 
 type object = map[string]any
 
-// shared is a cluster that no test may disturb. Its node i is in the region "r<i>".
+// shared is a cluster that no test may disturb. A bulk change would, because it reaches the watches of other tests.
+// Node i is in the region "r<i>".
 var shared *cluster
 
 func TestMain(m *testing.M) {

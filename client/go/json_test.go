@@ -30,7 +30,10 @@ func TestJSONValueRoundTrips(t *testing.T) {
 }
 
 func TestLoadJSONStoresTheResultWithItsOptions(t *testing.T) {
-	ctx, client, key := begin(t)
+	t.Parallel()
+	ctx := t.Context()
+	key := t.Name()
+	client := connect(t, holdfast.Config{Endpoints: ownCluster(t, 1, nil, nil).endpoints})
 	ada := &user{"Ada"}
 	load := returning(holdfast.Found(ada, holdfast.TTL(time.Minute), holdfast.Tags(key)))
 	loaded, err := holdfast.LoadJSON(ctx, client, key, load, holdfast.TTL(time.Hour))
