@@ -169,7 +169,7 @@ pub struct Stored {
     pub token: Token,
 }
 
-/// The response to a Touch, Delete or Invalidate.
+/// The response to a Touch, Delete, Invalidate or AbandonLease.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Done {
