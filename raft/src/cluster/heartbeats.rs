@@ -34,6 +34,8 @@ use crate::{
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(200);
 /// How often the members to probe are read from the roster.
 const LIST_MEMBERS_EVERY: Duration = Duration::from_millis(250);
+/// Longer than an election, which should not wait for a passing delay.
+const LOCAL_PACE_AFTER: Duration = Duration::from_secs(2);
 
 /// Runs the loop until the node closes.
 pub(crate) async fn run(local: Arc<LocalNode>) {
@@ -63,6 +65,10 @@ pub(crate) async fn run(local: Arc<LocalNode>) {
             beat_at = now;
             sender.send(opened, now, pace);
         }
+        opened
+            .parts
+            .pace
+            .set_local_round_trip(local_round_trip(opened));
         let was_paused = now.saturating_sub(checked_at) >= PAUSE_THRESHOLD;
         checked_at = now;
         for replica in opened
@@ -74,6 +80,20 @@ pub(crate) async fn run(local: Arc<LocalNode>) {
             replica.campaign().check_timer(now, was_paused);
         }
     }
+}
+
+/// Returns the longest round trip to a voter of a placed shard while shard 0 has no leader, and else zero. Such
+/// a shard may keep its quorum, and needs a lease that outlasts a round trip although no timeouts can be stored.
+fn local_round_trip(opened: &OpenReplicas) -> Duration {
+    let outage = opened.routes.first().leaderless_for();
+    if outage.is_none_or(|outage| outage < LOCAL_PACE_AFTER) || !opened.routes.is_placed() {
+        return Duration::ZERO;
+    }
+    let held = opened.routes.held();
+    let placed = held.iter().filter(|replica| replica.shard() != 0);
+    let voters = placed.flat_map(|replica| replica.voters());
+    let round_trips = voters.map(|voter| opened.peers.round_trip(voter));
+    round_trips.max().unwrap_or_default()
 }
 
 /// Answers a peer's Beat.

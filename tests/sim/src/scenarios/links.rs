@@ -90,6 +90,26 @@ pub(super) fn preferred_voter_misses_a_learner(setup: &mut Setup, world: World) 
     })
 }
 
+/// Two of a shard's voters are cut off from the two other voters of shard 0, and their link turns slow.
+pub(super) fn link_slows_without_shard_0(setup: &mut Setup, world: World) -> Script {
+    place(setup, 4, 1);
+    script(world, async move {
+        pause_planner(world, true).await?;
+        move_to(world, &[1, 2, 3]).await?;
+        transfer(world, 1, 3).await?;
+        world.partition(&[2, 3]);
+        world.delay(2, 3, ms(350));
+        world
+            .until("the lease lapses", TIMEOUT, || {
+                world.leader(SHARD).is_none()
+            })
+            .await;
+        world.check_liveness().await;
+        ensure!(world.leader(SHARD).is_some() && world.leader(0).is_none());
+        Ok(())
+    })
+}
+
 /// The only voter that reaches both ends is to be replaced, by a node that is cut off.
 pub(super) fn hub_is_leaving(setup: &mut Setup, world: World) -> Script {
     let (hub, destination) = (0, 3);
