@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{heartbeats, local::LocalNode, membership::health::SLOW_SYNC};
+use super::{heartbeats, local::LocalNode};
 use crate::{
     consensus::{
         read_index::leader_proof::VoterAck,
@@ -192,13 +192,8 @@ impl ReplicaServer {
         let last_index = replica.log_last_index();
         let response = replica.raft().append_entries(rpc).await.map_err(fatal)?;
         // openraft does not wait for earlier entries, but a follower whose disk hangs must not renew the
-        // leader's lease. On a slow disk, waiting would delay the first writes of a new leader, which has
-        // matched nothing yet.
-        let is_slow = || {
-            let peers = self.local.peers();
-            peers.is_some_and(|peers| peers.completed_sync_time() >= SLOW_SYNC)
-        };
-        if matches!(&response, Ok(matched) if matched.is_some() || !is_slow()) {
+        // leader's lease. A new leader has matched nothing yet, and waiting would delay its first writes.
+        if matches!(response, Ok(Some(_))) {
             let mut flushes = replica.raft().watch_log_progress();
             let synced = flushes.wait_until(|_| replica.log().is_synced(last_index));
             synced.await.map_err(fatal)?;

@@ -25,7 +25,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(3);
 /// A follower that the leader has not heard from for this long is unresponsive.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// Syncs this slow are reported, because acknowledgements and elections wait for them.
-pub(in crate::cluster) const SLOW_SYNC: Duration = Duration::from_millis(500);
+pub(super) const SLOW_SYNC: Duration = Duration::from_millis(500);
 const FULL_PERMILLE: u32 = 1000;
 
 /// Describes this node's own problems.
