@@ -4,7 +4,9 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures::future::join_all;
 use holdfast_proto::ShardId;
+use tokio::sync::watch;
 
 use super::NodeMaintenance;
 use crate::{
@@ -77,7 +79,12 @@ impl StateListing {
 
 impl NodeMaintenance {
     pub(crate) async fn measure_disk(self: Arc<Self>) {
-        tokio::join!(self.measure_usage(), self.probe_idle_log());
+        let (report_full, is_full) = watch::channel(false);
+        tokio::join!(
+            self.measure_usage(report_full),
+            self.hand_over_while_full(is_full),
+            self.probe_idle_log()
+        );
     }
 
     /// Counts the other members that hold the data, for as long as an epoch's space is needed.
@@ -116,7 +123,28 @@ impl NodeMaintenance {
         }
     }
 
-    async fn measure_usage(&self) {
+    /// Transfers leadership while the file system is full. A transfer can take seconds, during which the
+    /// measurements must continue, or the node would stay out of service after space is freed.
+    async fn hand_over_while_full(&self, mut is_full: watch::Receiver<bool>) {
+        let hand_over = || async {
+            loop {
+                if let Some(opened) = self.local.opened() {
+                    let held = opened.routes.held();
+                    let disks = held.iter().map(|replica| &replica.quotas().disks);
+                    join_all(disks.map(|disks| disks.hand_over_for_space())).await;
+                }
+                tokio::time::sleep(MEASURE_EVERY).await;
+            }
+        };
+        while is_full.wait_for(|&is_full| is_full).await.is_ok() {
+            tokio::select! {
+                () = hand_over() => {}
+                _ = is_full.changed() => {}
+            }
+        }
+    }
+
+    async fn measure_usage(&self, report_full: watch::Sender<bool>) {
         let mut every = every(MEASURE_EVERY);
         let mut turnover = self.log.turnover();
         let mut listings = BTreeMap::new();
@@ -164,9 +192,10 @@ impl NodeMaintenance {
                 if decides_all || replica.refuses_values() {
                     replica.quotas().update_disk_decision();
                 }
-                if opened.peers.file_system_is_full() {
-                    replica.quotas().disks.hand_over_for_space().await;
-                }
+            }
+            let is_own_full = opened.peers.file_system_is_full();
+            if *report_full.borrow() != is_own_full {
+                report_full.send_replace(is_own_full);
             }
         }
     }

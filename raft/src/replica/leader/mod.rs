@@ -134,6 +134,10 @@ impl Leadership {
         let to = tokio::time::timeout(TRANSFER_TIMEOUT, self.successor(to, is_required))
             .await
             .ok()?;
+        // A transfer cannot be undone, and its request would not be sent.
+        if self.group.peers.is_stalled() {
+            return None;
+        }
         self.group.raft.trigger().transfer_leader(to).await.ok()?;
         let mut leader = self.watch_leader();
         let succeeded = leader.wait_for(|leader| leader.is_some_and(|leader| !leader.is_self));

@@ -81,3 +81,35 @@ pub(super) fn full_follower_of_two_voters(setup: &mut Setup, world: World) -> Sc
         writers.check(leader).await
     })
 }
+
+/// The followers' disks hang, so the full leader finds no successor with its whole log.
+pub(super) async fn leader_is_briefly_full(world: World) -> anyhow::Result<()> {
+    let leader = leader(world).await;
+    let writers = Writers::through(world, vec![leader]);
+    let stall_followers = |is_stalled| {
+        for follower in all_but(leader) {
+            world.stall_disk(follower, is_stalled);
+        }
+    };
+    let is_full = || {
+        let peers = world.node(leader).and_then(|up| up.replicas.peers());
+        peers.is_some_and(|peers| peers.file_system_is_full())
+    };
+    let steps = async {
+        writers.more(10).await;
+        stall_followers(true);
+        tokio::time::sleep(ms(50)).await;
+        world.set_space(leader, Space::Exhausted);
+        world.until("the disk to be full", TIMEOUT, is_full).await;
+        ensure!(world.leader(0) == Some(leader), "the lease lapsed too soon");
+        world.set_space(leader, Space::Plenty);
+        world
+            .until("the leader to notice the space", ms(500), || !is_full())
+            .await;
+        stall_followers(false);
+        writers.more(10).await;
+        Ok(())
+    };
+    writers.during(4, steps).await?;
+    writers.check(leader).await
+}

@@ -100,6 +100,7 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     failed_sync_during_a_start_loses_nothing => disks::failed_sync_during_a_start().await,
     nearly_full_follower_catches_up => disks::nearly_full_follower(),
     writes_resume_after_a_follower_had_no_space => disks::full_follower_of_two_voters(),
+    leader_notices_freed_space_during_a_hand_over => disks::leader_is_briefly_full().await,
     leaders_spread_again_after_a_restart => leaders::spread_after_a_restart(),
     leaders_spread_within_the_preferred_region => leaders::spread_within_the_preferred_region(),
     manual_transfer_suspends_balancing => leaders::manual_transfer_suspends_balancing(),
