@@ -48,6 +48,7 @@ pub(crate) async fn run(local: Arc<LocalNode>) {
     };
     let mut sender = BeatSender::default();
     let (mut checked_at, mut beat_at) = (local.clock().monotonic(), Duration::ZERO);
+    let mut was_frozen = false;
     loop {
         let answered = tokio::select! {
             biased;
@@ -65,10 +66,13 @@ pub(crate) async fn run(local: Arc<LocalNode>) {
             beat_at = now;
             sender.send(opened, now, pace);
         }
-        opened
-            .parts
-            .pace
-            .set_local_round_trip(local_round_trip(opened));
+        let is_frozen = is_pace_frozen(opened);
+        if std::mem::replace(&mut was_frozen, is_frozen) || is_frozen {
+            let held = opened.routes.held();
+            for replica in held.iter().filter(|replica| replica.shard() != 0) {
+                replica.beats().use_local_round_trip(is_frozen);
+            }
+        }
         let was_paused = now.saturating_sub(checked_at) >= PAUSE_THRESHOLD;
         checked_at = now;
         for replica in opened
@@ -82,18 +86,10 @@ pub(crate) async fn run(local: Arc<LocalNode>) {
     }
 }
 
-/// Returns the longest round trip to a voter of a placed shard while shard 0 has no leader, and else zero. Such
-/// a shard may keep its quorum, and needs a lease that outlasts a round trip although no timeouts can be stored.
-fn local_round_trip(opened: &OpenReplicas) -> Duration {
+/// Returns true if shard 0 cannot store new timeouts, although placed shards may still have a quorum.
+fn is_pace_frozen(opened: &OpenReplicas) -> bool {
     let outage = opened.routes.first().leaderless_for();
-    if outage.is_none_or(|outage| outage < LOCAL_PACE_AFTER) || !opened.routes.is_placed() {
-        return Duration::ZERO;
-    }
-    let held = opened.routes.held();
-    let placed = held.iter().filter(|replica| replica.shard() != 0);
-    let voters = placed.flat_map(|replica| replica.voters());
-    let round_trips = voters.map(|voter| opened.peers.round_trip(voter));
-    round_trips.max().unwrap_or_default()
+    outage.is_some_and(|outage| outage >= LOCAL_PACE_AFTER) && opened.routes.is_placed()
 }
 
 /// Answers a peer's Beat.
@@ -223,9 +219,7 @@ impl BeatSender {
             return;
         };
         self.unsettled.extend(response.declined);
-        // A follower that is known to be slow may be needed before the cluster's timeouts allow for it.
         let sync_time = Duration::from_millis(of_node.sync_ms.into());
-        let patience = pace.allowing_for(sync_time).lease() + pace.heartbeat();
         for ack in response.acks {
             let Some(replica) = opened.replica(ack.shard) else {
                 continue;
@@ -247,7 +241,9 @@ impl BeatSender {
                 self.unsettled.insert(ack.shard);
             }
             // A follower whose disk hangs still answers Beats, but not heartbeats. Once those have
-            // had time to take over, only they renew the lease.
+            // had time to take over, only they renew the lease. A follower that is known to be slow may
+            // be needed before the cluster's timeouts allow for it.
+            let patience = replica.pace().allowing_for(sync_time).lease() + pace.heartbeat();
             if stuck_for < patience {
                 replica
                     .beats()

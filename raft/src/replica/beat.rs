@@ -121,6 +121,11 @@ impl ShardBeats {
         }
     }
 
+    /// Sets whether this shard's lease also allows for this node's round trip to its quorum.
+    pub(crate) fn use_local_round_trip(&self, is_used: bool) {
+        self.leader_clock.use_local_round_trip(is_used);
+    }
+
     pub(crate) fn record_append(&self, vote: Option<&peer::Vote>, header: Option<&Header>) {
         self.leader_clock.record_append(vote, header);
     }

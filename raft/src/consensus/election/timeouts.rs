@@ -167,25 +167,16 @@ impl From<RaftTimeouts> for SetPace {
 pub(crate) struct SharedTimeouts {
     sync_ms: AtomicU32,
     round_trip_ms: AtomicU32,
-    /// This node's own measurement, while shard 0 cannot update the timeouts.
-    local_round_trip_ms: AtomicU32,
     min_lease_ms: AtomicU32,
 }
 
 impl SharedTimeouts {
     pub(crate) fn get(&self) -> RaftTimeouts {
         let load = |ms: &AtomicU32| Duration::from_millis(ms.load(Ordering::Relaxed).into());
-        let round_trip = load(&self.round_trip_ms).max(load(&self.local_round_trip_ms));
         RaftTimeouts {
             min_lease: load(&self.min_lease_ms),
-            ..RaftTimeouts::new(load(&self.sync_ms), round_trip)
+            ..RaftTimeouts::new(load(&self.sync_ms), load(&self.round_trip_ms))
         }
-    }
-
-    /// Makes this node allow for a round trip that the stored timeouts may lack.
-    pub(crate) fn set_local_round_trip(&self, round_trip: Duration) {
-        let ms = millis(round_trip);
-        self.local_round_trip_ms.store(ms, Ordering::Relaxed);
     }
 
     pub(crate) fn set_min_lease(&self, lease: Duration) {

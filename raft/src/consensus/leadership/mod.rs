@@ -86,6 +86,8 @@ pub(crate) struct LeaderClock {
     state: Arc<State>,
     peers: Arc<Peers>,
     pace: Arc<SharedTimeouts>,
+    /// This node's round trip to the shard's quorum while `pace` cannot change, and else zero.
+    local_round_trip_ms: AtomicU64,
     lease: Lease,
     /// The latest term whose leadership this replica has offered to another voter, or 0.
     transferred_term: AtomicU64,
@@ -116,6 +118,7 @@ impl LeaderClock {
             state,
             peers,
             pace,
+            local_round_trip_ms: AtomicU64::new(0),
             lease: Lease::default(),
             transferred_term: AtomicU64::new(0),
             head_start: Mutex::default(),
@@ -175,7 +178,24 @@ impl LeaderClock {
     // ---- timeouts ----
 
     pub(crate) fn pace(&self) -> RaftTimeouts {
-        self.pace.get()
+        let local = Duration::from_millis(self.local_round_trip_ms.load(Ordering::Relaxed));
+        self.pace
+            .get()
+            .max(RaftTimeouts::new(Duration::ZERO, local))
+    }
+
+    /// Sets whether this shard's timeouts also allow for the present round trip to its nearest quorum.
+    pub(crate) fn use_local_round_trip(&self, is_used: bool) {
+        let round_trip = |voter| {
+            if voter == self.peers.identity().node_id {
+                return Some(Duration::ZERO);
+            }
+            (!self.peers.link_is_down(voter)).then(|| self.peers.round_trip(voter))
+        };
+        let quorum = self.quorum.lock().clone();
+        let needed = quorum.fastest(round_trip).filter(|_| is_used);
+        let ms = u64::try_from(needed.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+        self.local_round_trip_ms.store(ms, Ordering::Relaxed);
     }
 
     /// Publishes the timeouts in shard 0's state to all replicas of this node.

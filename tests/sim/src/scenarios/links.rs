@@ -110,6 +110,26 @@ pub(super) fn link_slows_without_shard_0(setup: &mut Setup, world: World) -> Scr
     })
 }
 
+/// Shard 0 loses its quorum, and a shard's leader has a slow link to one of its two followers.
+pub(super) fn one_link_slows_without_shard_0(setup: &mut Setup, world: World) -> Script {
+    place(setup, 7, 1);
+    script(world, async move {
+        pause_planner(world, true).await?;
+        move_to(world, &[1, 2, 3]).await?;
+        transfer(world, 1, 3).await?;
+        world.crash(&[0, 4, 5, 6]).await;
+        world.delay(2, 3, ms(350));
+        let leader = Some(id_of(world, 3)?);
+        let seen = || Some(world.node(1)?.replicas.replica(SHARD)?.leader()?.id);
+        for _ in 0..400 {
+            sleep(ms(50)).await;
+            ensure!(seen() == leader, "the near follower lost its leader");
+        }
+        ensure!(world.leader(0).is_none(), "shard 0 kept its leader");
+        Ok(())
+    })
+}
+
 /// The only voter that reaches both ends is to be replaced, by a node that is cut off.
 pub(super) fn hub_is_leaving(setup: &mut Setup, world: World) -> Script {
     let (hub, destination) = (0, 3);

@@ -85,6 +85,7 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     reaching_a_learner_outranks_the_leader_region => links::preferred_voter_misses_a_learner(),
     leaving_voter_leads_across_a_broken_link => links::hub_is_leaving(),
     shard_adapts_to_a_slow_link_without_shard_0 => links::link_slows_without_shard_0(),
+    near_follower_keeps_its_leader_without_shard_0 => links::one_link_slows_without_shard_0(),
     links_to_a_shards_own_voters_count_first => links::hub_misses_another_node(),
     follower_catches_up_from_the_log_at_one_mbit => uplinks::catch_up(0),
     follower_catches_up_from_a_snapshot_at_one_mbit => uplinks::catch_up(1),
