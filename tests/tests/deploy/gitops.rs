@@ -75,6 +75,29 @@ fn sync_runs_the_check_of_a_rollback() {
 }
 
 #[test]
+fn check_that_can_refuse_a_safe_sync_needs_version_2_or_volumes_at_stake() {
+    for risk in [
+        "--set=config.auth.clients.web.tokens={web}",
+        "--set=extraEnv[0].name=HOLDFAST__AUTH,extraEnv[0].value=x",
+        "--set=config.cluster.autopilot.promote=false",
+    ] {
+        for (values, is_full) in [
+            ("--is-upgrade", false),
+            ("--set=config.version=2", true),
+            ("--set=persistence.retentionPolicy.whenScaled=Delete", true),
+        ] {
+            let rendered = Rendered::new("default", &[risk, values]);
+            let knows_pods = |event| {
+                let check = membership_check(&rendered, event).unwrap();
+                check["env"].to_string().contains("HOLDFAST_POD_DOMAIN")
+            };
+            assert_eq!(knows_pods("pre-upgrade"), is_full, "{risk} {values}");
+            assert!(knows_pods("pre-rollback"), "{risk} {values}");
+        }
+    }
+}
+
+#[test]
 fn sync_spares_an_image_of_0_1_0_unless_voters_may_be_surplus() {
     for (values, is_checked) in [
         ("--set=replicaCount=3", true),

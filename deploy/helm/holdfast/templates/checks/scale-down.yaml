@@ -34,6 +34,12 @@ is installed. Their check passes if no node answers, because the change may be t
 {{- if or (.Values.restore).snapshot (and .Values.recovery.pod (not .Values.recovery.dryRun)) }}
 {{- /* A restore or a recovery creates a cluster with one member, so any number of pods may follow it. */}}
 {{- else if not $installed }}
+{{- /* Without credentials or promotion, the full check can refuse a safe sync, which therefore needs `version: 2`. */}}
+{{-   $config := .Values.config | default dict }}
+{{-   $mayRefuse := or $config.auth (contains "HOLDFAST__AUTH" (toJson .Values.extraEnv)) (not (dig "autopilot" "promote" true ($config.cluster | default dict))) }}
+{{-   if and $mayRefuse (lt (int $config.version) 2) (not $blind.env.HOLDFAST_DELETES_VOLUMES) }}
+{{-     $blind = set (deepCopy $blind) "env" (pick $blind.env "HOLDFAST_ENDPOINTS") }}
+{{-   end }}
 {{- /* An image of 0.1.0 needs the command only if there may be surplus voters. */}}
 {{-   if or $checks.rollback (and (lt 0 (int .Values.replicaCount)) (lt (int .Values.replicaCount) 7) (not $isStopped)) }}{{ $_ := set $checks "upgrade" $blind }}{{ end }}
 {{- else if not (or (lookup "batch/v1" "Job" .Release.Namespace (printf "%s-recovery" $name)) (lookup "batch/v1" "Job" .Release.Namespace (printf "%s-restore" $name))) }}
