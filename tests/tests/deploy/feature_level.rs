@@ -97,12 +97,20 @@ fn images_that_may_reject_the_variable_get_it_only_on_request() {
         ("--set=image.tag=main,image.version=0.2.0", true, true),
         ("--set=image.tag=main", false, true),
         ("--set=image.tag=0.1.2", false, false),
-        ("--set=image.tag=main,image.version=0.1.1", false, false),
+        ("--set=image.tag=0.99.0", false, true),
     ] {
         let is_set = |values: &[&str]| Rendered::new("default", values).text.contains(VARIABLE);
         assert_eq!(is_set(&[image]), without_hold, "{image}");
         assert_eq!(is_set(&[image, HOLD]), with_hold, "{image}");
     }
+}
+
+#[test]
+fn hold_with_an_outdated_image_version_is_rejected() {
+    let image = "--set=image.tag=main,image.version=0.1.2";
+    assert!(!Rendered::new("default", &[image]).text.contains(VARIABLE));
+    let refused = render(&[image, HOLD]).unwrap_err();
+    assert!(refused.contains("image.version is 0.1.2"), "{refused}");
 }
 
 #[test]

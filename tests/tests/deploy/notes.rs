@@ -130,7 +130,7 @@ fn placeholder_image_warns() {
 fn hold_that_the_image_cannot_get_warns() {
     let server = ApiServer::start(Vec::new());
     let hold = "--set=config.cluster.max_feature_level=18";
-    for (image, warns) in [("image.version=0.1.2", true), ("image.tag=main", false)] {
+    for (image, warns) in [("image.tag=0.1.2", true), ("image.tag=main", false)] {
         let printed = server.dry_run("install", &["--set", image, hold]).unwrap();
         assert_eq!(printed.contains("!! NOT HELD"), warns, "{image}");
     }

@@ -32,10 +32,11 @@ those pods lose their file instead, and the level does not rise without it.
 max-feature-level-{{ include "holdfast.image" . | sha256sum | trunc 8 }}
 {{- end }}
 
-{{- /* The setting that names that file, or nothing if the image may reject it. */ -}}
+{{- /* The setting that names that file, or nothing if the image may reject it. A tag above the chart's may be the user's own numbering. */ -}}
 {{- define "holdfast.levelSetting" -}}
 {{- $version := include "holdfast.imageVersion" . -}}
-{{- if or (and $version (semverCompare ">=0.1.3" $version)) (and (not $version) (include "holdfast.maxFeatureLevel" .)) -}}
+{{- $isKnown := and $version (or .Values.image.version (semverCompare (print "<=" .Chart.AppVersion) $version)) -}}
+{{- if or (and $isKnown (semverCompare ">=0.1.3" $version)) (and (not $isKnown) (include "holdfast.maxFeatureLevel" .)) -}}
 {file: /etc/holdfast/{{ include "holdfast.levelFile" . }}}
 {{- end -}}
 {{- end }}

@@ -13,6 +13,11 @@
 {{- if $config.listen }}{{ fail "config.listen is set by the chart: use `listenAddress`, `service.ipFamilies` and `service.redis`" }}{{ end }}
 {{- if $config.advertise }}{{ fail "config.advertise is set by the chart: use `externalAccess`, or HOLDFAST__ADVERTISE__* in `extraEnv`" }}{{ end }}
 
+{{- /* Otherwise a new digest with an outdated version would lift the hold for good. */}}
+{{- if and (include "holdfast.maxFeatureLevel" .) .Values.image.version (not (include "holdfast.levelSetting" .)) }}
+{{-   fail (printf "config.cluster.max_feature_level needs an image from 0.1.3 on, but image.version is %s: update it, or remove the setting to return to that release" .Values.image.version) }}
+{{- end }}
+
 {{- $expect := ($config.cluster).expect }}
 {{- if and $expect (not .Values.peers) }}
 {{-   fail "config.cluster.expect is set by the chart unless there are `peers`: use `replicaCount`" }}
