@@ -12,6 +12,8 @@ use crate::workloads::upstream::{
 
 /// The error of a lifetime that is computed from whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(3);
+/// Nodes compare ages in whole milliseconds of log time.
+const AGE_RESOLUTION: Duration = Duration::from_millis(1);
 
 impl Checker<'_> {
     /// Checks an answer on the assumption that it comes from `producer`.
@@ -30,7 +32,7 @@ impl Checker<'_> {
             // A read that waits may fall back to the value that was young enough when it began.
             ReadMode::MaxAge(max_age) => {
                 age <= max_age + (read.end - read.start)
-                    || read.end > read.start && age_min <= max_age
+                    || read.end > read.start && age_min <= max_age + AGE_RESOLUTION
             }
             ReadMode::Plain | ReadMode::OnlyIfCached | ReadMode::AsyncMiss => true,
         };

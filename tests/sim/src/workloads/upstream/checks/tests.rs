@@ -185,6 +185,18 @@ fn only_a_read_that_began_during_the_commit_may_share_the_fetch() {
 }
 
 #[test]
+fn waiting_read_accepts_a_value_within_a_millisecond_of_its_max_age() {
+    let check = |max_age| {
+        check(|history| {
+            history.reads[0].mode = ReadMode::MaxAge(ms(max_age));
+            history.reads[0].end = ms(810);
+        })
+    };
+    assert_eq!(check(599), Ok(()));
+    assert!(check(598).unwrap_err().contains("needs a new value"));
+}
+
+#[test]
 fn follower_shares_an_unstored_value_until_the_reply_arrives() {
     let check = |node, mode, commit_end| {
         check_disturbed(|history| {
