@@ -79,7 +79,7 @@ impl BeatLink {
 
     /// Sends `shards`, which are in shard order. Without any, only probes the link when that is due.
     /// Replaces a stream that is silent for `timeout`.
-    pub(crate) fn send(&mut self, shards: Vec<ShardBeat>, now: Duration, timeout: Duration) {
+    pub(crate) fn send(&mut self, mut shards: Vec<ShardBeat>, now: Duration, timeout: Duration) {
         self.check_silence(now, timeout);
         self.is_probing = shards.is_empty();
         if self.is_probing {
@@ -109,6 +109,11 @@ impl BeatLink {
             acknowledged,
             ..self.peers.header(self.peer, 0)
         });
+        if self.peers.may_wait_for_connection(self.peer) {
+            for beat in &mut shards {
+                beat.log_time_ms = 0;
+            }
+        }
         let request = BeatRequest { header, shards };
         // If the transport has dropped the body, the responses report why.
         if stream.requests.try_send(request).is_ok() {
@@ -229,6 +234,12 @@ impl Peers {
     /// Returns true if Beats to `peer` fail or get no response.
     pub(crate) fn link_is_down(&self, peer: u64) -> bool {
         self.links.lock().is_down(peer)
+    }
+
+    /// Returns true if a message to `peer` may be queued for seconds, until it has restarted. Such a message
+    /// must carry no log time, because a restarted node believes the first that it gets.
+    pub(crate) fn may_wait_for_connection(&self, peer: u64) -> bool {
+        self.link_is_down(peer)
     }
 
     /// Returns true if Beats fail from this node to `peer`, or from `peer` to this node.

@@ -274,6 +274,9 @@ impl PeerClient {
         let mut header = network.header(self.target, Some(term));
         header.acknowledged = network.peers.acknowledged().of_shard(network.shard);
         header.refuses_values = network.refuses_values.load(Ordering::Relaxed);
+        if network.peers.may_wait_for_connection(self.target) {
+            header.now_ms = 0;
+        }
         let message = wire::AppendRequest {
             header: None,
             vote: Some(vote_to(&rpc.vote)),

@@ -9,7 +9,7 @@ use holdfast_proto::v1::{Consistency, GetRequest, State};
 use tokio::time::sleep;
 
 use super::{
-    NODES, TIMEOUT, all_but, leader, ms,
+    NODES, TIMEOUT, all_but, first_replica, leader, ms,
     requests::{answer, get, get_request, read, set, set_request, succeeded},
     script, transfer,
     wall_clocks::ensure_true_time,
@@ -46,6 +46,24 @@ pub(super) fn one_wrong_clock(setup: &mut Setup, world: World, offset_ms: i64) -
         }
         Ok(())
     })
+}
+
+/// After a power loss, the new leader's heartbeats wait for a connection to the last node.
+pub(super) async fn late_node_gets_queued_heartbeats(world: World) -> anyhow::Result<()> {
+    let now = |node| first_replica(world, node).map(|replica| replica.now());
+    for delay_ms in (1_500..4_000).step_by(400) {
+        world.crash(&NODES).await;
+        join(world.start(0), world.start(1)).await;
+        sleep(ms(delay_ms)).await;
+        world.start(2).await;
+        for _ in 0..750 {
+            let behind = now(0)?.saturating_sub(now(2)?);
+            ensure!(behind <= 100, "the late node is {behind} ms behind");
+            sleep(ms(2)).await;
+        }
+        leader(world).await;
+    }
+    Ok(())
 }
 
 /// Two clocks that disagree are no evidence that time is ahead. A leader that slowed down for them

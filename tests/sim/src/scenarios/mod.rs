@@ -109,6 +109,7 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     one_clock_a_year_ahead_is_ignored => clocks::one_wrong_clock(clocks::YEAR_MS),
     one_clock_a_year_behind_is_ignored => clocks::one_wrong_clock(-clocks::YEAR_MS),
     one_slow_clock_is_ignored_while_a_voter_is_absent => clocks::slow_clock_and_absent_voter().await,
+    queued_heartbeats_do_not_set_a_restarted_node_back => clocks::late_node_gets_queued_heartbeats().await,
     restart_without_a_voter_ignores_a_slow_clock => wall_clocks::restart_with_a_known_error(-MINUTE_MS).await,
     restart_without_a_voter_ignores_a_fast_clock => wall_clocks::restart_with_a_known_error(MINUTE_MS).await,
     restart_without_a_voter_ignores_a_reset_clock => wall_clocks::restart_without_a_voter(-clocks::HOUR_MS).await,
