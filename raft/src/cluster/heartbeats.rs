@@ -34,7 +34,7 @@ use crate::{
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(200);
 /// How often the members to probe are read from the roster.
 const LIST_MEMBERS_EVERY: Duration = Duration::from_millis(250);
-/// Longer than an election, which should not wait for a passing delay.
+/// How long shard 0 must be leaderless before other shards use local round trips. It outlasts an ordinary election.
 const LOCAL_PACE_AFTER: Duration = Duration::from_secs(2);
 
 /// Runs the loop until the node closes.
