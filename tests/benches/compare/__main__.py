@@ -18,6 +18,7 @@ from harness.valkey import resp_program
 from . import page, trace
 from .comparison import Comparison
 from .parts import DEFAULT_PARTS, PARTS, QUICK_PARTS
+from .parts.calls.rows import ROWS as CALL_ROWS
 from .settings import BASELINE, HOLDFAST, PLAIN, RELEASE, Settings
 from .waves.rows import rows
 
@@ -88,7 +89,9 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
     add("--release", type=Path, metavar="DIR", help="a release build of d655ef6, the reference for revalidations")
     add("--quick", action="store_true", help="compare only the two builds, in short runs; needs --baseline")
     add("--parts", nargs="+", choices=PARTS, metavar="PART", help=f"what to run: {', '.join(PARTS)}")
-    names = list(all_rows := rows(DEFAULT_SIZES[0]))
+    parts_of = {name: [row.part] for name, row in rows(DEFAULT_SIZES[0]).items()}
+    parts_of |= {name: ["calls", "latency"] for name in CALL_ROWS}
+    names = list(parts_of)
     add("--loads", nargs="+", choices=names, metavar="LOAD", help=f"the rows to measure: {', '.join(names)}")
     add("--trace", nargs="+", action="append", default=[], metavar=("FILE", "NAME=N"), help=TRACE_HELP)
     for index, (flag, meaning) in enumerate([("--keys", "keys"), ("--rounds", "rounds"), ("--seconds", "run length")]):
@@ -107,7 +110,7 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
     if options.quick and not options.baseline:
         parser.error("--quick compares two builds; name the other one with --baseline")
     if options.loads:
-        owners = list(dict.fromkeys(row.part for name, row in all_rows.items() if name in options.loads))
+        owners = list(dict.fromkeys(part for name in names if name in options.loads for part in parts_of[name]))
         options.parts = options.parts or owners
         if not {*owners, "instructions"} & set(options.parts):
             parser.error(f"--loads selects rows of {', '.join(owners)} and instructions; add one of them to --parts")

@@ -72,6 +72,27 @@ NGINX_CACHE = """
     proxy_cache_background_update on;
     proxy_cache_use_stale error timeout updating http_500 http_502 http_503 http_504;
 """
+# The origin's headers decide, and a read of an expired response waits for its revalidation.
+NGINX_REVALIDATING = """
+    proxy_pass http://origin;
+    proxy_http_version 1.1;
+    proxy_set_header Connection "";
+    proxy_cache cache;
+    proxy_cache_lock on;
+    proxy_cache_revalidate on;
+    keepalive_timeout 10m;
+"""
+NGINX_REVALIDATING_ZONE_MIB = 64
+NGINX_HITS = f"open_file_cache max={NGINX_FILES_MAX} inactive=1h; open_file_cache_valid 1h;"
+NGINX_PER_CALLER = 'proxy_cache_key "$request_uri $http_authorization";'
+# The body must be in memory to be part of the key, and the key must fit in the first buffer.
+NGINX_POST_READS = """
+    proxy_cache_methods POST;
+    proxy_cache_key "$request_uri $request_body";
+    client_body_buffer_size 32k;
+    proxy_buffer_size 32k;
+    proxy_buffers 4 32k;
+"""
 NGINX_ORIGIN = """
     add_header ETag '"1"';
     if ($http_if_none_match) {{ return 304; }}
@@ -91,6 +112,21 @@ sub vcl_backend_response {{
         set beresp.ttl = {ttl}s;
         set beresp.grace = 30d;
     }}
+}}
+"""
+REVALIDATING_VCL = """
+vcl 4.1;
+backend origin {{ .host = "127.0.0.1"; .port = "{origin}"; }}
+sub vcl_recv {{
+    if (req.url == "/ready") {{ return (synth(200)); }}
+    if (req.method == "GET" && req.http.Authorization) {{ return (hash); }}
+}}
+sub vcl_hash {{
+    if (req.http.Authorization) {{ hash_data(req.http.Authorization); }}
+}}
+sub vcl_backend_response {{
+    set beresp.grace = 0s;
+    set beresp.keep = 1h;
 }}
 """
 
@@ -141,19 +177,28 @@ def api_nginx(
         yield replace(service, port=port)
 
 
+def revalidating_nginx(settings: Settings, origin_port: int, directives: str) -> AbstractContextManager[Service]:
+    """Like `single_process_nginx`, but obeys the origin's headers. `directives` are added to its location."""
+    allow_open_files(NGINX_FILES_MAX + 1_000)
+    http = NGINX_CACHE_HTTP.format(origin=origin_port, mib=NGINX_REVALIDATING_ZONE_MIB)
+    return _nginx(settings, "master_process off", http, NGINX_REVALIDATING + directives)
+
+
 def nginx_origin(settings: Settings) -> AbstractContextManager[Service]:
     """Serves one value under every path, and responds to every conditional request with 304."""
     return _nginx(settings, "worker_processes 1", "", NGINX_ORIGIN.format(value=ORIGIN_BODY))
 
 
 @contextmanager
-def varnish(settings: Settings, origin_port: int, ttl_seconds: int, options: Sequence[str] = ()) -> Iterator[Service]:
+def varnish(
+    settings: Settings, origin_port: int, ttl_seconds: int, options: Sequence[str] = (), vcl: str = VCL
+) -> Iterator[Service]:
     with scratch(settings.directory) as root:
         [port] = free_ports(1)
-        (root / "cache.vcl").write_text(VCL.format(origin=origin_port, ttl=ttl_seconds))
+        (root / "cache.vcl").write_text(vcl.format(origin=origin_port, ttl=ttl_seconds))
         # Without `-j none`, root's varnishd changes to a user who cannot enter the scratch directory.
         command = [program("varnishd"), "-j", "none", "-F", "-T", "none", "-a", f"127.0.0.1:{port}"]
-        command += ["-n", str(root / "work"), "-f", str(root / "cache.vcl"), "-s", "malloc,128m", "-l", "4m"]
+        command += ["-n", str(root / "work"), "-f", str(root / "cache.vcl"), "-s", "malloc,512m", "-l", "4m"]
         with spawn([*command, "-p", "timeout_idle=600", *options], root / "varnish.log") as server:
             server.wait_until_ready(lambda: is_ready(port))
             yield Service("Varnish", [server], port)

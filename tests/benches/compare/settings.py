@@ -32,7 +32,7 @@ class Settings:
     rounds: int
     seconds: int
     keys: int
-    # The rows of `waves.rows` to measure. If empty, each part runs its default rows.
+    # The rows of `waves.rows` and `calls.rows` to measure. If empty, each part runs its default rows.
     loads: tuple[str, ...]
     traces: tuple[Trace, ...]
     # Whether Valkey or its load tool takes part.

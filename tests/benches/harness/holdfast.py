@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from .process import START_SECONDS, Server, Service, free_ports, request, scratch, spawn
+from .relay import delayed
 from .report import BenchmarkError, progress
 
 # Longer than a node must be caught up before it is given leadership.
@@ -167,16 +168,19 @@ def cluster(
     launcher: Sequence[str] = (),
     has_regions: bool = False,
     cluster_keys: Mapping[str, object] | None = None,
+    round_trip_seconds: float = 0,
 ) -> Iterator[list[Node]]:
     """Yields the nodes of a new cluster once they accept writes. `launcher` precedes each node's command.
 
     `config` may have one proxy, which gets its `listen` here. With `has_regions`, each node's region is its name,
     which lets a client choose the node that it reads from. `cluster_keys` are added to the `cluster` section.
+    `round_trip_seconds` is added between any two nodes.
     """
     with ExitStack() as stack:
         root = stack.enter_context(scratch(directory))
-        ports = free_ports(5 * nodes)
-        peers = [f"127.0.0.1:{port}" for port in ports[:nodes]]
+        ports = free_ports(6 * nodes)
+        advertised = ports[5 * nodes :] if round_trip_seconds else ports[:nodes]
+        peers = [f"127.0.0.1:{port}" for port in advertised]
         started = []
         for number in range(nodes):
             name = f"node{number + 1}"
@@ -186,7 +190,11 @@ def cluster(
                 "logging": {"requests": "off"},
                 **config,
             }
-            started.append(start_node([*launcher, holdfastd], root / name, ports[number::nodes], sections, stack))
+            if round_trip_seconds:
+                stack.enter_context(delayed(advertised[number], ports[number], round_trip_seconds))
+                sections["advertise"] = {"peer": peers[number]}
+            own_ports = ports[number : 5 * nodes : nodes]
+            started.append(start_node([*launcher, holdfastd], root / name, own_ports, sections, stack))
         for node in started:
             node.wait_until_ready(node.is_writable)
         progress(f"started {nodes} node(s) with {shards} shard(s) in {root}")
@@ -204,6 +212,7 @@ def running(
     launcher: Sequence[str] = (),
     has_regions: bool = False,
     cluster_keys: Mapping[str, object] | None = None,
+    round_trip_seconds: float = 0,
 ) -> Iterator[Holdfast]:
     """Yields a new cluster once every shard has a leader. Options that `config` omits have their defaults."""
     config = {"logging": {}, **config}
@@ -216,6 +225,7 @@ def running(
         launcher=launcher,
         has_regions=has_regions,
         cluster_keys=cluster_keys,
+        round_trip_seconds=round_trip_seconds,
     ) as started:
         led = _wait_for_leaders(started, shards)
         leader = started[led.index(max(led))]

@@ -1,18 +1,22 @@
 """An HTTP origin that counts its calls, and can be slow or down."""
 
 import asyncio
+import re
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from typing import TypeVar
+
+OriginT = TypeVar("OriginT", bound="Origin")
 
 
 class Origin:
     """Responds to every request with `body()` after the delay, with status 200 if `is_up` and otherwise 503.
 
-    `headers()` returns whole lines to add. With `etag`, a request that names it gets 304. A POST must have no body,
-    and does not count among the calls.
+    `headers()` returns whole lines to add. With `etag`, a request that names it gets 304. A POST does not count
+    among the calls.
     """
 
     def __init__(
@@ -37,7 +41,7 @@ class Origin:
         return await asyncio.start_server(self._serve, sock=self._listener, backlog=1024)
 
     @contextmanager
-    def in_thread(self) -> Iterator["Origin"]:
+    def in_thread(self: OriginT) -> Iterator[OriginT]:
         stop = threading.Event()
 
         async def run() -> None:
@@ -57,17 +61,19 @@ class Origin:
             writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while True:
                 head = await reader.readuntil(b"\r\n\r\n")
+                length = re.search(rb"(?i)\ncontent-length: (\d+)", head)
+                body = await reader.readexactly(int(length[1])) if length else b""
                 if not head.startswith(b"POST "):
                     self.calls += 1
                     self.first_call_at = self.first_call_at or time.monotonic()
                 await asyncio.sleep(self.delay_seconds)
-                writer.write(self.respond(head))
+                writer.write(self.respond(head + body))
                 await writer.drain()
                 if b"HTTP/1.0\r\n" in head:
                     return
 
     def respond(self, request: bytes) -> bytes:
-        """Returns the whole response to the head of a request."""
+        """Returns the whole response to a request."""
         headers = self._headers() + (b"etag: %s\r\n" % self._etag if self._etag else b"")
         if self.is_up and self._etag and self._etag in request:
             self.not_modified += 1

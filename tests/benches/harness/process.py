@@ -2,6 +2,7 @@
 
 import http.client
 import os
+import re
 import resource
 import shutil
 import socket
@@ -70,6 +71,11 @@ class Service:
             with suppress(OSError):
                 seconds += cpu_clock(pid) + (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
         return seconds
+
+    def written_bytes(self) -> int:
+        """Returns the bytes that the processes and their children have dirtied in files on a disk, in whole pages."""
+        counters = "".join(Path(f"/proc/{pid}/io").read_text() for pid in self.family())
+        return sum(map(int, re.findall(r"(?m)^write_bytes: (\d+)", counters)))
 
     def family(self) -> dict[int, list[str]]:
         """Returns the processes and their children, each with the fields that follow its name in /proc/PID/stat."""

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from ..comparison import Comparison
 from ..settings import Settings
 from . import atomic, contention, costs, idle, instructions, refresh, shards, startup, storage, throughput
+from .calls import measure as calls
 from .origin import outage, saturation, traces, unchanged
 
 
@@ -24,6 +25,8 @@ class Part:
 # In the order of the results page.
 PARTS = {
     "proxy": Part(costs.proxy, peers=("nginx", "varnishd", "hitch")),
+    "calls": Part(calls.costs, peers=("nginx", "varnishd"), uses_valkey=False),
+    "latency": Part(calls.latency, peers=("nginx", "varnishd"), depends_on_speed=False, uses_valkey=False),
     "grpc": Part(costs.grpc, peers=("etcd",), has_grpc_client=True),
     "costs": Part(costs.others, programs=("nginx",)),
     "throughput": Part(throughput.in_memory, programs=("wrk",), peers=("nginx",)),
@@ -38,7 +41,7 @@ PARTS = {
     "idle": Part(idle.run, peers=("etcd",)),
     "unchanged": Part(unchanged.run, depends_on_speed=False),
     "origin": Part(outage.run, peers=("nginx", "varnishd"), depends_on_speed=False, uses_valkey=False),
-    "traces": Part(traces.run, peers=("nginx",), depends_on_speed=False),
+    "traces": Part(traces.run, peers=("nginx",), uses_valkey=False),
     "saturation": Part(saturation.run, depends_on_speed=False),
 }
 DEFAULT_PARTS = [name for name in PARTS if name not in ("saturation", "traces")]

@@ -114,13 +114,15 @@ class Meter:
         return seconds - sum(self._background_ns.values()) / 1e9
 
 
-def alternate(sides: Mapping[str, Callable[[], Slice]], seconds: float) -> dict[str, list[Slice]]:
+def alternate(
+    sides: Mapping[str, Callable[[], Slice]], seconds: float, rounds_max: float = math.inf
+) -> dict[str, list[Slice]]:
     """Runs rounds of one slice per side, in random order: one to warm up, and then at least two."""
     for run in sides.values():
         run()
     results: dict[str, list[Slice]] = {name: [] for name in sides}
     deadline, rounds = time.monotonic() + seconds, 0
-    while rounds < 2 or time.monotonic() < deadline:
+    while rounds < 2 or (rounds < rounds_max and time.monotonic() < deadline):
         for name in random.sample(list(sides), len(sides)):
             results[name].append(sides[name]())
         rounds += 1

@@ -174,14 +174,8 @@ class Testbed:
         return self._start(valkey)
 
     def _start(self, service: AbstractContextManager[S]) -> S:
-        # A server that inherits SCHED_BATCH does not preempt the driver. It finds a whole wave waiting, as it would
-        # at saturation.
-        policy, priority = os.sched_getscheduler(0), os.sched_getparam(0)
-        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-        try:
+        with batch_scheduling():
             return self.stack.enter_context(service)
-        finally:
-            os.sched_setscheduler(0, policy, priority)
 
     def _unary(self, side: Side, node: Server) -> Side:
         """Counts only `node` for a local read, which no other node takes part in."""
@@ -207,12 +201,32 @@ def testbeds(
     settings: Settings, rows: Sequence[Row], stack: ExitStack, *, nodes_max: int, launcher: Sequence[str] = ()
 ) -> Iterator[tuple[Row, Testbed]]:
     """Yields each row with its servers, which stop when the layout changes. Keeps to one core until `stack` closes."""
-    cores = os.sched_getaffinity(0)
-    stack.callback(os.sched_setaffinity, 0, cores)
-    os.sched_setaffinity(0, {max(cores)})
+    stack.enter_context(one_core())
     for (layout, is_secure), group in groupby(rows, lambda row: (row.layout, row.is_secure)):
         nodes = 1 if layout in (Layout.PROXY, Layout.SINGLE, Layout.COLD) else nodes_max
         testbed = Testbed(settings, layout, stack.enter_context(ExitStack()), nodes, launcher, is_secure)
         for row in group:
             yield row, testbed
         testbed.stack.close()
+
+
+@contextmanager
+def one_core() -> Iterator[None]:
+    """Confines this thread, and what it starts meanwhile, to one core."""
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {max(cores)})
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, cores)
+
+
+@contextmanager
+def batch_scheduling() -> Iterator[None]:
+    """Keeps servers that start meanwhile from preempting the driver. They find a whole wave, as at saturation."""
+    policy, priority = os.sched_getscheduler(0), os.sched_getparam(0)
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    try:
+        yield
+    finally:
+        os.sched_setscheduler(0, policy, priority)
