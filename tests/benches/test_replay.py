@@ -2,9 +2,11 @@
 
 import gzip
 import lzma
+import sys
 import time
 from argparse import ArgumentTypeError
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from compare import trace
@@ -13,6 +15,7 @@ from compare.parts.origin.caches import Cache, new_value
 from compare.parts.origin.driver import Phase, Read, drive
 from compare.parts.origin.writes import Write
 from harness.origin import Origin
+from harness.process import spawn
 
 
 @pytest.fixture
@@ -91,3 +94,17 @@ def test_driver_counts_the_reads_of_written_keys() -> None:
     assert outcomes == [(3, 1, 2, 0), (3, 1, 2, 1)]
     assert max(phase.counts["current"].written.ages) == 0
     assert max(phase.counts["cached"].written.ages) >= 2
+
+
+def test_replay_charges_each_cache_its_own_cpu(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        caches = []
+        for name, code in (("busy", "while True: pass"), ("idle", "import time; print(flush=True); time.sleep(60)")):
+            server = stack.enter_context(spawn([sys.executable, "-c", code], tmp_path / name))
+            origin = Origin(new_value)
+            caches.append(Cache(name, origin, 5, [server], [origin.port], is_api=True))
+        server.wait_until_ready(server.log.read_text)
+        phase = Phase("Replay", [Read(0, 0, 0), Read(0.5, 1, 0)])
+        drive([(caches, [phase])], stack)
+    assert [counts.failed for counts in phase.counts.values()] == [0, 0]
+    assert phase.counts["idle"].cpu_seconds < 0.01 < phase.counts["busy"].cpu_seconds

@@ -1,7 +1,9 @@
 """Starts the caches, each with an origin whose values are the times of its responses."""
 
 import itertools
+import random
 import time
+import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -22,6 +24,13 @@ VERSION_2 = {"version": 2}
 # The cache that the targets apply to, and their reference.
 UNDER_TEST = f"{HOLDFAST}, `{BY_RATE}`"
 THREE_NGINX = "Three nginx"
+API_VALUE_BYTES = 1_000
+# Without a lifetime, a date or a validator, so that the TTL decides and each call gets a new value.
+API_HEADERS = (
+    b"Server: gunicorn\r\nContent-Type: application/json\r\nX-Request-Id: %s\r\nX-RateLimit-Limit: 5000\r\n"
+    b"X-Content-Type-Options: nosniff\r\nStrict-Transport-Security: max-age=31536000\r\n"
+    b"Access-Control-Allow-Origin: *\r\n"
+)
 
 
 @dataclass
@@ -31,6 +40,7 @@ class Cache:
     ttl_seconds: float
     servers: Sequence[Server]
     ports: Sequence[int]
+    is_api: bool = False
 
 
 @dataclass(frozen=True)
@@ -43,6 +53,8 @@ class Testbed:
     latency_seconds: float
     upstream: Mapping[str, object] = field(default_factory=dict)
     policy: Mapping[str, object] = field(default_factory=dict)
+    # Whether requests and responses have an API's headers and size, which CPU time depends on.
+    is_api: bool = False
 
     def holdfast(self, build: Build, refresh: str, *, is_proxy: bool = True) -> Cache:
         """Starts a cluster that is read through its proxy, or by the same paths through REST."""
@@ -64,7 +76,7 @@ class Testbed:
             holdfast.running(self.settings.directory, build, config, nodes=INSTANCES)
         ).servers
         ports = [node.proxy_port if is_proxy else node.client_port for node in nodes]
-        return Cache(f"{build.name}, `{refresh}`", origin, self.ttl_seconds, nodes, ports)
+        return Cache(f"{build.name}, `{refresh}`", origin, self.ttl_seconds, nodes, ports, self.is_api)
 
     def nginx(self, keys: int, *, rounds_expiry: bool = False) -> list[Cache]:
         """Starts three nginx, and one alone.
@@ -90,15 +102,25 @@ class Testbed:
         return self._peer("Three Varnish", origin, [self.stack.enter_context(start()) for _ in range(INSTANCES)])
 
     def _origin(self, headers: Callable[[], bytes] = bytes) -> Origin:
+        def api_headers() -> bytes:
+            return headers() + API_HEADERS % str(uuid.uuid4()).encode()
+
+        if self.is_api:
+            return Origin(_long_value, self.latency_seconds, headers=api_headers)
         return Origin(new_value, self.latency_seconds, headers=headers)
 
     def _peer(self, name: str, origin: Origin, services: Sequence[Service]) -> Cache:
         servers = [server for service in services for server in service.servers]
-        return Cache(name, origin, self.ttl_seconds, servers, [service.port for service in services])
+        return Cache(name, origin, self.ttl_seconds, servers, [service.port for service in services], self.is_api)
 
 
 def new_value() -> bytes:
     return b"%.6f" % time.monotonic()
+
+
+def _long_value() -> bytes:
+    """Returns `new_value` with random digits after it."""
+    return (b"%s%d" % (new_value(), random.getrandbits(4 * API_VALUE_BYTES)))[:API_VALUE_BYTES]
 
 
 def refresh_modes(settings: Settings, build: Build) -> list[str]:

@@ -5,8 +5,11 @@ import re
 import time
 from collections import deque
 from collections.abc import Callable
+from random import Random
 from typing import cast
 from weakref import WeakSet
+
+from ...waves import api
 
 READ_SECONDS_MAX = 6
 # Varnish closes a connection that was idle for 5 s, which could coincide with a request.
@@ -21,9 +24,11 @@ class Client:
     """Gives each read the first connection that is idle or newly opened.
 
     It opens one connection at a time. Opening one for each read that is due after a stall would prolong the stall.
+    With `is_api`, a read has the headers of an API's client.
     """
 
-    def __init__(self, port: int, ttl_seconds: float, update_seconds: float) -> None:
+    def __init__(self, port: int, ttl_seconds: float, update_seconds: float, *, is_api: bool) -> None:
+        self._is_api, self._random = is_api, Random(0)
         self._port, self._ttl_seconds, self._update_seconds = port, ttl_seconds, update_seconds
         self._waiting: deque[tuple[bytes, OnValue]] = deque()
         self._connections: WeakSet[_Connection] = WeakSet()
@@ -32,7 +37,9 @@ class Client:
         self._connecting: asyncio.Task[None] | None = None
 
     def get(self, key: int, on_value: OnValue) -> None:
-        self._send(b"GET /v1/kv/key/%d HTTP/1.1\r\nhost: cache\r\n\r\n" % key, on_value)
+        url = b"/v1/kv/key/%d" % key
+        bare = b"GET %s HTTP/1.1\r\nhost: cache\r\n\r\n" % url
+        self._send(api.request(url, self._random) if self._is_api else bare, on_value)
 
     def post(self, key: int, on_value: OnValue) -> None:
         self._send(b"POST /v1/kv/key/%d HTTP/1.1\r\nhost: cache\r\ncontent-length: 0\r\n\r\n" % key, on_value)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+from harness.process import Service
 from harness.report import BenchmarkError, progress
 
 from .caches import INSTANCES, THREE_NGINX, UNDER_TEST, Cache, restart_all
@@ -37,6 +38,8 @@ class Counts:
     stale: int = 0
     failed: int = 0
     calls: int = 0
+    # Of all instances, with what they use when idle.
+    cpu_seconds: float = 0
     first_call_seconds: float | None = None
     written: WrittenKeys = field(default_factory=WrittenKeys)
 
@@ -119,7 +122,10 @@ def describe(phases: Sequence[Phase]) -> str:
 
 async def _run(caches: Sequence[Cache], phases: Sequence[Phase], stack: ExitStack) -> None:
     clients = [
-        [Client(port, cache.ttl_seconds, cache.origin.delay_seconds + LATE_SECONDS) for port in cache.ports]
+        [
+            Client(port, cache.ttl_seconds, cache.origin.delay_seconds + LATE_SECONDS, is_api=cache.is_api)
+            for port in cache.ports
+        ]
         for cache in caches
     ]
 
@@ -133,12 +139,16 @@ async def _run(caches: Sequence[Cache], phases: Sequence[Phase], stack: ExitStac
             sockets.enter_context(closing(await cache.origin.start()))
         for phase in phases:
             progress(f"In front of an origin: {phase.name}")
+            services = [Service(cache.name, cache.servers, 0) for cache in caches]
+            cpu_before = [service.cpu_seconds() for service in services]
             started = time.monotonic()
             for cache in caches:
                 cache.origin.is_up = phase.is_origin_up
                 cache.origin.calls, cache.origin.first_call_at = 0, None
                 phase.counts[cache.name] = Counts()
             await _send(caches, clients, phase, started)
+            for service, before in zip(services, cpu_before, strict=True):
+                phase.counts[service.name].cpu_seconds = service.cpu_seconds() - before
             if phase.ends_with_restart:
                 # A graceful stop would wait for the connections.
                 disconnect()

@@ -4,18 +4,20 @@ import random
 from contextlib import ExitStack
 
 from harness.report import BenchmarkError, progress
+from harness.units import decimal
 
-from ...comparison import Comparison
+from ...comparison import Comparison, Target
 from ...settings import Settings
 from ...trace import Trace
 from . import driver
-from .caches import INSTANCES, Cache, Testbed, refresh_modes
+from .caches import API_VALUE_BYTES, INSTANCES, THREE_NGINX, Cache, Testbed, refresh_modes
 from .driver import Phase, Read
 
 # nginx limits neither its calls in flight nor how long it serves a stale value.
 UPSTREAM = {"max_concurrent": 512}
 POLICY = {"stale_while_revalidate": "forever"}
 LATE_SHARE_MAX = 0.05
+CPU_TARGET = Target(1.5, is_upper=True)
 
 
 def run(settings: Settings, report: Comparison) -> None:
@@ -27,14 +29,20 @@ def run(settings: Settings, report: Comparison) -> None:
     report.section(
         "Traces",
         f"Each read goes to one of {INSTANCES} instances at random. The TTL is that after the speed-up, and the "
-        f"warm-up is not counted.\n{driver.describe(measured)}",
-        ["Trace", "Speed", "TTL", "Reads", *measured[0].header()],
+        f"warm-up is not counted.\nA response has {decimal(API_VALUE_BYTES)}. CPU is that of all instances, with what "
+        f"they use when idle.\n{driver.describe(measured)}",
+        ["Trace", "Speed", "TTL", "Reads", *measured[0].header(), "CPU per read (µs)"],
         [
-            [trace.name, f"{trace.speed:g}", f"{trace.ttl_seconds:.3g} s", f"{len(phase.reads):,}", *row]
+            [trace.name, f"{trace.speed:g}", f"{trace.ttl_seconds:.3g} s", f"{len(phase.reads):,}", *row, cpu]
             for trace, phase in zip(settings.traces, measured, strict=True)
-            for row in phase.rows()
+            for row, cpu in zip(phase.rows(), _cpu_per_read(phase), strict=True)
         ],
     )
+    for phase in measured:
+        # The builds come first.
+        ours, *second = (phase.against_nginx("cpu_seconds", name) for name in [*phase.counts][: len(settings.builds)])
+        if THREE_NGINX in phase.counts:
+            report.target(f"CPU per read: {phase.name}, against three nginx", ours, CPU_TARGET, *second)
     for phase in measured:
         phase.check_served()
         if (late := phase.late_reads / len(phase.reads)) > LATE_SHARE_MAX:
@@ -42,7 +50,7 @@ def run(settings: Settings, report: Comparison) -> None:
 
 
 def start(settings: Settings, stack: ExitStack, trace: Trace) -> list[Cache]:
-    testbed = Testbed(settings, stack, trace.ttl_seconds, trace.latency_seconds, UPSTREAM, POLICY)
+    testbed = Testbed(settings, stack, trace.ttl_seconds, trace.latency_seconds, UPSTREAM, POLICY, is_api=True)
     caches = [testbed.holdfast(build, refresh_modes(settings, build)[0]) for build in settings.builds]
     keys = len({key for _, key in trace.reads})
     # A speed-up would magnify nginx's late expiry.
@@ -55,3 +63,7 @@ def split(trace: Trace) -> list[Phase]:
     reads = [Read(seconds, key, rng.randrange(INSTANCES)) for seconds, key in trace.reads]
     counted = [read._replace(seconds=read.seconds - warm_up) for read in reads if read.seconds >= warm_up]
     return [Phase(f"{trace.name}, warm-up", reads[: len(reads) - len(counted)]), Phase(trace.name, counted)]
+
+
+def _cpu_per_read(phase: Phase) -> list[str]:
+    return [f"{counts.cpu_seconds * 1e6 / counts.reads:,.0f}" for counts in phase.counts.values()]
