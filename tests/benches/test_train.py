@@ -16,14 +16,16 @@ from harness import holdfast
 from harness.report import BenchmarkError
 from harness.tls import Credentials
 from train import grpc, redis, web
-from train.__main__ import upstream_config
+from train.__main__ import api_config
 from train.data import PROFILES, SESSIONS
 from train.session import GRPC, PROXY, REDIS, REST, Protocol
 
 Send: TypeAlias = Callable[[Protocol, Sequence[Exchange]], None]
 
 BUILDERS = {
-    PROXY: [web.proxy_read, web.proxy_conditional, web.proxy_head, web.proxy_miss],
+    PROXY: [web.proxy_read, web.proxy_conditional, web.proxy_head, web.proxy_miss, web.proxy_large_miss]
+    + [web.proxy_refresh, web.proxy_unstored, web.proxy_write, web.proxy_own_read]
+    + [web.proxy_hot_read, web.proxy_graphql, web.proxy_post_read],
     REST: [web.rest_read, web.rest_stored_read, web.rest_absent, web.rest_write],
     GRPC: [grpc.read, grpc.stored_read, grpc.linearizable_read, grpc.batch_read, grpc.miss, grpc.write, grpc.delete],
     REDIS: [redis.read, redis.absent, redis.write, redis.transaction, redis.other_commands],
@@ -35,7 +37,7 @@ def send(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Send]:
     directory = tmp_path_factory.mktemp("train")
     build, credentials = holdfast.Build("Holdfast", Path(holdfast.under_test()).parent), Credentials.create(directory)
     with web.Site().in_thread() as origin:
-        config = upstream_config(origin.port) | credentials.config()
+        config = api_config(origin.port, 2, "public") | credentials.config()
         with holdfast.running(directory, build, config, nodes=1) as cluster:
 
             def send_each(protocol: Protocol, exchanges: Sequence[Exchange]) -> None:

@@ -47,6 +47,9 @@ def main(directory: Path, scale: float) -> None:
             routed_loads(session)
         with _session(build, {"memory": {"max_bytes": "10MiB"}}, None, scale, nodes=1) as session:
             small_node(session)
+        for version, fallback, secure in ((1, "none", None), (2, "public", None), (2, "all", credentials)):
+            with _session(build, api_config(origin.port, version, fallback), secure, scale) as session:
+                origin_loads(session)
 
 
 def upstream_config(origin_port: int) -> dict[str, object]:
@@ -62,6 +65,13 @@ def upstream_config(origin_port: int) -> dict[str, object]:
     }
 
 
+def api_config(origin_port: int, version: int, fallback: str) -> dict[str, object]:
+    """Returns `upstream_config` with a proxy that also takes writes, callers' credentials and POSTs that are reads."""
+    proxy = {"upstream": "site", "fallback": fallback, "allow_writes": True, "per_caller": True}
+    proxy |= {"graphql": ["/api/gql"], "post_reads": ["/v2/*"]}
+    return upstream_config(origin_port) | {"version": version, "proxies": {"web": proxy}}
+
+
 def http_loads(session: Session) -> None:
     session.fill(PROXY, web.every_response())
     session.fill(GRPC, [grpc.get(name) for name in BACKED.all() + EXPIRING.all()])
@@ -70,6 +80,19 @@ def http_loads(session: Session) -> None:
     session.run("REST reads", 3.5, REST, {web.rest_read: 19, web.rest_absent: 1})
     session.run("REST reads and writes", 1, REST, {web.rest_read: 2, web.rest_write: 1})
     session.reconnect(120, PROXY, web.proxy_read)
+
+
+def origin_loads(session: Session) -> None:
+    """Calls the origin in every way. Its plain hits are few, and only keep their share of the profile."""
+    # These responses expire during the other loads.
+    session.fill(PROXY, web.every_expiring_response())
+    session.run("Small and large misses", 1.5, PROXY, {web.proxy_miss: 3, web.proxy_large_miss: 1}, repeats=False)
+    session.run("Unstored responses", 1, PROXY, {web.proxy_unstored: 1})
+    session.run("Plain hits", 0.5, PROXY, {web.proxy_hot_read: 1})
+    session.run("Hits for each caller", 1, PROXY, {web.proxy_own_read: 1})
+    session.run("POSTs that are reads", 1, PROXY, {web.proxy_graphql: 3, web.proxy_post_read: 2})
+    session.run("Refreshes", 1, PROXY, {web.proxy_refresh: 1}, repeats=False)
+    session.run("Proxied writes", 0.7, PROXY, {web.proxy_write: 1})
 
 
 def grpc_loads(session: Session) -> None:

@@ -1,6 +1,8 @@
 """An origin with several kinds of responses, and the requests of several kinds of HTTP clients."""
 
 import email.utils
+import hashlib
+import json
 import os
 import re
 import zlib
@@ -20,6 +22,15 @@ LABELS = Names(b"/labels/%d?v=3", 30)
 # Refreshed every two seconds.
 RATES = Names(b"/rates/%d", 30)
 UNSEEN = Names(b"/search?q=%x", 10**9)
+EXPORTS = Names(b"/exports/%x.json", 10**9)
+# These last a second or two. A quote has changed at each refresh, and a status has not.
+QUOTES = Names(b"/quotes/%d", 1_000)
+STATUSES = Names(b"/statuses/%d?full=1", 1_600)
+UNSTORED = Names(b"/now/%d", 350)
+CARTS = Names(b"/carts/%d", 150)
+INBOXES = Names(b"/inbox/%d", 25)
+CALLER_COUNT = 7
+QUERY_COUNT = 60
 URLS = Mix(((ORDERS, 35), (PAGES, 25), (ARTICLES, 28), (LABELS, 10), (RATES, 2)))
 
 CLIENTS = (
@@ -42,6 +53,10 @@ RESPONSE_HEADERS = {
     b"Server: Apache\r\nAccept-Ranges: bytes\r\nAge: 3\r\nVia: 1.1 cdn\r\n",
     b"/labels": b"cache-control: max-age=1800\r\nvary: Origin, Accept-Language\r\nvary: Accept\r\ncache-tag: all\r\n",
     b"/rates": b"Cache-Control: max-age=2\r\n",
+    b"/quotes": b"Cache-Control: max-age=1\r\n",
+    b"/statuses": b"Cache-Control: s-maxage=2\r\nLast-Modified: Tue, 04 Mar 2025 17:05:11 GMT\r\n",
+    b"/now": b"Cache-Control: no-cache, no-store\r\nPragma: no-cache\r\n",
+    b"/inbox": b"Cache-Control: private, max-age=600\r\n",
     b"/catalog/prices": b"Cache-Control: max-age=2\r\n",
 }
 
@@ -54,7 +69,9 @@ class Site(Origin):
 
     def respond(self, request: bytes) -> bytes:
         url = request.split(b" ", 2)[1]
-        body = value(url[1:] if url.startswith(b"/catalog") else url)
+        # A quote is another resource each time.
+        url += b"#%d" % self.calls if url.startswith(b"/quotes") else b""
+        body = _body(url, request.partition(b"\r\n\r\n")[2])
         head = b"".join(headers for start, headers in RESPONSE_HEADERS.items() if url.startswith(start))
         head += b"Date: %s\r\nETag: %s\r\n" % (email.utils.formatdate(usegmt=True).encode(), _etag(url))
         head += b"X-Amzn-RequestId: %s\r\n" % os.urandom(12).hex().encode()
@@ -107,6 +124,52 @@ def proxy_miss(random: Random) -> Exchange:
     return Exchange(_request(b"GET", url, random), value(url))
 
 
+def proxy_large_miss(random: Random) -> Exchange:
+    url = EXPORTS.pick(random)
+    return Exchange(_request(b"GET", url, random), _body(url))
+
+
+def proxy_hot_read(random: Random) -> Exchange:
+    """Has so few URLs that it needs no fill."""
+    url = ORDERS.pattern % random.randrange(20)
+    return Exchange(_request(b"GET", url, random), value(url))
+
+
+def every_expiring_response() -> list[Exchange]:
+    return [_expiring_read(url) for url in QUOTES.all() + STATUSES.all()]
+
+
+def proxy_refresh(random: Random) -> Exchange:
+    """No URL is hot, so that most reads find theirs expired."""
+    names = random.choice([QUOTES, STATUSES, STATUSES])
+    return _expiring_read(names.pattern % random.randrange(names.count))
+
+
+def proxy_unstored(random: Random) -> Exchange:
+    url = UNSTORED.pick(random)
+    return Exchange(_request(b"GET", url, random), value(url))
+
+
+def proxy_write(random: Random) -> Exchange:
+    """Also reads, so that the writes have responses to remove."""
+    url, method = CARTS.pick(random), random.choice([b"POST", b"POST", b"PUT", b"PATCH", b"DELETE", b"GET", b"GET"])
+    return _with_content(method, url, random, b"" if method in (b"DELETE", b"GET") else value(url + b"/new"))
+
+
+def proxy_own_read(random: Random) -> Exchange:
+    url, caller = INBOXES.pick(random), random.randrange(CALLER_COUNT)
+    credential = (b"X-Api-Key: key-%012d\r\n" if caller % 2 else b"Cookie: theme=dark; session=%024d\r\n") % caller
+    return Exchange(_request(b"GET", url, random, credential, CLIENTS[caller % len(CLIENTS)]), _body(url))
+
+
+def proxy_graphql(random: Random) -> Exchange:
+    return _with_content(b"POST", b"/api/gql", random, _query(random.randrange(QUERY_COUNT)))
+
+
+def proxy_post_read(random: Random) -> Exchange:
+    return _with_content(b"POST", b"/v2/embed", random, value(b"input/%d" % random.randrange(QUERY_COUNT)))
+
+
 def rest_read(random: Random) -> Exchange:
     name = READ_KEYS.pick(random)
     return Exchange(_request(b"GET", b"/v1/kv/" + name, random), value(name))
@@ -125,6 +188,37 @@ def rest_write(random: Random) -> Exchange:
     name = STORED_KEYS.pick(random)
     headers = b"Content-Type: text/plain\r\nContent-Length: %d\r\n" % len(value(name))
     return Exchange(_request(b"PUT", b"/v1/kv/%s?ttl=2h" % name, random, headers) + value(name), b"", 204)
+
+
+def _expiring_read(url: bytes) -> Exchange:
+    """Each URL has one client, and so one variant."""
+    return Exchange(_request(b"GET", url, Random(url)), b"" if url.startswith(b"/quotes") else value(url))
+
+
+def _body(url: bytes, content: bytes = b"") -> bytes:
+    if url.startswith((b"/exports", b"/inbox")):
+        # From 300 bytes to 48 KB, and for an export at least 3 KB.
+        least = 3_000 if url.startswith(b"/exports") else 300
+        size = least * (48_000 / least) ** Random(url).random()
+        return b'"%s"' % hashlib.shake_128(url).hexdigest(int(size) // 2).encode()
+    if content:
+        return b'{"data": {"result": %s}}' % value(b"%d" % zlib.crc32(content))
+    return value(url[1:] if url.startswith(b"/catalog") else url)
+
+
+def _query(number: int) -> bytes:
+    """Returns a GraphQL request of 150 bytes to 7 KB. Three requests share each document."""
+    field = 'r%d: repository(owner: $owner, name: "widgets") { stars labels(last: 5) { nodes { name } } }'
+    fields = " ".join(field % index for index in range(1 + (number // 3) ** 2 // 5))
+    document = f"query Repositories($owner: String!) {{ {fields} }}"
+    request = {"operationName": "Repositories", "query": document, "variables": {"owner": f"team{number}"}}
+    return json.dumps(request).encode()
+
+
+def _with_content(method: bytes, url: bytes, random: Random, content: bytes) -> Exchange:
+    headers = b"content-type: application/json\r\ncontent-length: %d\r\n" % len(content) if content else b""
+    request = _request(method, url, random, headers, Random(content).choice(CLIENTS))
+    return Exchange(request + content, _body(url, content))
 
 
 def _request(method: bytes, url: bytes, random: Random, headers: bytes = b"", client: bytes = b"") -> bytes:
