@@ -15,6 +15,7 @@ use super::{
 use crate::net::Caller;
 
 /// The credentials of a connection or stream.
+#[derive(Clone)]
 pub(crate) struct ClientSession {
     caller: Option<Caller>,
     /// The value of an `Authorization` header.

@@ -8,7 +8,7 @@ use holdfast_proto::{
     peer::{LoadEntries, LoadedEntries, LoadedEntry, MeasureValues, MeasuredValues},
     reason,
 };
-use holdfast_raft::{Deadline, ReadManyError, ReadRequirement, Replica};
+use holdfast_raft::{Deadline, ReadManyError, ReadRequirement, Replica, View};
 
 use crate::{
     cache::{checked_key, not_caught_up},
@@ -67,13 +67,18 @@ pub(in crate::cache) async fn measure_values(
     if !measure.token.is_empty() {
         wait_for_session(replica, &measure.token, deadline).await?;
     }
-    let mut measured = MeasuredValues::default();
+    let mut measured = MeasuredValues {
+        revision: replica.read_position().revision,
+        ..MeasuredValues::default()
+    };
+    let now = replica.now();
     for key in measure.keys {
         let view = replica.peek(&checked_key(key)?).await;
-        if let Some(view) = view.map_err(|error| Error::disk(&error))? {
-            measured.bytes = measured.bytes.saturating_add(view.size_bytes());
-            measured.has_value |= view.is_live(replica.now()) && !view.is_negative();
-        }
+        let view = view.map_err(|error| Error::disk(&error))?;
+        let size = view.as_ref().map_or(0, View::size_bytes);
+        measured.sizes.push(size);
+        measured.bytes = measured.bytes.saturating_add(size);
+        measured.has_value |= view.is_some_and(|view| view.is_live(now) && !view.is_negative());
     }
     Ok(measured)
 }

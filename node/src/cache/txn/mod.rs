@@ -7,6 +7,7 @@ pub(super) mod load;
 mod permission;
 pub(super) mod resolve;
 mod service;
+mod sizes;
 mod speculation;
 pub(super) mod turns;
 

@@ -8,6 +8,7 @@ mod hits;
 mod output;
 mod reads;
 mod remote_hits;
+mod remote_reads;
 mod writes;
 
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
@@ -57,6 +58,8 @@ pub(super) struct Pipeline {
     preloaded: PreloadedKeys,
     /// The holders have left the next reads unanswered in a call that never waits.
     was_declined: bool,
+    /// A read has ended the last write batch. Reads that ran ahead of such a read are wasted, and charged again.
+    was_cut_short: bool,
     stream: StreamWriter,
     output: Output,
     /// A write to the client has failed. The commands that have arrived still run, without replies.
@@ -81,6 +84,7 @@ impl Pipeline {
             queued: VecDeque::new(),
             preloaded: PreloadedKeys::default(),
             was_declined: false,
+            was_cut_short: false,
             stream,
             output: Output::default(),
             is_gone: false,

@@ -37,10 +37,12 @@ const READ_KEYS_MAX: usize = 128;
 const EARLY_READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A command of a batch.
-struct Step {
-    plan: Plan,
+pub(super) struct Step {
+    pub(super) plan: Plan,
     /// `None` for a write.
-    read: Option<Command>,
+    pub(super) read: Option<Command>,
+    /// The size of the values that a read had before the commit, if its reply shows that.
+    read_bytes: Option<usize>,
 }
 
 /// The reply that a read had before the commit.
@@ -52,6 +54,8 @@ struct EarlyReply {
     may_overtake: bool,
     /// The read runs again in the log, and this reply serves only if that fails.
     is_logged: bool,
+    /// The reply is no older than those before it.
+    is_in_order: bool,
 }
 
 impl Pipeline {
@@ -63,7 +67,7 @@ impl Pipeline {
         if steps.iter().any(reads) {
             early = self.read_early(&mut steps).boxed().await;
         }
-        let mut queue = WriteQueue::new(steps.into_iter().map(|step| step.plan).collect());
+        let mut queue = WriteQueue::new(steps.into_iter().map(|step| (step.plan, step.read_bytes)));
         let (mut position, mut has_written, mut has_read) = (0, false, false);
         while !queue.is_empty() {
             let (in_flight, is_authenticated) = self.begin(CommandKind::Write);
@@ -79,7 +83,9 @@ impl Pipeline {
                 replies.push(match (result, read) {
                     (_, Some(read)) if !read.is_logged => read.reply,
                     // Reads outlast an outage.
-                    (Err(_), Some(read)) if !has_read && (read.may_overtake || !has_written) => {
+                    (Err(_), Some(read))
+                        if read.is_in_order && !has_read && (read.may_overtake || !has_written) =>
+                    {
                         read.reply
                     }
                     (result, read) => {
@@ -111,7 +117,11 @@ impl Pipeline {
                         self.put_back(read);
                         break;
                     };
-                    Step { plan, read }
+                    Step {
+                        plan,
+                        read,
+                        read_bytes: None,
+                    }
                 }
             };
             read_keys += step.read_keys();
@@ -124,11 +134,10 @@ impl Pipeline {
     /// Returns the plan of a command that is no write, if a batch may span it.
     fn span(&self, command: &Command, follows_read: bool) -> Option<Plan> {
         let cache = &self.resp.cache;
-        // A write must not wait for a fetch, and a read batch shares its trips to holders and the disk.
+        // A write must not wait for a fetch, and a read batch shares its trips to the disk.
         let is_slow = |key: &Bytes| {
             cache.hits().may_wait_for_upstream(key)
-                || (follows_read
-                    && (cache.router().is_remote(key) || cache.router().needs_disk(key)))
+                || (follows_read && cache.router().needs_disk(key))
         };
         let is_linearizable = self.resp.settings.consistency == RedisConsistency::Linearizable;
         // Under a restriction, parsing a command may close the connection.
@@ -142,7 +151,7 @@ impl Pipeline {
     }
 
     /// Ends a batch with the last write of its first `length` steps, and queues the rest again.
-    fn cut(&mut self, steps: &mut Vec<Step>, length: usize) {
+    pub(super) fn cut(&mut self, steps: &mut Vec<Step>, length: usize) {
         let last_write = steps.iter().take(length).rposition(Step::is_write);
         for step in steps.drain(last_write.map_or(0, |last| last + 1)..).rev() {
             let command = step.read.unwrap_or(Command::Write(step.plan));
@@ -157,21 +166,32 @@ impl Pipeline {
         let overtaking = overtaking_steps(steps);
         let logged = logged_steps(&resp.cache, steps, overtaking);
         self.cut(steps, logged.max(overtaking));
+        let _in_flight = self.session.caller.begin_request();
+        let fits_log = steps.len() <= logged;
+        let mut remote = self.read_remotely(steps, fits_log).await;
         let uses_log = steps.len() <= logged;
         let (mut early, mut bytes, mut length) = (VecDeque::new(), 0, steps.len());
-        let _in_flight = self.session.caller.begin_request();
-        for (position, step) in steps.iter().enumerate() {
+        for (position, step) in steps.iter_mut().enumerate() {
             let Some(read) = &step.read else { continue };
             let is_logged = uses_log && step.can_read_in_log(&resp.cache);
-            self.session.deadline = self
-                .input
-                .deadline(CommandKind::Read)
-                .at_most(EARLY_READ_TIMEOUT);
-            let (reply, value_bytes) = read.answer_read(&mut self.session).await;
+            let finished = remote.pop_front_if(|read| read.position == position);
+            let finished =
+                finished.map(|read| (read.answer, self.session.join(read.session, step.keys())));
+            let ((reply, value_bytes), is_in_order) = match finished {
+                Some((answer, is_in_order)) if is_in_order || is_logged => (answer, is_in_order),
+                _ => {
+                    self.set_early_deadline();
+                    (read.answer_read(&mut self.session).await, true)
+                }
+            };
             // No budget covers these replies.
             self.session.release_buffers();
             // The log returns the whole value, also for a part of it.
-            bytes += reply.size().max(if is_logged { value_bytes } else { 0 });
+            let read_bytes = reply.size().max(if is_logged { value_bytes } else { 0 });
+            bytes += read_bytes;
+            if is_logged && !matches!(read, Command::Other(..)) {
+                step.read_bytes = Some(read_bytes);
+            }
             if bytes > SMALL_BYTES || (reply.is_error() && !step.plan.ops.is_empty()) {
                 // The read runs again after the commit, and its failure must not shorten any deadline.
                 self.session.has_stalled = false;
@@ -183,8 +203,10 @@ impl Pipeline {
                 reply,
                 may_overtake: position < overtaking,
                 is_logged,
+                is_in_order,
             });
         }
+        self.was_cut_short = length < steps.len();
         self.cut(steps, length);
         early.retain(|read| read.position < steps.len());
         for read in early.iter().filter(|read| !read.is_logged) {
@@ -192,14 +214,23 @@ impl Pipeline {
         }
         early
     }
+
+    pub(super) fn set_early_deadline(&mut self) {
+        let deadline = self.input.deadline(CommandKind::Read);
+        self.session.deadline = deadline.at_most(EARLY_READ_TIMEOUT);
+    }
 }
 
 impl Step {
     fn write(plan: Plan) -> Self {
-        Self { plan, read: None }
+        Self {
+            plan,
+            read: None,
+            read_bytes: None,
+        }
     }
 
-    fn is_write(&self) -> bool {
+    pub(super) fn is_write(&self) -> bool {
         self.read.is_none()
     }
 
@@ -212,7 +243,7 @@ impl Step {
         }
     }
 
-    fn keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.plan.ops.iter().flat_map(TxnOp::keys)
     }
 

@@ -1,7 +1,7 @@
 //! Reserves the memory for what a command returns or creates, before the command runs.
 //!
 //! A short command such as GETEX, SETRANGE or COPY can produce a large value. The estimate comes from
-//! the entries that this node has now, so a reply may still have to wait for more space.
+//! the entries that are stored now, so a reply may still have to wait for more space.
 
 use std::{collections::HashMap, sync::atomic::Ordering};
 
@@ -31,23 +31,30 @@ const LOOKUP_SHARE: u32 = 4;
 /// Commands that may share commits, and have not run yet: writes, and the reads between them.
 pub(in crate::redis) struct WriteQueue {
     plans: Vec<Plan>,
+    read_bytes: Vec<Option<usize>>,
     /// The estimate for each plan, once it has been made.
     bytes: Vec<usize>,
 }
 
+/// The operations of a command, and the size of the stored values that they return if an early read has shown it.
+type EstimatedOps<'a> = (&'a [TxnOp], Option<usize>);
+
 /// Estimates the values of consecutive operations.
+#[derive(Default)]
 struct ValueEstimator<'a> {
-    cache: &'a Cache,
-    /// After this, a value counts with the default size limit.
-    lookups_by: Deadline,
+    /// The stored sizes that the operations need, in order.
+    stored: std::vec::IntoIter<Option<usize>>,
     /// The largest value that earlier operations may have given each key.
-    written: HashMap<Bytes, usize>,
+    written: HashMap<&'a Bytes, usize>,
 }
 
 impl WriteQueue {
-    pub(in crate::redis) fn new(plans: Vec<Plan>) -> Self {
+    /// Takes each plan with the size of the values that it has read before the commit, if that is known.
+    pub(in crate::redis) fn new(plans: impl Iterator<Item = (Plan, Option<usize>)>) -> Self {
+        let (plans, read_bytes) = plans.unzip();
         Self {
             plans,
+            read_bytes,
             bytes: Vec::new(),
         }
     }
@@ -65,10 +72,9 @@ impl Session {
             if !queue.plans.iter().any(produces_values) || !self.is_authenticated() {
                 return (std::mem::take(&mut queue.plans), 0);
             }
-            let mut estimator = ValueEstimator::new(&self.resp.cache, &self.deadline);
-            for plan in &queue.plans {
-                queue.bytes.push(estimator.add(&plan.ops).await);
-            }
+            let ops = queue.plans.iter().map(|plan| &plan.ops[..]);
+            let commands = Vec::from_iter(ops.zip(queue.read_bytes.iter().copied()));
+            queue.bytes = Box::pin(estimate(&self.resp.cache, &commands, &self.deadline)).await;
         }
         let (mut count, mut total) = (0, 0);
         for &bytes in &queue.bytes {
@@ -89,9 +95,8 @@ impl Session {
         if !ops.iter().any(produces_value) {
             return Ok(());
         }
-        let mut estimator = ValueEstimator::new(&self.resp.cache, &self.deadline);
-        let bytes = estimator.add(ops).await;
-        self.reserve_values(bytes).await
+        let bytes = estimate(&self.resp.cache, &[(ops, None)], &self.deadline).await;
+        self.reserve_values(bytes.into_iter().sum()).await
     }
 
     /// Waits for `bytes` of buffer space. Only an outage counts against the command's deadline.
@@ -183,37 +188,41 @@ impl Session {
     }
 }
 
-impl<'a> ValueEstimator<'a> {
-    fn new(cache: &'a Cache, deadline: &Deadline) -> Self {
-        Self {
-            cache,
-            lookups_by: deadline.at_most(deadline.left() / LOOKUP_SHARE),
-            written: HashMap::new(),
-        }
+/// Returns the size of the values that each command returns, or creates from stored ones.
+async fn estimate(cache: &Cache, commands: &[EstimatedOps<'_>], deadline: &Deadline) -> Vec<usize> {
+    let unread = commands.iter().filter(|(_, read)| read.is_none());
+    let ops = unread.flat_map(|(ops, _)| *ops);
+    let keys: Vec<Bytes> = ops.filter_map(source_key).cloned().collect();
+    let mut estimator = ValueEstimator::default();
+    if !keys.is_empty() {
+        let lookups_by = deadline.at_most(deadline.left() / LOOKUP_SHARE);
+        let stored = cache.loader().stored_sizes(&keys, &lookups_by).await;
+        estimator.stored = stored.sizes.into_iter();
     }
+    commands
+        .iter()
+        .map(|command| estimator.add(*command))
+        .collect()
+}
 
-    /// Returns the size of the values that `ops` return, or create from stored ones.
-    async fn add(&mut self, ops: &[TxnOp]) -> usize {
-        let mut bytes = 0;
+impl<'a> ValueEstimator<'a> {
+    fn add(&mut self, (ops, read_bytes): EstimatedOps<'a>) -> usize {
+        let mut bytes = read_bytes.unwrap_or(0);
         for op in ops {
-            match op {
-                TxnOp::Set { request, .. } => {
+            let size = source_key(op).map(|key| self.size(key, read_bytes.is_some()));
+            match (op, size) {
+                (TxnOp::Set { request, .. }, _) => {
                     self.write(&request.key, request.value.len());
                 }
-                TxnOp::SetAll(sets) => {
+                (TxnOp::SetAll(sets), _) => {
                     for set in sets {
                         self.write(&set.key, set.value.len());
                     }
                 }
-                _ if !produces_value(op) => {}
-                TxnOp::Get { key, .. } => bytes += FRAMING_BYTES + self.size(key).await,
-                TxnOp::Copy { from, to, .. } => {
-                    let size = self.size(from).await;
-                    bytes += self.write(to, size);
-                }
-                TxnOp::Modify { key, change, .. } => {
-                    let size = changed_size(self.size(key).await, change);
-                    bytes += self.write(key, size);
+                (TxnOp::Get { .. }, Some(size)) => bytes += FRAMING_BYTES + size,
+                (TxnOp::Copy { to, .. }, Some(size)) => bytes += self.write(to, size),
+                (TxnOp::Modify { key, change, .. }, Some(size)) => {
+                    bytes += self.write(key, changed_size(size, change));
                 }
                 _ => {}
             }
@@ -221,24 +230,28 @@ impl<'a> ValueEstimator<'a> {
         bytes
     }
 
-    async fn size(&self, key: &Bytes) -> usize {
-        let mut stored = VALUE_BYTES_DEFAULT;
-        if !self.lookups_by.has_passed() {
-            let lookup = self
-                .lookups_by
-                .limit(self.cache.loader().stored_bytes(vec![key.clone()]));
-            stored = lookup.await.unwrap_or(stored);
-        }
+    /// A value that was not looked up in time counts with the default size limit.
+    fn size(&mut self, key: &Bytes, is_counted: bool) -> usize {
+        let stored = if is_counted {
+            0
+        } else {
+            self.stored.next().flatten().unwrap_or(VALUE_BYTES_DEFAULT)
+        };
         stored.max(self.written.get(key).copied().unwrap_or(0))
     }
 
     /// Notes that `key` may get a value of `size`, and returns that size within the limit of a value.
-    fn write(&mut self, key: &Bytes, size: usize) -> usize {
+    fn write(&mut self, key: &'a Bytes, size: usize) -> usize {
         let size = size.min(VALUE_BYTES_MAX);
-        let largest = self.written.entry(key.clone()).or_default();
+        let largest = self.written.entry(key).or_default();
         *largest = size.max(*largest);
         size
     }
+}
+
+/// Returns the key whose stored value an operation returns or builds on.
+fn source_key(op: &TxnOp) -> Option<&Bytes> {
+    op.keys().next().filter(|_| produces_value(op))
 }
 
 /// Returns whether an operation may return or create a value that is much larger than its command.

@@ -57,6 +57,8 @@ pub(super) struct Session {
     opened: Duration,
     /// Covers the connection's reads and writes.
     token: Token,
+    /// For a fork, the revisions up to which its read reflects every change. `token` may be later.
+    read_from: Option<Token>,
     /// How many of the node's acknowledged writes `token` is known to cover.
     covered_writes: u64,
     /// The received commands must see the writes of all nodes, and `token` does not cover those yet.
@@ -95,6 +97,7 @@ impl Session {
             id: IDS.fetch_add(1, Ordering::Relaxed),
             is_readonly: false,
             token: Token::default(),
+            read_from: None,
             covered_writes: 0,
             needs_read_index: false,
             unsaved: 0,
@@ -105,6 +108,39 @@ impl Session {
             write_buffers: None,
             listing: GrowingReservation::default(),
         }
+    }
+
+    /// Returns a session for one read that runs beside others, and is at least as new as `required`.
+    pub(super) fn fork(&self, required: &Token) -> Self {
+        let mut token = self.token.clone();
+        token.merge(required);
+        Self {
+            resp: self.resp.clone(),
+            caller: self.caller.clone(),
+            client: self.client.clone(),
+            name: self.name.clone(),
+            library: self.library.clone(),
+            read_from: Some(token.clone()),
+            token,
+            read_token: self.read_token.clone(),
+            deadline: self.deadline.clone(),
+            buffered: Vec::new(),
+            write_buffers: None,
+            listing: GrowingReservation::default(),
+            ..*self
+        }
+    }
+
+    /// Makes later reads at least as new as a fork's read of `keys`. Returns false if that read may be older
+    /// than an earlier one of this session.
+    pub(super) fn join<'k>(&mut self, fork: Self, keys: impl Iterator<Item = &'k Bytes>) -> bool {
+        let read_from = fork.read_from.unwrap_or_default();
+        let routes = keys.filter_map(|key| self.resp.cache.router().route(key));
+        let mut shards = routes.map(|route| route.shard());
+        let is_in_order =
+            shards.all(|shard| read_from.revision(shard) >= self.token.revision(shard));
+        self.token.merge(&fork.token);
+        is_in_order
     }
 
     /// Returns to the state of a new connection.

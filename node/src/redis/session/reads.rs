@@ -76,8 +76,13 @@ impl Session {
                 Read::Pending(get) => get,
             }
         };
-        let timeout = self.timeout_for(&get);
+        let (key, timeout) = (get.key().clone(), self.timeout_for(&get));
         let (response, _) = get.run(&resp.cache, admission, timeout).await?;
+        if let (Some(read_from), Some(replica)) = (&mut self.read_from, &response.replica)
+            && let Some(reached) = resp.cache.tokens().version_token(&key, replica.revision)
+        {
+            read_from.merge(&reached);
+        }
         self.saw(&response.token);
         Ok(response.answer.unwrap_or_default())
     }

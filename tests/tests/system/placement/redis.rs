@@ -1,8 +1,15 @@
 //! Redis commands through a node that does not hold their keys.
 
-use holdfast_tests::cluster::{Cluster, until};
+use std::time::Duration;
 
-use super::{holders, placed, remote_key, shard_of, start, status};
+use anyhow::Context as _;
+use holdfast_raft::Clock;
+use holdfast_tests::{
+    cluster::{Cluster, until},
+    distance::Distance,
+};
+
+use super::{holders, placed, remote_key, shard_of, start, status, until_settled};
 use crate::{
     api::resp::connection::{RespConnection, RespReply},
     in_process, processes,
@@ -21,9 +28,83 @@ async fn node_without_the_shard_runs_redis_commands() -> anyhow::Result<()> {
     let mut other = RespConnection::open(address).await?;
     single_keys(&mut one, &mut other, &tag).await?;
     pipelines(&mut one).await?;
+    reads_between_writes(&mut one).await?;
     plain_pipelines(&mut one, &mut other, &tag).await?;
     transactions(&mut one, &mut other, &tag).await?;
     long_mgets(&mut one, &mut other, &tag).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipeline_takes_no_round_trip_for_each_key() -> anyhow::Result<()> {
+    const NODES: usize = 4;
+    const UNITS: u32 = 100;
+    const ROUND_TRIP: Duration = Duration::from_millis(40);
+    let clock = Clock::system();
+    let distance = Distance::between(NODES, ROUND_TRIP, &clock).await?;
+    let setup = placed(in_process(), NODES, 2).in_memory().resp();
+    let mut cluster = setup.behind(distance.addresses()).configure()?;
+    for node in 0..NODES {
+        distance.lead_to(node, cluster.addresses(node).peer);
+    }
+    cluster.start_together(&Vec::from_iter(0..NODES)).await?;
+    cluster.settle().await?;
+    let holders = holders(&cluster, &until_settled(&cluster, 0).await?, 1);
+    let node = (0..NODES).find(|node| !holders.contains(node));
+    let node = node.context("every node holds the shard")?;
+    cluster.settle().await?;
+    cluster.ready(node).await?;
+    let mut connection = RespConnection::open(cluster.addresses(node).resp).await?;
+    for (unit, last) in [
+        (
+            "HSET hash-# field 1; HSET hash-# field 2",
+            RespReply::Integer(0),
+        ),
+        ("SET a-# 1; INCR a-#; GET a-#", bulk(2)),
+        ("SET b-# 1; TTL b-#; STRLEN b-#", RespReply::Integer(1)),
+        ("SET c-# 3; MGET c-#", RespReply::Array(vec![bulk(3)])),
+        (
+            "SET d-# 4; MULTI; GET d-#; EXEC",
+            RespReply::Array(vec![bulk(4)]),
+        ),
+        (
+            "MULTI; SET e-# 5; GET e-#; EXEC",
+            RespReply::Array(vec![RespReply::Ok, bulk(5)]),
+        ),
+    ] {
+        let of_number = |number: u32| {
+            unit.split("; ")
+                .map(move |command| command.replace('#', &number.to_string()))
+        };
+        let commands: Vec<_> = (0..UNITS).flat_map(of_number).collect();
+        let mut fastest = Duration::MAX;
+        for _ in 0..2 {
+            let began = clock.monotonic();
+            let replies = connection.pipeline(&commands).await?;
+            fastest = fastest.min(clock.monotonic() - began);
+            for replies in replies.chunks(unit.split("; ").count()) {
+                assert_eq!(replies.last(), Some(&last), "{unit}");
+            }
+        }
+        assert!(fastest < ROUND_TRIP * UNITS / 2, "{unit}: {fastest:?}");
+    }
+
+    // Each error ends a batch, which must not waste all later reads each time.
+    let routed = async || {
+        cluster
+            .metric(node, "holdfast_reads_routed_total", &[])
+            .await
+    };
+    let before = routed().await?;
+    let replies = connection
+        .pipeline(&["SET a-0 1", "GET hash-0"].repeat(12))
+        .await?;
+    let errors = replies
+        .iter()
+        .filter(|reply| matches!(reply, RespReply::Error(_)));
+    assert_eq!(errors.count(), 12);
+    let reads = routed().await? - before;
+    assert!((12.0..=36.0).contains(&reads), "{reads} reads");
     cluster.stop().await
 }
 
@@ -183,6 +264,30 @@ async fn pipelines(connection: &mut RespConnection) -> anyhow::Result<()> {
     let keys: Vec<_> = numbers().map(|number| format!("key-{number}")).collect();
     let all = connection.call(&format!("MGET {}", keys.join(" "))).await?;
     assert!(all == RespReply::Array(values));
+    Ok(())
+}
+
+/// Each read sees the earlier writes and no later one, in any shard and beside values that end a batch.
+async fn reads_between_writes(connection: &mut RespConnection) -> anyhow::Result<()> {
+    let value = |number: usize, round: usize| {
+        let copies = if number % 50 == 49 { 30_000 } else { 1 };
+        format!("{round}-{number}").repeat(copies)
+    };
+    for round in 0..3 {
+        let (mut commands, mut expected) = (Vec::new(), Vec::new());
+        for number in 0..200 {
+            commands.push(format!("SET mixed-{number} {}", value(number, round)));
+            let read = (number + 70) % 200;
+            commands.push(format!("GET mixed-{read}"));
+            let written_in = round.checked_sub(usize::from(read > number));
+            let reply = written_in.map_or(RespReply::Nil, |round| bulk(value(read, round)));
+            expected.extend([RespReply::Ok, reply]);
+        }
+        assert!(
+            connection.pipeline(&commands).await? == expected,
+            "round {round}"
+        );
+    }
     Ok(())
 }
 
