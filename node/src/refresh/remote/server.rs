@@ -1,8 +1,8 @@
 //! Serves followers' fetch requests on the leader.
 //!
 //! Each request is evaluated under this node's policies and is never forwarded again. The follower
-//! is notified when the upstream call starts. Work per stream is bounded, and a request stops
-//! waiting once it is withdrawn or its follower disconnects.
+//! is notified of an upstream call that does not end quickly. Work per stream is bounded, and a request
+//! stops waiting once it is withdrawn or its follower disconnects.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -34,6 +34,12 @@ use crate::{
 const RESPONSE_BUFFER: usize = 16;
 /// A follower takes at most this long to withdraw a request whose only reader has left.
 const WITHDRAWAL_DELAY: Duration = Duration::from_millis(200);
+
+/// A follower needs to know of a call only if its readers time out, and the result of a quick call makes the
+/// notice needless. Another reader may join with a deadline of its own, which limits the delay.
+const NOTICE_DELAY: Duration = Duration::from_millis(10);
+/// A proxy's callers all wait as long as their policy allows.
+const PROXY_NOTICE_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) type FetchResponseStream = ReceiverStream<Result<FetchResponse, Status>>;
 
@@ -186,6 +192,12 @@ impl FollowerStream {
         };
         let patience = (question.wait_ms > 0).then(|| Duration::from_millis(question.wait_ms));
         let call = ProxyRequest::decode(&question.proxy_request).map(ProxyCall::new);
+        let longest = if call.is_some() {
+            PROXY_NOTICE_DELAY
+        } else {
+            NOTICE_DELAY
+        };
+        let notice_delay = longest.min(patience.unwrap_or_default() / 4);
         async move {
             let answer = |report: Option<FetchReport>| {
                 let times = report.as_ref().and_then(|report| report.times);
@@ -212,9 +224,14 @@ impl FollowerStream {
                 Some(key) => {
                     let fetch = server.serve_request(key, need, patience, &replica, &call_started);
                     let mut fetch = Box::pin(ProxyCall::scope(call.clone(), fetch));
+                    let notice_due = async {
+                        call_started.cancelled().await;
+                        tokio::time::sleep(notice_delay).await;
+                    };
                     tokio::select! {
+                        biased;
                         report = &mut fetch => report,
-                        () = call_started.cancelled() => {
+                        () = notice_due => {
                             let _ = answers.send(answer(None)).await;
                             fetch.await
                         }
