@@ -41,10 +41,13 @@ pub struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if layout.size() <= SMALL_BYTES {
-            unsafe { MiMalloc.alloc(layout) }
-        } else {
+        if layout.size() > SMALL_BYTES {
             unsafe { System.alloc(layout) }
+        } else if layout.align() <= size_of::<usize>() {
+            // Every block has this alignment. `MiMalloc` would ask for it, which is slow above 1 KiB.
+            ffi::mi_malloc(layout.size()).cast()
+        } else {
+            unsafe { MiMalloc.alloc(layout) }
         }
     }
 
@@ -169,6 +172,7 @@ mod ffi {
     // SAFETY: The signatures are those of `mimalloc.h` and `malloc.h`. The functions take no
     // pointers, accept any argument, lock what they change and leave memory in use alone.
     unsafe extern "C" {
+        pub(super) safe fn mi_malloc(size: usize) -> *mut std::ffi::c_void;
         pub(super) safe fn mi_collect(force: bool);
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
         pub(super) safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
