@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use holdfast_proto::{
     peer::{self, command::Op, commit_fetch, outcome},
     v1::FailureClass,
@@ -13,11 +12,11 @@ use holdfast_raft::{InMemory, View};
 use super::{
     attempt::{FetchAttempt, FlightResult},
     call::{CallResult, FetchedBody},
-    group::{CommitGroups, GROUP_DELAY, GROUP_FLIGHTS_MIN, GROUP_PATCH_BYTES_MAX},
+    group::{CommitGroups, GROUP_DELAY, GROUP_FLIGHTS_MIN},
 };
 use crate::refresh::{
     Failover, commit,
-    fetch::outcome::{CommitOutcome, FetchOutcome},
+    fetch::outcome::{CommitOutcome, FetchOutcome, Need},
 };
 
 /// The minimum wait for a commit before waiters get the value unstored, even if `soft_timeout` is
@@ -99,19 +98,15 @@ impl FetchAttempt<'_> {
         let (result, stored_label) = self.result(response, waited);
         let op = Op::CommitFetch(self.commit(result));
         let mut wait_max = policy.soft_timeout.max(COMMIT_WAIT_MIN);
-        let is_small = match &response.patch {
-            Some(patch) => patch.middle.len() <= GROUP_PATCH_BYTES_MAX,
-            None => matches!(response.body, FetchedBody::Same(_)),
-        };
-        let is_grouped = is_small
-            && !flight.reporter.has_waiters()
-            && self.queue.flight_count() >= GROUP_FLIGHTS_MIN;
-        let mut write = if is_grouped {
+        let is_routine =
+            flight.need() == Need::IfDue && self.live.is_some_and(|live| !live.is_invalidated());
+        let may_wait = !flight.reporter.has_waiters()
+            && (is_routine
+                || self.stored.is_some() && self.queue.flight_count() >= GROUP_FLIGHTS_MIN);
+        if may_wait {
             wait_max = wait_max.saturating_add(GROUP_DELAY);
-            groups.commit(self.node, &flight.replica, op).boxed()
-        } else {
-            commit(&flight.replica, op).boxed()
-        };
+        }
+        let mut write = Box::pin(groups.commit(self.node, &flight.replica, op, may_wait));
         let written = match tokio::time::timeout(wait_max, &mut write).await {
             Ok(written) => written,
             Err(_) => {

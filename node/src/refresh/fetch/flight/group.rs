@@ -1,8 +1,8 @@
-//! Commits background revalidations in groups. No reader waits for them, and a log entry costs far
-//! more than one of its commands.
+//! Commits background refreshes in groups. No reader waits for them, and a log entry costs far more
+//! than one of its commands.
 //!
-//! The first commit of a shard opens a group, which is written after a short delay. The flights' commit
-//! budget bounds its size.
+//! The first commit of a shard opens a group, which is written after a short delay, or at once with a commit
+//! that cannot wait. The flights' commit budget bounds its size.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -11,23 +11,24 @@ use holdfast_proto::{
     ShardId,
     peer::{command::Op, commit_fetch},
 };
-use holdfast_raft::{Deadline, Replica, WriteError};
+use holdfast_raft::{Deadline, Replica, WriteError, task::request_span};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::{
     policy::millis,
-    refresh::{COMMIT_TIMEOUT, CommitResult, NodeContext},
+    refresh::{COMMIT_TIMEOUT, CommitResult, NodeContext, commit},
 };
 
 /// How long a group stays open.
 pub(super) const GROUP_DELAY: Duration = Duration::from_millis(25);
-/// Commits are grouped only while their upstream has this many flights.
+/// While an upstream has this many flights, the refreshes of entries that are known to be outdated wait too.
 pub(super) const GROUP_FLIGHTS_MIN: u64 = 32;
-/// A revalidation with a larger patch is not grouped.
-pub(super) const GROUP_PATCH_BYTES_MAX: usize = 2 << 10;
-/// Commands per batch, which fit in one log entry even with long keys and patches.
+/// A larger command is not grouped.
+const COMMAND_BYTES_MAX: usize = 16 << 10;
+/// A batch ends at either limit, so that it fits in one log entry.
 const BATCH_COMMANDS: usize = 256;
+const BATCH_BYTES: usize = 128 << 10;
 
 struct GroupedCommit {
     op: Op,
@@ -36,27 +37,46 @@ struct GroupedCommit {
     done: oneshot::Sender<CommitResult>,
 }
 
+#[derive(Default)]
+struct OpenGroup {
+    commits: Vec<GroupedCommit>,
+    /// Ends the delay.
+    hurry: Arc<Notify>,
+}
+
 /// The open group of each shard.
 #[derive(Clone, Default)]
-pub(super) struct CommitGroups(Arc<Mutex<HashMap<ShardId, Vec<GroupedCommit>>>>);
+pub(super) struct CommitGroups(Arc<Mutex<HashMap<ShardId, OpenGroup>>>);
 
 impl CommitGroups {
-    /// Adds a command to its shard's group, and returns its outcome once the group is written.
+    /// Writes a command, in its shard's group if it `may_wait` or one is open.
     pub(super) async fn commit(
         &self,
         node: &NodeContext,
         replica: &Arc<Replica>,
         op: Op,
+        may_wait: bool,
     ) -> CommitResult {
+        let is_grouped = (may_wait || self.0.lock().contains_key(&replica.shard()))
+            && op.encoded_len() <= COMMAND_BYTES_MAX
+            // A recorded trace shows its own commit.
+            && request_span().is_none();
+        if !is_grouped {
+            return commit(replica, op).await;
+        }
         let (done, result) = oneshot::channel();
         let added_at = node.clock.monotonic();
-        if self.add(replica.shard(), GroupedCommit { op, added_at, done }) {
+        if let Some(hurry) = self.add(
+            replica.shard(),
+            GroupedCommit { op, added_at, done },
+            may_wait,
+        ) {
             let (groups, replica, clock) = (self.clone(), replica.clone(), node.clock.clone());
             // Set before the delay, so that a pause of the process during it counts.
             let deadline = replica.deadline(COMMIT_TIMEOUT);
             let stop = node.tasks.stopping().clone();
             node.tasks.spawn_apart("commit group", async move {
-                tokio::time::sleep(GROUP_DELAY).await;
+                let _ = tokio::time::timeout(GROUP_DELAY, hurry.notified()).await;
                 let mut batches = Vec::new();
                 for batch in groups.take(replica.shard()) {
                     batches.push(write(&replica, batch, clock.monotonic(), &deadline));
@@ -68,35 +88,62 @@ impl CommitGroups {
         result.await.unwrap_or_else(stopped)
     }
 
-    /// Returns whether the commit opened a new group.
-    fn add(&self, shard: ShardId, commit: GroupedCommit) -> bool {
+    /// If the commit opens a new group, returns the signal to write it at once.
+    fn add(&self, shard: ShardId, commit: GroupedCommit, may_wait: bool) -> Option<Arc<Notify>> {
         let mut groups = self.0.lock();
         let group = groups.entry(shard).or_default();
-        group.push(commit);
-        group.len() == 1
+        group.commits.push(commit);
+        if !may_wait {
+            group.hurry.notify_one();
+        }
+        (group.commits.len() == 1).then(|| group.hurry.clone())
     }
 
-    /// Closes a shard's group and splits it into batches, without the commits of ended flights.
+    /// Closes a shard's group and splits it into batches, without the commits of ended flights. The proposer
+    /// packs them into log entries.
     fn take(&self, shard: ShardId) -> Vec<Vec<GroupedCommit>> {
         let group = self.0.lock().remove(&shard).unwrap_or_default();
-        let mut wanted = group.into_iter().filter(|commit| !commit.done.is_closed());
+        let wanted = group
+            .commits
+            .into_iter()
+            .filter(|commit| !commit.done.is_closed());
+        // A batch waits as a whole for room in a full quota, which only a new value needs.
+        let (revalidations, others): (Vec<_>, Vec<_>) =
+            wanted.partition(GroupedCommit::is_revalidation);
+        let mut revalidations = revalidations.into_iter();
         let next_batch = || {
-            let batch: Vec<_> = wanted.by_ref().take(BATCH_COMMANDS).collect();
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while batch.len() < BATCH_COMMANDS
+                && bytes < BATCH_BYTES
+                && let Some(commit) = revalidations.next()
+            {
+                bytes += commit.op.encoded_len();
+                batch.push(commit);
+            }
             (!batch.is_empty()).then_some(batch)
         };
-        std::iter::from_fn(next_batch).collect()
+        let alone = others.into_iter().map(|commit| vec![commit]);
+        std::iter::from_fn(next_batch).chain(alone).collect()
     }
 }
 
 impl GroupedCommit {
+    fn is_revalidation(&self) -> bool {
+        matches!(&self.op, Op::CommitFetch(commit) if matches!(commit.result, Some(commit_fetch::Result::Revalidated(_))))
+    }
+
     /// Counts the wait in the group as part of the fetch, or the value would seem younger than it is.
     fn count_wait(&mut self, now: Duration) {
-        if let Op::CommitFetch(commit) = &mut self.op
-            && let Some(commit_fetch::Result::Revalidated(revalidated)) = &mut commit.result
-        {
-            let waited_ms = millis(now.saturating_sub(self.added_at));
-            revalidated.took_ms = revalidated.took_ms.saturating_add(waited_ms);
-        }
+        let Op::CommitFetch(commit) = &mut self.op else {
+            return;
+        };
+        let took_ms = match &mut commit.result {
+            Some(commit_fetch::Result::Fetched(fetched)) => &mut fetched.took_ms,
+            Some(commit_fetch::Result::Revalidated(revalidated)) => &mut revalidated.took_ms,
+            Some(commit_fetch::Result::NotFound(not_found)) => &mut not_found.took_ms,
+            _ => return,
+        };
+        *took_ms = took_ms.saturating_add(millis(now.saturating_sub(self.added_at)));
     }
 }
 
@@ -116,49 +163,67 @@ async fn write(replica: &Replica, batch: Vec<GroupedCommit>, now: Duration, dead
 
 #[cfg(test)]
 mod tests {
-    use holdfast_proto::peer::{CommitFetch, Revalidated};
+    use futures::FutureExt as _;
+    use holdfast_proto::peer::{CommitFetch, Fetched, Revalidated};
 
     use super::*;
 
+    fn revalidation(took_ms: u64) -> commit_fetch::Result {
+        commit_fetch::Result::Revalidated(Revalidated {
+            took_ms,
+            ..Revalidated::default()
+        })
+    }
+
+    fn new_value(took_ms: u64) -> commit_fetch::Result {
+        commit_fetch::Result::Fetched(Fetched {
+            took_ms,
+            ..Fetched::default()
+        })
+    }
+
+    fn commit_of(result: commit_fetch::Result) -> (GroupedCommit, oneshot::Receiver<CommitResult>) {
+        let (done, outcome) = oneshot::channel();
+        let op = Op::CommitFetch(CommitFetch {
+            result: Some(result),
+            ..CommitFetch::default()
+        });
+        let added_at = Duration::from_secs(1);
+        (GroupedCommit { op, added_at, done }, outcome)
+    }
+
     #[test]
     fn wait_in_the_group_counts_as_part_of_the_fetch() {
-        let revalidation = |took_ms| {
-            let revalidated = Revalidated {
-                took_ms,
-                ..Revalidated::default()
-            };
-            Op::CommitFetch(CommitFetch {
-                result: Some(commit_fetch::Result::Revalidated(revalidated)),
-                ..CommitFetch::default()
-            })
-        };
-        let mut commit = GroupedCommit {
-            op: revalidation(30),
-            added_at: Duration::from_secs(1),
-            done: oneshot::channel().0,
-        };
-        commit.count_wait(Duration::from_secs(3));
-        assert_eq!(commit.op, revalidation(2_030));
+        for result in [revalidation, new_value] {
+            let mut commit = commit_of(result(30)).0;
+            commit.count_wait(Duration::from_secs(3));
+            assert_eq!(commit.op, commit_of(result(2_030)).0.op);
+        }
+    }
+
+    #[test]
+    fn commit_that_cannot_wait_ends_the_delay() {
+        let groups = CommitGroups::default();
+        let add = |may_wait| groups.add(1, commit_of(new_value(0)).0, may_wait);
+        let hurry = add(true).unwrap();
+        assert!(add(true).is_none() && hurry.notified().now_or_never().is_none());
+        assert!(add(false).is_none() && hurry.notified().now_or_never().is_some());
     }
 
     #[test]
     fn group_is_split_into_batches_without_ended_flights() {
         let groups = CommitGroups::default();
-        let add = |shard| {
-            let (done, result) = oneshot::channel();
-            let op = Op::CommitFetch(CommitFetch::default());
-            let added_at = Duration::ZERO;
-            (
-                groups.add(shard, GroupedCommit { op, added_at, done }),
-                result,
-            )
+        let add = |shard, result| {
+            let (commit, outcome) = commit_of(result);
+            (groups.add(shard, commit, true).is_some(), outcome)
         };
-        let mut added: Vec<_> = (0..BATCH_COMMANDS + 3).map(|_| add(1)).collect();
+        let mut added = vec![add(1, new_value(0)), add(1, new_value(0))];
+        added.extend((0..BATCH_COMMANDS + 3).map(|_| add(1, revalidation(0))));
         assert_eq!(added.iter().filter(|(is_first, _)| *is_first).count(), 1);
-        assert!(add(2).0, "each shard has its own group");
+        assert!(add(2, revalidation(0)).0, "each shard has its own group");
         added.pop();
         let sizes: Vec<_> = groups.take(1).iter().map(Vec::len).collect();
-        assert_eq!(sizes, [BATCH_COMMANDS, 2]);
-        assert!(add(1).0);
+        assert_eq!(sizes, [BATCH_COMMANDS, 2, 1, 1]);
+        assert!(add(1, revalidation(0)).0);
     }
 }
