@@ -48,16 +48,17 @@ pub fn cache_control(input: &[u8]) -> bool {
         request_directives(&headers)
     );
 
-    let directives = freshness::directives(&String::from_utf8_lossy(first_line(input).0));
+    let line = String::from_utf8_lossy(first_line(input).0);
+    let directives: Vec<_> = freshness::directives(&line).collect();
     let quoted = directives.iter().map(|(name, argument)| match argument {
         Some(text) => format!(
             "{name}=\"{}\"",
             text.replace('\\', r"\\").replace('"', "\\\"")
         ),
-        None => name.clone(),
+        None => name.to_string(),
     });
     let quoted = quoted.collect::<Vec<_>>().join(", ");
-    assert_eq!(freshness::directives(&quoted), directives);
+    assert_eq!(Vec::from_iter(freshness::directives(&quoted)), directives);
 
     // Whatever the origin sends, a value is fresh for no longer than it and the policy allow.
     let policy = Policy::new(Glob::default(), "origin");

@@ -141,6 +141,8 @@ pub(super) fn proxies(
                 .filter_map(|it| StatusCode::from_u16(it.value.try_into().ok()?).ok())
                 .collect(),
             warnings: parser.warnings,
+            queries: Default::default(),
+            unshared: Default::default(),
         };
         proxies.extend(has_upstream.then_some(proxy));
     }

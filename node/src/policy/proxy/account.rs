@@ -30,9 +30,10 @@ impl ProxySettings {
 
     fn account_of(&self, headers: &HeaderMap, by_all: bool) -> Vec<u8> {
         let selecting = headers.iter().filter(|(name, value)| {
-            self.selects(name.as_str(), value.as_bytes(), by_all)
-                && fields::is_shared(name)
-                && !fields::is_listed(headers, name)
+            let is_sent = || fields::is_shared(name) && !fields::is_listed(headers, name);
+            // The lists of incidental headers take longer to search than those of the headers that are not sent.
+            let may_select = !by_all || fields::is_shared(name);
+            may_select && self.selects(name.as_str(), value.as_bytes(), by_all) && is_sent()
         });
         account::selection(selecting.map(|(name, value)| (name.as_ref(), value.as_bytes())))
     }

@@ -2,6 +2,7 @@
 
 mod account;
 mod dialects;
+mod fingerprints;
 mod patterns;
 mod reads;
 
@@ -17,6 +18,7 @@ use holdfast_raft::View;
 use http::{HeaderName, StatusCode, header::COOKIE};
 
 pub(crate) use self::{
+    fingerprints::FingerprintSet,
     patterns::{NameSet, Patterns},
     reads::*,
 };
@@ -60,6 +62,10 @@ pub(crate) struct ProxySettings {
     pub(crate) withdraw_on: Vec<StatusCode>,
     /// Describes the items of these lists that probably match nothing.
     pub(crate) warnings: Vec<String>,
+    /// The GraphQL requests that this node has parsed, and found to be queries.
+    pub(crate) queries: Arc<FingerprintSet>,
+    /// The keys whose recent responses could not be shared under these settings.
+    pub(crate) unshared: Arc<FingerprintSet>,
 }
 
 /// The limits that a proxy's upstream sets. Unlike their defaults, these may fail a request.
@@ -89,6 +95,15 @@ impl ProxySettings {
                 || self.ignore_parameters.matches(name.as_bytes())
         };
         split_query(target, is_left_out).map(|(plain, _)| plain)
+    }
+
+    /// Returns a target as a fetch sends it: with its credentials, and without ignored parameters.
+    pub(crate) fn without_ignored(&self, http: &Http, target: String) -> String {
+        let is_ignored = |name: &str, _: &str| {
+            self.ignore_parameters.matches(name.as_bytes())
+                && !self.is_credential_parameter(http, name)
+        };
+        split_query(&target, is_ignored).map_or(target, |(rest, _)| rest)
     }
 
     /// Returns the key of a target's URL.
@@ -300,6 +315,8 @@ impl ProxySettings {
             bypass: Patterns::default(),
             withdraw_on: Vec::new(),
             warnings: Vec::new(),
+            queries: Arc::default(),
+            unshared: Arc::default(),
         }
     }
 }

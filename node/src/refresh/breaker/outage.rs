@@ -272,7 +272,7 @@ mod tests {
     fn read(target: &str, account: &str) -> RequestFeatures {
         let mut headers = HeaderMap::new();
         headers.insert("stripe-account", account.parse().unwrap());
-        let request = ProxyRequest::new(target, &headers);
+        let request = ProxyRequest::new(target, headers);
         let key = format!("api{target}");
         RequestFeatures::of(key.as_bytes(), Some((&ProxySettings::example(), &request)))
     }
@@ -332,7 +332,7 @@ mod tests {
             let mut credentials = HeaderMap::new();
             credentials.insert("authorization", token.parse().unwrap());
             credentials.insert("cookie", cookie.into());
-            let mut request = ProxyRequest::new("/a", &HeaderMap::new());
+            let mut request = ProxyRequest::new("/a", HeaderMap::new());
             request.caller = Some(CallerCredentials::new(credentials, String::new()));
             RequestFeatures::of(b"api/a", Some((&ProxySettings::example(), &request)))
         };

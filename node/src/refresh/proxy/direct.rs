@@ -38,7 +38,6 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(4);
 /// A request that passes through, with the terms of its call.
 pub(crate) struct DirectRequest {
     pub(crate) call: DirectCall,
-    pub(crate) features: RequestFeatures,
     /// It counts towards `max_concurrent`.
     pub(crate) needs_slot: bool,
     /// A stored response is served if it fails, so it does not wait for an origin that hangs.
@@ -55,16 +54,18 @@ pub(crate) struct DirectCalls<'a> {
 }
 
 impl DirectCalls<'_> {
-    /// Passes a request through. An error says whether the origin can have received it.
+    /// Passes a request through. An error says whether the origin can have received it. `features`
+    /// runs only in an outage.
     pub(crate) async fn call(
         &self,
         upstream: &str,
         http: &Http,
         request: &DirectRequest,
+        features: &(dyn Fn() -> RequestFeatures + Sync),
         deadline: &Deadline,
     ) -> Result<DirectResponse, Error> {
         let (call, queue) = (&request.call, self.queues.get(upstream));
-        let (outages, features) = (&queue.gate.outages, || request.features);
+        let outages = &queue.gate.outages;
         let mut deadline = deadline.clone();
         if let Some(first) = self.node.replicas.replica(0) {
             let (mut record, now) = (self.breakers.upstream_record(&first, upstream), first.now());

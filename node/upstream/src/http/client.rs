@@ -33,6 +33,9 @@ use crate::{
 const DRAIN_BYTES_MAX: u64 = 16 << 10;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
+/// The most that is allocated for a body before it arrives.
+const RESERVED_BYTES_MAX: u64 = 64 << 10;
+
 /// The HTTP client of one upstream.
 #[derive(Debug)]
 pub(super) struct Client {
@@ -161,7 +164,8 @@ impl Client {
         allows_abrupt_end: bool,
     ) -> Result<(Bytes, Option<BodyPermit>), FetchFailed> {
         let mut held = None;
-        let mut read = BytesMut::new();
+        let declared = body.size_hint().exact().unwrap_or(0);
+        let mut read = BytesMut::with_capacity(declared.min(RESERVED_BYTES_MAX) as usize);
         while let Some(frame) = body.frame().await {
             let frame = match frame {
                 Ok(frame) => frame,

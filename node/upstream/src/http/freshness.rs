@@ -4,7 +4,11 @@
 //! Invalid input never extends a lifetime: an unparsable lifetime is zero (RFC 9111 §4.2.1).
 //! `private` is ignored, because the value goes only to the application that requested it.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    borrow::Cow,
+    iter,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use holdfast_proto::peer::{self, Directives, RedirectLimit, Validators};
 use http::{
@@ -32,18 +36,15 @@ pub struct ExchangeTimes {
 /// Returns the response's caching instructions, before any policy is applied.
 /// The age is that of the `Age` header. The caller counts `Date`, since a 304 may inherit its lifetime.
 pub fn parse(headers: &HeaderMap, times: ExchangeTimes) -> CacheDirectives {
-    CacheDirectives {
-        age: age(headers),
-        no_store: CacheControl::of(headers).no_store,
-        ..interpret(
-            &cache_directives(headers, times),
-            ExplicitSettings::default(),
-        )
-    }
+    parse_with_directives(headers, times).0
 }
 
-/// Parses the headers that are stored with a value, so that a 304 can update them one by one.
-pub(super) fn cache_directives(headers: &HeaderMap, times: ExchangeTimes) -> Directives {
+/// Like [`parse`], and also returns the directives that are stored with a value, so that a 304 can update them
+/// one by one.
+pub(super) fn parse_with_directives(
+    headers: &HeaderMap,
+    times: ExchangeTimes,
+) -> (CacheDirectives, Directives) {
     let mut control = CacheControl::of(headers);
     // `Vary: *` matches no later request, so every reuse needs validation (RFC 9111 §4.1).
     control.no_cache |= varies_on_everything(headers);
@@ -62,7 +63,7 @@ pub(super) fn cache_directives(headers: &HeaderMap, times: ExchangeTimes) -> Dir
         must_revalidate: control.must_revalidate || control.no_cache,
         has_s_maxage: control.shared_max_age.is_some(),
     };
-    Directives {
+    let directives = Directives {
         cache_control: has_control.then_some(cache_control),
         // An invalid date is in the past (RFC 9111 §5.3).
         expires_ms: headers
@@ -70,18 +71,23 @@ pub(super) fn cache_directives(headers: &HeaderMap, times: ExchangeTimes) -> Dir
             .map(|expires| date_ms(expires).unwrap_or(0)),
         date_ms: Some(date.unwrap_or(times.received_ms)),
         ..Directives::default()
-    }
+    };
+    let caching = CacheDirectives {
+        age: age(headers),
+        no_store: control.no_store,
+        ..interpret(&directives, ExplicitSettings::default())
+    };
+    (caching, directives)
 }
 
-/// Like [`cache_directives`], for one caller's cache. There `s-maxage` only stands in for a missing `max-age`.
-pub(super) fn private_directives(headers: &HeaderMap, times: ExchangeTimes) -> Directives {
-    let (mut directives, control) = (cache_directives(headers, times), CacheControl::of(headers));
+/// Adapts a response's directives to one caller's cache. There `s-maxage` only stands in for a missing `max-age`.
+pub(super) fn make_private(directives: &mut Directives, headers: &HeaderMap) {
     if let Some(stored) = &mut directives.cache_control {
+        let control = CacheControl::of(headers);
         let max_age = control.max_age.filter(|_| !control.no_cache);
         stored.max_age_ms = max_age.map(millis).or(stored.max_age_ms);
         stored.has_s_maxage = false;
     }
-    directives
 }
 
 /// Returns whether the origin allows a stale response only after it has been asked.
@@ -201,34 +207,32 @@ impl CacheControl {
 }
 
 /// Splits a header line into lowercase directive names and their unquoted arguments.
-pub fn directives(line: &str) -> Vec<(String, Option<String>)> {
-    let mut directives = Vec::new();
+pub fn directives(line: &str) -> impl Iterator<Item = (Cow<'_, str>, Option<Cow<'_, str>>)> {
     let mut rest = line;
-    while !rest.is_empty() {
-        let end = rest.find([',', '=']).unwrap_or(rest.len());
-        let name = rest[..end].trim().to_ascii_lowercase();
-        let mut argument = None;
-        rest = &rest[end..];
-        if let Some(after) = rest.strip_prefix('=') {
-            let (read, left) = argument_of(after);
-            argument = Some(read);
-            rest = left;
+    let all = iter::from_fn(move || {
+        if rest.is_empty() {
+            return None;
         }
+        let end = rest.bytes().position(|byte| matches!(byte, b',' | b'='));
+        let (name, after) = rest.split_at(end.unwrap_or(rest.len()));
+        let (argument, left) = after.strip_prefix('=').map(argument_of).unzip();
         // Skip anything between a quoted argument and the next comma.
-        rest = rest.find(',').map_or("", |comma| &rest[comma + 1..]);
-        if !name.is_empty() {
-            directives.push((name, argument));
+        rest = left.unwrap_or(after).split_once(',').unwrap_or_default().1;
+        let mut name = Cow::from(name.trim());
+        if name.bytes().any(|byte| byte.is_ascii_uppercase()) {
+            name.to_mut().make_ascii_lowercase();
         }
-    }
-    directives
+        Some((name, argument))
+    });
+    all.filter(|(name, _)| !name.is_empty())
 }
 
 /// Parses a token or a quoted string (RFC 9110 §5.6) and returns it with the remaining text.
-fn argument_of(text: &str) -> (String, &str) {
+fn argument_of(text: &str) -> (Cow<'_, str>, &str) {
     let text = text.trim_start();
     let Some(quoted) = text.strip_prefix('"') else {
         let end = text.find(',').unwrap_or(text.len());
-        return (text[..end].trim().to_owned(), &text[end..]);
+        return (text[..end].trim().into(), &text[end..]);
     };
     let mut argument = String::new();
     let mut is_escaped = false;
@@ -239,12 +243,12 @@ fn argument_of(text: &str) -> (String, &str) {
                 is_escaped = false;
             }
             '\\' => is_escaped = true,
-            '"' => return (argument, &quoted[at + 1..]),
+            '"' => return (argument.into(), &quoted[at + 1..]),
             _ => argument.push(character),
         }
     }
     // An unterminated string is discarded with the rest of the line.
-    (String::new(), "")
+    ("".into(), "")
 }
 
 /// Parses a number of seconds. Invalid input is zero.

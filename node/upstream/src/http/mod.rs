@@ -48,8 +48,8 @@ use holdfast_proto::{
 };
 use holdfast_runtime::{clock::Clock, task::request_span};
 use http::{Method, StatusCode};
+use smallvec::SmallVec;
 use tracing::{Span, field};
-use url::Url;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub(super) use self::headers::USER_AGENT;
@@ -202,12 +202,12 @@ impl Http {
         })
     }
 
-    /// Tries the URLs in order, those that failed recently last. Each gets an equal share of the
-    /// remaining time.
-    async fn with_failover<'a, F: Future<Output = FetchResult>>(
-        &'a self,
+    /// Tries the URLs by their positions, those that failed recently last. Each gets an equal share of
+    /// the remaining time.
+    async fn with_failover<F: Future<Output = FetchResult>>(
+        &self,
         auth: Option<&Auth>,
-        fetch: impl Fn(&'a UrlTemplate) -> F,
+        fetch: impl Fn(usize) -> F,
     ) -> FetchResult {
         let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
         if let Some(auth) = auth {
@@ -224,7 +224,7 @@ impl Http {
         let mut result = Err(FailureClass::Refused.into());
         for (tried, &place) in places.iter().enumerate() {
             let share = deadline.left() / u32::try_from(places.len() - tried).unwrap_or(u32::MAX);
-            let fetch = Box::pin(fetch(&self.spec.urls[place]));
+            let fetch = Box::pin(fetch(place));
             let fetched = tokio::time::timeout(share, fetch).await;
             result = fetched.unwrap_or(Err(FailureClass::Timeout.into()));
             match &result {
@@ -235,10 +235,16 @@ impl Http {
         result
     }
 
+    /// Returns whether a fetch that fails may succeed at another URL.
+    #[doc(hidden)]
+    pub fn has_alternative_urls(&self) -> bool {
+        self.spec.urls.len() > 1
+    }
+
     /// Returns the positions of the URLs, those that failed recently last.
-    fn endpoints(&self) -> Vec<usize> {
+    fn endpoints(&self) -> SmallVec<[usize; 2]> {
         let now = self.clock.monotonic_ms();
-        let mut places: Vec<usize> = (0..self.spec.urls.len()).collect();
+        let mut places: SmallVec<[usize; 2]> = (0..self.spec.urls.len()).collect();
         places.sort_by_cached_key(|place| self.down_until[*place].load(Ordering::Relaxed) > now);
         places
     }
@@ -270,7 +276,7 @@ impl Http {
         let method = self.spec.verb.method();
         // Only GET can be revalidated. For other methods, a matching validator gives 412 instead of
         // 304 (RFC 9110 §13.2.2).
-        let source = (method == Method::GET).then(|| self.source(&url));
+        let source = (method == Method::GET).then(|| self.source(url.as_str()));
         // The source hash is stored, so secrets go into the URL only after it is computed.
         let has_secret = template.secrets().next().is_some();
         if has_secret {
@@ -290,8 +296,8 @@ impl Http {
 
     /// Hashes everything that determines the value. Validators obtained under another hash are not
     /// used. Headers contribute their templates, so the hash covers no secret.
-    fn source(&self, url: &Url) -> u64 {
-        xxh3_64_with_seed(url.as_str().as_bytes(), self.config_hash)
+    fn source(&self, url: &str) -> u64 {
+        xxh3_64_with_seed(url.as_bytes(), self.config_hash)
     }
 
     /// Sends the request and follows redirects. Once a chain leaves the configured origin, it never
@@ -325,8 +331,8 @@ impl Http {
             if self.auth.as_ref().is_some_and(Auth::wants_signed) {
                 return Err(bad_redirect("`hawk.verify` allows no redirects"));
             }
-            let mut caching = freshness::parse(response.headers(), exchange.times);
-            let received = freshness::cache_directives(response.headers(), exchange.times);
+            let (mut caching, received) =
+                freshness::parse_with_directives(response.headers(), exchange.times);
             caching.age = caching
                 .age
                 .max(apparent_age(&received, exchange.times.requested_ms));
@@ -349,7 +355,7 @@ impl Http {
             is_at_home &= next.origin() == configured.origin();
             // The target's query may repeat the secret, which no stored hash may cover.
             let is_hashable = !url_has_secret || next.query().is_none();
-            source = (source.is_some() && is_hashable).then(|| self.source(&next));
+            source = (source.is_some() && is_hashable).then(|| self.source(next.as_str()));
             request = request
                 .redirected(status, next)
                 .ok_or_else(|| bad_redirect("it would send the request body to another origin"))?;
@@ -368,9 +374,9 @@ impl Http {
         mut known: Option<&Validators>,
     ) -> Result<Exchange, FetchFailed> {
         loop {
-            let mut sent = request.clone();
+            let mut sent = Cow::Borrowed(request);
             if let Some(known) = known {
-                freshness::make_conditional(known, &mut sent.headers);
+                freshness::make_conditional(known, &mut sent.to_mut().headers);
             }
             let requested_ms = self.clock.wall_ms();
             let (answered, proof) =
@@ -397,13 +403,14 @@ impl Http {
     /// Sends one request. If the origin rejects its credentials, retries once with new ones.
     async fn send_authorized(
         client: &Client,
-        request: &mut OriginRequest,
+        request: &mut Cow<'_, OriginRequest>,
         policy: &AddressPolicy,
         auth: Option<&Auth>,
     ) -> Result<(OpenResponse, Option<Credentials>), FetchFailed> {
         let Some(auth) = auth else {
             return Ok((client.send(request, policy).await?, None));
         };
+        let request = request.to_mut();
         let proof = auth.authorize(request).await?;
         let answered = client.send(request, policy).await?;
         let response = &answered.0;
@@ -445,10 +452,10 @@ impl Http {
             let checked = proof.map_or(Ok(None), |proof| proof.check(response.headers()));
             checked.map_err(|class| failure(class, BAD_SIGNATURE))
         };
-        let caching = freshness::parse(response.headers(), times);
+        let (caching, directives) = freshness::parse_with_directives(response.headers(), times);
         let directives = Some(Directives {
             redirect_limit: Some(limit),
-            ..freshness::cache_directives(response.headers(), times)
+            ..directives
         });
         let validators =
             source.and_then(|source| freshness::validators(response.headers(), source));
@@ -572,7 +579,9 @@ impl Source for Http {
     fn fetch_with_directives<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
             let fetched = self
-                .with_failover(self.auth.as_ref(), |url| self.fetch_url(url, &params))
+                .with_failover(self.auth.as_ref(), |place| {
+                    self.fetch_url(&self.spec.urls[place], &params)
+                })
                 .await;
             if let Err(failed) = &fetched {
                 let span = request_span();

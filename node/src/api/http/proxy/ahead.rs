@@ -21,7 +21,7 @@ pub(super) struct CallerRefreshes(Arc<Mutex<HashSet<Key>>>);
 struct RefreshClaim(Arc<Mutex<HashSet<Key>>>, Key);
 
 impl Proxy {
-    /// Starts a refresh if `answer` is due, and its key is neither in flight nor in backoff.
+    /// Starts the refresh of an answer that is due, unless its key is in flight or in backoff.
     pub(super) fn refresh_ahead(
         &self,
         key: &Key,
@@ -29,7 +29,7 @@ impl Proxy {
         request: &ProxyRequest,
         timeout: Duration,
     ) {
-        if !answer.refresh_due || answer.refreshing {
+        if answer.refreshing {
             return;
         }
         let instant = |time: prost_types::Timestamp| (time.seconds, time.nanos);

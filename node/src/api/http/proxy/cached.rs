@@ -18,6 +18,7 @@ use super::{
     lookup::{Entry, EntryLookup},
     selection,
     step::{Fault, Found, Step, is_outage, origin_status, step},
+    unshared::{self, UnsharedRecord},
 };
 use crate::{
     api::http::{headers::CacheControl, problem, rest::write_cache_status},
@@ -94,7 +95,13 @@ impl<'a> CachedRead<'a> {
             .as_ref()
             .and_then(|it| it.call().permit())
             .map(Permit::park);
-        self.lookup.choose_variant();
+        if !self.lookup.follow_first_response() {
+            if !self.control.only_if_cached && self.unshared_record().is_known() {
+                drop(parked);
+                return Box::pin(self.pass_unshared(upload)).await;
+            }
+            self.lookup.follow_earlier_settings();
+        }
         let get = requested_get(&self.control);
         if self.is_likely_slow().await {
             drop(parked);
@@ -254,15 +261,51 @@ impl<'a> CachedRead<'a> {
             Found::Nothing | Found::Failure(Fault::Cluster) => Some(Unprotected::Other),
             _ => streamed.or_else(|| self.request.exposure_of_unshared(status, headers)),
         };
+        if found == Found::Unshared && is_answer(status) {
+            // Only a fetch gives up on an origin that hangs in time to serve another variant.
+            let cause = cause.filter(|_| !self.lookup.has_alternative_in_memory());
+            self.unshared_record().note(cause);
+        }
         self.count_protection(status, cause);
         Ok(proxied)
+    }
+
+    fn unshared_record(&self) -> UnsharedRecord<'_> {
+        let now = self.proxy.node.replicas.clock().monotonic();
+        UnsharedRecord::of(self.request, self.lookup.key(), now)
+    }
+
+    /// Passes through a read whose last responses could not be shared. If this one can, a fetch follows.
+    async fn pass_unshared(&mut self, upload: Option<Operation>) -> Result<ProxiedResponse, Error> {
+        let terms = PassTerms::Unshared(self.request.explicit_timeout());
+        let passed = self.pass(upload, terms).await;
+        if self.has_failed(&passed) {
+            self.unshared_record().note(None);
+            // A response may be stored that is not in this node's memory, or that is under another key.
+            if self.may_fall_back() {
+                let get = stored_get();
+                Box::pin(self.lookup.find_alternative(&get, Fault::Outage)).await;
+            }
+            return Box::pin(self.replace_failure(passed)).await;
+        }
+        let mut passed = passed?;
+        let (status, headers) = (passed.response.status(), passed.response.headers());
+        let cause = self.request.exposure_of_unshared(status, headers);
+        self.count_protection(status, cause);
+        if !is_answer(status) || !unshared::is_restriction(cause) {
+            self.unshared_record().note(None);
+            self.store_later(&passed);
+        }
+        passed.outcome = ProxyOutcome::Fetched;
+        passed.read = Some(ReadState::Miss);
+        Ok(passed)
     }
 
     /// Records whether the read is protected from an outage, unless its response is an error.
     fn count_protection(&self, status: StatusCode, cause: Option<Unprotected>) {
         match cause {
             _ if !is_answer(status) => {}
-            None if self.has_missed => self.proxy.count_miss(self.request, self.lookup.account()),
+            None if self.has_missed => self.proxy.count_miss(self.request),
             _ => self.proxy.count_protection(self.request, cause),
         }
     }
@@ -443,7 +486,7 @@ impl<'a> CachedRead<'a> {
         } = entry;
         let mut response = response
             .ok_or_else(|| Error::internal("an entry has no response", &self.proxy.name))?;
-        if self.request.caller.is_some() && !self.control.only_if_cached {
+        if self.request.caller.is_some() && answer.refresh_due && !self.control.only_if_cached {
             let request = &self.lookup.call().request;
             self.proxy.refresh_ahead(
                 self.lookup.key(),
@@ -485,8 +528,10 @@ impl<'a> CachedRead<'a> {
             let state = self.proxy.node.refresher.proxies();
             state.error_response(self.lookup.key())
         };
-        let call = self.lookup.call();
-        let encoded = call.take_private_response().or_else(shared);
+        let call = self.lookup.existing_call();
+        let encoded = call
+            .and_then(|call| call.take_private_response())
+            .or_else(shared);
         let response = encoded.and_then(|encoded| EncodedResponse::read(encoded, true));
         let response = response.ok_or(Unrelayed::Unknown)?;
         if self.lookup.other_variant(&response).is_some() {
@@ -494,7 +539,7 @@ impl<'a> CachedRead<'a> {
         }
         let mut response = response.decode().ok_or(Unrelayed::Unknown)?;
         // Errors rarely have `Vary`, although the origin may fail for one tenant only.
-        let is_same = |sent: ProxyRequest| sent.headers == call.request.headers;
+        let is_same = |sent: ProxyRequest| sent.headers == self.lookup.call().request.headers;
         if self.request.settings().version >= ConfigVersion::V2
             && !response.request().is_some_and(is_same)
         {

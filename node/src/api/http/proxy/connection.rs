@@ -1,7 +1,7 @@
 //! Takes the requests of one connection through the proxy's stages.
 //!
-//! All stages up to a fresh hit are synchronous, so such a hit needs no future, and holds nothing that
-//! other connections share.
+//! Without a body, all stages up to a fresh hit are synchronous, so such a hit needs no future, and holds
+//! nothing that other connections share.
 
 use std::{
     convert::Infallible,
@@ -84,10 +84,10 @@ impl ProxyConnection {
         } else {
             NextStage::Receive(body)
         };
-        if matches!(next, NextStage::Run(Treatment::Cache))
-            && let Some(hit) = CachedRead::new(&self.proxy, &request, trace).fresh_hit()
+        if let NextStage::Run(treatment) = next
+            && let Some(hit) = self.fresh_hit(&request, treatment, trace)
         {
-            return Ok(self.at_once(self.finish(&request, hit)));
+            return Ok(self.at_once(hit));
         }
         // A thread has only a few guards that leave the reference count alone.
         request.rules = Guard::from_inner(Arc::clone(&request.rules));
@@ -96,6 +96,19 @@ impl ProxyConnection {
             let served = connection.resume(&mut request, next, &trace).await;
             Ok(served.unwrap_or_else(|refusal| connection.refuse(*refusal)))
         })))
+    }
+
+    fn fresh_hit(
+        &self,
+        request: &ProxiedRequest,
+        treatment: Treatment,
+        trace: &Trace,
+    ) -> Option<Response<ResponseBody>> {
+        if treatment != Treatment::Cache {
+            return None;
+        }
+        let hit = CachedRead::new(&self.proxy, request, trace).fresh_hit()?;
+        Some(self.finish(request, hit))
     }
 
     async fn resume(
@@ -109,7 +122,11 @@ impl ProxyConnection {
             NextStage::Receive(body) => {
                 let received = Box::pin(trace.clone().within(direct::receive(request, body)));
                 let upload = received.await.map_err(failure)?;
-                (trace.enter(|| request.decide(&self.proxy))?, Some(upload))
+                let treatment = trace.enter(|| request.decide(&self.proxy))?;
+                if let Some(hit) = trace.enter(|| self.fresh_hit(request, treatment, trace)) {
+                    return Ok(hit);
+                }
+                (treatment, Some(upload))
             }
         };
         let mut proxied = if treatment == Treatment::Cache {

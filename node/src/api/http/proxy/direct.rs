@@ -7,7 +7,7 @@ use futures::stream;
 use holdfast_proto::{reason, v1::FailureClass};
 use http::{HeaderValue, Method, Response, request::Parts};
 use http_body::Frame;
-use http_body_util::StreamBody;
+use http_body_util::{Full, StreamBody};
 use hyper::body::Incoming;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::body::Body;
@@ -17,7 +17,7 @@ use crate::{
     api::{http::AdmittedRequest, layer::RequestBody},
     error::{Code, Error},
     policy::ConfigVersion,
-    refresh::{DirectRequest, RequestFeatures},
+    refresh::DirectRequest,
     request::{Operation, Permit, RequestInfo},
     telemetry::{
         metrics::{proxy::ProxyOutcome, usage::ReadState},
@@ -36,7 +36,7 @@ const SMALL_BODY_BYTES: usize = 16 << 10;
 /// A chunk counts this many times, for the buffer that it was read into and the one that is filling.
 const CHUNK_WEIGHT: usize = 2;
 /// Covers the upload and the wait for the response's head.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 /// These make an origin read or write a second URL, which neither the base path nor a grant limits.
 const SECOND_TARGETS: [&str; 5] = [
     "destination",
@@ -59,11 +59,18 @@ pub(super) enum PassTerms {
     /// No fetch can wait long enough for it. It has this much left of a configured timeout. Long polls would
     /// fill the default `max_concurrent`, so that does not apply.
     Slow(Option<Duration>),
+    /// It takes the place of a fetch, whose response could not be shared. It has the configured timeout.
+    Unshared(Option<Duration>),
 }
 
 impl PassTerms {
     fn has_fallback(self) -> bool {
         matches!(self, Self::WithFallback | Self::AfterWrite)
+    }
+
+    /// Returns whether a body that is cut or reports an error counts as a failure, as it does for a fetch.
+    fn judges_body(self) -> bool {
+        self.has_fallback() || matches!(self, Self::Unshared(_))
     }
 }
 
@@ -101,9 +108,10 @@ pub(super) async fn receive(
         body: Box::pin(RequestBody::new(body, Some(operation.clone()))),
     };
     let received = operation.in_time_with_request(upload.body("body")).await;
+    let received = received.flatten();
     request.body = received
-        .flatten()
-        .inspect_err(|error| request.record_failure(error))?;
+        .inspect_err(|error| request.record_failure(error))?
+        .into();
     drop(upload);
     Arc::into_inner(operation).ok_or_else(|| Error::internal("an upload is still in use", "proxy"))
 }
@@ -133,12 +141,14 @@ impl Proxy {
 
         let (outcome, status) = if request.access.is_write {
             (ProxyOutcome::Write, "Holdfast; fwd=method")
+        } else if matches!(terms, PassTerms::Unshared(_)) {
+            (ProxyOutcome::Passed, "Holdfast; fwd=miss")
         } else {
             (ProxyOutcome::Passed, "Holdfast; fwd=bypass")
         };
         let mut response = Response::new(Body::empty());
         *response.status_mut() = origin.status;
-        if terms.has_fallback() {
+        if terms.judges_body() {
             let is_graphql = request.settings().is_graphql(&request.access.key)
                 && (request.head.method == Method::POST || request.target.contains('?'));
             if request.http().reports_error(&origin, is_graphql).await {
@@ -149,7 +159,9 @@ impl Proxy {
         response
             .headers_mut()
             .append(CACHE_STATUS, HeaderValue::from_static(status));
-        if origin.has_body() {
+        if let Some(body) = origin.take_whole_body(SMALL_BODY_BYTES) {
+            *response.body_mut() = Body::new(Full::new(body));
+        } else if origin.has_body() {
             *response.body_mut() = streamed(origin, self.streams.clone(), operation.clone());
         }
         Ok(ProxiedResponse {
@@ -171,32 +183,28 @@ impl Proxy {
             method: request.head.method.clone(),
             target: request.target.clone(),
             headers: request.head.headers.clone(),
-            body: request.body.clone(),
+            body: request.body.to_bytes(),
             identity: settings.identity(request.http(), request.caller.as_ref()),
             is_write: request.changes_origin(),
         };
+        if matches!(terms, PassTerms::Unshared(_)) {
+            call.target = settings.without_ignored(request.http(), call.target);
+        }
+        if let Some(caller) = &request.caller {
+            call.headers.extend(caller.headers().clone());
+        }
         call.headers.extend(trace::headers());
-        let features =
-            RequestFeatures::of(&request.access.key, Some((settings, &request.to_read())));
         let is_limited =
             settings.version < ConfigVersion::V2 && !matches!(terms, PassTerms::Slow(_));
         let direct = DirectRequest {
-            features: if call.is_write {
-                features.of_write()
-            } else {
-                features
-            },
             call,
             needs_slot: settings.limits.has_max_concurrent || is_limited,
             has_fallback: terms.has_fallback(),
-            reads_ahead: terms.has_fallback() || terms == PassTerms::BeforeCopy,
+            reads_ahead: terms.judges_body() || terms == PassTerms::BeforeCopy,
         };
         let timeout = match terms {
-            PassTerms::Plain
-            | PassTerms::AfterWrite
-            | PassTerms::BeforeCopy
-            | PassTerms::Slow(None) => TIMEOUT,
-            PassTerms::Slow(Some(timeout)) => timeout,
+            PassTerms::Plain | PassTerms::AfterWrite | PassTerms::BeforeCopy => TIMEOUT,
+            PassTerms::Slow(timeout) | PassTerms::Unshared(timeout) => timeout.unwrap_or(TIMEOUT),
             PassTerms::WithFallback => request.hard_timeout(),
         };
         // A slow origin must not take the slots of the requests that the cache answers.
@@ -206,11 +214,18 @@ impl Proxy {
         let deadline = &operation.call().deadline.at_most(timeout);
         if !direct.call.is_write {
             let calls = self.node.refresher.direct_calls();
+            let features = || request.features();
             calls
-                .call(&settings.upstream, request.http(), &direct, deadline)
+                .call(
+                    &settings.upstream,
+                    request.http(),
+                    &direct,
+                    &features,
+                    deadline,
+                )
                 .await
         } else {
-            self.write(request, direct, operation.clone()).await
+            Box::pin(self.write(request, direct, operation.clone())).await
         }
     }
 }

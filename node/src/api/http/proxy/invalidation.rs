@@ -47,12 +47,14 @@ impl Proxy {
         // A POST usually adds to its URL, and does not replace it.
         let is_post = settings.version >= ConfigVersion::V2 && direct.call.method == Method::POST;
         let keeps_stale = settings.is_graphql(&url) || (is_post && !http.is_s3());
+        let features = request.features().of_write();
         let (respond, response) = oneshot::channel();
         let calls = self.node.refresher.direct_calls();
         calls.run_detached(|stop| async move {
             let calls = proxy.node.refresher.direct_calls();
             let deadline = &operation.call().deadline;
-            let called = calls.call(&settings.upstream, &http, &direct, deadline);
+            let features = move || features;
+            let called = calls.call(&settings.upstream, &http, &direct, &features, deadline);
             let result = stop.run_until_cancelled(called).await;
             let result = result.unwrap_or_else(|| Err(stopping()));
             let effect = match &result {

@@ -34,8 +34,8 @@ use crate::{
     upstream::http::{
         freshness::forbids_stale,
         reverse::{
-            EncodedResponse, Fallback, RESPONSE_TYPE, StoredResponse, UNSHARED_COPIED,
-            UNSHARED_LARGE, UNSHARED_SLOW, UNSHARED_TYPE, is_copy, key, selection_for,
+            EncodedResponse, Fallback, StoredResponse, UNSHARED_COPIED, UNSHARED_LARGE,
+            UNSHARED_SLOW, UNSHARED_TYPE, is_copy, selection_for,
         },
     },
 };
@@ -52,8 +52,6 @@ pub(super) struct EntryLookup<'a> {
     proxy: &'a Proxy,
     request: &'a ProxiedRequest,
     trace: &'a Trace,
-    /// The selection of the request's account.
-    account: OnceLock<Vec<u8>>,
     /// The account that the keys include, if they are those of earlier settings.
     earlier_account: Option<Vec<u8>>,
     /// The strongest unapplied purge that does not hide an entry.
@@ -64,7 +62,7 @@ pub(super) struct EntryLookup<'a> {
     peeked: Option<(u64, EncodedResponse)>,
     /// The request's age up to which it waits for the copy that its fetch has announced.
     copy_deadline: Option<Duration>,
-    /// A hit of a shared GET does not need it.
+    /// A fresh hit does not need it.
     call: OnceLock<Arc<ProxyCall>>,
 }
 
@@ -83,7 +81,6 @@ impl<'a> EntryLookup<'a> {
             proxy,
             request,
             trace,
-            account: OnceLock::new(),
             earlier_account: None,
             tolerated_purge: PurgeEffect::Invalidate,
             key: Cow::Borrowed(&request.access.key),
@@ -93,12 +90,9 @@ impl<'a> EntryLookup<'a> {
         }
     }
 
-    /// Runs only the first stage of the read path, for a shared GET. Counts the read if that finds the
-    /// request's variant fresh, and there is buffer space for it.
+    /// Runs only the first stage of the read path. Counts the read if that finds the request's variant fresh,
+    /// and there is buffer space for it.
     pub(super) fn fresh_hit(&self) -> Option<Entry> {
-        if !self.is_shared_get() {
-            return None;
-        }
         let url = &*self.first_key();
         let mut hits = self.proxy.cache.hits().batch(&Token::default());
         let staged = hits.stage(url)?;
@@ -121,21 +115,17 @@ impl<'a> EntryLookup<'a> {
         Some(entry)
     }
 
-    /// Chooses the key of the first Get, by what is in memory. A response that earlier settings have stored
-    /// under another key stays in use, so that a reload does not empty the cache.
-    pub(super) fn choose_variant(&mut self) {
-        if !self.follow_first_response()
-            && let Some(earlier) = self
-                .earlier_lookups()
-                .into_iter()
-                .find(Self::has_own_response)
-        {
+    /// Turns to a response that earlier settings have stored under another key, if one is in memory. It stays in
+    /// use, so that a reload does not empty the cache.
+    pub(super) fn follow_earlier_settings(&mut self) {
+        let mut lookups = self.earlier_lookups().into_iter();
+        if let Some(earlier) = lookups.find(Self::has_own_response) {
             *self = earlier;
         }
     }
 
     /// Turns to the variant that the first response leads to. Returns false if that is not in memory.
-    fn follow_first_response(&mut self) -> bool {
+    pub(super) fn follow_first_response(&mut self) -> bool {
         self.key = self.first_key();
         let first = self.peek(&self.key);
         let is_found = first.is_some();
@@ -163,19 +153,17 @@ impl<'a> EntryLookup<'a> {
         false
     }
 
+    pub(super) fn has_alternative_in_memory(&self) -> bool {
+        self.alternatives().iter().any(Self::has_own_response)
+    }
+
     pub(super) fn is_keyed_by_account(&self) -> bool {
         self.earlier_account.is_none()
     }
 
-    /// Returns the selection of the request's account.
-    pub(super) fn account(&self) -> &[u8] {
-        self.account
-            .get_or_init(|| self.request.settings().account(self.selecting_headers()))
-    }
-
     /// Returns the key of the request's variant, for a response with these headers.
     pub(super) fn variant_for(&self, response: &HeaderMap) -> Key {
-        self.variant_key(&selection_for(response, self.selecting_headers()))
+        self.variant_key(&selection_for(response, &self.request.head.headers))
     }
 
     /// Returns lookups by the other keys that may hold the request's response: those of variants whose first
@@ -184,7 +172,7 @@ impl<'a> EntryLookup<'a> {
         let new = || Self::new(self.proxy, self.request, self.trace);
         let mut lookups = Vec::new();
         if self.key == self.first_key() {
-            for selection in self.proxy.varies.selections(self.selecting_headers()) {
+            for selection in self.proxy.varies.selections(&self.request.head.headers) {
                 let key = Cow::Owned(self.variant_key(&selection));
                 lookups.push(Self { key, ..new() });
             }
@@ -193,7 +181,7 @@ impl<'a> EntryLookup<'a> {
         let widest = self
             .request
             .settings()
-            .widest_account(self.selecting_headers());
+            .widest_account(&self.request.head.headers);
         if widest != self.keyed_account() {
             lookups.push(self.keyed_by(widest));
         }
@@ -205,7 +193,7 @@ impl<'a> EntryLookup<'a> {
         let named = self
             .request
             .settings()
-            .named_account(self.selecting_headers());
+            .named_account(&self.request.head.headers);
         let mut accounts = vec![named, Vec::new()];
         accounts.dedup();
         accounts.retain(|account| account != self.keyed_account());
@@ -243,17 +231,14 @@ impl<'a> EntryLookup<'a> {
             .get_or_init(|| ProxyCall::new(self.request.to_read()))
     }
 
-    /// Returns the key of the variant that the request needs, unless that is `response`.
-    pub(super) fn other_variant(&self, response: &EncodedResponse) -> Option<Key> {
-        Some(self.variant_key(&response.other_selection(self.selecting_headers())?))
+    /// Returns the call, if a Get has waited on its behalf.
+    pub(super) fn existing_call(&self) -> Option<&Arc<ProxyCall>> {
+        self.call.get()
     }
 
-    fn selecting_headers(&self) -> &HeaderMap {
-        if self.is_shared_get() {
-            &self.request.head.headers
-        } else {
-            &self.call().request.headers
-        }
+    /// Returns the key of the variant that the request needs, unless that is `response`.
+    pub(super) fn other_variant(&self, response: &EncodedResponse) -> Option<Key> {
+        Some(self.variant_key(&response.other_selection(&self.request.head.headers)?))
     }
 
     /// Gets the request's variant. A key whose response was streamed a moment ago yields that marker again.
@@ -325,7 +310,7 @@ impl<'a> EntryLookup<'a> {
     fn keyed_account(&self) -> &[u8] {
         self.earlier_account
             .as_deref()
-            .unwrap_or_else(|| self.account())
+            .unwrap_or_else(|| self.request.account())
     }
 
     fn first_key(&self) -> Cow<'a, Key> {
@@ -342,11 +327,7 @@ impl<'a> EntryLookup<'a> {
             ([], only) | (only, []) => Cow::Borrowed(only),
             (account, _) => Cow::Owned([account, selection].concat()),
         };
-        if self.is_shared_get() {
-            key::of_variant(url, &selection)
-        } else {
-            self.call().request.variant_key(url, &selection)
-        }
+        self.request.selectors().variant_key(url, &selection)
     }
 
     /// Decodes a response, unless it is another account's.
@@ -355,7 +336,7 @@ impl<'a> EntryLookup<'a> {
     }
 
     fn is_own(&self, response: &EncodedResponse) -> bool {
-        self.request.settings().stored_account(response.request()) == self.account()
+        self.request.settings().stored_account(response.request()) == self.request.account()
     }
 
     fn is_shared_get(&self) -> bool {
@@ -443,8 +424,8 @@ impl<'a> EntryLookup<'a> {
     /// Returns the response of a plain hit, unless that is a copy for outages.
     fn read_plain(&self, key: &Key, plain: &PlainAnswer) -> Option<EncodedResponse> {
         let view = plain.view.as_ref();
-        let view = view.filter(|it| it.content_type() == RESPONSE_TYPE)?;
-        self.read(key, RESPONSE_TYPE, view.value()?)
+        let view = view.filter(|view| !is_copy(view.content_type()))?;
+        self.read(key, view.content_type(), view.value()?)
     }
 
     /// Returns a response that is in this node's memory, with its version. Unlike a Get, this never waits for a

@@ -19,11 +19,14 @@ mod protection;
 mod selection;
 mod step;
 mod treatment;
+mod unshared;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use arc_swap::Guard;
-use bytes::Bytes;
 use holdfast_proto::{Key, reason};
 use http::{HeaderValue, Method as Verb, Response, StatusCode, header::ALLOW, request::Parts};
 use serde_json::Map;
@@ -45,6 +48,7 @@ use crate::{
     cache::Cache,
     error::Error,
     policy::{proxy::ProxySettings, rules::Rules},
+    refresh::RequestFeatures,
     request::{
         Admission, HttpSession, Operation, RequestInfo,
         auth::{ClientRequest, Permission, Subject},
@@ -58,7 +62,10 @@ use crate::{
     },
     upstream::http::{
         Http,
-        reverse::{CallerCredentials, KnownVaries, ProxyRequest, is_answer, judged_status, key},
+        reverse::{
+            CallerCredentials, KnownVaries, PostBody, ProxyRequest, RequestSelectors, fields,
+            is_answer, judged_status, key,
+        },
     },
 };
 
@@ -81,17 +88,20 @@ pub(crate) struct Proxy {
 
 /// A request that has been charged and authorized.
 struct ProxiedRequest {
-    /// Without Holdfast's credentials, and without the upstream's unless the caller has its own.
+    /// Without Holdfast's credentials, and without the upstream's unless the caller has its own. For a
+    /// cached read, those that a fetch would store are only in `caller`.
     head: Parts,
     /// The path and query for the origin.
     target: String,
     /// The target without credentials and ignored parameters, if it has any.
     plain: Option<String>,
-    body: Bytes,
+    body: PostBody,
     access: UrlAccess,
     /// Whether credentials other than Holdfast's have yet to be sorted.
     has_credentials: bool,
     caller: Option<CallerCredentials>,
+    /// See [`Self::account`].
+    account: OnceLock<Vec<u8>>,
     admission: Admission,
     rules: Guard<Arc<Rules>>,
     /// The proxy's position among those of `rules`.
@@ -279,7 +289,8 @@ impl Proxy {
             head,
             target,
             plain,
-            body: Bytes::new(),
+            body: PostBody::default(),
+            account: OnceLock::new(),
             access,
             has_credentials,
             caller: None,
@@ -303,15 +314,40 @@ impl ProxiedRequest {
         self.plain.as_deref().unwrap_or(&self.target)
     }
 
+    /// Returns the selection of the headers that choose an account.
+    fn account(&self) -> &[u8] {
+        self.account
+            .get_or_init(|| self.settings().account(&self.head.headers))
+    }
+
+    fn selectors(&self) -> RequestSelectors<'_> {
+        let is_posted = self.head.method == Verb::POST && !self.access.is_write;
+        RequestSelectors {
+            headers: &self.head.headers,
+            body: is_posted.then_some(&self.body),
+            caller: self.caller.as_ref(),
+        }
+    }
+
     /// Returns the request as a fetch would send it.
     fn to_read(&self) -> ProxyRequest {
-        let mut read = ProxyRequest::new(self.plain_target(), &self.head.headers);
-        read.body =
-            (self.head.method == Verb::POST && !self.access.is_write).then(|| self.body.clone());
-        if let Some(caller) = &self.caller {
-            read.set_caller(caller.clone());
+        let mut headers = self.head.headers.clone();
+        for name in self
+            .caller
+            .iter()
+            .flat_map(|caller| caller.headers().keys())
+        {
+            headers.remove(name);
         }
-        read
+        ProxyRequest {
+            body: self.selectors().body.map(PostBody::to_bytes),
+            caller: self.caller.clone(),
+            ..ProxyRequest::new(self.plain_target(), headers)
+        }
+    }
+
+    fn features(&self) -> RequestFeatures {
+        RequestFeatures::of(&self.access.key, Some((self.settings(), &self.to_read())))
     }
 
     fn hard_timeout(&self) -> Duration {
@@ -367,11 +403,13 @@ impl ProxiedRequest {
     /// as a read, but turns out to be a write, is checked again.
     fn decide(&mut self, proxy: &Proxy) -> Result<Treatment, Box<Response<Body>>> {
         let (settings, http) = proxy_at(&self.rules, self.position).expect(ADMITTED);
-        if let Err(why) = http.accept_aws_request(&mut self.head, &mut self.body) {
+        let mut body = self.body.to_bytes();
+        if let Err(why) = http.accept_aws_request(&mut self.head, &mut body) {
             let error = Error::field("body", why);
             self.record_failure(&error);
             return Err(problem::of(error).into());
         }
+        self.body = body.into();
         if self.has_credentials {
             let credentials = RequestCredentials {
                 settings,
@@ -409,6 +447,14 @@ impl ProxiedRequest {
             checked
                 .inspect_err(|error| self.record_failure(error))
                 .map_err(problem::of)?;
+        } else if let (Treatment::Cache, Some(caller)) = (treatment, &self.caller) {
+            for name in caller
+                .headers()
+                .keys()
+                .filter(|name| fields::is_shared(name))
+            {
+                self.head.headers.remove(name);
+            }
         }
         Ok(treatment)
     }

@@ -8,7 +8,7 @@ use http::{
 use crate::{
     policy::proxy::{ProxySettings, READ_BODY_BYTES_MAX},
     telemetry::metrics::proxy::Unprotected,
-    upstream::http::reverse::{CallerCredentials, fields, graphql::WriteReason},
+    upstream::http::reverse::{CallerCredentials, PostBody, fields, graphql::WriteReason},
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) struct RequestParts<'a> {
     /// Without credentials and ignored parameters.
     pub(super) target: &'a str,
     pub(super) headers: &'a HeaderMap,
-    pub(super) body: &'a [u8],
+    pub(super) body: &'a PostBody,
     pub(super) caller: Option<&'a CallerCredentials>,
 }
 
@@ -119,7 +119,7 @@ mod tests {
             method: &method.parse().unwrap(),
             target,
             headers: &headers,
-            body: body.as_bytes(),
+            body: &bytes::Bytes::from(body.to_owned()).into(),
             caller: caller.as_ref(),
         };
         treatment(settings, &request)

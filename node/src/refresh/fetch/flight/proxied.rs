@@ -29,8 +29,8 @@ use crate::{
         http::{
             Http,
             reverse::{
-                CallerCredentials, Fallback, Identity, Previous, ProxyRequest, SharedFetch,
-                StoreRules, StoredResponse, Unstored, is_copy, key, unshared,
+                CallerCredentials, Fallback, Identity, PostBody, Previous, ProxyRequest,
+                SharedFetch, StoreRules, StoredResponse, Unstored, is_copy, key, unshared,
             },
         },
     },
@@ -91,6 +91,7 @@ impl FetchAttempt<'_> {
             is_graphql: proxy.graphql.matches_path(&request.target)
                 && (request.body.is_some() || request.target.contains('?')),
             unstored: Default::default(),
+            response: Default::default(),
             is_confirmed: Default::default(),
         };
         let mut result = http.fetch_shared(&fetch).await;
@@ -103,14 +104,7 @@ impl FetchAttempt<'_> {
             },
             _,
         )) = &result
-            && let Some(response) = match &unstored {
-                Some(Unstored::Private(response)) => StoredResponse::decode(response),
-                _ => StoredResponse::of_entry(
-                    key,
-                    (&value.content_type, &value.body),
-                    request.caller.as_ref(),
-                ),
-            }
+            && let Some(response) = fetch.response.into_inner()
         {
             let is_unchanged =
                 |old: &StoredResponse| old.status == response.status && old.body == response.body;
@@ -292,12 +286,13 @@ impl FetchAttempt<'_> {
         let of_entry = || {
             let request = stored?.request()?;
             // A client may have Set it, to make a request for which it has no grant.
-            let is_read = proxy.is_read(&request.target, &request.headers, request.body.as_deref());
+            let body = request.body.clone().map(PostBody::from);
+            let is_read = proxy.is_read(&request.target, &request.headers, body.as_ref());
             is_read.then_some(ProxyRequest { caller, ..request })
         };
         let of_key = || {
             let target = str::from_utf8(&key[proxy.name.len()..]).ok()?;
-            let request = ProxyRequest::new(target, &HeaderMap::new());
+            let request = ProxyRequest::new(target, HeaderMap::new());
             let is_plain =
                 key::check_target(target).is_ok() && !proxy.has_credential(http, &request);
             (is_plain && proxy.is_read(target, &request.headers, None)).then_some(request)

@@ -135,7 +135,7 @@ impl Signer {
 
     fn origin_time_ms(&self, answer: &HeaderMap) -> Option<i64> {
         let challenge = answer.get(header::WWW_AUTHENTICATE)?.to_str().ok()?;
-        let challenge = directives(hawk(challenge)?);
+        let challenge: Vec<_> = directives(hawk(challenge)?).collect();
         let word = |wanted: &str| {
             let found = challenge.iter().find(|(name, _)| name == wanted);
             found.and_then(|(_, argument)| argument.as_deref())

@@ -7,7 +7,7 @@
 //! (u32 BE), that part and the body's part, so that new headers leave the body's bytes as they are. The
 //! body's nonce is the associated data of the head, which binds the two.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::LazyLock};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
@@ -21,9 +21,10 @@ use super::credentials::may_be_state;
 /// The most bytes that encryption adds to a value.
 pub(super) const SEAL_BYTES: usize = size_of::<u32>() + 2 * PART_BYTES;
 const PART_BYTES: usize = NONCE_LEN + MAX_TAG_LEN;
+const USUAL_CREDENTIAL_BYTES: usize = 256;
 /// Keeps a body's part from opening as a whole value.
 const BODY_AAD: &[u8] = b"body";
-const SALT: &[u8] = b"holdfast proxy caller 1";
+static SALT: LazyLock<Salt> = LazyLock::new(|| Salt::new(HKDF_SHA256, b"holdfast proxy caller 1"));
 /// The `Authorization` schemes whose value differs in each request.
 const SIGNING_SCHEMES: [&str; 6] = [
     "aws",
@@ -48,25 +49,31 @@ impl CallerCredentials {
         let mut fields: Vec<_> = headers.iter().collect();
         fields.sort_by_key(|(name, _)| name.as_str());
         // No part can contain a line break.
-        let mut text = query.clone().into_bytes();
+        let mut text = Vec::with_capacity(USUAL_CREDENTIAL_BYTES);
+        text.extend_from_slice(query.as_bytes());
         for (name, value) in fields {
             for part in [b"\n", name.as_str().as_bytes(), b":", value.as_bytes()] {
                 text.extend_from_slice(part);
             }
         }
         Self {
-            secret: Salt::new(HKDF_SHA256, SALT).extract(&text),
+            secret: SALT.extract(&text),
             headers,
             query,
         }
     }
 
+    pub fn headers(&self) -> &HeaderMap {
+        &self.headers
+    }
+
     /// Returns whether they sign one request, so that no later request would find its entry.
     pub fn are_signature(&self) -> bool {
         let signs = |value: &HeaderValue| {
-            let value = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
-            SIGNING_SCHEMES.iter().any(|it| value.starts_with(it))
-                || value.contains("oauth_signature=")
+            let value = value.as_bytes().to_ascii_lowercase();
+            let has_scheme = |scheme: &&str| value.starts_with(scheme.as_bytes());
+            SIGNING_SCHEMES.iter().any(has_scheme)
+                || memchr::memmem::find(&value, b"oauth_signature=").is_some()
         };
         let mut names = self.headers.keys();
         names.any(|name| name.as_str().ends_with("signature"))

@@ -2,10 +2,14 @@
 
 use http::header::{ACCEPT_ENCODING, COOKIE, HeaderMap, HeaderName, HeaderValue};
 use subtle::ConstantTimeEq as _;
-use url::form_urlencoded;
+use url::{Url, form_urlencoded};
 
 use super::CallerCredentials;
-use crate::{http::HttpSpec, secret::Secrets};
+use crate::{
+    http::HttpSpec,
+    secret::Secrets,
+    template::{Refused, UrlTemplate},
+};
 
 /// A header whose name ends like this is a credential, as in `X-Api-Key` and `Private-Token`.
 const HEADER_ENDINGS: [&str; 10] = [
@@ -78,6 +82,8 @@ pub struct ConfiguredCredentials {
     /// The headers that contain a secret, and whose names do not show that.
     secret_names: Vec<HeaderName>,
     parameters: Vec<(String, String)>,
+    /// A proxy's base URLs, with the secrets of their queries.
+    pub(super) urls: Vec<Result<Url, Refused>>,
 }
 
 impl ConfiguredCredentials {
@@ -96,11 +102,9 @@ impl ConfiguredCredentials {
                 found.headers.insert(name, value);
             }
         }
-        for url in spec
-            .urls
-            .iter()
-            .flat_map(|url| url.fill_with(&[], &[], Some(secrets)))
-        {
+        let fill = |url: &UrlTemplate| url.fill_with(&[], &[], Some(secrets));
+        found.urls = spec.urls.iter().map(fill).collect();
+        for url in found.urls.iter().flatten() {
             found.parameters.extend(url.query_pairs().into_owned());
         }
         found

@@ -3,7 +3,7 @@
 //! A write is sent at most once. Direct calls have their own connections, so a caller that stops
 //! reading cannot use up the HTTP/2 window of the shared fetches.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{borrow::Cow, collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::v1::FailureClass;
@@ -20,10 +20,15 @@ use super::{Identity, fetch::BodyReport, fields, links};
 use crate::{
     FetchFailed, Parts,
     http::{
-        Http, client::Client, connection::Connection, dial::Dialer, redirect::AddressPolicy,
+        Http,
+        auth::Auth,
+        client::{Client, OpenResponse},
+        connection::Connection,
+        dial::Dialer,
+        redirect::AddressPolicy,
+        request::OriginRequest,
         response,
     },
-    template::UrlTemplate,
 };
 
 /// How long a streamed body may pause.
@@ -84,12 +89,18 @@ impl Http {
         self.direct.slots.acquire().await
     }
 
+    /// Returns whether [`Self::direct_slot`] would not wait now.
+    #[doc(hidden)]
+    pub fn has_direct_slot(&self) -> bool {
+        self.direct.slots.available_permits() > 0
+    }
+
     /// Sends the request to the first endpoint that accepts a connection. It has no timeout.
     #[doc(hidden)]
     pub async fn call_directly(&self, call: &DirectCall) -> Result<DirectResponse, FetchFailed> {
         let mut result = Err(FailureClass::Refused.into());
         for place in self.endpoints() {
-            result = Box::pin(self.call_below(&self.spec.urls[place], call)).await;
+            result = Box::pin(self.call_below(place, call)).await;
             match &result {
                 Err(failed) if failed.class == FailureClass::Connect => {
                     self.mark_down(place, *failed)
@@ -114,33 +125,31 @@ impl Http {
 
     async fn call_below(
         &self,
-        base: &UrlTemplate,
+        place: usize,
         call: &DirectCall,
     ) -> Result<DirectResponse, FetchFailed> {
         let is_write = call.is_write;
-        let mut headers =
-            fields::end_to_end(&call.headers, |name| fields::is_forwarded(name, is_write));
+        let mut headers = fields::end_to_end(call.headers.clone(), |name| {
+            fields::is_forwarded(name, is_write)
+        });
         fields::join_cookies(&mut headers);
-        let (mut request, base) = self.request_below(base, &call.target, headers, call.identity)?;
+        let (mut request, base) =
+            self.request_below(place, &call.target, headers, call.identity)?;
         (request.method, request.body) = (call.method.clone(), call.body.clone());
         let (client, auth) = match call.identity {
             Identity::Upstream => (&self.direct.upstream, self.auth.as_ref()),
             Identity::Caller => (&self.direct.caller, None),
         };
-        let proof = match auth {
-            Some(auth) => Some(auth.authorize(&mut request).await?),
-            None => None,
-        };
+        let mut request: Cow<'_, OriginRequest> = Cow::Owned(request);
         let (received, connection) = if is_write {
-            client.send_once(&request).await?
+            Box::pin(send_write(client, request.to_mut(), auth)).await?
         } else {
-            client.send(&request, &AddressPolicy::Configured).await?
+            let policy = &AddressPolicy::Configured;
+            Self::send_authorized(client, &mut request, policy, auth)
+                .await?
+                .0
         };
         let (head, body) = received.into_parts();
-        if let (Some(auth), Some(proof), StatusCode::UNAUTHORIZED) = (auth, proof, head.status) {
-            // For the next call.
-            Box::pin(auth.reauthorize(&proof, head.status, &head.headers, &mut request)).await;
-        }
         if head.status.is_informational() {
             return Err(FailureClass::Malformed.into());
         }
@@ -148,8 +157,8 @@ impl Http {
         // hyper has framed the body by its transfer coding, whatever length it declares.
         let is_chunked = head.headers.contains_key(TRANSFER_ENCODING);
         let mut headers =
-            fields::end_to_end(&head.headers, |name| !is_chunked || name != CONTENT_LENGTH);
-        links::generalize(&mut headers, &request, &base, &self.credentials);
+            fields::end_to_end(head.headers, |name| !is_chunked || name != CONTENT_LENGTH);
+        links::generalize(&mut headers, &request, base, &self.credentials);
         let mut response = DirectResponse {
             status: head.status,
             retry_after: response::retry_after(head.status, &headers, self.clock.wall_ms()),
@@ -164,9 +173,34 @@ impl Http {
     }
 }
 
+/// Sends a write once. If the origin rejects its credentials, only the next call gets new ones.
+async fn send_write(
+    client: &Client,
+    request: &mut OriginRequest,
+    auth: Option<&Auth>,
+) -> Result<OpenResponse, FetchFailed> {
+    let Some(auth) = auth else {
+        return client.send_once(request).await;
+    };
+    let proof = auth.authorize(request).await?;
+    let (response, connection) = client.send_once(request).await?;
+    if response.status() == StatusCode::UNAUTHORIZED {
+        let renewed = auth.reauthorize(&proof, response.status(), response.headers(), request);
+        Box::pin(renewed).await;
+    }
+    Ok((response, connection))
+}
+
 impl DirectResponse {
     pub fn has_body(&self) -> bool {
         self.connection.is_some() || !self.buffered.is_empty()
+    }
+
+    /// Takes a body of at most `bytes_max` that has been read ahead in one piece.
+    pub fn take_whole_body(&mut self, bytes_max: usize) -> Option<Bytes> {
+        let is_whole = self.connection.is_none() && self.buffered.len() == 1;
+        self.buffered
+            .pop_front_if(|body| is_whole && body.len() <= bytes_max)
     }
 
     /// Buffers a small body, or the start of a large one. Cancelling this loses nothing.

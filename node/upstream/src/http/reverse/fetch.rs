@@ -25,7 +25,7 @@ use http::{
 };
 use http_body::Body as _;
 use parking_lot::Mutex;
-use url::Url;
+use url::{Position, Url};
 
 use super::{
     CallerCredentials, Identity, ProxyRequest, Restriction, StoreRules, StoredResponse,
@@ -50,7 +50,6 @@ use crate::{
         request::OriginRequest,
         response,
     },
-    template::UrlTemplate,
 };
 
 /// The content type of the marker that waiters get instead of a response that they cannot share.
@@ -95,6 +94,8 @@ pub struct SharedFetch<'a> {
     pub is_graphql: bool,
     /// Receives the response, unless that is the value.
     pub unstored: Mutex<Option<Unstored>>,
+    /// Receives the response that the result stands for, unless the fetch fails or the response is streamed.
+    pub response: Mutex<Option<StoredResponse>>,
     /// Set if the origin has confirmed `stored` with a 304.
     pub is_confirmed: AtomicBool,
 }
@@ -139,21 +140,19 @@ impl Http {
             .auth
             .as_ref()
             .filter(|_| fetch.identity == Identity::Upstream);
-        self.with_failover(auth, |base| self.fetch_below(base, fetch, &slow_at))
+        self.with_failover(auth, |place| self.fetch_below(place, fetch, &slow_at))
             .await
     }
 
     async fn fetch_below(
         &self,
-        base: &UrlTemplate,
+        place: usize,
         fetch: &SharedFetch<'_>,
         slow_at: &Deadline,
     ) -> FetchResult {
-        let (request, base) = self.request_of(base, fetch)?;
+        let (request, base) = self.request_of(place, fetch)?;
         // Without the query, which may hold a secret.
-        let mut location = base.clone();
-        location.set_query(None);
-        let source = self.source(&location);
+        let source = self.source(&base[..Position::AfterPath]);
         let is_known = fetch.params.known.is_some_and(|it| it.source == source);
         let stored = fetch.stored.filter(|_| is_known);
         let known = stored.and_then(|stored| freshness::validators(&stored.headers, source));
@@ -168,13 +167,15 @@ impl Http {
 
         // An earlier endpoint may have left its error.
         *fetch.unstored.lock() = None;
-        let mut headers = fields::end_to_end(received.headers(), |name| {
+        let mut headers = fields::end_to_end(received.headers().clone(), |name| {
             name != header::CONTENT_LENGTH && !fetch.drop_headers.contains(name)
         });
-        links::generalize(&mut headers, &request, &base, &self.credentials);
-        let now = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(times.received_ms));
-        if let Ok(now) = HeaderValue::try_from(now) {
-            headers.entry(header::DATE).or_insert(now);
+        links::generalize(&mut headers, &request, base, &self.credentials);
+        let now = UNIX_EPOCH + Duration::from_millis(times.received_ms);
+        if !headers.contains_key(header::DATE)
+            && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(now))
+        {
+            headers.insert(header::DATE, now);
         }
         let mut response = StoredResponse {
             request: fetch.request.encode_stored(),
@@ -280,9 +281,9 @@ impl Http {
     /// Builds the request below one of the base URLs, and returns that URL with it.
     fn request_of(
         &self,
-        base: &UrlTemplate,
+        place: usize,
         fetch: &SharedFetch<'_>,
-    ) -> Result<(OriginRequest, Url), FetchFailed> {
+    ) -> Result<(OriginRequest, &Url), FetchFailed> {
         let (mut target, mut headers) =
             (fetch.request.target.clone(), fetch.request.headers.clone());
         headers.extend(fetch.params.headers.clone());
@@ -294,7 +295,7 @@ impl Http {
                 target.push_str(&caller.query);
             }
         }
-        let (mut request, base) = self.request_below(base, &target, headers, fetch.identity)?;
+        let (mut request, base) = self.request_below(place, &target, headers, fetch.identity)?;
         if let Some(body) = &fetch.request.body {
             (request.method, request.body) = (Method::POST, body.clone());
         }
@@ -388,6 +389,7 @@ impl SharedFetch<'_> {
         if !fits || !(is_copy || verdict == Verdict::Store) {
             let restriction = Restriction::of(&response.headers, true, rules.is_private_cache);
             let is_no_store = fits && restriction == Some(Restriction::NoStore);
+            *self.response.lock() = Some(response);
             return unshared(if is_no_store { UNSHARED_NO_STORE } else { b"" });
         }
         let cookies = ["set-cookie", "set-cookie2"];
@@ -414,19 +416,20 @@ impl SharedFetch<'_> {
             validators: None,
         };
         let headers = &response.headers;
+        let (caching, mut directives) = freshness::parse_with_directives(headers, times);
         if !is_copy {
-            fetched.said = freshness::parse(headers, times);
+            fetched.said = caching;
             fetched.validators = self.validators(headers, source);
         }
         fetched.said.tags = fields::tags(headers);
-        let mut directives = match caller {
-            Some(_) => freshness::private_directives(headers, times),
-            None => freshness::cache_directives(headers, times),
-        };
+        if caller.is_some() {
+            freshness::make_private(&mut directives, headers);
+        }
         let has_lifetime = rules.honours_origin && fetched.said.lifetime.is_some();
         if matches!(response.status.as_u16(), 404 | 410) && !has_lifetime {
             directives.ends_in_ms = Some(millis(rules.negative_ttl));
         }
+        *self.response.lock() = Some(response);
         (fetched, (!is_copy).then_some(directives))
     }
 

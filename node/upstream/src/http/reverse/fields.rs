@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use http::header::{self, AsHeaderName, HeaderMap, HeaderName, HeaderValue};
+use smallvec::SmallVec;
 
 /// Returns the members of a comma-separated field, over all its lines.
 pub fn members(headers: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = &[u8]> {
@@ -31,19 +32,19 @@ pub fn overrides_method(headers: &HeaderMap) -> bool {
     names.any(|name| is_forwarded(name, true) && !is_forwarded(name, false))
 }
 
-/// Copies the end-to-end fields (RFC 9110 §7.6.1) that `keeps` accepts.
-pub(super) fn end_to_end(headers: &HeaderMap, keeps: impl Fn(&HeaderName) -> bool) -> HeaderMap {
-    let listed: Vec<&[u8]> = members(headers, header::CONNECTION).collect();
-    let mut kept = HeaderMap::with_capacity(headers.len());
-    for (name, value) in headers {
-        let is_listed = listed
-            .iter()
-            .any(|it| it.eq_ignore_ascii_case(name.as_ref()));
-        if !is_listed && !is_hop_by_hop(name.as_str()) && keeps(name) {
-            kept.append(name, value.clone());
-        }
+/// Keeps the end-to-end fields (RFC 9110 §7.6.1) that `keeps` accepts. The lines of one field stay in order.
+pub(super) fn end_to_end(mut headers: HeaderMap, keeps: impl Fn(&HeaderName) -> bool) -> HeaderMap {
+    let listed: SmallVec<[&[u8]; 2]> = members(&headers, header::CONNECTION).collect();
+    let is_dropped = |name: &&HeaderName| {
+        let is_listed = |member: &&[u8]| member.eq_ignore_ascii_case(name.as_ref());
+        is_hop_by_hop(name.as_str()) || !keeps(name) || listed.iter().any(is_listed)
+    };
+    let dropped: SmallVec<[HeaderName; 8]> = headers.keys().filter(is_dropped).cloned().collect();
+    drop(listed);
+    for name in dropped {
+        headers.remove(name);
     }
-    kept
+    headers
 }
 
 /// Returns whether `Connection` names an end-to-end field, which then ends at the proxy.
@@ -59,7 +60,7 @@ pub fn is_listed(headers: &HeaderMap, name: &HeaderName) -> bool {
 /// make some servers use another host, path or method. CGI servers read `_` as `-`.
 pub(super) fn is_forwarded(name: &HeaderName, is_write: bool) -> bool {
     let mut name = Cow::from(name.as_str());
-    if name.contains('_') {
+    if name.bytes().any(|byte| byte == b'_') {
         name = name.replace('_', "-").into();
     }
     match &*name {

@@ -3,7 +3,7 @@
 //! The response's body is the rest of the value, and keeps its content coding. A client can Set any
 //! value, so decoding trusts nothing.
 
-use std::iter;
+use std::{borrow::Cow, iter, ops::Deref, sync::OnceLock};
 
 use bytes::Bytes;
 use holdfast_proto::Key;
@@ -11,7 +11,7 @@ use http::{
     StatusCode,
     header::{self, HeaderMap, HeaderName, HeaderValue},
 };
-use ring::digest::{SHA256, digest};
+use ring::digest::{Digest, SHA256, digest};
 
 use super::{
     CallerCredentials, fields, key,
@@ -43,6 +43,23 @@ pub struct ProxyRequest {
     pub body: Option<Bytes>,
     /// Set if the response belongs to this caller's own cache.
     pub caller: Option<CallerCredentials>,
+}
+
+/// The body of a request, which is hashed at most once.
+#[derive(Debug, Default)]
+pub struct PostBody {
+    bytes: Bytes,
+    digest: OnceLock<Digest>,
+}
+
+/// The parts of a read that choose its key among those of its URL.
+#[derive(Clone, Copy)]
+pub struct RequestSelectors<'a> {
+    /// Without the caller's credentials.
+    pub headers: &'a HeaderMap,
+    /// `None` for a GET.
+    pub body: Option<&'a PostBody>,
+    pub caller: Option<&'a CallerCredentials>,
 }
 
 /// An origin's complete response.
@@ -90,51 +107,77 @@ pub(super) fn plaintext(
     }
 }
 
+impl PostBody {
+    /// Returns its SHA-256.
+    pub fn digest(&self) -> &[u8] {
+        let digest = self.digest.get_or_init(|| digest(&SHA256, &self.bytes));
+        digest.as_ref()
+    }
+
+    pub fn to_bytes(&self) -> Bytes {
+        self.bytes.clone()
+    }
+}
+
+impl From<Bytes> for PostBody {
+    fn from(bytes: Bytes) -> Self {
+        Self {
+            bytes,
+            digest: OnceLock::new(),
+        }
+    }
+}
+
+impl Deref for PostBody {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl RequestSelectors<'_> {
+    /// Returns the key of the variant of `url` that has this selection.
+    pub fn variant_key(&self, url: &Key, selection: &[u8]) -> Key {
+        let mut variant = Cow::Borrowed(selection);
+        if let Some(body) = self.body {
+            let variant = variant.to_mut();
+            // No selection contains an empty line.
+            variant.extend_from_slice(b"\n\n");
+            for name in &POST_SELECTORS {
+                let values = self.headers.get_all(name).into_iter();
+                let sent = values.filter(|_| !fields::is_listed(self.headers, name));
+                list_values(variant, name, sent.map(HeaderValue::as_bytes));
+            }
+            variant.extend_from_slice(body.digest());
+        }
+        match (self.caller, self.body) {
+            (Some(caller), _) => {
+                key::of_digest(url, Some(key::CALLER_MARK), &caller.digest(url, &variant))
+            }
+            (None, Some(_)) => key::of_digest(
+                url,
+                Some(key::POST_MARK),
+                digest(&SHA256, &variant).as_ref(),
+            ),
+            (None, None) if variant.is_empty() => url.clone(),
+            (None, None) => key::of_variant(url, &variant),
+        }
+    }
+}
+
 impl ProxyRequest {
-    /// Creates a GET from the fields of a caller's request.
-    pub fn new(target: &str, received: &HeaderMap) -> Self {
-        let mut headers = fields::end_to_end(received, fields::is_shared);
+    /// Creates a GET from the fields of a caller's request, which must not include its credentials.
+    pub fn new(target: &str, received: HeaderMap) -> Self {
         let accepted = received.get_all(header::ACCEPT_ENCODING).into_iter();
         let coding = fields::coding(accepted.map(HeaderValue::as_bytes));
+        let mut headers = fields::end_to_end(received, fields::is_shared);
         headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static(coding));
         Self {
             target: target.to_owned(),
             headers,
             body: None,
             caller: None,
-        }
-    }
-
-    /// Makes this a request of one caller, and removes its credentials from the headers that are stored.
-    pub fn set_caller(&mut self, caller: CallerCredentials) {
-        for name in caller.headers.keys() {
-            self.headers.remove(name);
-        }
-        self.caller = Some(caller);
-    }
-
-    /// Returns the key of the request's first response, whose `Vary` selects among the others.
-    pub fn key(&self, url: &Key) -> Key {
-        self.variant_key(url, b"")
-    }
-
-    /// Returns the key of the variant of `url` that answers this request, whose selection is given.
-    pub fn variant_key(&self, url: &Key, selection: &[u8]) -> Key {
-        let mut variant = selection.to_vec();
-        if let Some(body) = &self.body {
-            // No selection contains an empty line.
-            variant.extend_from_slice(b"\n\n");
-            for name in &POST_SELECTORS {
-                let values = self.headers.get_all(name).into_iter();
-                list_values(&mut variant, name, values.map(HeaderValue::as_bytes));
-            }
-            variant.extend_from_slice(digest(&SHA256, body).as_ref());
-        }
-        match &self.caller {
-            Some(caller) => key::of_digest(url, self.mark(), &caller.digest(url, &variant)),
-            None if variant.is_empty() => url.clone(),
-            None if self.body.is_none() => key::of_variant(url, &variant),
-            None => key::of_digest(url, self.mark(), digest(&SHA256, &variant).as_ref()),
         }
     }
 
@@ -150,8 +193,8 @@ impl ProxyRequest {
         let Some(caller) = &self.caller else {
             return self.encode_stored();
         };
-        let credentials = head(format!("CALLER {}", caller.query), &caller.headers);
-        [&credentials[..], &self.encode_stored()].concat().into()
+        let first = ["CALLER ", &caller.query];
+        message(b"", &first, &caller.headers, &self.encode_stored())
     }
 
     pub fn decode(text: &Bytes) -> Option<Self> {
@@ -169,12 +212,16 @@ impl ProxyRequest {
     /// Leaves out the caller's credentials.
     pub(super) fn encode_stored(&self) -> Bytes {
         let Some(body) = &self.body else {
-            return head(format!("GET {} HTTP/1.1", self.target), &self.headers).into();
+            return message(
+                b"",
+                &["GET ", &self.target, " HTTP/1.1"],
+                &self.headers,
+                b"",
+            );
         };
         let mut headers = self.headers.clone();
         headers.insert(header::CONTENT_LENGTH, body.len().into());
-        let head = head(format!("POST {} HTTP/1.1", self.target), &headers);
-        [&head[..], body].concat().into()
+        message(b"", &["POST ", &self.target, " HTTP/1.1"], &headers, body)
     }
 
     fn read(text: &Bytes, rest: &mut &[u8]) -> Option<Self> {
@@ -191,7 +238,7 @@ impl ProxyRequest {
         };
         Some(Self {
             body,
-            ..Self::new(target, &headers)
+            ..Self::new(target, headers)
         })
     }
 
@@ -270,8 +317,8 @@ impl StoredResponse {
     }
 
     pub fn encode(&self) -> Bytes {
-        let head = head(format!("HTTP/1.1 {}", self.status.as_str()), &self.headers);
-        [&self.request[..], &head, &self.body].concat().into()
+        let first = ["HTTP/1.1 ", self.status.as_str()];
+        message(&self.request, &first, &self.headers, &self.body)
     }
 
     /// Decodes the entry of `key`, if it is a response that `caller` may get.
@@ -325,15 +372,23 @@ impl StoredResponse {
     }
 }
 
-fn head(first_line: String, headers: &HeaderMap) -> Vec<u8> {
-    let mut text = first_line.into_bytes();
-    for (name, value) in headers {
-        for part in [b"\r\n", name.as_str().as_bytes(), b": ", value.as_bytes()] {
-            text.extend_from_slice(part);
+/// Returns `before`, followed by a message with this first line. It allocates once.
+fn message(before: &[u8], first_line: &[&str], headers: &HeaderMap, body: &[u8]) -> Bytes {
+    let each_part = |visit: &mut dyn FnMut(&[&[u8]])| {
+        visit(&[before]);
+        for word in first_line {
+            visit(&[word.as_bytes()]);
         }
-    }
-    text.extend_from_slice(b"\r\n\r\n");
-    text
+        for (name, value) in headers {
+            visit(&[b"\r\n", name.as_ref(), b": ", value.as_bytes()]);
+        }
+        visit(&[b"\r\n\r\n", body]);
+    };
+    let mut bytes = 0;
+    each_part(&mut |parts| bytes += parts.iter().map(|part| part.len()).sum::<usize>());
+    let mut text = Vec::with_capacity(bytes);
+    each_part(&mut |parts| parts.iter().for_each(|part| text.extend_from_slice(part)));
+    text.into()
 }
 
 #[inline]
@@ -397,7 +452,7 @@ mod tests {
         let request = response.request().unwrap();
         assert_eq!(request.encode(), response.request);
         assert!(response.matches(&request));
-        assert!(!response.matches(&ProxyRequest::new("/a?b", &HeaderMap::new())));
+        assert!(!response.matches(&ProxyRequest::new("/a?b", HeaderMap::new())));
     }
 
     #[test]
@@ -421,8 +476,18 @@ mod tests {
         ProxyRequest {
             body: Some(body.into()),
             caller: token.map(credentials),
-            ..ProxyRequest::new("/a", &HeaderMap::new())
+            ..ProxyRequest::new("/a", HeaderMap::new())
         }
+    }
+
+    fn key_of(request: &ProxyRequest, url: &Key) -> Key {
+        let body = request.body.clone().map(PostBody::from);
+        let selectors = RequestSelectors {
+            headers: &request.headers,
+            body: body.as_ref(),
+            caller: request.caller.as_ref(),
+        };
+        selectors.variant_key(url, b"")
     }
 
     #[test]
@@ -439,7 +504,7 @@ mod tests {
         assert_eq!(response.request().unwrap().body, sent.body);
         let url = key::of_target("api", "/a");
         assert_eq!(
-            &post("b", None).key(&url)[..],
+            &key_of(&post("b", None), &url)[..],
             b"api/a#p5cec8028b1f44c477c91b14f7b8f567"
         );
     }
@@ -448,7 +513,7 @@ mod tests {
     fn each_body_and_caller_has_its_own_key_on_every_node() {
         let (url, get) = (
             key::of_target("api", "/a"),
-            ProxyRequest::new("/a", &HeaderMap::new()),
+            ProxyRequest::new("/a", HeaderMap::new()),
         );
         let requests = [
             get,
@@ -457,14 +522,14 @@ mod tests {
             post("a", Some("1")),
             post("a", Some("2")),
         ];
-        let keys = requests.each_ref().map(|request| request.key(&url));
+        let keys = requests.each_ref().map(|request| key_of(request, &url));
         assert_eq!(
             std::collections::HashSet::from(keys.clone()).len(),
             keys.len()
         );
         for (request, key) in requests.iter().zip(&keys) {
             assert_eq!(
-                ProxyRequest::decode(&request.encode()).unwrap().key(&url),
+                key_of(&ProxyRequest::decode(&request.encode()).unwrap(), &url),
                 *key
             );
             assert!(request.is_for("api", key));

@@ -21,7 +21,7 @@ mod verdict;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, header::HOST};
-use url::{Position, Url};
+use url::Url;
 
 pub use self::{
     caller::CallerCredentials,
@@ -32,16 +32,16 @@ pub use self::{
         UNSHARED_TYPE, Unstored, unshared,
     },
     heads::EncodedResponse,
-    message::{ProxyRequest, RESPONSE_TYPE, StoredRequest, StoredResponse, is_copy},
+    message::{
+        PostBody, ProxyRequest, RESPONSE_TYPE, RequestSelectors, StoredRequest, StoredResponse,
+        is_copy,
+    },
     variants::{KnownVaries, selection_for},
     verdict::{Fallback, Previous, Restriction, StoreRules, is_answer, judged_status, withdraws},
 };
 pub(super) use self::{credentials::ConfiguredCredentials, direct::DirectClients};
 use super::{Http, auth::Auth, refused, request::OriginRequest};
-use crate::{
-    FetchFailed,
-    template::{Refused, UrlTemplate},
-};
+use crate::{FetchFailed, template::Refused};
 
 /// Whose credentials a request carries to the origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,19 +52,19 @@ pub enum Identity {
 }
 
 impl Http {
-    /// Builds a GET of `target` below one of the base URLs, and returns that URL with it.
+    /// Builds a GET of `target` below the base URL at `place`, and returns that URL with it.
     fn request_below(
         &self,
-        base: &UrlTemplate,
+        place: usize,
         target: &str,
         mut headers: HeaderMap,
         identity: Identity,
-    ) -> Result<(OriginRequest, Url), FetchFailed> {
+    ) -> Result<(OriginRequest, &Url), FetchFailed> {
         key::check_target(target).map_err(|_| refused(Refused::Url))?;
-        let base = base.fill_with(&[], &[], Some(&self.secrets));
-        let base = base.map_err(refused)?;
+        let base = self.credentials.urls[place].as_ref();
+        let base = base.map_err(|why| refused(*why))?;
         let prefix = base.path().trim_end_matches('/');
-        let mut target = format!("{prefix}{target}");
+        let mut target = [prefix, target].concat();
         if let Some(query) = base.query().filter(|_| identity == Identity::Upstream) {
             target.push(if target.contains('?') { '&' } else { '?' });
             target.push_str(query);
@@ -74,8 +74,7 @@ impl Http {
                 headers.insert(name, value.clone());
             }
         }
-        let url = Url::parse(&format!("{}{target}", &base[..Position::BeforePath])).ok();
-        let url = url.filter(|url| url.origin() == base.origin() && url.path().starts_with(prefix));
+        let url = Some(with_target(base, &target)).filter(|url| url.path().starts_with(prefix));
         // A signature covers the parsed URL, in which a few characters are escaped.
         let is_signed = identity == Identity::Upstream
             && matches!(self.auth, Some(Auth::Signer(_) | Auth::Aws(_)));
@@ -87,5 +86,41 @@ impl Http {
             body: Bytes::new(),
         };
         Ok((request, base))
+    }
+}
+
+/// Replaces the path and the query of `base`. No target can change its origin.
+fn with_target(base: &Url, target: &str) -> Url {
+    let (path, query) = target.split_once('?').unzip();
+    let mut url = base.clone();
+    url.set_path(path.unwrap_or(target));
+    url.set_query(query);
+    url
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+    use url::Position;
+
+    use super::*;
+
+    #[test]
+    fn target_gives_the_url_that_its_text_would() {
+        const SEED: u64 = 1;
+        let parts = [
+            "/", "/", "\\", "?", "@", ":", ".", "..", "%2e", "%", "a", "é", "'", "\"", "{", "|",
+            "&",
+        ];
+        let mut random = StdRng::seed_from_u64(SEED);
+        let base = Url::parse("https://origin.test:8443/v1?key=secret").unwrap();
+        for length in (0..8).cycle().take(5_000) {
+            let rest = (0..length).map(|_| *parts.choose(&mut random).unwrap());
+            let target: String = ["/"].into_iter().chain(rest).collect();
+            let text = [&base[..Position::BeforePath], &target].concat();
+            let url = with_target(&base, &target);
+            assert_eq!(url, Url::parse(&text).unwrap(), "seed {SEED}: {target}");
+            assert_eq!(url.origin(), base.origin(), "seed {SEED}: {target}");
+        }
     }
 }

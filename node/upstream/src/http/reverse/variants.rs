@@ -150,7 +150,7 @@ mod tests {
             ),
         ] {
             let (varied, request) = (VariedHeaders::of(&headers(response)), headers(request));
-            let fetch = ProxyRequest::new("/", &request);
+            let fetch = ProxyRequest::new("/", request.clone());
             for headers in [&request, &fetch.headers] {
                 let selection = varied.other_selection(StoredRequest(unrelated), headers);
                 assert_eq!(selection.as_deref(), Some(expected.as_bytes()));

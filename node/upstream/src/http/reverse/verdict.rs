@@ -78,23 +78,21 @@ impl Fallback {
 impl Restriction {
     /// No policy overrides a cookie or `private`.
     pub fn of(headers: &HeaderMap, honours_origin: bool, is_private_cache: bool) -> Option<Self> {
-        let lines = headers.get_all(header::CACHE_CONTROL).iter();
-        let directives: Vec<_> = lines
-            .flat_map(|line| freshness::directives(&String::from_utf8_lossy(line.as_bytes())))
-            .collect();
-        let is_private = |(name, fields): &(String, Option<String>)| {
-            (name.starts_with("private") && !is_private_cache)
-                || (name == "no-cache" && fields.is_some())
-        };
+        let (mut is_private, mut has_no_store) = (false, false);
+        for line in headers.get_all(header::CACHE_CONTROL) {
+            let line = String::from_utf8_lossy(line.as_bytes());
+            for (name, fields) in freshness::directives(&line) {
+                is_private |= (name.starts_with("private") && !is_private_cache)
+                    || (name == "no-cache" && fields.is_some());
+                has_no_store |= name == "no-store";
+            }
+        }
         let matches_nothing = |name: &[u8]| name == b"*" || HeaderName::from_bytes(name).is_err();
         if headers.contains_key(header::SET_COOKIE) {
             Some(Self::Cookie)
-        } else if directives.iter().any(is_private)
-            || fields::members(headers, header::VARY).any(matches_nothing)
-        {
+        } else if is_private || fields::members(headers, header::VARY).any(matches_nothing) {
             Some(Self::Private)
         } else {
-            let has_no_store = directives.iter().any(|(name, _)| name == "no-store");
             (honours_origin && has_no_store).then_some(Self::NoStore)
         }
     }

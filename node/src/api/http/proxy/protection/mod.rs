@@ -45,15 +45,16 @@ impl Proxy {
             .count_protection(cause, || request.example(Vec::new()));
     }
 
-    /// Records a read that found nothing stored. `account` has its selecting headers.
-    pub(super) fn count_miss(&self, request: &ProxiedRequest, account: &[u8]) {
+    /// Records a read that found nothing stored.
+    pub(super) fn count_miss(&self, request: &ProxiedRequest) {
         let (cause, names) = self.misses.diagnose(&MissedRead {
             target: request.plain_target(),
             body: &request.body,
-            account,
+            account: request.account(),
             varies_by_all: request.settings().varies_by_all,
             fingerprints: request.caller.as_ref().map(CallerCredentials::fingerprints),
-            has_cookie: request.head.headers.contains_key(COOKIE),
+            has_cookie: (request.caller.as_ref())
+                .is_some_and(|caller| caller.headers().contains_key(COOKIE)),
         });
         self.counters
             .count_protection(Some(cause), || request.example(names));

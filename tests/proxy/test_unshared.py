@@ -1,0 +1,137 @@
+"""Reads of a URL whose responses cannot be shared skip the fetch, and return to it once that changes."""
+
+import signal
+import time
+from contextlib import closing
+
+import pytest
+from api import FRESH, Api, call, stored, until
+
+NO_STORE = {"Cache-Control": "no-store"}
+DOWN = (503, {}, b"down")
+
+
+def is_passed(node, api, **headers):
+    """Reads `/a` once. A fetch leaves out the request's ID, which a direct call sends."""
+    response = call(node.proxy_port, "/a", X_Request_Id="1", **headers)
+    assert (response.status, response.headers["Cache-Status"]) == (200, "Holdfast; fwd=miss")
+    return api.requests[-1].headers["X-Request-Id"] == "1"
+
+
+def learn(node, api, headers=NO_STORE):
+    api.routes["/a"] = (200, headers, b"own")
+    until(lambda: is_passed(node, api))
+
+
+@pytest.mark.parametrize("headers", [NO_STORE, {"Cache-Control": "private"}, FRESH | {"Set-Cookie": "id=1"}])
+def test_repeated_reads_pass_through_and_count_as_misses(start, own_api, headers):
+    [node] = start({"url": own_api.url})
+    own_api.routes["/a"] = (200, headers, b"own")
+    passed = [is_passed(node, own_api) for _ in range(20)]
+    # The key's period may end once.
+    assert passed[:2] == [False, False]
+    assert passed.count(False) <= 4
+    assert len(own_api.requests) == node.metric("proxy_requests_total", '"fetched"') == 20
+    assert call(node.proxy_port, "/a", Cache_Control="only-if-cached").status == 504
+
+
+def test_callers_own_credential_reaches_the_origin(start, own_api):
+    [node] = start({"url": own_api.url}, version=2)
+    own_api.routes["/a"] = (200, NO_STORE, b"own")
+    until(lambda: is_passed(node, own_api, Authorization="Bearer ann", Cookie="a=1"))
+    assert {(sent.headers["Authorization"], sent.headers["Cookie"]) for sent in own_api.requests} == {
+        ("Bearer ann", "a=1")
+    }
+    assert not is_passed(node, own_api, Authorization="Bearer bob")
+
+
+def test_follower_needs_no_leader(start, own_api, stack):
+    follower, *others = start({"url": own_api.url}, nodes=3)
+    learn(follower, own_api)
+    for node in others:
+        node.process.send_signal(signal.SIGSTOP)
+        stack.callback(node.process.send_signal, signal.SIGCONT)
+    assert call(follower.proxy_port, "/a").body == b"own"
+
+
+def test_first_reusable_response_is_stored_for_an_outage(start, own_api):
+    follower, *_ = start({"url": own_api.url}, version=2, nodes=3)
+    learn(follower, own_api)
+    own_api.routes["/a"] = (200, FRESH, b"shared")
+    assert call(follower.proxy_port, "/a").body == b"shared"
+    until(lambda: call(follower.proxy_port, "/a", Cache_Control="only-if-cached").status == 200)
+    own_api.routes["/a"] = DOWN
+    assert call(follower.proxy_port, "/a", Cache_Control="no-cache").body == b"shared"
+
+
+@pytest.mark.parametrize("failure", [DOWN, (200, NO_STORE, b'{"error": "down"}'), (200, NO_STORE, [b"{", None])])
+def test_failure_returns_the_reads_to_the_backoff(start, own_api, failure):
+    [node] = start({"url": own_api.url, "fail_if": ["/error"]}, policy_defaults={"error_ttl": "1min"})
+    learn(node, own_api)
+    own_api.routes["/a"] = failure
+    before = len(own_api.requests)
+    statuses = [call(node.proxy_port, "/a").status for _ in range(10)]
+    assert set(statuses[2:]) <= {502, 503}
+    assert len(own_api.requests) - before <= 2
+
+
+def test_variant_outlasts_an_outage_after_its_first_response_turns_private(start, own_api):
+    [node] = start({"url": own_api.url})
+    own_api.routes["/a"] = lambda sent: (200, FRESH | {"Vary": "Accept"}, sent.headers["Accept"].encode())
+    for accepted in ("text/a", "text/b"):
+        stored(node.proxy_port, "/a", Accept=accepted)
+    own_api.routes["/a"] = (200, {"Cache-Control": "private", "Vary": "Accept"}, b"own")
+    assert call(node.proxy_port, "/a", Accept="text/a", Cache_Control="no-cache").body == b"own"
+    until(lambda: is_passed(node, own_api, Accept="text/a"))
+    own_api.routes["/a"] = DOWN
+    assert call(node.proxy_port, "/a", Accept="text/b").body == b"text/b"
+
+
+def test_proxy_still_selects_and_leaves_out_ignored_parameters(start, own_api):
+    [node] = start({"url": own_api.url}, proxy={"ignore_parameters": ["utm"]})
+    learn(node, own_api, NO_STORE | {"ETag": '"1"'})
+    assert call(node.proxy_port, "/a?utm=1").body == b"own"
+    assert call(node.proxy_port, "/a", "HEAD").status == 200
+    assert call(node.proxy_port, "/a", Range="bytes=1-")[::2] == (206, b"wn")
+    assert call(node.proxy_port, "/a", If_None_Match='"1"').status == 304
+    assert {(sent.method, sent.target) for sent in own_api.requests} == {("GET", "/a")}
+
+
+def test_configured_timeout_applies(start, own_api):
+    [node] = start({"url": own_api.url}, upstream={"fetch_timeout": "1s"})
+    learn(node, own_api)
+    own_api.routes["/a"] = lambda _: time.sleep(5) or (200, NO_STORE, b"late")
+    assert call(node.proxy_port, "/a").status == 504
+
+
+def test_reads_under_a_configured_limit_stay_fetches(start, own_api):
+    [node] = start({"url": own_api.url}, upstream={"max_concurrent": 4})
+    own_api.routes["/a"] = (200, NO_STORE, b"own")
+    assert not any(is_passed(node, own_api) for _ in range(6))
+
+
+def test_error_still_leads_to_the_next_url(start, own_api, stack):
+    second = stack.enter_context(closing(Api()))
+    [node] = start({"endpoints": [{"url": own_api.url}, {"url": second.url}]})
+    own_api.routes["/a"] = (200, NO_STORE, b"first")
+    second.routes["/a"] = (200, NO_STORE, b"second")
+    assert [call(node.proxy_port, "/a").body for _ in range(4)] == [b"first"] * 4
+    own_api.routes["/a"] = DOWN
+    assert call(node.proxy_port, "/a").body == b"second"
+
+
+def test_rejected_token_is_replaced_within_the_read(start, own_api, tmp_path):
+    (secret := tmp_path / "secret").write_text("hush")
+    own_api.routes["/token"] = lambda _: (
+        200,
+        {},
+        b'{"access_token": "t%d", "token_type": "Bearer", "expires_in": 3600}' % len(own_api.seen("/token")),
+    )
+    oauth2 = {"token_url": f"{own_api.url}/token", "client_id": "app", "client_secret": "${secret:client}"}
+    [node] = start({"url": own_api.url, "auth": {"oauth2": oauth2}}, secrets={"client": {"file": str(secret)}})
+    learn(node, own_api)
+    # A younger token is never replaced.
+    time.sleep(10)
+    revoked = own_api.requests[-1].headers["Authorization"]
+    own_api.routes["/a"] = lambda sent: (401 if sent.headers["Authorization"] == revoked else 200, NO_STORE, b"own")
+    assert call(node.proxy_port, "/a").status == 200
