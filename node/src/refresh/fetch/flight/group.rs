@@ -1,8 +1,8 @@
 //! Commits background refreshes in groups. No reader waits for them, and a log entry costs far more
 //! than one of its commands.
 //!
-//! The first commit of a shard opens a group, which is written after a short delay, or at once with a commit
-//! that cannot wait. The flights' commit budget bounds its size.
+//! The first commit of a shard opens a group, which is written after a short delay, or at once for a reader
+//! that waits. The flights' commit budget bounds its size.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -88,6 +88,13 @@ impl CommitGroups {
         result.await.unwrap_or_else(stopped)
     }
 
+    /// Writes a shard's open group at once.
+    pub(super) fn hurry(&self, shard: ShardId) {
+        if let Some(group) = self.0.lock().get(&shard) {
+            group.hurry.notify_one();
+        }
+    }
+
     /// If the commit opens a new group, returns the signal to write it at once.
     fn add(&self, shard: ShardId, commit: GroupedCommit, may_wait: bool) -> Option<Arc<Notify>> {
         let mut groups = self.0.lock();
@@ -107,9 +114,9 @@ impl CommitGroups {
             .commits
             .into_iter()
             .filter(|commit| !commit.done.is_closed());
-        // A batch waits as a whole for room in a full quota, which only a new value needs.
+        // A batch waits as a whole if one of its commands needs room in a full quota.
         let (revalidations, others): (Vec<_>, Vec<_>) =
-            wanted.partition(GroupedCommit::is_revalidation);
+            wanted.partition(GroupedCommit::needs_no_room);
         let mut revalidations = revalidations.into_iter();
         let next_batch = || {
             let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -128,8 +135,17 @@ impl CommitGroups {
 }
 
 impl GroupedCommit {
-    fn is_revalidation(&self) -> bool {
-        matches!(&self.op, Op::CommitFetch(commit) if matches!(commit.result, Some(commit_fetch::Result::Revalidated(_))))
+    fn needs_no_room(&self) -> bool {
+        let Op::CommitFetch(commit) = &self.op else {
+            return false;
+        };
+        let Some(commit_fetch::Result::Revalidated(revalidated)) = &commit.result else {
+            return false;
+        };
+        revalidated
+            .patch
+            .as_ref()
+            .is_none_or(|patch| patch.fits_record())
     }
 
     /// Counts the wait in the group as part of the fetch, or the value would seem younger than it is.

@@ -88,6 +88,10 @@ impl Flights {
             let Some(mut waiter) = self.join_queue(&queue, request, rank, None) else {
                 return FetchOutcome::Overloaded.into();
             };
+            // The flight's result may already be in a group.
+            if waiter.is_called() {
+                self.commit_groups.hurry(replica.shard());
+            }
             if std::mem::take(&mut is_first) && waiter.joined_too_late(need) {
                 let _ = deadline.limit(waiter.ended()).await;
                 continue;
