@@ -134,10 +134,12 @@ impl Pipeline {
     /// Returns the plan of a command that is no write, if a batch may span it.
     fn span(&self, command: &Command, follows_read: bool) -> Option<Plan> {
         let cache = &self.resp.cache;
-        // A write must not wait for a fetch, and a read batch shares its trips to the disk.
+        let overlaps = matches!(command, Command::Read(_)) && !self.was_cut_short;
+        // A write must not wait for a fetch, and a read batch shares its trips to holders and the disk.
         let is_slow = |key: &Bytes| {
             cache.hits().may_wait_for_upstream(key)
                 || (follows_read && cache.router().needs_disk(key))
+                || (follows_read && !overlaps && cache.router().is_remote(key))
         };
         let is_linearizable = self.resp.settings.consistency == RedisConsistency::Linearizable;
         // Under a restriction, parsing a command may close the connection.
