@@ -1,6 +1,8 @@
 """Reads of a URL whose responses cannot be shared skip the fetch, and return to it once that changes."""
 
 import signal
+import socket
+import threading
 import time
 from contextlib import closing
 
@@ -73,6 +75,21 @@ def test_failure_returns_the_reads_to_the_backoff(start, own_api, failure):
     statuses = [call(node.proxy_port, "/a").status for _ in range(10)]
     assert set(statuses[2:]) <= {502, 503}
     assert len(own_api.requests) - before <= 2
+
+
+def test_json_that_the_end_of_its_connection_cuts_is_a_failure(start, stack):
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    bodies = iter([b"{}"] * 4 + [b'{"a": '])
+
+    def respond():
+        for body in bodies:
+            with listener.accept()[0] as connection:
+                connection.recv(4096)
+                connection.sendall(b"HTTP/1.0 200 OK\r\nCache-Control: no-store\r\n\r\n" + body)
+
+    threading.Thread(target=respond, daemon=True).start()
+    [node] = start({"url": f"http://127.0.0.1:{listener.getsockname()[1]}", "unframed": "allow"})
+    assert [call(node.proxy_port, "/a").status for _ in range(5)] == [200] * 4 + [502]
 
 
 def test_variant_outlasts_an_outage_after_its_first_response_turns_private(start, own_api):

@@ -281,20 +281,25 @@ impl<'a> CachedRead<'a> {
         let passed = self.pass(upload, terms).await;
         if self.has_failed(&passed) {
             self.unshared_record().note(None);
-            // A response may be stored that is not in this node's memory, or that is under another key.
-            if self.may_fall_back() {
-                let get = stored_get();
-                Box::pin(self.lookup.find_alternative(&get, Fault::Outage)).await;
+            if !self.may_fall_back() {
+                return passed;
             }
+            // A response may be stored that is not in this node's memory, or that is under another key.
+            let get = stored_get();
+            Box::pin(self.lookup.find_alternative(&get, Fault::Outage)).await;
             return Box::pin(self.replace_failure(passed)).await;
         }
         let mut passed = passed?;
         let (status, headers) = (passed.response.status(), passed.response.headers());
         let cause = self.request.exposure_of_unshared(status, headers);
         self.count_protection(status, cause);
-        if !is_answer(status) || !unshared::is_restriction(cause) {
+        let withdraws = self.withdraws(status, headers);
+        if withdraws || !is_answer(status) || !unshared::is_restriction(cause) {
             self.unshared_record().note(None);
             self.store_later(&passed);
+        }
+        if withdraws {
+            self.proxy.withdraw(self.lookup.key()).await;
         }
         passed.outcome = ProxyOutcome::Fetched;
         passed.read = Some(ReadState::Miss);

@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 use super::{Identity, fetch::BodyReport, fields, links};
 use crate::{
     FetchFailed, Parts,
+    body::is_truncated_json,
     http::{
         Http,
         auth::Auth,
@@ -55,6 +56,7 @@ pub struct DirectResponse {
     /// The start of the body, if it has been read ahead.
     buffered: VecDeque<Bytes>,
     body: Incoming,
+    is_close_delimited: bool,
     /// `None` once the body has ended.
     connection: Option<Connection>,
     client: Arc<Client>,
@@ -118,7 +120,7 @@ impl Http {
         if !is_whole || !(is_graphql || self.spec.fail_if().is_some()) {
             return false;
         }
-        let body: Bytes = response.buffered.iter().flatten().copied().collect();
+        let body = response.read_so_far();
         let report = self.body_report(&response.headers, &body, false, is_graphql);
         matches!(report.await, Ok(BodyReport::Error(_)))
     }
@@ -149,6 +151,7 @@ impl Http {
                 .await?
                 .0
         };
+        let is_close_delimited = response::is_close_delimited(&received);
         let (head, body) = received.into_parts();
         if head.status.is_informational() {
             return Err(FailureClass::Malformed.into());
@@ -165,6 +168,7 @@ impl Http {
             headers,
             buffered: VecDeque::new(),
             body,
+            is_close_delimited,
             connection: Some(connection),
             client: client.clone(),
         };
@@ -212,6 +216,13 @@ impl DirectResponse {
             bytes += chunk.len();
             self.buffered.push_back(chunk);
         }
+        // Only the format shows whether the end of the connection has cut such a body.
+        if self.is_close_delimited
+            && self.connection.is_none()
+            && is_truncated_json(&self.read_so_far())
+        {
+            return Err(FailureClass::Incomplete.into());
+        }
         Ok(())
     }
 
@@ -221,6 +232,10 @@ impl DirectResponse {
             Some(chunk) => Ok(Some(chunk)),
             None => self.receive().await,
         }
+    }
+
+    fn read_so_far(&self) -> Bytes {
+        self.buffered.iter().flatten().copied().collect()
     }
 
     async fn receive(&mut self) -> Result<Option<Bytes>, FetchFailed> {
