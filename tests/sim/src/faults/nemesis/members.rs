@@ -9,11 +9,15 @@ use tokio::time::{sleep, timeout};
 use super::{Nemesis, aim::AIM_TIMEOUT};
 use crate::world::{FaultKind, NodeId};
 
+const REMOVAL_RETRIES: usize = 4;
+
 impl Nemesis {
     pub(super) async fn change_members(self) {
         let world = self.world;
         // Without the wiped node, another change could leave the voters without a quorum for good.
-        if world.disturbed(world.time(), world.time(), &[FaultKind::Wipe]) {
+        let began = world.time();
+        let has_met_wipe = || world.disturbed(began, world.time(), &[FaultKind::Wipe]);
+        if has_met_wipe() {
             return;
         }
         if world.chance(0.4)
@@ -43,6 +47,17 @@ impl Nemesis {
             let leaving = world.shard_map().zip(world.member_id(node));
             leaving.is_some_and(|(map, id)| map.leaving.contains(&id))
         };
+        // Other faults often refuse a removal or lose its reply, so the operator repeats it.
+        for _ in 0..REMOVAL_RETRIES {
+            if removed.is_ok() || is_leaving() {
+                break;
+            }
+            world.pause(500..2000).await;
+            if has_met_wipe() {
+                return;
+            }
+            removed = world.remove_member(world.any_node(), node).await;
+        }
         while removed.is_err() && is_leaving() {
             if world.chance(0.2) {
                 // This cancels the removal.
