@@ -114,6 +114,8 @@ def _costs(settings: Settings, report: Comparison, row: CallRow) -> list[list[st
         services = {side.service.name: side.service for side in sides.values()}
         for service in services.values():
             wait_until_quiet(service)
+        # Followers report the reads of the fill within a second, which must not count as idle.
+        time.sleep(2 * IDLE_SECONDS)
         meters = {name: TotalMeter(service) for name, service in services.items()}
         time.sleep(IDLE_SECONDS)
         for meter in meters.values():
