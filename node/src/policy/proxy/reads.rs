@@ -145,7 +145,8 @@ mod tests {
             "%",
             "a",
         ];
-        let (mut random, mut found) = (StdRng::seed_from_u64(SEED), 0);
+        let mut random = StdRng::seed_from_u64(SEED);
+        let mut found = 0;
         for length in (0..7).cycle().take(5_000) {
             let form: String = (0..length)
                 .map(|_| *parts.choose(&mut random).unwrap())
@@ -164,7 +165,8 @@ mod tests {
 
     #[test]
     fn only_an_accepted_query_is_not_parsed_again() {
-        let (settings, mut parses) = (ProxySettings::example(), 0);
+        let settings = ProxySettings::example();
+        let mut parses = 0;
         for (input, is_query) in [("query", true), ("mutation", false)].repeat(3) {
             let result = settings.parse_once(Method::GET, input, || {
                 parses += 1;

@@ -76,7 +76,8 @@ impl Session {
                 Read::Pending(get) => get,
             }
         };
-        let (key, timeout) = (get.key().clone(), self.timeout_for(&get));
+        let key = get.key().clone();
+        let timeout = self.timeout_for(&get);
         let (response, _) = get.run(&resp.cache, admission, timeout).await?;
         if let (Some(read_from), Some(replica)) = (&mut self.read_from, &response.replica)
             && let Some(reached) = resp.cache.tokens().version_token(&key, replica.revision)

@@ -47,7 +47,8 @@ impl<'a> UnsharedRecord<'a> {
 
     /// Returns whether the read should pass through.
     pub(super) fn is_known(&self) -> bool {
-        let (settings, head) = (self.request.settings(), &self.request.head);
+        let settings = self.request.settings();
+        let head = &self.request.head;
         // The proxy answers these from a whole response, even if the origin does not support them.
         let selects = || {
             let mut names = [RANGE, IF_NONE_MATCH, IF_MODIFIED_SINCE].into_iter();
