@@ -128,7 +128,7 @@ test: deps
 test-shipping: shipping tools
 	@sh .ci/prepare servers
 	@shipping=$$(cd "$(TARGET)/shipping" && pwd) && HOLDFASTD_UNDER_TEST="$$shipping/holdfastd" HOLDFAST_UNDER_TEST="$$shipping/holdfast" \
-	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-4} PATH="$$PATH:/usr/sbin" $(CARGO) test $(ALL) --test system -- $(ARGS)
+	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-4} PATH="$$PATH:/usr/sbin" $(CARGO) test $(ALL) --test system -- --include-ignored $(ARGS)
 
 # Upgrades from the last release whose systemd unit differs.
 test-package: dist
@@ -215,9 +215,9 @@ soak:
 torture: deps
 	@HOLDFAST_OUTAGE_SECONDS=$${HOLDFAST_OUTAGE_SECONDS:-60} \
 	HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} HOLDFAST_ENTRIES=$${HOLDFAST_ENTRIES:-1000000} \
-	HOLDFAST_KEYS=$${HOLDFAST_KEYS:-100000} $(CARGO) test $(ALL) --no-fail-fast --test system -- \
+	HOLDFAST_KEYS=$${HOLDFAST_KEYS:-100000} $(CARGO) test $(ALL) --no-fail-fast --test system -- --include-ignored \
 	frozen_leader p9_ p1_acknowledged_write_survives a_tag_of_many_entries dead_upstream_bounds_calls region_loss::
-	@HOLDFAST_CRASHES=all HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} $(CARGO) test $(ALL) --lib -- tests::crash:: tests::moves::
+	@HOLDFAST_CRASHES=all HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} $(CARGO) test $(ALL) --lib -- --include-ignored tests::crash:: tests::moves::
 
 sim:
 	@sh .ci/prepare demo
@@ -273,7 +273,7 @@ fix: deps
 	@$(FORMAT_SIM)
 
 golden: deps tools
-	@HOLDFAST_WRITES=1 HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --test deploy
+	@HOLDFAST_WRITES=1 HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --test deploy -- --include-ignored
 	@HOLDFAST_WRITES=1 HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --lib -- golden:: of_every_version
 
 bench: shipping

@@ -153,6 +153,7 @@ fn compare(name: &str, golden: &Path, now: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn the_linter_finds_nothing() {
     for case in cases() {
         let lint = outcome(helm("lint").arg("--strict").arg(values(&case)));
@@ -161,6 +162,7 @@ fn the_linter_finds_nothing() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn rendering_matches_the_golden_files() {
     let directory = at(CASES).join("golden");
     let default = RENDERED.iter().find(|case| case.name == "default");
@@ -226,6 +228,7 @@ fn the_documented_production_values_are_tested() {
 
 /// What is set, and what is said of it.
 #[test]
+#[ignore = "needs helm"]
 fn wrong_values_are_refused_with_a_reason() {
     const WRONG: &[(&str, &str)] = &[
         (

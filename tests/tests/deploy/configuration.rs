@@ -189,6 +189,7 @@ fn variables(container: &Value, pod: &str) -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn holdfastd_accepts_every_configuration() {
     for rendered in RENDERED.iter() {
         for pod in pods(rendered)
@@ -212,6 +213,7 @@ fn holdfastd_accepts_every_configuration() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn body_escapes_survive_template_expansion() {
     let escapes = "{{key} {{1} ${{secret:a} {{{key} {{key}} {key}";
     for (body, expected) in [
@@ -250,6 +252,7 @@ fn run_hook(arguments: &[&str], missing: &[&str]) -> Result<String, String> {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn hook_rejects_typos_but_not_secrets_that_follow() {
     const UPGRADE: &str = "--is-upgrade";
     let peer = ["tls/peer/tls.crt", "tls/peer/tls.key", "tls/peer/ca.crt"];
@@ -278,6 +281,7 @@ fn hook_rejects_typos_but_not_secrets_that_follow() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn our_programs_take_the_arguments_of_their_containers() {
     for rendered in RENDERED.iter() {
         for pod in pods(rendered) {
@@ -297,6 +301,7 @@ fn our_programs_take_the_arguments_of_their_containers() {
 
 /// holdfastd says itself what that is.
 #[test]
+#[ignore = "needs helm"]
 fn only_restart_settings_roll_the_pods() {
     let source = read("node/src/config/mod.rs");
     let (_, restarts) = source.split_once("fn needs_restart_for").unwrap();

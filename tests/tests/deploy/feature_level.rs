@@ -46,6 +46,7 @@ fn node(rendered: &Rendered) -> Pod<'_> {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn every_server_reads_the_hold_or_the_users_variable() {
     let spread = "--set=restore.snapshot=a.snap,restore.spread=true";
     let own = format!(r#"--set-json=extraEnv=[{{"name":"{VARIABLE}","value":"17"}}]"#);
@@ -67,6 +68,7 @@ fn every_server_reads_the_hold_or_the_users_variable() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn lifting_the_hold_changes_only_the_file() {
     let held = Rendered::new("default", &[HOLD]);
     for lift in [
@@ -81,6 +83,7 @@ fn lifting_the_hold_changes_only_the_file() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn pods_of_another_image_lose_their_file() {
     let held = Rendered::new("default", &[HOLD]);
     let digest = format!("--set=image.digest=sha256:{}", "0".repeat(64));
@@ -91,6 +94,7 @@ fn pods_of_another_image_lose_their_file() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn images_that_may_reject_the_variable_get_it_only_on_request() {
     for (image, without_hold, with_hold) in [
         ("--set=image.tag=0.1.3", true, true),
@@ -106,6 +110,7 @@ fn images_that_may_reject_the_variable_get_it_only_on_request() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn hold_with_an_outdated_image_version_is_rejected() {
     let image = "--set=image.tag=main,image.version=0.1.2";
     assert!(!Rendered::new("default", &[image]).text.contains(VARIABLE));
@@ -114,6 +119,7 @@ fn hold_with_an_outdated_image_version_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn level_must_be_a_positive_integer() {
     for level in ["0", "-1", "1.5", "true", r#""latest""#, r#"{"file":"a"}"#] {
         let set = format!("--set-json=config.cluster.max_feature_level={level}");

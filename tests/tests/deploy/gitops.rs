@@ -19,6 +19,7 @@ fn membership_check<'a>(rendered: &'a Rendered, event: &str) -> Option<&'a Value
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn only_the_scratch_claim_can_be_pruned() {
     let values = "--set=backup.enabled=true,restore.snapshot=a.snap,restore.spread=true";
     let rendered = Rendered::new("placement", &[values]);
@@ -43,6 +44,7 @@ fn only_the_scratch_claim_can_be_pruned() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn kept_claims_take_only_harmless_sync_options() {
     let given = "Prune=true, ServerSideApply=true,Force=true";
     let common = format!(r#"--set-json=commonAnnotations={{"{SYNC_OPTIONS}":"{given}"}}"#);
@@ -54,6 +56,7 @@ fn kept_claims_take_only_harmless_sync_options() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn sync_runs_the_check_of_a_rollback() {
     let variants = [
         "--set=persistence.retentionPolicy.whenScaled=Delete",
@@ -75,6 +78,7 @@ fn sync_runs_the_check_of_a_rollback() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn check_that_can_refuse_a_safe_sync_needs_version_2_or_volumes_at_stake() {
     for risk in [
         "--set=config.auth.clients.web.tokens={web}",
@@ -98,6 +102,7 @@ fn check_that_can_refuse_a_safe_sync_needs_version_2_or_volumes_at_stake() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn sync_spares_an_image_of_0_1_0_unless_voters_may_be_surplus() {
     for (values, is_checked) in [
         ("--set=replicaCount=3", true),

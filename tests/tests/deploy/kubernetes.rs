@@ -35,6 +35,7 @@ const FOREIGN: [(&str, &[&str]); 4] = [
 ];
 
 #[test]
+#[ignore = "needs helm, Python packages"]
 fn every_kubernetes_takes_the_manifests() {
     let directory = tempfile::tempdir().unwrap();
     let files = RENDERED.iter().map(|rendered| {
@@ -72,6 +73,7 @@ fn every_kubernetes_takes_the_manifests() {
 }
 
 #[test]
+#[ignore = "needs helm, Python packages"]
 fn manifests_of_other_kinds_have_only_known_fields() {
     let mut seen = BTreeSet::new();
     for rendered in RENDERED.iter() {

@@ -67,6 +67,7 @@ fn selects(selector: &Value, labels: &Value) -> bool {
 
 /// Every selector finds nodes, and never the pods of tests and of recovery.
 #[test]
+#[ignore = "needs helm"]
 fn selectors_find_nodes_and_nothing_else() {
     for rendered in RENDERED.iter() {
         let selectors = rendered.manifests.iter().filter_map(|manifest| {
@@ -96,6 +97,7 @@ fn selectors_find_nodes_and_nothing_else() {
 
 /// Kubernetes refuses an upgrade that would change them.
 #[test]
+#[ignore = "needs helm"]
 fn immutable_labels_carry_no_version() {
     for set in RENDERED.iter().flat_map(|all| all.of("StatefulSet")) {
         for claim in list(&set["spec"]["volumeClaimTemplates"]) {
@@ -108,6 +110,7 @@ fn immutable_labels_carry_no_version() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn pods_are_unprivileged_and_images_pinned() {
     for rendered in RENDERED.iter() {
         for pod in pods(rendered) {
@@ -143,6 +146,7 @@ fn pods_are_unprivileged_and_images_pinned() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn every_port_and_mount_is_wired_up() {
     for rendered in RENDERED.iter() {
         for pod in pods(rendered) {
@@ -197,6 +201,7 @@ fn used<'a>(rendered: &'a Rendered, container: &'a Value) -> BTreeSet<&'a str> {
 
 /// Peers are the release's own pods, unless others come over load balancers, with certificates.
 #[test]
+#[ignore = "needs helm"]
 fn only_the_releases_own_pods_reach_the_peer_port() {
     for rendered in RENDERED.iter() {
         for policy in rendered.of("NetworkPolicy") {
@@ -215,6 +220,7 @@ fn only_the_releases_own_pods_reach_the_peer_port() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn restricting_clients_restricts_every_port() {
     for (arguments, expected) in [
         (&[][..], &["web", "monitoring"][..]),
@@ -248,6 +254,7 @@ fn restricting_clients_restricts_every_port() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn admin_port_stays_open_for_an_unlisted_scraper() {
     let open_ports = |arguments: &[&str]| -> Vec<String> {
         let clients = "--set=networkPolicy.clients[0].podSelector.matchLabels.app=web";
@@ -279,6 +286,7 @@ fn admin_port_stays_open_for_an_unlisted_scraper() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn platform_values_reach_the_pods() {
     let rendered = Rendered::new("platform", &["--set=podSecurityContext.fsGroup=1000680000"]);
     let pods = pods(&rendered);
@@ -308,6 +316,7 @@ fn platform_values_reach_the_pods() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn network_policy_admits_the_charts_own_clients() {
     let rendered = Rendered::new("extras", &["--set=backup.enabled=true"]);
     let policy = rendered.of("NetworkPolicy").next().unwrap();
@@ -325,6 +334,7 @@ fn network_policy_admits_the_charts_own_clients() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn jobs_follow_a_promoted_region() {
     let rendered = Rendered::new("production", &["--set=learners[0].role=voter"]);
     let pods = pods(&rendered);
@@ -340,6 +350,7 @@ fn jobs_follow_a_promoted_region() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn placed_nodes_take_their_pods_zone_unless_one_is_set() {
     let zones = |case: &str, arguments: &[&str]| -> Vec<String> {
         let rendered = Rendered::new(case, arguments);

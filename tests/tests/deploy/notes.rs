@@ -54,6 +54,7 @@ fn works(rendered: &Rendered, line: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn the_lines_that_an_install_prints_work() {
     let server = ApiServer::start(Vec::new());
     for rendered in RENDERED.iter() {
@@ -77,6 +78,7 @@ fn the_lines_that_an_install_prints_work() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn install_notes_report_missing_secrets() {
     let secret =
         json!({"kind": "Secret", "metadata": {"name": "cache-tokens"}, "data": {"jobs": "eA=="}});
@@ -91,6 +93,7 @@ fn install_notes_report_missing_secrets() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn install_notes_give_each_proxys_url() {
     let notes = notes(&ApiServer::start(Vec::new()), "extras");
     let expected = "The proxy `api` has the base URL http://cache.cache.svc:8080.";
@@ -98,6 +101,7 @@ fn install_notes_give_each_proxys_url() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn restricting_clients_without_monitoring_warns() {
     let server = ApiServer::start(Vec::new());
     let clients = "--set=networkPolicy.clients[0].podSelector.matchLabels.app=web";
@@ -108,6 +112,7 @@ fn restricting_clients_without_monitoring_warns() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn placeholder_image_warns() {
     let server = ApiServer::start(Vec::new());
     for (image, warns) in [
@@ -127,6 +132,7 @@ fn placeholder_image_warns() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn hold_that_the_image_cannot_get_warns() {
     let server = ApiServer::start(Vec::new());
     let hold = "--set=config.cluster.max_feature_level=18";

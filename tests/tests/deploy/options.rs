@@ -21,6 +21,7 @@ fn claims(set: &str) -> [Value; 3] {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn dash_selects_the_empty_storage_class() {
     for (class, expected) in [("", None), ("-", Some("")), ("fast", Some("fast"))] {
         let set = format!("persistence.storageClass={class},backup.storageClass={class}");
@@ -32,6 +33,7 @@ fn dash_selects_the_empty_storage_class() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn persistence_labels_reach_the_data_claims() {
     let labelled = claims("persistence.labels.tier=gold")
         .map(|claim| claim["metadata"]["labels"]["tier"] == "gold");
@@ -39,6 +41,7 @@ fn persistence_labels_reach_the_data_claims() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn only_one_service_gets_the_node_port() {
     let rendered = Rendered::new(
         "production",
@@ -53,6 +56,7 @@ fn only_one_service_gets_the_node_port() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn ingress_routes_to_the_client_port_by_default() {
     let ingress =
         "--set=ingress.enabled=true,ingress.hosts[0].host=a,ingress.hosts[0].paths[0].path=/v1";
@@ -70,6 +74,7 @@ fn ingress_routes_to_the_client_port_by_default() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn ingress_routes_a_host_to_its_proxy() {
     let hosts = r#"--set-json=ingress.hosts=[{"host":"a"},{"host":"b","proxy":"api"}]"#;
     let enable = "--set=ingress.enabled=true,ingress.allowUnauthenticated=true";
@@ -80,6 +85,7 @@ fn ingress_routes_a_host_to_its_proxy() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn rule_labels_are_added_to_alerts_only() {
     let rules = |arguments: &[&str]| -> Vec<Value> {
         let rendered = Rendered::new("production", arguments);
@@ -106,6 +112,7 @@ fn rule_labels_are_added_to_alerts_only() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn rules_record_whether_the_release_is_meant_to_run() {
     for (argument, expected) in [
         ("--set=suspend=false", "vector(1)"),

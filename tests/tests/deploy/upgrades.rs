@@ -39,6 +39,7 @@ fn scale_down_check(rendered: &Rendered) -> String {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn scale_down_hook_checks_exactly_the_removed_pods() {
     for (from, to, checked) in [
         ("replicaCount=5", "replicaCount=3", "holdfast-3 holdfast-4"),
@@ -64,6 +65,7 @@ fn scale_down_hook_checks_exactly_the_removed_pods() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn scale_down_hook_removes_members_with_placement() {
     let placed = |voters: u32| {
         format!("config.cluster.replicas=3,config.cluster.shards=7,replicaCount={voters}")
@@ -75,6 +77,7 @@ fn scale_down_hook_removes_members_with_placement() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn removing_all_voters_is_checked() {
     let to = format!("{LEARNERS},replicaCount=0,peers[0]=elsewhere:7401");
     let checked = scale_down_check(&upgrade(LEARNERS, &to).unwrap());
@@ -82,6 +85,7 @@ fn removing_all_voters_is_checked() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn scale_down_while_suspending_is_refused() {
     let refused = upgrade("replicaCount=3", "suspend=true,replicaCount=1");
     let refused = refused.err().unwrap();
@@ -90,6 +94,7 @@ fn scale_down_while_suspending_is_refused() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn releases_cannot_share_a_backup_claim() {
     let other = "backup.enabled=true,fullnameOverride=old";
     let refused = upgrade(other, "backup.enabled=true,backup.existingClaim=old-backup");
@@ -100,6 +105,7 @@ fn releases_cannot_share_a_backup_claim() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn changing_the_volume_size_explains_the_procedure() {
     let refused = upgrade("persistence.size=1Gi", "persistence.size=2Gi");
     let refused = refused.err().unwrap();
@@ -108,6 +114,7 @@ fn changing_the_volume_size_explains_the_procedure() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn changes_that_kubernetes_refuses_fail_first() {
     let balancer = "service.type=LoadBalancer";
     let backup = "backup.enabled=true";
@@ -147,6 +154,7 @@ fn changes_that_kubernetes_refuses_fail_first() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn fields_that_others_added_do_not_fail_an_upgrade() {
     let add = |object: &mut Value| match text(&object["kind"]) {
         "StatefulSet" => {
@@ -163,6 +171,7 @@ fn fields_that_others_added_do_not_fail_an_upgrade() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn every_revision_checks_a_rollback() {
     let upgraded = upgrade(LEARNERS, LEARNERS).unwrap();
     for rendered in RENDERED.iter().chain([&upgraded]) {
@@ -190,6 +199,7 @@ fn every_revision_checks_a_rollback() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn scaling_restarts_only_images_that_cannot_reload() {
     let digest = format!("image.digest=sha256:{}", "0".repeat(64));
     for (values, restarts) in [
@@ -213,6 +223,7 @@ fn scaling_restarts_only_images_that_cannot_reload() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn restore_creates_only_a_missing_claim() {
     let restore = "restore.snapshot=latest.snap";
     let has_claim = |from: &str| {
@@ -230,6 +241,7 @@ fn restore_creates_only_a_missing_claim() {
 
 /// `--reuse-values` replaces the chart's defaults with those of the installed chart.
 #[test]
+#[ignore = "needs helm"]
 fn defaults_of_an_earlier_chart_render_the_same() {
     let directory = tempfile::tempdir().unwrap();
     let chart = directory.path().join("holdfast");

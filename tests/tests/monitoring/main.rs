@@ -54,12 +54,14 @@ fn rules() -> anyhow::Result<Vec<Value>> {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn prometheus_takes_the_rules_and_the_configuration() -> anyhow::Result<()> {
     promtool(&["check", "rules", "rules.yaml"], "")?;
     promtool(&["check", "config", "prometheus.yaml"], "")
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn alerts_fire_when_they_should_and_not_otherwise() -> anyhow::Result<()> {
     promtool(&["test", "rules", "rules.test.yaml"], "")
 }
@@ -197,6 +199,7 @@ fn dashboards_are_laid_out_and_their_variables_used() -> anyhow::Result<()> {
 
 /// promtool reads expressions only in rules.
 #[test]
+#[ignore = "needs promtool"]
 fn prometheus_understands_every_panel() -> anyhow::Result<()> {
     for dashboard in Dashboard::all()? {
         let expressions = dashboard.expressions().into_iter().enumerate();
@@ -213,6 +216,7 @@ fn prometheus_understands_every_panel() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs promtool"]
 async fn rules_and_dashboards_use_existing_metrics() -> anyhow::Result<()> {
     let rules = rules()?;
     let mut named: Vec<(String, String)> = Vec::new();

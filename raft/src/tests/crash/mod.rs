@@ -42,6 +42,7 @@ const TORN_TAIL: &str = "log.tail_truncated";
 const ROLLBACK: &str = "staging.rolling_back";
 
 #[test]
+#[ignore = "needs strace"]
 fn single_node_keeps_acknowledged_writes() {
     let recording = Recording::new(Workload::Single, Crash::default());
     check(&recording, &[]);
@@ -59,26 +60,31 @@ fn single_node_keeps_acknowledged_writes() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn many_shards_keep_acknowledged_writes() {
     check(&Recording::new(Workload::Sharded, Crash::default()), &[]);
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn cluster_keeps_acknowledged_writes_and_votes() {
     check(&Recording::new(Workload::Replicated, Crash::default()), &[]);
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn deleted_replica_keeps_its_vote_and_returns() {
     check(&Recording::new(Workload::Moved, Crash::default()), &[]);
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn interrupted_shard_recovery_can_be_repeated() {
     check(&Recording::new(Workload::Founded, Crash::default()), &[]);
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn migration_keeps_the_data_of_the_first_release() {
     let home = tempfile::tempdir().unwrap();
     let archive = source_dir().join("../tests/fixtures/969df4d.tar.gz");
@@ -93,6 +99,7 @@ fn migration_keeps_the_data_of_the_first_release() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn restore_completes_or_can_be_repeated() {
     let backup = Recording::new(Workload::Backup, Crash::default());
     check(&backup, &[]);
@@ -111,6 +118,7 @@ fn restore_completes_or_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn recovery_completes_or_can_be_repeated() {
     let backup = Recording::new(Workload::Backup, Crash::default());
     // The last writes are only in the log.
@@ -119,6 +127,7 @@ fn recovery_completes_or_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn omitted_syncs_are_detected() {
     let recording = Recording::new(Workload::Backup, Crash::default());
     let [.., previous, last] = recording.marks("written")[..] else {

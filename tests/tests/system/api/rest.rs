@@ -454,6 +454,7 @@ async fn grants_apply_to_rest_requests() -> anyhow::Result<()> {
 /// Schemathesis makes requests of what the document says, right and wrong ones, and holds the answers
 /// against it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Python packages"]
 async fn api_conforms_to_its_openapi_document() -> anyhow::Result<()> {
     let cluster = cluster("").await?;
     let url = format!("http://{}", cluster.addresses(0).client);

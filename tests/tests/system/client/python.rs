@@ -12,6 +12,7 @@ pub(crate) fn python() -> Command {
 }
 
 #[test]
+#[ignore = "needs Python packages"]
 fn the_python_client_passes_its_tests() {
     // cargo says it at run time too: a binary that was built in another checkout reads the one it
     // runs for.

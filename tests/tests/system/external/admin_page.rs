@@ -28,6 +28,7 @@ const SCRIPT: &str =
     "<img src=x onerror=document.title='owned'><script>document.title='owned'</script>";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium, Python packages"]
 async fn browser_opens_every_view_and_keeps_stored_data_as_text() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("fetched"));
@@ -59,6 +60,7 @@ async fn browser_opens_every_view_and_keeps_stored_data_as_text() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium, Python packages"]
 async fn browser_follows_an_incident_to_the_loss_of_quorum() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("fetched"));
@@ -115,6 +117,7 @@ policies:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium, Python packages"]
 async fn browser_lists_sets_and_deletes_keys() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("fetched"));
@@ -132,6 +135,7 @@ async fn browser_lists_sets_and_deletes_keys() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium, Python packages"]
 async fn browser_shows_the_placement() -> anyhow::Result<()> {
     let setup = in_process().in_memory().nodes(4, 4).shards(3);
     let cluster = setup.cluster_keys("replicas: 3").start().await?;
@@ -142,6 +146,7 @@ async fn browser_shows_the_placement() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium, Python packages"]
 async fn browser_shows_unprotected_responses() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("kept"));
@@ -160,6 +165,7 @@ proxies: {{api: {{listen: '{proxy}', upstream: api}}}}"
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium, Python packages"]
 async fn browser_shows_saved_calls_and_hot_keys_as_text() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("fetched"));
@@ -177,6 +183,7 @@ async fn browser_shows_saved_calls_and_hot_keys_as_text() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium, Python packages"]
 async fn browser_shows_keys_without_admin_access() -> anyhow::Result<()> {
     let [web, ops] = ["web", "ops"].map(|token| {
         let hash = holdfast_node::access::hash_token(token.as_bytes());
@@ -202,6 +209,7 @@ async fn browser_shows_keys_without_admin_access() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs nginx, openssl, chromium, Python packages"]
 async fn browser_works_behind_an_nginx_path_prefix() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let extra = users(&origin, "", ", ttl: 1h");

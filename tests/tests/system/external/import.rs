@@ -62,6 +62,7 @@ async fn alone() -> anyhow::Result<(Cluster, User)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn dache_import_keeps_expiries_in_source_time_zone() -> anyhow::Result<()> {
     let postgres = Postgres::start().await?;
     postgres
@@ -158,6 +159,7 @@ async fn dache_import_keeps_expiries_in_source_time_zone() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres, redis-server"]
 async fn unreadable_source_error_hides_the_password() -> anyhow::Result<()> {
     let postgres = Postgres::start().await?;
     postgres.execute(TABLE).await?;
@@ -245,6 +247,7 @@ async fn unreadable_source_error_hides_the_password() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres, redis-server"]
 async fn redis_import_is_binary_safe_and_resumable() -> anyhow::Result<()> {
     const MANY: usize = 3000;
     let redis = Redis::with(&["--requirepass", Postgres::PASSWORD]).await?;
@@ -518,6 +521,7 @@ async fn invalid_lines_are_skipped() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres, pgbouncer"]
 async fn dache_import_accepts_libpq_urls_and_poolers() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let authority = Authority::new("databases")?;
@@ -554,6 +558,7 @@ async fn dache_import_accepts_libpq_urls_and_poolers() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn redis_import_warns_of_a_cluster_and_rejects_a_sentinel() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let (path, bus) = (

@@ -114,6 +114,7 @@ async fn read(client: &Client, key: &str) -> anyhow::Result<Answer> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs nginx"]
 async fn unchanged_file_is_revalidated_by_etag() -> anyhow::Result<()> {
     let nginx = Nginx::start().await?;
     nginx.write("a", "first")?;
@@ -155,6 +156,7 @@ async fn unchanged_file_is_revalidated_by_etag() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs nginx"]
 async fn cache_control_404_and_gzip_are_honored() -> anyhow::Result<()> {
     let nginx = Nginx::start().await?;
     nginx.write("a", &"text ".repeat(1_000))?;

@@ -59,6 +59,7 @@ async fn failure(client: &Client, key: &str) -> anyhow::Result<(String, Option<u
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn bad_key_fails_alone_in_a_batch() -> anyhow::Result<()> {
     let redis = Redis::start().await?;
     let long = vec![b'x'; 900_000];
@@ -112,6 +113,7 @@ async fn bad_key_fails_alone_in_a_batch() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn batch_is_pipelined_over_one_connection() -> anyhow::Result<()> {
     const KEYS: usize = 100;
     let redis = Redis::start().await?;
@@ -147,6 +149,7 @@ async fn batch_is_pipelined_over_one_connection() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn source_ttl_caps_lifetime_unless_ignored() -> anyhow::Result<()> {
     for (ttl, outlives) in [("", false), (", ttl: ignore", true)] {
         let mut redis = Redis::start().await?;
@@ -174,6 +177,7 @@ async fn source_ttl_caps_lifetime_unless_ignored() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn a_redis_that_is_down_hangs_or_comes_back_is_noticed_and_its_values_are_served()
 -> anyhow::Result<()> {
     let mut redis = Redis::start().await?;
@@ -226,6 +230,7 @@ async fn a_redis_that_is_down_hangs_or_comes_back_is_noticed_and_its_values_are_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn silent_connection_is_replaced() -> anyhow::Result<()> {
     let redis = Redis::start().await?;
     redis.execute::<redis::Value>(&set("7", b"v")).await?;
@@ -269,6 +274,7 @@ fn find_in(directory: &Path, text: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn p8_password_rotates_and_never_leaks() -> anyhow::Result<()> {
     const PASSWORDS: [&str; 2] = ["planted-password-one", " planted-password-two "];
     let (redis, secrets) = (Redis::start().await?, tempfile::tempdir()?);
@@ -342,6 +348,7 @@ async fn p8_password_rotates_and_never_leaks() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn redis_cluster_redirect_is_explained() -> anyhow::Result<()> {
     let (directory, buses) = (tempfile::tempdir()?, free_ports(2)?);
     let start = async |number: usize| {
@@ -387,6 +394,7 @@ async fn redis_cluster_redirect_is_explained() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn mutual_tls_is_verified() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let authority = Authority::new("redis")?;
@@ -428,6 +436,7 @@ async fn mutual_tls_is_verified() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn sentinel_and_missing_select_permission_are_explained() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let sentinel = Redis::sentinel(directory.path()).await?;

@@ -3,6 +3,7 @@
 use holdfast_tests::servers::{Postgres, Redis};
 
 #[tokio::test]
+#[ignore = "needs postgres, redis-server"]
 async fn committed_rows_survive_a_crash() -> anyhow::Result<()> {
     let mut postgres = Postgres::start().await?;
     postgres

@@ -98,6 +98,7 @@ async fn is_refused(client: &Client) -> bool {
 
 /// P10: all disks are full to the last byte.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs user namespaces"]
 async fn full_disks_reject_only_new_values() -> anyhow::Result<()> {
     let mut cluster = on_small_disks(processes()).await?;
     let client = cluster.client_of_all();
@@ -163,6 +164,7 @@ async fn ends_well(cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
 
 /// P10: not a byte is left, nor of what was put aside: the engine itself finds no space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs user namespaces"]
 async fn nodes_survive_completely_full_disks() -> anyhow::Result<()> {
     let mut cluster = on_small_disks(processes()).await?;
     let client = cluster.client_of_all();
@@ -230,6 +232,7 @@ async fn nodes_survive_completely_full_disks() -> anyhow::Result<()> {
 
 /// One full disk is one node's trouble, also where leaders are wanted there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs user namespaces"]
 async fn leader_with_full_disk_transfers_leadership() -> anyhow::Result<()> {
     /// In which leadership would come back to a voter that is fit for it.
     const COMES_BACK: Duration = Duration::from_secs(7);

@@ -47,6 +47,7 @@ impl Drop for TcpProxy {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres, redis-server, user namespaces"]
 async fn upstream_follows_a_dns_change() -> anyhow::Result<()> {
     let (origin, loader) = (Origin::start().await?, Loader::start()?);
     let (postgres, redis) = (Postgres::start().await?, Redis::start().await?);

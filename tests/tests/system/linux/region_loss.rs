@@ -77,6 +77,7 @@ struct Workload {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Python packages"]
 async fn reads_survive_the_loss_of_the_voters_region() -> anyhow::Result<()> {
     let (east, west) = (origin("east").await?, origin("west").await?);
     let (distance, mut cluster, endpoints) = two_regions(&east, &west).await?;

@@ -36,6 +36,7 @@ const CLEARS_WITHIN: Duration = Duration::from_secs(60);
 /// P1, as the kernel sees it: of three nodes one is gone, so each of the other two must have synced
 /// every write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs strace"]
 async fn p1_an_acknowledged_write_was_synced_by_a_quorum_first() -> anyhow::Result<()> {
     ensure!(
         Command::new("strace").arg("-V").output().is_ok(),

@@ -170,13 +170,25 @@ fn no_file_has_a_vague_name() {
 #[test]
 fn nothing_is_left_unfinished() {
     const MARKS: [&str; 4] = ["TODO", "FIXME", "XXX", "HACK"];
-    let is_left =
-        |line: &str| line.contains("#[ignore") || MARKS.iter().any(|mark| has_word(line, mark));
+    let is_left = |line: &str| MARKS.iter().any(|mark| has_word(line, mark));
     assert_none(
-        "unfinished work or an ignored test",
+        "unfinished work",
         sources_outside_tidy()
             .iter()
             .flat_map(|source| source.find(is_left)),
+    );
+}
+
+/// `.ci/test` reads the reason, and runs the test wherever its prerequisites are present.
+#[test]
+fn ignored_tests_name_their_prerequisites() {
+    let lacks_reason =
+        |line: &str| line.contains("#[ignore") && !line.contains("#[ignore = \"needs ");
+    assert_none(
+        "an ignored test needs a reason such as \"needs nginx, openssl\"",
+        sources_outside_tidy()
+            .iter()
+            .flat_map(|source| source.find(lacks_reason)),
     );
 }
 

@@ -244,7 +244,7 @@ pub(super) fn texts() -> Vec<Source> {
         if path.is_file() && !["Cargo.lock", ".git"].contains(&name.as_str()) {
             texts.extend(text_of(&path));
         } else if crates.contains(&name)
-            || ["deploy", "docs", ".ci", ".github"].contains(&name.as_str())
+            || ["deploy", "docs", ".cargo", ".ci", ".github"].contains(&name.as_str())
         {
             collect(&path, &mut texts);
         }

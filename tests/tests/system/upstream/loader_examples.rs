@@ -69,6 +69,7 @@ async fn the_example_in_rust_loads_prices() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Python packages"]
 async fn the_example_in_python_loads_prices() -> anyhow::Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let generated = tempfile::tempdir()?;

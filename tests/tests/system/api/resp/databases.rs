@@ -302,6 +302,7 @@ async fn info_and_config_work_without_a_quorum() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs prometheus-redis-exporter"]
 async fn prometheus_exporter_reports_keys_hits_and_memory() -> anyhow::Result<()> {
     let cluster = node("").await?;
     let address = cluster.addresses(0).resp;

@@ -102,6 +102,7 @@ async fn unused_connection_outlives_the_handshake_timeout() -> anyhow::Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-cli"]
 async fn string_commands_work_with_redis_cli() -> anyhow::Result<()> {
     let cluster = node("").await?;
     let address = cluster.addresses(0).resp;
@@ -203,6 +204,7 @@ async fn a_connection_reads_its_own_writes_on_any_node_and_others_see_the_same_e
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-cli"]
 async fn a_scan_gives_every_key_once() -> anyhow::Result<()> {
     let cluster = node("").await?;
     let address = cluster.addresses(0).resp;
@@ -250,6 +252,7 @@ async fn a_value_behind_an_upstream_is_fetched_and_refreshed_ahead() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-cli"]
 async fn auth_password_is_a_token_with_grants() -> anyhow::Result<()> {
     let [web, ops] = ["web-token", "ops-token"].map(hash);
     let setup = in_process().in_memory().nodes(1, 1).resp().extra(format!(
@@ -293,6 +296,7 @@ async fn auth_password_is_a_token_with_grants() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-cli"]
 async fn protocol_error_closes_only_its_connection() -> anyhow::Result<()> {
     let cluster = node("").await?;
     let address = cluster.addresses(0).resp;
@@ -356,6 +360,7 @@ async fn fred_speaks_both_versions() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-benchmark"]
 async fn redis_benchmark_runs_through() -> anyhow::Result<()> {
     let cluster = node("").await?;
     let port = cluster.addresses(0).resp.port().to_string();
@@ -395,6 +400,7 @@ print("all of it")
 "#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Python packages"]
 async fn the_python_client_speaks_both_versions() -> anyhow::Result<()> {
     let cluster = node("").await?;
     let port = cluster.addresses(0).resp.port().to_string();

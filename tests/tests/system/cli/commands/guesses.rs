@@ -100,6 +100,7 @@ async fn bulk_changes_report_their_scope() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs script"]
 async fn delete_all_does_not_prompt_at_a_terminal() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     let user = User::of(&cluster, 0);

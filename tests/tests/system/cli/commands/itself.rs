@@ -104,6 +104,7 @@ async fn help_names_every_option_and_needs_no_node() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs zsh, fish"]
 async fn completion_scripts_load_in_each_shell() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let script = async |shell: &str| {

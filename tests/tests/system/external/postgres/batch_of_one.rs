@@ -5,6 +5,7 @@ use holdfast_node::upstream::FetchFailed;
 use super::{Database, text};
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn batch_size_one_accepts_array_and_scalar_queries() -> anyhow::Result<()> {
     let database = Database::with(
         "CREATE TABLE users (id int, name text, born date);

@@ -68,6 +68,7 @@ async fn until_all(client: &Client, prefix: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn reconnect_recovers_updates_inserts_and_deletes_in_every_shard() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     let cluster = in_process()
@@ -102,6 +103,7 @@ async fn reconnect_recovers_updates_inserts_and_deletes_in_every_shard() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn new_leader_revalidates_once_the_upstream_is_resumed() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     let mut cluster = in_process()
@@ -127,6 +129,7 @@ async fn new_leader_revalidates_once_the_upstream_is_resumed() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn revalidation_obeys_the_rate_limit() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     let query = QUERY.replace("name", "name || extract(epoch FROM now())");
@@ -157,6 +160,7 @@ async fn revalidation_obeys_the_rate_limit() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn fetch_in_flight_during_a_gap_is_repeated() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     // Takes its snapshot, then waits for the lock.
@@ -192,6 +196,7 @@ async fn fetch_in_flight_during_a_gap_is_repeated() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn reconnect_revalidates_keys_in_backoff() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     let policy = format!("{POLICY}, retry_base: 1h, retry_cap: 1h");

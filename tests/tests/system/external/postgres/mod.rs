@@ -128,6 +128,7 @@ async fn class(source: &Arc<dyn Source>, captured: &str) -> FailureClass {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn results_use_postgresql_formatting() -> anyhow::Result<()> {
     let database = Database::with(
         "CREATE TABLE users (id int, name text, born date, score numeric, tags text[], picture bytea, settings jsonb);
@@ -197,6 +198,7 @@ async fn results_use_postgresql_formatting() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn key_is_always_a_bound_parameter() -> anyhow::Result<()> {
     const HOSTILE: &str = "'; DROP TABLE users; --\n\\ $1 \"{}, NULL";
     let database = Database::with("CREATE TABLE users (name text, plan text)").await?;
@@ -228,6 +230,7 @@ async fn key_is_always_a_bound_parameter() -> anyhow::Result<()> {
 
 /// Not even by a function that the query calls.
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn nothing_is_ever_written() -> anyhow::Result<()> {
     let database = Database::with(
         "CREATE TABLE read (id text); GRANT INSERT ON read TO holdfast;
@@ -248,6 +251,7 @@ async fn nothing_is_ever_written() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn batch_has_per_key_rows_and_errors() -> anyhow::Result<()> {
     let database = Database::with(
         "CREATE TABLE users (id int, name text);
@@ -308,6 +312,7 @@ async fn batch_has_per_key_rows_and_errors() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn hung_query_times_out_and_is_cancelled() -> anyhow::Result<()> {
     let database =
         Database::with("CREATE TABLE users (id int); INSERT INTO users VALUES (1)").await?;
@@ -345,6 +350,7 @@ async fn hung_query_times_out_and_is_cancelled() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn unchanged_version_skips_the_query() -> anyhow::Result<()> {
     let database = Database::with(
         "CREATE TABLE users (id int, name text, version int);
@@ -394,6 +400,7 @@ async fn unchanged_version_skips_the_query() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn notifications_resume_after_a_database_restart() -> anyhow::Result<()> {
     let mut database = Database::with("").await?;
     let source = database.source("query: \"SELECT 1\", listen: \"Users changed\"", "")?;
@@ -426,6 +433,7 @@ async fn notifications_resume_after_a_database_restart() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn server_certificate_is_verified() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let authority = Authority::new("databases")?;
@@ -459,6 +467,7 @@ async fn server_certificate_is_verified() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn a_connection_is_used_for_a_minute_and_then_a_new_one_is_made() -> anyhow::Result<()> {
     let database = Database::with("").await?;
     let clock = Clock::system();
@@ -480,6 +489,7 @@ async fn a_connection_is_used_for_a_minute_and_then_a_new_one_is_made() -> anyho
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn a_value_of_any_type_needs_no_cast() -> anyhow::Result<()> {
     const PLAIN: &str = "text/plain; charset=utf-8";
     let database = Database::with(
@@ -516,6 +526,7 @@ async fn a_value_of_any_type_needs_no_cast() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn a_row_that_raises_fails_only_its_own_key() -> anyhow::Result<()> {
     let database = Database::with(
         "CREATE TABLE users AS SELECT generate_series(0, 19) AS id;
@@ -550,6 +561,7 @@ async fn a_row_that_raises_fails_only_its_own_key() -> anyhow::Result<()> {
 
 /// Refused keys are not counted as calls, so a query that always fails would be listed as ok.
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn data_error_in_a_row_is_not_blamed_on_the_key() -> anyhow::Result<()> {
     let database = Database::with("CREATE TABLE users AS SELECT 1 AS id, 0 AS n").await?;
     for (query, batch) in [

@@ -19,6 +19,7 @@ const QUERY: &str = "query: \"SELECT name FROM users WHERE id = $1\", result: va
     version_query: \"SELECT id FROM users WHERE id = $1\", listen: changed";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn notification_and_gap_override_the_version_query() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     let cluster = database.cluster(QUERY, "", ", ttl: 1h").await?;
@@ -34,6 +35,7 @@ async fn notification_and_gap_override_the_version_query() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn listen_url_delivers_keys_and_tags_past_a_transaction_pooler() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     let pooler = PgBouncer::start(&database.server, "transaction", 3).await?;
@@ -65,6 +67,7 @@ async fn listen_url_delivers_keys_and_tags_past_a_transaction_pooler() -> anyhow
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn queries_go_to_the_primary_if_there_is_one_to_listen_to() -> anyhow::Result<()> {
     let database = Database::with("").await?;
     let mut recovering = Database::with("CHECKPOINT").await?;
@@ -91,6 +94,7 @@ async fn queries_go_to_the_primary_if_there_is_one_to_listen_to() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn standby_serves_stale_values_while_the_primary_is_down() -> anyhow::Result<()> {
     let mut database = Database::with(TABLE).await?;
     let mut lagging = Database::with(TABLE).await?;

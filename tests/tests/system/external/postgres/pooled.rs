@@ -32,6 +32,7 @@ pub(super) fn pooled(
 }
 
 #[tokio::test]
+#[ignore = "needs postgres, pgbouncer"]
 async fn queries_that_share_a_pool_get_their_own_rows() -> anyhow::Result<()> {
     let database = Database::with(TABLES).await?;
     let pooler = PgBouncer::start(&database.server, "transaction", 2).await?;
@@ -68,6 +69,7 @@ async fn queries_that_share_a_pool_get_their_own_rows() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres, pgbouncer"]
 async fn settings_apply_to_our_queries_and_leave_no_trace() -> anyhow::Result<()> {
     const STATE: &str = "SELECT concat_ws(' ', current_setting('transaction_read_only'), \
         current_setting('statement_timeout'), (SELECT count(*) FROM pg_prepared_statements))";
@@ -83,6 +85,7 @@ async fn settings_apply_to_our_queries_and_leave_no_trace() -> anyhow::Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres, pgbouncer"]
 async fn listen_warns_only_behind_a_transaction_pooler() -> anyhow::Result<()> {
     const WARNING: &str = "transaction pooler";
     let database = Database::with("").await?;
@@ -131,6 +134,7 @@ async fn listen_warns_only_behind_a_transaction_pooler() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres, pgbouncer"]
 async fn fetches_that_time_out_in_a_full_pool_close_their_connections() -> anyhow::Result<()> {
     let database = Database::with("").await?;
     let pooler = PgBouncer::start(&database.server, "transaction", 1).await?;

@@ -34,6 +34,7 @@ async fn is_removed(yaml: String) -> anyhow::Result<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn only_a_primary_removes_a_value_by_default() -> anyhow::Result<()> {
     let mut database = Database::with(TABLE).await?;
     let config = |database: &Database, version: u8, batch: u8, policy: &str| {

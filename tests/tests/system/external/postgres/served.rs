@@ -14,6 +14,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn stale_value_is_served_through_database_outage() -> anyhow::Result<()> {
     let mut database = Database::with(
         "CREATE TABLE users (id int, name text); INSERT INTO users VALUES (7, 'old')",
@@ -68,6 +69,7 @@ async fn stale_value_is_served_through_database_outage() -> anyhow::Result<()> {
 
 /// Whatever is due at the same time is asked for together, and none of it gets stale.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn ten_thousand_keys_that_are_kept_fresh_cost_a_hundredth_of_the_queries()
 -> anyhow::Result<()> {
     const KEYS: usize = 10_000;
@@ -135,6 +137,7 @@ async fn read_users(client: &Client, keys: usize, age_max: Duration) -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn a_password_can_be_changed_and_is_found_nowhere() -> anyhow::Result<()> {
     let database = Database::with(
         "CREATE TABLE users (id int, name text); INSERT INTO users VALUES (1, 'one')",

@@ -64,6 +64,7 @@ async fn change_and_settle(
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn every_result_has_the_tags_of_its_own_rows() -> anyhow::Result<()> {
     let database = Database::with(
         r#"CREATE DOMAIN labels AS text[];
@@ -114,6 +115,7 @@ async fn every_result_has_the_tags_of_its_own_rows() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn unusable_tags_column_is_explained() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     for (columns, why) in [
@@ -147,6 +149,7 @@ async fn unusable_tags_column_is_explained() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn tags_follow_an_unchanged_or_null_value() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     let cluster = database.cluster(QUERY, "", POLICY).await?;
@@ -168,6 +171,7 @@ async fn tags_follow_an_unchanged_or_null_value() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn overflow_tags_replace_tags_that_do_not_fit() -> anyhow::Result<()> {
     let database = Database::with(&format!(
         "{TABLE}; UPDATE users SET tags = ({MANY_TAGS})[1:62 + id] WHERE id IN (1, 2);
@@ -195,6 +199,7 @@ async fn overflow_tags_replace_tags_that_do_not_fit() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn result_whose_tags_do_not_fit_is_served_unstored() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     let postgres = QUERY.replace("FROM users", LOCKED);
@@ -247,6 +252,7 @@ async fn result_whose_tags_do_not_fit_is_served_unstored() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
 async fn tag_notified_during_the_first_fetch_counts_in_every_shard() -> anyhow::Result<()> {
     let database = Database::with(TABLE).await?;
     // It never gets the change, so no query may go to it.

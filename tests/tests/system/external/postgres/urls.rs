@@ -31,6 +31,7 @@ async fn query_by_url(
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn sslmode_decides_encryption_and_verification() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let authority = Authority::new("databases")?;
@@ -98,6 +99,7 @@ async fn sslmode_decides_encryption_and_verification() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn target_session_attrs_selects_the_host() -> anyhow::Result<()> {
     let database = Database::with("").await?;
     let mut recovering = Database::with("CHECKPOINT").await?;
@@ -140,6 +142,7 @@ async fn target_session_attrs_selects_the_host() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn silent_host_leaves_time_for_the_next() -> anyhow::Result<()> {
     let database = Database::with("").await?;
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
@@ -157,6 +160,7 @@ async fn silent_host_leaves_time_for_the_next() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn slow_host_gets_the_whole_connect_timeout() -> anyhow::Result<()> {
     let database = Database::with("").await?;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;

@@ -16,6 +16,7 @@ async fn traced_node(variables: &[&str]) -> anyhow::Result<Cluster> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs nginx, openssl"]
 async fn both_protocols_export_over_mutual_tls() -> anyhow::Result<()> {
     let (grpc, http) = (Collector::start().await?, Origin::start().await?);
     http.respond(Behaviour::text(""));
@@ -69,6 +70,7 @@ async fn both_protocols_export_over_mutual_tls() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs nginx, openssl"]
 async fn untrusted_collector_is_logged_while_the_node_serves() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let nginx = Daemon::nginx(&self_signed(directory.path(), "localhost"), "").await;

@@ -95,6 +95,7 @@ policies:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn redis_expiry_applies_with_origin_ignore_and_when_set_later() -> anyhow::Result<()> {
     let redis = Redis::start().await?;
     let cluster = single_node(format!(

@@ -30,6 +30,7 @@ fn owned_entries(directory: &Path) -> anyhow::Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn root_keeps_the_owner_of_the_data_directory() -> anyhow::Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "this test needs root");
     let cluster = processes().nodes(1, 1).start().await?;

@@ -56,6 +56,7 @@ async fn resources_are_sent_in_the_form() {
 }
 
 #[tokio::test]
+#[ignore = "needs nginx, openssl"]
 async fn client_certificate_authenticates_to_the_issuer() {
     let (origin, issuer) = (
         Origin::start().await.unwrap(),

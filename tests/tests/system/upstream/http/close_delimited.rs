@@ -86,6 +86,7 @@ async fn reset_connection_fails() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn tls_needs_close_notify_unless_the_body_proves_itself_complete() {
     let directory = tempfile::tempdir().unwrap();
     let own = self_signed(directory.path(), "127.0.0.1");

@@ -7,6 +7,7 @@ use super::{
 use crate::{in_process, processes, refresh::stale::files_with, upstream::auth::Verified};
 
 #[tokio::test]
+#[ignore = "needs nginx, openssl"]
 async fn self_signed_certificate_works_as_an_upstreams_ca() {
     let directory = tempfile::tempdir().unwrap();
     let [own, other] = ["localhost", "other"].map(|name| self_signed(directory.path(), name));
@@ -27,6 +28,7 @@ async fn self_signed_certificate_works_as_an_upstreams_ca() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs openssl"]
 async fn self_signed_certificate_works_as_a_clients_ca() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let own = self_signed(directory.path(), "localhost");
@@ -52,6 +54,7 @@ async fn self_signed_certificate_works_as_a_clients_ca() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs nginx, openssl"]
 async fn host_override_applies_to_http2_and_to_the_virtual_hosts_redirects() {
     let directory = tempfile::tempdir().unwrap();
     let own = self_signed(directory.path(), "localhost");
@@ -87,6 +90,7 @@ async fn host_override_is_signed_and_stays_with_its_origin() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs nginx, openssl"]
 async fn failures_log_their_cause_but_no_secret() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let secret = directory.path().join("secret");

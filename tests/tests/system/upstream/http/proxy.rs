@@ -15,6 +15,7 @@ fn through(proxy: &Daemon, settings: &str) -> HttpSpec {
 }
 
 #[tokio::test]
+#[ignore = "needs tinyproxy"]
 async fn plain_requests_and_token_requests_are_forwarded() {
     let proxy = Daemon::tinyproxy(AUTHENTICATED).await;
     let origin = Origin::start().await.unwrap();
@@ -45,6 +46,7 @@ async fn plain_requests_and_token_requests_are_forwarded() {
 }
 
 #[tokio::test]
+#[ignore = "needs nginx, tinyproxy, openssl"]
 async fn https_reuses_one_verified_tunnel_without_the_proxys_credentials() {
     let proxy = Daemon::tinyproxy(AUTHENTICATED).await;
     let directory = tempfile::tempdir().unwrap();
@@ -71,6 +73,7 @@ async fn https_reuses_one_verified_tunnel_without_the_proxys_credentials() {
 }
 
 #[tokio::test]
+#[ignore = "needs tinyproxy"]
 async fn host_override_survives_the_proxy() {
     let proxy = Daemon::tinyproxy(AUTHENTICATED).await;
     let origin = Origin::start().await.unwrap();
@@ -88,6 +91,7 @@ async fn host_override_survives_the_proxy() {
 }
 
 #[tokio::test]
+#[ignore = "needs tinyproxy"]
 async fn refusing_or_dead_proxy_is_not_bypassed() {
     let proxy = Daemon::tinyproxy(AUTHENTICATED).await;
     let origin = Origin::start().await.unwrap();
@@ -109,6 +113,7 @@ async fn refusing_or_dead_proxy_is_not_bypassed() {
 }
 
 #[tokio::test]
+#[ignore = "needs tinyproxy"]
 async fn redirect_to_the_nodes_own_port_is_refused_behind_a_proxy() {
     let proxy = Daemon::tinyproxy(AUTHENTICATED).await;
     let (origin, node) = (

@@ -26,6 +26,7 @@ enum Reply {
 struct Server([BufReader<TcpStream>; 2]);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn random_commands_get_the_replies_of_redis() -> anyhow::Result<()> {
     let mut generator = Generator::new(seed());
     let sequences = from_environment("HOLDFAST_SEQUENCES").unwrap_or(300);
