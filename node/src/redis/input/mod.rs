@@ -28,6 +28,7 @@ pub(super) const WORD_BYTES: usize = 64;
 pub(super) const SMALL_BYTES: usize = 64 << 10;
 const READ_BYTES: usize = 16 << 10;
 /// One connection's backlog, behind a slow command and behind replies that the client does not read.
+/// All connections also share the budget for backlogs, which on a small node is the lower limit.
 const WAITING_BACKLOG_BYTES: usize = 16 << 20;
 const BLOCKED_BACKLOG_BYTES: usize = 64 << 20;
 
