@@ -15,7 +15,7 @@ import pytest
 from compare.__main__ import parse_options
 from harness import launcher
 from harness.machine import CpuTimes, check_undisturbed
-from harness.report import NOT_MEASURED, BenchmarkError, Report, Result
+from harness.report import BenchmarkError, Report
 
 START = CpuTimes(total=0, user=0, kernel=0, stolen=0, own=0)
 
@@ -78,9 +78,3 @@ def test_only_a_full_run_on_an_idle_machine_has_a_page(build, tmp_path):
     assert parse_options([*full, "--parts", "idle", "--publish"])[0].page == page
     with pytest.raises(SystemExit):
         parse_options([*full, "--loads", "get1", "--publish"])
-
-
-def test_only_the_terminal_shows_targets():
-    report = Report(results=[Result("GET", "0.76", "≥ 1.0", False), Result("Other", NOT_MEASURED, "≥ 2.0", None)])
-    assert "| GET | 0.76 | ≥ 1.0 | **no** |" in report.markdown()
-    assert report.markdown(with_targets=False) == "## Summary\n\n| Measurement | Result |\n|--|--|\n| GET | 0.76 |\n"

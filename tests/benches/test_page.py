@@ -7,6 +7,7 @@ from compare import page
 from compare.comparison import Comparison, Target
 from compare.rounds import Sample, Series
 from compare.settings import HOLDFAST, PLAIN
+from compare.waves.slices import Ratio
 
 
 def series(*rates: float, cpu_us: float) -> Series:
@@ -44,16 +45,39 @@ def test_run_replaces_only_the_parts_that_succeeded(monkeypatch: pytest.MonkeyPa
     recorder = page.Recorder(report := Comparison())
     for part in ("grpc", "proxy"):
         recorder.begin(part, "today")
-        report.target(f"CPU: {part}", [0.5], Target(1.0, is_upper=True))
+        report.publish(part, {"CPU": "0.50"})
         report.section(part, "Method.", ["Load"], [["hit"]])
         if part == "grpc":
             report.abandon("grpc: the machine is busy")
     assert page.merge(before, "New head\n", recorder.blocks(), order) == (
         "New head\n\n<!-- part: proxy -->\n## proxy\n\nMethod.\n\n"
-        "| Measurement | Result |\n|--|--|\n| CPU: proxy | 0.50 |\n\n| Load |\n|--|\n| hit |\n\nMeasured today.\n"
+        "| Measurement | CPU |\n|--|--|\n| proxy | 0.50 |\n\nMeasured today.\n"
         "\n<!-- part: grpc -->\nOld gRPC\n"
         "\n<!-- part: traces -->\nOld traces\n"
     )
+
+
+def test_only_the_terminal_shows_targets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(page, "provenance", lambda settings: "")
+    recorder = page.Recorder(report := Comparison(baseline=PLAIN))
+    recorder.begin("proxy", None)
+    found = {"nginx": [Ratio(1.2, 0.1), Ratio(1.4, 0.1)], "Varnish": [Ratio(0.5, 0.1), Ratio(0.6, 0.1)]}
+    report.cpu_ratios("Hit", found, Target(1.0, is_upper=True))
+    report.cpu_ratios("Hit with TLS", found, None, publishes=False)
+    report.section("Hits", "Method.", ["Server"], [["nginx"]])
+    assert "| CPU: Hit, against nginx | 1.200 ± 0.100 | ≤ 1.0 | **no** | 1.400 ± 0.100 |" in report.markdown()
+    assert "| CPU: Hit with TLS, against Varnish | 0.500 ± 0.100 |" in report.markdown()
+    assert recorder.blocks()["proxy"] == (
+        "## Hits\n\nMethod.\n\n| Measurement | Against | CPU | Without PGO | Also against |\n|--|--|--|--|--|\n"
+        "| Hit | nginx | 1.200 ± 0.100 | 1.400 ± 0.100 | Varnish: 0.500 ± 0.100 |\n\n"
+    )
+
+
+def test_part_without_figures_has_no_block() -> None:
+    recorder = page.Recorder(report := Comparison())
+    recorder.begin("storage", None)
+    report.section("Sets", "Method.", ["Server"], [[HOLDFAST]])
+    assert page.merge("<!-- part: storage -->\nOld\n", "Head\n", recorder.blocks(), ["storage"]) == "Head\n"
 
 
 def test_head_keeps_the_programs_of_other_parts(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""The results page: a head, and one block for each part. A run replaces the blocks of the parts that succeeded."""
+"""The results page: a head, and a block for each part with figures. A run replaces the parts that succeeded."""
 
 import os
 import platform
@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from harness.report import published, table
+from harness.report import table, without_empty_columns
 from harness.valkey import has_valkey, resp_program
 
-from .comparison import Comparison
+from .comparison import Comparison, Figures
 from .settings import PLAIN, VALUE_BYTES, Settings
 
 VERSION_SECONDS_MAX = 10
@@ -21,10 +21,12 @@ PEERS = {"etcd": "--version", "nginx": "-v", "varnishd": "-V", "hitch": "-V", "w
 
 
 @dataclass(frozen=True)
-class Mark:
-    """The numbers of results, sections and errors that a report had at some time."""
+class Start:
+    """A part that has begun, with the numbers of sections and errors that the report had by then."""
 
-    results: int
+    part: str
+    settings: Settings
+    figures: Figures
     sections: int
     errors: int
 
@@ -34,31 +36,34 @@ class Recorder:
     """Remembers which part added what to a report."""
 
     report: Comparison
-    _starts: list[tuple[str, Settings, Mark]] = field(default_factory=list)
+    _starts: list[Start] = field(default_factory=list)
 
     def begin(self, part: str, settings: Settings) -> None:
-        self._starts.append((part, settings, self._mark()))
+        report = self.report
+        report.figures = {}
+        self._starts.append(Start(part, settings, report.figures, len(report.sections), len(report.errors)))
 
     def blocks(self) -> dict[str, str]:
-        """Returns the text of each part that had no error. Its results precede its first table."""
-        blocks, marks = {}, [mark for *_, mark in self._starts] + [self._mark()]
-        for (part, settings, start), end in zip(self._starts, marks[1:], strict=True):
-            if start.errors == end.errors:
-                text = "\n".join(self.report.sections[start.sections : end.sections])
-                if results := published(self.report.results[start.results : end.results]):
-                    text = text.replace("\n\n| ", f"\n\n{self.report.summary(results)}\n| ", 1)
-                blocks[part] = f"{text}\n{provenance(settings)}"
-        return blocks
+        """Returns the text of each part that had no error. It is empty if the part published no figures."""
+        errors = [start.errors for start in self._starts] + [len(self.report.errors)]
+        ends = zip(self._starts, errors[1:], strict=True)
+        return {start.part: self._block(start) if start.figures else "" for start, end in ends if start.errors == end}
 
-    def _mark(self) -> Mark:
-        return Mark(len(self.report.results), len(self.report.sections), len(self.report.errors))
+    def _block(self, start: Start) -> str:
+        """Returns the heading and introduction of the part's first section, followed by its figures."""
+        introduction = self.report.sections[start.sections].partition("\n\n| ")[0]
+        columns = list(dict.fromkeys(column for cells in start.figures.values() for column in cells))
+        rows = [[row, *(cells.get(column, "") for column in columns)] for row, cells in start.figures.items()]
+        figures = table(*without_empty_columns(["Measurement", *columns], rows))
+        return f"{introduction}\n\n{figures}\n{provenance(start.settings)}"
 
 
 def merge(page: str, new_head: str, blocks: Mapping[str, str], order: Sequence[str]) -> str:
     """Returns the page with another head and these blocks. It keeps the blocks of other parts."""
     _, *pieces = re.split(r"(?m)^<!-- part: (\S+) -->\n", page)
     merged = dict(zip(pieces[::2], pieces[1::2], strict=True)) | dict(blocks)
-    return new_head + "".join(f"\n<!-- part: {part} -->\n{merged[part].strip()}\n" for part in order if part in merged)
+    parts = filter(merged.get, order)
+    return new_head + "".join(f"\n<!-- part: {part} -->\n{merged[part].strip()}\n" for part in parts)
 
 
 def head(settings: Settings, before: str = "") -> str:
@@ -70,9 +75,9 @@ def head(settings: Settings, before: str = "") -> str:
     versions |= {Path(path).name: _version(path, flag) for path, flag in commands.items()}
     return (
         "# Benchmark results\n\n"
-        "[Benchmarks](../benchmarks.md) gives the method and its limits. All servers and load tools shared one\n"
-        "machine, so compare ratios rather than absolute figures. Each part comes from one run, which its last line\n"
-        f"names. Values have {VALUE_BYTES} bytes, unless a row says otherwise.\n\n"
+        "`make bench` writes this page, and prints more detail. [Benchmarks](../benchmarks.md) gives the method and\n"
+        f"its limits. Values have {VALUE_BYTES} bytes, unless a row says otherwise. *{PLAIN}* is the build of "
+        "`make install`.\n\n"
         f"{table(['Program', 'Version'], versions.items())}"
     )
 
@@ -85,12 +90,11 @@ def provenance(settings: Settings) -> str:
     command = "make bench PGO=1" if os.environ.get("PGO") == "1" else "make bench"
     if "MAKELEVEL" not in os.environ:
         command = "python3 -m compare"
-    plain = " *Without PGO* is the build of `make install`." if settings.builds[-1].name == PLAIN else ""
     has_redis = settings.uses_valkey and not has_valkey()
     fallback = "\n**Valkey was not installed, so this run used Redis and its load tool.**" if has_redis else ""
     return (
         f"Measured by `{command}` on {time.strftime('%Y-%m-%d')}, with Holdfast "
-        f"{_version(settings.builds[0].server, '--version')} on {machine}.{plain}{fallback}\n"
+        f"{_version(settings.builds[0].server, '--version')} on {machine}.{fallback}\n"
     )
 
 

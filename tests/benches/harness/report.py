@@ -3,7 +3,7 @@
 import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 NOT_MEASURED = "not measured"
 
@@ -51,18 +51,13 @@ class Report:
         header = ["Measurement", "Result", "Target", "Met", "Detail", self.baseline]
         return table(*without_empty_columns(header, [result.cells() for result in results]))
 
-    def markdown(self, *, with_targets: bool = True) -> str:
+    def markdown(self) -> str:
         sections = list(self.sections)
-        if results := self.results if with_targets else published(self.results):
+        if results := self.results:
             sections.insert(0, "\n\n".join(filter(None, ["## Summary", self.introduction, self.summary(results)])))
         if self.errors:
             sections.append("## Errors\n\n" + "".join(f"- {' '.join(error.split())}\n" for error in self.errors))
         return "\n".join(sections)
-
-
-def published(results: Sequence[Result]) -> list[Result]:
-    """Returns the measured results, without their targets."""
-    return [replace(result, target="", is_met=None) for result in results if result.measured != NOT_MEASURED]
 
 
 def section(title: str, introduction: str, header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

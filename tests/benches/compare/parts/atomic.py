@@ -43,9 +43,7 @@ def run(settings: Settings, report: Comparison) -> None:
             report.compare(title, alternate(title, sides, settings.rounds), None, None)
     report.loads_section(
         "One hot key",
-        f"{CONNECTIONS} connections send {requests:,} requests per run, and the key's final count is checked. The "
-        "`SET` rows\nare Holdfast's plain writes of one key. The rate limiter is a Lua script that reads the key and "
-        "then writes it.",
+        f"{CONNECTIONS} connections write one key. The rate limiter is a Lua script that reads it first.",
     )
 
 

@@ -6,7 +6,7 @@ from functools import partial
 from statistics import mean, median, quantiles
 
 from harness.holdfast import Holdfast, Node
-from harness.report import BenchmarkError, Result, progress, without_empty_columns
+from harness.report import BenchmarkError, progress, without_empty_columns
 from harness.valkey import has_valkey
 
 from .. import loads
@@ -24,31 +24,25 @@ from ..waves.workloads import Keys, LibraryGets, Sets
 LIBRARY_SLICE_SECONDS = 1
 COLD_SHARE_MIN = 0.5
 COMPACTION_SECONDS_MAX = 60
-METHOD = (
-    "Server CPU per operation, in alternating slices on one core. A ratio is Holdfast's CPU divided by the other\n"
-    "side's, with two standard errors."
-)
 HEADER = ["Load", "Server", "CPU (µs)", "Background (µs)", "Ratio", "p50 (ms)", "p99 (ms)"]
 
 
 def proxy(settings: Settings, report: Comparison) -> None:
-    introduction = (
-        f"50 connections read {min(settings.keys, API_KEYS_MAX):,} URLs from one node, with 10 request and 13 response "
-        "headers. Only Holdfast checks the token."
-    )
+    urls = min(settings.keys, API_KEYS_MAX)
+    introduction = f"50 connections read {urls:,} URLs from one node. Only Holdfast checks the token."
     _run("proxy", "Proxy hits", introduction, settings, report)
 
 
 def grpc(settings: Settings, report: Comparison) -> None:
     introduction = (
         "Stock grpc-go reads from a follower and writes to the leader of three nodes. A Get is compared with etcd's\n"
-        "serializable Range, and counts only that follower. The other loads count all nodes."
+        "serializable Range, and counts only that follower."
     )
     _run("grpc", "Unary gRPC", introduction, settings, report)
 
 
 def others(settings: Settings, report: Comparison) -> None:
-    introduction = "A ratio includes the background work of writes. Latency is that of one caller's whole pipeline."
+    introduction = "Plain reads use one node. Writes use three, and include their background work."
     _run("costs", "Redis, REST and upstream-backed keys", introduction, settings, report)
 
 
@@ -64,7 +58,7 @@ def _run(part: str, title: str, introduction: str, settings: Settings, report: C
                 except (BenchmarkError, OSError) as error:
                     raise BenchmarkError(f"{row.title}: {error}") from error
     finally:
-        report.section(title, f"{introduction}\n{METHOD}", *without_empty_columns(HEADER, table))
+        report.section(title, introduction, *without_empty_columns(HEADER, table))
 
 
 def _measure(row: Row, testbed: Testbed) -> dict[str, list[Slice]]:
@@ -121,12 +115,13 @@ def _record(row: Row, results: Mapping[str, Sequence[Slice]], report: Comparison
     builds = [name for name in (HOLDFAST, report.baseline) if name in results]
     is_comparable = has_valkey() or not isinstance(row.workload, Sets)
     target = Target(row.target, is_upper=True) if row.target and is_comparable else None
-    for reference in [row.control.title] if row.control else [name for name in results if name not in builds]:
-        found = [ratio(results[it], results[f"{it}, {reference}" if row.control else reference]) for it in builds]
-        is_met = target.is_met(found[0].value) if target else None
-        title, baseline = f"CPU: {row.title}, against {reference}", "".join(map(str, found[1:]))
-        report.results.append(Result(title, str(found[0]), str(target or ""), is_met, baseline=baseline))
-        target = None
+    references = [row.control.title] if row.control else [name for name in results if name not in builds]
+    found = {
+        name: [ratio(results[build], results[f"{build}, {name}" if row.control else name]) for build in builds]
+        for name in references
+    }
+    # The page repeats a load with TLS only where that has a target of its own.
+    report.cpu_ratios(row.title, found, target, publishes=not row.is_secure or bool(row.target))
 
     lines = []
     for name, slices in results.items():

@@ -44,6 +44,8 @@ def run(settings: Settings, report: Comparison) -> None:
             relative = [used / median(ours) for used in many[shards]]
             report.target("Idle CPU at 64 shards, against 1 shard", relative, Target(3.0, is_upper=True))
     report.target("Idle CPU at 256 shards, of one core", many[256], Target(15, is_upper=True, unit="%"))
+    for name, count, share in rows:
+        report.publish(f"{name}, {count} shards" if count not in ("", "1") else name, {"Share of one core": share})
     introduction = "The CPU time of three processes without data or requests."
     report.section("Idle CPU", introduction, ["Server", "Shards", "Share of one core"], rows)
 

@@ -35,11 +35,8 @@ def run(settings: Settings, report: Comparison) -> None:
     report.compare("Revalidations", results, RELEASE, TARGET)
     if not settings.release and settings.has_peers:
         report.target("Revalidations, against an earlier release (needs `--release`)", [], TARGET)
-    report.loads_section(
-        "Revalidations",
-        f"One node always refreshes {KEYS:,} keys with a TTL of {TTL_MS} ms. The origin is nginx, which responds with "
-        "304\nand shares the cores. Server CPU is the node's alone.",
-    )
+    introduction = f"One node refreshes {KEYS:,} keys with a TTL of {TTL_MS} ms from nginx, which responds with 304."
+    report.loads_section("Revalidations", introduction)
 
 
 def config(origin_port: int) -> dict[str, object]:

@@ -6,7 +6,7 @@ from functools import partial
 from harness import holdfast
 
 from .. import loads
-from ..comparison import Comparison, Target
+from ..comparison import Comparison, Target, spread
 from ..rounds import Load, alternate, ratios
 from ..settings import HOLDFAST, Settings
 
@@ -31,11 +31,9 @@ def run(settings: Settings, report: Comparison) -> None:
     cost = {name: ratios(many[name].values("cpu_us"), one[name].values("cpu_us")) for name in names}
     title = f"CPU per Set at {SHARDS} shards, against 1 shard"
     report.target(title, cost[HOLDFAST], Target(2.0, is_upper=True), cost.get(report.baseline, []))
+    report.publish(f"Library Set, {SHARDS} shards", {"CPU against 1 shard": spread(cost[HOLDFAST])})
+    # This also counts the warm-up, whose first Sets are sent before the client knows the leaders.
     forwarded = {name: many[name].values("forwarded") for name in names}
     title = f"Sets forwarded at {SHARDS} shards"
     report.target(title, forwarded[HOLDFAST], Target(1, is_upper=True, unit="%"), forwarded.get(report.baseline, []))
-    report.loads_section(
-        "Shards",
-        f"{loads.CALLERS} callers of one client overwrite {KEYS:,} keys. The forwarded share also counts the Sets of "
-        "the warm-up,\nincluding those sent before the client knew the leaders.",
-    )
+    report.loads_section("Shards", f"{loads.CALLERS} callers of one client overwrite {KEYS:,} keys.")

@@ -15,6 +15,7 @@ from ..comparison import Comparison
 from ..settings import Settings
 
 POLL_SECONDS = 0.02
+COLUMNS = ("First read", "All entries in memory")
 
 
 def run(settings: Settings, report: Comparison) -> None:
@@ -23,9 +24,11 @@ def run(settings: Settings, report: Comparison) -> None:
         with holdfast.running(settings.directory, build, {}, nodes=1) as cluster, ExitStack() as stack:
             loads.fill(cluster, settings.keys)
             [node] = restart(cluster.servers, stack)
-            rows.append([build.name, *(f"{seconds:.2f} s" for seconds in measure(node, settings.keys))])
+            cells = [f"{seconds:.2f} s" for seconds in measure(node, settings.keys)]
+        rows.append([build.name, *cells])
+        report.publish(build.name, dict(zip(COLUMNS, cells, strict=True)))
     introduction = f"One node with {settings.keys:,} keys restarts, once, with a warm page cache."
-    report.section("Start-up", introduction, ["Server", "First read", "All entries in memory"], rows)
+    report.section("Start-up", introduction, ["Server", *COLUMNS], rows)
 
 
 def measure(node: Node, keys: int) -> tuple[float, float]:

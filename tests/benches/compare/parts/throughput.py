@@ -107,8 +107,7 @@ def with_eviction(settings: Settings, report: Comparison) -> None:
         "Eviction and an invalidation in force",
         f"Each server has {mib(max_bytes)} for the entries of {keys:,} keys, whose values take "
         f"{mib(keys * VALUE_BYTES)}.\nHoldfast reads an evicted value from disk, whereas the other server "
-        "has lost it and responds with a miss.\nHoldfast also has a tag invalidation in force.\n"
-        f"{_durability()}",
+        f"responds with a miss.\n{_durability()}",
     )
 
 
@@ -218,5 +217,5 @@ def _with_invalidation(load: Callable[[Service], Sample], cluster: Holdfast) -> 
 
 def _durability() -> str:
     if has_valkey():
-        return "Valkey's writes end with `WAITAOF 1 1 0`, which the load tool's latencies do not cover."
+        return "Valkey's writes end with `WAITAOF 1 1 0`."
     return "**Redis's writes wait only for the primary's fsync**, which favours it: this run had no `WAITAOF`."

@@ -9,7 +9,7 @@ from functools import partial
 from statistics import mean, quantiles
 
 from harness.process import Service, cpu_clock
-from harness.report import BenchmarkError, Result, progress
+from harness.report import BenchmarkError, progress
 from harness.units import decimal
 
 from ...comparison import Comparison, Target
@@ -17,8 +17,7 @@ from ...rounds import wait_until_quiet
 from ...settings import HOLDFAST, Settings
 from ...waves.slices import IDLE_SECONDS, WRITE_TAIL_SECONDS, Slice, alternate, ratio
 from ...waves.testbed import batch_scheduling, one_core
-from ..costs import METHOD
-from .rows import CALLERS, HIT_CALLERS, REFRESHES, ROWS, CallRow
+from .rows import CALLERS, CALLS, HIT_CALLERS, REFRESHES, ROWS, CallRow
 from .sides import Side, fill, start_builds, start_origin, start_peers
 
 # A refresh row stores each URL beforehand, so it has this many rounds for each of `--rounds` x `--seconds`.
@@ -30,23 +29,21 @@ LATENCY_ROUNDS = 20
 
 def costs(settings: Settings, report: Comparison) -> None:
     introduction = (
-        f"A follower of three nodes with `version: 2` takes the requests of {CALLERS} callers, or of {HIT_CALLERS} for "
-        "a hit. CPU and disk writes are those\nof all nodes. nginx and Varnish are single instances, "
-        "and sync nothing. See [the method](calls.md).\n"
+        f"A follower of three nodes takes the requests of {CALLERS} callers, or of {HIT_CALLERS} for a hit. The CPU of "
+        "all nodes counts.\nnginx and Varnish are single instances, and sync nothing."
     )
     header = ["Load", "Server", "CPU (µs)", "Ratio", "Written to disk"]
     lines = _lines(settings, partial(_costs, settings, report))
-    _section(report, "Calls to the origin", introduction + METHOD, header, lines)
+    _section(report, "Calls to the origin", introduction, header, lines)
 
 
 def latency(settings: Settings, report: Comparison) -> None:
     introduction = (
-        "One caller's latency through a cache, less the same percentile of calling the origin directly. A follower "
-        f"takes the requests.\n*Distant* nodes have a round trip of {ROUND_TRIP_SECONDS * 1000:.0f} ms between any "
-        "two, and none to the caller or the origin."
+        "The milliseconds that a cache adds to one caller's p50 and p99. *Distant* nodes have a round trip of "
+        f"{ROUND_TRIP_SECONDS * 1000:.0f} ms\nbetween any two."
     )
     header = ["Load", "Server", "Added at p50 (ms)", "Added at p99 (ms)", "Requests"]
-    _section(report, "Added latency", introduction, header, _lines(settings, partial(_latency, settings)))
+    _section(report, "Added latency", introduction, header, _lines(settings, partial(_latency, settings, report)))
 
 
 class TotalMeter:
@@ -138,13 +135,11 @@ def _costs(settings: Settings, report: Comparison, row: CallRow) -> list[list[st
 
     references = {row.control.title: [f"{name}, {row.control.title}" for name in builds]} if row.control else {}
     references |= {name: [name] * len(builds) for name in services if name not in builds}
-    target = Target(row.target, is_upper=True) if row.target else None
-    for reference, names in references.items():
-        found = [ratio(results[build], results[name]) for build, name in zip(builds, names, strict=True)]
-        is_met = target.is_met(found[0].value) if target else None
-        title, baseline = f"CPU: {row.title}, against {reference}", "".join(map(str, found[1:]))
-        report.results.append(Result(title, str(found[0]), str(target or ""), is_met, baseline=baseline))
-        target = None
+    found = {
+        reference: [ratio(results[build], results[name]) for build, name in zip(builds, names, strict=True)]
+        for reference, names in references.items()
+    }
+    report.cpu_ratios(row.title, found, Target(row.target, is_upper=True) if row.target else None)
     return [
         [
             name,
@@ -156,7 +151,7 @@ def _costs(settings: Settings, report: Comparison, row: CallRow) -> list[list[st
     ]
 
 
-def _latency(settings: Settings, row: CallRow) -> list[list[str]]:
+def _latency(settings: Settings, report: Comparison, row: CallRow) -> list[list[str]]:
     # With one caller, this row is `miss-1k`.
     if row.callers == 1 and not settings.loads:
         return []
@@ -167,6 +162,8 @@ def _latency(settings: Settings, row: CallRow) -> list[list[str]]:
         with ExitStack() as stack:
             sides = start_builds(settings, row, stack, ROUND_TRIP_SECONDS)
             lines += _added(settings, {f"{name}, distant": side for name, side in sides.items()}, stack)
+    if row.kind in CALLS:
+        report.publish(row.title, {name: f"{p50}, {p99}" for name, p50, p99, _ in lines})
     return lines
 
 

@@ -71,6 +71,10 @@ class Phase:
             shares = (f"{count / counts.reads:.1%}" for count in (counts.waited, counts.stale, counts.failed))
             yield [name, f"{counts.calls:,}", *([ratio] if THREE_NGINX in self.counts else []), *shares]
 
+    def column(self, name: str) -> dict[str, str]:
+        """Returns one column of `rows`, by cache."""
+        return {row[0]: row[self.header().index(name)] for row in self.rows()}
+
     def against_nginx(self, count: str, name: str = UNDER_TEST) -> list[float]:
         """Returns the ratio of a cache's count to that of three nginx, or nothing if there is no such ratio."""
         ours, theirs = (getattr(self.counts.get(cache), count, None) for cache in (name, THREE_NGINX))
@@ -111,13 +115,9 @@ def drive(runs: Sequence[tuple[Sequence[Cache], Sequence[Phase]]], stack: ExitSt
 
 
 def describe(phases: Sequence[Phase]) -> str:
-    """Explains the columns, and how punctual the reads were."""
+    """Says how many reads were sent late. A large share means that the machine was overloaded."""
     late = sum(phase.late_reads for phase in phases) / sum(len(phase.reads) for phase in phases)
-    return (
-        f"A read waited if its value is newer than the read, or if it took over {WAITED_SECONDS * 1000:.0f} ms. It is "
-        f"stale if its value is older than the TTL.\nThe generator sent {late:.1%} of the reads more than "
-        f"{LATE_SECONDS * 1000:.0f} ms late; a large share means that the machine was overloaded."
-    )
+    return f"The generator sent {late:.1%} of the reads more than {LATE_SECONDS * 1000:.0f} ms late."
 
 
 async def _run(caches: Sequence[Cache], phases: Sequence[Phase], stack: ExitStack) -> None:

@@ -28,7 +28,7 @@ def run(settings: Settings, report: Comparison) -> None:
     def phase(name: str, seconds: int = PHASE_SECONDS, *, is_up: bool = True, restarts: bool = False) -> Phase:
         return Phase(f"{name}, {seconds} s", zipf.reads(seconds), is_up, restarts)
 
-    first = _, steady, _, _, recovery = [
+    first = _, steady, outage, restarted, recovery = [
         phase("Cold"),
         phase("Steady", 2 * PHASE_SECONDS),
         phase("Outage", is_up=False, restarts=True),
@@ -64,6 +64,15 @@ def run(settings: Settings, report: Comparison) -> None:
         ["Cache", *(f"After {outage}" for outage in recoveries), "Mean"],
         [[name, *recovery_cells([phase.counts[name] for phase in recoveries.values()])] for name in recovery.counts],
     )
+    for shown, columns in [
+        (steady, ["Origin calls", "Waited", "Stale"]),
+        (outage, ["Origin calls"]),
+        (restarted, ["Failed"]),
+        (recovery, ["Waited", "Stale"]),
+        (written, ["Origin calls"]),
+    ]:
+        for column in columns:
+            report.publish(f"{shown.name}: {column.lower()}", shown.column(column))
     report_writes(report, written)
     report_baseline(report, phases[:-1])
     steady.check_served()
@@ -84,6 +93,8 @@ def report_writes(report: Comparison, phase: Phase) -> None:
         ["Cache", "Origin calls", *writes.WrittenKeys.HEADER],
         [[name, f"{counts.calls:,}", *counts.written.cells()] for name, counts in phase.counts.items()],
     )
+    missed = {name: f"{counts.written.outdated_share:.1%}" for name, counts in phase.counts.items()}
+    report.publish(f"{phase.name}: missed a write", missed)
     failed = [100 * counts.written.failed_share for name, counts in phase.counts.items() if name == UNDER_TEST]
     report.target("Failed reads of written URLs with `by_rate`", failed, Target(0, is_upper=True, unit="%"))
 

@@ -6,8 +6,8 @@ from contextlib import ExitStack
 from harness.report import BenchmarkError, progress
 from harness.units import decimal
 
-from ...comparison import Comparison, Target
-from ...settings import Settings
+from ...comparison import Comparison, Target, spread
+from ...settings import PLAIN, Settings
 from ...trace import Trace
 from . import driver
 from .caches import API_VALUE_BYTES, INSTANCES, THREE_NGINX, Cache, Testbed, refresh_modes
@@ -18,6 +18,15 @@ UPSTREAM = {"max_concurrent": 512}
 POLICY = {"stale_while_revalidate": "forever"}
 LATE_SHARE_MAX = 0.05
 CPU_TARGET = Target(1.5, is_upper=True)
+# The credits of the public traces, by the start of their file names.
+CREDITS = {
+    "nasa-": "The NASA traces are 10,000 requests each from the Kennedy Space Center's server in July and August "
+    "1995, collected by\nJim Dumoulin and contributed to the "
+    "[Internet Traffic Archive](https://ita.ee.lbl.gov/html/contrib/NASA-HTTP.html) by\n"
+    "Martin Arlitt and Carey Williamson.",
+    "web07": "web07 is a shop's product page requests from July 2013, © headissue GmbH, Jens Wilke (cache2k),\n"
+    "[CC BY 4.0](https://creativecommons.org/licenses/by/4.0/).",
+}
 
 
 def run(settings: Settings, report: Comparison) -> None:
@@ -26,11 +35,14 @@ def run(settings: Settings, report: Comparison) -> None:
         progress(f"the replay takes {max(trace.reads[-1][0] for trace in settings.traces):,.0f} s")
         driver.drive(runs, stack)
     measured = [phases[-1] for _, phases in runs]
+    credits = [text for name, text in CREDITS.items() if any(phase.name.startswith(name) for phase in measured)]
+    introduction = (
+        f"The TTL is that after the speed-up. A response has {decimal(API_VALUE_BYTES)}. The CPU is that of all "
+        f"instances, with their idle cost.\n{driver.describe(measured)}"
+    )
     report.section(
         "Traces",
-        f"Each read goes to one of {INSTANCES} instances at random. The TTL is that after the speed-up, and the "
-        f"warm-up is not counted.\nA response has {decimal(API_VALUE_BYTES)}. CPU is that of all instances, with what "
-        f"they use when idle.\n{driver.describe(measured)}",
+        "\n\n".join([introduction, *credits]),
         ["Trace", "Speed", "TTL", "Reads", *measured[0].header(), "CPU per read (µs)"],
         [
             [trace.name, f"{trace.speed:g}", f"{trace.ttl_seconds:.3g} s", f"{len(phase.reads):,}", *row, cpu]
@@ -38,11 +50,20 @@ def run(settings: Settings, report: Comparison) -> None:
             for row, cpu in zip(phase.rows(), _cpu_per_read(phase), strict=True)
         ],
     )
-    for phase in measured:
+    for trace, phase in zip(settings.traces, measured, strict=True):
         # The builds come first.
         ours, *second = (phase.against_nginx("cpu_seconds", name) for name in [*phase.counts][: len(settings.builds)])
         if THREE_NGINX in phase.counts:
             report.target(f"CPU per read: {phase.name}, against three nginx", ours, CPU_TARGET, *second)
+        figures = {"Speed": f"{trace.speed:g}", "TTL": f"{trace.ttl_seconds:.3g} s", "Reads": f"{len(phase.reads):,}"}
+        figures["CPU against three nginx"] = spread(ours)
+        if second:
+            figures[report.baseline] = spread(second[0])
+        for column in ("Origin calls", "Stale"):
+            cells = phase.column(column).items()
+            figures |= {f"{column}: {name}": cell for name, cell in cells if not name.startswith(PLAIN)}
+        for row, cell in figures.items():
+            report.publish(row, {trace.name: cell})
     for phase in measured:
         phase.check_served()
         if (late := phase.late_reads / len(phase.reads)) > LATE_SHARE_MAX:

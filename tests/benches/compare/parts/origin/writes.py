@@ -47,8 +47,12 @@ class WrittenKeys:
     def failed_share(self) -> float:
         return 1 - len(self.ages) / self.reads
 
+    @property
+    def outdated_share(self) -> float:
+        return self.outdated / self.reads
+
     def cells(self) -> list[str]:
-        shares = (self.failed_writes / self.writes, self.failed_share, self.outdated / self.reads)
+        shares = (self.failed_writes / self.writes, self.failed_share, self.outdated_share)
         ages = sorted(self.ages)
         percentiles = (f"{ages[(len(ages) - 1) * rank // 100]:.2f} s" if ages else "" for rank in (50, 99, 100))
         return [*(f"{share:.1%}" for share in shares), *percentiles]
