@@ -1,7 +1,7 @@
 //! Finds where a configuration may rely on behaviour of release 0.1.0 that a setting restores.
 //!
 //! Only the tree shows whether a setting is written out, which is what ends its note. The tree is
-//! also there while a file that it names is pending. `docs/compatibility.md` lists the same settings.
+//! also there while a file that it names is pending. `docs/dev/compatibility.md` lists the settings.
 
 use std::collections::BTreeSet;
 
