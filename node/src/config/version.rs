@@ -1,6 +1,6 @@
 //! Finds what adding `version: 2` would change for a configuration.
 //!
-//! `docs/guarantees.md` lists the same changes. A proxy reports the patterns that would be refused
+//! `docs/guarantees.md` lists the main changes. A proxy reports the patterns that would be refused
 //! among its own warnings.
 
 use super::{
