@@ -84,7 +84,8 @@ impl ProxySettings {
         self.parse_once(Method::POST, (content_type, body.digest()), parse)
     }
 
-    /// Runs `parse` unless it has accepted `input`, which must determine its result.
+    /// Runs `parse` unless it has accepted `input`, which must determine its result. A stored entry
+    /// cannot stand for this check: a client may have Set it, or `post_reads` may have stored it.
     fn parse_once(
         &self,
         method: Method,

@@ -1,4 +1,7 @@
 //! Takes an entry's tags from a column of the query's result.
+//!
+//! Tags that do not fit are never cut off, because the entry would outlive their invalidation. Nor is a
+//! broader tag derived, which other senders of invalidations would not know: the operator names one.
 
 use holdfast_proto::limits::TAGS_MAX;
 

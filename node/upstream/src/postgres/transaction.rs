@@ -68,6 +68,7 @@ impl ReadTransaction {
         let (begun, queried, role, committed) = join4(
             client.batch_execute(&self.begin),
             query,
+            // A pooler or a promotion can change the server's role within a session.
             // This follows the query, which must not fail if the server denies the function.
             client.simple_query("SELECT pg_catalog.pg_is_in_recovery()"),
             client.batch_execute("COMMIT"),
