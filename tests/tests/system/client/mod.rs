@@ -1,5 +1,6 @@
 //! The Rust and Python client libraries.
 
+pub(crate) mod first_attempt;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod library;
 pub(crate) mod near_cache;
