@@ -1,7 +1,8 @@
-//! Tests which entries are applied inline.
+//! Tests which entries are applied inline, and that they have the same effects as in a batch.
 
-use holdfast_proto::{Scope, content_hash, v1::RequestId};
+use holdfast_proto::{Scope, content_hash, peer::txn_op, v1::RequestId};
 use prost::Message as _;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{state::memory::Lookup, storage::Family};
@@ -141,4 +142,105 @@ async fn revalidations_of_resident_keys_are_applied_inline() {
     assert!(inline_one(&state, revalidate("a")));
     assert_eq!(state.applied().revision, 2);
     assert!(!inline_one(&state, revalidate("absent")));
+}
+
+/// Returns a command on one of a few keys, whose large values do not all fit in memory.
+fn random_command(rng: &mut StdRng, revision: u64) -> peer::Command {
+    let prefix = ["a/", "b/", "c/"][rng.random_range(0..3)];
+    let key = Bytes::from(format!("{prefix}{}", rng.random_range(0..30)));
+    let value = Bytes::from(vec![b'1'; [1, 10, 60 << 10][rng.random_range(0..3)]]);
+    let lifetime = Some(peer::Lifetime {
+        fresh_ms: [0, FOREVER][rng.random_range(0..2)],
+        ..Default::default()
+    });
+    let op = match rng.random_range(0..100) {
+        0 => barrier(prefix, rng.random_bool(0.3)),
+        1..5 => Op::Delete(peer::Delete { key }),
+        5..25 => {
+            let add = txn_op::Op::Modify(peer::TxnModify {
+                key: key.clone(),
+                change: Some(peer::txn_modify::Change::Add(1)),
+                lifetime,
+                max_value_bytes: 1 << 20,
+                ..Default::default()
+            });
+            let get = txn_op::Op::Get(peer::TxnGet {
+                key,
+                with_value: true,
+                guards_next: false,
+            });
+            Op::Txn(peer::Txn {
+                then: [get, add].map(|op| peer::TxnOp { op: Some(op) }).into(),
+                ..Default::default()
+            })
+        }
+        25..45 => Op::CommitFetch(peer::CommitFetch {
+            key,
+            fetch_started_revision: revision.saturating_sub(rng.random_range(0..50)),
+            term: 1,
+            result: Some(peer::commit_fetch::Result::Fetched(peer::Fetched {
+                value,
+                lifetime,
+                ..Default::default()
+            })),
+            fetched_by: 1,
+        }),
+        _ => Op::Set(peer::Set {
+            key,
+            value,
+            lifetime,
+            if_absent: rng.random_bool(0.2),
+            ..Default::default()
+        }),
+    };
+    let request_id = rng.random_bool(0.1).then(|| RequestId {
+        client: vec![7; 16].into(),
+        seq: rng.random_range(1..200),
+        done_below: 0,
+    });
+    peer::Command {
+        request_id,
+        ..command(op)
+    }
+}
+
+fn rows(state: &State, family: Family) -> Vec<(Bytes, Bytes)> {
+    let generation = state.generation();
+    let rows = generation.store.scan(family, b"", None);
+    rows.map(Result::unwrap).collect()
+}
+
+#[tokio::test]
+async fn inline_apply_matches_the_batch_path() {
+    const SEED: u64 = 1;
+    const RUNS: usize = 1_000;
+    let mut rng = StdRng::seed_from_u64(SEED);
+    let (fast, batched) = (loaded(), loaded());
+    for state in [&fast, &batched] {
+        let level = Feature::LATEST_LEVEL;
+        let raise = Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level });
+        applied(state, 1, 1_000, raise);
+    }
+    let mut inlined = 0;
+    for number in 0..RUNS {
+        let revision = fast.applied().revision;
+        let commands: Vec<_> = (0..rng.random_range(1..4))
+            .map(|_| random_command(&mut rng, revision))
+            .collect();
+        let is_awaited = rng.random_bool(0.8);
+        let expected = batched.apply_batch(&entries(&batched, commands.clone()), is_awaited);
+        let mut run = entries(&fast, commands);
+        let outcomes = fast.apply_inline(&mut run, is_awaited);
+        inlined += usize::from(outcomes.is_some());
+        let outcomes = outcomes.unwrap_or_else(|| fast.apply_batch(&run, is_awaited));
+        let label = format!("seed {SEED}, run {number}");
+        assert!(outcomes.unwrap() == expected.unwrap(), "{label}");
+        assert_eq!(fast.applied(), batched.applied(), "{label}");
+    }
+    for family in Family::ALL {
+        let is_equal = rows(&fast, family) == rows(&batched, family);
+        assert!(is_equal, "seed {SEED}: {family:?}");
+    }
+    assert!((RUNS / 5..RUNS * 9 / 10).contains(&inlined), "{inlined}");
+    assert!(fast.generation().memory.evicted_total() > 0);
 }
