@@ -193,4 +193,41 @@ mod tests {
             assert_eq!(settings.is_read("/graphql", &headers, Some(&body)), is_read);
         }
     }
+
+    #[test]
+    fn known_queries_change_no_verdict() {
+        let fresh = || ProxySettings {
+            graphql: Patterns(vec![Glob::parse("/graphql").unwrap()]),
+            ..ProxySettings::example()
+        };
+        let mut requests = Vec::new();
+        for document in ["{ a }", "mutation { a }", "{ a } mutation { a }", "{ a"] {
+            let form = form_urlencoded::Serializer::new(String::new())
+                .append_pair("query", document)
+                .finish();
+            let json = format!(r#"{{"query": "{document}"}}"#);
+            for content_type in ["application/json", "application/graphql", "text/plain"] {
+                let headers =
+                    HeaderMap::from_iter([(header::CONTENT_TYPE, content_type.parse().unwrap())]);
+                for target in ["/graphql", &format!("/graphql?{form}"), "/other"] {
+                    for body in [None, Some(document), Some(&json), Some(&form)] {
+                        let body = body.map(|body| PostBody::from(Bytes::from(body.to_owned())));
+                        requests.push((target.to_owned(), headers.clone(), body));
+                    }
+                }
+            }
+        }
+        let warmed = fresh();
+        for (target, headers, body) in requests.iter().chain(&requests) {
+            assert_eq!(
+                warmed.is_read(target, headers, body.as_ref()),
+                fresh().is_read(target, headers, body.as_ref()),
+                "{target} {headers:?} {:?}",
+                body.as_deref()
+            );
+        }
+        let body = PostBody::from(Bytes::from(r#"{"query": "{ a }"}"#));
+        let known = (Method::POST, ("application/json", body.digest()));
+        assert!(warmed.queries.contains(&known) && !fresh().queries.contains(&known));
+    }
 }
