@@ -158,7 +158,10 @@ impl FetchAttempt<'_> {
         let outcome = match &result {
             Ok(fetched) if fetched.content == Content::Unchanged => CallOutcome::Unchanged,
             Ok(_) if revalidation.is_confirmed => CallOutcome::Unchanged,
-            Ok(_) => CallOutcome::Value,
+            Ok(_) => {
+                let not_found = revalidation.not_found.as_ref();
+                not_found.map_or(CallOutcome::Value, CallOutcome::Failed)
+            }
             Err(failure) if failure.is_callers => CallOutcome::CallersError,
             Err(failure) => CallOutcome::Failed(&failure.failed),
         };

@@ -44,6 +44,8 @@ const COPY_BYTES_PER_SECOND: u32 = 256 << 10;
 pub(super) struct Revalidation {
     /// The origin responded with 304.
     pub(super) is_confirmed: bool,
+    /// The origin responded with 404 or 410, which a proxy takes for a value.
+    pub(super) not_found: Option<FetchFailed>,
     /// Turns the stored value into the new one, if they have the same status and body.
     pub(super) patch: Option<ValuePatch>,
 }
@@ -106,6 +108,9 @@ impl FetchAttempt<'_> {
         )) = &result
             && let Some(response) = fetch.response.into_inner()
         {
+            let status = response.status.as_u16().into();
+            revalidation.not_found =
+                matches!(status, 404 | 410).then(|| FetchFailed::from_status(status, None));
             let is_unchanged =
                 |old: &StoredResponse| old.status == response.status && old.body == response.body;
             if fetch.can_patch && fetch.stored.is_some_and(is_unchanged) {
