@@ -2,10 +2,11 @@
 
 import http.client
 import http.server
+import re
 import socket
 import threading
 import time
-from collections import namedtuple
+from collections import Counter, namedtuple
 from contextlib import closing, suppress
 
 Request = namedtuple("Request", "method target headers body")
@@ -97,3 +98,17 @@ def stored(port, target, **headers):
     response = call(port, target, **headers)
     until(lambda: call(port, target, Cache_Control="only-if-cached", **headers).status == response.status)
     return response
+
+
+def timeless_head(response):
+    """Returns the sorted header fields, without the numbers that depend on the time."""
+    timed = {"age", "date", "cache-status"}
+    fields = ((name.lower(), value) for name, value in response.headers.items())
+    return sorted((name, re.sub(r"\d+", "0", value) if name in timed else value) for name, value in fields)
+
+
+def read_counters(node):
+    """Returns the counters of requests, of proxies and of upstreams, by series."""
+    page = call(node.admin_port, "/metrics").body.decode()
+    series = re.findall(r"(?m)^holdfast_((?:requests|proxy_\w+|upstream_\w+)_total(?:\{.*\})?) (\S+)$", page)
+    return Counter({name: float(value) for name, value in series})

@@ -3,12 +3,13 @@
 import base64
 import hashlib
 import signal
+from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
-from api import FRESH, Api, Request, Response, call, stored, until
+from api import FRESH, Api, Request, Response, call, read_counters, stored, timeless_head, until
 from harness.holdfast import Node
 
 
@@ -69,3 +70,32 @@ def test_open_connection_loses_a_revoked_token(start: Callable[..., list[Node]],
         for revoked, valid in reversed(list(zip(forms("old-token"), forms("new-token"), strict=True))):
             assert [get(connection, "/a", headers).status for headers in (revoked, valid)] == [401, 200]
     assert len(own_api.requests) == 1
+
+
+@pytest.mark.parametrize(("per_caller", "body"), [(True, None), (False, b"query"), (True, b"query")])
+def test_caller_and_post_hits_match_the_main_path(
+    start: Callable[..., list[Node]], own_api: Api, per_caller: bool, body: bytes | None
+) -> None:
+    def respond(request: Request) -> tuple[int, dict[str, str], bytes]:
+        name = f"{request.headers['Authorization']} {request.headers['X-Language']}"
+        return 200, FRESH | {"ETag": f'"{name}"', "Vary": "X-Language"}, name.encode() + request.body
+
+    [node] = start({"url": own_api.url}, proxy={"per_caller": per_caller, "post_reads": ["/a"]})
+    own_api.routes["/a"] = respond
+
+    def observe(headers: dict[str, str]) -> tuple[int, list[tuple[str, str]], bytes, Counter[str]]:
+        before = read_counters(node)
+        response = call(node.proxy_port, "/a", "POST" if body else "GET", body, **headers)
+        return response.status, timeless_head(response), response.body, read_counters(node) - before
+
+    callers = [{"Authorization": "token ada"}, {"Authorization": "token bob"}] if per_caller else [{}]
+    reads = [caller | {"X-Language": language} for caller in callers for language in ("de", "en")]
+    for headers in reads:
+        stored(node.proxy_port, "/a", method="POST" if body else "GET", body=body, **headers)
+    for headers in reads:
+        for condition in ({}, {"Range": "bytes=1-"}, {"If-None-Match": "*"}):
+            hit = observe(headers | condition)
+            # The fast path declines any `max-age`.
+            assert hit == observe(headers | condition | {"Cache-Control": "max-age=3600"})
+            assert any('"hit"' in series for series in hit[-1])
+    assert len(own_api.requests) == len(reads)

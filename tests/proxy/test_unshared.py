@@ -1,5 +1,6 @@
 """Reads of a URL whose responses cannot be shared skip the fetch, and return to it once that changes."""
 
+import re
 import signal
 import socket
 import threading
@@ -7,7 +8,7 @@ import time
 from contextlib import closing
 
 import pytest
-from api import FRESH, Api, call, stored, until
+from api import FRESH, Api, call, read_counters, stored, timeless_head, until
 
 NO_STORE = {"Cache-Control": "no-store"}
 DOWN = (503, {}, b"down")
@@ -152,3 +153,36 @@ def test_rejected_token_is_replaced_within_the_read(start, own_api, tmp_path):
     revoked = own_api.requests[-1].headers["Authorization"]
     own_api.routes["/a"] = lambda sent: (401 if sent.headers["Authorization"] == revoked else 200, NO_STORE, b"own")
     assert call(node.proxy_port, "/a").status == 200
+
+
+def test_passing_through_matches_a_fetch(start, own_api):
+    responses = [
+        (200, NO_STORE | {"ETag": '"1"', "X-Own": "a"}, b"own"),
+        (200, NO_STORE, b""),
+        (200, {"Cache-Control": "private, max-age=60", "Vary": "Accept"}, b"private"),
+        (200, FRESH | {"Set-Cookie": "id=1"}, b"cookie"),
+        (203, NO_STORE, b"x" * 20_000),
+        (404, NO_STORE, b"absent"),
+        (410, NO_STORE, b"gone"),
+    ]
+
+    def observe(node, response):
+        own_api.routes["/a"] = response
+        before = read_counters(node)
+        reply = call(node.proxy_port, "/a", X_Request_Id="1")
+        has_passed = own_api.requests[-1].headers["X-Request-Id"] == "1"
+        # A read that passes through has no entry, and so no state, and its call has a cause of its own.
+        counted = (read_counters(node) - before).items()
+        counts = {re.sub(r'state="[A-Z_]*"|cause="(miss|passed)"', "", series): count for series, count in counted}
+        return has_passed, (reply.status, timeless_head(reply), reply.body, counts)
+
+    [passing] = start({"url": own_api.url})
+    [fetching] = start({"url": own_api.url}, upstream={"max_concurrent": 4})
+    passed = 0
+    for response in responses:
+        learn(passing, own_api)
+        has_passed, actual = observe(passing, response)
+        assert observe(fetching, response) == (False, actual)
+        passed += has_passed
+    # The key's period may end once.
+    assert passed >= len(responses) - 1
