@@ -65,6 +65,51 @@ async fn concurrent_routed_reads_share_calls() -> anyhow::Result<()> {
     frozen_holder_fails_no_read(&routing).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_calls_match_lone_reads() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let routing = Routing::start(&origin).await?;
+    let mut gets: Vec<_> = keys().map(get).collect();
+    gets.extend(["absent", "medium", "large"].map(get));
+    let wire = routing.cluster.wire(routing.node)?;
+    let answer = wire.send_get(get("key-0")).await?.answer;
+    gets.push(v1::GetRequest {
+        if_version_not: Some(answer.context("no answer")?.version),
+        ..get("key-0")
+    });
+    let comparable = |response: v1::GetResponse| {
+        let answer = response.answer.expect("a Get has an answer");
+        (
+            v1::Answer {
+                age_ms: 0,
+                ..answer
+            },
+            response.token,
+        )
+    };
+
+    let before = routing.since(Counts::default()).await?;
+    let mut lone = Vec::new();
+    for get in &gets {
+        let mut replies = routing.exchange([get.clone()]).await?;
+        lone.extend(take(&mut replies, 1).await?.into_values().map(comparable));
+    }
+    let Counts { reads, calls } = routing.since(before).await?;
+    assert!(reads == gets.len() && calls >= reads, "{reads} in {calls}");
+
+    let before = routing.since(Counts::default()).await?;
+    let mut replies = routing.exchange(gets.clone()).await?;
+    for (id, response) in take(&mut replies, gets.len()).await? {
+        assert_eq!(comparable(response), lone[id], "{:?}", gets[id]);
+    }
+    let Counts { reads, calls } = routing.since(before).await?;
+    assert!(
+        reads == gets.len() && calls <= reads / 2,
+        "{reads} in {calls}"
+    );
+    Ok(())
+}
+
 async fn lone_reads(routing: &Routing) -> anyhow::Result<()> {
     let wire = routing.cluster.wire(routing.node)?;
     let before = routing.since(Counts::default()).await?;

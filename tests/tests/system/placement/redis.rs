@@ -36,6 +36,56 @@ async fn node_without_the_shard_runs_redis_commands() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn routed_reads_between_writes_match_a_holders() -> anyhow::Result<()> {
+    let cluster = start(placed(in_process(), 4, 3).in_memory().resp()).await?;
+    let status = status(&cluster, 0).await?;
+    let holders = holders(&cluster, &status, shard_of(&status, "tag"));
+    let other = (0..cluster.len()).find(|node| !holders.contains(node));
+    let other = other.context("every node holds the shard")?;
+    let reads = ["GET", "STRLEN", "EXISTS", "TTL", "TYPE", "MGET"];
+    let mut results = Vec::new();
+    for node in [holders[0], other] {
+        cluster.ready(node).await?;
+        let mut connection = RespConnection::open(cluster.addresses(node).resp).await?;
+        let prefix = format!("{{tag}}{node}-");
+        let mut replies = Vec::new();
+        for round in 0..3 {
+            let mut commands = vec![format!("HSET {prefix}hash field {round}")];
+            for (number, read) in (0..60).zip(reads.iter().cycle().skip(round)) {
+                commands.push(match (number + round) % 7 {
+                    0 => format!("DEL {prefix}{number}"),
+                    _ => format!("SET {prefix}{number} {round}-{number}"),
+                });
+                commands.push(format!("{read} {prefix}{}", (number + 20) % 60));
+            }
+            commands.push(format!("GET {prefix}hash"));
+            commands.push(format!("DEL {prefix}hash"));
+            replies.extend(connection.pipeline(&commands).await?);
+
+            // No log orders a batch with several shards, so these replies are those of the early reads.
+            let spread = (0..60).flat_map(|number| {
+                [
+                    format!("SET spread-{number} {round}"),
+                    format!("GET {prefix}{number}"),
+                ]
+            });
+            replies.extend(connection.pipeline(&Vec::from_iter(spread)).await?);
+        }
+        let count = |name| cluster.metric(node, name, &[]);
+        let routed = count("holdfast_reads_routed_total").await?;
+        let calls = count("holdfast_routed_calls_total").await?;
+        results.push((replies, routed, calls));
+    }
+    let (expected, routed, _) = &results[0];
+    assert!(*routed < 1.0, "the holder routed {routed} reads");
+    let (replies, routed, calls) = &results[1];
+    assert_eq!(replies, expected);
+    // Reads that run one after another take a call each.
+    assert!(calls < routed, "{routed} reads in {calls} calls");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipeline_takes_no_round_trip_for_each_key() -> anyhow::Result<()> {
     const NODES: usize = 4;
     const UNITS: u32 = 100;
