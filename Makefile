@@ -6,7 +6,7 @@
 .PHONY: dist-clients dist-crates dist-python dist-go dist-typescript dist-chart dist-checksums test-client-packages
 .PHONY: examples test-examples test-failover test-failover-redis test-frameworks test-proxy test-remedies bench-internals sim sim-replay sim-search sim-mutants fuzz
 
-# One target directory for all checkouts. .ci/cargo makes them share what is compiled.
+# The programs, the test tools and RocksDB. All checkouts share it.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
 CARGO = .ci/cargo
 # The same features everywhere, or cargo would build the crates again.
@@ -38,7 +38,7 @@ help:
 	@echo "make image           Build the image from the tarballs of make dist; ARGS go to buildah"
 	@echo "make publish         Push the image and the chart to REGISTRY"
 	@echo "make version         Set the VERSION of the crates, the clients and the chart"
-	@echo "make test            Run the tests; as root, install the servers that they use"
+	@echo "make test            Run all tests; as root, install the servers that they use"
 	@echo "make lint            Check formatting and run all linters"
 	@echo "make verify          Run lint, docs and test"
 	@echo "make audit           Check dependencies for security advisories"
@@ -76,7 +76,7 @@ run: deps
 
 demo:
 	@sh .ci/prepare demo
-	@HOLDFAST_ROCKSDB=none $(CARGO) build $(DEMO) $(BINARIES)
+	@$(CARGO) build $(DEMO) $(BINARIES)
 	@exec "$(TARGET)/demo/holdfastd" dev --nodes 3
 
 shipping: deps
@@ -128,7 +128,7 @@ test: deps
 test-shipping: shipping tools
 	@sh .ci/prepare servers
 	@shipping=$$(cd "$(TARGET)/shipping" && pwd) && HOLDFASTD_UNDER_TEST="$$shipping/holdfastd" HOLDFAST_UNDER_TEST="$$shipping/holdfast" \
-	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-4} PATH="$$PATH:/usr/sbin" $(CARGO) test $(ALL) --test system -- --include-ignored $(ARGS)
+	PATH="$$PATH:/usr/sbin" $(CARGO) test $(ALL) --test system -- --include-ignored $(ARGS)
 
 # Upgrades from the last release whose systemd unit differs.
 test-package: dist
@@ -268,13 +268,13 @@ docs: deps
 	@RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(ALL) --no-deps --document-private-items
 
 fix: deps
-	@HOLDFAST_WRITES=1 $(CARGO) clippy --fix --allow-no-vcs --allow-dirty --release --workspace --features holdfast-client/cli --all-targets
+	@$(CARGO) clippy --fix --allow-no-vcs --allow-dirty --release --workspace --features holdfast-client/cli --all-targets
 	@cargo fmt --all
 	@$(FORMAT_SIM)
 
 golden: deps tools
-	@HOLDFAST_WRITES=1 HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --test deploy -- --include-ignored
-	@HOLDFAST_WRITES=1 HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --lib -- golden:: of_every_version
+	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --test deploy -- --include-ignored
+	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --lib -- golden:: of_every_version
 
 bench: shipping
 	@sh .ci/prepare bench

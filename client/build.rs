@@ -1,7 +1,8 @@
 //! Sets `HOLDFAST_BUILD` to the commit, when cargo builds in a Git checkout.
 //! `node/build.rs` links to this file.
 //!
-//! The Makefile builds in a copy without `.git`, and sets the variable itself.
+//! The Makefile sets the variable itself. Only the binaries read it, so a new commit then leaves
+//! the libraries as they are.
 
 use std::{env, path::Path, process::Command};
 
@@ -9,13 +10,10 @@ fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     // A program that uses the client library has no use for the ID.
     let has_binary = env!("CARGO_PKG_NAME") == "holdfast-node" || has_feature("CLI");
-    if !has_binary || !Path::new("../.git").exists() {
+    if !has_binary || !Path::new("../.git").exists() || env::var_os("HOLDFAST_BUILD").is_some() {
         return;
     }
     println!("cargo::rerun-if-env-changed=HOLDFAST_BUILD");
-    if env::var_os("HOLDFAST_BUILD").is_some() {
-        return;
-    }
     let Some(commit) = git(&["rev-parse", "--short=8", "HEAD"]) else {
         return;
     };

@@ -16,6 +16,8 @@ FROM ${RUST} AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libclang-dev && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
+# Cargo would take changed files that are older than the cached build for unchanged ones.
+RUN find . -type f -exec touch {} +
 ARG HOLDFAST_BUILD
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/target,sharing=locked \

@@ -33,14 +33,14 @@ env:
   CARGO_TARGET_DIR: /target
   # Incremental data would take more disk space than everything else.
   CARGO_INCREMENTAL: 0
-  # With the copy of the sources, whose modification times tell cargo what is still fresh.
+  # With `.ci/run`'s copy of the sources, whose modification times tell cargo what is still fresh.
   CACHED: |
     /target/build
     /target/earlier*
+    /target/make
     /target/notices
     /target/rocksdb
     /target/semver-checks/bin
-    /target/sim
     /target/source*
     /usr/local/cargo/registry
 
@@ -73,7 +73,7 @@ jobs:
         id: setup
         env:
           # A new hash starts from nothing, so that outdated files never pile up.
-          PREFIX: ${{ inputs.cache }}-${{ runner.arch }}-${{ hashFiles('**/Cargo.lock', 'Cargo.toml', '.ci/rocksdb', '.ci/earlier') }}
+          PREFIX: ${{ inputs.cache }}-${{ runner.arch }}-${{ hashFiles('**/Cargo.lock', 'Cargo.toml', 'raft/store/native/*', '.ci/earlier') }}
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
