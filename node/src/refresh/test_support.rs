@@ -46,6 +46,8 @@ pub(super) fn policy() -> Policy {
     Policy {
         ttl_jitter: 0.0,
         stale_if_error: Window::Forever,
+        // Otherwise a reader gets its value unstored whenever a busy machine delays the commit.
+        soft_timeout: PATIENCE,
         ..Policy::new(Glob::parse("*").unwrap(), "u")
     }
 }

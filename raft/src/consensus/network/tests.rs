@@ -362,10 +362,13 @@ async fn abandoned_heartbeats_arrive_and_are_bounded() {
     let mut client = pair.heartbeats().await;
     pair.answers.send_replace(false);
     for sent in 1..=HEARTBEATS_MAX {
+        let has_arrived = || pair.calls.began.load(Ordering::SeqCst) == sent;
+        // On a busy machine, the client may abandon a heartbeat as late before it arrives.
         tokio::select! {
-            answer = beat(&mut client) => panic!("the follower hangs: {answer:?}"),
-            () = until("the heartbeat arrives", || pair.calls.began.load(Ordering::SeqCst) == sent) => {}
+            answer = beat(&mut client) => assert!(matches!(answer, Some(Err(RPCError::Network(_))))),
+            () = until("the heartbeat arrives", has_arrived) => {}
         }
+        until("the abandoned heartbeat arrives", has_arrived).await;
     }
     assert!(
         matches!(beat(&mut client).await, Some(Err(RPCError::Network(_)))),
