@@ -2,7 +2,7 @@
 .POSIX:
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity bench-scaling deps tools linters
-.PHONY: lint-quick test-django shipping test-shipping test-package version release image publish
+.PHONY: test-quick lint-quick test-django shipping test-shipping test-package version release image publish
 .PHONY: dist-clients dist-crates dist-python dist-go dist-typescript dist-chart dist-checksums test-client-packages
 .PHONY: examples test-examples test-failover test-failover-redis test-frameworks test-proxy test-remedies bench-internals sim sim-replay sim-search sim-mutants fuzz
 
@@ -38,6 +38,7 @@ help:
 	@echo "make image           Build the image from the tarballs of make dist; ARGS go to buildah"
 	@echo "make publish         Push the image and the chart to REGISTRY"
 	@echo "make version         Set the VERSION of the crates, the clients and the chart"
+	@echo "make test-quick      Run the unit tests on the memory engine, as cargo quick does"
 	@echo "make test            Run all tests; as root, install the servers that they use"
 	@echo "make lint            Check formatting and run all linters"
 	@echo "make verify          Run lint, docs and test"
@@ -119,6 +120,10 @@ release: dist dist-clients dist-chart
 
 version:
 	@.ci/version set "$(VERSION)"
+
+test-quick:
+	@sh .ci/prepare demo
+	@$(CARGO) quick --locked
 
 test: deps
 	@sh .ci/prepare servers

@@ -62,6 +62,7 @@ pub(super) fn are_level(replicas: &[Arc<Replica>], index: u64) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 async fn diverged_follower_is_repaired_from_the_leader() {
     let (nodes, leader) = formed(3).await;
     let replicas: Vec<_> = nodes.iter().map(Node::replica).collect();
@@ -84,6 +85,7 @@ async fn diverged_follower_is_repaired_from_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 async fn diverged_leader_steps_down_and_is_repaired() {
     let (nodes, leader) = formed(3).await;
     let replicas: Vec<_> = nodes.iter().map(Node::replica).collect();
@@ -103,6 +105,7 @@ async fn diverged_leader_steps_down_and_is_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 async fn split_hashes_are_reported_without_stopping_replicas() {
     let mut nodes = nodes(3, 3, 1);
     for node in &mut nodes {

@@ -326,6 +326,7 @@ async fn readers_that_leave_do_not_end_the_fetch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 async fn more_than_24_misses_in_flight_and_10_000_waiting_are_refused_at_once() {
     let (origin, node) = Node::alone(policy()).await;
     origin.lets_through(0);
@@ -697,6 +698,7 @@ async fn follower_forwards_one_request_per_key() {
 
 /// On the leader and on a follower, with as many misses as one upstream may have.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 async fn an_upstream_that_hangs_leaves_the_misses_of_another_alone() {
     let healthy = Origin::start().await;
     let (hangs, nodes) = Node::cluster(3, policy()).await;

@@ -144,6 +144,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
     fn no_member_ever_holds_more_than_its_share() {
         let sizes = [
             (3, 1),

@@ -182,8 +182,12 @@ fn nothing_is_left_unfinished() {
 /// `.ci/test` reads the reason, and runs the test wherever its prerequisites are present.
 #[test]
 fn ignored_tests_name_their_prerequisites() {
-    let lacks_reason =
-        |line: &str| line.contains("#[ignore") && !line.contains("#[ignore = \"needs ");
+    let lacks_reason = |line: &str| {
+        let is_attribute = ["#[ignore", "#[cfg_attr("]
+            .iter()
+            .any(|start| line.contains(start));
+        is_attribute && has_word(line, "ignore") && !line.contains("ignore = \"needs ")
+    };
     assert_none(
         "an ignored test needs a reason such as \"needs nginx, openssl\"",
         sources_outside_tidy()

@@ -218,6 +218,7 @@ fn changes_to_the_environment_end_with_the_run() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 fn limits_cannot_be_caught() {
     let work = [
         ("while true do end", Stop::Instructions),
@@ -239,6 +240,7 @@ fn limits_cannot_be_caught() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 fn library_functions_are_bounded() {
     for (source, stop) in [
         (
@@ -291,6 +293,12 @@ fn library_functions_are_bounded() {
             "(pcall(table.insert, {}, -2^31, 1)), (pcall(unpack, {}, 0, 2^31 - 1))",
             "false false",
         ),
+    ]);
+}
+
+#[test]
+fn recursion_fails_before_the_threads_stack_is_full() {
+    assert_values(&[
         (
             "(function() local function f() string.gsub('a', 'a', f) end return (pcall(f)) end)()",
             "false",

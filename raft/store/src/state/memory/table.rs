@@ -370,6 +370,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
         fn table_matches_a_map_model(steps in proptest::collection::vec((any::<u8>(), 0..3u8), 0..2_000), is_poor: bool) {
             let hasher = RandomState::new();
             // Of a poor hash many keys have the same, and nearly all places are passed by a probe.

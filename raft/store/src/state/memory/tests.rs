@@ -438,6 +438,7 @@ fn compare(memory: &Memory, store: &HashMap<usize, Entry>) {
 
 proptest! {
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
     fn unbounded_memory_mirrors_the_state(steps in prop::collection::vec(step(), 0..200)) {
         let memory = loaded(Memory::with_room(UNBOUNDED, FILTER_BYTES));
         play(&memory, steps);
@@ -445,6 +446,7 @@ proptest! {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
     fn bounded_memory_never_contradicts_the_state(steps in prop::collection::vec(step(), 0..300), room in 2_000..12_000u64) {
         play(&Memory::with_room(room, 32), steps);
     }
@@ -566,6 +568,7 @@ fn stress_read(memory: &Memory, versions: &Versions) {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 fn readers_never_see_a_key_go_back_while_it_is_applied_filled_and_evicted() {
     let memory = with_room(STRESS_KEYS as u64 / 4, 10);
     let zeros = || (0..STRESS_KEYS).map(|_| AtomicU64::new(0)).collect();
@@ -585,6 +588,7 @@ fn readers_never_see_a_key_go_back_while_it_is_applied_filled_and_evicted() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 fn stored_key_is_never_absent_under_concurrency() {
     const STORED: std::ops::Range<usize> = 100..130;
     // A filter of one block, so that it is worn all the time.

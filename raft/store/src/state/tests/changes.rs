@@ -128,6 +128,7 @@ async fn the_changes_of_one_run_come_in_the_order_of_their_revisions() {
 }
 
 #[tokio::test]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 async fn lagging_reader_gets_a_compacted_error() {
     const KEPT_MIB: usize = 64;
     let state = empty();

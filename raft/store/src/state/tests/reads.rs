@@ -381,6 +381,7 @@ async fn a_miss_for_an_absent_key_reads_no_disk_after_evictions_and_a_restart() 
 }
 
 #[tokio::test]
+#[cfg_attr(debug_assertions, ignore = "needs an optimized build")]
 async fn key_churn_keeps_misses_off_the_disk() {
     let state = empty();
     let store = counted(&state, 1 << 15, &[]);
