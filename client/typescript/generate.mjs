@@ -14,6 +14,7 @@ rmSync(output, { recursive: true, force: true });
 execFileSync("proto-loader-gen-types", [...options, ...paths, "--", ...files, "status.proto"], { stdio: "inherit" });
 
 const root = new protobuf.Root();
+/** @type {(origin: string, file: string) => string} */
 root.resolvePath = (_, file) => (file === "status.proto" ? `src/${file}` : `../../proto/${file}`);
 root.loadSync([...files, "status.proto"]).resolveAll();
 writeFileSync(`${output}/schema.ts`, `export const schema: object = ${JSON.stringify(root.toJSON())};\n`);

@@ -11,7 +11,7 @@ ETAG = 'W/"1"'
 
 
 class Handler(BaseHTTPRequestHandler):
-    def do_GET(self):
+    def do_GET(self) -> None:
         if self.path != "/users/1":
             self.send_error(404)
             return

@@ -3,13 +3,17 @@
 #include <dlfcn.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <time.h>
 #include <unistd.h>
 static void wait_for_the_disk(void) {
     int ms = 0;
     const char *path = getenv("SLOW_DISK_FILE");
     FILE *file = path ? fopen(path, "r") : NULL;
     if (!file) return;
-    if (fscanf(file, "%d", &ms) == 1 && ms > 0) usleep(1000 * ms);
+    if (fscanf(file, "%d", &ms) == 1 && ms > 0) {
+        const struct timespec delay = {.tv_sec = ms / 1000, .tv_nsec = ms % 1000 * 1000000L};
+        nanosleep(&delay, NULL);
+    }
     fclose(file);
 }
 int fsync(int fd) {

@@ -6,5 +6,8 @@ foreach (['Cache', 'Container', 'Events', 'Redis'] as $component) {
 }
 require_once 'Symfony/Component/Cache/autoload.php';
 
-define('PORT', (int) getenv('TEST_PORT') ?: throw new LogicException('TEST_PORT is not set; run this suite through pytest'));
+define('PORT', (int) getenv('TEST_PORT'));
+if (PORT === 0) {
+    throw new LogicException('TEST_PORT is not set; run this suite through pytest');
+}
 define('HAS_SETS', getenv('TEST_SERVER') === 'redis');
