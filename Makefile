@@ -76,7 +76,7 @@ run: deps
 	@exec "$(TARGET)/release/holdfastd" dev --nodes 3
 
 demo:
-	@sh .ci/prepare demo
+	@.ci/install demo
 	@$(CARGO) build $(DEMO) $(BINARIES)
 	@exec "$(TARGET)/demo/holdfastd" dev --nodes 3
 
@@ -109,7 +109,7 @@ dist-checksums:
 
 # From the tarballs of `make dist`, so that the image holds the same binaries.
 image:
-	@sh .ci/prepare buildah
+	@.ci/install buildah
 	@.ci/release image $(ARGS)
 
 publish: tools
@@ -122,22 +122,22 @@ version:
 	@.ci/version set "$(VERSION)"
 
 test-quick:
-	@sh .ci/prepare demo
+	@.ci/install demo
 	@$(CARGO) quick --locked
 
 test: deps
-	@sh .ci/prepare servers
+	@.ci/install servers
 	@.ci/test $(ALL)
 
 # The tests start the very files that `make dist` packs. They themselves keep the cheaper profile.
 test-shipping: shipping tools
-	@sh .ci/prepare servers
+	@.ci/install servers
 	@shipping=$$(cd "$(TARGET)/shipping" && pwd) && HOLDFASTD_UNDER_TEST="$$shipping/holdfastd" HOLDFAST_UNDER_TEST="$$shipping/holdfast" \
 	PATH="$$PATH:/usr/sbin" $(CARGO) test $(ALL) --test system -- --include-ignored $(ARGS)
 
 # Upgrades from the last release whose systemd unit differs.
 test-package: dist
-	@sh .ci/prepare package
+	@.ci/install package
 	@EARLIER=33c54c02 sh .ci/earlier
 	@HOLDFAST_EARLIER="$(TARGET)/earlier-33c54c02" .ci/test-package "$(TARGET)/dist"
 
@@ -147,7 +147,7 @@ test-client-packages: dist-clients
 
 # With what is compiled already, so that Docker compiles nothing.
 test-image: shipping
-	@sh .ci/prepare image
+	@.ci/install image
 	@PATH="$(TARGET)/image/bin:$$PATH" sh deploy/docker-test.sh "$(TARGET)/shipping"
 
 # The binaries of the latest release.
@@ -163,25 +163,25 @@ test-upgrade: earlier tools
 	@[ -n "$${EARLIER-}" ] || HOLDFAST_BIN="$(TARGET)/earlier" "$(TARGET)/tools/bin/python" -B -m pytest -q tests/loading
 
 test-django: deps
-	@sh .ci/prepare servers
-	@sh .ci/prepare django
+	@.ci/install servers
+	@.ci/install django
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@HOLDFAST_BIN="$(TARGET)/release" PYTHONDONTWRITEBYTECODE=1 "$(TARGET)/django/bin/python" -m pytest -q tests/django_site $(ARGS)
 
 # A named cluster runs the images that it is given, so nothing is built for it.
 test-kubernetes:
-	@[ -n "$${HOLDFAST_KUBE_CONTEXT-}" ] || { sh .ci/prepare kubernetes-node && $(MAKE) earlier && \
+	@[ -n "$${HOLDFAST_KUBE_CONTEXT-}" ] || { .ci/install kubernetes-node && $(MAKE) earlier && \
 	$(CARGO) build $(ALL) $(BINARIES); }
 	@.ci/test-kubernetes $(ARGS)
 
 test-frameworks: deps
-	@sh .ci/prepare frameworks
-	@sh .ci/prepare python-libraries
+	@.ci/install frameworks
+	@.ci/install python-libraries
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@HOLDFAST_BIN="$(TARGET)/release" "$(TARGET)/python-libraries/bin/python" -B -m pytest -q tests/libraries/frameworks $(ARGS)
 
 test-proxy: deps
-	@sh .ci/prepare proxy
+	@.ci/install proxy
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@target=$$(cd "$(TARGET)" && pwd) && HOLDFAST_BIN="$$target/release" NODE_PACKAGES="$$target/proxy-node/node_modules" \
 	PATH="$$target/hashicorp/bin:$$PATH:$$target/seaweedfs/bin:/usr/sbin" \
@@ -192,7 +192,7 @@ test-remedies: deps tools
 	@HOLDFAST_BIN="$(TARGET)/release" "$(TARGET)/tools/bin/python" -B -m pytest -q tests/remedies $(ARGS)
 
 examples: deps tools
-	@sh .ci/prepare examples
+	@.ci/install examples
 	@.ci/client-typescript build-driver
 	@.ci/build-examples
 	@.ci/client-go build-driver
@@ -205,8 +205,8 @@ test-failover: examples
 	@.ci/test-failover "$(TARGET)/release" $(ARGS)
 
 test-failover-redis: deps tools
-	@sh .ci/prepare examples
-	@case "$(REDIS_CLIENTS)" in *Jedis*) [ -n "$${JEDIS_CLASSPATH-}" ] || sh .ci/prepare maven ;; esac
+	@.ci/install examples
+	@case "$(REDIS_CLIENTS)" in *Jedis*) [ -n "$${JEDIS_CLASSPATH-}" ] || .ci/install maven ;; esac
 	@tests/failover/redis_drivers/install.sh $(REDIS_CLIENTS)
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@.ci/test-failover "$(TARGET)/release" --clients $(REDIS_CLIENTS) --routes sentinel cluster redis-haproxy $(ARGS)
@@ -225,21 +225,21 @@ torture: deps
 	@HOLDFAST_CRASHES=all HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} $(CARGO) test $(ALL) --lib -- --include-ignored tests::crash:: tests::moves::
 
 sim:
-	@sh .ci/prepare demo
+	@.ci/install demo
 	@if [ -n "$(SCENARIO)" ]; then seed="$(SEED)"; .ci/sim run scenario $(SCENARIO) $${seed:+--seed $$seed} $(ARGS); \
 	elif [ -n "$(SEED)" ]; then .ci/sim run run $(SEED) $(ARGS); \
 	else .ci/sim run check $(ARGS); fi
 
 sim-replay:
-	@sh .ci/prepare demo
+	@.ci/install demo
 	@.ci/sim run replay $(ARGS)
 
 sim-search:
-	@sh .ci/prepare demo
+	@.ci/install demo
 	@.ci/sim run search --minutes $(MINUTES) $(ARGS)
 
 sim-mutants:
-	@sh .ci/prepare demo
+	@.ci/install demo
 	@.ci/sim mutants $(MUTANTS)
 
 fuzz:
@@ -282,7 +282,7 @@ golden: deps tools
 	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --lib -- golden:: of_every_version
 
 bench: shipping
-	@sh .ci/prepare bench
+	@.ci/install bench
 	@.ci/client-go build-bench || echo "The grpc part cannot run without its client." >&2
 	@[ "$(PGO)" != 1 ] || set -- --plain "$(TARGET)/shipping-plain"; \
 	PATH="$(TARGET)/valkey/bin:$$PATH:/usr/sbin" PYTHONPATH=tests/benches exec python3 -B -m compare \
@@ -294,7 +294,7 @@ bench-internals: deps
 	@$(CARGO) run $(ALL) --package holdfast-raft --example memory
 
 bench-capacity: shipping
-	@sh .ci/prepare valkey
+	@.ci/install valkey
 	@PATH="$(TARGET)/valkey/bin:$$PATH" PYTHONPATH=tests/benches exec python3 -B -m capacity \
 	--holdfastd "$(TARGET)/shipping/holdfastd" --directory "$(TARGET)" $(ARGS)
 
@@ -306,7 +306,7 @@ deps:
 
 # helm and pytest, for the tests of the chart and of the Python client.
 tools:
-	@sh .ci/prepare tools
+	@.ci/install tools
 
 linters:
-	@sh .ci/prepare linters
+	@.ci/install linters

@@ -178,8 +178,9 @@ impl Postgres {
             command.uid(NOBODY).gid(NOBODY);
         }
         command.stdin(Stdio::null());
-        which(&command)
-            .context("PostgreSQL is missing: apt-get install postgresql, or `sh .ci/prepare servers` as root")?;
+        which(&command).context(
+            "PostgreSQL is missing: apt-get install postgresql, or `.ci/install servers` as root",
+        )?;
         Ok(command)
     }
 
@@ -222,7 +223,9 @@ impl PgBouncer {
             .stdin(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .context("PgBouncer is missing: apt-get install pgbouncer, or `sh .ci/prepare servers` as root")?;
+            .context(
+                "PgBouncer is missing: apt-get install pgbouncer, or `.ci/install servers` as root",
+            )?;
         let started = Self {
             address,
             process,
@@ -310,7 +313,9 @@ impl Redis {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
-            .context("Redis is missing: apt-get install redis-server, or `sh .ci/prepare servers` as root")?;
+            .context(
+                "Redis is missing: apt-get install redis-server, or `.ci/install servers` as root",
+            )?;
         self.process = Some(process);
         until("Redis listens", async || {
             tokio::net::TcpStream::connect(address).await.is_ok()

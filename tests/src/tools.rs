@@ -6,7 +6,7 @@ use std::{
     process::{Command, Output},
 };
 
-/// Finds a program where `.ci/prepare tools` installs it, or else in `PATH`.
+/// Finds a program where `.ci/install tools` installs it, or else in `PATH`.
 pub fn tool(name: &str) -> Command {
     let target = env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
     let usual = env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/holdfast-target"));
@@ -19,7 +19,7 @@ pub fn tool(name: &str) -> Command {
         .chain(env::split_paths(&path))
         .map(|directory| directory.join(name))
         .find(|program| program.is_file());
-    Command::new(found.unwrap_or_else(|| panic!("{name} is missing: run `sh .ci/prepare tools`")))
+    Command::new(found.unwrap_or_else(|| panic!("{name} is missing: run `.ci/install tools`")))
 }
 
 /// Returns the command's standard output, or all of its output if it fails.

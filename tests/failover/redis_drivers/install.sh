@@ -73,8 +73,8 @@ POM
 (($#)) || set -- redis-py ioredis node-redis go-redis Jedis
 for library in "$@"; do
     case $library in
-    redis-py) sh "$drivers/../../../.ci/prepare" tools ;;
-    ioredis | node-redis) sh "$drivers/../../../.ci/prepare" node-libraries ;;
+    redis-py) "$drivers/../../../.ci/install" tools ;;
+    ioredis | node-redis) "$drivers/../../../.ci/install" node-libraries ;;
     go-redis) install_go_redis ;;
     Jedis) install_jedis ;;
     *) stop "Unknown library $library. Name redis-py, ioredis, node-redis, go-redis or Jedis." ;;

@@ -17,7 +17,7 @@ pub(crate) fn promtool(arguments: &[&str], input: &str) -> anyhow::Result<()> {
         .stderr(Stdio::piped())
         .spawn()
         .context(
-            "promtool is missing: apt-get install prometheus, or `sh .ci/prepare servers` as root",
+            "promtool is missing: apt-get install prometheus, or `.ci/install servers` as root",
         )?;
     // It reads all before it answers, or nothing at all.
     let _ = process

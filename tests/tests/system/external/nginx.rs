@@ -57,7 +57,9 @@ impl Nginx {
             .stdin(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .context("nginx is missing: apt-get install nginx-light, or `sh .ci/prepare servers` as root")?;
+            .context(
+                "nginx is missing: apt-get install nginx-light, or `.ci/install servers` as root",
+            )?;
         let started = Self {
             process,
             address,

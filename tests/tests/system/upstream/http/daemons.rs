@@ -73,7 +73,7 @@ impl Daemon {
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()
-            .unwrap_or_else(|error| panic!("cannot run {program} ({error}): install it, or run `sh .ci/prepare servers` as root"));
+            .unwrap_or_else(|error| panic!("cannot run {program} ({error}): install it, or run `.ci/install servers` as root"));
         let daemon = Self {
             address,
             process,
