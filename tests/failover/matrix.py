@@ -1,4 +1,4 @@
-"""Runs every client through its faults on every route, and prints the tables of docs/dev/failover.md.
+"""Runs every client through its faults on every route, and prints the results as tables.
 
 Each fault on each route gets a new cluster. `driver.py` says how to add a client.
 """

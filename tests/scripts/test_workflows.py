@@ -42,4 +42,4 @@ def test_manual_lists_each_suite_with_its_command() -> None:
     page = (ROOT / "docs/dev/suites.md").read_text()
     listed = dict(re.findall(r"(?m)^\| Suites +\| `([\w-]+)` \| `([^`]+)`", page))
     assert listed
-    assert listed == {suite["name"]: suite["command"][suite["command"].index("make ") :] for suite in suites}
+    assert listed == {suite["name"]: re.sub(r"^\w+=\S+ ", "", suite["command"]) for suite in suites}

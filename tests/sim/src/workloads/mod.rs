@@ -30,7 +30,7 @@ pub(crate) const ALL: &[Registration] = &[
     Registration::of::<eviction::Eviction>(),
 ];
 
-/// The workloads that run only when they are named. Their bounds on time need a calm cluster, so they
+/// The workloads that never share a run with others. Their bounds on time need a calm cluster, so they
 /// start from [`Plan::calm`] and inject their own faults.
 ///
 /// [`Plan::calm`]: crate::world::Plan::calm
