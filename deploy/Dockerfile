@@ -1,7 +1,7 @@
 # The Holdfast image: holdfastd, holdfast and their shared libraries. From the repository root:
 #   docker build -f deploy/Dockerfile -t holdfast .
 # Add `--build-arg HOLDFAST_BUILD=$(git rev-parse --short=8 HEAD)` for `holdfastd --version` to name the commit.
-# BuildKit (Docker 23 or newer, or DOCKER_BUILDKIT=1) caches the build, so later ones compile only what changed.
+# BuildKit (Docker 23 or newer, or DOCKER_BUILDKIT=1) caches RocksDB and the other dependencies for later builds.
 
 # Both images must use the same Debian release, so that their glibc versions match.
 ARG RUST=docker.io/library/rust:1.95-bookworm
@@ -16,11 +16,11 @@ FROM ${RUST} AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libclang-dev && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-# Cargo would take changed files that are older than the cached build for unchanged ones.
-RUN find . -type f -exec touch {} +
 ARG HOLDFAST_BUILD
+# Without the touch, cargo would take changed files that are older than the cached build for unchanged ones.
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/target,sharing=locked \
+    find . -type f -exec touch {} + && \
     CARGO_TARGET_DIR=/target .ci/cargo build --locked --profile shipping --workspace --features holdfast-client/cli \
         --bin holdfast --bin holdfastd && \
     install -s -m 755 /target/shipping/holdfastd /target/shipping/holdfast / && \

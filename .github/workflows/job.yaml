@@ -35,7 +35,6 @@ env:
   CARGO_INCREMENTAL: 0
   # With `.ci/run`'s copy of the sources, whose modification times tell cargo what is still fresh.
   CACHED: |
-    /target/build
     /target/earlier*
     /target/make
     /target/notices

@@ -1,4 +1,4 @@
-"""Tests .ci/cargo and .ci/copy on a small crate: what they recompile and copy, how tests compile, and the build's ID."""
+"""Tests .ci/cargo and .ci/copy on a small crate: what they compile and copy, with which flags, and the build's ID."""
 
 import os
 import shutil
@@ -9,7 +9,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 MAIN = 'fn main() { println!("%s {}", env!("HOLDFAST_BUILD")) }\n'
-INHERITED = {"HOLDFAST_BUILD", "CARGO_TARGET_DIR", "CARGO_BUILD_BUILD_DIR", "RUSTC_WRAPPER"}
+INHERITED = {"HOLDFAST_BUILD", "CARGO_TARGET_DIR", "RUSTC_WRAPPER"}
 
 
 def git(checkout, *arguments):
@@ -62,14 +62,16 @@ def test_checkout_with_older_files_gets_its_own_build(checkout):
     assert cargo(checkout.parent / "clone", "run").stdout.startswith("old ")
 
 
-def test_checkouts_share_only_programs_without_the_copy(checkout, tmp_path):
+@pytest.mark.parametrize("target", [None, "../.cache/holdfast-target"])
+def test_checkouts_share_only_programs_without_the_copy(checkout, tmp_path, target):
     git(checkout, "clone", ".", "../clone")
     (checkout / "src/main.rs").write_text(MAIN % "new")
     homes = {name: os.environ.get(f"{name.upper()}_HOME", Path.home() / f".{name}") for name in ("cargo", "rustup")}
-    variables = {"HOME": tmp_path, "CARGO_HOME": homes["cargo"], "RUSTUP_HOME": homes["rustup"], "HOLDFAST_BUILD": "same"}
+    variables = {"HOME": tmp_path, "CARGO_HOME": homes["cargo"], "RUSTUP_HOME": homes["rustup"]}
+    program = tmp_path / ".cache/holdfast-target/debug/sample"
     for directory, word in [(checkout, "new"), (tmp_path / "clone", "old"), (checkout, "new")]:
-        assert run(directory, ".ci/cargo build", target=None, **variables).returncode == 0
-        assert subprocess.check_output([tmp_path / ".cache/holdfast-target/debug/sample"], text=True) == f"{word} same\n"
+        assert run(directory, ".ci/cargo build", target=target, HOLDFAST_BUILD="same", **variables).returncode == 0
+        assert subprocess.check_output([program], text=True) == f"{word} same\n"
 
 
 def test_deleted_file_fails_the_build(checkout):
