@@ -273,12 +273,20 @@ pub(super) fn is_word(letter: char) -> bool {
 fn collect(dir: &Path, texts: &mut Vec<Source>) {
     for entry in fs::read_dir(dir).expect("a crate can be read") {
         let path = entry.expect("a crate can be read").path();
-        if path.is_dir() && !path.ends_with("target") {
+        if path.is_dir() && !is_generated(&path) {
             collect(&path, texts);
         } else {
             texts.extend(text_of(&path));
         }
     }
+}
+
+/// Returns whether a tool wrote the directory: a build, installed packages or a hidden cache.
+fn is_generated(dir: &Path) -> bool {
+    let name = dir.file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with('.')
+        || ["target", "node_modules"].contains(&&*name)
+        || dir.join("pyvenv.cfg").exists()
 }
 
 /// Returns `None` unless the file is UTF-8 text.
