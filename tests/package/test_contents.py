@@ -156,9 +156,9 @@ def test_tarball_configuration_runs_in_place(machine, tarball):
 
 
 def test_notices_need_cargo_about_only_in_the_workflow(tmp_path):
-    # A file in place of the tool's directory makes its installation fail.
-    (tmp_path / "notices").touch()
-    environment = os.environ | {"CARGO_TARGET_DIR": str(tmp_path), "CARGO_NET_OFFLINE": "true"}
+    # A file in place of the target directory makes the tool's installation fail.
+    (tmp_path / "target").touch()
+    environment = os.environ | {"CARGO_TARGET_DIR": str(tmp_path / "target"), "CARGO_NET_OFFLINE": "true"}
     local, workflow = (
         subprocess.run([ROOT / ".ci/notices"], env=environment | {"GITHUB_ACTIONS": ci}, capture_output=True, text=True)
         for ci in ("", "true")
