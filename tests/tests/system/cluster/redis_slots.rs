@@ -48,6 +48,7 @@ async fn check_keys(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server"]
 async fn slots_equal_those_of_a_redis_server() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let (dir, bus) = (directory.path().to_string_lossy(), free_ports(1)?[0]);

@@ -283,6 +283,7 @@ async fn leader_with_full_disk_transfers_leadership() -> anyhow::Result<()> {
 
 /// With the default quota, a full cache takes about half of its volume, so two copies do not fit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs user namespaces"]
 async fn follower_of_a_full_cache_catches_up() -> anyhow::Result<()> {
     const VALUE_BYTES: usize = 250_000;
     let cluster = on_small_disks(processes().extra("policy_defaults: {eviction: all}")).await?;

@@ -40,6 +40,7 @@ async fn promote(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs user namespaces"]
 async fn replicas_move_to_a_slow_disk_rather_than_a_full_one() -> anyhow::Result<()> {
     let [full, slow] = [3, 4];
     let mut cluster = founders_of(5).await?;
