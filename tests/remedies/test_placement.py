@@ -6,14 +6,19 @@ import shutil
 from pathlib import Path
 
 from clusters import Clusters, assert_recovered
-from nodes import Node, command_in
+from nodes import Node, command_in, until
 
 PLACED = {"shards": 2, "replicas": 3}
 
 
 def holders(nodes: list[Node], shard: int) -> list[Node]:
-    voters = json.loads(nodes[0].run("holdfast cluster status -o json"))["per_shard"][shard]["voters"]
-    return [node for node in nodes if node.name in voters]
+    """Waits until the shard is placed. In a new cluster, every node votes in it until the first move."""
+
+    def voters() -> list[str]:
+        return list(json.loads(nodes[0].run("holdfast cluster status -o json"))["per_shard"][shard]["voters"])
+
+    placed = until(lambda: names if len(names := voters()) == PLACED["replicas"] else None, voters)
+    return [node for node in nodes if node.name in placed]
 
 
 def test_lost_shard_returns_with_its_holders_or_is_recovered(clusters: Clusters) -> None:
