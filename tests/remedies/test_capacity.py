@@ -11,6 +11,8 @@ from nodes import Node
 VALUE_BYTES = 100_000
 SMALL_DISK = {"max_bytes": "16MiB"}
 LARGE_DISK = {"max_bytes": "48MiB"}
+# 170 values and the log take over 90 % of this, but not all of it, even if the log still holds purged entries.
+NEARLY_FULL = "19600kB"
 EVICTING = {"match": "bulk/*", "eviction": "all"}
 QUOTA = {"match": "bulk/*", "max_bytes": "1MiB"}
 
@@ -36,7 +38,7 @@ def free(node: Node, changes: dict[str, Any] | None) -> None:
     ],
     ids=["delete", "evict", "raise"],
 )
-@pytest.mark.parametrize(("quota", "problem"), [("16MiB", "disk is full"), ("18500kB", "cannot evict enough")])
+@pytest.mark.parametrize(("quota", "problem"), [("16MiB", "disk is full"), (NEARLY_FULL, "cannot evict enough")])
 def test_disk_gets_room(
     clusters: Clusters, quota: str, problem: str, remedy: str, changes: dict[str, Any] | None
 ) -> None:
