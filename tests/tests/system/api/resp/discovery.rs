@@ -191,11 +191,19 @@ async fn address_is_a_cluster_client_until_it_has_left_every_node() -> anyhow::R
         })
         .await
     };
-    let pass_minutes = async |minutes: u64| {
-        cluster.advance(Duration::from_secs(60 * minutes)).await?;
+    let pass_seconds = async |seconds: u64| {
+        cluster.advance(Duration::from_secs(seconds)).await?;
         // A connection that watched for the nodes' next renewal would itself renew the address.
         tokio::time::sleep(Duration::from_secs(1)).await;
         anyhow::Ok(())
+    };
+    let pass_minutes = async |minutes: u64| pass_seconds(60 * minutes).await;
+    // Nodes tell each other how long an address has left, so a message in flight adds a jump of the
+    // clock to its life. A short jump first makes them finish their exchanges.
+    let stay_away_minutes = async |minutes: u64| {
+        until_disconnected(&cluster).await?;
+        pass_seconds(15).await?;
+        pass_seconds(60 * minutes - 15).await
     };
     until_counted("a plain client counts all keys", 3 * KEYS).await?;
 
@@ -210,14 +218,12 @@ async fn address_is_a_cluster_client_until_it_has_left_every_node() -> anyhow::R
     pass_minutes(60).await?;
     until_counted("a client that was idle keeps the address", KEYS).await?;
 
-    until_disconnected(&cluster).await?;
-    pass_minutes(25 * 60).await?;
+    stay_away_minutes(25 * 60).await?;
     until_counted("the idle client is forgotten", 3 * KEYS).await?;
 
     call(&cluster, 1, "CLUSTER NODES").await?;
     until_counted("the address counts again", KEYS).await?;
-    until_disconnected(&cluster).await?;
-    pass_minutes(11).await?;
+    stay_away_minutes(11).await?;
     until_counted("a client that left is forgotten", 3 * KEYS).await?;
     cluster.stop().await
 }
