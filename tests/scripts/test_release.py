@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import tarfile
 import zipfile
 from pathlib import Path
@@ -14,6 +15,8 @@ import pytest
 import yaml
 
 ROOT = Path(__file__).resolve().parents[2]
+# `make tools` installs helm and the wheel builder into the same environment as pytest.
+TOOLS = Path(sys.executable).parent
 VERSION = subprocess.check_output([ROOT / ".ci/version"], text=True).strip()
 LICENSE = (ROOT / "LICENSE").read_bytes()
 CRATES = ["holdfast-proto", "holdfast-postgres", "holdfast-client"]
@@ -22,10 +25,9 @@ RELATIVE_LINK = re.compile(r"\]\((?!https://|#)")
 
 def run(target, command, **variables):
     """Runs a script of .ci as it would run outside a workflow, with stand-ins from the target's `bin` first."""
-    tools = Path(os.environ["CARGO_TARGET_DIR"], "tools/bin")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("GITHUB_", "PUBLISH_"))}
     environment |= {"CARGO_TARGET_DIR": str(target), "CARGO_NET_OFFLINE": "true", **variables}
-    environment["PATH"] = f"{target}/bin:{tools}:{os.environ['PATH']}"
+    environment["PATH"] = f"{target}/bin:{TOOLS}:{os.environ['PATH']}"
     return subprocess.run([ROOT / ".ci" / command[0], *command[1:]], env=environment, capture_output=True, text=True)
 
 
