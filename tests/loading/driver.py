@@ -40,6 +40,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from harness.process import copy_environment
+
 #: The limit of every wait that a scenario does not bound itself.
 PATIENCE_SECONDS = 30.0
 
@@ -125,7 +127,7 @@ class Call:
 
 @contextmanager
 def running(library: str, endpoints: Sequence[str]) -> Iterator[Driver]:
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2] / "client/python/src")}
+    environment = copy_environment() | {"PYTHONPATH": str(Path(__file__).parents[2] / "client/python/src")}
     command = [*COMMANDS[library], *endpoints]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment)
     try:

@@ -109,6 +109,13 @@ def program(name: str) -> str:
     raise BenchmarkError(f"{name} is not on the PATH; run `make bench`, which installs it")
 
 
+def copy_environment(*, without_prefixes: tuple[str, ...] = ()) -> dict[str, str]:
+    """Returns the current variables. Unlike `os.environ.copy()`, this is safe while another thread deletes one."""
+    # pytest deletes PYTEST_CURRENT_TEST after each test. Listing the names is atomic, but reading their values is not.
+    names = [name for name in os.environ if not name.startswith(without_prefixes)]
+    return {name: value for name in names if (value := os.environ.get(name)) is not None}
+
+
 @contextmanager
 def scratch(directory: Path) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-", dir=directory) as path:
@@ -119,7 +126,7 @@ def scratch(directory: Path) -> Iterator[Path]:
 def spawn(command: Sequence[object], log: Path, *, is_graceful: bool = True) -> Iterator[Server]:
     """Runs a server until the context ends. Only a graceful stop also ends the server's children."""
     # These variables would override the configuration file, or send traces off the machine.
-    environment = {name: text for name, text in os.environ.items() if not name.startswith(("HOLDFAST__", "OTEL_"))}
+    environment = copy_environment(without_prefixes=("HOLDFAST__", "OTEL_"))
     words = [str(word) for word in command]
     with log.open("wb") as output:
         process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
