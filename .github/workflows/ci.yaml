@@ -12,7 +12,8 @@ jobs:
   verify:
     uses: ./.github/workflows/job.yaml
     with:
-      command: .ci/run
+      # A new user has neither variable.
+      command: env -u CARGO_TARGET_DIR -u CI .ci/run
       cache: verify
 
   docs:

@@ -75,6 +75,9 @@ jobs:
           PREFIX: ${{ inputs.cache }}-${{ runner.arch }}-${{ hashFiles('**/Cargo.lock', 'Cargo.toml', 'raft/store/native/*', '.ci/earlier') }}
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          # A command that unsets the variable still uses the cached directory.
+          mkdir -p "$CARGO_TARGET_DIR" ~/.cache
+          ln -s "$CARGO_TARGET_DIR" ~/.cache/holdfast-target
           rustup component add clippy rustfmt
           # Without zstd, the cache uses gzip, which is much slower.
           apt-get update -qq

@@ -26,7 +26,7 @@ jobs:
     needs: version
     uses: ./.github/workflows/job.yaml
     with:
-      command: .ci/run
+      command: env -u CARGO_TARGET_DIR -u CI .ci/run
       cache: verify
 
   binaries:
