@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{PROGRAMS, processes};
 
-pub(super) const RELEASES: [&str; 4] = ["969df4d", "d655ef6", "d46d8a3d", "fb8ae4a5"];
+pub(super) const RELEASES: [&str; 5] = ["969df4d", "d655ef6", "d46d8a3d", "fb8ae4a5", "5ba76357"];
 
 /// Configures a stopped cluster on the release's data directories.
 pub(super) fn unpack(release: &str) -> anyhow::Result<Cluster> {
