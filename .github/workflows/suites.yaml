@@ -25,6 +25,7 @@ jobs:
           - {name: failover-redis, cache: server, command: make test-failover-redis}
           - {name: client-packages, cache: server, command: make test-client-packages}
           - {name: upgrade, cache: upgrade, command: make test-upgrade}
+          - {name: upgrade-level-18, cache: upgrade-level-18, command: make test-upgrade EARLIER=fb8ae4a5}
           - {name: upgrade-oldest, cache: upgrade-oldest, command: make test-upgrade EARLIER=d655ef6}
           - {name: kubernetes, cache: kubernetes, command: make test-kubernetes}
           - {name: package, cache: package, command: make test-package}

@@ -64,6 +64,9 @@ def test_held_upgrade_rolls_back_to_the_latest_release(release, caller, earlier_
         pages = (caller.curl(f"http://{pod}.holdfast-headless:7402/metrics")[1] for pod in pods)
         return {int(re.search(r"(?m)^holdfast_feature_level\S* (\d+)", page)[1]) for page in pages}
 
+    def reported(field):
+        return [node[field] for node in release.status()["nodes"]]
+
     def containers():
         return [namespace.get("pod", pod)["status"]["containerStatuses"][0] for pod in pods]
 
@@ -103,7 +106,7 @@ def test_held_upgrade_rolls_back_to_the_latest_release(release, caller, earlier_
         caller.put("greeting", "held")
         namespace.kubectl("create", "job", "save", "--from=cronjob/holdfast-backup")
         release.wait_for_job("save")
-        assert [node["max_feature_level"] for node in release.status()["nodes"]] == [held] * 3
+        assert reported("max_feature_level") == [held] * 3
 
         # The worst order: all upgraded pods see the earlier ConfigMap before the first of them stops.
         release.set_update_strategy(rollingUpdate={"partition": 3})
@@ -135,7 +138,8 @@ def test_held_upgrade_rolls_back_to_the_latest_release(release, caller, earlier_
     assert release.status()["feature_level"] == held
     running = [container["containerID"] for container in containers()]
     namespace.helm("upgrade", "holdfast", str(CHART), "--reuse-values", "--set=config.cluster.max_feature_level=")
-    until("the feature level rises", lambda: min(levels()) > held)
+    until("the hold is lifted", lambda: reported("max_feature_level") == [None] * 3)
+    until("the cluster has this release's level", lambda: levels() == set(reported("supported_feature_level")))
     assert [container["containerID"] for container in containers()] == running
     assert caller.get("greeting") == "held"
 
