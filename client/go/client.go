@@ -18,7 +18,7 @@ import (
 )
 
 // Version is the version of this module.
-const Version = "0.1.3"
+const Version = "0.1.4"
 
 // Config configures a [Client]. Only Endpoints is required.
 type Config struct {
