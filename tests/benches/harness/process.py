@@ -1,13 +1,10 @@
 """Starts and restarts server processes on loopback, and measures their CPU time."""
 
 import http.client
-import itertools
 import os
-import random
 import re
 import resource
 import shutil
-import socket
 import subprocess
 import tempfile
 import time
@@ -17,16 +14,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar, cast
 
+from .ports import free_ports as free_ports
 from .report import BenchmarkError
 
 START_SECONDS = 60
 STOP_SECONDS = 30
-# Above Linux's ephemeral range, so that no other socket gets a port before its server binds it, or during a restart.
-# The other test harnesses stay below that range.
-PORTS = range(61_000, 65_536)
-
-# Threads share the sequence, and processes have different ones.
-_next_ports = itertools.cycle(random.sample(PORTS, len(PORTS)))
 
 S = TypeVar("S", bound="Server")
 
@@ -156,15 +148,6 @@ def allow_open_files(count: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, count), hard))
 
 
-def free_ports(count: int) -> list[int]:
-    """Returns free ports. A port is returned again only after all others have been tried."""
-    candidates = itertools.islice(_next_ports, len(PORTS))
-    ports = list(itertools.islice(filter(_can_bind, candidates), count))
-    if len(ports) < count:
-        raise BenchmarkError(f"{count:,} free ports from {PORTS.start:,} up are needed, but there are {len(ports):,}")
-    return ports
-
-
 def request(port: int, method: str, path: str) -> tuple[int, str]:
     """Returns the status and body of an HTTP response."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
@@ -176,15 +159,6 @@ def request(port: int, method: str, path: str) -> tuple[int, str]:
         raise ConnectionError(f"{method} {path} failed: {error!r}") from error
     finally:
         connection.close()
-
-
-def _can_bind(port: int) -> bool:
-    # The probe does not listen, so a copy in a child that another thread has just forked blocks no server.
-    with socket.socket() as probe, suppress(OSError):
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        probe.bind(("127.0.0.1", port))
-        return True
-    return False
 
 
 def _terminate(processes: Sequence[subprocess.Popen[bytes]]) -> None:
