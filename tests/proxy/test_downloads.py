@@ -1,6 +1,5 @@
 """Slow downloads of stored responses take their buffer space once, and keep no other hit waiting."""
 
-import os
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection, HTTPResponse
@@ -8,6 +7,7 @@ from http.client import HTTPConnection, HTTPResponse
 import pytest
 from api import FRESH, Api, call, stored, until
 from harness.holdfast import Node
+from harness.seed import seeded_bytes
 
 # More than a socket buffers, and more than half of the response buffers at this memory limit.
 LARGE = 8_000_000
@@ -27,7 +27,7 @@ def download(stack: ExitStack, node: Node, target: str, headers: dict[str, str] 
 
 
 def store(node: Node, api: Api, sizes: dict[str, int], **headers: str) -> dict[str, bytes]:
-    bodies = {target: os.urandom(size) for target, size in sizes.items()}
+    bodies = {target: seeded_bytes(size, target) for target, size in sizes.items()}
     for target, body in bodies.items():
         api.routes[target] = (200, FRESH, body)
         stored(node.proxy_port, target, **headers)

@@ -2,7 +2,6 @@
 
 import gzip
 import itertools
-import os
 import uuid
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -12,9 +11,10 @@ import pytest
 from api import FRESH, Api, Request, Response, call, stored, until
 from harness.holdfast import Node
 from harness.process import restart
+from harness.seed import seeded_bytes
 
 Reply = tuple[int, dict[str, str], bytes]
-BODY = os.urandom(500_000)
+BODY = seeded_bytes(500_000)
 ETAG = {"ETag": '"1"'}
 # Waiters get their response from the commit, however slow that is.
 PATIENT = {"soft_timeout": "20s", "min_refresh_interval": "1ms"}

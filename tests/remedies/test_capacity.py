@@ -1,11 +1,11 @@
 """Remedies for a disk or a policy without room."""
 
-import os
 from pathlib import Path
 from typing import Any
 
 import pytest
 from clusters import Clusters, assert_recovered, get, put
+from harness.seed import seeded_bytes
 from nodes import Node
 
 VALUE_BYTES = 100_000
@@ -19,7 +19,7 @@ QUOTA = {"match": "bulk/*", "max_bytes": "1MiB"}
 
 def fill(node: Node) -> None:
     """Writes until a value is refused."""
-    assert not all(put(node, f"bulk/{number}", os.urandom(VALUE_BYTES)) for number in range(1000))
+    assert not all(put(node, f"bulk/{number}", seeded_bytes(VALUE_BYTES, number)) for number in range(1000))
 
 
 def free(node: Node, changes: dict[str, Any] | None) -> None:
@@ -44,12 +44,12 @@ def test_disk_gets_room(
 ) -> None:
     [node] = clusters.start(1, storage=LARGE_DISK)
     for number in range(170):
-        assert put(node, f"bulk/{number}", os.urandom(VALUE_BYTES))
+        assert put(node, f"bulk/{number}", seeded_bytes(VALUE_BYTES, number))
     node.reload(storage={"max_bytes": quota})
     node.until_advised(problem, remedy)
     free(node, changes)
     assert_recovered(node)
-    assert put(node, "bulk/new", os.urandom(VALUE_BYTES))
+    assert put(node, "bulk/new", seeded_bytes(VALUE_BYTES, "new"))
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_policy_gets_room(clusters: Clusters, remedy: str, policy: dict[str, str
     node.until_advised("writes are refused at its max_bytes", remedy)
     node.reload(policies=[policy])
     assert_recovered(node)
-    assert put(node, "bulk/new", os.urandom(VALUE_BYTES))
+    assert put(node, "bulk/new", seeded_bytes(VALUE_BYTES, "new"))
 
 
 def test_learner_gets_the_disk_of_the_voters(clusters: Clusters) -> None:
@@ -72,7 +72,7 @@ def test_learner_gets_the_disk_of_the_voters(clusters: Clusters) -> None:
     learner.start()
     learner.until_ready()
     for number in range(200):
-        assert put(voter, f"bulk/{number}", os.urandom(VALUE_BYTES))
+        assert put(voter, f"bulk/{number}", seeded_bytes(VALUE_BYTES, number))
     voter.until_advised(f"learner {learner.name}: its disk is full", "`storage.max_bytes` as the voters have")
     learner.reload(storage=LARGE_DISK)
     assert_recovered(voter, learner)
@@ -82,7 +82,7 @@ def test_learner_gets_the_disk_of_the_voters(clusters: Clusters) -> None:
 def test_snapshot_gets_room(clusters: Clusters) -> None:
     [voter] = clusters.start(1, storage={"log_keep_entries": 1})
     for number in range(200):
-        assert put(voter, f"bulk/{number}", os.urandom(VALUE_BYTES))
+        assert put(voter, f"bulk/{number}", seeded_bytes(VALUE_BYTES, number))
     voter.restart()
     learner = clusters.add(voter, node={"role": "learner"})
     learner.data_dir.mkdir()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import random
 import socket
 import subprocess
 import sys
@@ -28,7 +29,7 @@ from holdfast.race import race
 from holdfast.v1 import cache_pb2 as v1
 
 STORED = v1.SetResponse(version=7)
-VALUE = os.urandom(600_000)
+VALUE = random.Random(os.environ.get("HOLDFAST_SEED") or "0").randbytes(600_000)
 
 
 def found(region: str) -> v1.GetResponse:

@@ -11,6 +11,7 @@ import hvac
 import programs
 from api import call
 from harness.process import free_ports, spawn
+from harness.seed import seeded_bytes
 from programs import in_new_process, run
 from stock_apis import CALLERS, ScriptedApi, StockApi
 
@@ -135,10 +136,12 @@ class Git(ScriptedApi):
         self.directory = directory
         self.origin.routes = dict.fromkeys(["/demo/info/refs", "/demo/git-upload-pack"], self.respond)
         run("git", "init", "demo", cwd=directory)
+        self.changes = 0
         self.change()
 
     def change(self):
-        self.content = os.urandom(100_000)
+        self.changes += 1
+        self.content = seeded_bytes(100_000, self.changes)
         (self.directory / "demo/data").write_bytes(self.content)
         git = ["git", "-C", self.directory / "demo", "-c", "user.name=Test", "-c", "user.email=test@example.com"]
         run(*git, "add", "data")

@@ -29,6 +29,7 @@ from api import Api, call
 from gql.transport.exceptions import TransportServerError
 from gql.transport.requests import RequestsHTTPTransport
 from harness.process import free_ports, spawn
+from harness.seed import seeded_bytes
 
 LIFETIME_SECONDS = 2
 # Two callers' credentials, and a text that only that caller may see.
@@ -278,7 +279,8 @@ class S3(StockApi):
         name = {"Bucket": "bucket", "Key": cache.name}
         for _ in range(2):
             if phase.is_up:
-                self.objects[cache.name] = os.urandom(100_000)
+                # Each version differs from the one before.
+                self.objects[cache.name] = seeded_bytes(100_000, self.objects.get(cache.name, cache.name))
                 client.put_object(**name, Body=self.objects[cache.name])
             assert client.get_object(**name)["Body"].read() == self.objects[cache.name]
         assert client.get_object(**name, Range="bytes=5-9")["Body"].read() == self.objects[cache.name][5:10]
@@ -304,7 +306,7 @@ class Apt(ScriptedApi):
         self.directory = directory
         (directory / "demo/DEBIAN").mkdir(0o755, parents=True)
         (directory / "demo/DEBIAN/control").write_text(self.control)
-        (directory / "demo/data").write_bytes(os.urandom(2_000_000))
+        (directory / "demo/data").write_bytes(seeded_bytes(2_000_000))
         subprocess.check_output(["dpkg-deb", "-Znone", "--root-owner-group", "-b", "demo", self.file], cwd=directory)
         self.package = (directory / self.file).read_bytes()
         index = f"{self.control}Filename: ./{self.file}\nSize: {len(self.package)}\n"

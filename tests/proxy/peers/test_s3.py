@@ -2,7 +2,6 @@
 
 import io
 import json
-import os
 from functools import partial
 
 import boto3
@@ -11,6 +10,7 @@ import trustme
 from api import call, until
 from botocore.exceptions import ClientError
 from harness.process import free_ports, spawn
+from harness.seed import seeded_bytes
 
 AUTH = {"aws": {"region": "us-east-1", "access_key_id": "id", "secret_access_key": "${secret:key}"}}
 
@@ -41,7 +41,7 @@ def test_private_bucket(start, weed, tmp_path):
         upstreams={"objects": {"http": {"url": url + "/bucket/{1:path}", "auth": AUTH}}},
         policies=[{"match": "object/*", "upstream": "objects"}],
     )
-    port, large = node.proxy_port, os.urandom(3 << 20)
+    port, large = node.proxy_port, seeded_bytes(3 << 20)
     until(lambda: call(port, "/bucket", "PUT").status == 200)
     for name in ("plain", "dir/a%20b%2Bc", "caf%C3%A9", "a=b,(c)@d"):
         for body in (b"old", b"new"):
@@ -91,7 +91,7 @@ def test_boto3_changes_only_its_endpoint(start, weed, tmp_path, monkeypatch, sch
     for key in ("parts", "deleted"):
         s3.put_object(Bucket="bucket", Key=key, Body=b"old")
         assert read(key) == b"old"
-    large, downloaded = os.urandom(9 << 20), io.BytesIO()
+    large, downloaded = seeded_bytes(9 << 20), io.BytesIO()
     s3.upload_fileobj(io.BytesIO(large), "bucket", "parts")
     assert direct.head_object(Bucket="bucket", Key="parts")["ETag"].endswith('-2"')
     s3.download_fileobj("bucket", "parts", downloaded)
