@@ -15,7 +15,7 @@ from compare.parts.origin.caches import Cache, new_value
 from compare.parts.origin.driver import Phase, Read, drive
 from compare.parts.origin.writes import Write
 from harness.origin import Origin
-from harness.process import spawn
+from harness.process import cpu_clock, spawn
 
 
 @pytest.fixture
@@ -104,6 +104,15 @@ def test_replay_charges_each_cache_its_own_cpu(tmp_path: Path) -> None:
             origin = Origin(new_value)
             caches.append(Cache(name, origin, 5, [server], [origin.port], is_api=True))
         server.wait_until_ready(server.log.read_text)
+        busy, respond = caches[0], caches[0].origin.respond
+
+        def respond_after_work(request: bytes) -> bytes:
+            # A loaded machine may give the process little CPU in a fixed time.
+            enough = cpu_clock(busy.servers[0].process.pid) + 0.01
+            busy.servers[0].wait_until_ready(lambda: cpu_clock(busy.servers[0].process.pid) > enough)
+            return respond(request)
+
+        busy.origin.respond = respond_after_work
         phase = Phase("Replay", [Read(0, 0, 0), Read(0.5, 1, 0)])
         drive([(caches, [phase])], stack)
     assert [counts.failed for counts in phase.counts.values()] == [0, 0]

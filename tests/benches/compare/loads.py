@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 from harness.holdfast import Holdfast
-from harness.process import Service, program
+from harness.process import Service, copy_environment, program
 from harness.report import BenchmarkError
 from harness.resp import Connection
 from harness.valkey import has_valkey, resp_program
@@ -126,7 +126,7 @@ def run_tool(command: Sequence[object]) -> str:
     words = [word if isinstance(word, bytes) else str(word) for word in command]
     name = os.path.basename(str(command[0]))
     # The user's own cluster, token and certificates must not apply.
-    environment = {variable: text for variable, text in os.environ.items() if not variable.startswith("HOLDFAST_")}
+    environment = copy_environment(without_prefixes=("HOLDFAST_",))
     try:
         result = subprocess.run(
             words, stdin=subprocess.DEVNULL, capture_output=True, env=environment, timeout=TOOL_SECONDS_MAX
