@@ -6,14 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math/rand/v2"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -158,19 +155,6 @@ func (c *cluster) stop() {
 		c.kill(node)
 	}
 	os.RemoveAll(c.directory)
-}
-
-var portOffset, portsTaken = rand.Int32N(1900), atomic.Int32{}
-
-// freeAddress avoids the ports that the system gives to outgoing connections.
-func freeAddress() string {
-	for {
-		address := fmt.Sprint("127.0.0.1:", 8000+(portOffset+portsTaken.Add(1))%1900)
-		if listener, err := net.Listen("tcp", address); err == nil {
-			listener.Close()
-			return address
-		}
-	}
 }
 
 // connect defaults to the shared cluster, and to a timeout that a busy machine meets.

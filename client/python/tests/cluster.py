@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import shutil
@@ -14,8 +15,8 @@ from pathlib import Path
 import holdfast
 
 _NODES = 3
-#: Each node's clients, peers and admin; node i has them 10·i higher.
-_PORTS = [10 * node + listener for node in range(_NODES) for listener in range(3)]
+#: The first port of each block. Linux gives outgoing connections the ports from 32768 up.
+_BLOCKS = range(10_000, 32_000, 100)
 #: Of whoever waits, in seconds, on a machine that has much else to do.
 PATIENCE = 30
 
@@ -29,7 +30,8 @@ class Cluster:
         self._directory = tempfile.TemporaryDirectory()
         place = Path(self._directory.name)
         (place / "configuration.yaml").write_text(configuration)
-        port = _free_ports()
+        self._block = reserve_block()
+        port = self._block.getsockname()[1] + 1
         self.endpoints = [f"127.0.0.1:{port + 10 * node}" for node in range(_NODES)]
         self._log = place / "log"
         command = [program, "dev", "--nodes", str(_NODES), "--port", str(port)]
@@ -65,6 +67,7 @@ class Cluster:
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
+        self._block.close()
         self._directory.cleanup()
 
 
@@ -73,18 +76,30 @@ def _end_with_parent(command: list[str]) -> list[str]:
     return ["setpriv", "--pdeathsig", "TERM", *command] if shutil.which("setpriv") else command
 
 
-def _free_ports() -> int:
-    """Where neither systems take ports for outgoing connections nor other tests of this project for their clusters."""
-    for _ in range(100):
-        first = random.randrange(8_000, 9_900)
+def reserve_block() -> socket.socket:
+    """Returns a listener that reserves the 99 ports after its own against other test processes, until it is closed.
+
+    The harnesses of all languages follow this rule, with the same blocks.
+    """
+    start = random.SystemRandom().randrange(len(_BLOCKS))
+    for first in (*_BLOCKS[start:], *_BLOCKS[:start]):
         try:
-            for port in _PORTS:
-                with socket.socket() as listener:
-                    listener.bind(("127.0.0.1", first + port))
+            listener = socket.create_server(("127.0.0.1", first))
         except OSError:
             continue
-        return first
-    raise RuntimeError("no free ports")
+        # A server can outlive the process that owned its block.
+        if all(map(_can_bind, range(first + 1, first + _BLOCKS.step))):
+            return listener
+        listener.close()
+    raise RuntimeError(f"no block from port {_BLOCKS.start} to {_BLOCKS.stop - 1} is free; end other test runs")
+
+
+def _can_bind(port: int) -> bool:
+    with socket.socket() as probe, contextlib.suppress(OSError):
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind(("127.0.0.1", port))
+        return True
+    return False
 
 
 def until(what: str, holds: object) -> None:

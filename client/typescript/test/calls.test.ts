@@ -1,12 +1,11 @@
 import assert from "node:assert/strict";
-import { randomBytes } from "node:crypto";
 import { createServer } from "node:http";
 import { before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, HoldfastError, type Entry } from "../src";
 import { RequestIds } from "../src/request-ids";
 import { SessionToken } from "../src/token";
-import { deferred, freeAddress, listen, open, PATIENCE_MS, Relay, startCluster, until } from "./harness";
+import { deferred, freeAddress, listen, open, PATIENCE_MS, Relay, seededBytes, startCluster, until } from "./harness";
 
 let address: string;
 
@@ -46,7 +45,7 @@ test("entries report their state, and follow invalidation and deletion", async (
 test("empty, binary and large values come back unchanged", async (t) => {
   const client = open(t, address);
   const key = new Uint8Array([9, 0, 255, 128]).subarray(1);
-  for (const value of [Buffer.alloc(0), Buffer.from([0, 255]), randomBytes(8 << 20)]) {
+  for (const value of [Buffer.alloc(0), Buffer.from([0, 255]), seededBytes(8 << 20)]) {
     await client.set(key, value);
     assert((await client.get(Buffer.from([0, 255, 128]))).value?.equals(value));
   }
@@ -100,6 +99,16 @@ test("bad arguments are refused", async (t) => {
   for (const call of calls) await assert.rejects(call, TypeError, String(call));
   await assert.rejects(client.get(""), { reason: "INVALID_FIELD" });
   await assert.rejects(client.delete({ prefix: "" }), { reason: "INVALID_FIELD", applied: "no" });
+});
+
+test("free addresses differ, and their blocks are reserved against other processes", async () => {
+  const addresses = await Promise.all(Array.from({ length: 150 }, freeAddress));
+  const ports = new Set(addresses.map((free) => Number(free.split(":")[1])));
+  assert.equal(ports.size, 150);
+  for (const port of ports) {
+    assert(port > 10_000 && port < 32_000 && port % 100 > 0, `port ${port}`);
+    await assert.rejects(listen(createServer(), port - (port % 100)), { code: "EADDRINUSE" });
+  }
 });
 
 test("tokens merge by maximum, and a later epoch replaces an earlier one", () => {
@@ -191,7 +200,7 @@ test("abort and close end calls in flight, and close leaves no socket", async (t
 });
 
 test("slow links and slow upstreams are not failures", { concurrency: true }, async (t) => {
-  const value = randomBytes(1_000_000);
+  const value = seededBytes(1_000_000);
   await open(t, address).set("slow/get", value);
   const transfer = (name: string, call: (client: Client) => Promise<unknown>) =>
     t.test(name, async (t) => {

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn, type ChildProcess } from "node:child_process";
-import { randomInt } from "node:crypto";
+import { createHash, randomInt } from "node:crypto";
 import { once } from "node:events";
 import { mkdtempSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { connect, createServer, type AddressInfo, type Server, type Socket } from "node:net";
@@ -63,21 +63,50 @@ export async function listen(server: Server, port = 0): Promise<string> {
   return `127.0.0.1:${(server.address() as AddressInfo).port}`;
 }
 
-/**
- * Returns an address below the range of outgoing connections, so that a restarted node finds it free. A listener 10,000
- * ports higher reserves it against later calls, also those of other test files.
- */
-export async function freeAddress(): Promise<string> {
-  const [port, server] = [randomInt(10_000, 20_000), createServer()];
+/** Returns whether the server now listens on the port. */
+async function tryListen(server: Server, port: number): Promise<boolean> {
   try {
-    await listen(createServer(), port + 10_000);
-    return await listen(server, port);
+    await listen(server, port);
+    return true;
   } catch (error) {
     if ((error as NodeJS.ErrnoException).code !== "EADDRINUSE") throw error;
-    return await freeAddress();
-  } finally {
-    server.close();
+    return false;
   }
+}
+
+/**
+ * The harnesses of all languages follow one rule. The ports from 10000 to 31999 form blocks of 100. A process owns a
+ * block while it listens on the block's first port, and hands out only the other ports of its own blocks.
+ */
+async function* reservePorts(): AsyncGenerator<number, never> {
+  const [lowest, blockSize, blocks] = [10_000, 100, 220];
+  const start = randomInt(blocks);
+  for (let tried = 0; tried < blocks; tried++) {
+    const first = lowest + ((start + tried) % blocks) * blockSize;
+    const owner = createServer((socket) => socket.destroy());
+    if (!(await tryListen(owner, first))) continue;
+    for (let port = first + 1; port < first + blockSize; port++) {
+      const probe = createServer();
+      if (!(await tryListen(probe, port))) continue;
+      probe.close();
+      yield port;
+    }
+  }
+  throw new Error("no block from port 10000 to 31999 has free ports; end other test runs");
+}
+
+const reservedPorts = reservePorts();
+
+/** Returns an address that no other call or test process gets, so that a restarted node finds it free. */
+export async function freeAddress(): Promise<string> {
+  return `127.0.0.1:${(await reservedPorts.next()).value}`;
+}
+
+/** Returns incompressible bytes that depend only on HOLDFAST_SEED. */
+export function seededBytes(size: number): Buffer {
+  return createHash("shake256", { outputLength: size })
+    .update(process.env.HOLDFAST_SEED || "0")
+    .digest();
 }
 
 /** Starts a process that ends with the tests. */
