@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -171,7 +172,9 @@ func TestCancelledCallReportsItsContext(t *testing.T) {
 // The test is not parallel, because it looks at all goroutines.
 func TestCloseEndsCallsAndGoroutines(t *testing.T) {
 	ctx, key := t.Context(), t.Name()
-	client := connect(t, holdfast.Config{Endpoints: append([]string{freeAddress()}, shared.endpoints...), Region: "r1"})
+	client := connect(t, holdfast.Config{
+		Endpoints: append([]string{freeAddress()}, shared.endpoints...), Region: "r1", DialOptions: []grpc.DialOption{lastingLeases},
+	})
 	ended, loading := make(chan error), make(chan struct{})
 	go func() {
 		_, err := client.Get(ctx, "origin/endless-close")
@@ -195,5 +198,5 @@ func TestCloseEndsCallsAndGoroutines(t *testing.T) {
 		text := string(stacks[:runtime.Stack(stacks, true)])
 		return !strings.Contains(text, "\nholdfast.") && !strings.Contains(text, "google.golang.org/grpc")
 	})
-	loadPromptly(t, key)
+	loadReleased(t, key)
 }

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"holdfast"
 	pb "holdfast/v1"
@@ -31,18 +33,36 @@ func blocking(started chan<- struct{}) loadFunc {
 	}
 }
 
-// loadPromptly fails unless the key's lease is released, and no backoff follows. A lapse takes longer than it waits.
-func loadPromptly(t *testing.T, key string) {
+// lastingLeases makes a client's leases outlast the test, unless the client releases them.
+var lastingLeases = grpc.WithChainUnaryInterceptor(func(
+	ctx context.Context, method string, request, response any, conn *grpc.ClientConn, send grpc.UnaryInvoker, options ...grpc.CallOption,
+) error {
+	if get, ok := request.(*pb.GetRequest); ok && get.Lease && get.RenewLeaseId == 0 {
+		get = proto.Clone(get).(*pb.GetRequest)
+		get.LeaseTimeout, get.LeaseRenewal = durationpb.New(5*time.Minute), durationpb.New(4*time.Minute)
+		request = get
+	}
+	return send(ctx, method, request, response, conn, options...)
+})
+
+// beginWithLastingLeases is begin for a test that calls loadReleased.
+func beginWithLastingLeases(t *testing.T) (context.Context, *holdfast.Client, string) {
+	t.Parallel()
+	return t.Context(), connect(t, holdfast.Config{DialOptions: []grpc.DialOption{lastingLeases}}), t.Name()
+}
+
+// loadReleased fails unless the key's lease is released, and no backoff follows. Its holder must have lastingLeases.
+func loadReleased(t *testing.T, key string) {
 	t.Helper()
-	client, start := connect(t, holdfast.Config{}), time.Now()
-	entry, err := client.GetOrLoad(t.Context(), key, constant("next"))
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	entry, err := connect(t, holdfast.Config{}).GetOrLoad(ctx, key, constant("next"))
 	check(t, err)
 	equal(t, string(entry.Value), "next")
 	equal(t, entry.Version > 0, true)
-	equal(t, time.Since(start) < 3*time.Second, true)
 }
 
-// intercepting returns a client that calls before ahead of each request.
+// intercepting returns a client with lastingLeases that calls before ahead of each request.
 func intercepting(t *testing.T, before func(request any)) *holdfast.Client {
 	intercept := func(
 		ctx context.Context, method string, request, response any, conn *grpc.ClientConn, send grpc.UnaryInvoker, options ...grpc.CallOption,
@@ -50,7 +70,7 @@ func intercepting(t *testing.T, before func(request any)) *holdfast.Client {
 		before(request)
 		return send(ctx, method, request, response, conn, options...)
 	}
-	return connect(t, holdfast.Config{DialOptions: []grpc.DialOption{grpc.WithUnaryInterceptor(intercept)}})
+	return connect(t, holdfast.Config{DialOptions: []grpc.DialOption{grpc.WithUnaryInterceptor(intercept), lastingLeases}})
 }
 
 // join calls GetOrLoad in the background, and gives that call the time to join the key's flight.
@@ -78,7 +98,7 @@ func TestPanicReachesOnlyTheStarter(t *testing.T) {
 }
 
 func TestGoexitEndsTheStarterAndReleasesTheLease(t *testing.T) {
-	ctx, client, key := begin(t)
+	ctx, client, key := beginWithLastingLeases(t)
 	ended := make(chan any)
 	go func() {
 		defer func() { ended <- recover() }()
@@ -89,7 +109,7 @@ func TestGoexitEndsTheStarterAndReleasesTheLease(t *testing.T) {
 		t.Error("the call returned")
 	}()
 	equal(t, <-ended, nil)
-	loadPromptly(t, key)
+	loadReleased(t, key)
 }
 
 func TestOthersStartOverIfTheLoadEndsWithItsStarter(t *testing.T) {
@@ -115,14 +135,14 @@ func TestOthersStartOverIfTheLoadEndsWithItsStarter(t *testing.T) {
 }
 
 func TestResultOfACancelledLoadIsNotStored(t *testing.T) {
-	ctx, client, key := begin(t)
+	ctx, client, key := beginWithLastingLeases(t)
 	ctx, cancel := context.WithCancel(ctx)
 	_, err := client.GetOrLoad(ctx, key, func(context.Context) ([]byte, error) {
 		cancel()
 		return []byte("partial"), nil
 	})
 	equal(t, err, context.Canceled)
-	loadPromptly(t, key)
+	loadReleased(t, key)
 }
 
 func TestLoadHasTheValuesOfItsStarterButNoDeadline(t *testing.T) {
@@ -161,7 +181,7 @@ func TestRefreshOutlivesItsCallButNotTheClient(t *testing.T) {
 }
 
 func TestCloseDoesNotWaitForALoadThatIgnoresIt(t *testing.T) {
-	ctx, client, key := begin(t)
+	ctx, client, key := beginWithLastingLeases(t)
 	closed := make(chan struct{})
 	_, err := client.GetOrLoad(ctx, key, func(context.Context) ([]byte, error) {
 		client.Close()
@@ -170,7 +190,7 @@ func TestCloseDoesNotWaitForALoadThatIgnoresIt(t *testing.T) {
 	})
 	fails(t, err, holdfast.ErrClosed)
 	<-closed
-	loadPromptly(t, key)
+	loadReleased(t, key)
 }
 
 func TestEachCallerGetsItsOwnBytes(t *testing.T) {
@@ -236,7 +256,7 @@ func TestLateLeaseIsAbandoned(t *testing.T) {
 	check(t, err)
 	equal(t, entry.Version, 0)
 	<-abandoned
-	loadPromptly(t, key)
+	loadReleased(t, key)
 }
 
 func TestSlowLeasesStillFillTheCache(t *testing.T) {

@@ -41,7 +41,8 @@ def test_reads_and_writes_go_on_when_the_node_that_answered_is_cut_off(cluster: 
 
 def test_a_read_does_not_wait_for_a_node_that_fell_silent(cluster: Cluster, key: str) -> None:
     link = Link(cluster.endpoints[0])
-    with holdfast.Client([link.address, cluster.endpoints[1]], timeout=3, follow_leader=False) as client:
+    # The timeout is longer than a test may take, so a read that waits for it fails the test.
+    with holdfast.Client([link.address, cluster.endpoints[1]], timeout=600, follow_leader=False) as client:
         client.set(key, "1")
         link.freeze()
         assert client.get(key).value == b"1"

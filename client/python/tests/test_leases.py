@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import pytest
@@ -52,9 +51,8 @@ def test_who_waits_for_a_value_for_too_long_is_told(client: holdfast.Client, key
 
 def test_without_a_cluster_each_caller_makes_its_own_and_soon(connect: Any, cluster: Cluster, key: str) -> None:
     link = Link(cluster.endpoints[0])
-    with connect(link.address, timeout=60, retries=1000, follow_leader=False) as client:
+    # The timeout is longer than a test may take, so a call that waits for it fails the test.
+    with connect(link.address, timeout=600, retries=10_000, follow_leader=False) as client:
         client.set(key, "1")
         link.cut()
-        began = time.monotonic()
         assert client.get_or_load(key, lambda: "made") == b"made"
-        assert time.monotonic() - began < 30

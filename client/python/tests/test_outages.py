@@ -50,7 +50,7 @@ def test_running_client_leaves_a_lost_region(connect, silent):
         lost_link, survivor_link = Link(lost.address), Link(survivor.address)
         survivor_link.freeze()
         endpoints = [lost_link.address, *silent, survivor_link.address]
-        with connect(endpoints, timeout=10, connect_timeout=NEVER) as client:
+        with connect(endpoints, timeout=NEVER, connect_timeout=NEVER) as client:
             client.get("k")
             survivor_link.thaw()
             lost_link.freeze()
@@ -129,7 +129,8 @@ def test_one_read_stalls_when_a_connected_region_goes_silent(connect, monkeypatc
         for link in links:
             stack.callback(link.cut)
             link.freeze()
-        client = stack.enter_context(connect([link.address for link in links], timeout=4, connect_timeout=NEVER))
+        endpoints = [link.address for link in links]
+        client = stack.enter_context(connect(endpoints, timeout=NEVER, connect_timeout=NEVER))
 
         # Every endpoint enters the first race, so the client also connects to those that it does not use.
         def thaw_once_all_race():

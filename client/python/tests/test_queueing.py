@@ -10,6 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import pytest
 from cluster import PATIENCE, Cluster
 from scripted import Node
 
@@ -79,11 +80,12 @@ def test_a_stale_value_does_not_wait_for_the_lease(connect: Any) -> None:
         assert node.lease_responses == 1
 
 
-def test_foreground_refreshes_back_off_without_a_quorum(connect: Any) -> None:
+def test_foreground_refreshes_back_off_without_a_quorum(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("holdfast.loading.state._LEASE_PAUSE_SECONDS", 600)
     with NodeWithoutQuorum(v1.STATE_STALE_ON_ERROR) as node, connect(node.address, timeout=PATIENCE) as client:
         node.released.set()
         assert {client.get_or_load("key", lambda: "new") for _ in range(20)} == {b"old"}
-        assert 1 <= node.lease_responses <= 3
+        assert node.lease_responses == 1
 
 
 def test_an_explicit_refresh_overtakes_a_background_one(client: holdfast.Client, key: str) -> None:
@@ -98,7 +100,7 @@ def test_an_explicit_refresh_overtakes_a_background_one(client: holdfast.Client,
 
 def test_a_caller_does_not_time_out_behind_a_longer_lease(cluster: Cluster, key: str) -> None:
     with holdfast.Client(cluster.endpoints, timeout=2) as client:
-        assert client.lease(key, lease_timeout=60).lease
+        assert client.lease(key, lease_timeout=60, timeout=PATIENCE).lease
         assert client.cached(key=key, refresh_timeout=0.2)(lambda: "value")() == "value"
 
 

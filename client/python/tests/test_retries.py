@@ -8,6 +8,7 @@ from typing import Any
 
 import grpc
 import pytest
+from cluster import PATIENCE
 from scripted import Node, Refusal
 
 import holdfast
@@ -81,14 +82,19 @@ def test_a_full_node_is_asked_again_when_it_says_and_not_for_ever(connect: Any) 
         assert len(node.requests) == 3
 
 
-def test_a_value_that_somebody_makes_is_made_by_nobody_else(connect: Any) -> None:
+def test_a_value_that_somebody_makes_is_made_by_nobody_else(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A request that times out this soon is no outage, so the caller keeps waiting for the holder.
+    monkeypatch.setattr("holdfast.loading.outage._SILENCE_SECONDS", 2 * PATIENCE)
     miss = v1.Answer(state=v1.STATE_MISS)
     held = v1.GetResponse(answer=miss, lease=v1.Lease(state=v1.LEASE_STATE_HELD, expires_in_ms=60_000))
     late = Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, "DEADLINE")
     with Node([v1.GetResponse(answer=miss), held, late]) as node, connect(node.address) as client:
         with pytest.raises(holdfast.Deadline):
             client.get_or_load("k", lambda: "another", timeout=0.5)
-        assert 2 < len(node.requests) < 30
+        assert len(node.requests) < 30
+    with Node([v1.GetResponse(answer=miss), held, late, FOUND]) as node, connect(node.address) as client:
+        assert client.get_or_load("k", lambda: "another", timeout=PATIENCE) == FOUND.answer.value
+        assert len(node.requests) == 4
 
 
 def test_a_session_from_before_a_restore_is_let_go(connect: Any) -> None:

@@ -10,10 +10,16 @@ import { found, notFound, type Client } from "../src";
 import { deferred, open, startCluster, until } from "./harness";
 
 let address: string;
+let admin: string;
 
 before(async () => {
-  address = (await startCluster(["a"], { policy_defaults: { error_ttl: "10min" } }))[0]!.address;
+  ({ address, admin } = (await startCluster(["a"], { policy_defaults: { error_ttl: "10min" } }))[0]!);
 });
+
+async function abandonedLeases(): Promise<number> {
+  const metrics = await (await fetch(`http://${admin}/metrics`)).text();
+  return Number(/^holdfast_leases_total\{.*"abandoned".*\} (\S+)$/m.exec(metrics)?.[1] ?? 0);
+}
 
 /** Returns once the client's earlier calls have read their keys, which takes one round trip. */
 async function joined(client: Client): Promise<void> {
@@ -22,13 +28,15 @@ async function joined(client: Client): Promise<void> {
 
 test("close aborts the loader, releases its lease and ends the worker", async (t) => {
   const [holder, other, started] = [open(t, address), open(t, address), deferred<AbortSignal>()];
+  const abandoned = await abandonedLeases();
   const spawned = once(process, "worker") as Promise<[Worker]>;
   const hang = (signal: AbortSignal) => (started.resolve(signal), deferred<string>().promise);
   const ended = [1, 2].map(() => assert.rejects(holder.load("close", hang), { reason: "CLOSED" }));
   const [signal, [worker]] = await Promise.all([started.promise, spawned]);
   await Promise.all([holder.close(), ...ended]);
   assert(signal.aborted);
-  assert.equal(String(await other.getOrLoad("close", () => "next", { timeoutMs: 2000 })), "next");
+  await until("the lease is abandoned", async () => (await abandonedLeases()) > abandoned);
+  assert.equal(String(await other.getOrLoad("close", () => "next")), "next");
   await until("the worker has ended", () => worker.threadId === -1);
 });
 
