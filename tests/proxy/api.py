@@ -12,6 +12,8 @@ from contextlib import closing, suppress
 Request = namedtuple("Request", "method target headers body")
 Response = namedtuple("Response", "status headers body")
 FRESH = {"Cache-Control": "max-age=600"}
+# Longer than `call` waits, so a request that waits for such a timeout fails its test.
+NEVER = "50s"
 SERVICE_KEY = "Bearer service-key"
 
 

@@ -1,5 +1,6 @@
 """Starts clusters whose proxy `api` is in front of a scripted origin. HOLDFAST_BIN names the directory of holdfastd."""
 
+import threading
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
@@ -37,6 +38,14 @@ def start(tmp_path, stack):
 @pytest.fixture
 def own_api(stack):
     return stack.enter_context(closing(Api()))
+
+
+@pytest.fixture
+def hang(stack):
+    """A route that holds every request until the test has ended."""
+    ended = threading.Event()
+    stack.callback(ended.set)
+    return lambda _: ended.wait() and None
 
 
 @pytest.fixture(scope="session")

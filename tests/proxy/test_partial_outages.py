@@ -7,7 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from api import FRESH, call, stored, until
+from api import FRESH, NEVER, call, stored, until
 
 DOWN = (503, {}, b"down")
 BRIEF = {"Cache-Control": "max-age=1"}
@@ -65,30 +65,37 @@ def test_long_polls_succeed_and_refuse_nothing(start, own_api):
     assert len(own_api.requests) == before + 1
 
 
-def test_explicit_timeout_holds(start, own_api):
-    [node] = start({"url": own_api.url}, policy_defaults={"hard_timeout": "1s"})
-    own_api.routes["/slow"] = lambda _: time.sleep(3) or (200, {}, b"")
+def test_explicit_timeout_holds(start, own_api, hang):
+    [node] = start({"url": own_api.url}, upstream={"fetch_timeout": NEVER}, policy_defaults={"hard_timeout": "1s"})
+    own_api.routes["/slow"] = hang
     assert call(node.proxy_port, "/slow").status == 504
     assert len(own_api.requests) == 1
 
 
 @pytest.mark.parametrize("control", ["max-age=1", "s-maxage=1", "no-store"])
-def test_only_the_first_readers_wait_for_a_hanging_origin(start, own_api, stack, control):
+def test_only_the_first_readers_wait_for_a_hanging_origin(start, own_api, hang, control):
     timeouts = {"hard_timeout": "3s", "stale_while_revalidate": "0s", "refresh": "never"}
-    follower, *_ = start({"url": own_api.url}, proxy={"fallback": "all"}, policy_defaults=timeouts, version=2, nodes=3)
-    targets, ended = [f"/issues?page={page}" for page in range(10)], threading.Event()
-    stack.callback(ended.set)
+    settings = {"proxy": {"fallback": "all"}, "upstream": {"fetch_timeout": NEVER}, "policy_defaults": timeouts}
+    nodes = start({"url": own_api.url}, version=2, nodes=3, **settings)
+    port, targets = nodes[0].proxy_port, [f"/issues?page={page}" for page in range(10)]
     own_api.routes["/issues"] = lambda request: (200, {"Cache-Control": control}, request.target.encode())
     for target in targets:
-        call(follower.proxy_port, target)
+        call(port, target)
     time.sleep(2)
-    own_api.routes["/issues"] = lambda _: ended.wait() and None
-    waits = 0
-    for target in targets:
+    own_api.routes["/issues"] = hang
+    for target in targets[:3]:
         began = time.monotonic()
-        assert call(follower.proxy_port, target).body == target.encode()
-        waits += time.monotonic() - began >= 3
-    assert waits == 3
+        assert call(port, target).body == target.encode()
+        assert time.monotonic() - began >= 3
+    # From here on, a reader that waited in full would get no response in time.
+    for node in nodes:
+        before, path = node.metric("config_reloads_total"), node.data_dir.with_suffix(".yaml")
+        path.write_text(path.read_text().replace('"3s"', f'"{NEVER}"'))
+        node.process.send_signal(signal.SIGHUP)
+        until(lambda node=node, before=before: node.metric("config_reloads_total") > before)
+        assert node.metric("config_reload_failed") == 0
+    for target in targets[3:]:
+        assert call(port, target).body == target.encode()
 
 
 @pytest.mark.parametrize("status", [302, 400, 403, 409])

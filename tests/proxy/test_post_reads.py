@@ -34,12 +34,15 @@ def test_reads_need_no_allow_writes(start, own_api):
 
 def test_each_body_is_fetched_once_and_refreshed_ahead(api, ports):
     version = b"1"
+    api.routes["/search/once"] = lambda request: (200, FRESH, version + request.body)
     api.routes["/search/a"] = lambda request: (200, {"Cache-Control": "max-age=4"}, version + request.body)
     bodies = [b"", b"a", b"\r\n\r\n\xff"]
-    for port in ports:
-        assert [call(port, "/search/a", "POST", body).body for body in bodies] == [b"1" + body for body in bodies]
-    assert call(ports[0], "/search/a").body == b"1"
-    assert [request.method for request in api.seen("/search/a")[:4]] == ["POST"] * 3 + ["GET"]
+    for path in ("/search/once", "/search/a"):
+        for port in ports:
+            assert [call(port, path, "POST", body).body for body in bodies] == [b"1" + body for body in bodies]
+        assert call(ports[0], path).body == b"1"
+    # The short-lived responses may already have been refreshed.
+    assert [request.method for request in api.seen("/search/once")] == ["POST"] * 3 + ["GET"]
     version = b"2"
     until(lambda: call(ports[0], "/search/a", "POST", bodies[2], Cache_Control="only-if-cached").body[:1] == b"2")
     api.routes["/search/a"] = None

@@ -8,7 +8,7 @@ import time
 from contextlib import closing
 
 import pytest
-from api import FRESH, Api, call, read_counters, stored, timeless_head, until
+from api import FRESH, NEVER, Api, call, read_counters, stored, timeless_head, until
 
 NO_STORE = {"Cache-Control": "no-store"}
 DOWN = (503, {}, b"down")
@@ -115,10 +115,10 @@ def test_proxy_still_selects_and_leaves_out_ignored_parameters(start, own_api):
     assert {(sent.method, sent.target) for sent in own_api.requests} == {("GET", "/a")}
 
 
-def test_configured_timeout_applies(start, own_api):
-    [node] = start({"url": own_api.url}, upstream={"fetch_timeout": "1s"})
+def test_configured_timeout_applies(start, own_api, hang):
+    [node] = start({"url": own_api.url}, upstream={"fetch_timeout": "1s"}, policy_defaults={"hard_timeout": NEVER})
     learn(node, own_api)
-    own_api.routes["/a"] = lambda _: time.sleep(5) or (200, NO_STORE, b"late")
+    own_api.routes["/a"] = hang
     assert call(node.proxy_port, "/a").status == 504
 
 
