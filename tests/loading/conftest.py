@@ -1,5 +1,9 @@
-"""Makes failed assertions in the scenarios show their values."""
+"""Adds the option for a benchmark run, and makes failed assertions in the scenarios show their values."""
 
 import pytest
 
 pytest.register_assert_rewrite("scenarios")
+
+
+def pytest_addoption(parser):
+    parser.addoption("--speed-targets", action="store_true", help="also bound single waits; needs an idle machine")

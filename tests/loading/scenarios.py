@@ -61,10 +61,11 @@ def results(calls):
 @scenario(killed=signal.SIGKILL, frozen=signal.SIGSTOP)
 def dead_holder_costs_seconds(s, variant):
     holder = s.process()
-    holder.call(s.key, **({} if s.has_renewal else {"lease_timeout_ms": 8000})).loading()
+    # The longest lease timeout outlasts the test, so only the missing renewals can admit the next caller.
+    holder.call(s.key, lease_timeout_ms=300_000 if s.has_renewal else 8000).loading()
     time.sleep(2)
     halt(holder.process, variant)
-    assert s.call().loading(15).finish("next").result() == ("fresh", "next")
+    assert s.call().loading(s.target(15)).finish("next").result() == ("fresh", "next")
     assert s.stored() == ("fresh", "next")
 
 
@@ -123,13 +124,21 @@ def lease_outlives_its_leader(s, variant):
 
 @scenario(nodes=1, dead=signal.SIGKILL, frozen=signal.SIGSTOP)
 def callers_share_a_load_without_a_cluster(s, variant):
-    app = s.app
+    [last] = s.connected_clients(1)
     halt(s.nodes[0].process, variant)
     calls = s.calls(30)
-    s.only_loader(calls, 2.5 if variant == signal.SIGKILL else PATIENCE_SECONDS).finish("direct")
+    # Each call joins the load only once its own read has failed, and this call's read starts after theirs.
+    s.app.call("last", client=last).loading(s.target(2.5) if variant == signal.SIGKILL else PATIENCE_SECONDS)
+    s.only_loader(calls).finish("direct")
     assert results(calls) == {("fresh", "direct")}
-    for number in range(3):
-        assert app.call(f"next/{number}").loading(1.5).finish("direct").result(1.5) == ("fresh", "direct")
+    s.load_in_turn(["a"] * 20, 1.5)
+
+
+@scenario(nodes=1)
+def first_caller_loads_at_once_if_connections_are_refused(s):
+    clients = s.connected_clients(8)
+    halt(s.nodes[0].process, signal.SIGKILL)
+    s.load_in_turn(clients, 2.5)
 
 
 @scenario(nodes=1)
@@ -152,16 +161,15 @@ def caching_resumes_after_an_outage(s):
 
 @scenario(nodes=3)
 def caller_loads_at_once_without_a_quorum(s):
-    s.call().finish("stored").result()
-    s.stored()
+    s.store("stored")
+    assert s.call().result() == ("fresh", "stored")
+    clients = s.connected_clients(8)
     for node in s.nodes[1:]:
         node.process.kill()
     until("the node has no leader", lambda: request(s.nodes[0].admin_port, "GET", "/readyz/write")[0] != 200)
     # The survivor reports for how long it has had no leader, and a library compares that with its timeout.
     time.sleep(6)
-    for number in range(4):
-        call = s.app.call(f"missing/{number}", deadline_ms=3000)
-        assert call.loading(1.8).finish("direct").result() == ("fresh", "direct")
+    s.load_in_turn([*clients, *["a"] * 4], 1.8)
     assert s.call().result() == ("fresh", "stored")
 
 
@@ -201,13 +209,14 @@ def waiter_never_gets_a_placeholder(s, variant):
     assert waiter.result()[1] == "real"
 
 
-@scenario()
+@scenario(nodes=1)
 def callers_share_a_value_that_is_too_large(s):
     calls = s.calls(10)
     s.only_loader(calls).finish("x", repeat=1_200_000)
     assert results(calls) == {("fresh", "x" * 100)}
     assert {call.expect("result")["size"] for call in calls} == {1_200_000}
-    assert s.call("b").loading(3)
+    s.await_abandoned_lease()
+    assert s.call("b").loading(s.target(3))
 
 
 @scenario(CANCELLABLE)
@@ -224,7 +233,7 @@ def load_runs_while_any_caller_waits(s):
     assert s.stored() == ("fresh", "shared")
 
 
-@scenario(CANCELLABLE)
+@scenario(CANCELLABLE, nodes=1)
 def last_caller_cancels_the_load_and_releases_its_lease(s):
     first = s.call().loading()
     second = s.call()
@@ -232,7 +241,8 @@ def last_caller_cancels_the_load_and_releases_its_lease(s):
     first.cancel()
     second.cancel()
     first.expect("aborted")
-    assert s.call("b").loading(3).finish("next").result() == ("fresh", "next")
+    s.await_abandoned_lease()
+    assert s.call("b").loading(s.target(3)).finish("next").result() == ("fresh", "next")
 
 
 @scenario()

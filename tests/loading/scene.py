@@ -19,6 +19,8 @@ from harness.holdfast import Node, cluster, under_test
 RENEWAL_LEVEL = 20
 #: How long calls get to do what they must not.
 QUIET_SECONDS = 1.5
+#: The default of every library.
+CLIENT_TIMEOUT_SECONDS = 5
 
 CONFIG = {
     "storage": {"engine": "memory"},
@@ -39,13 +41,20 @@ def started(directory: Path, nodes: int, shards: int = 1) -> Iterator[list[Node]
 
 
 class Scene:
-    def __init__(self, library: str, nodes: Sequence[Node], stack: ExitStack) -> None:
+    def __init__(
+        self, library: str, nodes: Sequence[Node], stack: ExitStack, *, has_speed_targets: bool = False
+    ) -> None:
         self.library = library
         self.nodes = nodes
         self.key = f"key/{uuid.uuid4()}"
         self.tag = f"tag:{uuid.uuid4()}"
         self.has_renewal = _level(nodes[0]) >= RENEWAL_LEVEL
         self._stack = stack
+        self._has_speed_targets = has_speed_targets
+
+    def target(self, seconds: float) -> float:
+        """Returns the limit of a wait that has this speed target. Only a benchmark run enforces the target."""
+        return seconds if self._has_speed_targets else PATIENCE_SECONDS
 
     def process(self) -> Driver:
         """Starts another application, which has connected to the cluster."""
@@ -76,6 +85,29 @@ class Scene:
         for call in calls:
             assert not call.has("loading"), "a second loader runs"
             assert not call.has("result"), f"a waiting call returned {call.result()}"
+
+    def load_in_turn(self, clients: Sequence[str], target_seconds: float, **options: object) -> None:
+        """Has each client load a new key, and fails if each call waited for its client's timeout.
+
+        The calls share one generous deadline. Their timeouts would add up to more, but a stall of the machine does not.
+        """
+        assert len(clients) * CLIENT_TIMEOUT_SECONDS > PATIENCE_SECONDS
+        limit, deadline = self.target(target_seconds), time.monotonic() + PATIENCE_SECONDS
+        for number, client in enumerate(clients):
+            call = self.app.call(f"key/{uuid.uuid4()}", "call", client, **options)
+            assert call.loading(limit).finish("direct").result(limit) == ("fresh", "direct")
+            assert time.monotonic() < deadline, f"{number + 1} calls took over {PATIENCE_SECONDS} s"
+
+    def connected_clients(self, count: int) -> list[str]:
+        """Returns the names of new clients that have each completed a call."""
+        names = [f"client{number}" for number in range(count)]
+        for name in names:
+            assert self.app.call(f"key/{uuid.uuid4()}", "call", name).finish("warm").result() == ("fresh", "warm")
+        return names
+
+    def await_abandoned_lease(self) -> None:
+        """Tells a released lease from one that was left to lapse. The scenario needs a cluster of its own."""
+        until("the lease is abandoned", lambda: any(self.nodes[-1].samples("leases_total", '"abandoned"')))
 
     def store(self, value: str, query: str = "") -> None:
         self._write("PUT", f"/v1/kv/{self.key}?{query}", value)

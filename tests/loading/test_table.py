@@ -1,6 +1,7 @@
 """Runs the table of scenarios against each library. HOLDFAST_BIN names the directory of holdfastd.
 
-The scenarios mostly wait, so the selected ones run side by side, and each test reports one outcome.
+The scenarios mostly wait, so the selected ones run side by side, and each test reports one outcome. With
+`--speed-targets`, the run is a benchmark for an idle machine: it also fails if a single call misses its target.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +22,7 @@ def outcomes(request, tmp_path_factory):
     def run(scenario, library):
         with ExitStack() as stack:
             nodes = stack.enter_context(started(directory, scenario.nodes)) if scenario.nodes else shared
-            scenario.run(Scene(library, nodes, stack))
+            scenario.run(Scene(library, nodes, stack, has_speed_targets=request.config.getoption("speed_targets")))
 
     rows = [item.callspec.params["row"] for item in request.session.items if item.originalname == "test_scenario"]
     with started(directory, nodes=3, shards=2) as shared, ThreadPoolExecutor(AT_ONCE) as pool:
