@@ -6,7 +6,11 @@
 //! cargo bench … --bench refresh -- stale            fresh and stale reads in turn, while the upstream hangs
 //! cargo bench … --bench refresh -- revalidations    a million keys that are always refreshed, ttl 60 s
 //! cargo bench … --bench refresh -- most             more are due than can be revalidated: how many are
+//! cargo bench … --bench refresh -- overdue          reads and writes while five million keys are overdue
+//! cargo bench … --bench refresh -- loads            get-or-load of a stale value without a quorum
 //! ```
+//! `overdue` and `loads` fail if they exceed their limits, which need an idle machine.
+//!
 //! The upstream of `revalidations` and `most` is called without a network, which isolates the
 //! engine. The `refresh` part of `make bench` measures revalidations over HTTP.
 //! `HOLDFAST_BENCH_KEYS` and `HOLDFAST_BENCH_NODES` change how many there are.
@@ -32,7 +36,10 @@ use holdfast_node::upstream::{
     CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, Value,
 };
 use holdfast_proto::peer::Validators;
-use holdfast_tests::cluster::{Cluster, Place, Programs, Setup, http_get, sum_of};
+use holdfast_tests::{
+    cluster::{Cluster, Place, Programs, Setup, http_get, sum_of},
+    origin::{Behaviour, Origin},
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -69,6 +76,12 @@ fn main() -> anyhow::Result<()> {
         }
         if is_wanted("most") {
             most().await?;
+        }
+        if is_wanted("overdue") {
+            overdue().await?;
+        }
+        if is_wanted("loads") {
+            loads().await?;
         }
         Ok(())
     })
@@ -458,4 +471,61 @@ impl Counts {
             cpu: self.cpu - before.cpu,
         }
     }
+}
+
+// ---- limits on latency ----
+
+async fn overdue() -> anyhow::Result<()> {
+    /// Longer than the leader takes to look at all overdue keys.
+    const WATCHED_FOR: Duration = Duration::from_secs(40);
+    const LATENCY_MAX: Duration = Duration::from_secs(2);
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text("v"));
+    let setup = Setup::new(PROGRAMS, Place::Processes);
+    let cluster = holdfast_tests::overdue::start(setup, &origin).await?;
+    let client = cluster.client(0);
+    client.get("user/hot").await?;
+
+    let watched = cluster.clock.deadline(WATCHED_FOR);
+    let (mut longest, mut stale) = (Duration::ZERO, 0);
+    while !watched.has_passed() {
+        let asked = cluster.clock.monotonic();
+        stale += usize::from(client.get("user/hot").await?.answer.state != State::Fresh);
+        client.set("plain", "v").await?;
+        longest = longest.max(cluster.clock.monotonic() - asked);
+        tokio::time::sleep(20 * MILLISECOND).await;
+    }
+    println!("\nFive million keys are overdue\n\n| | found | asked |\n|--|--|--|");
+    let limit = format!("< {LATENCY_MAX:?}");
+    row("slowest read and write", format!("{longest:.1?}"), &limit);
+    row("stale reads of a hot key", stale, "0");
+    ensure!(longest < LATENCY_MAX && stale == 0, "a limit is exceeded");
+    cluster.stop().await
+}
+
+async fn loads() -> anyhow::Result<()> {
+    /// Without a quorum, each lease request takes a second.
+    const TEN_CALLS_MAX: Duration = Duration::from_secs(5);
+    let mut cluster = Setup::new(PROGRAMS, Place::InProcess).start().await?;
+    let survivor = cluster.follower().await?;
+    let client = cluster.client(survivor);
+    let set = client.set("key", "old").ttl(60 * SECOND);
+    set.stale_while_revalidate(600 * SECOND).await?;
+    client.invalidate("key").await?;
+    ensure!(client.get("key").await?.answer.state == State::Stale);
+    for node in (0..cluster.len()).filter(|&node| node != survivor) {
+        cluster.stop_node(node).await?;
+    }
+
+    let began = cluster.clock.monotonic();
+    for _ in 0..10 {
+        let load = client.get_or_load("key", || async { Ok::<_, holdfast_client::Error>("new") });
+        ensure!(load.await? == "old");
+    }
+    let took = cluster.clock.monotonic() - began;
+    println!("\nGet-or-load without a quorum\n\n| | found | asked |\n|--|--|--|");
+    let limit = format!("< {TEN_CALLS_MAX:?}");
+    row("ten calls for a stale value", format!("{took:.1?}"), &limit);
+    ensure!(took < TEN_CALLS_MAX, "a limit is exceeded");
+    cluster.stop().await
 }

@@ -10,6 +10,7 @@ pub mod history;
 pub mod links;
 pub mod loader;
 pub mod origin;
+pub mod overdue;
 pub mod reads;
 pub mod servers;
 pub mod slow_disk;

@@ -1,4 +1,4 @@
-//! Background writers that record which writes were acknowledged and when, for fault tests. Each
+//! Background writers that record which writes were acknowledged, for fault tests. Each
 //! write has its own key, so that one cannot hide the loss of another.
 
 use std::{
@@ -60,8 +60,6 @@ struct Shared {
 #[derive(Default)]
 struct Outcome {
     written: Written,
-    /// Of each acknowledgement, in order.
-    at: Vec<Duration>,
     last_error: Option<String>,
 }
 
@@ -119,18 +117,6 @@ impl Writes {
 
     pub fn now(&self) -> Duration {
         self.shared.clock.monotonic()
-    }
-
-    /// The longest time without an acknowledgement, from then until now.
-    pub fn longest_gap_since(&self, from: Duration) -> Duration {
-        let outcome = self.shared.outcome.lock();
-        let after = outcome.at.partition_point(|at| *at <= from);
-        let ends = outcome.at[after..].iter().copied().chain([self.now()]);
-        ends.scan(from, |last, at| {
-            Some(at.saturating_sub(std::mem::replace(last, at)))
-        })
-        .max()
-        .unwrap_or_default()
     }
 
     /// Stops the writers once their in-flight writes finish.
@@ -215,13 +201,11 @@ async fn write(shared: Arc<Shared>, client: Client) {
         let mut value = key.clone().into_bytes();
         value.resize(value.len().max(shared.value_bytes), b'.');
         let outcome = client.set(&key, value).await;
-        let at = shared.clock.monotonic();
         let mut kept = shared.outcome.lock();
         match outcome {
             Ok(stored) => {
                 kept.written.acknowledged.push(key);
                 kept.written.token.merge(&stored.token);
-                kept.at.push(at);
                 drop(kept);
                 shared.acknowledged.send_modify(|count| *count += 1);
             }

@@ -1,13 +1,14 @@
-//! The guarantees hold while nodes are killed, stopped and paused under load.
+//! The guarantees hold while nodes are killed, stopped and paused under load. The scenarios
+//! `write_pause_after_a_leader_is_killed` and `write_pause_during_a_rolling_restart` limit how long
+//! writes pause, and how long a node takes to stop.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use holdfast_client::Consistency;
 use holdfast_tests::{
     cluster::Cluster,
     reads::Readers,
-    stalls::Stalls,
     writes::{Writes, Written},
 };
 use rand::RngExt;
@@ -17,10 +18,6 @@ use crate::processes;
 
 /// How often the leader is killed, unless `HOLDFAST_CYCLES` says.
 const CYCLES: usize = 50;
-/// No write waits longer for the next leader, but for one in 25.
-const GAP: Duration = Duration::from_secs(2);
-/// None at all.
-const GAP_MAX: Duration = Duration::from_secs(4);
 /// How often a follower is paused.
 const PAUSES: usize = 5;
 
@@ -29,8 +26,7 @@ async fn p1_acknowledged_write_survives_leader_kill() -> anyhow::Result<()> {
     let cycles = crate::from_environment("HOLDFAST_CYCLES").unwrap_or(CYCLES);
     let mut random = crate::seeded();
     // A log so short that it is purged all the time: never past what the state has on disk. That
-    // "disk" outlives a process as any other does, and a busy real one makes gaps of its own, which
-    // `slow_disks` bounds.
+    // "disk" outlives a process as any other does.
     let mut cluster = processes()
         .extra("storage: {log_keep_entries: 500}")
         .in_memory()
@@ -39,7 +35,6 @@ async fn p1_acknowledged_write_survives_leader_kill() -> anyhow::Result<()> {
     Readers::prepare(&cluster.client(0)).await?;
 
     let mut all = Written::default();
-    let mut gaps = Vec::new();
     for cycle in 0..cycles {
         let clients = (0..2).map(|_| cluster.client_of_all()).collect();
         let writes = Arc::new(Writes::start(
@@ -55,7 +50,6 @@ async fn p1_acknowledged_write_survives_leader_kill() -> anyhow::Result<()> {
         writes.more(random.random_range(1..50)).await?;
 
         info!(cycle, leader, "--- kill the leader");
-        let (stalls, killed_at) = (Stalls::watch(), writes.now());
         cluster.kill(leader)?;
         writes.more(random.random_range(1..100)).await?;
 
@@ -65,13 +59,6 @@ async fn p1_acknowledged_write_survives_leader_kill() -> anyhow::Result<()> {
         cluster.ready(leader).await?;
         caught_up(&cluster, leader, &newest.0).await?;
         writes.more(10).await?;
-        let gap = writes.longest_gap_since(killed_at);
-        let gap = gap.saturating_sub(stalls.longest());
-        ensure!(
-            gap <= GAP_MAX,
-            "no write was acknowledged for {gap:?} in cycle {cycle}"
-        );
-        gaps.push(gap);
         readers
             .stop()
             .await
@@ -89,19 +76,6 @@ async fn p1_acknowledged_write_survives_leader_kill() -> anyhow::Result<()> {
         }
         all.merge(written);
     }
-    gaps.sort_unstable();
-    println!(
-        "gaps of {cycles} cycles: median {:?}, longest {:?}; {} writes",
-        gaps[cycles / 2],
-        gaps[cycles - 1],
-        all.acknowledged.len()
-    );
-    // As few as 2 of 50.
-    let long = gaps.iter().filter(|gap| **gap > GAP).count();
-    ensure!(
-        long <= cycles.div_ceil(25),
-        "{long} of {cycles} gaps were over {GAP:?}: {gaps:?}"
-    );
 
     info!("--- kill all, start all");
     for node in 0..cluster.len() {
@@ -129,9 +103,7 @@ async fn graceful_leader_stop_loses_no_writes() -> anyhow::Result<()> {
 
     info!("--- SIGTERM");
     let leader = cluster.leader().await?;
-    let code = tokio::time::timeout(Duration::from_secs(10), cluster.stop_node(leader))
-        .await
-        .context("it stops within 10 s")??;
+    let code = cluster.stop_node(leader).await?;
     ensure!(
         code == Some(0),
         "it exited with {code:?}: {}",

@@ -12,7 +12,6 @@ use anyhow::{Context, ensure};
 use holdfast_tests::{
     cluster::{Cluster, free_ports, until},
     origin::{Behaviour, Origin},
-    stalls::Stalls,
     writes::Writes,
 };
 use tokio::{
@@ -25,10 +24,6 @@ use crate::processes;
 
 /// How often all nodes are restarted, unless `HOLDFAST_CYCLES` says.
 const ROUNDS: usize = 3;
-/// No write waits longer while a node is restarted, but for one restart in a hundred.
-const GAP: Duration = Duration::from_millis(500);
-/// What a machine that does other things too may add.
-const SLACK: Duration = Duration::from_millis(500);
 
 /// Restarts a node and waits until it takes part again, as a rollout does before it goes on.
 async fn restart(cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
@@ -43,6 +38,7 @@ async fn restart(cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
     .await
 }
 
+/// The scenario `write_pause_during_a_rolling_restart` limits how long writes pause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restarts_fail_no_read_and_no_write() -> anyhow::Result<()> {
     let rounds = crate::from_environment("HOLDFAST_CYCLES").unwrap_or(ROUNDS);
@@ -66,15 +62,11 @@ async fn rolling_restarts_fail_no_read_and_no_write() -> anyhow::Result<()> {
     let readers: Vec<_> = readers.collect();
     writes.more(100).await?;
 
-    let mut gaps = Vec::new();
     for round in 0..rounds {
         for node in 0..cluster.len() {
             info!(round, node, "--- restart");
-            let (stalls, since) = (Stalls::watch(), writes.now());
             restart(&mut cluster, node).await?;
             writes.more(10).await?;
-            let gap = writes.longest_gap_since(since);
-            gaps.push(gap.saturating_sub(stalls.longest()));
         }
     }
     stop.store(true, Ordering::Relaxed);
@@ -88,19 +80,7 @@ async fn rolling_restarts_fail_no_read_and_no_write() -> anyhow::Result<()> {
         written.refused,
         written.unknown
     );
-    written.check(&cluster.client(0)).await?;
-    gaps.sort_unstable();
-    println!(
-        "longest times without a write in {} restarts: median {:?}, p99 {:?}, longest {:?}",
-        gaps.len(),
-        gaps[gaps.len() / 2],
-        gaps[gaps.len() * 99 / 100],
-        gaps[gaps.len() - 1]
-    );
-    let long = gaps.iter().filter(|gap| **gap > GAP + SLACK).count();
-    // In few restarts one is none of a hundred.
-    ensure!(long <= gaps.len().div_ceil(100), "{gaps:?}");
-    Ok(())
+    written.check(&cluster.client(0)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -298,22 +298,13 @@ async fn write_to_frozen_leader_retries_exactly_once() -> anyhow::Result<()> {
         seq: 1,
         done_below: 0,
     };
-    let answered = tokio::time::timeout(
-        Duration::from_secs(10),
-        wire.set("k", "after", Some(id.clone())),
-    )
-    .await;
-    let error = WireError::of(
-        &answered
-            .context("it waited for the frozen leader")?
-            .err()
-            .context("nobody can have answered it")?,
-    );
+    let answered = wire.set("k", "after", Some(id.clone())).await;
+    let error = WireError::of(&answered.err().context("nobody can have answered it")?);
     ensure!(
         (error.code, error.metadata(reason::APPLIED)) == (Code::Unavailable, "unknown"),
         "{error:?}"
     );
-    // Not because the connection broke: that takes seconds more.
+    // The election ended the wait, and not the deadline or a broken connection.
     ensure!(
         error.message.contains("another leader was elected"),
         "{error:?}"

@@ -13,8 +13,6 @@ use tracing::info;
 use crate::{processes, stored};
 
 const DEADLINE: Duration = Duration::from_secs(1);
-/// For the way there and back on a busy machine.
-const SLACK: Duration = Duration::from_millis(500);
 
 /// Everything is killed, the upstream is away, one node of three comes back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,16 +87,14 @@ async fn p6_a_lone_node_answers_with_the_last_values_and_their_age() -> anyhow::
         written.is_err_and(|error| error.leaderless_for() > Some(DEADLINE))
     };
     cluster.until("it expects no leader", has_given_up).await?;
+    // The scenario `calls_without_a_quorum_end_by_their_deadline` checks how long this takes.
     for _ in 0..3 {
-        let began = cluster.clock.monotonic();
         let refused = alone
             .set("plain", "new")
             .timeout(DEADLINE)
             .await
             .err()
             .context("a write without quorum")?;
-        let took = cluster.clock.monotonic().saturating_sub(began);
-        ensure!(took < DEADLINE + SLACK, "it took {took:?}");
         ensure!(
             matches!(refused, Error::Unavailable { .. }) && refused.applied() == Applied::No,
             "it failed with {refused:?}"

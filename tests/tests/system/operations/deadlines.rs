@@ -1,5 +1,6 @@
 //! No call outlives its deadline, even without a quorum, when forwarded to an unresponsive leader,
-//! or when the caller sets none.
+//! or when the caller sets none. These tests check that the node itself ends each call, and with
+//! which error. The scenario `calls_without_a_quorum_end_by_their_deadline` checks when.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use holdfast_proto::{
     v1::{self, Consistency, cache_service_client::CacheServiceClient},
 };
 use holdfast_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, PATIENCE},
     wire::{WireError, text},
 };
 use hyper_util::{
@@ -21,15 +22,12 @@ use tokio::task::JoinSet;
 use tonic::{Code, Request, Status, body::Body};
 use tracing::info;
 
-use super::SLACK;
 use crate::processes;
 
-/// What a call without a deadline gets.
-const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 const HASTY: Duration = Duration::from_millis(400);
 
 /// A client that sends the deadline [`HASTY`] and leaves it to the node to end the call. A tonic
-/// channel would cancel the call at that deadline, and leave no [`SLACK`].
+/// channel would cancel the call at that deadline, and hide the node's error.
 struct HastyClient(CacheServiceClient<Client<HttpConnector, Body>>);
 
 impl HastyClient {
@@ -64,17 +62,13 @@ impl HastyClient {
     }
 }
 
-/// What comes of a call that has to end by its deadline, which the node answers before the caller
-/// gives up.
-async fn within<T>(
-    deadline: Duration,
+/// Returns the outcome of a call that only the node can end.
+async fn ended<T>(
     what: &str,
     call: impl Future<Output = Result<T, Status>>,
 ) -> anyhow::Result<Result<T, WireError>> {
-    let ended = tokio::time::timeout(deadline + SLACK, call).await;
-    let outcome = ended.with_context(|| {
-        format!("{what} has not ended {SLACK:?} after its deadline of {deadline:?}")
-    })?;
+    let ended = tokio::time::timeout(PATIENCE, call).await;
+    let outcome = ended.with_context(|| format!("{what} never ends"))?;
     Ok(outcome.map_err(|status| WireError::of(&status)))
 }
 
@@ -111,7 +105,7 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
     let mut refused = Vec::new();
     for round in 0..3 {
         let key = format!("without a quorum {round}");
-        let error = within(HASTY, "a Set", hasty.set(&key, "lost"))
+        let error = ended("a Set", hasty.set(&key, "lost"))
             .await?
             .err()
             .context("a Set was acknowledged without a quorum")?;
@@ -119,7 +113,7 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
         if error.metadata(reason::APPLIED) == reason::APPLIED_NO {
             refused.push(key);
         }
-        let read = within(HASTY, "a Get", hasty.get_linearizable("k")).await?;
+        let read = ended("a Get", hasty.get_linearizable("k")).await?;
         let error = read
             .err()
             .context("a LINEARIZABLE Get was answered without a quorum")?;
@@ -136,7 +130,7 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
             matches!(cluster.admin(leader, "/readyz/write").await, Ok((503, _)))
         })
         .await?;
-    let error = within(HASTY, "a Set", hasty.set("refused", "lost"))
+    let error = ended("a Set", hasty.set("refused", "lost"))
         .await?
         .err()
         .context("a Set was acknowledged")?;
@@ -156,12 +150,10 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
             value: "lost".into(),
             ..Default::default()
         };
-        let error = within(DEADLINE_DEFAULT, "a Set", async {
-            cache.clone().set(request).await
-        })
-        .await?
-        .err()
-        .context("a Set")?;
+        let error = ended("a Set", async { cache.clone().set(request).await })
+            .await?
+            .err()
+            .context("a Set")?;
         ensure!(
             (error.code, error.metadata(reason::APPLIED))
                 == (Code::Unavailable, reason::APPLIED_NO),
@@ -176,12 +168,10 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
             target: Some(v1::delete_request::Target::Key("k".into())),
             ..Default::default()
         };
-        let error = within(DEADLINE_DEFAULT, "a Delete", async {
-            cache.clone().delete(request).await
-        })
-        .await?
-        .err()
-        .context("a Delete")?;
+        let error = ended("a Delete", async { cache.clone().delete(request).await })
+            .await?
+            .err()
+            .context("a Delete")?;
         ensure!(
             (error.code, error.metadata(reason::APPLIED))
                 == (Code::Unavailable, reason::APPLIED_NO),
@@ -196,12 +186,10 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
             consistency: Consistency::Linearizable.into(),
             ..Default::default()
         };
-        let error = within(DEADLINE_DEFAULT, "a Get", async {
-            cache.clone().get(request).await
-        })
-        .await?
-        .err()
-        .context("a Get")?;
+        let error = ended("a Get", async { cache.clone().get(request).await })
+            .await?
+            .err()
+            .context("a Get")?;
         ensure!(
             [Code::Unavailable, Code::DeadlineExceeded].contains(&error.code)
                 && !error.reason.is_empty(),
@@ -215,7 +203,7 @@ async fn p7_without_a_quorum_every_call_ends_by_its_deadline() -> anyhow::Result
             consistency: Consistency::Linearizable.into(),
             ..Default::default()
         };
-        match within(DEADLINE_DEFAULT, "a BatchGet", async {
+        match ended("a BatchGet", async {
             stub.clone().batch_get(request).await
         })
         .await?
@@ -285,8 +273,8 @@ async fn a_write_forwarded_to_a_frozen_leader_ends_by_its_callers_deadline() -> 
     info!("--- the leader is frozen, and the follower does not know");
     cluster.pause(leader)?;
     let (written, read) = tokio::join!(
-        within(HASTY, "a forwarded Set", hasty.set("k", "perhaps")),
-        within(HASTY, "a LINEARIZABLE Get", hasty.get_linearizable("k")),
+        ended("a forwarded Set", hasty.set("k", "perhaps")),
+        ended("a LINEARIZABLE Get", hasty.get_linearizable("k")),
     );
     let error = written?
         .err()

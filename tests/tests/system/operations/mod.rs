@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use holdfast_proto::v1::Consistency;
 use holdfast_tests::{
-    cluster::{http_get, until},
+    cluster::{PATIENCE, http_get, until},
     wire::text,
     writes::Writes,
 };
@@ -35,11 +35,6 @@ use tonic_reflection::pb::v1 as reflection;
 use crate::{in_process, processes};
 
 const SERVICES: [&str; 3] = ["", "holdfast.v1.CacheService", "holdfast.v1.ClusterService"];
-/// For the way there and back on a busy machine.
-const SLACK: Duration = Duration::from_millis(300);
-const STOP_MAX: Duration = Duration::from_secs(10);
-/// A node that has stopped keeps no stream; whoever has one finds out when he gets to it.
-const ENDED_WITHIN: Duration = Duration::from_secs(5);
 
 async fn health(channel: &Channel, service: &str) -> Result<ServingStatus, Status> {
     let request = HealthCheckRequest {
@@ -126,7 +121,7 @@ async fn health_ignores_quorum_loss_but_reports_shutdown() -> anyhow::Result<()>
 
     info!("--- it stops");
     cluster.stop_node(survivor).await?;
-    let error = tokio::time::timeout(ENDED_WITHIN, watched)
+    let error = tokio::time::timeout(PATIENCE, watched)
         .await
         .context("the watch outlives the node")??;
     ensure!(
@@ -150,6 +145,7 @@ async fn last_probes(admin: SocketAddr) -> anyhow::Result<Vec<(u16, String)>> {
     Ok(probes)
 }
 
+/// The scenario `write_pause_during_a_rolling_restart` limits the time to stop, and the pause in writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stopping_leader_turns_unready_transfers_then_closes() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
@@ -182,24 +178,15 @@ async fn stopping_leader_turns_unready_transfers_then_closes() -> anyhow::Result
     answers.message().await?.context("reflection answers")?;
 
     info!("--- SIGTERM");
-    let told_at = writes.now();
     let admin = cluster.addresses(leader).admin;
-    let (stopped, probes) = tokio::join!(
-        tokio::time::timeout(STOP_MAX, cluster.stop_node(leader)),
-        last_probes(admin)
-    );
-    let code = stopped.context("it has not stopped within 10 s")??;
+    let (stopped, probes) = tokio::join!(cluster.stop_node(leader), last_probes(admin));
+    let code = stopped?;
     ensure!(
         code == Some(0),
         "it exited with {code:?}: {}",
         cluster.log_of(leader)
     );
     writes.more(50).await?;
-    let gap = writes.longest_gap_since(told_at);
-    ensure!(
-        gap < Duration::from_secs(2),
-        "no write at the others was acknowledged for {gap:?}"
-    );
 
     info!("--- not ready as long as it was there, and alive");
     let probes = probes?;
@@ -213,14 +200,14 @@ async fn stopping_leader_turns_unready_transfers_then_closes() -> anyhow::Result
             "it was ready again: {status} {body}"
         );
     }
-    let error = tokio::time::timeout(ENDED_WITHIN, watched)
+    let error = tokio::time::timeout(PATIENCE, watched)
         .await
         .context("a health watch outlives the node")??;
     ensure!(
         error == [ServingStatus::Serving, ServingStatus::NotServing],
         "a health watch was told {error:?}"
     );
-    let rest = tokio::time::timeout(ENDED_WITHIN, answers.message())
+    let rest = tokio::time::timeout(PATIENCE, answers.message())
         .await
         .context("a stream outlives the node")?;
     ensure!(!matches!(rest, Ok(Some(_))), "a stream went on");
@@ -251,7 +238,7 @@ async fn stopping_leader_turns_unready_transfers_then_closes() -> anyhow::Result
     }
     for (&node, watched) in others.iter().zip(watched_others) {
         cluster.stop_node(node).await?;
-        let error = tokio::time::timeout(ENDED_WITHIN, watched)
+        let error = tokio::time::timeout(PATIENCE, watched)
             .await
             .context("a health watch outlives the node")??;
         ensure!(

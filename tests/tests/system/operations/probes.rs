@@ -1,11 +1,11 @@
 //! `/livez` reports liveness, `/readyz` readiness for reads and `/readyz/write` readiness for
 //! writes. Each gives a reason when it fails.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
 
 use anyhow::{Context, ensure};
 use holdfast_client::Error;
-use holdfast_tests::cluster::Cluster;
+use holdfast_tests::cluster::{Cluster, PATIENCE};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tracing::info;
 
@@ -32,7 +32,7 @@ async fn asked(
         stream.read_to_string(&mut answer).await?;
         anyhow::Ok(answer)
     };
-    let answer = tokio::time::timeout(Duration::from_secs(5), asked)
+    let answer = tokio::time::timeout(PATIENCE, asked)
         .await
         .with_context(|| format!("{method} {path}"))??;
     let (head, body) = answer.split_once("\r\n\r\n").context("no head")?;

@@ -85,8 +85,9 @@ async fn routed_reads_between_writes_match_a_holders() -> anyhow::Result<()> {
     cluster.stop().await
 }
 
+/// The `pipelines` part of the `regions` benchmark checks that these take no round trip for each key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pipeline_takes_no_round_trip_for_each_key() -> anyhow::Result<()> {
+async fn pipeline_to_a_distant_shard_keeps_its_order() -> anyhow::Result<()> {
     const NODES: usize = 4;
     const UNITS: u32 = 100;
     const ROUND_TRIP: Duration = Duration::from_millis(40);
@@ -127,16 +128,12 @@ async fn pipeline_takes_no_round_trip_for_each_key() -> anyhow::Result<()> {
                 .map(move |command| command.replace('#', &number.to_string()))
         };
         let commands: Vec<_> = (0..UNITS).flat_map(of_number).collect();
-        let mut fastest = Duration::MAX;
         for _ in 0..2 {
-            let began = clock.monotonic();
             let replies = connection.pipeline(&commands).await?;
-            fastest = fastest.min(clock.monotonic() - began);
             for replies in replies.chunks(unit.split("; ").count()) {
                 assert_eq!(replies.last(), Some(&last), "{unit}");
             }
         }
-        assert!(fastest < ROUND_TRIP * UNITS / 2, "{unit}: {fastest:?}");
     }
 
     // Each error ends a batch, which must not waste all later reads each time.

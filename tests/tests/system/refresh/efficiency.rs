@@ -2,35 +2,22 @@
 //! outage. Cached values are served across restarts and outages, and refreshing resumes
 //! automatically.
 
-use std::{
-    collections::HashMap,
-    future::IntoFuture,
-    ops::Range,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{future::IntoFuture, time::Duration};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use futures::{
     future::try_join_all,
     stream::{self, StreamExt, TryStreamExt},
 };
 use holdfast_client::{BreakerState, Client, Scope, Set, State};
 use holdfast_proto::{reason, v1};
-use holdfast_raft::Clock;
 use holdfast_tests::{
     cluster::Cluster,
     origin::{Answer, Behaviour, Gate, Origin},
-    stalls::Stalls,
     wire::Wire,
 };
-use parking_lot::Mutex;
 use serde_json::Value;
-use tokio::task::JoinSet;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::{
     cluster, from_environment, in_process,
@@ -108,125 +95,64 @@ async fn hand_over(cluster: &Cluster) -> anyhow::Result<()> {
 
 // ---- what it costs ----
 
-/// When which key was asked for.
-type Calls = Arc<Mutex<Vec<(String, Duration)>>>;
-
-/// A third of the keys change with each call, a third never do, and a third are none.
-fn remembered(calls: &Calls, clock: &Clock) -> Behaviour {
-    let (calls, clock) = (calls.clone(), clock.clone());
-    Behaviour::compute(move |path, call| {
-        calls.lock().push((path.to_owned(), clock.monotonic()));
-        match path.bytes().map(u32::from).sum::<u32>() % 3 {
+/// A third of the keys change with each call, a third never do, and a third do not exist.
+fn mixed() -> Behaviour {
+    Behaviour::compute(
+        |path, call| match path.bytes().map(u32::from).sum::<u32>() % 3 {
             0 => Answer::text(call.to_string()),
             1 => Answer::text("always the same"),
             _ => Answer::status(404),
-        }
-    })
+        },
+    )
 }
 
-/// Reads all keys again and again, and never finds one cold.
-async fn read_on(wire: Wire, keys: usize, stop: Arc<AtomicBool>) -> anyhow::Result<()> {
+/// Reads all keys on all nodes, and never finds one cold.
+async fn read_all(wires: &[Wire], keys: u64) -> anyhow::Result<()> {
     use v1::State::{Fresh, Negative, Stale};
-    while !stop.load(Ordering::Relaxed) {
-        for n in 0..keys {
-            let (state, value) = wire.read(&format!("user/{n}")).await?;
+    for n in 0..keys {
+        let key = format!("user/{n}");
+        for (state, value) in try_join_all(wires.iter().map(|wire| wire.read(&key))).await? {
             let is_warm = matches!(state, Fresh | Stale | Negative);
-            ensure!(is_warm, "user/{n} is {state:?}: {value}");
+            ensure!(is_warm, "{key} is {state:?}: {value}");
         }
-        tokio::time::sleep(SECOND / 5).await;
     }
     Ok(())
 }
 
-/// Calls that came within `interval` of the one before, but for those around a hand-over: what the
-/// one had under way the next does again.
-fn too_soon(
-    calls: &[(String, Duration)],
-    interval: Duration,
-    hand_over: &Range<Duration>,
-) -> Vec<String> {
-    let (mut last, mut found) = (HashMap::new(), Vec::new());
-    for (path, at) in calls {
-        let Some(before) = last.insert(path, *at) else {
-            continue;
-        };
-        let is_excused = before < hand_over.end && *at > hand_over.start;
-        if *at < before + interval && !is_excused {
-            found.push(format!("{path} at {before:?} and {at:?}"));
-        }
-    }
-    found
-}
-
+/// The test moves the clock, so each key is due exactly once in each round. The simulation's
+/// `upstream` workload checks the intervals when a transfer interrupts fetches.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p5_no_redundant_fetch_across_leader_transfer() -> anyhow::Result<()> {
-    for _ in 0..ROUNDS {
-        match refreshed_over_a_hand_over().await? {
-            (Ok(()), _) => return Ok(()),
-            (Err(error), true) => return Err(error),
-            (Err(error), false) => warn!("once more, the machine is busy: {error:#}"),
-        }
-    }
-    bail!("leaders came and went, or the machine stood still, in each of {ROUNDS} rounds")
-}
-
-/// Whether all was well, and whether the machine was calm enough to tell.
-async fn refreshed_over_a_hand_over() -> anyhow::Result<(anyhow::Result<()>, bool)> {
-    const KEYS: usize = 50;
-    /// What they are called for in some 12 s.
-    const CALLS: u64 = 250;
+    const KEYS: u64 = 50;
     const COMMITTED: [&str; 3] = ["stored", "revalidated", "negative"];
-    let (origin, calls, clock) = (Origin::start().await?, Calls::default(), Clock::system());
-    origin.respond(remembered(&calls, &clock));
-    let policy = ", ttl: 3s, negative_ttl: 3s, min_refresh_interval: 1s";
+    let origin = Origin::start().await?;
+    origin.respond(mixed());
+    let policy = ", ttl: 1h, negative_ttl: 45min, min_refresh_interval: 1s";
     let cluster = in_process()
         .in_memory()
         .extra(users(&origin, "", policy))
         .start()
         .await?;
-    let (stalls, terms) = (Stalls::watch(), cluster.terms().await?);
-    let (stop, mut readers) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
-    for wire in cluster.wires()? {
-        readers.spawn(read_on(wire, KEYS, stop.clone()));
+    let wires = cluster.wires()?;
+    for round in 1..=5 {
+        read_all(&wires, KEYS).await?;
+        let calls = round * KEYS;
+        let all_are_committed = async || {
+            let commits = commits(&cluster, &COMMITTED).await;
+            commits.is_ok_and(|commits| commits >= calls as f64)
+        };
+        cluster
+            .until("each call has brought something", all_are_committed)
+            .await?;
+        if round % 2 == 0 {
+            hand_over(&cluster).await?;
+        }
+        read_all(&wires, KEYS).await?;
+        origin.idle().await?;
+        assert_eq!(origin.calls(), calls, "in round {round}");
+        cluster.advance(50 * MINUTE).await?;
     }
-    origin.reached(CALLS / 2).await?;
-    let from = clock.monotonic();
-    hand_over(&cluster).await?;
-    let hand_over = from..clock.monotonic();
-    origin.reached(CALLS).await?;
-
-    info!("--- nobody reads or asks any more: what was asked for is counted");
-    stop.store(true, Ordering::Relaxed);
-    while let Some(read) = readers.join_next().await {
-        read??;
-    }
-    cluster.client(0).upstreams().pause("users").await?;
-    let all_are_committed = async || {
-        let commits = commits(&cluster, &COMMITTED).await;
-        // 1.00 to 1.02 calls for each.
-        commits.is_ok_and(|commits| (1.0..=1.02).contains(&(origin.calls() as f64 / commits)))
-    };
-    let committed = cluster
-        .until("each call has brought something", all_are_committed)
-        .await;
-    let counted = commits(&cluster, &COMMITTED).await?;
-    println!(
-        "{} calls, {counted} commits, handed over in {:?}",
-        origin.calls(),
-        hand_over.end - hand_over.start
-    );
-    // Log time may go a tenth slower or faster.
-    let too_soon = too_soon(&calls.lock(), SECOND * 9 / 10, &hand_over);
-    let judged = match too_soon.is_empty() {
-        true => committed,
-        false => Err(anyhow!("asked for too soon: {too_soon:?}")),
-    };
-    // What is asked for while nobody can commit is asked for in vain.
-    let is_calm = cluster.terms().await? == terms + 1
-        && hand_over.end - hand_over.start < SECOND / 4
-        && stalls.longest() < SECOND / 10;
-    cluster.stop().await?;
-    Ok((judged, is_calm))
+    cluster.stop().await
 }
 
 /// Be it that the upstream says so, or that it sends the same once more.
@@ -419,20 +345,18 @@ async fn restart_without_upstream_serves_stale_immediately() -> anyhow::Result<(
     }
 
     cluster.start_together(&[0, 1, 2]).await?;
-    let stalls = Stalls::watch();
+    // The scenario `restart_without_an_upstream_serves_stale_at_once` limits how long these take.
     let first_reads = (0..cluster.len()).map(async |node| {
         cluster.ready(node).await?;
-        let (wire, from) = (cluster.wire(node)?.once(), cluster.clock.monotonic());
-        let read = try_join_all([wire.read("user/older"), wire.read("user/newer")]).await?;
-        anyhow::Ok((read, cluster.clock.monotonic() - from))
+        let wire = cluster.wire(node)?.once();
+        anyhow::Ok(try_join_all([wire.read("user/older"), wire.read("user/newer")]).await?)
     });
-    for (read, took) in try_join_all(first_reads).await? {
+    for read in try_join_all(first_reads).await? {
         let wanted = [
             (v1::State::StaleOnError, "fetched".to_owned()),
             (v1::State::Stale, "set".to_owned()),
         ];
         assert_eq!(read, wanted);
-        ensure!(took < SECOND + stalls.longest(), "it took {took:?}");
     }
     cluster.stop().await
 }

@@ -1,7 +1,7 @@
 //! A failing upstream does not affect others, and a burst of new keys does not displace those in
-//! use.
+//! use. The scenario `flood_of_misses_leaves_other_keys_fresh_and_fast` checks the times.
 
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 
 use anyhow::ensure;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use holdfast_tests::{
     origin::{Behaviour, Gate, Origin},
     wire::Wire,
 };
-use tokio::{task::JoinSet, time::timeout};
+use tokio::task::JoinSet;
 use tracing::info;
 
 use crate::in_process;
@@ -20,8 +20,6 @@ async fn ten_thousand_misses_of_an_upstream_that_hangs_leave_the_others_untouche
 -> anyhow::Result<()> {
     const HANGING: usize = 10_000;
     const CONNECTIONS: usize = 60;
-    /// What a read may take while so many wait in the same process.
-    const SOON: Duration = Duration::from_secs(2);
     let (hangs, works) = (Origin::start().await?, Origin::start().await?);
     let gate = Gate::closed();
     hangs.respond(Behaviour::text("late").after(&gate));
@@ -64,11 +62,11 @@ async fn ten_thousand_misses_of_an_upstream_that_hangs_leave_the_others_untouche
     info!("--- plain reads and the other upstream's misses");
     for n in 0..100 {
         for wire in &wires {
-            let plain = timeout(SOON, wire.read("plain")).await??;
+            let plain = wire.read("plain").await?;
             ensure!(plain.1 == "here", "{plain:?}");
         }
         let key = format!("user/{n}");
-        let fetched = timeout(SOON, wires[n % 3].read(&key)).await??;
+        let fetched = wires[n % 3].read(&key).await?;
         ensure!(fetched == (State::Fresh, "fetched".into()), "{fetched:?}");
         wires[n % 3].set(&format!("k{n}"), "v", None).await?;
     }
@@ -80,53 +78,63 @@ async fn ten_thousand_misses_of_an_upstream_that_hangs_leave_the_others_untouche
 
 /// Misses of unknown keys, half as many again as the upstream has answers for.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_misses_leaves_a_hot_key_fresh() -> anyhow::Result<()> {
-    /// With 32 calls at a time 160 a second.
+async fn hot_key_is_refreshed_during_a_flood_of_misses() -> anyhow::Result<()> {
+    /// With 8 calls at a time, that is 40 a second, which even a busy machine can exceed.
     const FETCH: Duration = Duration::from_millis(200);
-    const EVERY: Duration = Duration::from_millis(4);
-    const MISSES: usize = 2_500;
+    const EVERY: Duration = Duration::from_millis(16);
+    const ANSWERED_MIN: usize = 160;
+    const REFRESHES: u64 = 3;
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("v").delayed(FETCH));
     let rules = format!(
-        "upstreams: {{users: {{http: {{url: \"{}\"}}}}}}\npolicies: [{{match: \"user/*\", upstream: users, ttl: 4s, ttl_jitter: 0, hard_timeout: 5s}}]",
+        "upstreams: {{users: {{http: {{url: \"{}\"}}, max_concurrent: 8}}}}\npolicies: [{{match: \"user/*\", upstream: users, ttl: 4s, ttl_jitter: 0, hard_timeout: 5s}}]",
         origin.url("/{1}")
     );
     let cluster = in_process().extra(rules).start().await?;
     let wires = cluster.wires()?;
     ensure!(wires[0].read("user/hot").await?.0 == State::Fresh);
 
-    let flood = tokio::spawn({
-        let wires = wires.clone();
-        async move {
-            let mut misses = JoinSet::new();
-            let mut every = tokio::time::interval(EVERY);
-            for n in 0..MISSES {
-                every.tick().await;
-                let wire = wires[n % wires.len()].clone().once();
-                misses.spawn(async move {
-                    let key = format!("user/unknown-{n}");
-                    wire.get(&key, Consistency::Session, &Bytes::new()).await
-                });
+    let (answered, refused) = (Cell::new(0), Cell::new(0));
+    let flood = async {
+        let mut misses = JoinSet::new();
+        let mut every = tokio::time::interval(EVERY);
+        for (n, wire) in wires.iter().cycle().enumerate() {
+            every.tick().await;
+            let wire = wire.clone().once();
+            misses.spawn(async move {
+                let key = format!("user/unknown-{n}");
+                wire.get(&key, Consistency::Session, &Bytes::new()).await
+            });
+            while let Some(miss) = misses.try_join_next() {
+                let count = if miss?.is_ok() { &answered } else { &refused };
+                count.set(count.get() + 1);
             }
-            let answered = misses.join_all().await;
-            answered.iter().filter(|answer| answer.is_ok()).count()
         }
-    });
-    let (mut reads, mut stale) = (0, 0);
-    while !flood.is_finished() {
-        for wire in &wires {
-            reads += 1;
-            stale += usize::from(wire.read("user/hot").await?.0 != State::Fresh);
+        anyhow::Ok(())
+    };
+    let reads = async {
+        for wire in wires.iter().cycle() {
+            let read = wire.read("user/hot").await?;
+            ensure!(read.1 == "v", "{read:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        Ok(())
+    };
+    let steps = async {
+        let is_flooded = async || refused.get() > 0;
+        cluster.until("misses are refused", is_flooded).await?;
+        let before = origin.calls_of("/hot");
+        for refresh in 1..=REFRESHES {
+            let is_refreshed = async || origin.calls_of("/hot") >= before + refresh;
+            cluster.until("the key is refreshed", is_refreshed).await?;
+        }
+        let is_used = async || answered.get() > ANSWERED_MIN;
+        cluster.until("misses are answered", is_used).await
+    };
+    tokio::select! {
+        failed = flood => failed?,
+        failed = reads => failed?,
+        done = steps => done?,
     }
-    let answered = flood.await?;
-    info!("{answered} of {MISSES} misses answered, {stale} of {reads} reads stale");
-    ensure!(stale == 0, "{stale} of {reads} reads were not FRESH");
-    ensure!(answered < MISSES, "no flood: all were answered");
-    ensure!(
-        answered > MISSES / 4,
-        "the upstream was not used: {answered} misses answered"
-    );
     cluster.stop().await
 }

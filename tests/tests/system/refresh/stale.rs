@@ -9,7 +9,7 @@ use holdfast_client::{Client, State};
 use holdfast_proto::{reason, v1::Consistency};
 use holdfast_raft::Clock;
 use holdfast_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, PATIENCE},
     origin::{Answer, Behaviour, Origin},
     wire::{Wire, WireError},
 };
@@ -178,8 +178,10 @@ async fn p2_soft_timeout_bounds_wait_for_hanging_upstream() -> anyhow::Result<()
     let waited = reads_waited(&cluster).await?;
     for client in &clients {
         for _ in 0..100 {
-            // The fetch takes a minute, a miss would wait as long.
-            let found = tokio::time::timeout(Duration::from_secs(4), client.get("user/7"))
+            // The origin is held for a minute, and a reader that waited for it would outlast the
+            // test's patience. The simulation's `upstream` workload checks the exact wait.
+            let read = client.get("user/7").timeout(4 * PATIENCE);
+            let found = tokio::time::timeout(PATIENCE, read)
                 .await
                 .context("a reader is held up")??;
             ensure!(

@@ -1,6 +1,6 @@
 //! A lagging follower catches up and stays current, however much of the log is retained.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use holdfast_client::{Client, Consistency};
@@ -10,15 +10,9 @@ use tracing::info;
 use crate::processes;
 
 const BEHIND: f64 = 5000.0;
-/// How long the full load lasts, unless `HOLDFAST_LOAD_SECONDS` says.
-const LOAD_SECONDS: u64 = 10;
 const CALLERS: usize = 64;
-/// Of 99 looks in a hundred, …
-const LAG: Duration = Duration::from_secs(1);
-/// … and of each: other tests keep the machine busy as well.
-const LAG_MAX: Duration = Duration::from_secs(5);
-const LEVEL_WITHIN: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How often each follower must reach the newest write while the load continues.
+const CATCH_UPS: usize = 20;
 
 /// 5,000 entries behind a log that keeps 1,000.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,10 +115,10 @@ async fn a_follower_behind_the_log_catches_up_by_one_snapshot() -> anyhow::Resul
     Ok(())
 }
 
-/// As many writes as go, and every follower shows each within a second, or hardly later.
+/// Every follower reaches the newest write again and again, under as many writes as the cluster takes.
+/// The `followers` part of the `regions` benchmark limits the lag.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_keep_up_with_full_load() -> anyhow::Result<()> {
-    let seconds = crate::from_environment("HOLDFAST_LOAD_SECONDS").unwrap_or(LOAD_SECONDS);
     let cluster = processes().start().await?;
     let leader = cluster.leader().await?;
     let writes = Writes::start(
@@ -145,26 +139,14 @@ async fn followers_keep_up_with_full_load() -> anyhow::Result<()> {
     }
 
     info!("--- load");
-    let until = writes.now() + Duration::from_secs(seconds);
-    let mut lags = Vec::new();
-    while writes.now() < until {
+    for _ in 0..CATCH_UPS {
+        writes.more(4 * CALLERS as u64).await?;
+        let (_, newest) = writes.newest().context("no write was acknowledged")?;
         for follower in &followers {
-            lags.push(lag(follower, &writes).await?);
+            let has_newest = async || has_reached(follower, newest.revision(0)).await;
+            cluster.until("it has the newest write", has_newest).await?;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
     }
-    lags.sort_unstable();
-    let (looks, longest) = (lags.len(), lags.last().copied().unwrap_or_default());
-    let late = lags.iter().filter(|lag| **lag >= LAG).count();
-    println!(
-        "{} writes in {seconds} s, the longest lag {longest:?}, {late} of {looks} over {LAG:?}",
-        writes.count()
-    );
-    ensure!(longest < LAG_MAX, "a follower was {longest:?} behind");
-    ensure!(
-        late <= looks / 100,
-        "a follower was over {LAG:?} behind at {late} of {looks} looks"
-    );
 
     info!("--- rest");
     let written = writes.stop().await;
@@ -178,9 +160,7 @@ async fn followers_keep_up_with_full_load() -> anyhow::Result<()> {
         let status = cluster.client(leader).cluster().status().await;
         level && status.is_ok_and(|status| status.nodes.iter().all(|node| node.lag == 0))
     });
-    tokio::time::timeout(LEVEL_WITHIN, level)
-        .await
-        .with_context(|| format!("a lag is left {} s later", LEVEL_WITHIN.as_secs()))?
+    level.await
 }
 
 async fn knows_its_lag(follower: &Client) -> bool {
@@ -188,28 +168,9 @@ async fn knows_its_lag(follower: &Client) -> bool {
     read.is_ok_and(|read| read.replica.lag.is_some())
 }
 
-/// How long a follower takes to show the newest write, or what it says itself if that is more.
-async fn lag(follower: &Client, writes: &Writes) -> anyhow::Result<Duration> {
-    let newest = writes
-        .newest()
-        .context("no write was acknowledged")?
-        .1
-        .revision(0);
-    let began = writes.now();
-    loop {
-        let replica = follower
-            .get("k0")
-            .consistency(Consistency::Local)
-            .await?
-            .replica;
-        let took = writes.now().saturating_sub(began);
-        match replica.lag {
-            Some(lag) if replica.revision >= newest => return Ok(took.max(lag)),
-            _ if took >= LAG_MAX => return Ok(took),
-            // Behind, or it has not heard its leader for a while: that is time as well.
-            _ => {}
-        }
-    }
+async fn has_reached(follower: &Client, revision: u64) -> bool {
+    let read = follower.get("k0").consistency(Consistency::Local).await;
+    read.is_ok_and(|read| read.replica.lag.is_some() && read.replica.revision >= revision)
 }
 
 async fn revision(cluster: &Cluster, node: usize) -> anyhow::Result<u64> {

@@ -583,8 +583,6 @@ async fn long_pipeline_is_answered_when_the_client_reads_last() -> anyhow::Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_misses_are_fetched_concurrently() -> anyhow::Result<()> {
     const KEYS: u64 = 10;
-    /// Below the default deadline, after which a sequential server would start the next fetch.
-    const LIMIT: Duration = Duration::from_secs(4);
     let (origin, gate) = (Origin::start().await?, Gate::closed());
     origin.respond(Behaviour::compute(|path, _| Answer::text(path.to_owned())).after(&gate));
     let cluster = node(&users(
@@ -597,9 +595,10 @@ async fn pipelined_misses_are_fetched_concurrently() -> anyhow::Result<()> {
 
     let gets: Vec<String> = (0..KEYS).map(|n| format!("GET user/{n}")).collect();
     connection.send(&gets).await?;
-    let reached = timeout(LIMIT, origin.reached(KEYS)).await;
-    reached
-        .with_context(|| format!("the upstream saw {} of {KEYS} requests", origin.calls()))??;
+    // A sequential server would start one fetch per deadline of 5 s, so the first would time out
+    // before the last began.
+    origin.reached(KEYS).await?;
+    assert_eq!(origin.calls_open() as u64, KEYS);
     gate.open();
     let replies = timeout(STALL_TIMEOUT, connection.receive(gets.len())).await??;
     let expected: Vec<RespReply> = (0..KEYS).map(|n| bulk(format!("/{n}"))).collect();

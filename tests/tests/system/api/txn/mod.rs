@@ -250,7 +250,9 @@ async fn retry_after_a_leader_change_is_applied_once() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn atomic_reads_keep_the_sum_and_need_no_quorum() -> anyhow::Result<()> {
-    const TRANSFERS: i64 = 200;
+    const TRANSFERS_MIN: i64 = 200;
+    /// The different states that the reads must see.
+    const STATES_MIN: usize = 11;
     let mut cluster = in_process().start().await?;
     let follower = cluster.follower().await?;
     let wire = TxnWire::to(&cluster, follower);
@@ -262,14 +264,24 @@ async fn atomic_reads_keep_the_sum_and_need_no_quorum() -> anyhow::Result<()> {
     wire.values(&keys).await?;
 
     let writer = wire.clone();
+    let (enough, has_enough) = tokio::sync::watch::channel(false);
     let writes = tokio::spawn(async move {
-        for _ in 1..TRANSFERS {
+        let mut transfers = 1;
+        while transfers < TRANSFERS_MIN || !*has_enough.borrow() {
             writer.txn(transfer.clone()).await?;
+            transfers += 1;
         }
-        anyhow::Ok(())
+        anyhow::Ok(transfers)
     });
     let mut states = std::collections::HashSet::new();
+    let patience = cluster.clock.deadline(PATIENCE);
     while !writes.is_finished() {
+        let is_enough = states.len() >= STATES_MIN;
+        ensure!(
+            is_enough || !patience.has_passed(),
+            "the reads saw only {states:?}"
+        );
+        enough.send_replace(is_enough);
         for consistency in [v1::Consistency::Local, v1::Consistency::Linearizable] {
             let read = wire.atomic_get(&keys, consistency).await?;
             let numbers = read.answers.iter().map(|answer| text(answer).parse());
@@ -278,11 +290,10 @@ async fn atomic_reads_keep_the_sum_and_need_no_quorum() -> anyhow::Result<()> {
             states.insert(numbers[0]);
         }
     }
-    writes.await??;
-    ensure!(states.len() > 10, "the reads saw {} states", states.len());
+    let transfers = writes.await??;
 
     let last = wire.values(&keys[..2]).await?;
-    ensure!(last == [TRANSFERS.to_string(), (-TRANSFERS).to_string()]);
+    ensure!(last == [transfers.to_string(), (-transfers).to_string()]);
     for node in (0..3).filter(|&node| node != follower) {
         cluster.stop_node(node).await?;
     }
