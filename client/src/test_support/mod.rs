@@ -360,8 +360,11 @@ pub(crate) fn client(nodes: &[&MockNode]) -> Client {
 
 /// An address where nobody listens.
 async fn nobody() -> String {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    listener.local_addr().unwrap().to_string()
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    // The socket never listens. It stays bound, so that no other test's server gets its port.
+    let socket = Box::leak(Box::new(socket));
+    socket.local_addr().unwrap().to_string()
 }
 
 /// A node that dies with its first request unanswered.

@@ -295,6 +295,11 @@ pub(crate) fn lock(dir: &Path) -> Result<DirectoryLock, IdentityError> {
     }
 }
 
+/// Returns whether a node holds the directory's lock. Creates nothing.
+pub(crate) fn is_locked(dir: &Path) -> bool {
+    dir.join(LOCK).exists() && matches!(lock(dir), Err(IdentityError::InUse { .. }))
+}
+
 impl Drop for DirectoryLock {
     /// Closing is not enough: a child process that is being spawned briefly shares the descriptor.
     fn drop(&mut self) {

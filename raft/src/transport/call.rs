@@ -484,9 +484,8 @@ mod tests {
 
     #[tokio::test]
     async fn call_to_closed_port_is_never_sent() {
-        let (listener, address) = listen().await;
-        drop(listener);
-        let error = ask(&address, LONG).await;
+        let address = crate::harness::free_port_and(&[]).expect("a port");
+        let error = ask(&address.to_string(), LONG).await;
         assert!(matches!(error, CallError::NeverSent(_)), "{error:?}");
     }
 

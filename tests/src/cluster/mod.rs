@@ -700,8 +700,8 @@ async fn start_when_the_port_is_free(config: Config, clock: &Clock) -> anyhow::R
     for _ in 0..300 {
         match Node::start(config.clone(), clock.clone()).await {
             Ok(node) => return Ok(node),
-            Err(holdfast_node::StartError::Config(error)) => return Err(error.into()),
-            Err(error) => last = Some(error),
+            Err(error @ holdfast_node::StartError::Listen(_)) => last = Some(error),
+            Err(error) => return Err(error.into()),
         }
         tokio::time::sleep(POLL).await;
     }

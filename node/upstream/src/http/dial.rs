@@ -347,9 +347,10 @@ mod tests {
     #[tokio::test]
     async fn dial_skips_refusing_and_silent_addresses() {
         let good = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let refusing = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        // A socket that is bound but does not listen refuses connections, and keeps its port.
+        let refusing = tokio::net::TcpSocket::new_v4().unwrap();
+        refusing.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let (good, refused) = (good.local_addr().unwrap(), refusing.local_addr().unwrap());
-        drop(refusing);
         // A listener whose backlog is full does not answer.
         let silent = tokio::net::TcpSocket::new_v4().unwrap();
         silent.bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -191,6 +191,16 @@ impl Stores {
         self.write_behind.used_bytes()
     }
 
+    /// Returns whether a database on disk is open or still closing, and so holds its lock.
+    #[doc(hidden)]
+    pub fn has_open_database(&self) -> bool {
+        match &self.disk {
+            Disk::Memory(_) => false,
+            #[cfg(feature = "rocksdb")]
+            Disk::Rocks(disk) => disk.has_open_database(),
+        }
+    }
+
     pub fn open_log(&self) -> io::Result<Arc<dyn LogStore>> {
         match &self.disk {
             Disk::Memory(disk) => Ok(disk.open_log()?),

@@ -111,6 +111,10 @@ impl RocksDisk {
         Ok(state)
     }
 
+    pub(super) fn has_open_database(&self) -> bool {
+        self.shared.waiting.is_shared()
+    }
+
     pub(super) fn stop_waiting(&self) {
         self.shared.waiting.stop();
     }

@@ -37,6 +37,11 @@ impl SpaceWaiter {
         self.stopped.load(Ordering::Relaxed)
     }
 
+    /// Returns whether a database holds a clone. Each drops its clone after it has closed.
+    pub(super) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.stopped) > 1
+    }
+
     pub(super) fn resume(&self) {
         self.stopped.store(false, Ordering::Relaxed);
     }

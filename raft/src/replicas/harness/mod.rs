@@ -2,22 +2,16 @@
 //! has no stable API, and a node never calls it. It is in every build, because a cargo feature would
 //! compile the crate twice.
 
-use std::{
-    collections::BTreeSet,
-    io, iter,
-    net::{Ipv4Addr, SocketAddr},
-    ops::Range,
-    sync::Arc,
-    time::Duration,
-};
+mod ports;
+
+use std::{io, sync::Arc, time::Duration};
 
 use futures::future::{BoxFuture, try_join_all};
 use holdfast_proto::{Feature, peer::RosterRecord};
-use parking_lot::Mutex;
-use tokio::net::TcpSocket;
 
+pub use self::ports::free_port_and;
 use super::Replicas;
-use crate::{replica::ReadRequirement, route::Route, runtime::clock::Clock};
+use crate::{cluster::identity, replica::ReadRequirement, route::Route, runtime::clock::Clock};
 
 /// How long a test waits for anything before it fails.
 pub const PATIENCE: Duration = Duration::from_secs(30);
@@ -43,25 +37,6 @@ pub async fn settle(nodes: &[&Replicas]) -> io::Result<()> {
     try_join_all(nodes.iter().map(|node| node.settle())).await?;
     nodes.iter().for_each(|node| node.use_long_lease(true));
     Ok(())
-}
-
-/// Returns a free port whose offsets in `above` are free too. None of them has been handed out before.
-/// They are below the ephemeral range, so no outgoing connection takes one while its node is stopped.
-pub fn free_port_and(above: &[u16]) -> io::Result<SocketAddr> {
-    const RANGE: Range<u16> = 10_000..32_000;
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut given = GIVEN.lock();
-    while given.len() < RANGE.len() / 2 {
-        let first = rand::random_range(RANGE);
-        let offsets = iter::once(0).chain(above.iter().copied());
-        let ports: Vec<u16> = offsets.map(|offset| first + offset).collect();
-        let is_free = |port: &u16| !given.contains(port) && can_be_bound(*port);
-        if ports.iter().all(is_free) {
-            given.extend(ports);
-            return Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, first)));
-        }
-    }
-    Err(io::Error::other("the tests have used up their ports"))
 }
 
 impl Replicas {
@@ -108,13 +83,21 @@ impl Replicas {
         })
     }
 
-    /// Returns a future that waits until nothing refers to this node any more. Until then, a task of a
-    /// closed node may still touch its files.
+    /// Returns a future that waits until nothing refers to this node any more, and its files are closed.
+    /// Until then, a task of a closed node may still touch them.
     #[doc(hidden)]
     pub fn until_dropped(&self) -> impl Future<Output = io::Result<()>> + use<> {
         let local = Arc::downgrade(&self.local);
         let what = format!("{} is dropped after it stopped", self.options().name);
-        async move { until(&what, async || local.strong_count() == 0).await }
+        let stores = self.stores.clone();
+        let data_dir = self.options().data_dir.clone();
+        // The count reaches zero before the last owner, on another thread, has released the locks.
+        let is_dropped = async move || {
+            local.strong_count() == 0
+                && !stores.has_open_database()
+                && !identity::is_locked(&data_dir)
+        };
+        async move { until(&what, is_dropped).await }
     }
 
     /// Returns what this node still waits for, if anything.
@@ -175,14 +158,4 @@ impl Replicas {
 fn timed_out(what: &str) -> io::Error {
     let message = format!("waited {} s for: {what}", PATIENCE.as_secs());
     io::Error::new(io::ErrorKind::TimedOut, message)
-}
-
-/// Never listens: a program that another test starts at this moment has this process's sockets until
-/// it runs, and one that listens would keep the port taken until then.
-fn can_be_bound(port: u16) -> bool {
-    let bound = TcpSocket::new_v4().and_then(|socket| {
-        socket.set_reuseaddr(true)?;
-        socket.bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
-    });
-    bound.is_ok()
 }
