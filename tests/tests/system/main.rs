@@ -87,9 +87,9 @@ fn from_environment<N: std::str::FromStr>(name: &str) -> Option<N> {
     })
 }
 
-/// The random seed, printed so that a run can be reproduced.
+/// The seed of a test's random choices. It is fixed unless `HOLDFAST_SEED` is set, as by `make soak`.
 fn seed() -> u64 {
-    let seed = from_environment("HOLDFAST_SEED").unwrap_or_else(rand::random);
+    let seed = from_environment("HOLDFAST_SEED").unwrap_or(1);
     println!("HOLDFAST_SEED={seed}");
     seed
 }

@@ -17,7 +17,10 @@ use std::{
 use bytes::Bytes;
 use rand::RngExt as _;
 
-use super::trace::{Event, is_modelled};
+use super::{
+    rng,
+    trace::{Event, is_modelled},
+};
 
 const SECTOR_BYTES: usize = 512;
 const ROOT: Inode = 0;
@@ -130,7 +133,7 @@ impl Disk {
     }
 
     pub(super) fn crash(&mut self, loss: Loss) {
-        let mut rng = rand::rng();
+        let mut rng = rng();
         match loss {
             Loss::Nothing => return,
             Loss::Everything => {}
@@ -264,7 +267,7 @@ impl FileData {
                 }
             }
             Loss::Scattered if self.is_manifest => {
-                let len = rand::random_range(self.durable.len().min(self.len)..=self.len);
+                let len = rng().random_range(self.durable.len().min(self.len)..=self.len);
                 self.unsynced.push((0, DataChange::Resize(len)));
             }
             Loss::Scattered => self.scatter(),
@@ -276,7 +279,7 @@ impl FileData {
 
     /// Leaves each sector at a random version. An appended sector that was not written holds zeros.
     fn scatter(&mut self) {
-        let mut rng = rand::rng();
+        let mut rng = rng();
         let kept = rng.random_range(0..=self.unsynced.len());
         self.unsynced.truncate(kept);
         let mut contents = self.durable.clone();

@@ -16,6 +16,7 @@ mod trace;
 mod workloads;
 
 use std::{
+    cell::RefCell,
     collections::BTreeSet,
     env,
     error::Error,
@@ -25,7 +26,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::{
+    SeedableRng as _,
+    rngs::StdRng,
+    seq::{IndexedRandom as _, SliceRandom as _},
+};
 
 use self::{
     disk::{Disk, Loss, read_tree},
@@ -225,8 +230,19 @@ fn check(recording: &Recording, more_points: &[&str]) {
     println!("{workload:?}: {} crashes, {syncs} syncs", crashes.len());
 }
 
+/// Returns the next generator of this thread's sequence, which `HOLDFAST_SEED` selects.
+fn rng() -> StdRng {
+    thread_local! {
+        static SEQUENCE: RefCell<StdRng> = {
+            let seed = env::var("HOLDFAST_SEED").map_or(Ok(1), |seed| seed.parse());
+            RefCell::new(StdRng::seed_from_u64(seed.expect("HOLDFAST_SEED is a number")))
+        };
+    }
+    SEQUENCE.with_borrow_mut(StdRng::from_rng)
+}
+
 fn choose_crashes(recording: &Recording, more_points: &[&str]) -> Vec<(usize, Loss)> {
-    let mut rng = rand::rng();
+    let mut rng = rng();
     let syncs: Vec<usize> = recording.syncs().map(|(position, _)| position).collect();
     let every_loss = |position: &usize| Loss::ALL.map(|loss| (*position, loss));
     let mut crashes: Vec<_> = syncs.iter().flat_map(every_loss).collect();

@@ -160,7 +160,7 @@ fn complete_command(
         return Err("the node starts on a half-built data directory".into());
     }
     // An operator who cannot tell how far a recovery came may also just start the node.
-    if cluster.is_none() || is_recovery && !acknowledged.is_finished && rand::random() {
+    if cluster.is_none() || is_recovery && !acknowledged.is_finished && super::rng().random() {
         workload.run(root, acknowledged.writes)?;
     }
     Ok(())
@@ -232,7 +232,7 @@ fn check_hash(state: &State) -> Checked<u64> {
 async fn restart(cluster: &mut Cluster, workload: Workload, writes: u64) -> Checked {
     // Any majority must have the acknowledged writes. Forming a cluster takes all nodes.
     let nodes = cluster.nodes();
-    let late = (nodes.len() > 2 && writes > 0).then(|| rand::random_range(nodes.clone()));
+    let late = (nodes.len() > 2 && writes > 0).then(|| super::rng().random_range(nodes.clone()));
     for node in nodes.filter(|node| Some(*node) != late) {
         cluster.start(node).await?;
     }
