@@ -119,6 +119,7 @@ pub struct Node {
     peer: ServerHandle,
     admin: ServerHandle,
     resp: Option<ServerHandle>,
+    discovery: Option<Arc<Discovery>>,
     proxies: Option<ServerHandle>,
     addresses: ListenAddresses,
     /// Declared last, so that the Raft threads are dropped after everything else.
@@ -329,6 +330,10 @@ impl Node {
     #[doc(hidden)]
     pub async fn run_background_tasks(&self) -> io::Result<()> {
         self.parts.replicas.run_background_tasks().await?;
+        if let Some(discovery) = &self.discovery {
+            let is_shared = async || discovery.has_shared_renewals();
+            harness::until("Redis discovery has told the peers", is_shared).await?;
+        }
         Ok(task::blocking(|| stderr::flush_within(harness::PATIENCE)).await?)
     }
 
@@ -437,6 +442,7 @@ impl NodeComponents {
         let health = grpc::HealthService::new(self.readiness.clone());
         let client = self.serve_clients(&config, opened.client, health.clone())?;
         let redis = addresses.resp.map(|bound| self.build_resp(&config, bound));
+        let discovery = redis.as_ref().map(|redis| redis.discovery());
         let peer = self.serve_peers(opened.peer, redis.clone());
         let admin_policy = Arc::new(ArcSwap::from_pointee(DataPolicy::new(&config)));
         let admin = self.serve_admin(opened.admin, admin_policy.clone());
@@ -473,6 +479,7 @@ impl NodeComponents {
             peer,
             admin,
             resp,
+            discovery,
             proxies,
             addresses,
             parts: self,

@@ -73,10 +73,11 @@ impl Askers {
         }
     }
 
-    /// Returns whether discovery may have sent a connection here.
+    /// Returns whether discovery may have sent a connection here. An address that has expired does not
+    /// count even before it is forgotten, or the connection would renew it.
     pub(super) fn may_have_sent(&self, address: Option<IpAddr>, opened: Duration) -> bool {
         let asker = self.known.get(&address).or_else(|| self.known.get(&None));
-        asker.is_some_and(|asker| opened >= asker.since)
+        asker.is_some_and(|asker| (asker.since..asker.until).contains(&opened))
     }
 
     /// Returns a value that is equal on nodes that know the same addresses.
@@ -147,6 +148,15 @@ mod tests {
         peer.renew(address, second(30));
         assert!(!peer.may_have_sent(address, second(20)));
         assert_eq!(peer.digest(), Askers::default().digest());
+    }
+
+    #[test]
+    fn expired_address_does_not_count_before_it_is_forgotten() {
+        let (second, address) = (Duration::from_secs, Some(host(1)));
+        let mut askers = Askers::default();
+        askers.note(address, second(0), second(10));
+        assert!(askers.may_have_sent(address, second(9)));
+        assert!(!askers.may_have_sent(address, second(10)));
     }
 
     #[test]

@@ -1,12 +1,7 @@
 //! Exchanges reports with the other members' Redis listeners, periodically and whenever this node's
 //! report changes. A member without the service is never named.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use holdfast_proto::peer::{
@@ -23,8 +18,6 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while this node has no leader, or knows nothing about the peer.
 const URGENT_INTERVAL: Duration = Duration::from_millis(200);
-/// How often the addresses of cluster clients are renewed.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an address's first request waits for the peers. Clients' timeouts start at 0.5 s.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
@@ -46,31 +39,27 @@ impl Discovery {
     pub(in crate::redis) async fn run(&self) {
         let mut interval = task::every(UPDATE_INTERVAL);
         let mut exchanges = FuturesUnordered::new();
-        let mut in_flight = BTreeSet::<u64>::new();
+        self.state.lock().exchanging.clear();
         let mut sent = BTreeMap::<u64, (Duration, RedisNode)>::new();
-        let mut renewed = Duration::ZERO;
         loop {
             tokio::select! {
                 _ = interval.tick() => {}
                 Some(id) = exchanges.next() => {
-                    in_flight.remove(&id);
+                    self.state.lock().exchanging.remove(&id);
                     continue;
                 }
             }
             let members = self.other_members();
             sent.retain(|id, _| members.contains(id));
             self.state.lock().peers.retain(|id, _| members.contains(id));
-            if self.now() >= renewed + RENEWAL_INTERVAL {
-                renewed = self.now();
-                self.renew_map_askers(&members);
-            }
+            self.renew_map_askers(&members);
             let (own, now) = (self.update(), self.now());
             for id in members {
                 let period = self.exchange_interval(id);
                 let latest = sent.get(&id);
                 let is_due =
                     latest.is_none_or(|(at, reported)| *reported != own || now >= *at + period);
-                if is_due && in_flight.insert(id) {
+                if is_due && self.state.lock().exchanging.insert(id) {
                     sent.insert(id, (now, own.clone()));
                     exchanges.push(self.exchange(id));
                 }

@@ -91,6 +91,10 @@ struct State {
     map_askers: Askers,
     /// The members that have not been sent `map_askers` since their latest renewal.
     unrenewed: BTreeSet<u64>,
+    /// When `map_askers` must be renewed next.
+    renewal_due: Duration,
+    /// The members with which a periodic exchange is in flight.
+    exchanging: BTreeSet<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

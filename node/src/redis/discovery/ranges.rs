@@ -16,6 +16,8 @@ use crate::{policy::redis::RedisMode, redis::session::Session};
 pub(super) const ADDRESS_LIFETIME: Duration = Duration::from_secs(600);
 /// The same if the node closed the connection, as when it was idle. Its client may still have the map.
 pub(super) const PAUSED_ADDRESS_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+/// How often the addresses of cluster clients are renewed.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Discovery {
     /// Returns the shards that a connection lists and counts, or `None` for all. A cluster client asks
@@ -47,13 +49,27 @@ impl Discovery {
         told_peers.get_or_init(tell_peers).await;
     }
 
-    /// Renews the addresses of connected cluster clients, and forgets those that have expired. The next
-    /// exchange with each of `members` passes the renewals on.
+    /// Returns whether every peer has the latest renewal, and no other is due. A list that is in flight
+    /// when a test advances the clock would add the jump to its addresses' lifetimes.
+    pub(crate) fn has_shared_renewals(&self) -> bool {
+        if self.slot_table().is_none() {
+            return true;
+        }
+        let state = self.state.lock();
+        self.now() < state.renewal_due && state.unrenewed.is_empty() && state.exchanging.is_empty()
+    }
+
+    /// If it is due, renews the addresses of connected cluster clients, and forgets those that have
+    /// expired. The next exchange with each of `members` passes the renewals on.
     pub(super) fn renew_map_askers(&self, members: &[u64]) {
         if self.slot_table().is_none() {
             return;
         }
         let (mut state, now) = (self.state.lock(), self.now());
+        if now < state.renewal_due {
+            return;
+        }
+        state.renewal_due = now + RENEWAL_INTERVAL;
         for address in self.clients.cluster_client_addresses() {
             state.map_askers.renew(address, now + ADDRESS_LIFETIME);
         }

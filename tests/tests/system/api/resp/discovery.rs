@@ -193,9 +193,7 @@ async fn address_is_a_cluster_client_until_it_has_left_every_node() -> anyhow::R
     };
     let pass_seconds = async |seconds: u64| {
         cluster.advance(Duration::from_secs(seconds)).await?;
-        // A connection that watched for the nodes' next renewal would itself renew the address.
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        anyhow::Ok(())
+        cluster.run_background_tasks().await
     };
     let pass_minutes = async |minutes: u64| pass_seconds(60 * minutes).await;
     // Nodes tell each other how long an address has left, so a message in flight adds a jump of the
