@@ -363,12 +363,11 @@ impl Node {
             Ok(()) => refresh.await,
             Err(_) => _ = tokio::join!(clients, refresh),
         }
-        within(
-            CLOSE_TIMEOUT,
-            "flushing the state",
-            self.parts.replicas.close(),
-        )
-        .await;
+        // Only the wait is bounded. A cancelled close would keep the log locked until the process ends.
+        let replicas = self.parts.replicas.clone();
+        let closing = task::spawn(async move { replicas.close().await });
+        let closed = async { _ = closing.await };
+        within(CLOSE_TIMEOUT, "flushing the state", closed).await;
         // Peer streams never end by themselves.
         tokio::join!(self.peer.stop(Duration::ZERO), self.admin.stop(net::LINGER));
         tracing::info!("stopped");

@@ -292,6 +292,30 @@ async fn stop_ends_open_streams() {
     assert!(TcpStream::connect(client).await.is_err() && TcpStream::connect(peer).await.is_err());
 }
 
+#[cfg(feature = "rocksdb")]
+#[test]
+fn stop_that_times_out_still_releases_the_data_directory() {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().max_blocking_threads(1).build();
+    runtime.unwrap().block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path(), Overrides::default());
+        config.storage.engine = Engine::Rocksdb;
+        let node = start(config.clone()).await;
+        let dropped = node.replicas().until_dropped();
+
+        // The flush needs the only blocking thread, so it outlasts the stop.
+        let (resume, stalled) = std::sync::mpsc::sync_channel::<()>(0);
+        let stall = task::blocking(move || stalled.recv());
+        node.stop().await;
+        resume.send(()).unwrap();
+        stall.await.unwrap().unwrap();
+
+        dropped.await.unwrap();
+        start(config).await.stop().await;
+    });
+}
+
 #[tokio::test]
 async fn closing_stream_still_answers_calls() {
     let dir = tempfile::tempdir().unwrap();
