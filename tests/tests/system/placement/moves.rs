@@ -145,8 +145,19 @@ async fn cluster_grows_and_shrinks_under_load() -> anyhow::Result<()> {
             .promote(cluster.name(node))
             .await?;
     }
+    // The planner also has no move to make while a new node is slow to report, or is not yet known as a voter.
+    let is_candidate = |node: &v1::NodeStatus| {
+        node.healthy && matches!(node.role(), v1::Role::Leader | v1::Role::Voter)
+    };
     let is_spread = |status: &v1::StatusResponse| {
-        is_settled(status) && status.placement.as_ref().is_some_and(|it| it.is_balanced)
+        status
+            .nodes
+            .iter()
+            .filter(|node| is_candidate(node))
+            .count()
+            == 5
+            && is_settled(status)
+            && status.placement.as_ref().is_some_and(|it| it.is_balanced)
     };
     let status = until_status(&cluster, 1, "the new nodes have their share", is_spread).await?;
     let mut replicas: Vec<u32> = status.nodes.iter().map(|node| node.replicas - 1).collect();
