@@ -58,7 +58,7 @@ enum Command {
     CheckConfig(check::CheckConfig),
     /// Print a configuration file with every option and its default
     DefaultConfig,
-    /// Run a development cluster in one process, with a demo upstream
+    /// Run a development cluster on this machine, with a demo upstream
     Dev(dev::Arguments),
     /// Restore a snapshot into an empty data directory, as the first node of a new cluster
     Restore(offline::restore::Restore),

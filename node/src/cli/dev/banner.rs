@@ -12,7 +12,6 @@ use std::{
 };
 
 use super::{Arguments, DEMO, PROXY_OFFSET, ROUND_TRIP};
-use crate::server::Node;
 
 const CLIENT: &str = "holdfast";
 /// The port of the CLI's default endpoint.
@@ -29,20 +28,22 @@ pub(super) struct Banner {
     /// The origin's base URL, and the first node's proxy for it.
     proxy: Option<(String, SocketAddr)>,
     has_fallback: bool,
+    /// Each node's name and process ID, if it has its own process.
+    processes: Vec<(String, u32)>,
 }
 
 impl Banner {
-    pub(super) fn new(nodes: &[Node], arguments: &Arguments, has_fallback: bool) -> Self {
-        let (first, other) = (&nodes[0], nodes.get(1).unwrap_or(&nodes[0]));
+    pub(super) fn new(arguments: &Arguments, has_fallback: bool) -> Self {
         Self {
             client: client(
                 env::var_os("PATH").as_deref(),
                 env::current_exe().ok().as_deref(),
             ),
-            first: first.client_address(),
-            other: other.client_address(),
-            admin: first.admin_address(),
-            nodes: nodes.len(),
+            first: arguments.address(1, 0),
+            other: arguments.address(arguments.nodes.min(2), 0),
+            admin: arguments.address(1, 2),
+            nodes: arguments.nodes.into(),
+            processes: Vec::new(),
             regions: arguments.regions,
             has_fallback,
             proxy: arguments
@@ -55,6 +56,10 @@ impl Banner {
                 .map(|upstream| (upstream.glob.clone(), upstream.url.clone()))
                 .collect(),
         }
+    }
+
+    pub(super) fn with_processes(self, processes: Vec<(String, u32)>) -> Self {
+        Self { processes, ..self }
     }
 
     /// Prints the banner in the background. A closed or stalled standard output must neither stop the
@@ -80,6 +85,7 @@ impl fmt::Display for Banner {
             upstreams,
             proxy,
             has_fallback,
+            processes,
         } = self;
         let here = if first.port() == CLIENT_PORT_DEFAULT {
             client.clone()
@@ -116,6 +122,18 @@ impl fmt::Display for Banner {
             writeln!(
                 f,
                 "With `fallback: public`, it serves the last public response in an outage, whatever its cache headers say."
+            )?;
+        }
+        if !processes.is_empty() {
+            writeln!(f, "\nTo see a failover, kill the leader's process:")?;
+        }
+        for (name, pid) in processes {
+            writeln!(f, "{name}: kill -9 {pid}")?;
+        }
+        if cfg!(debug_assertions) {
+            writeln!(
+                f,
+                "\nThis build is not optimized, so it is not for measurements. `make run` starts an optimized one."
             )?;
         }
         write!(
@@ -188,6 +206,7 @@ mod tests {
         let banner = |port: u16| Banner {
             proxy: None,
             has_fallback: false,
+            processes: Vec::new(),
             client: "holdfast".into(),
             first: at(port),
             other: at(port + 10),

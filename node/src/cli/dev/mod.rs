@@ -1,5 +1,5 @@
-//! `holdfastd dev`: a whole cluster and a demo upstream in one process. For evaluation and
-//! development only.
+//! `holdfastd dev`: a whole cluster and a demo upstream in one process, or with a child process for
+//! each node. For evaluation and development only.
 //!
 //! ```text
 //! node i: clients at port + 10·(i−1), peers at +1, admin at +2, `--proxy` at +3
@@ -8,11 +8,12 @@
 
 mod banner;
 pub mod distance;
+mod processes;
 mod upstream;
 
 use std::{
     collections::HashMap,
-    io,
+    future, io,
     net::{Ipv4Addr, SocketAddr},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -87,6 +88,11 @@ pub struct Arguments {
     /// Put a caching proxy in front of the HTTP API at this base URL, on each node's client port + 3. It uses `fallback: public`
     #[arg(long, value_name = "URL")]
     proxy: Option<String>,
+    /// Run each node in its own process, so that you can kill it. NAME.pid in the data directory holds its process ID
+    #[arg(long)]
+    processes: bool,
+    #[command(flatten)]
+    child: processes::ChildArguments,
 }
 
 /// A failure to set up the development cluster.
@@ -121,55 +127,84 @@ impl From<DemoError> for CliError {
 pub(crate) async fn run(arguments: Arguments) -> Result<(), CliError> {
     resources::raise_descriptors();
     let mut signals = Signals::new()?;
+    let data_dir = || DataDir::open(arguments.data_dir.as_deref());
+    if let Some((number, demo)) = arguments.child.assignment() {
+        let config = arguments.config_of(number, &data_dir()?.path, &arguments.upstreams(demo))?;
+        let (configs, ready) = (vec![(number, config)], processes::report_ready);
+        let stop = processes::parent_stops()?;
+        return run_nodes(&arguments, configs, &mut signals, ready, stop).await;
+    }
     arguments.check_regions()?;
     arguments.check_ports().map_err(StartError::from)?;
-    let clock = Clock::system();
-    let demo = DemoUpstream::start(clock.clone())
+    let demo = DemoUpstream::start(Clock::system())
         .await
         .map_err(DemoError::Upstream)?;
-    let data_dir = DataDir::open(arguments.data_dir.as_deref())?;
+    let data_dir = data_dir()?;
     let overrides = arguments.upstreams(demo.address());
+    let mut configs = Vec::new();
+    for number in 1..=arguments.nodes {
+        let config = arguments.config_of(number, &data_dir.path, &overrides)?;
+        configs.push((number, config));
+    }
+    let has_fallback = configs
+        .iter()
+        .flat_map(|(_, config)| &config.policies.node.proxies)
+        .any(|proxy| &*proxy.name == PROXY && proxy.fallback != Fallback::None);
+    let banner = Banner::new(&arguments, has_fallback);
+
+    let outcome = if arguments.processes {
+        let (data_dir, demo) = (&data_dir.path, demo.address());
+        processes::run(&arguments, data_dir, demo, banner, &mut signals).await
+    } else {
+        let ready = || banner.print();
+        run_nodes(&arguments, configs, &mut signals, ready, future::pending()).await
+    };
+    demo.stop().await;
+    outcome
+}
+
+/// Runs these numbered nodes in this process, until a signal arrives or `stop` completes.
+async fn run_nodes(
+    arguments: &Arguments,
+    mut configs: Vec<(u16, Config)>,
+    signals: &mut Signals,
+    on_ready: impl FnOnce(),
+    stop: impl Future<Output = ()>,
+) -> Result<(), CliError> {
+    let clock = Clock::system();
     let proxies = arguments
         .proxies(&clock)
         .await
         .map_err(DemoError::Distance)?;
-    let configs: Result<Vec<Config>, ConfigError> = (1..=arguments.nodes)
-        .map(|number| {
-            let mut config = arguments.config_of(number, &data_dir.path, &overrides)?;
-            config.detours = arguments.detours(number, &proxies);
-            Ok(config)
-        })
-        .collect();
-    let configs = configs?;
+    for (number, config) in &mut configs {
+        config.detours = arguments.detours(*number, &proxies);
+    }
+    let configs: Vec<Config> = configs.into_iter().map(|(_, config)| config).collect();
     let limits = configs.iter().map(resident_target);
     super::allocators::start_releasing(limits.sum()).map_err(StartError::Threads)?;
 
     let mut nodes = Vec::new();
     let outcome = tokio::select! {
-        outcome = run_cluster(configs, &clock, &mut nodes, &arguments) => outcome,
+        outcome = start_and_watch(configs, &clock, &mut nodes, on_ready) => outcome,
         () = signals.received() => Ok(()),
+        () = stop => Ok(()),
     };
     tokio::select! {
         _ = join_all(nodes.into_iter().map(Node::stop_without_transfer)) => {}
         () = signals.received() => {}
     }
     join_all(proxies.into_iter().map(LatencyProxy::stop)).await;
-    demo.stop().await;
     outcome
 }
 
-/// Starts the nodes, prints the banner and stops each node that is drained. Returns when no node is
-/// left or one fails.
-async fn run_cluster(
+/// Starts the nodes, reports when they are ready and stops each node that is drained. Returns when no
+/// node is left or one fails.
+async fn start_and_watch(
     configs: Vec<Config>,
     clock: &Clock,
     nodes: &mut Vec<Node>,
-    arguments: &Arguments,
+    on_ready: impl FnOnce(),
 ) -> Result<(), CliError> {
-    let has_fallback = configs
-        .iter()
-        .flat_map(|config| &config.policies.node.proxies)
-        .any(|proxy| &*proxy.name == PROXY && proxy.fallback != Fallback::None);
     for config in configs {
         nodes.push(Node::start(config, clock.clone()).await?);
     }
@@ -185,7 +220,7 @@ async fn run_cluster(
         why = first_failure(nodes) => return Err(CliError::Ended(why)),
         () = formed => {}
     }
-    Banner::new(nodes, arguments, has_fallback).print();
+    on_ready();
     while !nodes.is_empty() {
         let drained = select_all(nodes.iter().map(|node| Box::pin(node.asked_to_drain())));
         let drained = tokio::select! {
@@ -277,7 +312,7 @@ impl Arguments {
         let peers: Vec<String> = (1..=self.nodes)
             .map(|number| self.peer(number).to_string())
             .collect();
-        let name = format!("holdfast-{number}");
+        let name = node_name(number);
         let mut overrides = upstreams
             .clone()
             .for_development()
@@ -351,7 +386,7 @@ impl Arguments {
         Ok(config)
     }
 
-    /// Divides the memory limit and the default disk limit among the nodes of this process.
+    /// Divides the memory limit and the default disk limit among the nodes.
     fn share(&self, config: &mut Config, data_dir: &Path) {
         let nodes = u64::from(self.nodes);
         // `memory.max_bytes` is per node, and so is the limit that it implies.
@@ -428,6 +463,10 @@ impl Drop for DataDir {
             tracing::warn!(%error, dir = %self.path.display(), "cannot remove the temporary directory");
         }
     }
+}
+
+fn node_name(number: u16) -> String {
+    format!("holdfast-{number}")
 }
 
 /// Splits at the first `=http`, because both sides may contain other equals signs.

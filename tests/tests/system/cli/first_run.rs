@@ -207,6 +207,51 @@ fn free_port() -> anyhow::Result<u16> {
     Ok(free_port_and(&above)?.port())
 }
 
+#[cfg(feature = "rocksdb")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dev_processes_survive_a_killed_leader_and_end_with_their_parent() -> anyhow::Result<()> {
+    let (installed, port) = (Installed::new()?, free_port()?);
+    let first = port.to_string();
+    let arguments = ["--processes", "--data-dir", "data", "--port", &first];
+    let addresses = [0, 10, 20].map(|offset| format!("127.0.0.1:{}", port + offset));
+    let client = || {
+        Client::builder()
+            .endpoints(addresses.clone())
+            .timeout(holdfast_tests::cluster::PATIENCE)
+    };
+    let is_stopped = |address: &String| TcpStream::connect(address).is_err();
+
+    let (dev, banner) = installed.started(PATH, &arguments).await?;
+    let has_warning = banner.contains("not for measurements");
+    assert_eq!(has_warning, cfg!(debug_assertions), "{banner}");
+    let before = client().build()?;
+    before.set("before", "kept").await?;
+    let leader = before.cluster().status().await?.leader;
+    let leader = leader.context("no leader")?;
+    let pid_file = installed.dir.path().join(format!("data/{leader}.pid"));
+    let pid: i32 = fs::read_to_string(&pid_file)?.trim().parse()?;
+    ensure!(
+        banner.contains(&format!("{leader}: kill -9 {pid}\n")),
+        "{banner}"
+    );
+    kill_process(Pid::from_raw(pid).context("no pid")?, Signal::KILL)?;
+    until("the parent notices", async || !pid_file.exists()).await?;
+    let after = client().build()?;
+    after.set("after", "kept").await?;
+    after.get("demo/1").await?;
+    assert_eq!(dev.interrupted().await?, Some(0));
+    assert!(addresses.iter().all(is_stopped));
+
+    let (mut dev, _) = installed.started(PATH, &arguments).await?;
+    let restarted = client().build()?;
+    for key in ["before", "after"] {
+        let found = restarted.get(key).consistency(Consistency::Linearizable);
+        assert_eq!(found.await?.value_str(), Some("kept"));
+    }
+    dev.running.0.kill()?;
+    until("the nodes end", async || addresses.iter().all(is_stopped)).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_regions_are_apart_and_a_reader_in_each_has_its_own_replica() -> anyhow::Result<()> {
     let (installed, port) = (Installed::new()?, free_port()?);
