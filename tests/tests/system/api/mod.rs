@@ -5,6 +5,7 @@ pub(crate) mod cachish;
 pub(crate) mod dache;
 pub(crate) mod grpc;
 pub(crate) mod leases;
+pub(crate) mod proxy;
 pub(crate) mod read_controls;
 pub(crate) mod reconnect;
 pub(crate) mod request_paths;

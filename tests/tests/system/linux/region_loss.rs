@@ -73,15 +73,27 @@ struct Tally {
 struct Workload {
     has_failover_begun: AtomicBool,
     is_stopped: AtomicBool,
-    tallies: [Mutex<Tally>; 3],
+    tallies: [Mutex<Tally>; 2],
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_survive_the_loss_of_the_voters_region() -> anyhow::Result<()> {
+    // The second reader prefers the region that is lost.
+    lose_region(|endpoints| Reader::rust(endpoints, "east")).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Python packages"]
-async fn reads_survive_the_loss_of_the_voters_region() -> anyhow::Result<()> {
+async fn python_client_survives_the_loss_of_the_voters_region() -> anyhow::Result<()> {
+    lose_region(Reader::python).await
+}
+
+/// Runs the outage with a Rust client of the learners' region, and a second reader.
+async fn lose_region(second: fn(&[String]) -> anyhow::Result<Reader>) -> anyhow::Result<()> {
     let (east, west) = (origin("east").await?, origin("west").await?);
     let (distance, mut cluster, endpoints) = two_regions(&east, &west).await?;
-    let outcome = cut_off_and_heal(&distance, &mut cluster, &endpoints).await;
+    let readers = [Reader::rust(&endpoints, "west")?, second(&endpoints)?];
+    let outcome = cut_off_and_heal(&distance, &mut cluster, &endpoints, readers).await;
     outcome.map_err(|error| with_logs(&error, &cluster))
 }
 
@@ -89,6 +101,7 @@ async fn cut_off_and_heal(
     distance: &Distance,
     cluster: &mut Cluster,
     endpoints: &[String],
+    readers: [Reader; 2],
 ) -> anyhow::Result<()> {
     let outage = Duration::from_secs(from_environment("HOLDFAST_OUTAGE_SECONDS").unwrap_or(15));
     let writer = cluster.client_of(&VOTERS);
@@ -102,12 +115,6 @@ async fn cut_off_and_heal(
     let workload = Arc::new(Workload::default());
     let mut tasks = JoinSet::new();
     tasks.spawn(workload.clone().write(writer.clone()));
-    let readers = [
-        Reader::rust(endpoints, "west")?,
-        // This one prefers the region that is lost.
-        Reader::rust(endpoints, "east")?,
-        Reader::python(endpoints)?,
-    ];
     for (number, reader) in readers.into_iter().enumerate() {
         tasks.spawn(workload.clone().read(number, reader, seeded()));
     }

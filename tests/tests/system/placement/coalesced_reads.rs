@@ -23,8 +23,9 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{holders, placed, proxy::add_proxies, status, until_settled};
+use super::{holders, placed, status, until_settled};
 use crate::{
+    api::proxy::add_proxies,
     api::resp::connection::{RespConnection, RespReply},
     processes,
 };

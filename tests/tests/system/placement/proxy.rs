@@ -1,16 +1,16 @@
 //! The HTTP proxy on a node that does not hold a URL's shard, and while a shard is unavailable.
 
-use std::{fs::OpenOptions, io::Write as _, net::SocketAddr, time::Duration};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use holdfast_tests::{
-    cluster::{Cluster, free_ports},
+    cluster::Cluster,
     origin::{Answer, Behaviour, Origin},
     web::{Web, header},
 };
 
 use super::{holders, placed, remote_key, shard_of, until_settled};
-use crate::in_process;
+use crate::{api::proxy::add_proxies, in_process};
 
 const NODES: usize = 5;
 
@@ -24,21 +24,6 @@ async fn start_proxied(origin: &Origin) -> anyhow::Result<(Cluster, Vec<Web>)> {
     let ports = add_proxies(&cluster)?;
     cluster.start_together(&Vec::from_iter(0..NODES)).await?;
     Ok((cluster, ports.into_iter().map(Web::new).collect()))
-}
-
-/// Gives each node a proxy for the upstream `api`, and returns their addresses.
-pub(super) fn add_proxies(cluster: &Cluster) -> anyhow::Result<Vec<SocketAddr>> {
-    let ports = free_ports(cluster.len())?;
-    for (node, port) in ports.iter().enumerate() {
-        let mut file = OpenOptions::new()
-            .append(true)
-            .open(cluster.config_file(node))?;
-        writeln!(
-            file,
-            "\nproxies: {{api: {{listen: \"{port}\", upstream: api, allow_writes: true}}}}"
-        )?;
-    }
-    Ok(ports)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
