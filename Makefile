@@ -1,19 +1,20 @@
 # A fresh machine needs git, make and a Rust toolchain. Plain rules: any make, any shell.
 .POSIX:
 .SUFFIXES:
-.PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity bench-scaling deps tools linters
+.PHONY: help dev run demo dist test test-all test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity bench-scaling deps tools linters
 .PHONY: test-quick lint-quick test-django shipping test-shipping test-package version release image publish
 .PHONY: dist-clients dist-crates dist-python dist-go dist-typescript dist-chart dist-checksums test-client-packages
-.PHONY: examples test-examples test-failover test-failover-redis test-frameworks test-proxy test-remedies bench-internals sim sim-replay sim-search sim-mutants fuzz
+.PHONY: examples test-examples test-failover test-failover-redis test-frameworks test-proxy test-remedies bench-internals bench-loading sim sim-replay sim-search sim-mutants fuzz
 
 # The programs, the test tools and RocksDB. All checkouts share it.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
 CARGO = .ci/cargo
 # The same features everywhere, or cargo would build the crates again.
-ALL = --locked --release --workspace --features holdfast-client/cli
+WORKSPACE = --locked --workspace --features holdfast-client/cli
+ALL = --release $(WORKSPACE)
 MEMORY = --locked --release --workspace --no-default-features --features holdfast-client/cli
-DEMO = --locked --profile demo --package holdfast-node --package holdfast-client --no-default-features --features holdfast-client/cli
-SHIPPING = --locked --profile shipping --workspace --features holdfast-client/cli
+DEMO = --locked --package holdfast-node --package holdfast-client --no-default-features --features holdfast-client/cli
+SHIPPING = --profile shipping $(WORKSPACE)
 BINARIES = --bin holdfast --bin holdfastd
 FORMAT_SIM = cargo fmt --manifest-path tests/sim/Cargo.toml --package holdfast-sim --package holdfast-fuzz
 
@@ -30,8 +31,11 @@ BIN =
 REDIS_CLIENTS = redis-py ioredis node-redis go-redis Jedis
 
 help:
-	@echo "make run             Run three nodes and a demo upstream in one process"
-	@echo "make demo            The same on the memory engine and unoptimized, which compiles much sooner"
+	@echo "make dev             Run three nodes and a demo upstream from the quickest build; ARGS go to holdfastd dev"
+	@echo "make test            Run the unit tests and the core system tests on that build"
+	@echo "make test-all        Also run the other suites; as root, install the servers that they use"
+	@echo "make run             Run three optimized nodes and a demo upstream in one process"
+	@echo "make demo            The same on the memory engine and unoptimized, which needs no C++ compiler"
 	@echo "make install         Install holdfast and holdfastd into cargo's bin directory"
 	@echo "make dist            Build a tarball and a Debian package; PGO=1 optimizes the server with a profile"
 	@echo "make release         Also build the clients' packages, the chart and their checksums"
@@ -39,9 +43,8 @@ help:
 	@echo "make publish         Push the image and the chart to REGISTRY"
 	@echo "make version         Set the VERSION of the crates, the clients and the chart"
 	@echo "make test-quick      Run the unit tests on the memory engine, as cargo quick does"
-	@echo "make test            Run all tests; as root, install the servers that they use"
 	@echo "make lint            Check formatting and run all linters"
-	@echo "make verify          Run lint, docs and test"
+	@echo "make verify          Run lint, docs and test-all"
 	@echo "make audit           Check dependencies for security advisories"
 	@echo "make fix             Format the code and apply clippy's fixes"
 	@echo "make golden          Rewrite the chart's golden files and add those of new formats"
@@ -58,7 +61,7 @@ help:
 	@echo "make test-examples   Run the Go, Java and Node examples through a leader kill, also behind proxies; as root, install their tools"
 	@echo "make test-failover   Run every client past a lost node, a lost region and a slow link; as root, install them"
 	@echo "make test-failover-redis The same for five Redis libraries; REDIS_CLIENTS selects some"
-	@echo "make soak            Run the tests RUNS times (10), stopping at the first failure"
+	@echo "make soak            Run test-all RUNS times (10) with random seeds, stopping at the first failure"
 	@echo "make torture         Run the fault tests for much longer"
 	@echo "make sim             Simulate the fixed seeds and scenarios, or one SEED or SCENARIO"
 	@echo "make sim-replay      Check that 100 seeds replay identically"
@@ -69,16 +72,22 @@ help:
 	@echo "make bench-capacity  Measure memory, disk and I/O at capacity; ARGS=--help lists the options"
 	@echo "make bench-scaling   Measure growth, routing, resharding and moves with placement; ARGS=--help lists the options"
 	@echo "make bench-internals Measure refreshes, regions, tracing and instruction counts"
+	@echo "make bench-loading   Check how long each call of the get-or-load scenarios waits; needs an idle machine"
 	@echo "make deps            Install what the build needs; without root, name it"
+
+dev: deps
+	@.ci/dev-cargo build $(WORKSPACE) $(BINARIES)
+	@exec "$(TARGET)/debug/holdfastd" dev --nodes 3 --processes --data-dir target/dev-cluster $(ARGS)
 
 run: deps
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@exec "$(TARGET)/release/holdfastd" dev --nodes 3
 
+# In its own directory, so that it does not replace the programs of `make dev`.
 demo:
 	@.ci/install demo
-	@$(CARGO) build $(DEMO) $(BINARIES)
-	@exec "$(TARGET)/demo/holdfastd" dev --nodes 3
+	@$(CARGO) build $(DEMO) $(BINARIES) --target-dir "$(TARGET)/demo"
+	@exec "$(TARGET)/demo/debug/holdfastd" dev --nodes 3
 
 shipping: deps
 	@$(CARGO) build $(SHIPPING) $(BINARIES)
@@ -126,8 +135,11 @@ test-quick:
 	@$(CARGO) quick --locked
 
 test: deps
+	@.ci/test $(WORKSPACE)
+
+test-all: test
 	@.ci/install servers
-	@.ci/test $(ALL)
+	@.ci/test-all $(WORKSPACE)
 
 # The tests start the very files that `make dist` packs. They themselves keep the cheaper profile.
 test-shipping: shipping tools
@@ -216,15 +228,16 @@ test-failover-redis: deps tools
 # For races that one run in several shows.
 soak:
 	@run=0; while [ $$((run += 1)) -le $${RUNS:-10} ]; do \
-	$(MAKE) test || { echo "Run $$run failed."; exit 1; }; echo "Run $$run passed."; done
+	seed=$$(od -An -N4 -tu4 /dev/urandom | tr -d ' '); HOLDFAST_SEED=$$seed PROPTEST_RNG_SEED=$$seed $(MAKE) test-all || \
+	{ echo "Run $$run failed with HOLDFAST_SEED=$$seed PROPTEST_RNG_SEED=$$seed."; exit 1; }; echo "Run $$run passed."; done
 
 # A failure names the seed that repeats it.
 torture: deps
-	@HOLDFAST_OUTAGE_SECONDS=$${HOLDFAST_OUTAGE_SECONDS:-60} \
+	@HOLDFAST_SEED=$${HOLDFAST_SEED:-$$(date +%s)} HOLDFAST_OUTAGE_SECONDS=$${HOLDFAST_OUTAGE_SECONDS:-60} \
 	HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} HOLDFAST_ENTRIES=$${HOLDFAST_ENTRIES:-1000000} \
 	HOLDFAST_KEYS=$${HOLDFAST_KEYS:-100000} $(CARGO) test $(ALL) --no-fail-fast --test system -- --include-ignored \
 	frozen_leader p9_ p1_acknowledged_write_survives a_tag_of_many_entries dead_upstream_bounds_calls region_loss::
-	@HOLDFAST_CRASHES=all HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} $(CARGO) test $(ALL) --lib -- --include-ignored tests::crash:: tests::moves::
+	@HOLDFAST_SEED=$${HOLDFAST_SEED:-$$(date +%s)} HOLDFAST_CRASHES=all HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} $(CARGO) test $(ALL) --lib -- --include-ignored tests::crash:: tests::moves::
 
 sim:
 	@.ci/install demo
@@ -251,7 +264,7 @@ install: shipping
 	@bin="$${CARGO_INSTALL_ROOT:-$${CARGO_HOME:-$$HOME/.cargo}}/bin"; mkdir -p "$$bin" && \
 	install -m 755 "$(TARGET)/shipping/holdfast" "$(TARGET)/shipping/holdfastd" "$$bin" && echo "holdfast and holdfastd are in $$bin."
 
-verify: lint docs test
+verify: lint docs test-all
 
 fmt:
 	@cargo fmt --all --check
@@ -294,6 +307,12 @@ bench-internals: deps
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench refresh --bench regions --bench traces
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench hot -- instructions
 	@$(CARGO) run $(ALL) --package holdfast-raft --example memory
+
+bench-loading: deps tools
+	@$(CARGO) build $(ALL) $(BINARIES) --bin loading-driver
+	@.ci/client-go build-driver
+	@.ci/client-typescript build-driver
+	@HOLDFAST_BIN="$(TARGET)/release" "$(TARGET)/tools/bin/python" -B -m pytest -q tests/loading --speed-targets $(ARGS)
 
 bench-capacity: shipping
 	@.ci/install valkey

@@ -51,7 +51,7 @@ jobs:
     uses: ./.github/workflows/job.yaml
     with:
       download: dist-ubuntu-24.04
-      # The repository's owner enables each registry with a variable; see CONTRIBUTING.md. The packages' READMEs follow them.
+      # The repository's owner enables each registry with a variable; see docs/dev/releasing.md. The packages' READMEs follow them.
       command: |
         export PUBLISH_CRATES=${{ vars.PUBLISH_CRATES == 'true' }}
         export PUBLISH_PYPI=${{ vars.PUBLISH_PYPI == 'true' }}

@@ -18,6 +18,7 @@ jobs:
         include:
           # The container has none of the tests' servers, so this fails if a test needs one and does not say so.
           - {name: cargo, cache: cargo, command: sh .ci/prepare && cargo test --locked}
+          - {name: memory-engine, cache: memory-engine, command: make test-quick}
           - {name: proxy, cache: server, command: make test-proxy}
           - {name: frameworks, cache: server, command: make -k test-frameworks test-django}
           - {name: remedies, cache: server, command: make test-remedies}

@@ -10,7 +10,9 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 MAKEFILE = """
 .SUFFIXES:
-.DEFAULT:
+.PHONY: test test-all
+test-all: test
+test test-all clippy lint-quick:
 \t@echo $@ >>~/calls; env >~/$@.env; mkdir -p target; [ ! -f $@.sh ] || sh $@.sh
 """
 SET_BY_SHELL = ("PWD=", "OLDPWD=", "SHLVL=", "_=")
@@ -24,7 +26,7 @@ def checkout(tmp_path):
         shutil.copy(ROOT / ".ci" / script, checkout / ".ci")
     shutil.copy(ROOT / ".gitignore", checkout)
     (checkout / "Makefile").write_text(MAKEFILE)
-    (checkout / "test.sh").write_text(": >target/left-out")
+    (checkout / "test-all.sh").write_text(": >target/left-out")
     commit = "git init && git add . && git -c user.name=test -c user.email=test@example.com commit -m Start"
     assert run(checkout, commit).returncode == 0
     return checkout
@@ -35,11 +37,11 @@ def run(checkout, command):
     return subprocess.run(command, shell=True, cwd=checkout, env=environment, capture_output=True, text=True)
 
 
-def test_make_test_runs_first(checkout, tmp_path):
+def test_make_test_runs_first_and_once(checkout, tmp_path):
     assert run(checkout, ".ci/run").returncode == 0
     first, *others = (tmp_path / "calls").read_text().split()
     assert first == "test"
-    assert sorted(others) == ["clippy", "lint-quick", "test-quick"]
+    assert sorted(others) == ["clippy", "lint-quick", "test-all"]
 
 
 def test_make_test_gets_only_the_callers_variables(checkout, tmp_path):
@@ -50,7 +52,7 @@ def test_make_test_gets_only_the_callers_variables(checkout, tmp_path):
     assert variables(".ci/run") == variables("make test")
 
 
-@pytest.mark.parametrize("target", ["test", "clippy", "lint-quick", "test-quick"])
+@pytest.mark.parametrize("target", ["test", "clippy", "lint-quick", "test-all"])
 def test_failed_target_fails_the_run(checkout, target):
     (checkout / f"{target}.sh").write_text(": >target/left-out; exit 1")
     result = run(checkout, ".ci/run")
@@ -60,7 +62,7 @@ def test_failed_target_fails_the_run(checkout, target):
 
 @pytest.mark.parametrize(("suite", "status"), [("Go client", 1), ("Rust tests that need root (2)", 0)])
 def test_only_tests_that_need_root_may_be_left_out(checkout, suite, status):
-    (checkout / "test.sh").write_text(f"echo '  {suite}: remedy' >target/left-out")
+    (checkout / "test-all.sh").write_text(f"echo '  {suite}: remedy' >target/left-out")
     assert run(checkout, ".ci/run").returncode == status
 
 

@@ -179,7 +179,7 @@ fn nothing_is_left_unfinished() {
     );
 }
 
-/// `.ci/test` reads the reason, and runs the test wherever its prerequisites are present.
+/// `.ci/test-all` reads the reason, and runs the test wherever its prerequisites are present.
 #[test]
 fn ignored_tests_name_their_prerequisites() {
     let lacks_reason = |line: &str| {
