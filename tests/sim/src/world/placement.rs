@@ -149,7 +149,8 @@ impl Monitor {
     fn learn(&mut self, world: World, replicas: &Replicas) {
         let version = |map: &Option<Arc<ShardMap>>| map.as_ref().map_or(0, |map| map.version);
         let roster = replicas.applied_roster().unwrap_or_default();
-        if roster.version > self.roster_version {
+        // The founders' roster has version 0.
+        if roster.version > self.roster_version || self.admissions.is_empty() {
             let applied = applied_in_first_shard(replicas);
             let admission = |id| (id, self.admissions.get(&id).copied().unwrap_or(applied));
             self.admissions = roster.members.iter().map(|it| admission(it.id)).collect();
