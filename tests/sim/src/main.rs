@@ -62,7 +62,7 @@ enum Command {
         #[arg(long, default_value_t = 100)]
         seeds: u64,
     },
-    /// Runs consecutive seeds until one fails or a limit is reached.
+    /// Runs consecutive seeds until one fails or a limit is reached, and judges the rates of events.
     Search {
         #[arg(long, default_value_t = 60)]
         minutes: u32,

@@ -3,6 +3,7 @@
 
 mod phases;
 mod process;
+mod rates;
 mod suite;
 mod totals;
 

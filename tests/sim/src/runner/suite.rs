@@ -11,7 +11,10 @@ use std::{
 use anyhow::Context as _;
 use parking_lot::Mutex;
 
-use super::{Case, Report, totals::Totals};
+use super::{
+    Case, Report,
+    totals::{Coverage, Totals},
+};
 use crate::{scenarios, workloads};
 
 /// The seeds of the fixed set.
@@ -40,16 +43,17 @@ impl Suite {
         let cases = scenarios.chain(self.cases(FIXED_SEEDS));
         let go_on = |_: &Totals| ControlFlow::Continue(());
         let mut failed_sets = Vec::new();
-        if !self.run_all(cases, run, go_on).conclude() {
+        let first = self.run_all(cases, run, go_on);
+        if !first.conclude(Coverage::Reach) {
             failed_sets.push(self.workload.as_deref().unwrap_or("shared"));
         }
         for solo in workloads::SOLO.iter().filter(|_| self.workload.is_none()) {
             let name = solo.registration.name;
-            let cases = (0..solo.fixed_seeds).map(|seed| Case::Seed {
-                seed,
-                workload: Some(name.to_owned()),
-            });
-            if !self.run_all(cases, run_child, go_on).conclude() {
+            let workload = Some(name.to_owned());
+            let suite = Self { workload, ..*self };
+            let mut totals = suite.run_all(suite.cases(0..solo.fixed_seeds), run_child, go_on);
+            totals.count_scenarios_of(&first);
+            if !totals.conclude(Coverage::Reach) {
                 failed_sets.push(name);
             }
         }
@@ -65,7 +69,7 @@ impl Suite {
     pub(crate) fn replay(&self, seeds: Range<u64>) -> bool {
         let totals = self.run_all(self.cases(seeds), run_twice, |_| ControlFlow::Continue(()));
         let (identical, seeds) = (totals.count(IDENTICAL_REPLAYS), totals.seeds());
-        let has_passed = totals.conclude();
+        let has_passed = totals.conclude(Coverage::Unjudged);
         println!("{identical} of {seeds} seeds replayed identically");
         has_passed
     }
@@ -87,7 +91,7 @@ impl Suite {
             }
         };
         self.run_all(self.cases(seeds), run_child, after_each)
-            .conclude()
+            .conclude(Coverage::Rates)
     }
 
     /// Gives each solo workload its share of the time, and the shared workloads the rest.
@@ -122,7 +126,7 @@ impl Suite {
         after_each: impl FnMut(&Totals) -> ControlFlow<()> + Send,
     ) -> Totals {
         let cases = Mutex::new(Some(cases));
-        let results = Mutex::new((Totals::default(), after_each));
+        let results = Mutex::new((Totals::new(self.workload.as_deref()), after_each));
         let next_case = || cases.lock().as_mut()?.next();
         let work = || {
             while let Some(case) = next_case() {

@@ -2,8 +2,10 @@
 
 mod beats;
 mod clocks;
+mod deadlines;
 mod disks;
 mod failover;
+mod fetches;
 mod forwarding;
 mod leaders;
 mod leases;
@@ -12,6 +14,7 @@ mod members;
 mod moves;
 mod partitions;
 mod placement;
+mod rare_events;
 mod recovery;
 mod refreshes;
 mod removals;
@@ -71,6 +74,7 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     write_pause_after_a_leader_loses_power => write_pause::measure(LeaderFault::PowerLoss, ms(1_000)).await,
     // A commit that needs the disk waits until the leader gives up after 2 s, and for an election.
     write_pause_while_a_leaders_disk_stalls => write_pause::measure(LeaderFault::Stall, ms(3_200)).await,
+    write_pause_during_a_rolling_restart => write_pause::rolling_restart(ms(500)).await,
     past_stall_does_not_slow_a_failover => write_pause::after_a_past_stall(ms(1_000)).await,
     failover_does_not_wait_for_a_slow_voter => write_pause::slow_voter_and_longer_log(),
     sole_voter_leads_at_once_after_a_stall => write_pause::sole_voter_restarts(),
@@ -126,6 +130,7 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     isolated_node_serves_reads_and_states_its_lag => partitions::isolated_node(),
     isolated_node_ends_its_writes_in_flight => partitions::write_in_flight().await,
     requests_do_not_wait_for_an_unreachable_leader => partitions::unreachable_leader().await,
+    calls_without_a_quorum_end_by_their_deadline => deadlines::without_a_quorum().await,
     forwarded_write_follows_a_leader_transfer => forwarding::writes_during_transfers().await,
     routed_write_with_a_lost_response_is_applied_once => forwarding::lost_response(),
     routed_writes_outlast_a_rolling_restart => forwarding::rolling_restart(),
@@ -142,6 +147,10 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
         upstreams::no_cache_during_invalidations(UpstreamHealth::Slow(ms(300))),
     no_cache_read_gets_no_value_that_was_set_before_it => upstreams::no_cache_after_a_set(),
     by_rate_refreshes_only_steadily_read_keys => refreshes::by_rate(),
+    hot_key_is_refreshed_once_per_interval => fetches::hot_key(),
+    new_leader_refetches_soon_after_a_freeze => fetches::frozen_leader(),
+    restart_without_an_upstream_serves_stale_at_once => fetches::restart_without_an_upstream(),
+    flood_of_misses_leaves_other_keys_fresh_and_fast => fetches::flood(),
     atomic_read_on_a_joining_node_shows_whole_transactions => members::atomic_read_while_joining(),
     removed_leader_adds_no_member => members::join_during_leader_removal(),
     interrupted_removal_of_a_leader_completes => members::interrupted_removal(1, false),
@@ -161,6 +170,15 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     add_reports_a_removal_that_it_cannot_cancel => removals::late_add(),
     learner_leaves_a_cluster_that_lacks_voters => removals::learner_of_two_voters(),
     recovered_shard_repeats_no_index_or_version => recovery::from_the_last_replica(),
+    wiped_voter_is_replaced_and_removed => rare_events::wiped_voter(),
+    power_loss_discards_only_unacknowledged_writes => rare_events::unsynced_writes().await,
+    move_is_cancelled_while_a_map_is_delayed => rare_events::cancelled_move(),
+    interrupted_deletion_completes => rare_events::interrupted_deletion(),
+    values_expire_on_time_while_clocks_drift => rare_events::drifting_clocks(),
+    sessions_hold_on_a_learner_that_is_cut_off => rare_events::cut_off_learner(),
+    upstream_workload_reaches_every_check => rare_events::upstream(),
+    pressure_workload_reaches_every_check => rare_events::pressure(),
+    proxy_workload_reaches_every_check => rare_events::proxy(),
 };
 
 /// The scenarios that take too long for every test run.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::sleep;
 
-use super::{all_but, leader, ms, script, writers::Writers};
+use super::{NODES, all_but, leader, ms, script, writers::Writers};
 use crate::world::{NodeId, Script, Setup, World};
 
 const ROUNDS: usize = 5;
@@ -30,6 +30,28 @@ pub(super) async fn measure(
         longest = longest.max(pause_after(world, fault).await?);
     }
     report(world, longest, pause_max)
+}
+
+/// Stops and starts the leader and then each node in turn, while clients write through all of them.
+pub(super) async fn rolling_restart(world: World, pause_max: Duration) -> anyhow::Result<()> {
+    const STOP_MAX: Duration = Duration::from_secs(10);
+    let (writers, began) = (Writers::new(world), world.time());
+    let steps = async {
+        for node in [leader(world).await].into_iter().chain(NODES) {
+            writers.more(4).await;
+            let asked = world.time();
+            world.stop(node).await;
+            let took = world.time() - asked;
+            ensure!(took <= STOP_MAX, "n{node} took {took:?} to stop");
+            world.start(node).await;
+            world.settle().await;
+            // A restarted voter does not vote for two leases.
+            sleep(ms(1_000)).await;
+        }
+        report(world, writers.longest_gap_since(began), pause_max)?;
+        writers.check(0).await
+    };
+    writers.during(1, steps).await
 }
 
 /// Stalls a follower's disk once, some time before the leader is killed.

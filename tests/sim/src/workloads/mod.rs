@@ -45,7 +45,6 @@ pub(crate) const SOLO: &[SoloWorkload] = &[
         fixed_seeds: 8,
         search_percent: 12,
     },
-    // A seed's few outages decide how much it exempts, so only many seeds say anything about the ceilings.
     SoloWorkload {
         registration: Registration::of::<proxy::Proxy<true>>(),
         fixed_seeds: 40,
@@ -67,7 +66,7 @@ fn solos() -> impl Iterator<Item = &'static Registration> {
 
 pub(crate) struct SoloWorkload {
     pub(crate) registration: Registration,
-    /// Its number of seeds in the fixed set. A smaller set is not held to minimums or ceilings.
+    /// Its number of seeds in the fixed set.
     pub(crate) fixed_seeds: u64,
     /// Its share of the time of a search.
     pub(crate) search_percent: u32,

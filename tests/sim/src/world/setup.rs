@@ -12,7 +12,8 @@ use crate::machine::Machine;
 /// uses its own key prefix.
 pub(crate) trait Workload: Sized + 'static {
     const NAME: &'static str;
-    /// Counters, and the least that each must reach per 10 seeds that run this workload.
+    /// Counters, and the least that each must reach per 10 seeds of a search that run this workload.
+    /// The fixed set must reach each of them once.
     const MINIMUMS: &'static [(&'static str, u64)];
 
     fn new(setup: &mut Setup, world: World) -> Self;

@@ -67,7 +67,7 @@ struct Write {
 impl Churn {
     /// Declares a group of keys. The first is computed under leases, and the others are fetched.
     pub(super) fn declare(setup: &mut Setup, world: World, index: usize) -> Self {
-        let (prefix, is_leased) = (format!("churn/{index}/"), index == 0);
+        let is_leased = index == 0;
         let latency_ms = world.pick(&[200, 500, 1_000, 2_500]);
         let scope = world.pick(&[Scope::Key, Scope::Prefix, Scope::Tag]);
         let change = match world.range(0..8) {
@@ -88,12 +88,34 @@ impl Churn {
             },
             has_stale_window: world.chance(0.7),
         };
+        Self::with(setup, world, index, traits, latency_ms)
+    }
+
+    /// Declares a group whose invalidations overtake every fetch, and whose readers must wait.
+    pub(super) fn overtaking(setup: &mut Setup, world: World, index: usize) -> Self {
+        let traits = Traits {
+            is_leased: index == 0,
+            change: Change::Invalidate(Scope::Key),
+            period_ms: 200,
+            has_stale_window: false,
+        };
+        Self::with(setup, world, index, traits, 500)
+    }
+
+    fn with(
+        setup: &mut Setup,
+        world: World,
+        index: usize,
+        traits: Traits,
+        latency_ms: u64,
+    ) -> Self {
+        let prefix = format!("churn/{index}/");
         world.trace(format_args!("{prefix} takes {latency_ms} ms: {traits:?}"));
         let origin = Origin::new(world, ms(latency_ms));
-        if change == Change::Notification {
+        if traits.change == Change::Notification {
             origin.enable_notifications();
         }
-        let source = if is_leased {
+        let source = if traits.is_leased {
             "leases: true".to_owned()
         } else {
             origin.declare(setup, &format!("churn{index}"), "");

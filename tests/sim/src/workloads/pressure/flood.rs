@@ -69,6 +69,22 @@ impl Flood {
             kept_by: world.pick(&kept_by),
             client_timeout: world.pick(&[DEADLINE_DEFAULT, DEADLINE_DEFAULT, ms(1_500)]),
         };
+        Self::with(setup, world, traits)
+    }
+
+    /// Declares misses beyond the limit.
+    pub(super) fn of_misses(setup: &mut Setup, world: World) -> Self {
+        let traits = Traits {
+            calls_per_second: 5,
+            is_quota: false,
+            load: Load::Misses(150),
+            kept_by: ("refresh: always", 11_000),
+            client_timeout: DEADLINE_DEFAULT,
+        };
+        Self::with(setup, world, traits)
+    }
+
+    fn with(setup: &mut Setup, world: World, traits: Traits) -> Self {
         let origin = Origin::new(world, world.millis(200..600));
         world.trace(format_args!("flood takes {:?}: {traits:?}", origin.latency));
         origin.set_broken(Some((WARM_KEY.to_owned(), Breakage::ServerError)));

@@ -31,6 +31,19 @@ pub(crate) struct Pressure {
     churns: [Churn; 3],
     flood: Flood,
     outage: Outage,
+    may_change_leader: bool,
+}
+
+impl Pressure {
+    /// Chooses the traits under which every check applies, and keeps the leader.
+    pub(crate) fn with_every_check(setup: &mut Setup, world: World) -> Self {
+        Self {
+            churns: [0, 1, 2].map(|index| Churn::overtaking(setup, world, index)),
+            flood: Flood::of_misses(setup, world),
+            outage: Outage::partial_hang(setup, world),
+            may_change_leader: false,
+        }
+    }
 }
 
 impl Workload for Pressure {
@@ -63,12 +76,18 @@ impl Workload for Pressure {
             churns: [0, 1, 2].map(|index| Churn::declare(setup, world, index)),
             flood: Flood::declare(setup, world),
             outage: Outage::declare(setup, world),
+            may_change_leader: true,
         }
     }
 
     async fn run(&self, world: World) {
+        let leader = async {
+            if self.may_change_leader {
+                change_leader(world).await;
+            }
+        };
         tokio::join!(
-            change_leader(world),
+            leader,
             join_all(self.churns.iter().map(Churn::run)),
             self.flood.run(),
             self.outage.run(),

@@ -53,9 +53,6 @@ impl Outage {
             (2, PREFIXES[0], ms(20)),
             (2, PREFIXES[0], ms(300)),
         ]);
-        if version > 1 {
-            setup.set("version", version.to_string());
-        }
         let traits = Traits {
             version,
             prefix,
@@ -67,6 +64,24 @@ impl Outage {
             ]),
             period: start..start + world.millis(8_000..13_000),
         };
+        Self::with(setup, world, traits, latency)
+    }
+
+    /// Declares a long hang of the keys under one prefix.
+    pub(super) fn partial_hang(setup: &mut Setup, world: World) -> Self {
+        let traits = Traits {
+            version: 2,
+            prefix: PREFIXES[0],
+            breakage: Breakage::Hangs,
+            period: ms(7_000)..ms(20_000),
+        };
+        Self::with(setup, world, traits, ms(20))
+    }
+
+    fn with(setup: &mut Setup, world: World, traits: Traits, latency: Duration) -> Self {
+        if traits.version > 1 {
+            setup.set("version", traits.version.to_string());
+        }
         let origin = Origin::new(world, latency);
         world.trace(format_args!(
             "outage takes {:?}: {traits:?}",

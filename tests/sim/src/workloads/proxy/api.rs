@@ -133,6 +133,36 @@ impl Api {
         api
     }
 
+    /// Returns an API without habits: two fast endpoints, and one that is slower than `hard_timeout`.
+    pub(super) fn plain() -> Self {
+        let lifetime = Duration::from_secs(2);
+        let endpoint = |(name, latency_ms)| Endpoint {
+            name,
+            style: Style::Items,
+            ids: 6,
+            cache_control: Some("max-age=2"),
+            errors_have_lifetime: false,
+            lifetime,
+            stale_window: Duration::ZERO,
+            sets_window: false,
+            latency: Duration::from_millis(latency_ms),
+            validation: Validation::Etag,
+            change_interval: Duration::from_secs(4),
+            fate: Fate::Present,
+        };
+        let endpoints = [("users", 20), ("orders", 20), ("reviews", 6000)];
+        Self {
+            endpoints: endpoints.map(endpoint).into(),
+            credentials: &[],
+            tenant_header: None,
+            sends_vary: false,
+            sets_cookie: false,
+            ttl: lifetime,
+            stale_window: Duration::ZERO,
+            widens_lifetimes: false,
+        }
+    }
+
     pub(super) fn tenants(&self) -> u64 {
         if self.tenant_header.is_some() { 2 } else { 1 }
     }

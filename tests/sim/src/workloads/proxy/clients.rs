@@ -60,10 +60,16 @@ struct Client {
     history: RefCell<Vec<Exchange>>,
 }
 
-/// Runs clients until the run ends, and returns their requests in the order of their start.
-pub(super) async fn run(world: World, origin: &Rc<Origin>, is_direct: bool) -> Vec<Exchange> {
+/// Runs clients until the run ends, and returns their requests in the order of their start. The number
+/// of browsing clients is one of `browsers`.
+pub(super) async fn run(
+    world: World,
+    origin: &Rc<Origin>,
+    browsers: &[usize],
+    is_direct: bool,
+) -> Vec<Exchange> {
     let api = &origin.api;
-    let mut habits = vec![Habit::Browses; world.pick(&[1, 4, 8])];
+    let mut habits = vec![Habit::Browses; world.pick(browsers)];
     habits.extend([Habit::RunsJob; 2]);
     habits.extend(world.chance(0.3).then_some(Habit::WritesSteadily));
     habits.extend(world.chance(0.3).then_some(Habit::SendsBadRequests));

@@ -22,7 +22,12 @@ use futures::future::{join_all, join4};
 use tokio::time::sleep;
 
 pub(crate) use self::check::CEILINGS;
-use self::{api::Api, clients::Exchange, faults::Outage, origin::Origin};
+use self::{
+    api::Api,
+    clients::Exchange,
+    faults::{Failure, Outage, Scope},
+    origin::Origin,
+};
 use crate::world::{Placement, Setup, Workload, World};
 
 /// When clients stop sending requests.
@@ -37,6 +42,31 @@ const PORT: u16 = 8080;
 pub(crate) struct Proxy<const IS_DIRECT: bool> {
     origin: Rc<Origin>,
     history: RefCell<Vec<Exchange>>,
+    /// Whether a scenario has chosen the traits and the faults.
+    is_scripted: bool,
+}
+
+impl Proxy<false> {
+    /// Chooses an API and outages under which every check applies. The outages end after a minute,
+    /// and the caller changes the leader.
+    pub(crate) fn with_every_check(setup: &mut Setup, world: World) -> Self {
+        let api = Api::plain();
+        api.configure(setup, world);
+        let outage = |scope, failure, from, to| Outage {
+            scope,
+            failure,
+            time: Duration::from_secs(from)..Duration::from_secs(to),
+        };
+        let outages = vec![
+            outage(Scope::Whole, Failure::Hang, 15, 37),
+            outage(Scope::Endpoint(0), Failure::Status(503), 52, 60),
+        ];
+        Self {
+            origin: Origin::new(api, outages),
+            history: RefCell::default(),
+            is_scripted: true,
+        }
+    }
 }
 
 impl<const IS_DIRECT: bool> Workload for Proxy<IS_DIRECT> {
@@ -58,6 +88,7 @@ impl<const IS_DIRECT: bool> Workload for Proxy<IS_DIRECT> {
         Self {
             origin: Origin::new(api, outages),
             history: RefCell::default(),
+            is_scripted: false,
         }
     }
 
@@ -65,7 +96,7 @@ impl<const IS_DIRECT: bool> Workload for Proxy<IS_DIRECT> {
         self.origin.start(world);
         let outages = join_all(self.origin.outages.iter().map(|outage| outage.run(world)));
         let leaders = async {
-            if world.chance(0.6) {
+            if !self.is_scripted && world.chance(0.6) {
                 faults::change_leaders(world).await;
             }
         };
@@ -73,7 +104,8 @@ impl<const IS_DIRECT: bool> Workload for Proxy<IS_DIRECT> {
             sleep(DURATION.saturating_sub(world.time())).await;
             world.set_running(false);
         };
-        let clients = clients::run(world, &self.origin, IS_DIRECT);
+        let browsers: &[usize] = if self.is_scripted { &[8] } else { &[1, 4, 8] };
+        let clients = clients::run(world, &self.origin, browsers, IS_DIRECT);
         let (history, ..) = join4(clients, outages, leaders, stop).await;
         self.history.replace(history);
     }

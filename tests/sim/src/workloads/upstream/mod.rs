@@ -37,6 +37,26 @@ pub(crate) struct Upstream {
     rated: Option<Group>,
 }
 
+impl Upstream {
+    /// Uses `by_rate` and the policies that retain their values, so that every check applies.
+    pub(crate) fn with_every_check(setup: &mut Setup, world: World) -> Self {
+        Self::with(setup, world, [PROFILES[0], PROFILES[1]], true)
+    }
+
+    fn with(setup: &mut Setup, world: World, profiles: [Profile; 2], is_by_rate: bool) -> Self {
+        let groups = profiles.map(|profile| {
+            let profile = if is_by_rate {
+                profile.by_rate()
+            } else {
+                profile
+            };
+            Group::declare(setup, world, profile)
+        });
+        let rated = is_by_rate.then(|| rates::declare(setup, world));
+        Self { groups, rated }
+    }
+}
+
 impl Workload for Upstream {
     const NAME: &'static str = "upstream";
     const MINIMUMS: &'static [(&'static str, u64)] = &[
@@ -55,16 +75,12 @@ impl Workload for Upstream {
         let second = (first + 1 + world.index(PROFILES.len() - 1)) % PROFILES.len();
         // Taken from the plan, which the trace shows, and which costs no random number.
         let is_by_rate = setup.plan.duration.as_secs() % 5 < 2;
-        let groups = [PROFILES[first], PROFILES[second]].map(|profile| {
-            let profile = if is_by_rate {
-                profile.by_rate()
-            } else {
-                profile
-            };
-            Group::declare(setup, world, profile)
-        });
-        let rated = is_by_rate.then(|| rates::declare(setup, world));
-        Self { groups, rated }
+        Self::with(
+            setup,
+            world,
+            [PROFILES[first], PROFILES[second]],
+            is_by_rate,
+        )
     }
 
     async fn run(&self, world: World) {
