@@ -150,7 +150,11 @@ async fn p5_no_redundant_fetch_across_leader_transfer() -> anyhow::Result<()> {
         read_all(&wires, KEYS).await?;
         origin.idle().await?;
         assert_eq!(origin.calls(), calls, "in round {round}");
+        // The jump can cause an election, after which the fetches in flight would be repeated.
+        cluster.client(0).upstreams().pause("users").await?;
         cluster.advance(50 * MINUTE).await?;
+        cluster.settle().await?;
+        cluster.client(0).upstreams().resume("users").await?;
     }
     cluster.stop().await
 }

@@ -119,18 +119,21 @@ async fn read_until_call(wires: &[Wire], number: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The test moves the clock. The scenario `hot_key_is_refreshed_once_per_interval` lets it run.
+/// The value is refreshed far ahead, so that it stays fresh however slow the machine is. The scenario
+/// `hot_key_is_refreshed_once_per_interval` bounds the interval from both sides.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_key_refreshes_ahead_once_per_cluster() -> anyhow::Result<()> {
-    /// A refresh is due after two of these, and never after one.
-    const STEP: Duration = Duration::from_mins(25);
+    const POLICY: &str = "ttl: 1000s, ttl_jitter: 0, eager_refresh_threshold: 0.001";
+    const REFRESHES: u64 = 6;
+    /// The policy's second, less a tenth because log time may run faster.
+    const INTERVAL_MIN: Duration = Duration::from_millis(900);
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|_, number| {
         Answer::text(format!("call {number}"))
     }));
     let cluster = in_process()
         .in_memory()
-        .extra(users(&origin, "ttl: 1h, ttl_jitter: 0"))
+        .extra(users(&origin, POLICY))
         .start()
         .await?;
     let wires = cluster.wires()?;
@@ -139,16 +142,17 @@ async fn hot_key_refreshes_ahead_once_per_cluster() -> anyhow::Result<()> {
         stored(&cluster.client(node), "user/7").await?;
     }
     ensure!(origin.calls() == 1, "more than one call for a miss");
-    let before = waited(&cluster).await?;
 
-    for calls in 1..10 {
-        cluster.advance(STEP).await?;
-        read_until_call(&wires, calls).await?;
-        ensure!(origin.calls() == calls, "the refresh came too soon");
-        cluster.advance(STEP).await?;
-        read_until_call(&wires, calls + 1).await?;
-        assert_eq!(origin.calls(), calls + 1);
-    }
+    // The first refresh after a miss would come at a random share of the lifetime.
+    let start = cluster.clock.monotonic();
+    cluster.client(0).refresh("user/7").wait().await?;
+    let before = waited(&cluster).await?;
+    read_until_call(&wires, 2 + REFRESHES).await?;
+    let (refreshes, took) = (origin.calls() - 2, cluster.clock.monotonic() - start);
+    ensure!(
+        took >= INTERVAL_MIN * u32::try_from(refreshes)?,
+        "{refreshes} refreshes in {took:?}"
+    );
     let waited = waited(&cluster).await? - before;
     ensure!(waited == 0.0, "{waited} reads waited");
     cluster.stop().await
