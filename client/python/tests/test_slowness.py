@@ -51,6 +51,22 @@ class NarrowLink(Link):
                 time.sleep(3 * len(data) / len(VALUE))
 
 
+class CongestedLink(NarrowLink):
+    """Holds one connection's responses for 3 s, once the start of `VALUE` has passed."""
+
+    is_congested = False
+
+    def _pass_on(self, one: socket.socket, other: socket.socket, is_response: bool) -> None:
+        with contextlib.suppress(OSError):
+            while data := one.recv(20_000):
+                with self._counting:
+                    self.carried += len(data)
+                other.sendall(data)
+                if is_response and not self.is_congested and self.carried > len(VALUE) // 20:
+                    self.is_congested = True
+                    time.sleep(3)
+
+
 class WaitingNode(Node):
     """Holds reads of the key `miss` until the origin has responded."""
 
@@ -89,6 +105,21 @@ def test_large_value_crosses_a_slow_link_once(
     for link in links:
         link.cut()
     assert len(VALUE) < sum(link.carried for link in links) < 1.05 * len(VALUE)
+
+
+def test_read_behind_a_large_value_is_not_repeated(cluster: Cluster, key: str) -> None:
+    part, link = VALUE[: len(VALUE) // 5], CongestedLink(cluster.endpoints[0])
+    with holdfast.Client(cluster.endpoints[0], timeout=PATIENCE) as direct:
+        direct.set(key, VALUE)
+        direct.set(f"{key}/part", part)
+        direct.get(f"{key}/part")
+    with holdfast.Client(link.address, timeout=PATIENCE, follow_leader=False) as client, ThreadPoolExecutor(1) as pool:
+        large = pool.submit(client.get, key)
+        until("the large value fills the link", lambda: link.is_congested)
+        assert client.get(f"{key}/part").value == part
+        assert large.result().value == VALUE
+    link.cut()
+    assert link.carried < len(VALUE) + 1.5 * len(part)
 
 
 def test_reads_that_queue_on_a_slow_link_are_not_repeated(cluster: Cluster, key: str) -> None:

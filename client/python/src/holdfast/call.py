@@ -189,6 +189,7 @@ class Call:
     async def _ask(self, attempt: Attempt, send: Send[T]) -> T:
         is_write = self._kind is Kind.WRITE
         self._running.append(attempt)
+        attempt.connection.attempts.add(attempt)
         try:
             answer = await send(attempt)
         except (Exception, asyncio.CancelledError) as ended:
@@ -204,6 +205,7 @@ class Call:
             return answer
         finally:
             self._running.remove(attempt)
+            attempt.connection.attempts.discard(attempt)
         # A backup that is cancelled at the end of its call has not failed.
         if self._timer.left() or not attempt.is_cancelled:
             self._steer(attempt, error)

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import math
 import weakref
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable
 
 from .contract import Method, serialize
 from .fork import LOCK
 from .route import Node
+
+if TYPE_CHECKING:
+    from .attempt import Attempt
 
 
 class Connection:
@@ -21,7 +24,14 @@ class Connection:
         self.channel = channel
         #: When a call last succeeded on it.
         self.delivered_at = -math.inf
+        #: The attempts that await their response on it.
+        self.attempts: set[Attempt] = set()
         self._streams: dict[Method, Any] = {}
+
+    def is_receiving(self) -> bool:
+        """Returns whether a response has begun to arrive, behind which all later ones queue."""
+        # Other threads change the set.
+        return any(attempt.has_begun() for attempt in self.attempts.copy())
 
     def stream(self, method: Method) -> Any:
         """Returns the method as one with a streamed response. A unary method is the same on the wire, but gRPC would

@@ -30,7 +30,7 @@ async def has_stalled(waiting: Waiting, attempt: Attempt, kind: Kind, request: M
     # The probe may be queued behind data, and a second transfer would halve the speed of the first.
     if time.monotonic() < attempt.connection.delivered_at + interval:
         return False
-    if not is_transfer:
+    if not (is_transfer or attempt.connection.is_receiving()):
         return True
     if is_balanced:
         return not attempt.has_begun() and attempt.timer.left() < attempt.timer.total / 3
