@@ -48,7 +48,10 @@ class NarrowLink(Link):
                 with self._counting:
                     self.carried += len(data)
                 other.sendall(data)
-                time.sleep(3 * len(data) / len(VALUE))
+                self._delay(len(data), is_response)
+
+    def _delay(self, size: int, is_response: bool) -> None:
+        time.sleep(3 * size / len(VALUE))
 
 
 class CongestedLink(NarrowLink):
@@ -56,15 +59,10 @@ class CongestedLink(NarrowLink):
 
     is_congested = False
 
-    def _pass_on(self, one: socket.socket, other: socket.socket, is_response: bool) -> None:
-        with contextlib.suppress(OSError):
-            while data := one.recv(20_000):
-                with self._counting:
-                    self.carried += len(data)
-                other.sendall(data)
-                if is_response and not self.is_congested and self.carried > len(VALUE) // 20:
-                    self.is_congested = True
-                    time.sleep(3)
+    def _delay(self, size: int, is_response: bool) -> None:
+        if is_response and not self.is_congested and self.carried > len(VALUE) // 20:
+            self.is_congested = True
+            time.sleep(3)
 
 
 class WaitingNode(Node):
