@@ -13,6 +13,7 @@ use std::{
 };
 
 use futures::future::{join_all, select_all, try_join_all};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::AsyncReadExt as _,
     net::unix::pipe,
@@ -161,6 +162,14 @@ impl NodeProcess {
 
     async fn stop(&mut self) {
         self.input = None;
+        // A node that the user has frozen would never notice.
+        if let Some(pid) = self
+            .child
+            .id()
+            .and_then(|id| Pid::from_raw(id.cast_signed()))
+        {
+            let _ = kill_process(pid, Signal::CONT);
+        }
         let _ = self.child.wait().await;
     }
 }

@@ -210,7 +210,8 @@ fn free_port() -> anyhow::Result<u16> {
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dev_processes_survive_a_killed_leader_and_end_with_their_parent() -> anyhow::Result<()> {
-    let (installed, port) = (Installed::new()?, free_port()?);
+    let installed = Installed::new()?;
+    let port = free_port()?;
     let first = port.to_string();
     let arguments = ["--processes", "--data-dir", "data", "--port", &first];
     let addresses = [0, 10, 20].map(|offset| format!("127.0.0.1:{}", port + offset));
@@ -253,8 +254,26 @@ async fn dev_processes_survive_a_killed_leader_and_end_with_their_parent() -> an
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dev_processes_stop_although_one_is_frozen() -> anyhow::Result<()> {
+    let installed = Installed::new()?;
+    let port = free_port()?.to_string();
+    let arguments = ["--processes", "--data-dir", "data", "--port", &port];
+    let (dev, _) = installed.started(PATH, &arguments).await?;
+    let pid = fs::read_to_string(installed.dir.path().join("data/holdfast-2.pid"))?;
+    let pid = Pid::from_raw(pid.trim().parse()?).context("no pid")?;
+    kill_process(pid, Signal::STOP)?;
+    let code = dev.interrupted().await;
+    if code.is_err() {
+        kill_process(pid, Signal::KILL)?;
+    }
+    assert_eq!(code?, Some(0));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_regions_are_apart_and_a_reader_in_each_has_its_own_replica() -> anyhow::Result<()> {
-    let (installed, port) = (Installed::new()?, free_port()?);
+    let installed = Installed::new()?;
+    let port = free_port()?;
     let (first, arguments) = (port.to_string(), ["--nodes", "5", "--regions", "2"]);
     let arguments = [&arguments[..], &["--port", &first]].concat();
     let (dev, banner) = installed.started(PATH, &arguments).await?;
