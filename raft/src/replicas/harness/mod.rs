@@ -7,11 +7,22 @@ mod ports;
 use std::{io, sync::Arc, time::Duration};
 
 use futures::future::{BoxFuture, try_join_all};
-use holdfast_proto::{Feature, peer::RosterRecord};
+use holdfast_proto::{
+    Feature,
+    peer::{Command, LogEntry, RosterRecord},
+};
+use openraft::RaftLogReader as _;
+use prost::Message as _;
 
 pub use self::ports::free_port_and;
 use super::Replicas;
-use crate::{cluster::identity, replica::ReadRequirement, route::Route, runtime::clock::Clock};
+use crate::{
+    cluster::identity,
+    consensus::types::Payload,
+    replica::{ReadRequirement, Replica},
+    route::Route,
+    runtime::clock::Clock,
+};
 
 /// How long a test waits for anything before it fails.
 pub const PATIENCE: Duration = Duration::from_secs(30);
@@ -37,6 +48,24 @@ pub async fn settle(nodes: &[&Replicas]) -> io::Result<()> {
     try_join_all(nodes.iter().map(|node| node.settle())).await?;
     nodes.iter().for_each(|node| node.use_long_lease(true));
     Ok(())
+}
+
+/// Returns the commands in a replica's log after `index`.
+pub fn logged_commands(replica: &Replica, index: u64) -> BoxFuture<'_, io::Result<Vec<Command>>> {
+    Box::pin(async move {
+        let mut commands = Vec::new();
+        for entry in replica
+            .log()
+            .clone()
+            .try_get_log_entries(index + 1..)
+            .await?
+        {
+            if let Payload::Normal(batch) = entry.payload {
+                commands.extend(LogEntry::decode(batch.encoded)?.commands);
+            }
+        }
+        Ok(commands)
+    })
 }
 
 impl Replicas {

@@ -4,18 +4,20 @@
 
 use std::{future::IntoFuture, time::Duration};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use futures::{
     future::try_join_all,
     stream::{self, StreamExt, TryStreamExt},
 };
 use holdfast_client::{BreakerState, Client, Scope, Set, State};
-use holdfast_proto::{reason, v1};
+use holdfast_proto::{peer::command::Op, reason, v1};
+use holdfast_raft::harness::logged_commands;
 use holdfast_tests::{
     cluster::Cluster,
     origin::{Answer, Behaviour, Gate, Origin},
     wire::Wire,
 };
+use prost::Message as _;
 use serde_json::Value;
 use tracing::info;
 
@@ -29,8 +31,6 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
-/// What a machine that is never calm gets.
-const ROUNDS: usize = 4;
 /// Of the log, more than a tick takes.
 const TICK_BYTES: f64 = 64.0;
 /// Sets that are under way at one time.
@@ -209,41 +209,35 @@ async fn revalidation_writes_a_small_log_record() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tag_of_many_entries_is_invalidated_by_one_small_record() -> anyhow::Result<()> {
-    const BYTES: f64 = 256.0;
+    const BYTES: usize = 256;
+    const SAMPLED: usize = 101;
+    const TAG: &str = "many";
     let entries = from_environment("HOLDFAST_ENTRIES").unwrap_or(ENTRIES);
     let cluster = in_process().in_memory().start().await?;
-    for round in 0..ROUNDS {
-        // What was covered is written down behind it, once a second: that may begin just now.
-        let written = invalidated_by(&cluster, &format!("round:{round}"), entries).await?;
-        println!("{written} bytes");
-        if written <= BYTES {
-            return cluster.stop().await;
-        }
-    }
-    bail!("more than {BYTES} bytes in each of {ROUNDS} rounds")
-}
-
-/// What the log grows by, ticks aside, while a tag of many entries is invalidated.
-async fn invalidated_by(cluster: &Cluster, tag: &str, entries: usize) -> anyhow::Result<f64> {
-    const SAMPLED: usize = 101;
     let leader = cluster.leader().await?;
     let client = cluster.client(leader);
     let set = |n| {
-        let set = client.set(format!("entry/{n}"), "v").tag(tag);
+        let set = client.set(format!("entry/{n}"), "v").tag(TAG);
         set.ttl(60 * MINUTE).stale_while_revalidate(60 * MINUTE)
     };
     set_all((0..entries).map(set)).await?;
-    until_log_is_idle(cluster, leader).await?;
+    let replica = cluster.here(leader)?.replicas().replica(0);
+    let replica = replica.context("the leader has no replica")?;
+    let index = replica.log_last_index();
+    let revision = client.token().revision(0);
 
-    let (index, bytes) = log_of(cluster, leader).await?;
-    let done = client.invalidate_many(Scope::Tag(tag.to_owned())).await?;
-    let mut now = (index, bytes);
-    cluster
-        .until("it is in the log of this node too", async || {
-            now = log_of(cluster, leader).await.unwrap_or(now);
-            now.1 > bytes
-        })
-        .await?;
+    let done = client.invalidate_many(Scope::Tag(TAG.to_owned())).await?;
+    assert_eq!(done.token.revision(0), revision + 1);
+    // The leader updates the entries later, with further commands.
+    let commands = logged_commands(&replica, index).await?;
+    drop(replica);
+    let mut barriers = commands
+        .iter()
+        .filter(|command| matches!(command.op, Some(Op::AddBarrier(_))));
+    let barrier = barriers.next().context("the log has no barrier")?;
+    ensure!(barrier.encoded_len() <= BYTES, "{barrier:?}");
+    assert_eq!(barriers.count(), 0);
+
     let nodes: Vec<Client> = (0..cluster.len())
         .map(|node| cluster.client(node))
         .collect();
@@ -254,8 +248,7 @@ async fn invalidated_by(cluster: &Cluster, tag: &str, entries: usize) -> anyhow:
     for found in try_join_all(reads).await? {
         ensure!(found.answer.state == State::Stale, "{:?}", found.answer);
     }
-    // One of them is no tick.
-    Ok(now.1 - bytes - (now.0 - index - 1.0).max(0.0) * TICK_BYTES)
+    cluster.stop().await
 }
 
 /// Who leads next does not begin anew.
