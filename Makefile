@@ -4,7 +4,7 @@
 .PHONY: help dev run demo dist test test-all test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity bench-scaling deps tools linters
 .PHONY: test-quick lint-quick test-django shipping test-shipping test-package version release image publish
 .PHONY: dist-clients dist-crates dist-python dist-go dist-typescript dist-chart dist-checksums test-client-packages
-.PHONY: examples test-examples test-failover test-failover-redis test-frameworks test-proxy test-remedies bench-internals bench-loading sim sim-replay sim-search sim-mutants fuzz
+.PHONY: examples test-examples test-failover test-failover-redis test-frameworks test-proxy test-remedies bench-internals bench-waits sim sim-replay sim-search sim-mutants fuzz
 
 # The programs, the test tools and RocksDB. All checkouts share it.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -72,7 +72,7 @@ help:
 	@echo "make bench-capacity  Measure memory, disk and I/O at capacity; ARGS=--help lists the options"
 	@echo "make bench-scaling   Measure growth, routing, resharding and moves with placement; ARGS=--help lists the options"
 	@echo "make bench-internals Measure refreshes, regions, tracing and instruction counts"
-	@echo "make bench-loading   Check how long each call of the get-or-load scenarios waits; needs an idle machine"
+	@echo "make bench-waits     Run the tests that have a limit on a single wait, and enforce it; needs an idle machine"
 	@echo "make deps            Install what the build needs; without root, name it"
 
 dev: deps
@@ -308,11 +308,13 @@ bench-internals: deps
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench hot -- instructions
 	@$(CARGO) run $(ALL) --package holdfast-raft --example memory
 
-bench-loading: deps tools
+bench-waits: deps tools
 	@$(CARGO) build $(ALL) $(BINARIES) --bin loading-driver
 	@.ci/client-go build-driver
 	@.ci/client-typescript build-driver
 	@HOLDFAST_BIN="$(TARGET)/release" "$(TARGET)/tools/bin/python" -B -m pytest -q tests/loading --speed-targets $(ARGS)
+	@modules=$$(cd tests/tests/system && grep -rl speed::limit -- * | sed 's,\(/mod\)*\.rs$$,/,; s,/,::,g') && \
+	HOLDFAST_SPEED_TARGETS=1 $(CARGO) test $(ALL) --test system -- --test-threads 1 $$modules
 
 bench-capacity: shipping
 	@.ci/install valkey

@@ -24,6 +24,7 @@ jobs:
           - {name: remedies, cache: server, command: make test-remedies}
           - {name: failover, cache: server, command: make -k test-examples test-failover}
           - {name: failover-redis, cache: server, command: make test-failover-redis}
+          - {name: waits, cache: server, command: make bench-waits}
           - {name: client-packages, cache: server, command: make test-client-packages}
           - {name: upgrade, cache: upgrade, command: make test-upgrade}
           - {name: upgrade-level-18, cache: upgrade-level-18, command: make test-upgrade EARLIER=fb8ae4a5}

@@ -14,7 +14,7 @@ pub mod overdue;
 pub mod reads;
 pub mod servers;
 pub mod slow_disk;
-pub mod stalls;
+pub mod speed;
 pub mod tools;
 pub mod web;
 pub mod wire;

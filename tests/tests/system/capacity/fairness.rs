@@ -7,6 +7,7 @@ use futures::{StreamExt as _, future::try_join_all};
 use holdfast_client::Scope;
 use holdfast_tests::{
     cluster::{Cluster, PATIENCE, Setup},
+    speed,
     web::Web,
 };
 use tokio::{
@@ -116,9 +117,10 @@ async fn stalled_watchers_block_neither_reads_nor_other_watchers() -> anyhow::Re
     let mut healthy = watcher.watch_many(Scope::All).with_values().stream();
     healthy.next().await.context("the watch has ended")??;
 
+    let limit = speed::limit(Duration::from_secs(2));
     for _ in 0..CHANGES {
         client.set("w/1", vec![7_u8; MB]).await?;
-        let read = client.get("other").timeout(Duration::from_secs(2)).await?;
+        let read = client.get("other").timeout(limit).await?;
         ensure!(read.answer.is_hit());
         let change = async {
             while healthy

@@ -14,7 +14,7 @@ use holdfast_proto::{
     },
     v1::{StatusRequest, cluster_service_client::ClusterServiceClient},
 };
-use holdfast_tests::cluster::Cluster;
+use holdfast_tests::{cluster::Cluster, speed};
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, task::JoinHandle};
 use tonic::{
@@ -428,7 +428,7 @@ async fn no_proposal_to_disagreeing_or_committed_peers() -> anyhow::Result<()> {
     );
     assert_eq!(cluster_id(&cluster).await?, "");
     // A round of forming takes no longer than this, whatever its peers do.
-    tokio::time::timeout(Duration::from_secs(10), cluster.stop()).await?
+    tokio::time::timeout(speed::limit(Duration::from_secs(10)), cluster.stop()).await?
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,6 +9,7 @@ use holdfast_client::Client;
 use holdfast_tests::{
     cluster::{Cluster, Setup},
     frames::{Frames, Kind},
+    speed,
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -23,7 +24,7 @@ const CONNECTIONS_MAX: usize = 200;
 const LIMITS: &str = "limits: {max_connections: 200, handshake_timeout: 1s, request_timeout: 1s, send_timeout: 1s}\n";
 /// For what `LIMITS` gives a second or a few.
 const SOON: Duration = Duration::from_secs(20);
-/// What anybody else may wait meanwhile, on a busy machine.
+/// How long another client may wait during an attack.
 const MEANWHILE: Duration = Duration::from_secs(3);
 /// The memory limit for requests and responses in `docs/sizing.md`.
 const MEMORY_BYTES_MAX: usize = 512 << 20;
@@ -52,12 +53,13 @@ impl TargetNode {
 
     /// Others are answered: those who are connected, and those who come.
     async fn serves_others(&self) -> anyhow::Result<()> {
+        let limit = speed::limit(MEANWHILE);
         for client in [&self.client, &self.cluster.client(0)] {
             for _ in 0..20 {
-                let read = timeout(MEANWHILE, client.get("k")).await;
-                ensure!(read.context("a read is blocked")??.answer.is_hit());
-                let write = timeout(MEANWHILE, client.set("k", "v")).await;
-                write.context("a write is blocked")??;
+                let read = client.get("k").timeout(limit).await;
+                ensure!(read.context("a read is blocked")?.answer.is_hit());
+                let write = client.set("k", "v").timeout(limit).await;
+                write.context("a write is blocked")?;
             }
         }
         Ok(())

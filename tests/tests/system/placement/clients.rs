@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use holdfast_client::{Client, Error, Follow};
-use holdfast_tests::cluster::{Cluster, until};
+use holdfast_tests::{
+    cluster::{Cluster, until},
+    speed,
+};
 
 use super::{MOVES_TIMEOUT, placed, start, until_settled};
 use crate::in_process;
@@ -41,7 +44,7 @@ async fn routed_share(cluster: &Cluster, nodes: usize, client: &Client) -> anyho
 
 /// Reads until under 1% of the reads are routed, which must hold for those after `DIRECT_WITHIN`.
 async fn until_direct(cluster: &Cluster, nodes: usize, client: &Client) -> anyhow::Result<()> {
-    let deadline = cluster.clock.deadline(DIRECT_WITHIN);
+    let deadline = cluster.clock.deadline(speed::limit(DIRECT_WITHIN));
     loop {
         let is_due = deadline.has_passed();
         let share = routed_share(cluster, nodes, client).await?;

@@ -7,6 +7,7 @@ use holdfast_client::Consistency;
 use holdfast_tests::{
     cluster::{Cluster, until},
     origin::{Answer, Behaviour, Gate, Origin},
+    speed,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
@@ -484,8 +485,8 @@ async fn random_pipelines_match_a_sequential_model() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deadlines_of_failing_writes_do_not_add_up() -> anyhow::Result<()> {
-    /// Between one and two default deadlines of 5 s.
-    const LIMIT: Duration = Duration::from_secs(9);
+    // Between one and two default deadlines of 5 s. The ten interleaved writes would add up to 50 s.
+    let limit = speed::limit(Duration::from_secs(9));
     let mut cluster = in_process().in_memory().resp().start().await?;
     let survivor = cluster.follower().await?;
     let mut connection = connect(&cluster, survivor).await?;
@@ -501,8 +502,8 @@ async fn deadlines_of_failing_writes_do_not_add_up() -> anyhow::Result<()> {
 
     let check = async |commands: Vec<String>| {
         let mut connection = connect(&cluster, survivor).await?;
-        let replies = timeout(LIMIT, connection.pipeline(&commands)).await;
-        let replies = replies.with_context(|| format!("not answered within {LIMIT:?}"))??;
+        let replies = timeout(limit, connection.pipeline(&commands)).await;
+        let replies = replies.with_context(|| format!("not answered within {limit:?}"))??;
         for (command, reply) in commands.iter().zip(replies) {
             let is_expected = if command.starts_with("GET") {
                 reply == bulk("value")

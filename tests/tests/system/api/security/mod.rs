@@ -26,7 +26,7 @@ use holdfast_raft::Clock;
 use holdfast_tests::{
     certificates::{Authority, Identity, replace},
     cluster::{Cluster, PATIENCE, Setup, until},
-    stalls::Stalls,
+    speed,
 };
 use tempfile::TempDir;
 use tracing::info;
@@ -275,7 +275,6 @@ struct Load {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
     slowest_ms: Arc<AtomicU64>,
-    stalls: Stalls,
     running: Vec<tokio::task::JoinHandle<anyhow::Result<()>>>,
 }
 
@@ -313,7 +312,6 @@ impl Load {
             stop,
             done,
             slowest_ms,
-            stalls: Stalls::watch(),
             running,
         }
     }
@@ -333,10 +331,10 @@ impl Load {
         for running in self.running {
             running.await??;
         }
-        // What a client waits that says nothing.
+        // A client with the default timeout would have noticed nothing.
         let slowest = Duration::from_millis(self.slowest_ms.load(Ordering::Relaxed));
         ensure!(
-            slowest <= DEADLINE_DEFAULT + self.stalls.longest(),
+            slowest <= speed::limit(DEADLINE_DEFAULT),
             "a request took {slowest:?}"
         );
         Ok(())

@@ -14,8 +14,9 @@ use anyhow::{Context, ensure};
 use futures::{StreamExt as _, future::try_join_all};
 use holdfast_proto::v1::{self, cache_service_client::CacheServiceClient};
 use holdfast_tests::{
-    cluster::{Cluster, until},
+    cluster::{Cluster, free_port_and, until},
     origin::{Behaviour, Origin},
+    speed,
 };
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
@@ -427,7 +428,7 @@ fn passed_on(origin: &Origin) -> anyhow::Result<String> {
 async fn unavailable_collector_does_not_affect_the_node() -> anyhow::Result<()> {
     // One takes connections and says nothing, the other's port is nobody's.
     let hangs = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let away = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+    let away = free_port_and(&[])?;
     for collector in [hangs.local_addr()?, away] {
         let mut cluster = processes().nodes(1, 1).configure()?;
         start(&mut cluster, collector, &[]).await?;
@@ -455,9 +456,10 @@ async fn unavailable_collector_does_not_affect_the_node() -> anyhow::Result<()> 
                 "{answer:?}"
             );
         }
-        let code = tokio::time::timeout(Duration::from_secs(10), cluster.stop_node(0))
+        let limit = speed::limit(Duration::from_secs(10));
+        let code = tokio::time::timeout(limit, cluster.stop_node(0))
             .await
-            .context("it has not stopped within 10 s")??;
+            .with_context(|| format!("the node has not stopped within {limit:?}"))??;
         ensure!(
             code == Some(0),
             "it exited with {code:?}: {}",
