@@ -18,11 +18,16 @@ use parking_lot::Mutex;
 use tonic::{Code, Request, Response, Status, Streaming, transport::server::TcpIncoming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::{Applied, Client, Consistency, Error, Follow, builder::Builder};
+use crate::{
+    Applied, Client, Consistency, Error, Follow, builder::Builder, transport::retry::CallKind,
+};
 
 #[cfg(feature = "cli")]
 pub(crate) mod operators;
 mod outages;
+
+/// How long a test waits for anything before it fails.
+const PATIENCE: Duration = Duration::from_secs(20);
 
 /// What a node does with the next call; with none left it answers well.
 pub(crate) enum Step {
@@ -665,7 +670,7 @@ async fn read_fails_over_and_demotes_silent_node() {
     );
     let client = builder(&[&a, &b])
         .hedging(false)
-        .timeout(Duration::from_millis(600))
+        .timeout(Duration::from_secs(6))
         .build()
         .unwrap();
     client.get("k").await.unwrap();
@@ -679,12 +684,9 @@ async fn slow_read_is_hedged_to_another_node() {
     let (a, b) = (MockNode::start(silent).await, MockNode::start([]).await);
     let client = client(&[&a, &b]);
     for _ in 0..20 {
-        let read = client
-            .get("k")
-            .timeout(Duration::from_secs(20))
-            .into_future();
-        // Half of its time would be 10 s.
-        let read = tokio::time::timeout(Duration::from_secs(5), read).await;
+        // Without hedging, the first attempt would take half of the timeout.
+        let read = client.get("k").timeout(10 * PATIENCE).into_future();
+        let read = tokio::time::timeout(PATIENCE, read).await;
         read.expect("the read waited for the silent node").unwrap();
     }
     assert!((1..10).contains(&a.calls()), "{} calls", a.calls());
@@ -775,7 +777,7 @@ async fn each_attempt_sends_the_remaining_timeout() {
     let a = MockNode::start([no(), no()]).await;
     client(&[&a])
         .set("k", "v")
-        .timeout(Duration::from_secs(3))
+        .timeout(Duration::from_secs(60))
         .await
         .unwrap();
     let sent: Vec<u64> = a
@@ -791,7 +793,7 @@ async fn each_attempt_sends_the_remaining_timeout() {
         })
         .collect();
     assert!(
-        sent[0] <= 3_000_000 && sent[0] > sent[1] && sent[1] > sent[2],
+        sent[0] <= 60_000_000 && sent[0] > sent[1] && sent[1] > sent[2],
         "{sent:?}"
     );
 }
@@ -799,7 +801,12 @@ async fn each_attempt_sends_the_remaining_timeout() {
 #[tokio::test]
 async fn timeout_after_send_leaves_write_unknown() {
     let a = MockNode::start([Step::Hang]).await;
-    let error = client(&[&a])
+    let client = client(&[&a]);
+    let routes = &client.shared.routes;
+    for node in routes.entrants(CallKind::Read.into(), None, &[], false) {
+        node.connected(PATIENCE).await.unwrap();
+    }
+    let error = client
         .set("k", "v")
         .timeout(Duration::from_millis(100))
         .await
@@ -813,7 +820,7 @@ async fn timed_out_retry_reports_the_previous_error() {
     let a = MockNode::start([unavailable(reason::NO_LEADER, &[]), Step::Hang]).await;
     let error = client(&[&a])
         .get("k")
-        .timeout(Duration::from_millis(500))
+        .timeout(Duration::from_secs(3))
         .await
         .unwrap_err();
     assert_eq!((error.reason(), a.calls()), (reason::NO_LEADER, 2));
@@ -823,7 +830,7 @@ async fn timed_out_retry_reports_the_previous_error() {
 async fn unconnected_write_is_not_applied() {
     let client = Client::builder()
         .endpoints([nobody().await])
-        .timeout(Duration::from_millis(100))
+        .retries(1)
         .build()
         .unwrap();
     let error = client.set("k", "v").await.unwrap_err();

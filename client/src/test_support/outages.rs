@@ -11,7 +11,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{MockNode, Step, black_hole, builder, nobody, unavailable};
+use super::{MockNode, PATIENCE, Step, black_hole, builder, nobody, unavailable};
 use crate::{
     Applied, Builder, Client, Follow,
     transport::{deadline::now, retry::CallKind},
@@ -19,7 +19,6 @@ use crate::{
 
 /// A timeout that no test waits for.
 const NEVER: Duration = Duration::from_secs(600);
-const PATIENCE: Duration = Duration::from_secs(20);
 
 fn leaderless(outage: Duration) -> Step {
     let millis = outage.as_millis().to_string();

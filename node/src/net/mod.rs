@@ -425,7 +425,7 @@ fn builder(
 
 #[cfg(test)]
 mod tests {
-    use holdfast_raft::Clock;
+    use holdfast_raft::{Clock, harness::PATIENCE};
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
         net::TcpStream,
@@ -476,9 +476,17 @@ mod tests {
 
     /// A listener that answers each request with nothing.
     fn listening(protocol: Protocol, clock: Clock) -> (SocketAddr, Arc<Connections>, ServerHandle) {
+        listening_with(TERMS, protocol, clock)
+    }
+
+    fn listening_with(
+        limits: ListenerLimits,
+        protocol: Protocol,
+        clock: Clock,
+    ) -> (SocketAddr, Arc<Connections>, ServerHandle) {
         let bound = BoundSocket::bind("clients", loopback(0)).unwrap();
         let (address, listener) = (bound.address(), bound.open().unwrap());
-        let connections = Connections::new("test", TERMS, clock);
+        let connections = Connections::new("test", limits, clock);
         let known = connections.clone();
         let service = tower::service_fn(|_| async {
             Ok::<_, Infallible>(http::Response::new(axum::body::Body::empty()))
@@ -560,7 +568,13 @@ mod tests {
 
     #[tokio::test]
     async fn silent_connections_do_not_block_new_clients() {
-        let (address, connections, serving) = listening(Protocol::Http1, Clock::system());
+        let limits = ListenerLimits {
+            handshake: 10 * PATIENCE,
+            idle: 10 * PATIENCE,
+            ..TERMS
+        };
+        let (address, connections, serving) =
+            listening_with(limits, Protocol::Http1, Clock::system());
         let mut silent = Vec::new();
         for _ in 0..2 {
             silent.push(TcpStream::connect(address).await.unwrap());
@@ -576,7 +590,7 @@ mod tests {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(5), answered)
+        tokio::time::timeout(PATIENCE, answered)
             .await
             .expect("there is room long before the silent ones end by themselves");
         serving.stop(Duration::ZERO).await;

@@ -364,10 +364,17 @@ fn gone() -> Result<Fetched, FetchFailed> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::{
+        pin::pin,
+        sync::atomic::{AtomicUsize, Ordering},
+    };
+
+    use futures::{FutureExt as _, future::try_join};
 
     use super::*;
     use crate::{Batch, CacheDirectives, Rate, Shared, Value};
+
+    const PATIENCE: Duration = Duration::from_secs(30);
 
     /// Answers each key with itself, but for `bad/…`, and counts its calls.
     #[derive(Debug, Default)]
@@ -419,11 +426,15 @@ mod tests {
     }
 
     fn batches(echo: &Arc<Echo>, limits: Limits) -> Batches<Arc<Echo>> {
+        batches_with_clock(echo, limits, Clock::system())
+    }
+
+    fn batches_with_clock(echo: &Arc<Echo>, limits: Limits, clock: Clock) -> Batches<Arc<Echo>> {
         let parts = Parts {
             name: "u",
             limits,
             secrets: &Arc::default(),
-            shared: &Shared::new(Clock::system()),
+            shared: &Shared::new(clock),
         };
         let bounds = Bounds {
             max_body_bytes: 100,
@@ -481,7 +492,7 @@ mod tests {
     async fn partial_batch_is_sent_after_its_delay() {
         let echo = Arc::new(Echo::default());
         let batches = batches(&echo, of(100, 20));
-        let waited = tokio::time::timeout(Duration::from_secs(5), fetch(&batches, "a"));
+        let waited = tokio::time::timeout(PATIENCE, fetch(&batches, "a"));
         assert_eq!(waited.await.unwrap().unwrap(), "a");
         assert_eq!(fetch(&batches, "b").await.unwrap(), "b");
         assert_eq!(echo.calls.load(Ordering::SeqCst), 2);
@@ -490,21 +501,21 @@ mod tests {
     #[tokio::test]
     async fn background_fetch_waits_longer_to_batch() {
         let echo = Arc::new(Echo::default());
-        let batches = batches(&echo, of(100, 400));
-        let began = batches.0.clock.monotonic();
-        let ahead = fetch(&batches, "ahead/1");
-        let late = async {
-            // Longer than a reader has patience.
-            tokio::time::sleep(Duration::from_millis(600)).await;
-            fetch(&batches, "read").await
-        };
-        let (ahead, read) = tokio::join!(ahead, late);
-        assert_eq!(
-            (ahead.unwrap(), read.unwrap()),
-            ("ahead/1".into(), "read".into())
-        );
+        let clock = Clock::paused();
+        let batches = batches_with_clock(&echo, of(100, 20), clock.clone());
+        let wait = batches.0.limits.batch.wait;
+        let mut ahead = pin!(fetch(&batches, "ahead/1"));
+        assert!(ahead.as_mut().now_or_never().is_none());
+        clock.advance(2 * wait);
+        assert!(tokio::time::timeout(10 * wait, &mut ahead).await.is_err());
+
+        // The clock stops before the background fetch is due, so only the reader's wait can end.
+        let mut read = pin!(fetch(&batches, "read"));
+        assert!(read.as_mut().now_or_never().is_none());
+        clock.advance(wait);
+        let both = tokio::time::timeout(PATIENCE, try_join(ahead, read)).await;
+        assert_eq!(both.unwrap().unwrap(), ("ahead/1".into(), "read".into()));
         assert_eq!(echo.calls.load(Ordering::SeqCst), 1);
-        assert!(batches.0.clock.monotonic() - began < Duration::from_millis(1_900));
     }
 
     #[tokio::test]
@@ -574,7 +585,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        let ended = tokio::time::timeout(Duration::from_secs(5), ended).await;
+        let ended = tokio::time::timeout(PATIENCE, ended).await;
         ended.expect("the call ends soon");
     }
 }

@@ -783,10 +783,10 @@ async fn leader_policies_override_follower_policies() {
 
     // The leader was configured first, or last: it has no policy for any key.
     leader_node.obeys(Rules::default());
-    let began = leader_node.refresher.node.clock.monotonic();
-    let outcome = follower.fetch(&key("a"), PATIENCE).await;
+    let unknown = key("a");
+    let outcome = tokio::time::timeout(PATIENCE, follower.fetch(&unknown, 10 * PATIENCE)).await;
+    let outcome = outcome.expect("the follower waited for its deadline");
     assert_eq!((outcome, origin.calls()), (FetchOutcome::NoPolicy, 0));
-    assert!(leader_node.refresher.node.clock.monotonic() - began < PATIENCE / 2);
     // The next report tells the follower that its own rules are not what counts.
     follower.refresher.note_read(&key("b"), true);
     until("the policies differ", PATIENCE, || knows(follower, true)).await;

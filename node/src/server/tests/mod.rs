@@ -285,7 +285,7 @@ async fn stop_ends_open_streams() {
         .unwrap()
         .into_inner();
     let watching = tokio::spawn(async move { while let Ok(Some(_)) = watch.message().await {} });
-    tokio::time::timeout(Duration::from_secs(9), node.stop())
+    tokio::time::timeout(harness::PATIENCE, node.stop())
         .await
         .expect("a stop is bounded");
     watching.await.unwrap();

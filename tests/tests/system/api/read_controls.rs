@@ -362,15 +362,9 @@ async fn fetch_on_miss_applies_with_network_first() -> anyhow::Result<()> {
     let first = "read: network_first, hard_timeout: 30s";
     let cluster = cluster(&origin, &format!("{first}, fetch_on_miss: async")).await?;
     let client = cluster.client(1);
-    let state = async |key: &str, on_miss: Option<FetchOnMiss>| {
-        let mut get = client.get(key).timeout(SECOND);
-        if let Some(on_miss) = on_miss {
-            get = get.fetch_on_miss(on_miss);
-        }
-        get.await.ok().map(|found| found.answer.state)
-    };
-    assert_eq!(state("user/7", None).await, Some(State::Placeholder));
-    assert_eq!(state("user/8", Some(FetchOnMiss::Sync)).await, None);
+    assert_eq!(client.get("user/7").await?.answer.state, State::Placeholder);
+    let waiting = client.get("user/8").fetch_on_miss(FetchOnMiss::Sync);
+    ensure!(waiting.timeout(SECOND).await.is_err());
     // Who wants the upstream's own word waits for it, unless the same request says otherwise.
     let asked = client.get("user/9").no_cache().timeout(SECOND);
     ensure!(asked.await.is_err());
@@ -383,7 +377,8 @@ async fn fetch_on_miss_applies_with_network_first() -> anyhow::Result<()> {
     gate.open();
     cluster
         .until("the value is there", async || {
-            state("user/7", None).await == Some(State::Fresh)
+            let found = client.get("user/7").await;
+            found.is_ok_and(|found| found.answer.state == State::Fresh)
         })
         .await?;
     let (one, next) = (client.get("user/7").await?, client.get("user/7").await?);
