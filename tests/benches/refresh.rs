@@ -487,7 +487,8 @@ async fn overdue() -> anyhow::Result<()> {
     client.get("user/hot").await?;
 
     let watched = cluster.clock.deadline(WATCHED_FOR);
-    let (mut longest, mut stale) = (Duration::ZERO, 0);
+    let mut longest = Duration::ZERO;
+    let mut stale = 0;
     while !watched.has_passed() {
         let asked = cluster.clock.monotonic();
         stale += usize::from(client.get("user/hot").await?.answer.state != State::Fresh);

@@ -232,7 +232,8 @@ async fn followers() -> anyhow::Result<()> {
     writes.more(CALLERS as u64).await?;
     let followers = [1, 2].map(|step| cluster.client((leader + step) % 3));
 
-    let (until, mut lags) = (writes.now() + LOAD, Vec::new());
+    let until = writes.now() + LOAD;
+    let mut lags = Vec::new();
     while writes.now() < until {
         for follower in &followers {
             lags.push(lag(follower, &writes).await?);

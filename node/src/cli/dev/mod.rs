@@ -130,7 +130,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), CliError> {
     let data_dir = || DataDir::open(arguments.data_dir.as_deref());
     if let Some((number, demo)) = arguments.child.assignment() {
         let config = arguments.config_of(number, &data_dir()?.path, &arguments.upstreams(demo))?;
-        let (configs, ready) = (vec![(number, config)], processes::report_ready);
+        let configs = vec![(number, config)];
+        let ready = processes::report_ready;
         let stop = processes::parent_stops()?;
         return run_nodes(&arguments, configs, &mut signals, ready, stop).await;
     }
@@ -153,8 +154,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), CliError> {
     let banner = Banner::new(&arguments, has_fallback);
 
     let outcome = if arguments.processes {
-        let (data_dir, demo) = (&data_dir.path, demo.address());
-        processes::run(&arguments, data_dir, demo, banner, &mut signals).await
+        let demo = demo.address();
+        processes::run(&arguments, &data_dir.path, demo, banner, &mut signals).await
     } else {
         let ready = || banner.print();
         run_nodes(&arguments, configs, &mut signals, ready, future::pending()).await

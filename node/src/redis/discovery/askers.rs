@@ -135,7 +135,8 @@ mod tests {
 
     #[test]
     fn address_expires_on_every_node_after_its_last_renewal() {
-        let (second, address) = (Duration::from_secs, Some(host(1)));
+        let second = Duration::from_secs;
+        let address = Some(host(1));
         let (mut asked, mut peer) = (Askers::default(), Askers::default());
         asked.note(address, second(0), second(10));
         asked.renew(address, second(20));
@@ -152,7 +153,8 @@ mod tests {
 
     #[test]
     fn expired_address_does_not_count_before_it_is_forgotten() {
-        let (second, address) = (Duration::from_secs, Some(host(1)));
+        let second = Duration::from_secs;
+        let address = Some(host(1));
         let mut askers = Askers::default();
         askers.note(address, second(0), second(10));
         assert!(askers.may_have_sent(address, second(9)));

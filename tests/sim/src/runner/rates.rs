@@ -92,7 +92,7 @@ pub(super) fn of_set(only: Option<&str>) -> Vec<Rate> {
     if only.is_none() {
         let faults = FaultKind::ALL.iter().map(|kind| (kind.counter(), 1));
         let each = faults.chain(MINIMUMS.iter().copied());
-        rates.extend(each.map(|it| minimum(None, it)));
+        rates.extend(each.map(|bound| minimum(None, bound)));
     }
     for &(counter, percent) in CEILINGS.iter().chain(workloads::proxy::CEILINGS) {
         rates.push(Rate::new(counter, Bound::Ceiling { percent }));
@@ -126,7 +126,7 @@ impl Rate {
                 per_ten_seeds,
                 workload,
             } => {
-                let has_run = |name| seed.workloads.iter().any(|it| it == name);
+                let has_run = |name| seed.workloads.iter().any(|ran| ran == name);
                 let runs = u64::from(workload.is_none_or(has_run));
                 (runs, (per_ten_seeds * runs) as f64 - (10 * count) as f64)
             }
@@ -160,7 +160,8 @@ impl Rate {
 
     /// Describes the rate if it is further beyond its bound than chance explains.
     pub(super) fn shortfall(&self) -> Option<String> {
-        let (counter, measured) = (self.counter, self.measured()?);
+        let counter = self.counter;
+        let measured = self.measured()?;
         let variance_of_sum = self.excess_squares - self.excess * self.excess / self.seeds as f64;
         let margin = STANDARD_ERRORS * variance_of_sum.max(0.0).sqrt();
         (self.is_judged() && self.excess > margin).then(|| match self.bound {

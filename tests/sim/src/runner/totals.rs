@@ -127,7 +127,10 @@ impl Totals {
         }
         let mut failures = Vec::from_iter(&self.failures);
         failures.sort_by_key(|case| case.seed());
-        if let Some(first) = failures.iter().find(|it| matches!(it, Case::Seed { .. })) {
+        if let Some(first) = failures
+            .iter()
+            .find(|case| matches!(case, Case::Seed { .. }))
+        {
             println!("first failing seed: {}", first.seed());
         }
         for case in &failures {
@@ -170,7 +173,7 @@ impl Totals {
                 self.events().filter_map(note).collect()
             }
             Coverage::Rates => {
-                let unjudged = self.rates.iter().filter(|it| !it.is_judged()).count();
+                let unjudged = self.rates.iter().filter(|rate| !rate.is_judged()).count();
                 let note = || format!("{unjudged} rates had too few seeds to be judged");
                 Vec::from_iter((unjudged > 0).then(note))
             }
@@ -188,7 +191,10 @@ impl Totals {
     /// Returns the counters that have a minimum.
     fn events(&self) -> impl Iterator<Item = &'static str> {
         let has_minimum = |rate: &&Rate| matches!(rate.bound, Bound::Minimum { .. });
-        self.rates.iter().filter(has_minimum).map(|it| it.counter)
+        self.rates
+            .iter()
+            .filter(has_minimum)
+            .map(|rate| rate.counter)
     }
 
     fn missed_events(&self) -> impl Iterator<Item = String> {
@@ -242,7 +248,10 @@ mod tests {
         for (name, count) in counts {
             report.counts.insert(name.to_owned(), count);
         }
-        report.workloads = workloads::ALL.iter().map(|it| it.name.into()).collect();
+        report.workloads = workloads::ALL
+            .iter()
+            .map(|workload| workload.name.into())
+            .collect();
         report
     }
 

@@ -86,7 +86,8 @@ async fn calls_fail(world: World, node: NodeId, timeout: Duration) -> anyhow::Re
         ("Get", get),
         ("BatchGet", batch),
     ] {
-        let (took, result) = (reply.end.time - reply.start.time, reply.result);
+        let took = reply.end.time - reply.start.time;
+        let result = reply.result;
         world.trace(format_args!("{method} took {took:?}: {result:?}"));
         ensure!(
             !matches!(result, Ok(true)) && took <= timeout + ROUNDING,

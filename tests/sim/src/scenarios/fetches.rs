@@ -136,11 +136,11 @@ pub(super) fn flood(setup: &mut Setup, world: World) -> Script {
             () = flood => {}
             failed = others => failed?,
         }
-        let waiting = hanging.iter().filter(|it| !it.is_finished()).count();
+        let waiting = hanging.iter().filter(|read| !read.is_finished()).count();
         ensure!(waiting > HANGING / 2, "only {waiting} misses still hang");
         hanging.iter().for_each(|task| task.abort());
         let replies = try_join_all(misses).await?;
-        let answered = replies.iter().filter(|it| it.result.is_ok()).count();
+        let answered = replies.iter().filter(|reply| reply.result.is_ok()).count();
         ensure!(
             (MISSES / 4..MISSES).contains(&answered),
             "{answered} of {MISSES} misses were answered"

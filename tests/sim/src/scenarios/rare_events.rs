@@ -216,7 +216,7 @@ fn ensure_counted(
     world: World,
     events: impl IntoIterator<Item = &'static str>,
 ) -> anyhow::Result<()> {
-    let missed = events.into_iter().filter(|it| world.counted(it) == 0);
+    let missed = events.into_iter().filter(|event| world.counted(event) == 0);
     let missed = Vec::from_iter(missed);
     ensure!(missed.is_empty(), "the scenario did not reach {missed:?}");
     Ok(())

@@ -35,7 +35,8 @@ pub(super) async fn measure(
 /// Stops and starts the leader and then each node in turn, while clients write through all of them.
 pub(super) async fn rolling_restart(world: World, pause_max: Duration) -> anyhow::Result<()> {
     const STOP_MAX: Duration = Duration::from_secs(10);
-    let (writers, began) = (Writers::new(world), world.time());
+    let writers = Writers::new(world);
+    let began = world.time();
     let steps = async {
         for node in [leader(world).await].into_iter().chain(NODES) {
             writers.more(4).await;

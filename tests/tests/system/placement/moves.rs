@@ -157,7 +157,10 @@ async fn cluster_grows_and_shrinks_under_load() -> anyhow::Result<()> {
             .count()
             == 5
             && is_settled(status)
-            && status.placement.as_ref().is_some_and(|it| it.is_balanced)
+            && status
+                .placement
+                .as_ref()
+                .is_some_and(|placement| placement.is_balanced)
     };
     let status = until_status(&cluster, 1, "the new nodes have their share", is_spread).await?;
     let mut replicas: Vec<u32> = status.nodes.iter().map(|node| node.replicas - 1).collect();

@@ -148,7 +148,8 @@ async fn hot_key_refreshes_ahead_once_per_cluster() -> anyhow::Result<()> {
     cluster.client(0).refresh("user/7").wait().await?;
     let before = waited(&cluster).await?;
     read_until_call(&wires, 2 + REFRESHES).await?;
-    let (refreshes, took) = (origin.calls() - 2, cluster.clock.monotonic() - start);
+    let refreshes = origin.calls() - 2;
+    let took = cluster.clock.monotonic() - start;
     ensure!(
         took >= INTERVAL_MIN * u32::try_from(refreshes)?,
         "{refreshes} refreshes in {took:?}"
