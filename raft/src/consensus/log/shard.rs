@@ -163,7 +163,7 @@ impl ShardLog {
 
     /// Reads a range, stopping after the entry that reaches `max_bytes`. Returns at least one entry
     /// if the range has any.
-    pub(super) async fn entries(
+    pub(crate) async fn entries(
         &self,
         start: u64,
         end: u64,

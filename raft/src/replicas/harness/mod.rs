@@ -11,7 +11,6 @@ use holdfast_proto::{
     Feature,
     peer::{Command, LogEntry, RosterRecord},
 };
-use openraft::RaftLogReader as _;
 use prost::Message as _;
 
 pub use self::ports::free_port_and;
@@ -56,8 +55,7 @@ pub fn logged_commands(replica: &Replica, index: u64) -> BoxFuture<'_, io::Resul
         let mut commands = Vec::new();
         for entry in replica
             .log()
-            .clone()
-            .try_get_log_entries(index + 1..)
+            .entries(index + 1, u64::MAX, usize::MAX)
             .await?
         {
             if let Payload::Normal(batch) = entry.payload {
