@@ -157,6 +157,8 @@ async fn fetches_until_a_holder_returns(fault: Fault) -> anyhow::Result<()> {
     ensure!(waited == 0.0, "{waited} reads waited for a holder");
 
     outage.end(fault).await?;
+    // The returning holders may still hold an election, which leaves the outcome of a write unknown.
+    outage.cluster.settle().await?;
     let written = writer.set("user/1", "written", None).await?.token;
     let read = writer.get("user/1", Consistency::Session, &written).await?;
     assert_eq!(text(&read), "written");
