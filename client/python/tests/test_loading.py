@@ -182,10 +182,15 @@ def stalled_loader(cluster: Cluster, key: str, scenario: str) -> Iterator[subpro
 def test_loader_that_holds_the_gil_loses_its_lease_but_stores(
     client: holdfast.Client, cluster: Cluster, key: str
 ) -> None:
+    def load() -> str:
+        assert app.stdout.read() == "slow\n"
+        # This loader began later, so its own result may replace the first one.
+        found = client.get(key, consistency=holdfast.Consistency.LINEARIZABLE)
+        assert (found.value, found.state) == (b"slow", State.FRESH)
+        return "second"
+
     with stalled_loader(cluster, key, "gil") as app:
-        assert client.get_or_load(key, lambda: f"second, after {app.stdout.read()}") == b"second, after slow\n"
-    found = client.get(key, consistency=holdfast.Consistency.LINEARIZABLE)
-    assert (found.value, found.state) == (b"slow", State.FRESH)
+        assert client.get_or_load(key, load) == b"second"
 
 
 def test_greenlet_that_does_not_yield_keeps_its_lease(client: holdfast.Client, cluster: Cluster, key: str) -> None:
