@@ -144,8 +144,7 @@ impl Client {
                 "PING" => !self.link.is_sentinel.load(Ordering::Relaxed),
                 _ => needs_quorum || matches!(spec.kind, Kind::Read | Kind::Keyspace),
             };
-            session.is_closing |= is_refused;
-            return is_refused.then(|| Reply::error(STALE));
+            return is_refused.then(|| send_away(session, STALE.to_owned()));
         }
         // The command would wait for a leader in vain. The error makes its client look for another node.
         if !needs_quorum || !session.is_authenticated() {
@@ -174,8 +173,7 @@ impl Client {
         state.probation.restart(session, now);
         let why = "this node cannot reach a quorum; connect to another node";
         if session.resp.settings.mode == RedisMode::Standalone {
-            session.is_closing = true;
-            return Some(Reply::error(format!("READONLY {why}")));
+            return Some(send_away(session, format!("READONLY {why}")));
         }
         // Some cluster clients reload the topology only after a redirection.
         let silent = state
@@ -188,15 +186,18 @@ impl Client {
         if let (Some(key), Some(target)) = (key, target.map(Endpoint::of)) {
             return Some(moved(Slot::of_redis_name(key), &target));
         }
-        session.is_closing = true;
-        Some(Reply::error(format!("CLUSTERDOWN {why}")))
+        Some(send_away(session, format!("CLUSTERDOWN {why}")))
+    }
+
+    fn is_closed_by_node(&self) -> bool {
+        self.link.leave.is_cancelled() || self.caller.is_asked_to_leave() || self.caller.is_ended()
     }
 }
 
 impl Drop for Client {
     fn drop(&mut self) {
         if self.is_cluster_client() {
-            let lifetime = if self.caller.is_asked_to_leave() || self.caller.is_ended() {
+            let lifetime = if self.is_closed_by_node() {
                 PAUSED_ADDRESS_LIFETIME
             } else {
                 ADDRESS_LIFETIME
@@ -276,4 +277,11 @@ pub(super) fn address(session: &Session) -> Option<IpAddr> {
         .caller
         .remote()
         .map(|remote| remote.address.ip().to_canonical())
+}
+
+/// Returns `error` as the connection's last reply.
+fn send_away(session: &mut Session, error: String) -> Reply {
+    session.is_closing = true;
+    session.caller.ask_to_leave();
+    Reply::error(error)
 }

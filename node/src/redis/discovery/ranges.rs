@@ -14,7 +14,8 @@ use crate::{policy::redis::RedisMode, redis::session::Session};
 
 /// How long an address counts as a cluster client's after its last connection.
 pub(super) const ADDRESS_LIFETIME: Duration = Duration::from_secs(600);
-/// The same if the node closed the connection, as when it was idle. Its client may still have the map.
+/// The same if the node closed the connection, because it was idle or the node was stale or cut off. Its
+/// client may still have the map.
 pub(super) const PAUSED_ADDRESS_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// How often the addresses of cluster clients are renewed.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);

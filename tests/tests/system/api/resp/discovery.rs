@@ -74,6 +74,22 @@ async fn until_disconnected(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Waits until all nodes reply to `DBSIZE` with a total of `expected`. A plain client counts every key on
+/// each node. No connection stays open between two counts.
+async fn until_counted(cluster: &Cluster, what: &str, expected: i64) -> anyhow::Result<()> {
+    until(what, async || {
+        let mut total = 0;
+        for node in 0..cluster.len() {
+            let Ok(RespReply::Integer(keys)) = call(cluster, node, "DBSIZE").await else {
+                return false;
+            };
+            total += keys;
+        }
+        total == expected
+    })
+    .await
+}
+
 /// Returns a connection to the node that discovery names, once it has been served there.
 async fn discovered(cluster: &Cluster) -> anyhow::Result<(usize, RespConnection)> {
     let named = named_by(cluster, &[0, 1, 2]).await?;
@@ -178,19 +194,6 @@ async fn address_is_a_cluster_client_until_it_has_left_every_node() -> anyhow::R
         .await?;
     let sets: Vec<String> = (0..KEYS).map(|n| format!("SET key:{n} 1")).collect();
     open(&cluster, 0).await?.pipeline(&sets).await?;
-    // A plain client counts every key on each node. No connection stays open between two counts.
-    let until_counted = async |what: &str, expected: i64| {
-        until(what, async || {
-            let mut total = 0;
-            for node in 0..3 {
-                if let Ok(RespReply::Integer(keys)) = call(&cluster, node, "DBSIZE").await {
-                    total += keys;
-                }
-            }
-            total == expected
-        })
-        .await
-    };
     let pass_seconds = async |seconds: u64| {
         cluster.advance(Duration::from_secs(seconds)).await?;
         cluster.run_background_tasks().await
@@ -203,26 +206,77 @@ async fn address_is_a_cluster_client_until_it_has_left_every_node() -> anyhow::R
         pass_seconds(15).await?;
         pass_seconds(60 * minutes - 15).await
     };
-    until_counted("a plain client counts all keys", 3 * KEYS).await?;
+    until_counted(&cluster, "a plain client counts all keys", 3 * KEYS).await?;
 
     let mut client = open(&cluster, 0).await?;
     client.call("CLUSTER SLOTS").await?;
     pass_minutes(20).await?;
-    until_counted("a connection to one node keeps the address", KEYS).await?;
+    until_counted(&cluster, "a connection to one node keeps the address", KEYS).await?;
 
     pass_minutes(20).await?;
     until_closed(&mut client).await?;
     until_disconnected(&cluster).await?;
     pass_minutes(60).await?;
-    until_counted("a client that was idle keeps the address", KEYS).await?;
+    until_counted(&cluster, "a client that was idle keeps the address", KEYS).await?;
 
     stay_away_minutes(25 * 60).await?;
-    until_counted("the idle client is forgotten", 3 * KEYS).await?;
+    until_counted(&cluster, "the idle client is forgotten", 3 * KEYS).await?;
 
     call(&cluster, 1, "CLUSTER NODES").await?;
-    until_counted("the address counts again", KEYS).await?;
+    until_counted(&cluster, "the address counts again", KEYS).await?;
     stay_away_minutes(11).await?;
-    until_counted("a client that left is forgotten", 3 * KEYS).await?;
+    until_counted(&cluster, "a client that left is forgotten", 3 * KEYS).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disconnected_client_stays_a_cluster_client() -> anyhow::Result<()> {
+    let mut cluster = voter_and_learner_with_a_key().await?;
+    let mut client = open(&cluster, 1).await?;
+    client.call("CLUSTER SLOTS").await?;
+    cluster.stop_node(0).await?;
+    until_closed(&mut client).await?;
+    check_cluster_client_after_an_hour(cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refused_client_stays_a_cluster_client() -> anyhow::Result<()> {
+    let mut cluster = voter_and_learner_with_a_key().await?;
+    cluster.stop_node(0).await?;
+    until("the learner is stale", async || {
+        is_error(&call(&cluster, 1, "PING").await, "MASTERDOWN")
+    })
+    .await?;
+    // A node that becomes stale disconnects all its clients once. This makes it do so now.
+    let _ = call(&cluster, 1, "CLUSTER INFO").await;
+    let mut client = open(&cluster, 1).await?;
+    client.call("CLUSTER SLOTS").await?;
+    ensure!(is_error(&client.call("GET key").await, "MASTERDOWN"));
+    until_closed(&mut client).await?;
+    check_cluster_client_after_an_hour(cluster).await
+}
+
+/// Starts a voter, and a learner that becomes stale without it.
+async fn voter_and_learner_with_a_key() -> anyhow::Result<Cluster> {
+    let setup = in_process().nodes(2, 1).learners(&[1]).shards(2).resp();
+    let cluster = setup
+        .slot_rule(SlotRule::Redis)
+        .extra("redis: {mode: cluster, max_staleness: 2s}\n")
+        .start()
+        .await?;
+    cluster.client(0).set("key", "value").await?;
+    until_counted(&cluster, "a plain client counts the key twice", 2).await?;
+    Ok(cluster)
+}
+
+/// Restarts the voter, and checks that a client that still has the slot map counts the key once.
+async fn check_cluster_client_after_an_hour(mut cluster: Cluster) -> anyhow::Result<()> {
+    cluster.start_node(0).await?;
+    cluster.settle().await?;
+    until_disconnected(&cluster).await?;
+    cluster.advance(Duration::from_secs(3600)).await?;
+    cluster.run_background_tasks().await?;
+    until_counted(&cluster, "the client counts the key once", 1).await?;
     cluster.stop().await
 }
 
