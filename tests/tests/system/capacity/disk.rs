@@ -107,7 +107,7 @@ async fn reloaded_quota_resumes_and_stops_writes() -> anyhow::Result<()> {
     let setup = in_process().shards(2).extra("storage: {max_bytes: 16MiB}");
     let cluster = setup.start().await?;
     let client = cluster.client_of_all();
-    let stored = fill_quota(&client, 16 << 20, |key| noise(key, VALUE_BYTES)).await?;
+    let stored = fill_quota(&client, 16 << 20, VALUE_BYTES).await?;
     let leader = cluster.leader().await?;
     let capacity = async || cluster.metric(leader, "holdfast_capacity_bytes", &[]).await;
     let small_capacity = capacity().await?;

@@ -1,38 +1,53 @@
 //! Fills a disk quota with values.
 
-use std::time::Duration;
-
-use anyhow::ensure;
+use anyhow::Context;
 use holdfast_client::{Client, Error};
+use holdfast_tests::cluster::until;
 
-/// A refusal that lasts this long is not due to the log or garbage.
-const RECLAIMED_WITHIN: Duration = Duration::from_secs(4);
+/// The fraction of the quota that the log and the engine's own files may take from new keys.
+const OVERHEAD_SHARE: usize = 8;
+/// The log of a small quota still holds a few values.
+const OVERHEAD_VALUES_MIN: usize = 4;
 
-/// Stores incompressible values as `k0`, `k1`, … until they fill the quota. Returns their number.
+/// Stores incompressible values as `k0`, `k1`, … until they alone exceed the quota, and waits until new
+/// keys are refused. Returns the number of values.
+///
+/// The first refusal does not last: a purge of the log can make room at any later time. So the last
+/// values replace empty ones, which a full disk still accepts.
 pub(crate) async fn fill_quota(
     client: &Client,
     quota_bytes: usize,
-    value: impl Fn(usize) -> Vec<u8>,
+    value_bytes: usize,
 ) -> anyhow::Result<usize> {
-    let (mut stored, mut bytes, mut refusals) = (0, 0, 0);
-    while refusals <= 20 {
-        let value = value(stored);
-        let size = value.len();
-        match client.set(format!("k{stored}"), value).await {
-            Ok(_) => (stored, bytes, refusals) = (stored + 1, bytes + size, 0),
-            Err(Error::DiskFull { .. }) => {
-                refusals += 1;
-                tokio::time::sleep(RECLAIMED_WITHIN / 20).await;
-            }
-            Err(error) => return Err(error.into()),
-        }
-        ensure!(bytes < 3 * quota_bytes, "{bytes} bytes were accepted");
+    let count = quota_bytes / value_bytes + 1;
+    let replaced = (count / OVERHEAD_SHARE).max(OVERHEAD_VALUES_MIN);
+    for key in count - replaced..count {
+        client.set(format!("k{key}"), "").await?;
     }
-    ensure!(
-        bytes > quota_bytes / 4 * 3,
-        "{bytes} bytes filled the quota"
-    );
-    Ok(stored)
+    for key in 0..count {
+        let stored = set_when_reclaimed(client, &format!("k{key}"), noise(key, value_bytes)).await;
+        stored.with_context(|| format!("only {key} of {count} values fit"))?;
+    }
+    // The leader learns of the usage with the next measurement.
+    let mut probes = 0;
+    until("new keys are refused", async || {
+        probes += 1;
+        let set = client.set(format!("probe{probes}"), "v").await;
+        matches!(set, Err(Error::DiskFull { .. }))
+    })
+    .await?;
+    Ok(count)
+}
+
+/// Waits while the log or garbage fills the quota. Any other error fails at once.
+async fn set_when_reclaimed(client: &Client, key: &str, value: Vec<u8>) -> anyhow::Result<()> {
+    let mut result = Ok(());
+    until("the value fits", async || {
+        result = client.set(key, value.clone()).await.map(drop);
+        !matches!(result, Err(Error::DiskFull { .. }))
+    })
+    .await?;
+    Ok(result?)
 }
 
 /// Returns bytes that do not compress.

@@ -4,15 +4,11 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, ensure};
-use holdfast_client::Error;
 use holdfast_tests::cluster::{Cluster, PATIENCE};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tracing::info;
 
-use crate::{
-    capacity::fill::{fill_quota, noise},
-    in_process,
-};
+use crate::{capacity::fill::fill_quota, in_process};
 
 /// Status, head and body of one request.
 async fn asked(
@@ -156,24 +152,10 @@ async fn full_disks_fail_write_readiness_and_health() -> anyhow::Result<()> {
     let client = cluster.client_of_all();
 
     info!("--- fill");
-    let value = |seed| noise(seed, 1_000_000);
-    client.set("grown", "v").await?;
-    let mut stored = fill_quota(&client, 16 << 20, value).await?;
-    // One full disk stops new keys, and the others may be just short of full. A replacement fills
-    // them too, unless they are far enough over the quota to refuse it.
-    match client.set("grown", value(1_000)).await {
-        Ok(_) | Err(Error::DiskFull { .. }) => {}
-        Err(error) => return Err(error.into()),
-    }
-    let mut refused = false;
+    let stored = fill_quota(&client, 16 << 20, 1_000_000).await?;
     for node in 0..3 {
         cluster
             .until(&format!("node {node} says that it is full"), async || {
-                // Log that nobody needs gives way to more of them.
-                match client.set(format!("k{stored}"), value(stored)).await {
-                    Ok(_) => stored += 1,
-                    Err(error) => refused |= matches!(error, Error::DiskFull { .. }),
-                }
                 let health = cluster.health(node);
                 matches!(cluster.admin(node, "/readyz/write").await, Ok((503, _)))
                     && health.is_ok_and(|(code, report)| {
@@ -185,7 +167,6 @@ async fn full_disks_fail_write_readiness_and_health() -> anyhow::Result<()> {
         probed(&cluster, node, "/readyz/write", 503, why).await?;
         probed(&cluster, node, "/readyz", 200, "ready").await?;
     }
-    ensure!(refused, "{stored} values were stored and none was refused");
     super::conditions::reports(&cluster, 0, "CRITICAL", "its disk is full").await?;
     let overview: serde_json::Value =
         serde_json::from_str(&cluster.admin(0, "/v1/overview").await?.1)?;

@@ -150,7 +150,7 @@ async fn full_disk_refuses_only_transactions_that_store() -> anyhow::Result<()> 
 
     let setup = crate::processes().nodes(1, 1);
     let cluster = setup.extra("storage: {max_bytes: 32MiB}").start().await?;
-    fill_quota(&cluster.client(0), 32 << 20, |key| noise(key, 100_000)).await?;
+    fill_quota(&cluster.client(0), 32 << 20, 100_000).await?;
     let wire = TxnWire::to(&cluster, 0);
     let store = Op::Set(v1::TxnSet {
         key: bytes("new"),
