@@ -46,6 +46,8 @@ struct Cuts {
     regions: &'static [&'static str],
     /// Nodes that reach each other and nobody else.
     island: watch::Sender<BTreeSet<usize>>,
+    /// A node that accepts no connection, but can make them.
+    unreachable: watch::Sender<Option<usize>>,
     /// Read by one connection at a time, for all.
     sockets: tokio::sync::Mutex<Sockets>,
 }
@@ -100,6 +102,7 @@ impl Distance {
                 processes: Mutex::new(vec![None; nodes]),
                 regions,
                 island: watch::Sender::new(BTreeSet::new()),
+                unreachable: watch::Sender::new(None),
                 sockets: Default::default(),
             }),
             round_trip,
@@ -158,9 +161,15 @@ impl Distance {
         self.cuts.island.send_replace(island);
     }
 
+    /// Holds back every connection to `node`, whichever process made it. Its own connections work.
+    pub fn make_unreachable(&self, node: usize) {
+        self.cuts.unreachable.send_replace(Some(node));
+    }
+
     /// Heals the partition and delivers the data that was held back.
     pub fn join(&self) {
         self.cut_off(&[]);
+        self.cuts.unreachable.send_replace(None);
     }
 }
 
@@ -218,6 +227,8 @@ impl Connection {
 
     /// Waits while its ends are cut off from each other.
     async fn is_open(&self) {
+        let mut unreachable = self.cuts.unreachable.subscribe();
+        let _ = unreachable.wait_for(|node| *node != Some(self.to)).await;
         let mut island = self.cuts.island.subscribe();
         // Who made the connection is looked for only once somebody is cut off.
         if island.borrow().is_empty() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use holdfast_raft::Clock;
 use holdfast_tests::{distance::Distance, web::Web};
 use tracing::info;
@@ -24,17 +24,14 @@ async fn restarted_node_is_ready_once_the_leader_reaches_it() -> anyhow::Result<
     info!("--- it reaches the others, but they cannot reach it");
     cluster.stop_node(2).await?;
     cluster.leader_of(&[0, 1]).await?;
-    // Only connections from known processes are cut.
-    for node in [0, 1] {
-        distance.runs_as(node, cluster.pid(node));
-    }
-    distance.cut_off(&[2]);
+    distance.make_unreachable(2);
     cluster.start_node(2).await?;
     let is_unreached = async || {
         let probe = cluster.admin(2, "/readyz").await;
         matches!(probe, Ok((503, why)) if why.contains("has not reached this node"))
     };
-    cluster.until("it says why", is_unreached).await?;
+    let reported = cluster.until("it says why", is_unreached).await;
+    reported.with_context(|| cluster.log_of(2))?;
     let health = cluster.holdfast(2, &["cluster", "health", "--self"])?;
     ensure!(!health.status.success(), "{health:?}");
 
