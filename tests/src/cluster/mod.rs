@@ -568,10 +568,16 @@ impl Cluster {
     }
 
     pub async fn ready(&self, node: usize) -> anyhow::Result<()> {
-        self.until(&format!("{} is ready", self.nodes[node].name), async || {
-            matches!(self.admin(node, "/readyz").await, Ok((200, _)))
-        })
-        .await
+        let mut probe = None;
+        let what = format!("{} is ready", self.nodes[node].name);
+        let waited = self.until(&what, async || {
+            matches!(
+                probe.insert(self.admin(node, "/readyz").await),
+                Ok((200, _))
+            )
+        });
+        let waited = waited.await;
+        waited.with_context(|| format!("/readyz gave {probe:?}\n{}", self.log_of(node)))
     }
 
     /// Waits until each of the node's replicas has a leader. Readiness does not wait for a slow election.
