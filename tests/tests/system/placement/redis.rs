@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use holdfast_raft::Clock;
 use holdfast_tests::{
     cluster::{Cluster, until},
@@ -200,10 +200,13 @@ async fn connection_never_goes_back_to_an_older_holder() -> anyhow::Result<()> {
     let open =
         async |cluster: &Cluster, node| RespConnection::open(cluster.addresses(node).resp).await;
     let until_reply = async |connection: &mut RespConnection, command: &str, reply: RespReply| {
-        until(command, async || {
-            connection.call(command).await.is_ok_and(|it| it == reply)
+        let mut last = None;
+        let waited = until(command, async || {
+            last = connection.call(command).await.ok();
+            last.as_ref() == Some(&reply)
         })
-        .await
+        .await;
+        waited.with_context(|| format!("expected {reply:?}, last got {last:?}"))
     };
     let write = async |connection: &mut RespConnection, value: &str| {
         let command = format!("HSET {key} field {value}");
@@ -239,19 +242,37 @@ async fn connection_never_goes_back_to_an_older_holder() -> anyhow::Result<()> {
     cluster.kill(holders[1])?;
     cluster.kill(holders[2])?;
     cluster.start_node(older).await?;
-    until_reply(&mut open(&cluster, 0).await?, &read, bulk("old")).await?;
-    let replies = tokio::try_join!(
-        reader.call(&read),
-        transaction.call(&read),
-        script.call(&read)
+    // A MULTI that had to go through the log binds every connection to node 0, so another node
+    // shows that the holder serves its old value.
+    let bystander = (1..cluster.len()).find(|node| !holders.contains(node));
+    let mut fresh = open(&cluster, bystander.expect("two nodes lack the shard")).await?;
+    until_reply(&mut fresh, &read, bulk("old")).await?;
+    tokio::try_join!(
+        until_behind(&mut reader, &read),
+        until_behind(&mut transaction, &read),
+        until_behind(&mut script, &read)
     )?;
-    let is_behind =
-        |it: &RespReply| matches!(it, RespReply::Error(why) if why.starts_with("TRYAGAIN"));
-    let replies = <[_; 3]>::from(replies);
-    assert!(replies.iter().all(is_behind), "{replies:?}");
 
     cluster.start_node(holders[1]).await?;
     until_reply(&mut reader, &read, bulk("new")).await
+}
+
+/// Waits until a holder refuses `read` because it is behind. The node may still count a restarted
+/// holder as down, and refuse for that reason. Any other reply fails at once.
+async fn until_behind(connection: &mut RespConnection, read: &str) -> anyhow::Result<()> {
+    let is_error = |reply: &RespReply, code: &str| match reply {
+        RespReply::Error(message) => message.starts_with(code),
+        _ => false,
+    };
+    let mut last = Ok(RespReply::Nil);
+    until("a holder responds", async || {
+        last = connection.call(read).await;
+        !matches!(&last, Ok(reply) if is_error(reply, "CLUSTERDOWN"))
+    })
+    .await?;
+    let reply = last?;
+    ensure!(is_error(&reply, "TRYAGAIN"), "{reply:?}");
+    Ok(())
 }
 
 /// Each command sees the one before it, although they alternate between two connections.
