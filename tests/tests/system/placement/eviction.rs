@@ -1,11 +1,14 @@
 //! Disk limits and policy quotas when each node holds only some shards.
 
-use std::{fs, ops::Range};
+use std::{fs, ops::Range, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use holdfast_client::Client;
 use holdfast_proto::v1;
-use holdfast_tests::cluster::{Cluster, until};
+use holdfast_tests::{
+    cluster::{Cluster, until},
+    speed,
+};
 
 use super::{
     cli::until_check_reports, holders, moves::remove, placed, start, status, until_settled,
@@ -53,7 +56,14 @@ async fn policy_quotas_cover_the_shards_of_other_nodes() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_cache_shrinks_from_six_to_five_nodes() -> anyhow::Result<()> {
     let cluster = start_with(6, 7, "[{match: \"*\", eviction: all}]").await?;
-    let client = cluster.client_of(&[0, 1, 2, 3, 4]);
+    let staying = (0..5).map(|node| cluster.addresses(node).client.to_string());
+    // A write may wait for eviction, and then for its shard's next leader.
+    let timeout = speed::limit(Duration::from_secs(5));
+    let client = cluster
+        .builder()
+        .endpoints(staying)
+        .timeout(timeout)
+        .build()?;
     // Six nodes with three replicas hold at most twice one node's quota.
     set_all(&client, "old", 0..2 * DISK_VALUES).await?;
     let full = until_within_capacity(&cluster, 6).await?;
