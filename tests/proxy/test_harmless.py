@@ -23,7 +23,7 @@ def test_reads_pass_through_without_a_quorum(start, own_api):
             lambda path=path: call(alone.client_port, f"/v1/kv/api{path}", Cache_Control="only-if-cached").status == 200
         )
     for node in others:
-        node.process.send_signal(signal.SIGSTOP)
+        node.freeze()
     until(lambda: not alone.is_writable())
     time.sleep(2)
     for path, headers in (kinds | {"/new": FRESH}).items():

@@ -84,7 +84,7 @@ def test_new_leader_refreshes_variants_and_a_restart_keeps_them(start, own_api, 
         return [read(node.proxy_port, target, X_Language=language, **headers).body for language in ("de", "fr")]
 
     assert bodies(nodes[0], stored) == [b"de1", b"fr1"]
-    nodes[2].process.send_signal(signal.SIGSTOP)
+    nodes[2].freeze()
     version = "2"
     until(lambda: bodies(nodes[0], Cache_Control="only-if-cached") == [b"de2", b"fr2"])
     assert {request.target for request in own_api.requests} == {target}
@@ -101,7 +101,7 @@ def test_failover_mode_fetches_variants(start, own_api):
     alone, *others = start({"url": own_api.url}, nodes=3, failover={"after": "2s"})
     own_api.routes["/a"] = lambda request: (200, VARIED | FRESH, request.headers["X-Language"].encode())
     for node in others:
-        node.process.send_signal(signal.SIGSTOP)
+        node.freeze()
     until(lambda: alone.metric("failover_active"))
     for language in ("de", "fr") * 2:
         assert call(alone.proxy_port, "/a", X_Language=language).body.decode() == language

@@ -153,7 +153,7 @@ def test_lagging_follower_does_not_serve_a_rejected_response(api, nodes):
     for number in range(10):
         path = f"/lagging/{number}"
         api.routes[path] = (200, {"Cache-Control": "no-cache"}, b"good")
-        follower.process.send_signal(signal.SIGSTOP)
+        follower.freeze()
         try:
             stored(leader.proxy_port, path)
             api.routes[path] = (400, {}, b"")
@@ -169,7 +169,7 @@ def test_lagging_follower_does_not_inherit_the_failure_of_another_variant(start,
         path = f"/{number}"
         own_api.routes[path] = (200, headers, b"old")
         stored(follower.proxy_port, path, X_Shop="a")
-        follower.process.send_signal(signal.SIGSTOP)
+        follower.freeze()
         try:
             # The URL's first response becomes that of the shop which then fails.
             call(leader.proxy_port, path, "PUT", b"")

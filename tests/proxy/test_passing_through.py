@@ -17,7 +17,7 @@ GOOD = b'{"data": {"a": 1}}'
 def lose_quorum(stack):
     def freeze(followers):
         for node in followers:
-            node.process.send_signal(signal.SIGSTOP)
+            node.freeze()
             stack.callback(node.process.send_signal, signal.SIGCONT)
 
     return freeze

@@ -2,7 +2,6 @@
 
 import json
 import os
-import signal
 import time
 
 import pytest
@@ -132,7 +131,7 @@ def test_entry_outlives_a_frozen_leader(start, own_api):
     follower, _, leader = start({"url": own_api.url}, proxy={"per_caller": True}, nodes=3)
     own_api.routes["/user"] = echo(BRIEF)
     stored(follower.proxy_port, "/user", **ADA)
-    leader.process.send_signal(signal.SIGSTOP)
+    leader.freeze()
     assert call(follower.proxy_port, "/user", **BOB).body == b"token bob /user"
     own_api.routes["/user"] = (200, BRIEF, b"new")
     until(lambda: call(follower.proxy_port, "/user", **ADA).body == b"new")

@@ -1,7 +1,6 @@
 """A miss that times out reports an overload only if its leader is alive."""
 
 import json
-import signal
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -52,7 +51,7 @@ def test_miss_without_a_quorum_is_no_overload(
     until(lambda: call(node.client_port, "/v1/kv/src/first").status == 200)
     until(lambda: call(node.proxy_port, "/a?first").status == 200)
     for other in others:
-        other.process.send_signal(signal.SIGSTOP)
+        other.freeze()
     with ThreadPoolExecutor(5) as pool:
         hurried = [pool.submit(rest_error, node, f"src/{it}", Holdfast_Timeout=it) for it in ("100ms", "300ms")]
         patient = pool.submit(rest_error, node, "src/rest")

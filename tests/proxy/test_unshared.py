@@ -52,7 +52,7 @@ def test_follower_needs_no_leader(start, own_api, stack):
     follower, *others = start({"url": own_api.url}, nodes=3)
     learn(follower, own_api)
     for node in others:
-        node.process.send_signal(signal.SIGSTOP)
+        node.freeze()
         stack.callback(node.process.send_signal, signal.SIGCONT)
     assert call(follower.proxy_port, "/a").body == b"own"
 

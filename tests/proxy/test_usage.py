@@ -3,7 +3,6 @@
 import hashlib
 import json
 import os
-import signal
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -135,7 +134,7 @@ def test_inspect_on_a_follower_knows_the_reads_of_other_nodes(start: Start, own_
     assert forecast["reason"] in inspected["why"]
     assert "read rate" in holdfast(follower, "inspect", "user/7")
 
-    leader.process.send_signal(signal.SIGSTOP)
+    leader.freeze()
     forecast = inspect(follower)["forecast"]
     assert (forecast["from_leader"], forecast["will_refresh"]) == (False, False)
     assert "on one follower" in forecast["reason"]

@@ -64,7 +64,7 @@ def test_write_succeeds_with_frozen_nodes_and_invalidates_when_they_return(start
     document(own_api, "/a")
     for number, node in enumerate(others):
         stored(node.proxy_port, "/a")
-        node.process.send_signal(signal.SIGSTOP)
+        node.freeze()
         assert call(writer.proxy_port, "/a", "PUT", b"%d" % number).status == 200
         assert call(writer.proxy_port, "/a").body == b"%d" % number
     for node in others:

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import signal
 import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -63,6 +64,11 @@ class Node(Server):
     @property
     def name(self) -> str:
         return self.data_dir.name
+
+    def freeze(self) -> None:
+        """Sends SIGSTOP, and waits until all threads have stopped. They can run for a while after the signal."""
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def is_writable(self) -> bool:
         return request(self.admin_port, "GET", "/readyz/write")[0] == 200
