@@ -4,10 +4,14 @@ use std::{
     fs::File,
     io::{BufRead as _, BufReader, Seek as _},
     process::Stdio,
+    time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
-use holdfast_tests::origin::{Behaviour, Origin};
+use holdfast_tests::{
+    origin::{Behaviour, Origin},
+    speed,
+};
 use serde_json::{Value, json};
 use tracing::info;
 
@@ -158,13 +162,19 @@ async fn exit_code_reflects_the_outcome() -> anyhow::Result<()> {
             matches!(cluster.admin(asked, "/readyz/write").await, Ok((503, _)))
         })
         .await?;
-    let refused = user.types("set k lost --timeout 1s -o json").await?;
+    // The node holds a request until just before its deadline, so a late refusal would be a timeout.
+    let timeout = speed::limit(Duration::from_secs(1)).as_secs();
+    let refused = user
+        .types(&format!("set k lost --timeout {timeout}s -o json"))
+        .await?;
     ensure!(
         refused.code == Some(4) && refused.error()?["applied"] == "no",
         "{refused:?}"
     );
     let refused = user
-        .types("get k --consistency linearizable --timeout 1s -o json")
+        .types(&format!(
+            "get k --consistency linearizable --timeout {timeout}s -o json"
+        ))
         .await?;
     ensure!(
         refused.code == Some(4) && refused.error()?["code"] == "UNAVAILABLE",
