@@ -119,6 +119,8 @@ async fn former_holders_delete_replicas_and_get_them_back() -> anyhow::Result<()
     cluster.ready(3).await?;
     assert_eq!(states_on_disk(&cluster, 3), 4);
 
+    // The kill ended the long lease, and a leader whose lease lapses refuses the request.
+    cluster.settle().await?;
     let status = set_replicas(&cluster, 0).await?;
     assert!(status.per_shard.iter().all(|shard| shard.voters.len() == 4));
     has_states(&cluster, 5).await?;
