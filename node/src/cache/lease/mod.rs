@@ -527,14 +527,16 @@ impl Leases {
             }
             let (route, progress) = self.ending_lease(&key, &call.deadline).await?;
             let failed = || next_failure(progress.failures, rules.leased(&key), retry_after);
-            let op = Op::AbandonLease(AbandonLease {
+            let abandon = AbandonLease {
                 id: request.lease_id,
                 failed: request.failed.then(failed),
                 key: key.into(),
-            });
-            Ok::<_, Error>((route, op, request_id))
+            };
+            Ok::<_, Error>((route, abandon, request_id))
         };
-        let (route, op, request_id) = build_command.await.map_err(Error::not_applied)?;
+        let (route, abandon, request_id) = build_command.await.map_err(Error::not_applied)?;
+        let backoff_ms = abandon.failed.as_ref().map(|failed| failed.retry_after_ms);
+        let op = Op::AbandonLease(abandon);
         let peers = self.router.require_peers().map_err(Error::not_applied)?;
         let (writes, revisions) = (&self.writes, self.tokens.shard_revisions());
         let outcome = writes.propose(&peers, route, op, request_id, &call.deadline);
@@ -564,6 +566,7 @@ impl Leases {
                 replica: Some(written.replica),
                 token: written.token.encode(),
                 stale,
+                backoff_ms,
             },
             leader: written.leader,
         })

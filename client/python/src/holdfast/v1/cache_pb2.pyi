@@ -518,16 +518,18 @@ class AbandonLeaseRequest(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., failed: bool = ..., retry_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ...) -> None: ...
 
 class AbandonLeaseResponse(_message.Message):
-    __slots__ = ("existed", "replica", "token", "stale")
+    __slots__ = ("existed", "replica", "token", "stale", "backoff_ms")
     EXISTED_FIELD_NUMBER: _ClassVar[int]
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     STALE_FIELD_NUMBER: _ClassVar[int]
+    BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
     existed: bool
     replica: Replica
     token: bytes
     stale: bool
-    def __init__(self, existed: bool = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., stale: bool = ...) -> None: ...
+    backoff_ms: int
+    def __init__(self, existed: bool = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., stale: bool = ..., backoff_ms: _Optional[int] = ...) -> None: ...
 
 class DeleteRequest(_message.Message):
     __slots__ = ("key", "tag", "prefix", "all", "request_id")
