@@ -7,20 +7,28 @@ prints `{"event": "ready", "id": 0}` once it has started, and exits at the end o
 |--|--|--|
 | `call` | `client`, `key` | Starts a call. A client is created with default settings when it is first named. |
 | | `ttl_ms`, `stale_ms`, `stale_if_error_ms`, `tags` | The call's options. `stale_ms` is `stale_while_revalidate`. |
-| | `lease_timeout_ms`, `deadline_ms` | The deadline is set in the language's usual way. |
+| | `lease_timeout_ms`, `deadline_ms` | The deadline is set in the language's usual way. Threads use `timeout`. |
 | | `released` | Uses the call of release 0.1.2, whose loader returns only a value. Its `state` is not checked. |
+| | `foreground` | Sets the option of that name. |
+| | `linger_ms` | A cancelled loader takes this long to end. Rust drops it instead. |
 | | `block_ms` | The loader first sleeps without yielding its thread or event loop. |
 | `finish` | `value`, `repeat`, `ttl_ms`, `tags` | The call's loader returns `value`, `repeat` times over. |
 | | `not_found`, `error` | It returns "not found", or fails with the driver's own error. |
+| | `inner` | It makes this `call` on the same client. The value or error of that replaces `value`. |
 | `cancel` | | Cancels the call. |
+| `write` | `client`, `key`, `kind` | Sends a `set` of "written", a `delete` or an `invalidate`, with a timeout of 2 s. |
+| | | The kind `tag` invalidates the tag in `key`, and `prefix` deletes that prefix. |
+| `collect` | | Collects garbage. |
 | `compare` | `client`, `key`, `rounds` | Times 1,000 Gets, then 1,000 get-or-loads, of a stored key in each round. |
 
 | `event` | Fields besides `id` | Meaning |
 |--|--|--|
 | `loading` | | The call's loader has started, and waits for `finish`. |
-| `aborted` | | That loader was cancelled. |
+| `aborted` | | That loader was cancelled, and has ended. |
+| `freed` | | That loader's error was freed. |
 | `result` | `state`, `value`, `size` | `fresh`, `stale`, `stale_on_error` or `not_found`, and the first 100 bytes. |
 | | `error`, `cause` | `loader`, `failing`, `cancelled`, `deadline` or a message. `cause` may be `loader`. |
+| | `state` | `done` for a write, even if it failed. |
 | | `get`, `load` | The seconds that each round of `compare` took, as two lists. |
 
 After it has noted a result, a driver overwrites the bytes if the language allows that.
@@ -52,7 +60,7 @@ COMMANDS = {
     "threads": [*_PYTHON, "threads"],
     "asyncio": [*_PYTHON, "asyncio"],
     "go": [str(_TARGET / "client-go/loading-driver")],
-    "typescript": ["node", str(_TARGET / "client-typescript/driver/typescript_loading.mjs")],
+    "typescript": ["node", "--expose-gc", str(_TARGET / "client-typescript/driver/typescript_loading.mjs")],
 }
 
 Event = dict[str, Any]
@@ -68,9 +76,12 @@ class Driver:
         assert self.wait(lambda: self.event("ready", 0)), f"{process.args!r} did not start"
 
     def call(self, key: str, op: str = "call", client: str = "a", **options: object) -> Call:
-        call = Call(self, next(self._ids))
+        call = self.new_call()
         self.send(op, call.id, key=key, client=client, **options)
         return call
+
+    def new_call(self) -> Call:
+        return Call(self, next(self._ids))
 
     def send(self, op: str, id: int, **fields: object) -> None:
         print(json.dumps({"op": op, "id": id, **fields}), file=self.process.stdin, flush=True)
@@ -113,6 +124,12 @@ class Call:
         """Ends the loader, once it has started."""
         self.loading().driver.send("finish", self.id, value=value, **result)
         return self
+
+    def nest(self, key: str, **options: object) -> Call:
+        """Makes the loader call get-or-load, and end with the result. Returns that call."""
+        inner = self.driver.new_call()
+        self.finish(inner={"id": inner.id, "key": key, **options})
+        return inner
 
     def cancel(self) -> None:
         self.driver.send("cancel", self.id)

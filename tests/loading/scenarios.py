@@ -12,11 +12,13 @@ from functools import partial
 
 from driver import COMMANDS, PATIENCE_SECONDS
 from harness.process import request
-from scene import until
+from scene import QUIET_SECONDS, until
 
 ALL = tuple(COMMANDS)
 #: A blocking Python call cannot be cancelled.
 CANCELLABLE = tuple(library for library in ALL if library != "threads")
+#: The libraries whose first load can outlive its caller.
+DETACHING = ("rust", "go", "typescript")
 #: Longer than a lease that is not renewed.
 LAPSE_SECONDS = 8
 HOUR_MS = 3_600_000
@@ -215,22 +217,9 @@ def callers_share_a_value_that_is_too_large(s):
     s.only_loader(calls).finish("x", repeat=1_200_000)
     assert results(calls) == {("fresh", "x" * 100)}
     assert {call.expect("result")["size"] for call in calls} == {1_200_000}
-    s.await_abandoned_lease()
+    # The first completion is that of the application's warm-up.
+    s.await_ended_lease("completed", before=1)
     assert s.call("b").loading(s.target(3))
-
-
-@scenario(CANCELLABLE)
-def load_runs_while_any_caller_waits(s):
-    first = s.call().loading()
-    second = s.call()
-    s.keep_waiting([second])
-    first.cancel()
-    assert first.result() == ("cancelled", "")
-    s.keep_waiting([second])
-    assert not first.has("aborted")
-    first.finish("shared")
-    assert second.result() == ("fresh", "shared")
-    assert s.stored() == ("fresh", "shared")
 
 
 @scenario(CANCELLABLE, nodes=1)
@@ -238,10 +227,11 @@ def last_caller_cancels_the_load_and_releases_its_lease(s):
     first = s.call().loading()
     second = s.call()
     s.keep_waiting([second])
-    first.cancel()
     second.cancel()
+    assert second.result() == ("cancelled", "")
+    first.cancel()
     first.expect("aborted")
-    s.await_abandoned_lease()
+    s.await_ended_lease("abandoned")
     assert s.call("b").loading(s.target(3)).finish("next").result() == ("fresh", "next")
 
 
@@ -265,7 +255,223 @@ def waiter_takes_over_from_a_client_that_stores_nothing(s):
     assert results(calls) == {("fresh", "small")}
 
 
+# ---- Callers that leave ----
+
+
+def leave_to_a_waiter(s, seconds=QUIET_SECONDS, **options):
+    """Returns a call that was cancelled during its load, and one that had waited for that load."""
+    first = s.call(**options).loading()
+    second = s.call(**options)
+    s.keep_waiting([second], seconds)
+    first.cancel()
+    assert first.result() == ("cancelled", "")
+    return first, second
+
+
+@scenario(CANCELLABLE, entry=False, released=True)
+def hung_load_fails_only_its_caller(s, variant):
+    first, second = leave_to_a_waiter(s, released=variant)
+    third = s.call()
+    second.loading()
+    assert second.finish("second").result()[1] == "second"
+    assert third.result() == ("fresh", "second")
+    assert s.stored() == ("fresh", "second")
+    first.expect("aborted")
+
+
+@scenario(CANCELLABLE)
+def second_hung_load_is_replaced_too(s):
+    _, second = leave_to_a_waiter(s)
+    second.loading()
+    third = s.call()
+    s.keep_waiting([third])
+    second.cancel()
+    assert third.finish("third").result() == ("fresh", "third")
+    assert s.stored() == ("fresh", "third")
+
+
+@scenario()
+def hung_load_of_a_patient_caller_is_replaced(s):
+    first = s.call().loading()
+    hasty = s.call(deadline_ms=4000)
+    time.sleep(QUIET_SECONDS)
+    patient = s.call()
+    assert hasty.result() == ("deadline", "")
+    assert patient.finish("second").result() == ("fresh", "second")
+    assert s.stored() == ("fresh", "second")
+    assert not first.has("aborted")
+    assert first.finish("late").result()[1] in ("late", "second")
+    assert s.stored() == ("fresh", "second")
+
+
+@scenario(DETACHING)
+def load_outlives_its_caller_and_the_first_value_wins(s):
+    first, second = leave_to_a_waiter(s)
+    second.loading()
+    first.finish("first")
+    assert second.result() == ("fresh", "first")
+    assert s.stored() == ("fresh", "first")
+    second.expect("aborted")
+
+
+@scenario(CANCELLABLE)
+def slow_load_outlives_impatient_callers(s):
+    first, second = leave_to_a_waiter(s, LAPSE_SECONDS)
+    second.loading()
+    third = s.call()
+    s.keep_waiting([third])
+    second.cancel()
+    s.keep_waiting([third])
+    (first if s.library in DETACHING else second).finish("slow")
+    assert third.result() == ("fresh", "slow")
+    assert s.stored() == ("fresh", "slow")
+
+
+@scenario(DETACHING)
+def error_after_its_caller_left_is_not_shared(s):
+    first, second = leave_to_a_waiter(s)
+    second.loading()
+    third = s.call()
+    first.finish(error=True)
+    s.keep_waiting([third])
+    assert results([second.finish("own"), third]) == {("fresh", "own")}
+    assert s.stored() == ("fresh", "own")
+
+
+@scenario(CANCELLABLE)
+def error_of_a_caller_that_took_over_is_shared(s):
+    _, second = leave_to_a_waiter(s)
+    second.loading()
+    third = s.call()
+    s.keep_waiting([third])
+    assert results([second.finish(error=True), third]) == {("loader", "")}
+
+
+@scenario(CANCELLABLE, nodes=1)
+def hung_load_fails_only_its_caller_without_a_cluster(s):
+    app = s.app
+    halt(s.nodes[0].process, signal.SIGKILL)
+    assert app.call("other").finish("direct").result() == ("fresh", "direct")
+    _, second = leave_to_a_waiter(s)
+    assert second.finish("second").result() == ("fresh", "second")
+
+
+@scenario()
+def loaders_error_is_freed_after_its_backoff(s):
+    s.key = f"brief/{s.key}"
+    call = s.call().finish(error=True)
+    assert call.result() == ("loader", "")
+
+    def is_freed():
+        s.app.send("collect", 0)
+        return s.app.wait(lambda: call.has("freed"), 0.5)
+
+    until("the error is freed", is_freed)
+
+
+@scenario()
+def loaders_error_is_kept_during_a_long_backoff(s):
+    assert s.call().finish(error=True).result() == ("loader", "")
+    time.sleep(4)
+    assert s.call().result() == (("loader", "") if s.library == "rust" else ("failing", "loader"))
+
+
+# ---- Foreground mode ----
+
+
+@scenario(entry=False, released=True)
+def foreground_caller_waits_for_its_refresh(s, variant):
+    s.store_stale("old")
+    call = s.call(foreground=True, released=variant).loading()
+    assert results([s.call(client, foreground=True) for client in "ab"]) == {("stale", "old")}
+    assert not call.has("result")
+    assert call.finish("new").result()[1] == "new"
+    assert s.stored() == ("fresh", "new")
+
+
+@scenario()
+def failed_foreground_refresh_returns_the_old_value(s):
+    s.store_stale("old")
+    assert s.call(foreground=True).finish(error=True).result() == ("stale", "old")
+
+
+@scenario(CANCELLABLE)
+def foreground_loader_ends_before_its_call(s):
+    first, second = leave_to_a_waiter(s, foreground=True, linger_ms=500)
+    assert first.has("aborted")
+    second.loading()
+    third = s.call(foreground=True)
+    s.keep_waiting([third])
+    second.cancel()
+    assert second.result() == ("cancelled", "")
+    assert second.has("aborted")
+    assert third.finish("third").result() == ("fresh", "third")
+    assert s.stored() == ("fresh", "third")
+
+
+# ---- Loads within a loader ----
+
+
+@scenario(miss=False, refresh=True)
+def inner_call_refreshes_a_stale_value(s, variant):
+    price = s.with_other_key()
+    price.store_stale("old")
+    if variant:
+        s.store_stale("old")
+    assert s.call().nest(price.key).finish("new").result() == ("fresh", "new")
+    s.await_stored("fresh", "new")
+
+
+@scenario(failing=True, loaded_by_another=False)
+def result_built_from_a_stale_value_is_stale(s, variant):
+    price = s.with_other_key()
+    price.store_stale("old")
+    if not variant:
+        price.call("b").loading()
+    page = s.call()
+    inner = page.nest(price.key)
+    if variant:
+        inner.finish(error=True)
+    assert results([inner, page]) == {("stale", "old")}
+    s.await_stored("stale", "old")
+
+
+@scenario(miss=False, refresh=True)
+def loader_does_not_wait_for_its_own_key(s, variant):
+    if variant:
+        s.store_stale("old")
+    assert s.call().nest(s.key).finish("inner").result() == ("fresh", "inner")
+    s.await_stored("fresh", "inner")
+
+
+@scenario()
+def loader_does_not_wait_for_an_enclosing_key(s):
+    outer = s.call()
+    outer.nest(s.with_other_key().key).nest(s.key).finish("inner")
+    assert outer.result() == ("fresh", "inner")
+
+
 # ---- Changes during a load ----
+
+
+@scenario(nodes=1, **{kind: kind for kind in ("set", "delete", "invalidate", "tag", "prefix")})
+def failed_write_closes_the_clients_load(s, variant):
+    app = s.app
+    halt(s.nodes[0].process, signal.SIGKILL)
+    before = app.call(s.key).loading()
+    s.write(variant)
+    assert s.call().finish("new").result() == ("fresh", "new")
+    assert before.finish("old").result() == ("fresh", "old")
+
+
+@scenario(invalidate="invalidate", tag="tag")
+def caller_reads_its_own_change_despite_stale_windows(s, variant):
+    before = s.call(tags=[s.tag]).loading()
+    s.write(variant)
+    after = s.call(tags=[s.tag])
+    s.keep_waiting([after])
+    assert before.finish("old").result()[1] == "old"
+    assert after.finish("new").result() == ("fresh", "new")
 
 
 @scenario()
@@ -315,8 +521,7 @@ def result_tag_invalidated_during_the_load_counts(s):
 
 @scenario()
 def stale_value_is_marked_and_refreshed_once(s):
-    s.store("old", "ttl=1ms&stale_while_revalidate=1h")
-    s.await_stored("stale", "old")
+    s.store_stale("old")
     calls = s.calls(5) + s.calls(5, "b")
     assert results(calls) == {("stale", "old")}
     assert s.app.wait(lambda: any(call.has("loading") for call in calls))
@@ -385,6 +590,21 @@ def expired_result_is_returned_but_not_served(s):
     assert s.stored() == ("miss", "")
 
 
+@scenario(
+    too_large={"repeat": 1_200_000},
+    far_too_large={"repeat": 20_000_000},
+    too_many_tags={"tags": [f"row:{number}" for number in range(65)]},
+    long_tag={"tags": ["t" * 300]},
+)
+def unstorable_result_removes_the_old_value(s, variant):
+    s.store_stale("old")
+    call = s.call()
+    assert call.result() == ("stale", "old")
+    call.finish("x", **variant)
+    s.await_stored("miss")
+    assert s.call().finish("x", **variant).result() == ("fresh", "x" * min(variant.get("repeat", 1), 100))
+
+
 @scenario(of_the_options=0, of_the_result=1)
 def value_has_the_tags(s, variant):
     tags = [f"{s.tag}/option", f"{s.tag}/result"]
@@ -407,8 +627,7 @@ def not_found_is_shared_and_cached_until_its_tag_changes(s):
 
 @scenario()
 def not_found_replaces_a_stale_value_and_has_the_negative_ttl(s):
-    s.store("deleted", "ttl=1ms&stale_while_revalidate=1h")
-    s.await_stored("stale", "deleted")
+    s.store_stale("deleted")
     call = s.call(ttl_ms=HOUR_MS)
     assert call.result() == ("stale", "deleted")
     call.finish(not_found=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import http.client
 import json
 import time
@@ -27,6 +28,7 @@ CONFIG = {
     "policy_defaults": {"placeholder": "placeholder", "error_ttl": "1m", "min_refresh_interval": "1ms"},
     "policies": [
         {"match": "async/*", "leases": True, "fetch_on_miss": "async"},
+        {"match": "brief/*", "leases": True, "error_ttl": "3s"},
         {"match": "patient/*", "leases": True, "soft_timeout": "4s", "min_refresh_interval": "30s"},
     ],
 }
@@ -73,6 +75,21 @@ class Scene:
     def calls(self, count: int, client: str = "a", **options: object) -> list[Call]:
         return [self.call(client, **options) for _ in range(count)]
 
+    def write(self, kind: str) -> None:
+        """Changes the key through the client "a", whether or not the cluster is available."""
+        assert self.app.call(self.tag if kind == "tag" else self.key, "write", kind=kind).result() == ("done", "")
+
+    def store_stale(self, value: str) -> None:
+        self.store(value, "ttl=1ms&stale_while_revalidate=1h")
+        self.await_stored("stale", value)
+
+    def with_other_key(self) -> Scene:
+        """Returns a scene with the same application."""
+        other = copy.copy(self)
+        other.app = self.app
+        other.key = f"key/{uuid.uuid4()}"
+        return other
+
     def only_loader(self, calls: Sequence[Call], seconds: float = PATIENCE_SECONDS) -> Call:
         """Returns the one call that loads, once the others have had the time to join it."""
         assert self.app.wait(lambda: any(call.has("loading") for call in calls), seconds), "no call loads"
@@ -105,9 +122,9 @@ class Scene:
             assert self.app.call(f"key/{uuid.uuid4()}", "call", name).finish("warm").result() == ("fresh", "warm")
         return names
 
-    def await_abandoned_lease(self) -> None:
+    def await_ended_lease(self, outcome: str, before: int = 0) -> None:
         """Tells a released lease from one that was left to lapse. The scenario needs a cluster of its own."""
-        until("the lease is abandoned", lambda: any(self.nodes[-1].samples("leases_total", '"abandoned"')))
+        until(f"the lease is {outcome}", lambda: sum(self.nodes[-1].samples("leases_total", f'"{outcome}"')) > before)
 
     def store(self, value: str, query: str = "") -> None:
         self._write("PUT", f"/v1/kv/{self.key}?{query}", value)
