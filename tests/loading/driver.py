@@ -16,7 +16,7 @@ prints `{"event": "ready", "id": 0}` once it has started, and exits at the end o
 | | `not_found`, `error` | It returns "not found", or fails with the driver's own error. |
 | | `inner` | It makes this `call` on the same client. The value or error of that replaces `value`. |
 | `cancel` | | Cancels the call. |
-| `write` | `client`, `key`, `kind` | Sends a `set` of "written", a `delete` or an `invalidate`, with a timeout of 2 s. |
+| `write` | `client`, `key`, `kind` | Sends a `set` of "written", a `delete` or an `invalidate`. Its timeout is 2 s. |
 | | | The kind `tag` invalidates the tag in `key`, and `prefix` deletes that prefix. |
 | `collect` | | Collects garbage. |
 | `compare` | `client`, `key`, `rounds` | Times 1,000 Gets, then 1,000 get-or-loads, of a stored key in each round. |

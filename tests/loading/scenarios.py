@@ -271,8 +271,9 @@ def leave_to_a_waiter(s, seconds=QUIET_SECONDS, **options):
 @scenario(CANCELLABLE, entry=False, released=True)
 def hung_load_fails_only_its_caller(s, variant):
     first, second = leave_to_a_waiter(s, released=variant)
-    third = s.call()
     second.loading()
+    third = s.call()
+    s.keep_waiting([third])
     assert second.finish("second").result()[1] == "second"
     assert third.result() == ("fresh", "second")
     assert s.stored() == ("fresh", "second")
@@ -366,7 +367,8 @@ def loaders_error_is_freed_after_its_backoff(s):
         s.app.send("collect", 0)
         return s.app.wait(lambda: call.has("freed"), 0.5)
 
-    until("the error is freed", is_freed)
+    # A library assumes a minute if the node does not report the backoff.
+    until("the error is freed", is_freed, PATIENCE_SECONDS + (0 if s.reports_backoff else 60))
 
 
 @scenario()
@@ -469,7 +471,7 @@ def caller_reads_its_own_change_despite_stale_windows(s, variant):
     before = s.call(tags=[s.tag]).loading()
     s.write(variant)
     after = s.call(tags=[s.tag])
-    s.keep_waiting([after])
+    time.sleep(QUIET_SECONDS)
     assert before.finish("old").result()[1] == "old"
     assert after.finish("new").result() == ("fresh", "new")
 

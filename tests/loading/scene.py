@@ -51,6 +51,7 @@ class Scene:
         self.key = f"key/{uuid.uuid4()}"
         self.tag = f"tag:{uuid.uuid4()}"
         self.has_renewal = _level(nodes[0]) >= RENEWAL_LEVEL
+        self.reports_backoff = not any(nodes[0].samples("build_info", f'"{old}"') for old in ("0.1.2", "0.1.3"))
         self._stack = stack
         self._has_speed_targets = has_speed_targets
 
@@ -153,8 +154,8 @@ class Scene:
         self.stored()
 
 
-def until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_SECONDS
+def until(what: str, condition: Callable[[], object], seconds: float = PATIENCE_SECONDS) -> None:
+    deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.05)

@@ -94,30 +94,118 @@ def test_timeout_spent_on_a_silent_cluster_still_shares_the_load(key: str) -> No
             assert set(pool.map(lambda _: client.get_or_load(key, load, timeout=0.2), range(2))) == {b"value"}
 
 
-def test_load_keeps_the_context_of_its_cancelled_starter(cluster: Cluster, key: str) -> None:
+def test_miss_runs_in_its_callers_task(cluster: Cluster, key: str) -> None:
+    async def main() -> None:
+        async with holdfast.aio.Client(cluster.endpoints, timeout=PATIENCE) as client:
+            cached = client.cached(key=key)(lambda: id(asyncio.current_task()))
+            assert await cached() == await cached.refresh() == id(asyncio.current_task())
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("is_slow", "foreground", "is_detached"), [(False, False, False), (True, False, True), (True, True, False)]
+)
+def test_waiter_takes_over_from_a_cancelled_task(
+    cluster: Cluster, key: str, monkeypatch: pytest.MonkeyPatch, is_slow: bool, foreground: bool, is_detached: bool
+) -> None:
+    monkeypatch.setattr("holdfast.loading.caller.SLOW_SECONDS", 0 if is_slow else PATIENCE)
     user: contextvars.ContextVar[str] = contextvars.ContextVar("user")
+    tasks = []
+
+    async def load() -> str:
+        tasks.append(asyncio.current_task())
+        await asyncio.sleep(PATIENCE if len(tasks) == 1 else 0)
+        return user.get()
 
     async def main() -> None:
-        started, resumed = asyncio.Event(), asyncio.Event()
-
-        async def load() -> str:
-            started.set()
-            await resumed.wait()
-            return user.get()
-
         async with holdfast.aio.Client(cluster.endpoints, timeout=PATIENCE) as client:
             user.set("starter")
             starter = asyncio.create_task(client.get_or_load(key, load))
-            await started.wait()
+            await asyncio.to_thread(until, "the first loads", lambda: tasks)
             user.set("waiter")
-            waiter = asyncio.create_task(client.get_or_load(key, load))
+            waiter = asyncio.create_task(client.get_or_load(key, load, foreground=foreground))
             await asyncio.to_thread(until, "the other waits", lambda: waiters(client, key))
             starter.cancel()
-            await asyncio.wait([starter])
-            resumed.set()
-            assert await waiter == b"starter"
+            assert await waiter == (await client.get(key)).value == b"waiter"
+            assert (tasks[1] is not waiter) == is_detached
 
     asyncio.run(main())
+
+
+def test_callers_that_are_cancelled_together_release_the_lease(
+    client: holdfast.Client, cluster: Cluster, key: str
+) -> None:
+    async def main() -> None:
+        async with holdfast.aio.Client(cluster.endpoints, timeout=PATIENCE) as own:
+            loading = asyncio.Event()
+
+            async def load() -> None:
+                loading.set()
+                await asyncio.Event().wait()
+
+            calls = asyncio.gather(*(own.get_or_load(key, load) for _ in range(3)), return_exceptions=True)
+            await loading.wait()
+            await asyncio.to_thread(until, "the others wait", lambda: waiters(own, key) == 2)
+            calls.cancel()
+            await asyncio.wait([calls])
+
+    asyncio.run(main())
+    assert client.lease(key, fetch_on_miss=False, consistency=holdfast.Consistency.LINEARIZABLE).lease
+
+
+def test_waiter_with_a_timeout_replaces_a_hung_load_in_an_outage(key: str) -> None:
+    def hung() -> str:
+        assert pool.submit(client.get_or_load, key, lambda: "own", timeout=1).result(PATIENCE) == b"own"
+        return "late"
+
+    with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor() as pool:
+        with holdfast.Client(f"127.0.0.1:{silent.getsockname()[1]}") as client:
+            assert client.get_or_load(key, hung, timeout=0.2) == b"late"
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda client, key: client.incr(key),
+        lambda client, key: client.txn(otherwise=[holdfast.TxnOp.delete(key)]),
+        lambda client, key: client.session().delete_many(all=True),
+        lambda client, key: client.set(key, bytes(9 << 20)),
+    ],
+    ids=["counter", "transaction", "session", "too large"],
+)
+def test_every_write_closes_the_clients_load(key: str, write: Any) -> None:
+    def earlier() -> str:
+        with pytest.raises(holdfast.Error):
+            write(client, key)
+        assert pool.submit(client.get_or_load, key, lambda: "new").result(PATIENCE) == b"new"
+        return "old"
+
+    with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor() as pool:
+        with holdfast.Client(f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.2) as client:
+            assert client.get_or_load(key, earlier, lease_timeout=300) == b"old"
+
+
+def test_foreground_function_is_refreshed_within_invalidate(client: holdfast.Client, key: str) -> None:
+    threads = []
+    cached = client.cached(key=key, foreground=True)(lambda: threads.append(threading.get_ident()))
+    cached()
+    cached.invalidate()
+    assert threads == [threading.get_ident()] * 2
+
+
+def test_foreground_refuses_to_load_a_miss_in_the_background(client: holdfast.Client) -> None:
+    with pytest.raises(ValueError, match="foreground"):
+        client.cached(foreground=True, fetch_on_miss=False)
+
+
+def test_function_that_calls_itself_gets_its_previous_result(client: holdfast.Client, key: str) -> None:
+    @client.cached(key=key)
+    def count() -> int:
+        return count() + 1 if count.raw_get() else 1
+
+    assert (count(), count.refresh()) == (1, 2)
+    assert count.load().state is State.FRESH
 
 
 @pytest.mark.parametrize("ending", ["completes", "cancelled", "closed"])

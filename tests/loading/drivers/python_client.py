@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
+import gc
 import json
 import os
 import queue
 import sys
 import threading
 import time
+import weakref
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
@@ -29,7 +32,8 @@ OPTIONS = {
 
 
 class LoaderError(Exception):
-    pass
+    def __init__(self, call: Command) -> None:
+        weakref.finalize(self, emit, "freed", call)
 
 
 ERRORS = {
@@ -37,6 +41,7 @@ ERRORS = {
     holdfast.Failing: "failing",
     asyncio.CancelledError: "cancelled",
     asyncio.TimeoutError: "deadline",
+    holdfast.Deadline: "deadline",
 }
 
 
@@ -50,6 +55,9 @@ def seconds(command: Command, field: str) -> float | None:
 
 def start(client: holdfast.Client | holdfast.aio.Client, call: Command, loader: Callable[[], object]) -> Any:
     options: dict[str, Any] = {name: seconds(call, field) for field, name in OPTIONS.items()}
+    options["foreground"] = call.get("foreground", False)
+    if KIND == "threads":
+        options["timeout"] = seconds(call, "deadline_ms")
     method = client.get_or_load if call.get("released") else client.load
     return method(call["key"], loader, tags=call.get("tags", ()), **options)
 
@@ -61,7 +69,7 @@ def begin_loading(call: Command) -> None:
 
 def loaded(call: Command, finish: Command) -> object:
     if finish.get("error"):
-        raise LoaderError
+        raise LoaderError(call)
     ttl, tags = seconds(finish, "ttl_ms"), finish.get("tags", ())
     if finish.get("not_found"):
         return holdfast.NotFound(ttl, tags)
@@ -69,15 +77,29 @@ def loaded(call: Command, finish: Command) -> object:
     return value if call.get("released") else holdfast.Loaded(value, ttl, tags)
 
 
-def report(call: Command, result: holdfast.Entry[bytes | None] | bytes | BaseException | None) -> None:
+def write(client: holdfast.Client | holdfast.aio.Client, command: Command) -> Any:
+    key = command["key"]
+    calls: dict[str, Callable[..., Any]] = {
+        "set": functools.partial(client.set, key, "written"),
+        "delete": functools.partial(client.delete, key),
+        "invalidate": functools.partial(client.invalidate, key),
+        "tag": functools.partial(client.invalidate_many, tag=key),
+        "prefix": functools.partial(client.delete_many, prefix=key),
+    }
+    return calls[command["kind"]](timeout=2)
+
+
+def report(call: Command, result: holdfast.Entry[bytes | None] | bytes | BaseException | None) -> Command:
+    """Emits the result. Returns the fields of a `finish` that passes it on."""
     if isinstance(result, BaseException):
         cause = "loader" if isinstance(result.__cause__, LoaderError) else ""
         emit("result", call, error=ERRORS.get(type(result), repr(result)), cause=cause)
-        return
+        return {"error": True}
     entry = result if isinstance(result, holdfast.Entry) else holdfast.Entry(result, holdfast.State.FRESH)
     state = "not_found" if entry.state is holdfast.State.NEGATIVE else entry.state.name.lower()
     value = entry.value or b""
     emit("result", call, state=state, value=value[:100].decode(), size=len(value))
+    return {"value": value}
 
 
 async def compare(client: holdfast.Client | holdfast.aio.Client, command: Command) -> None:
@@ -97,22 +119,28 @@ def run_threads() -> None:
     clients: dict[str, holdfast.Client] = defaultdict(functools.partial(holdfast.Client, ENDPOINTS, wait_at_exit=False))
     finishes: dict[int, queue.SimpleQueue[Command]] = {}
 
-    def run(client: holdfast.Client, call: Command) -> None:
+    def run(client: holdfast.Client, call: Command) -> Command:
+        finishes[call["id"]] = queue.SimpleQueue()
+
         def loader() -> object:
             begin_loading(call)
-            return loaded(call, finishes[call["id"]].get())
+            finish = finishes[call["id"]].get()
+            return loaded(call, finish | run(client, finish["inner"]) if "inner" in finish else finish)
 
         try:
-            report(call, start(client, call, loader))
+            return report(call, start(client, call, loader))
         except Exception as error:
-            report(call, error)
+            return report(call, error)
 
     for command in map(json.loads, sys.stdin):
         if command["op"] == "call":
-            finishes[command["id"]] = queue.SimpleQueue()
             threading.Thread(target=run, args=(clients[command["client"]], command)).start()
         elif command["op"] == "finish":
             finishes[command["id"]].put(command)
+        elif command["op"] == "write":
+            with contextlib.suppress(holdfast.Error):
+                write(clients[command["client"]], command)
+            emit("result", command, state="done")
         elif command["op"] == "compare":
             asyncio.run(compare(clients[command["client"]], command))
     # Loaders may still be waiting for `finish`.
@@ -122,21 +150,23 @@ def run_threads() -> None:
 async def run_asyncio() -> None:
     clients: dict[str, holdfast.aio.Client] = defaultdict(functools.partial(holdfast.aio.Client, ENDPOINTS))
     finishes: dict[int, asyncio.Queue[Command]] = defaultdict(asyncio.Queue)
-    tasks: dict[int, asyncio.Task[None]] = {}
+    tasks: dict[int, asyncio.Task[Command]] = {}
 
-    async def run(client: holdfast.aio.Client, call: Command) -> None:
+    async def run(client: holdfast.aio.Client, call: Command) -> Command:
         async def loader() -> object:
             begin_loading(call)
             try:
-                return loaded(call, await finishes[call["id"]].get())
+                finish = await finishes[call["id"]].get()
             except asyncio.CancelledError:
+                await asyncio.sleep(seconds(call, "linger_ms") or 0)
                 emit("aborted", call)
                 raise
+            return loaded(call, finish | await run(client, finish["inner"]) if "inner" in finish else finish)
 
         try:
-            report(call, await asyncio.wait_for(start(client, call, loader), seconds(call, "deadline_ms")))
+            return report(call, await asyncio.wait_for(start(client, call, loader), seconds(call, "deadline_ms")))
         except (Exception, asyncio.CancelledError) as error:
-            report(call, error)
+            return report(call, error)
 
     while line := await asyncio.to_thread(sys.stdin.readline):
         command = json.loads(line)
@@ -146,11 +176,17 @@ async def run_asyncio() -> None:
             finishes[command["id"]].put_nowait(command)
         elif command["op"] == "cancel":
             tasks[command["id"]].cancel()
+        elif command["op"] == "write":
+            with contextlib.suppress(holdfast.Error):
+                await write(clients[command["client"]], command)
+            emit("result", command, state="done")
         elif command["op"] == "compare":
             await compare(clients[command["client"]], command)
     os._exit(0)
 
 
 if __name__ == "__main__":
+    # Errors must be freed by their reference counts, so `collect` does nothing.
+    gc.disable()
     emit("ready", {"id": 0})
     run_threads() if KIND == "threads" else asyncio.run(run_asyncio())

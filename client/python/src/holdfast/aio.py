@@ -102,6 +102,7 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
         key: Key | None = ...,
         tags: Tags = ...,
         serializer: Serializer | None = ...,
+        foreground: bool = ...,
     ) -> _Decorator: ...
 
     def cached(
@@ -119,6 +120,7 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
         key: Key | None = None,
         tags: Tags = (),
         serializer: Serializer | None = None,
+        foreground: bool = False,
     ) -> Any:
         """As `holdfast.Client.cached`, for coroutine functions."""
         rules = Rules(
@@ -132,6 +134,7 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
             key=key,
             tags=tags,
             serializer=serializer,
+            foreground=foreground,
         )
 
         def decorate(function: Callable[..., Any]) -> Cached[Any, Any]:

@@ -53,6 +53,7 @@ class Rules:
         key: Key | None,
         tags: Tags,
         serializer: Serializer | None,
+        foreground: bool = False,
     ) -> None:
         self.serializer: Serializer = serializer or Json()
         self.placeholder = placeholder
@@ -67,6 +68,7 @@ class Rules:
             lease_timeout=refresh_timeout,
             fetch_on_miss=fetch_on_miss,
             fetch_on_stale_threshold=fetch_on_stale_threshold,
+            foreground=foreground,
         )
 
 

@@ -226,6 +226,7 @@ class Client:
         key: Key | None = ...,
         tags: Tags = ...,
         serializer: Serializer | None = ...,
+        foreground: bool = ...,
     ) -> _Decorator: ...
 
     def cached(
@@ -243,6 +244,7 @@ class Client:
         key: Key | None = None,
         tags: Tags = (),
         serializer: Serializer | None = None,
+        foreground: bool = False,
     ) -> Any:
         """Keeps the results of a function in the cluster. Of all who call it with the same arguments one runs it; a
         result that is stale is served while the next is made in the background.
@@ -262,6 +264,8 @@ class Client:
             arguments. Without it the key is the function's name and its arguments as JSON.
         :param tags: What a result is found by when many are invalidated: texts as `key`, or a function that gives some.
         :param serializer: Makes bytes of results. JSON if not given.
+        :param foreground: Runs the function only within its call, in the caller's thread or task, also for a refresh.
+            Set this if it uses a request's database session.
         """
         rules = Rules(
             ttl=ttl,
@@ -274,6 +278,7 @@ class Client:
             key=key,
             tags=tags,
             serializer=serializer,
+            foreground=foreground,
         )
 
         def decorate(function: Callable[..., Any]) -> Cached[Any, Any]:

@@ -68,6 +68,11 @@ def for_task(work: Work) -> tuple[Work, contextvars.Context]:
     return run, _copy_context()
 
 
+def is_not_found(error: Exception) -> bool:
+    """Returns whether the error is Django's `Http404`, which is a view's result and not its failure."""
+    return isinstance(error, getattr(sys.modules.get("django.http"), "Http404", ()))
+
+
 def _is_configured() -> bool:
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     return settings is not None and bool(settings.configured)

@@ -32,6 +32,8 @@ class JobResult:
     ttl: Seconds | None = None
     #: False if the value may belong to another key, and so must not be stored.
     matches_key: bool = True
+    #: True if the loader used a stale value of another key.
+    is_stale: bool = False
 
     @staticmethod
     def of(returned: object, encode: Callable[[Any], Bytes], tags: Iterable[str]) -> JobResult:
@@ -42,10 +44,16 @@ class JobResult:
 
     @property
     def entry(self) -> Entry[bytes | None]:
-        return Entry(self.value, State.NEGATIVE if self.value is None else State.FRESH)
+        if self.value is None:
+            return Entry(None, State.NEGATIVE)
+        return Entry(self.value, State.STALE if self.is_stale else State.FRESH)
 
 
 class Job(Protocol):
+    @property
+    def identity(self) -> object:
+        """The same object for all calls of a cached function, and None for a callback."""
+
     async def run(self) -> JobResult: ...
 
     def detach(self) -> Job | None:
@@ -58,6 +66,7 @@ class CallbackJob:
 
     callback: Callable[[], Awaitable[object]]
     tags: tuple[str, ...]
+    identity: None = None
 
     async def run(self) -> JobResult:
         return JobResult.of(await self.callback(), as_bytes, self.tags)
@@ -86,6 +95,10 @@ class FunctionJob:
     arguments: Arguments
     is_detached: bool = False
     originals: Originals | None = None
+
+    @property
+    def identity(self) -> object:
+        return self.state
 
     async def run(self) -> JobResult:
         originals = self.originals

@@ -28,6 +28,7 @@ class Loads(Leases):
         lease_timeout: Seconds | None = None,
         fetch_on_miss: bool = True,
         fetch_on_stale_threshold: Seconds | None = None,
+        foreground: bool = False,
         timeout: Seconds | None = None,
     ) -> bytes | None:
         """Returns the key's value, which may be stale, or None for "not found". If the value is missing or due, one
@@ -41,6 +42,8 @@ class Loads(Leases):
         :param lease_timeout: How long `make` may take before another caller tries. Defaults to 1 minute; at most 5.
         :param fetch_on_miss: If false, a missing value is loaded in the background, and the call returns None.
         :param fetch_on_stale_threshold: The age from which the caller that refreshes a value waits for the result.
+        :param foreground: Runs `make` only within this call, in its thread or task, also for a refresh. Set this if
+            `make` uses a request's database session.
         :param timeout: Limits the wait for the cluster and for another caller's load, but not the time in `make`.
             Without it, only each request is limited, by the client's timeout.
         """
@@ -52,6 +55,7 @@ class Loads(Leases):
             lease_timeout,
             fetch_on_miss,
             fetch_on_stale_threshold,
+            foreground,
         )
         return (await self._load(key, make, tags, terms).run(timeout)).value
 
@@ -68,6 +72,7 @@ class Loads(Leases):
         lease_timeout: Seconds | None = None,
         fetch_on_miss: bool = True,
         fetch_on_stale_threshold: Seconds | None = None,
+        foreground: bool = False,
         timeout: Seconds | None = None,
     ) -> Entry[bytes | None]:
         """Like `get_or_load`, but also returns the value's state and age."""
@@ -79,6 +84,7 @@ class Loads(Leases):
             lease_timeout,
             fetch_on_miss,
             fetch_on_stale_threshold,
+            foreground,
         )
         return await self._load(key, make, tags, terms).run(timeout)
 

@@ -77,6 +77,7 @@ class Transactions(Handle):
         :param timeout: Overrides the client's timeout for this call.
         """
         request = txn_pb2.IncrRequest(key=as_bytes(key), delta=by, ttl=duration(ttl))
+        self._shared.loads.flights.close(request.key)
         response = await self._mutate(contract.INCR, request, timeout)
         return Incremented(response.value, response.version, *self._seen(response))
 
@@ -104,6 +105,9 @@ class Transactions(Handle):
             otherwise=[op._wire for op in otherwise],
             on_error=txn_pb2.ON_ERROR_CONTINUE if continue_on_error else txn_pb2.ON_ERROR_UNSPECIFIED,
         )
+        for op in (*request.then, *request.otherwise):
+            if (kind := op.WhichOneof("op")) and kind != "get":
+                self._shared.loads.flights.close(getattr(op, kind).key)
         # Checked here only because the request might not fit in a message.
         if (size := request.ByteSize()) > _TXN_BYTES_MAX:
             raise too_large(None, f"the transaction has {size} bytes; the limit is {_TXN_BYTES_MAX}")

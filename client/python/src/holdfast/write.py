@@ -41,6 +41,7 @@ class Writes(Handle):
         :param if_absent: Only if the key has no value that would be served; else `Conflict`.
         :param timeout: This call's total time instead of the client's.
         """
+        self._shared.loads.flights.close(as_bytes(key))
         request = v1.SetRequest(
             key=as_bytes(key),
             value=value_bytes(value),
@@ -83,6 +84,7 @@ class Writes(Handle):
     async def delete(self, key: Bytes, *, timeout: Seconds | None = None) -> Done:
         """Removes a key. Succeeds on an absent key too, and outranks any fetch that began before it."""
         request = v1.DeleteRequest(key=as_bytes(key))
+        self._shared.loads.flights.close(request.key)
         return self._done(await self._mutate(contract.DELETE, request, timeout))
 
     async def delete_many(
@@ -95,11 +97,13 @@ class Writes(Handle):
     ) -> Done:
         """Removes everything of a tag, under a prefix, or at all, at the cost of one key."""
         request = v1.DeleteRequest(**scope(tag, prefix, all))
+        self._shared.loads.flights.close_many(request.prefix)
         return self._done(await self._mutate(contract.DELETE, request, timeout))
 
     async def invalidate(self, key: Bytes, *, timeout: Seconds | None = None) -> Done:
         """Makes a key stale now: still served inside its stale windows, and refreshed from its upstream."""
         request = v1.InvalidateRequest(key=as_bytes(key))
+        self._shared.loads.flights.close(request.key)
         return self._done(await self._mutate(contract.INVALIDATE, request, timeout))
 
     async def invalidate_many(
@@ -112,6 +116,7 @@ class Writes(Handle):
     ) -> Done:
         """As `invalidate` of everything of a tag, under a prefix, or at all, at the cost of one key."""
         request = v1.InvalidateRequest(**scope(tag, prefix, all))
+        self._shared.loads.flights.close_many(request.prefix)
         return self._done(await self._mutate(contract.INVALIDATE, request, timeout))
 
     def _done(self, response: Any) -> Done:

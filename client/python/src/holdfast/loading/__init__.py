@@ -1,6 +1,8 @@
 """Get-or-load, as docs/dev/loading.md specifies it.
 
-caller ─► runner ─► holder ─► renewal   one call; one flight's lease requests; one load under a lease
-state: flight, outage                   what a client remembers between calls
-sidecar                                 requests that must not depend on the caller's thread or event loop
+caller ─► runner ─► holder       one call; its lease requests and its load; the end of the lease
+flight: turns, renewal           what the callers of one key share
+state: flight, failures, outage  what a client remembers between calls
+nesting                          calls within a loader
+sidecar                          requests that must not depend on the caller's thread or event loop
 """

@@ -1,7 +1,7 @@
 """One get-or-load call: reads the key, and then returns the stored result, or starts or joins the key's flight.
 
 fresh          returned
-due or stale   returned, and refreshed in the background
+due or stale   returned, and refreshed in the background; in foreground mode, treated as too old
 too old        the fallback: returned if another caller is loading, or this caller's load fails
 missing        the flight's outcome
 """
@@ -12,21 +12,26 @@ import logging
 import math
 import time
 
-from ..answer import Answer, State
+import grpc
+
+from ..answer import Answer, LastError, State
 from ..deadline import Timer
-from ..error import Error
+from ..error import Error, Failing
 from ..job import Job
 from ..lease import Leases
 from ..times import Seconds, seconds, span
+from . import nesting
 from .flight import Flight, Outcome
 from .outage import OUT_OF_REACH
 from .result import PENDING, Entry, entry_of
-from .runner import Runner, is_loading
+from .runner import Runner
 from .terms import Terms
+from .turns import SLOW_SECONDS
 
 _log = logging.getLogger("holdfast")
 
 _POLL_SECONDS = 0.002
+_CURRENT = (State.FRESH, State.NEGATIVE)
 
 
 class Load:
@@ -45,37 +50,30 @@ class Load:
         while True:
             answer, is_reachable = await self._read(timer)
             stored = entry_of(answer) if answer else None
-            if answer and self._is_served(answer, stored):
+            if stored and stored.state in _CURRENT and answer and not answer.refresh_due:
+                return stored
+            if scopes := [scope for scope in nesting.enclosing() if scope.key == self.key]:
+                return await self._reenter(stored, scopes)
+            if answer and self._is_deferred(answer, stored):
                 return stored or PENDING
-            if is_loading(self.key):
-                return stored or ((await self._job.run()).entry if self._terms.fetch_on_miss else PENDING)
-
-            own = self._flight()
-            flight = self._loads.flights.join(own)
-            if flight is own:
-                runner = Runner(self._client, own, self._job, self._terms, stored)
-                outcome = await self._waiting.shield(runner.obtain(timer, is_reachable), own.waiters.__len__)
-                return self._result(outcome, runner.stored)
-            # In an outage, nothing would replace the placeholder, so even a caller without `fetch_on_miss` waits.
-            if stored or not (self._terms.fetch_on_miss or not is_reachable or self._loads.leases.is_on):
-                return stored or PENDING
-            if entry := await self._wait(flight, arrived_at, timer):
+            if entry := await self._share(stored, is_reachable, arrived_at, timer):
+                nesting.record_input(entry.state)
                 return entry
 
     async def refresh(self) -> Entry[bytes | None]:
         """Loads now if the key is due. Returns the stored result instead if another caller holds the lease."""
         flight = self._loads.flights.join(self._flight(), overtakes=True)
         runner = Runner(self._client, flight, self._job, self._terms)
-        outcome = await self._waiting.shield(runner.refresh(), flight.waiters.__len__)
-        if outcome.error:
-            raise outcome.error
+        outcome = await runner.refresh()
+        if outcome.failure and outcome.failure.error:
+            raise outcome.failure.error
         return outcome.entry or PENDING
 
     async def refresh_soon(self) -> None:
         """Refreshes in the background where that is possible, and otherwise now. Failures are only logged."""
-        if not (self._waiting.can_defer() and self._defer(None)):
+        if self._is_foreground() or not (self._waiting.can_defer() and self._defer(None)):
             flight = self._loads.flights.join(self._flight(), overtakes=True)
-            await self._waiting.shield(self._refresh_quietly(flight, self._job, None), flight.waiters.__len__)
+            await self._refresh_quietly(flight, self._job, None)
 
     async def await_lease_request(self) -> None:
         """Lets an earlier call's background refresh take its lease, so that an invalidation after this fences it."""
@@ -94,30 +92,82 @@ class Load:
             return None, True
         return (found.answer, True) if found else (None, False)
 
-    def _is_served(self, answer: Answer[bytes], stored: Entry[bytes | None] | None) -> bool:
-        """Returns whether the caller needs no load. Starts a background refresh if one is due."""
+    def _is_foreground(self) -> bool:
+        return self._terms.foreground or bool(nesting.enclosing())
+
+    def _is_deferred(self, answer: Answer[bytes], stored: Entry[bytes | None] | None) -> bool:
+        """Returns whether the caller need not wait for a key that is missing or due. Starts the background load."""
         if stored is None:
             # Without a lease, a background load could not be stored.
             return not (self._terms.fetch_on_miss or self._loads.leases.is_on) and self._defer_once(0)
-        if stored.state in (State.FRESH, State.NEGATIVE) and not answer.refresh_due:
-            return True
         threshold = self._terms.fetch_on_stale_threshold
         is_too_old = stored.state is State.STALE_ON_ERROR or (threshold is not None and stored.age > span(threshold))
-        return not is_too_old and self._defer_once(answer.version)
+        return not (is_too_old or self._is_foreground()) and self._defer_once(answer.version)
 
-    async def _wait(self, flight: Flight, arrived_at: float, timer: Timer) -> Entry[bytes | None] | None:
-        """Returns the caller's result, or None if it must start over."""
-        outcome = await flight.wait(self._waiting, timer)
+    async def _reenter(self, stored: Entry[bytes | None] | None, scopes: list[nesting.Scope]) -> Entry[bytes | None]:
+        """Serves a call within a loader of the same key, for which it must not wait."""
+        # A cached function that calls itself asks for its previous result.
+        is_recursion = any(scope.function and scope.function is self._job.identity for scope in scopes)
+        if stored and (is_recursion or stored.state in _CURRENT):
+            return stored
+        return (await self._job.run()).entry if stored or self._terms.fetch_on_miss else PENDING
+
+    async def _share(
+        self, stored: Entry[bytes | None] | None, is_reachable: bool, arrived_at: float, timer: Timer
+    ) -> Entry[bytes | None] | None:
+        """Starts or joins the key's flight. Returns the caller's result, or None if it must start over."""
+        own = self._flight()
+        flight = self._loads.flights.join(own)
+        runner = Runner(self._client, flight, self._job, self._terms, stored)
+        if flight is own:
+            return self._result(await runner.obtain(timer, is_reachable), runner.stored)
+        # In an outage, nothing would replace the placeholder, so even a caller without `fetch_on_miss` waits.
+        if stored or not (self._terms.fetch_on_miss or not is_reachable or self._loads.leases.is_on):
+            return stored or PENDING
+        try:
+            outcome = await flight.wait(self._waiting, timer)
+        except GeneratorExit:
+            raise
+        except BaseException:
+            await runner.end_if_deserted()
+            raise
+        if outcome is None:
+            return self._result(await self._take_turn(flight, runner), None)
         if outcome.token:
             self._client.see(outcome.token)
         return self._result(outcome, None) if arrived_at < outcome.cutoff else None
 
-    def _result(self, outcome: Outcome, fallback: Entry[bytes | None] | None) -> Entry[bytes | None]:
-        if outcome.error:
-            if fallback is None and self._terms.fetch_on_miss:
-                raise outcome.error
-            _log.error("failed to compute a value; serving the stored one", exc_info=outcome.error)
+    async def _take_turn(self, flight: Flight, runner: Runner) -> Outcome:
+        """Runs the loader in this task, unless loads keep ending with their callers and so might never finish."""
+        is_slow = time.monotonic() - flight.turns.began_at >= SLOW_SECONDS
+        if flight.turns.running > 1 or not is_slow or self._is_foreground():
+            return await runner.take_turn()
+        try:
+            return await self._waiting.shield(runner.take_turn(), flight.is_wanted)
+        except BaseException:
+            runner.has_caller_left = True
+            flight.turns.request()
+            flight.wake_newest()
+            raise
+
+    def _result(self, outcome: Outcome, fallback: Entry[bytes | None] | None) -> Entry[bytes | None] | None:
+        """Returns None if the outcome's error has expired."""
+        is_fatal = fallback is None and self._terms.fetch_on_miss
+        if outcome.backoff and is_fatal:
+            raise self._failing(outcome.backoff)
+        if failure := outcome.failure:
+            if failure.error is None:
+                return None
+            if is_fatal or (failure.is_not_found and self._terms.fetch_on_miss):
+                raise failure.error
+            _log.error("failed to compute a value; serving the stored one", exc_info=failure.error)
         return outcome.entry or fallback or PENDING
+
+    def _failing(self, backoff: LastError) -> Failing:
+        error = Failing("the last load failed; retry later", code=grpc.StatusCode.UNAVAILABLE, reason="FAILING")
+        error.last_error = backoff
+        error.__cause__ = self._loads.failures.cause_of(self.key)
+        return error
 
     def _flight(self, is_background: bool = False) -> Flight:
         return Flight(self.key, self._waiting, self._client._shared.timeout, is_background)
@@ -154,11 +204,11 @@ class Load:
 
     async def _refresh_quietly(self, flight: Flight, job: Job, version: int | None) -> None:
         try:
-            error = (await Runner(self._client, flight, job, self._terms).refresh(version)).error
+            failure = (await Runner(self._client, flight, job, self._terms).refresh(version)).failure
         except OUT_OF_REACH as unreachable:
             _log.warning("the cluster is unreachable: %s", unreachable)
-            return
-        except Exception as failure:
-            error = failure
-        if error:
-            _log.error("failed to compute a value in the background", exc_info=error)
+        except Exception:
+            _log.exception("failed to compute a value in the background")
+        else:
+            if failure and not failure.is_not_found:
+                _log.error("failed to compute a value in the background", exc_info=failure.error)

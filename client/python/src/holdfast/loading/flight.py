@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import OrderedDict
 from dataclasses import dataclass
+from typing import TYPE_CHECKING, Callable
 
 from .. import status
+from ..answer import LastError
 from ..deadline import Timer
 from ..fork import LOCK
 from ..mutation import lease_request_id
 from ..token import Token
 from ..waiting import Signal, Waiting
+from .failures import Failure
 from .result import Entry
+from .turns import SLOW_SECONDS, Turns
 
-#: How often a waiter checks that its flight is still open. The flight's normal end wakes it at once.
+if TYPE_CHECKING:
+    from ..lease import Lease
+
+#: How often a waiter checks its flight. The flight's normal end, or a caller that leaves, wakes it at once.
 _CHECK_SECONDS = 0.25
 #: Covers the pause before a flight's next request.
 _SLACK_SECONDS = 2.0
@@ -25,7 +33,9 @@ class Outcome:
     """How a flight ended. By default, all its waiters start over."""
 
     entry: Entry[bytes | None] | None = None
-    error: Exception | None = None
+    failure: Failure | None = None
+    #: An earlier load has failed, and no other may start yet.
+    backoff: LastError | None = None
     #: Waiters that arrived from this time on start over, because the outcome may lack a change that they made.
     cutoff: float = -math.inf
     #: The session token that the waiters observe.
@@ -41,8 +51,14 @@ class Flight:
         self.request_id = lease_request_id()
         #: Set while the flight holds the lease, or knows that another client does.
         self.has_holder = False
-        #: The callers other than the starter.
-        self.waiters: set[Signal] = set()
+        #: The lease of all its loads, if the cluster granted one.
+        self.lease: Lease | None = None
+        self.stop_renewing: Callable[[], None] = lambda: None
+        self.turns = Turns()
+        #: The callers whose loader is not running, oldest first.
+        self.waiters: dict[object, Signal] = {}
+        #: Cleared when the client changes the key, which a later caller must see.
+        self.admits_callers = True
         self.outcome: Outcome | None = None
         self._loop = waiting.event_loop()
         self._timeout = timeout
@@ -69,21 +85,82 @@ class Flight:
     def admit_for_request(self) -> None:
         self.admit_for(self._timeout + _SLACK_SECONDS)
 
-    async def wait(self, waiting: Waiting, timer: Timer) -> Outcome:
-        """Returns the outcome. Raises `Deadline` if `timer` runs out.
+    def is_wanted(self) -> bool:
+        """Returns whether a load whose caller has left should continue. At most one such load runs."""
+        return bool(self.waiters) or (self.turns.running > 1 and not self.turns.is_settled)
 
-        The timer applies only to a load under a lease. Any other replaces a load that the caller would run itself.
+    async def wait(self, waiting: Waiting, timer: Timer) -> Outcome | None:
+        """Returns the outcome, or None if the caller must now run its own loader.
+
+        The end of `timer` raises `Deadline`. Without a lease, it only requests another load, because the caller would
+        otherwise have loaded for itself.
         """
-        signal = waiting.signal()
-        self.waiters.add(signal)
+        waiter = object()
+        short_wait = Timer(SLOW_SECONDS)
         try:
-            while self.is_open:
-                if self.has_holder and not timer.left():
-                    raise status.deadline(timer.total)
+            while True:
+                signal = self.waiters[waiter] = waiting.signal()
+                if not self.is_open:
+                    return self.outcome or Outcome()
+                if not timer.left():
+                    if self.has_holder:
+                        raise status.deadline(timer.total)
+                    if not short_wait.left():
+                        self.turns.request()
+                if self._takes_turn(waiter, waiting):
+                    return None
                 await signal.wait(min(timer.left() or math.inf, _CHECK_SECONDS))
+        except BaseException:
+            if not short_wait.left():
+                self.turns.request()
+            raise
         finally:
-            self.waiters.discard(signal)
-        return self.outcome or Outcome()
+            self.waiters.pop(waiter, None)
+            self.wake_newest()
+
+    def begin_load(self) -> None:
+        with LOCK:
+            self.turns.begin(time.monotonic())
+
+    def end_load(self) -> bool:
+        """Records that a load has an outcome. Returns True for the first, which must end the lease and the flight."""
+        with LOCK:
+            self.turns.running -= 1
+            return self.turns.settle()
+
+    def withdraw_load(self) -> None:
+        """Records that a load has ended without an outcome."""
+        with LOCK:
+            self.turns.running -= 1
+            self.turns.request()
+            if self.turns.is_vacant:
+                # The waiters do not depend on the loader's event loop any more.
+                self._loop = None
+        self.wake_newest()
+
+    def settle_if_deserted(self) -> bool:
+        """Returns True, once, if no load and no waiter is left. The caller must then end the lease and the flight."""
+        with LOCK:
+            return self.turns.is_vacant and not self.waiters and self.turns.settle()
+
+    def wake(self) -> None:
+        for signal in self.waiters.copy().values():
+            signal.set()
+
+    def wake_newest(self) -> None:
+        if self.turns.is_due(time.monotonic()) and (waiters := self.waiters.copy()):
+            waiters.popitem()[1].set()
+
+    def _takes_turn(self, waiter: object, waiting: Waiting) -> bool:
+        """The newest waiter loads, because it probably has the most time left."""
+        now = time.monotonic()
+        with LOCK:
+            if not (self.turns.is_due(now) and waiter is next(reversed(self.waiters.copy()))):
+                return False
+            if self.turns.is_vacant:
+                self._loop = waiting.event_loop()
+            self.turns.begin(now)
+            return True
 
 
 class Flights:
@@ -100,7 +177,8 @@ class Flights:
         """Returns the key's open flight, or else registers and returns `new`, which the caller must then run."""
         with LOCK:
             current = self._flights.get(new.key)
-            if current and current.is_open and not overtakes and (new.is_background or not current.is_background):
+            is_joinable = current and current.admits_callers and (new.is_background or not current.is_background)
+            if current and current.is_open and is_joinable and not overtakes:
                 return current
             if current and current._is_orphan:
                 # Its closed event loop can neither complete nor abandon the lease. The same request wins it again.
@@ -118,5 +196,16 @@ class Flights:
             flight.outcome = outcome
             if self._flights.get(flight.key) is flight:
                 del self._flights[flight.key]
-        for signal in flight.waiters.copy():
-            signal.set()
+        flight.wake()
+
+    def close(self, key: bytes) -> None:
+        """Makes later callers of the key start another flight."""
+        if flight := self._flights.get(key):
+            flight.admits_callers = False
+
+    def close_many(self, prefix: bytes) -> None:
+        """Closes the flights under a prefix. A tag needs the empty one, because a result's tags are not known yet."""
+        with LOCK:
+            for flight in self._flights.values():
+                if flight.key.startswith(prefix):
+                    flight.admits_callers = False

@@ -1,11 +1,12 @@
-"""Runs a loader under a lease: renews the lease meanwhile, and then completes or abandons it."""
+"""Ends a flight's lease with the result of a load. The cluster's response decides which callers take that result."""
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import math
 import time
-from collections.abc import Awaitable
-from typing import Callable
+from dataclasses import replace
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -17,96 +18,118 @@ from ..lease import Lease, Leases
 from ..times import duration, seconds
 from ..v1 import cache_pb2 as v1
 from ..value import value_bytes
-from .flight import Flight, Outcome
+from .failures import Failure
+from .flight import Outcome
 from .outage import OUT_OF_REACH
-from .renewal import Renewal
-from .result import Entry
 from .terms import Terms
 
 _log = logging.getLogger("holdfast")
 
 #: The cluster counts in milliseconds, so a shorter TTL has expired.
 _TTL_SECONDS_MIN = 0.001
+#: Assumed if the node does not report the backoff.
+_BACKOFF_SECONDS = 60.0
+#: These refusals concern the client, not the result.
+_CLIENT_REASONS = ("RATE_LIMITED", "UNAUTHENTICATED", "PERMISSION_DENIED")
+
+
+def completion(result: JobResult, terms: Terms) -> v1.CompleteLeaseRequest:
+    """Builds the request that stores a result, without its lease and its value."""
+    request = v1.CompleteLeaseRequest(tags=dict.fromkeys(result.tags), content_type=terms.content_type)
+    is_expired = result.ttl is not None and seconds(result.ttl) < _TTL_SECONDS_MIN
+    if is_expired or (result.value is None and result.is_stale):
+        rest = removal()
+    elif result.value is None:
+        # A 0.1.2 node ignores `not_found`, and only removes the old value.
+        rest = removal()
+        rest.not_found.CopyFrom(v1.LeaseNotFound(ttl=duration(result.ttl)))
+    else:
+        ttl = terms.ttl if result.ttl is None else result.ttl
+        rest = v1.CompleteLeaseRequest(
+            ttl=duration(_TTL_SECONDS_MIN if result.is_stale else ttl),
+            stale_while_revalidate=duration(terms.stale_while_revalidate),
+            stale_if_error=duration(terms.stale_if_error),
+        )
+    request.MergeFrom(rest)
+    return request
+
+
+def removal(unstorable_reason: str = "") -> v1.CompleteLeaseRequest:
+    """Builds the request that stores an expired value, which removes the old one."""
+    return v1.CompleteLeaseRequest(
+        expires_at=Timestamp(seconds=1),
+        stale_while_revalidate=duration(0),
+        stale_if_error=duration(0),
+        unstorable_reason=unstorable_reason,
+    )
 
 
 class Holder:
-    def __init__(self, client: Leases, flight: Flight, terms: Terms, lease: Lease) -> None:
+    """Each method returns the outcome that it was given, with its cutoff and its session token."""
+
+    def __init__(self, client: Leases, lease: Lease, started_at: float) -> None:
+        """`started_at` is the start of the flight's first load."""
         self._client = client
-        self._flight = flight
-        self._terms = terms
-        # The client of `lease` may be the sidecar's.
-        self._lease = Lease(client, lease.key, lease.id, lease._renew_in)
-        self._started_at = time.monotonic()
+        # The client of `lease` may be the sidecar's, or another session.
+        self._lease = Lease(client, lease.key, lease.id)
+        self._started_at = started_at
+        self._ended_at = time.monotonic()
 
-    async def load(self, run: Callable[[], Awaitable[JobResult]]) -> Outcome:
-        """Returns the loader's result or error, whether or not the cluster accepts it."""
-        async with self._lease:
-            try:
-                return await self._load(run)
-            except GeneratorExit:
-                # The event loop is closed, so the lease cannot be abandoned. The key's next flight takes it over.
-                self._lease.keep()
-                raise
-
-    async def _load(self, run: Callable[[], Awaitable[JobResult]]) -> Outcome:
+    async def complete(self, outcome: Outcome, request: v1.CompleteLeaseRequest, value: bytes = b"") -> Outcome:
         try:
-            with Renewal(self._client, self._flight, self._lease):
-                result = await run()
-            request = self._completion(result)
-        except Exception as error:
-            self._client._shared.loads.remember(self._lease.key, error)
-            return await self._abandon(error=error)
-        return await self._complete(request, result) if result.matches_key else await self._abandon(result.entry)
-
-    async def _complete(self, request: v1.CompleteLeaseRequest, result: JobResult) -> Outcome:
-        entry, sent_at = result.entry, time.monotonic()
-        try:
-            request.value = value_bytes(result.value or b"")
-            response = await self._client._mutate(contract.COMPLETE_LEASE, request, None)
+            request.value = value_bytes(value)
+            response = await self._send(request)
         except Error as error:
             _log.warning("failed to store a computed value: %s", error)
-            if not isinstance(error, (LeaseLost, *OUT_OF_REACH)):
-                return await self._abandon(entry)
-            self._lease.keep()
-            return Outcome(entry, cutoff=self._started_at if isinstance(error, LeaseLost) else sent_at)
-        self._lease.keep()
-        _, token = self._client._seen(response)
-        if response.stale and entry.state is State.FRESH:
-            entry = Entry(entry.value, State.STALE)
-        return Outcome(entry, cutoff=self._started_at if response.stale else sent_at, token=token)
+            return await self._recover(outcome, error, is_removal=bool(request.unstorable_reason))
+        entry = outcome.entry
+        if response.stale and entry and entry.state is State.FRESH:
+            outcome = replace(outcome, entry=replace(entry, state=State.STALE))
+        return self._confirmed(outcome, response, response.stale)
 
-    async def _abandon(self, entry: Entry[bytes | None] | None = None, error: Exception | None = None) -> Outcome:
-        sent_at = time.monotonic()
+    async def abandon(self, outcome: Outcome, deletes: bool = False) -> Outcome:
+        """Starts the key's backoff if the outcome is a failure."""
+        failure = outcome.failure if outcome.failure and not outcome.failure.is_not_found else None
+        # Callers can learn of the backoff before this client does.
+        self._keep(failure, math.inf)
         try:
-            response = await self._lease._abandon(error is not None, None, None)
+            response = await self._lease._abandon(failure is not None, None, None)
         except Error:
-            return Outcome(entry, error, sent_at)
-        _, token = self._client._seen(response)
-        return Outcome(entry, error, self._started_at if response.stale or not response.existed else sent_at, token)
+            return replace(outcome, cutoff=self._ended_at)
+        finally:
+            self._keep(failure, _BACKOFF_SECONDS)
+        if response.HasField("backoff_ms"):
+            self._keep(failure, response.backoff_ms / 1000 if response.existed else 0)
+        if deletes and response.existed:
+            with contextlib.suppress(Error):
+                await self._client._mutate(contract.DELETE, v1.DeleteRequest(key=self._lease.key), None)
+        return self._confirmed(outcome, response, response.stale or not response.existed)
 
-    def _completion(self, result: JobResult) -> v1.CompleteLeaseRequest:
-        """Builds the request, without the value."""
-        terms = self._terms
-        request = v1.CompleteLeaseRequest(
-            key=self._lease.key,
-            lease_id=self._lease.id,
-            tags=dict.fromkeys(result.tags),
-            content_type=terms.content_type,
-        )
-        is_expired = result.ttl is not None and seconds(result.ttl) < _TTL_SECONDS_MIN
-        if is_expired or result.value is None:
-            # A 0.1.2 node ignores `not_found`. An expired value makes it remove the old one.
-            rest = v1.CompleteLeaseRequest(
-                expires_at=Timestamp(seconds=1),
-                stale_while_revalidate=duration(0),
-                stale_if_error=duration(0),
-                not_found=None if is_expired else v1.LeaseNotFound(ttl=duration(result.ttl)),
-            )
-        else:
-            rest = v1.CompleteLeaseRequest(
-                ttl=duration(terms.ttl if result.ttl is None else result.ttl),
-                stale_while_revalidate=duration(terms.stale_while_revalidate),
-                stale_if_error=duration(terms.stale_if_error),
-            )
-        request.MergeFrom(rest)
-        return request
+    async def _send(self, request: v1.CompleteLeaseRequest) -> v1.CompleteLeaseResponse:
+        request.key = self._lease.key
+        request.lease_id = self._lease.id
+        with self._client._if_interrupted(self._lease.abandon):
+            response: v1.CompleteLeaseResponse = await self._client._mutate(contract.COMPLETE_LEASE, request, None)
+        return response
+
+    async def _recover(self, outcome: Outcome, error: Error, is_removal: bool) -> Outcome:
+        if isinstance(error, LeaseLost):
+            return replace(outcome, cutoff=self._started_at)
+        if isinstance(error, OUT_OF_REACH):
+            return replace(outcome, cutoff=self._ended_at)
+        if error.reason in _CLIENT_REASONS:
+            return await self.abandon(outcome)
+        if is_removal:
+            # A node before 0.1.4 refuses even an empty value when its disk is full.
+            return await self.abandon(outcome, deletes=error.reason == "DISK_FULL")
+        return await self.complete(outcome, removal(error.reason or "UNKNOWN"))
+
+    def _confirmed(
+        self, outcome: Outcome, response: v1.CompleteLeaseResponse | v1.AbandonLeaseResponse, is_overtaken: bool
+    ) -> Outcome:
+        _, token = self._client._seen(response)
+        return replace(outcome, cutoff=self._started_at if is_overtaken else self._ended_at, token=token)
+
+    def _keep(self, failure: Failure | None, backoff: float) -> None:
+        if failure:
+            self._client._shared.loads.failures.keep(failure, backoff)

@@ -1,4 +1,4 @@
-"""Renews a lease from the sidecar while its loader runs."""
+"""Renews a lease from the sidecar while its flight loads."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _log = logging.getLogger("holdfast")
 
 
 class Renewal:
-    """A context that renews the lease, and closes its flight to waiters if the lease is lost."""
+    """Renews the lease, and closes its flight to waiters if the lease is lost."""
 
     def __init__(self, client: Leases, flight: Flight, lease: Lease) -> None:
         self._client = client
@@ -25,11 +25,11 @@ class Renewal:
         self._is_active = True
         self._call_off: Callable[[], object] = lambda: None
 
-    def __enter__(self) -> None:
+    def start(self) -> None:
         if self._lease._renew_in:
             self._schedule()
 
-    def __exit__(self, *_: object) -> None:
+    def stop(self) -> None:
         self._is_active = False
         self._call_off()
 

@@ -1,34 +1,28 @@
-"""Runs one flight: requests the lease, polls while another client holds it, and loads with or without it."""
+"""One caller's work for a flight: requests the lease, polls while another client holds it, and runs the loader."""
 
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import functools
 import math
 from collections.abc import Awaitable
+from dataclasses import replace
 
 import grpc
 
-from .. import status
-from ..answer import LastError
+from .. import django_state, status
 from ..deadline import Timer
-from ..error import Error, Failing, PermissionDenied, Unauthenticated, Unavailable
+from ..error import Error, PermissionDenied, Unauthenticated, Unavailable
 from ..job import Job, JobResult
 from ..lease import Lease, Leased, Leases, Maker
+from . import nesting
+from .failures import Failure
 from .flight import Flight, Outcome
-from .holder import Holder
+from .holder import Holder, completion, removal
+from .renewal import Renewal
 from .result import Entry, entry_of
 from .terms import Terms
 from .wait import LeaseWait
-
-#: The flights whose loaders the current thread or task runs within.
-_enclosing: contextvars.ContextVar[tuple[Flight, ...]] = contextvars.ContextVar("holdfast_flights", default=())
-
-
-def is_loading(key: bytes) -> bool:
-    """Returns whether the caller runs within a loader of this key, for which it must not wait."""
-    return any(flight.key == key and not flight.is_over for flight in _enclosing.get())
 
 
 class Runner:
@@ -42,6 +36,10 @@ class Runner:
         self._terms = terms
         #: The starter's fallback: the latest result that the cluster reported.
         self.stored = stored
+        #: Set if the load outlives its caller, whose resources it may have used.
+        self.has_caller_left = False
+        #: The starter ends the flight, until a load begins. Then the first load with an outcome does.
+        self._ends_flight = True
 
     async def obtain(self, timer: Timer, is_reachable: bool) -> Outcome:
         """Gets a value from the cluster or from the loader. `timer` limits the wait for another client."""
@@ -51,21 +49,37 @@ class Runner:
         """Loads if the lease is free. An automatic refresh names the version that it replaces, or 0 for a miss."""
         return await self._finish(self._refresh(version))
 
+    async def take_turn(self) -> Outcome:
+        """Runs the loader of a waiter that `Flight.wait` has chosen."""
+        return await self._finish(self._load())
+
+    async def end_if_deserted(self) -> None:
+        """Releases the lease, if no load and no waiter is left."""
+        if self._flight.settle_if_deserted():
+            self._ends_flight = True
+            self._flight.stop_renewing()
+            if holder := self._holder():
+                await self._finish(holder.abandon(Outcome()))
+            else:
+                self._end(Outcome())
+
     async def _finish(self, work: Awaitable[Outcome]) -> Outcome:
-        flights = self._shared.loads.flights
         try:
-            outcome = await work
+            return self._end(await work)
         except GeneratorExit:
             # The event loop is closed. The flight stays registered, so that the next one takes over its lease.
             raise
         except (PermissionDenied, Unauthenticated) as error:
             # All callers have the same credentials. Other errors may be due to the starter's options or context.
-            flights.end(self._flight, Outcome(error=error, cutoff=math.inf))
+            self._end(Outcome(failure=Failure(self._flight.key, error), cutoff=math.inf))
             raise
         except BaseException:
-            flights.end(self._flight, Outcome())
+            self._end(Outcome())
             raise
-        flights.end(self._flight, outcome)
+
+    def _end(self, outcome: Outcome) -> Outcome:
+        if self._ends_flight:
+            self._shared.loads.flights.end(self._flight, outcome)
         return outcome
 
     async def _refresh(self, version: int | None) -> Outcome:
@@ -80,7 +94,7 @@ class Runner:
             # The key was written or deleted before the lease could fence that.
             await _abandon(leased)
             return Outcome()
-        return await self._load(leased.lease)
+        return await self._begin(leased.lease)
 
     async def _poll(self, timer: Timer) -> Outcome:
         flight = self._flight
@@ -91,11 +105,11 @@ class Runner:
                 answer = leased.found.answer
                 self.stored = entry_of(answer)
                 if leased.lease:
-                    return await self._load(leased.lease)
+                    return await self._begin(leased.lease)
                 if self.stored or not self._terms.fetch_on_miss:
                     return Outcome(self.stored, token=leased.found.token)
                 if answer.last_error:
-                    return Outcome(error=self._failing(answer.last_error), cutoff=math.inf)
+                    return Outcome(backoff=answer.last_error, cutoff=math.inf)
                 flight.has_holder = True
                 wait.observe(leased.expires_in)
             elif self._shared.loads.leases.is_on or not flight.has_holder:
@@ -129,35 +143,78 @@ class Runner:
             waits = self.stored is not None and self._terms.fetch_on_miss
             return await client._lease(flight.key, flight.request_id, lease_timeout, waits, timeout, is_renewed=True)
 
-    async def _load(self, lease: Lease) -> Outcome:
-        self._flight.has_holder = True
-        return await Holder(self._client, self._flight, self._terms, lease).load(self._run_job)
-
     async def _load_unleased(self) -> Outcome:
         """Returns the fallback, or else a result that is not stored, because no lease fences it."""
-        if self.stored:
-            return Outcome(self.stored)
-        self._flight.has_holder = False
+        return Outcome(self.stored) if self.stored else await self._begin(None)
+
+    async def _begin(self, lease: Lease | None) -> Outcome:
+        """Runs the flight's first load."""
+        flight = self._flight
+        flight.lease = lease
+        flight.has_holder = lease is not None
+        flight.admit_for(self._terms.lease_seconds)
+        if lease:
+            renewal = Renewal(self._client, flight, lease)
+            flight.stop_renewing = renewal.stop
+            renewal.start()
+        flight.begin_load()
+        return await self._load()
+
+    async def _load(self) -> Outcome:
+        """Returns the loader's result or error, whether or not the cluster accepts it."""
+        self._ends_flight = False
         try:
-            return Outcome((await self._run_job()).entry, cutoff=math.inf)
+            result = await self._run_job()
+            request = completion(result, self._terms) if self._flight.lease else removal()
         except Exception as error:
-            return Outcome(error=error, cutoff=math.inf)
+            failure = Failure(self._flight.key, error, django_state.is_not_found(error))
+        except GeneratorExit:
+            raise
+        except BaseException:
+            await self._withdraw()
+            raise
+        else:
+            outcome = Outcome(result.entry, cutoff=math.inf)
+            if not (holder := self._settle()):
+                return outcome
+            if not result.matches_key:
+                return await holder.abandon(outcome)
+            return await holder.complete(outcome, request, result.value or b"")
+        return await self._fail(failure)
+
+    async def _fail(self, failure: Failure) -> Outcome:
+        if self.has_caller_left:
+            failure.error = None
+            await self._withdraw()
+            return Outcome()
+        outcome = Outcome(failure=failure, cutoff=math.inf)
+        holder = self._settle()
+        if holder and not failure.is_not_found:
+            return await holder.abandon(outcome)
+        if holder:
+            outcome = await holder.complete(outcome, removal())
+        self._shared.loads.failures.keep(failure, 0)
+        return outcome
+
+    async def _withdraw(self) -> None:
+        self._flight.withdraw_load()
+        await self.end_if_deserted()
+
+    def _settle(self) -> Holder | None:
+        """Ends this load. Returns the means to end the lease, if there is one and this load is the first to end."""
+        self._ends_flight = self._flight.end_load()
+        self._flight.stop_renewing()
+        return self._holder() if self._ends_flight else None
+
+    def _holder(self) -> Holder | None:
+        flight = self._flight
+        return Holder(self._client, flight.lease, flight.turns.began_at) if flight.lease else None
 
     async def _run_job(self) -> JobResult:
-        self._flight.admit_for(self._terms.lease_seconds)
-        previous = _enclosing.set((*_enclosing.get(), self._flight))
-        try:
-            return await self._job.run()
-        finally:
-            # The coroutine of a closed event loop ends in another context.
-            with contextlib.suppress(ValueError):
-                _enclosing.reset(previous)
-
-    def _failing(self, failure: LastError) -> Failing:
-        error = Failing("the last load failed; retry later", code=grpc.StatusCode.UNAVAILABLE, reason="FAILING")
-        error.last_error = failure
-        error.__cause__ = self._shared.loads.cause_of(self._flight.key, failure)
-        return error
+        scope = nesting.Scope(self._flight.key, self._job.identity)
+        with nesting.within(scope):
+            result = await self._job.run()
+        return replace(result, is_stale=True) if scope.has_stale_input else result
 
 
 async def _abandon(leased: Leased[Lease]) -> None:
