@@ -53,7 +53,7 @@ help:
 	@echo "make test-shipping   Run the system tests against the shipping profile's binaries"
 	@echo "make test-package    Install the Debian package in a sandbox and follow the runbooks; needs root"
 	@echo "make test-client-packages Run a program with each packaged client, outside the checkout; BIN names other binaries"
-	@echo "make test-django     Test the Python client and django-cacheback under Django, gunicorn, Celery and RQ"
+	@echo "make test-django     Test the Python client under Django, FastAPI, Celery and RQ, and django-cacheback"
 	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
 	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
 	@echo "make test-proxy      Test the HTTP proxy with stock clients, real servers and http-cache-tests; as root, install them"

@@ -1,4 +1,4 @@
-"""Starts PostgreSQL, gunicorn and the task workers on loopback, and waits on state."""
+"""Starts PostgreSQL, the web servers and the task workers on loopback, and waits on state."""
 
 import os
 import shutil
@@ -57,6 +57,14 @@ def gunicorn(interface: str, directory: Path) -> Iterator[int]:
     options += ["--worker-class", "asgi" if interface == "asgi" else "gthread"]
     with _python(["gunicorn", *options, f"django.core.{interface}:get_{interface}_application()"], directory) as ready:
         ready(lambda: request(port, "GET", "/uncached")[0] == 200)
+        yield port
+
+
+@contextmanager
+def uvicorn(app: str, directory: Path) -> Iterator[int]:
+    (port,) = free_ports(1)
+    with _python(["uvicorn", "--host", "127.0.0.1", "--port", str(port), "--no-access-log", app], directory) as ready:
+        ready(lambda: request(port, "GET", "/openapi.json")[0] == 200)
         yield port
 
 

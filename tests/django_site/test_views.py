@@ -1,6 +1,7 @@
-"""Background refreshes that start in a view, under gunicorn."""
+"""Cached functions that a view calls, under gunicorn."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlencode
 
 import holdfast
@@ -61,3 +62,17 @@ def test_refresh_returns_its_connection_to_the_pool(client, port, view, key):
     for _ in range(2 * POOL_SIZE):
         refresh(client, port, view, key, GERMAN)
         assert get(port, "/uncached", JAPANESE)["language"] == "ja"
+
+
+@pytest.mark.parametrize("view", ["sync", "async"])
+def test_http404_is_a_404_every_time(port, view, key):
+    with ThreadPoolExecutor(4) as pool:
+        assert set(pool.map(lambda _: request(port, "GET", f"/deleted/{view}/{key}")[0], range(20))) == {404}
+
+
+@pytest.mark.parametrize("view", ["sync", "async"])
+def test_http404_removes_the_old_result(client, port, view, key):
+    client.set(key, "{}", ttl=0.001, stale_while_revalidate=600, stale_if_error=600)
+    assert client.get(key).value == b"{}"
+    until("the view returns 404", lambda: request(port, "GET", f"/deleted/{view}/{key}")[0] == 404)
+    until("the old result is gone", lambda: client.get(key).value is None)

@@ -9,7 +9,7 @@ from asgiref.sync import sync_to_async
 from django import urls
 from django.conf import settings
 from django.db import connection
-from django.http import HttpRequest, HttpResponse, JsonResponse
+from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
 from django.utils import timezone, translation
 
 View = Callable[[HttpRequest], HttpResponse]
@@ -60,7 +60,23 @@ async def async_view(request: HttpRequest, key: str) -> HttpResponse:
     return JsonResponse(await async_report(key))
 
 
+@client.cached(key="{key}")
+def deleted_order(key: str) -> dict[str, object]:
+    raise Http404
+
+
+@async_client.cached(key="{key}")
+async def async_deleted_order(key: str) -> dict[str, object]:
+    raise Http404
+
+
+async def async_deleted_view(request: HttpRequest, key: str) -> HttpResponse:
+    return JsonResponse(await async_deleted_order(key))
+
+
 urlpatterns = [
+    urls.path("deleted/sync/<key>", lambda request, key: JsonResponse(deleted_order(key))),
+    urls.path("deleted/async/<key>", async_deleted_view),
     urls.path("sync/<key>", sync_view),
     urls.path("async/<key>", async_view),
     urls.path("uncached", lambda request: JsonResponse(describe())),
