@@ -5,6 +5,7 @@ import { Loads } from "./load";
 import { describeUnknown, NAMES } from "./options";
 import { Session } from "./session";
 import { settings } from "./settings";
+import { stubChanges } from "./stub-writes";
 import { Transport } from "./transport";
 import { Dialer } from "./transport/channel";
 import type { ClientOptions } from "./types";
@@ -49,7 +50,13 @@ export class Client extends Session {
     if (known) return known.stub as T;
     const { endpoints, security } = this.#transport.settings;
     const dialer = new Dialer(endpoints, security, STUB_KEEPALIVE);
-    const stub = new service("", dialer, { channelOverride: dialer.channel });
+    const stub = new service("", dialer, {
+      channelOverride: dialer.channel,
+      callInvocationTransformer: (call: grpc.CallProperties<unknown, unknown>) => {
+        for (const change of stubChanges(call.methodDefinition.path, call.argument)) this.#loads.closeFlights(change);
+        return call;
+      },
+    });
     this.#stubs.set(service, { stub, dialer });
     return stub;
   }

@@ -40,7 +40,7 @@ export const NAMES = {
     ...read,
   }),
   set: names<types.SetOptions>({ ...value, ifVersion: true, ifAbsent: true, ...call }),
-  load: names<types.LoadOptions>({ ...value, leaseTimeoutMs: true, ...call }),
+  load: names<types.LoadOptions>({ ...value, leaseTimeoutMs: true, foreground: true, ...call }),
   result: names<types.ResultOptions>({ ttlMs: true, tags: true }),
   watch: names<types.WatchOptions>({ after: true, firstState: true, withValues: true, ...call }),
 };

@@ -128,8 +128,8 @@ export class Session {
 
   /**
    * Returns the key's value and its state. If it is missing, one caller in the cluster runs `loader` while the others
-   * wait. A value that is due or stale is returned at once, and refreshed in the background. While the cluster is
-   * unavailable, the callers of this client share one load.
+   * wait. A value that is due or stale is returned at once, and refreshed in the background, except with
+   * `foreground` or within another loader. While the cluster is unavailable, the callers of this client share one load.
    */
   async load(
     key: types.Bytes,
@@ -192,6 +192,7 @@ export class Session {
 
   #write<Q extends object, R>(method: Method<Q, R>, request: NoInfer<Q>, options: types.CallOptions): Promise<R> {
     this.#transport.closing.throwIfAborted();
+    this.#loads.closeFlights(request);
     return this.#transport.write(method, request, options);
   }
 

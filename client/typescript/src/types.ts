@@ -81,7 +81,10 @@ export interface SetOptions extends ValueOptions, CallOptions {
   ifAbsent?: boolean | undefined;
 }
 
-/** Computes a value. The signal aborts when no caller waits for it any more, or the client closes. */
+/**
+ * Computes a value, in its caller's async context. The signal aborts when the result is no longer needed, or the client
+ * closes. Without `foreground`, the loader can outlive its call.
+ */
 export type Loader = (signal: AbortSignal) => Bytes | Promise<Bytes>;
 
 /** A `Loader` that may also return `found(value, options)` or `notFound(options)`. */
@@ -103,6 +106,11 @@ export type Loaded<T = Buffer> =
 export interface LoadOptions extends ValueOptions, CallOptions {
   /** How long the loader may take before another caller takes over. Defaults to 1 minute, and is at most 5. */
   leaseTimeoutMs?: number | undefined;
+  /**
+   * Never lets the loader outlive the call. The call waits for the refresh of a due or stale value, and returns the old
+   * one if that fails or another caller is loading. An abort reaches the loader, and the call rejects once that has ended.
+   */
+  foreground?: boolean | undefined;
   /** Limits each request, and the wait for another caller's load. Without it, that wait has no limit of its own. */
   timeoutMs?: number | undefined;
 }

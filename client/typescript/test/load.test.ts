@@ -6,8 +6,9 @@ import { once } from "node:events";
 import { before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Worker } from "node:worker_threads";
-import { found, notFound, type Client } from "../src";
-import { deferred, open, startCluster, until } from "./harness";
+import { promisify } from "node:util";
+import { found, notFound, v1, type Client, type LoadOptions } from "../src";
+import { deferred, freeAddress, open, startCluster, until } from "./harness";
 
 let address: string;
 let admin: string;
@@ -26,6 +27,24 @@ async function joined(client: Client): Promise<void> {
   for (let count = 0; count < 3; count++) await client.get("absent", { consistency: "linearizable" });
 }
 
+/** Starts a call that the test can abort, and whose loader ignores its signal and ends with `finish`. */
+function start(client: Client, key: string, options: LoadOptions = {}) {
+  const [controller, started, finish] = [new AbortController(), deferred<AbortSignal>(), deferred<string | Error>()];
+  const loader = async (signal: AbortSignal) => {
+    started.resolve(signal);
+    const result = await finish.promise;
+    if (result instanceof Error) throw result;
+    return result;
+  };
+  const result = client.getOrLoad(key, loader, { ...options, signal: controller.signal }).then(String, String);
+  return { result, started: started.promise, finish: finish.resolve, abort: () => controller.abort("aborted") };
+}
+
+async function storeStale(client: Client, key: string): Promise<void> {
+  await client.set(key, "old", { ttlMs: 600_000, staleWhileRevalidateMs: 600_000 });
+  await client.invalidate(key);
+}
+
 test("close aborts the loader, releases its lease and ends the worker", async (t) => {
   const [holder, other, started] = [open(t, address), open(t, address), deferred<AbortSignal>()];
   const abandoned = await abandonedLeases();
@@ -42,13 +61,17 @@ test("close aborts the loader, releases its lease and ends the worker", async (t
 
 test("a call's timeout limits its wait for another's load, but not its own loader", async (t) => {
   const [client, other] = [open(t, address), open(t, address)];
+  const [started, finish] = [deferred(), deferred<string>()];
+  const first = client.getOrLoad("held", () => (started.resolve(), finish.promise), { timeoutMs: 2000 });
+  await started.promise;
   const wait = (waiter: Client) =>
     assert.rejects(
       waiter.load("held", () => "early", { timeoutMs: 3000 }),
       { reason: "DEADLINE" },
     );
-  const load = () => Promise.all([wait(client), wait(other)]).then(() => "late");
-  assert.equal(String(await client.getOrLoad("held", load, { timeoutMs: 2000 })), "late");
+  await Promise.all([wait(client), wait(other)]);
+  finish.resolve("late");
+  assert.equal(String(await first), "late");
 });
 
 test("a loader that fails with its own caller's signal leaves the load to the others", async (t) => {
@@ -80,6 +103,150 @@ test("a loader has its caller's async context, also in a background refresh", as
   await client.invalidate("context");
   assert.equal(String(await storage.run("second", load)), "first");
   await until("the refresh is stored", async () => String((await client.get("context")).value) === "second");
+});
+
+test("an additional loader has its own caller's async context and options", async (t) => {
+  const [client, storage] = [open(t, address), new AsyncLocalStorage<string>()];
+  const first = storage.run("first", () => start(client, "additional", { contentType: "text/first" }));
+  await first.started;
+  const load = () => client.getOrLoad("additional", () => storage.getStore()!, { contentType: "text/second" });
+  const second = storage.run("second", load);
+  await joined(client);
+  storage.run("first", first.abort);
+  assert.equal(String(await second), "second");
+  assert.equal((await client.get("additional")).contentType, "text/second");
+});
+
+test("callers that share an aborted signal start no additional loader", async (t) => {
+  const [client, controller] = [open(t, address), new AbortController()];
+  const loader = t.mock.fn(() => deferred<string>().promise);
+  const calls = [1, 2, 3].map(() => assert.rejects(client.load("signal", loader, { signal: controller.signal })));
+  await until("a loader runs", () => loader.mock.callCount());
+  await joined(client);
+  controller.abort();
+  await Promise.all([...calls, joined(client)]);
+  assert.equal(loader.mock.callCount(), 1);
+});
+
+test("a caller that aborts while another client loads leaves no loader behind", async (t) => {
+  const [client, loader] = [open(t, address), t.mock.fn(() => "left")];
+  const [holder, controller] = [start(open(t, address), "polled"), new AbortController()];
+  await holder.started;
+  const left = assert.rejects(client.load("polled", loader, { signal: controller.signal }));
+  await joined(client);
+  const waiter = client.getOrLoad("polled", () => "waiter");
+  await joined(client);
+  controller.abort();
+  await left;
+  holder.abort();
+  assert.deepEqual([String(await waiter), loader.mock.callCount()], ["waiter", 0]);
+});
+
+test("a caller keeps its own loader if the earlier value was invalidated before it came", async (t) => {
+  const [client, other] = [open(t, address), open(t, address)];
+  const first = start(client, "overtaken");
+  await first.started;
+  await other.invalidate("overtaken");
+  const second = start(client, "overtaken");
+  await joined(client);
+  first.abort();
+  const signal = await second.started;
+  first.finish("old");
+  await until("the first value is stored", async () => (await client.get("overtaken")).value);
+  await joined(client);
+  assert(!signal.aborted);
+  second.finish("new");
+  assert.equal(await second.result, "new");
+});
+
+test("a background refresh that fails leaves the load to a waiter", async (t) => {
+  const client = open(t, address);
+  await client.set("expiring", "old", { ttlMs: 1, staleWhileRevalidateMs: 3000, staleIfErrorMs: 0 });
+  await until("the value is stale", async () => (await client.get("expiring")).state !== "fresh");
+  const refresh = start(client, "expiring");
+  await refresh.started;
+  await until("the value has expired", async () => !(await client.get("expiring")).value);
+  const waiter = client.getOrLoad("expiring", () => "own");
+  await joined(client);
+  // On a stalled machine the value expires before the first call, which then must leave too.
+  refresh.abort();
+  refresh.finish(new Error("the transaction has ended"));
+  assert.equal(String(await waiter), "own");
+});
+
+test("a write of any session or stub closes the flights that it concerns", async (t) => {
+  const client = open(t, await freeAddress());
+  const [transactions, cache] = [client.stub(v1.TxnService), client.stub(v1.CacheService)];
+  const writes: ((key: Buffer) => Promise<unknown>)[] = [
+    (key) => client.session().setJson(key, 1, { timeoutMs: 100 }),
+    (key) => client.delete({ prefix: key }, { timeoutMs: 100 }),
+    (key) => promisify(transactions.incr.bind(transactions))({ key }),
+    (key) => promisify(transactions.txn.bind(transactions))({ otherwise: [{ delete: { key } }] }),
+    (prefix) => promisify(cache.invalidate.bind(cache))({ prefix }),
+  ];
+  const unrelated = start(client, "unrelated");
+  await unrelated.started;
+  for (const [index, write] of writes.entries()) {
+    const key = `closed/${index}`;
+    await start(client, key).started;
+    await assert.rejects(write(Buffer.from(key)));
+    assert.equal(String(await client.getOrLoad(key, () => "new", { timeoutMs: 10_000 })), "new");
+  }
+  await assert.rejects(
+    client.getOrLoad("unrelated", () => "own", { timeoutMs: 500 }),
+    { reason: "DEADLINE" },
+  );
+});
+
+test("a stale result makes every enclosing loader's result stale, across clients", async (t) => {
+  const [client, other] = [open(t, address), open(t, address)];
+  await storeStale(client, "price");
+  const price = () => other.getOrLoad("price", () => Promise.reject(new Error("down")));
+  const section = () => client.load("section", () => price().then(() => notFound({ ttlMs: 600_000 })));
+  const page = await other.load("page", () => section().then(({ state }) => state), { ttlMs: 600_000 });
+  assert.deepEqual([String(page.value), page.state], ["negative", "stale"]);
+  assert.equal((await client.get("section")).state, "miss");
+  await until("the page is stale", async () => (await client.get("page")).state === "stale");
+});
+
+test("a loader does not wait for its own key on another client", async (t) => {
+  const [client, other] = [open(t, address), open(t, address)];
+  const inner = () => other.getOrLoad("layers", () => "inner", { timeoutMs: 10_000 });
+  assert.equal(String(await client.getOrLoad("layers", inner)), "inner");
+});
+
+test("work that a loader leaves behind is no longer within it", async (t) => {
+  const [client, resume] = [open(t, address), deferred()];
+  await storeStale(client, "later");
+  await start(client, "later/running").started;
+  let later!: Promise<Buffer>;
+  await client.load("earlier", () => ((later = resume.promise.then(() => client.getOrLoad("later", () => "new"))), ""));
+  resume.resolve();
+  assert.equal(String(await later), "old");
+});
+
+test("an aborted inner call waits for its loader only within a foreground call", async (t) => {
+  const client = open(t, address);
+  for (const foreground of [false, true]) {
+    const loader = async () => {
+      const inner = start(client, `inner/${foreground}`);
+      await inner.started;
+      inner.abort();
+      const first = await Promise.race([inner.result, joined(client).then(() => "waits")]);
+      inner.finish("late");
+      return first;
+    };
+    const outer = await client.getOrLoad(`outer/${foreground}`, loader, { foreground });
+    assert.equal(String(outer), foreground ? "waits" : "aborted");
+  }
+});
+
+test("a result whose tag is not valid Unicode does not leave the old value", async (t) => {
+  const client = open(t, address);
+  await storeStale(client, "surrogate");
+  const loaded = await client.load("surrogate", () => found("new", { tags: ["\ud800"] }), { foreground: true });
+  assert.equal(String(loaded.value), "new");
+  assert.notEqual(String((await client.get("surrogate")).value), "old");
 });
 
 test("JSON values round-trip, also those that resemble a loader's result", async (t) => {

@@ -1,14 +1,19 @@
 // Drives the TypeScript library's get-or-load, as `driver.py` describes. Arguments: the endpoints.
-/* global AbortController, AbortSignal */
+/* global AbortController, AbortSignal, gc */
+import { Buffer } from "node:buffer";
 import console from "node:console";
 import { performance } from "node:perf_hooks";
 import process from "node:process";
 import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
 import { Client, found, HoldfastError, notFound } from "holdfast-client";
 
 /** @typedef {Record<string, any>} Command */
 
-const failure = new Error("the loader failed");
+class LoaderError extends Error {}
+
+/** @type {FinalizationRegistry<number>} */
+const errors = new FinalizationRegistry((id) => emit("freed", id));
 /** @type {Map<string, Client>} */
 const clients = new Map();
 /** @type {Map<number, AbortController>} */
@@ -19,7 +24,27 @@ const finishers = new Map();
 /** @type {(event: string, id: number, fields?: object) => void} */
 const emit = (event, id, fields) => console.log(JSON.stringify({ event, id, ...fields }));
 
-/** @type {(client: Client, command: Command) => Promise<object>} */
+/** @typedef {{ state: string, value: Buffer | undefined }} Entry */
+
+/**
+ * Makes a call and reports its result, which it also returns or throws.
+ * @type {(client: Client, command: Command) => Promise<Entry>}
+ */
+async function report(client, command) {
+  try {
+    const { state, value } = await call(client, command);
+    const text = value?.toString("utf8", 0, 100);
+    emit("result", command.id, { state: value ? state : "not_found", value: text, size: value?.length });
+    const copy = value && Buffer.from(value);
+    value?.fill("!");
+    return { state, value: copy };
+  } catch (error) {
+    emit("result", command.id, describe(/** @type {Error} */ (error)));
+    throw error;
+  }
+}
+
+/** @type {(client: Client, command: Command) => Promise<Entry>} */
 async function call(client, command) {
   const { id, key } = command;
   const canceller = new AbortController();
@@ -30,27 +55,51 @@ async function call(client, command) {
     staleIfErrorMs: command.stale_if_error_ms,
     tags: command.tags,
     leaseTimeoutMs: command.lease_timeout_ms,
+    foreground: command.foreground,
     signal: command.deadline_ms ? AbortSignal.timeout(command.deadline_ms) : canceller.signal,
   };
   /** @param {AbortSignal} signal */
   const loader = async (signal) => {
     emit("loading", id);
-    signal.addEventListener("abort", () => emit("aborted", id));
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, command.block_ms ?? 0);
-    /** @type {Command} */
-    const finish = await new Promise((resolve) => finishers.set(id, resolve));
-    if (finish.error) throw failure;
+    /** @type {Command | undefined} */
+    const finish = await new Promise((resolve) => {
+      finishers.set(id, resolve);
+      signal.addEventListener("abort", () => resolve(undefined));
+    });
+    if (!finish) {
+      await sleep(command.linger_ms ?? 0);
+      emit("aborted", id);
+      throw signal.reason;
+    }
+    if (finish.error) {
+      const error = new LoaderError("the loader failed");
+      errors.register(error, id);
+      throw error;
+    }
     const options = { ttlMs: finish.ttl_ms, tags: finish.tags };
-    const value = finish.value.repeat(finish.repeat ?? 1);
+    const value = finish.inner ? (await report(client, finish.inner)).value : finish.value.repeat(finish.repeat ?? 1);
     if (command.released) return value;
-    return finish.not_found ? notFound(options) : found(value, options);
+    return finish.not_found || value === undefined ? notFound(options) : found(value, options);
   };
-  const { state, value } = command.released
+  return command.released
     ? { state: "fresh", value: await client.getOrLoad(key, loader, options) }
     : await client.load(key, loader, options);
-  const result = { state: value ? state : "not_found", value: value?.toString("utf8", 0, 100), size: value?.length };
-  value?.fill("!");
-  return result;
+}
+
+/** @type {(client: Client, command: Command) => Promise<object>} */
+async function write(client, { key, kind }) {
+  const options = { timeoutMs: 2000 };
+  /** @type {Record<string, () => Promise<unknown>>} */
+  const writes = {
+    set: () => client.set(key, "written", options),
+    delete: () => client.delete(key, options),
+    invalidate: () => client.invalidate(key, options),
+    tag: () => client.invalidate({ tag: key }, options),
+    prefix: () => client.delete({ prefix: key }, options),
+  };
+  await writes[kind]?.().catch(() => {});
+  return { state: "done" };
 }
 
 /** @type {(client: Client, command: Command) => Promise<object>} */
@@ -64,15 +113,15 @@ async function compare(client, { key, rounds }) {
   const [get, load] = [/** @type {number[]} */ ([]), /** @type {number[]} */ ([])];
   for (let round = 0; round < rounds; round++) {
     get.push(await time(() => client.get(key)));
-    load.push(await time(() => client.load(key, () => Promise.reject(failure))));
+    load.push(await time(() => client.load(key, () => Promise.reject(new LoaderError()))));
   }
   return { get, load };
 }
 
 /** @param {Error} error */
 function describe(error) {
-  const cause = error.cause === failure ? "loader" : undefined;
-  if (error === failure) return { error: "loader" };
+  const cause = error.cause instanceof LoaderError ? "loader" : undefined;
+  if (error instanceof LoaderError) return { error: "loader" };
   if (error instanceof HoldfastError && error.reason === "FAILING") return { error: "failing", cause };
   return { error: { AbortError: "cancelled", TimeoutError: "deadline" }[error.name] ?? String(error), cause };
 }
@@ -83,11 +132,12 @@ for await (const line of createInterface({ input: process.stdin })) {
   const { op, id } = command;
   if (op === "finish") finishers.get(id)?.(command);
   else if (op === "cancel") cancellers.get(id)?.abort();
+  else if (op === "collect") gc?.();
   else {
     const client = clients.get(command.client) ?? new Client(process.argv.slice(2));
     clients.set(command.client, client);
-    const running = op === "compare" ? compare(client, command) : call(client, command);
-    void running.catch(describe).then((result) => emit("result", id, result));
+    if (op === "call") report(client, command).catch(() => {});
+    else void (op === "write" ? write : compare)(client, command).then((result) => emit("result", id, result));
   }
 }
 await Promise.all([...clients.values()].map((client) => client.close()));

@@ -1,4 +1,4 @@
-/** One get-or-load call, and what it can end with. */
+/** One get-or-load call. */
 
 import * as convert from "../convert";
 import { hasReason } from "../errors";
@@ -8,16 +8,9 @@ import { cache } from "../schema";
 import type { SessionToken } from "../token";
 import type { Options, Transport } from "../transport";
 import type { Bytes, Loaded, LoadOptions } from "../types";
-import type { LoadResult } from "./result";
-
-/** The end of a caller's wait for a flight. A fallback replaces a `failed` error, but not a `fatal` one. */
-export type Outcome = {
-  /** Callers that arrived after this time start over, except for the flight's starter. Unset for all callers. */
-  cutoff?: number | undefined;
-  token?: Buffer | undefined;
-} & ({ kind: "entry"; entry: Loaded } | { kind: "failed" | "fatal"; error: unknown } | { kind: "start_over" });
-
-export const STARTER_ONLY = -Infinity;
+import { enclosingLoaders, runInScope } from "./nesting";
+import type { LoaderEnd } from "./outcome";
+import { LoadResult } from "./result";
 
 export class Caller {
   readonly arrivedAt = performance.now();
@@ -28,6 +21,9 @@ export class Caller {
   readonly signal: AbortSignal | undefined;
   readonly timeoutMs: number | undefined;
   readonly leaseTimeoutMs: number | undefined;
+  /** Whether the loader must end before the call. A call within such a loader inherits that. */
+  readonly isForeground: boolean;
+  readonly #enclosing = enclosingLoaders();
   /** The end of `timeoutMs`, once the caller has begun to wait for another's load. */
   waitsUntil: number | undefined;
 
@@ -46,6 +42,39 @@ export class Caller {
     this.timeoutMs = options.timeoutMs == null ? undefined : convert.timeout(options.timeoutMs);
     this.leaseTimeoutMs = options.leaseTimeoutMs;
     convert.duration("leaseTimeoutMs", this.leaseTimeoutMs);
+    this.isForeground = !!options.foreground || this.#enclosing.some((scope) => scope.isForeground);
+  }
+
+  /** Whether a due or stale value is only a fallback. An enclosing loader would store it as fresh. */
+  get awaitsRefresh(): boolean {
+    return this.isForeground || this.#enclosing.some((scope) => scope.isRunning);
+  }
+
+  /** Whether the call runs within a loader of its own key. */
+  get isReentrant(): boolean {
+    return this.#enclosing.some((scope) => scope.isRunning && scope.name === this.name);
+  }
+
+  /** Never rejects. */
+  async runLoader(signal: AbortSignal): Promise<LoaderEnd> {
+    const startedAt = performance.now();
+    const scope = { name: this.name, isForeground: this.isForeground, isRunning: true, usedStale: false };
+    try {
+      signal.throwIfAborted();
+      const loaded = await runInScope(scope, () => this.load(signal));
+      const result = scope.usedStale ? staleAtOnce(loaded) : loaded;
+      return { caller: this, result, isStale: scope.usedStale, ageMs: Math.round(performance.now() - startedAt) };
+    } catch (error) {
+      return { caller: this, error };
+    }
+  }
+
+  /** Returns this caller's copy of an entry, and tells the enclosing loaders if it is stale. */
+  accept(entry: Loaded, isStale = false): Loaded {
+    if (isStale || entry.state === "stale" || entry.state === "stale_on_error") {
+      for (const scope of this.#enclosing) scope.usedStale = true;
+    }
+    return entry.value ? { ...entry, value: Buffer.from(entry.value) } : { ...entry };
   }
 
   /** Sends a Get for the key in the caller's session. */
@@ -74,4 +103,9 @@ export class Caller {
     if (state === "STATE_STALE_ON_ERROR") return { value, state: "stale_on_error", ageMs };
     return { value, state: state === "STATE_STALE" ? "stale" : "fresh", ageMs };
   }
+}
+
+/** "Not found" has no stale state, so it is not stored at all. */
+function staleAtOnce({ loadedValue: value, ttlMs = 1, tags }: LoadResult<Buffer>): LoadResult<Buffer> {
+  return new LoadResult(value, value ? Math.min(ttlMs, 1) : 0, tags);
 }

@@ -1,29 +1,43 @@
-/** The callers that wait for one key's load. The load is cancelled when the last of them leaves. */
+/**
+ * The callers that wait for one key. The flight decides whose loaders run, and who takes the outcome.
+ *
+ * A caller whose loader has started never starts over, so no loader runs twice for one call.
+ */
 
-import { onAbort } from "../abort";
-import { deadlineError } from "../errors";
-import type { Caller, Outcome } from "./caller";
+import { abortable } from "../abort";
+import type { Caller } from "./caller";
+import { outcomeOf, START_OVER, takes, type Ending, type LoaderEnd, type Outcome } from "./outcome";
+import { Waiter } from "./waiter";
 
-/** `held` means that another client has the lease. */
-type Phase = "requesting" | "held" | "loading";
-
-interface Waiter {
-  resolve: (outcome: Outcome) => void;
-  subscriptions: (() => void)[];
-  timer?: NodeJS.Timeout | undefined;
-}
+/** A caller that gives up sooner says nothing about another caller's loader. */
+const PATIENCE_MS = 1000;
 
 export class Flight {
-  readonly #waiters = new Map<Caller, Waiter>();
+  /** In the order of joining. */
+  readonly #waiters = new Set<Waiter>();
+  /** Those whose loaders have neither ended nor been cancelled. */
+  readonly #running = new Set<Waiter>();
   readonly #cancelled = new AbortController();
-  #phase: Phase = "requesting";
   #admits = true;
+  #limitsWaits = false;
+  /** Resolves `load`. It is set for as long as the flight needs a loader's result. */
+  #offer: ((end: LoaderEnd) => void) | undefined;
+  /** Whether the loader whose result was offered had outlived its caller. */
+  #isOrphanResult = false;
+  /** The caller whose loader started while no other ran. Only that loader can outlive its caller. */
+  #first: Waiter | undefined;
+  #firstStartAt = 0;
+  #lastStartAt = 0;
+  /** The earliest start of an additional loader. */
+  #nextStartAt = 0;
+  /** Whether a caller has given up on the running loaders since the last one started. */
+  #needsAnother = false;
+  #startTimer: NodeJS.Timeout | undefined;
 
-  /** @param onRetired Called once, when the flight stops admitting callers. */
+  /** @param onClosed Called once, when the flight stops admitting callers. */
   constructor(
-    private readonly starter: Caller,
     private readonly closing: AbortSignal,
-    private readonly onRetired: () => void,
+    private readonly onClosed?: () => void,
   ) {}
 
   /** Aborts when no caller waits any more. */
@@ -31,64 +45,119 @@ export class Flight {
     return this.#cancelled.signal;
   }
 
-  /** Neither `signal` nor `closing` may have aborted. */
-  join(caller: Caller, signal: AbortSignal | undefined): Promise<Outcome> {
-    return new Promise((resolve) => {
-      const abort = (error: Error) => this.#leave(caller, { kind: "fatal", error });
-      const waiter = { resolve, subscriptions: [onAbort(signal, abort), onAbort(this.closing, abort)] };
-      this.#waiters.set(caller, waiter);
-      this.#limitWait(caller, waiter);
-    });
+  join(caller: Caller, isBackground = false): Promise<Outcome> {
+    const waiter = new Waiter(caller, isBackground, this.closing, this.#leave);
+    this.#waiters.add(waiter);
+    if (this.#limitsWaits) waiter.limitWait();
+    this.#scheduleStart();
+    return waiter.outcome;
   }
 
-  enter(phase: Phase): void {
-    if (phase === this.#phase) return;
-    this.#phase = phase;
-    this.#waiters.forEach((waiter, caller) => this.#limitWait(caller, waiter));
+  /** Starts the callers' own timeouts, because they now wait for a loader and not for a request. */
+  limitWaits(): void {
+    if (!this.#limitsWaits) this.#waiters.forEach((waiter) => waiter.limitWait());
+    this.#limitsWaits = true;
   }
 
-  /** Makes all callers but the starter start over. */
-  retire(): void {
-    this.#stopAdmitting();
-    for (const caller of this.#waiters.keys()) {
-      if (caller !== this.starter) this.#leave(caller, { kind: "start_over" });
-    }
+  /** Runs the starter's loader, and others as needed, until one ends the flight. Rejects when no caller waits. */
+  async load(starter: Caller): Promise<LoaderEnd> {
+    this.signal.throwIfAborted();
+    const offered = new Promise<LoaderEnd>((resolve) => (this.#offer = resolve));
+    this.#start([...this.#waiters].find(({ caller }) => caller === starter));
+    this.limitWaits();
+    return abortable(offered, this.signal);
   }
 
-  end(outcome: Outcome): void {
-    this.#stopAdmitting();
-    for (const caller of this.#waiters.keys()) this.#release(caller, outcome);
-  }
-
-  /** Applies a call's own timeout while it waits for another caller's loader. */
-  #limitWait(caller: Caller, waiter: Waiter): void {
-    const { timeoutMs } = caller;
-    clearTimeout(waiter.timer);
-    if (timeoutMs === undefined || this.#phase === "requesting") return;
-    if (this.#phase === "loading" && caller === this.starter) return;
-    const expire = () =>
-      this.#leave(caller, { kind: "failed", error: deadlineError(`another caller's load took over ${timeoutMs} ms`) });
-    caller.waitsUntil ??= performance.now() + timeoutMs;
-    waiter.timer = setTimeout(expire, Math.max(caller.waitsUntil - performance.now(), 0));
-  }
-
-  #leave(caller: Caller, outcome: Outcome): void {
-    this.#release(caller, outcome);
-    if (this.#waiters.size) return;
-    this.#stopAdmitting();
-    this.#cancelled.abort("error" in outcome ? outcome.error : undefined);
-  }
-
-  #release(caller: Caller, outcome: Outcome): void {
-    const waiter = this.#waiters.get(caller);
-    this.#waiters.delete(caller);
-    clearTimeout(waiter?.timer);
-    waiter?.subscriptions.forEach((unsubscribe) => unsubscribe());
-    waiter?.resolve(outcome);
-  }
-
-  #stopAdmitting(): void {
-    if (this.#admits) this.onRetired();
+  /** Stops admitting callers. */
+  close(): void {
+    if (this.#admits) this.onClosed?.();
     this.#admits = false;
+  }
+
+  /** Gives up on the running loaders: all callers but theirs start over. */
+  retire(): void {
+    if (!this.#offer) return;
+    this.close();
+    for (const waiter of this.#waiters) if (!waiter.hasLoaded) this.#release(waiter, START_OVER);
+    this.#update();
+  }
+
+  end(ending: Ending): void {
+    const { outcome, token } = ending;
+    this.close();
+    for (const waiter of this.#waiters) {
+      const { caller } = waiter;
+      const isTaken = takes(caller, ending);
+      if (token) caller.session.merge(token);
+      // Cancelling a query can abort its caller's transaction. Only a load that is slower than a deadline justifies that.
+      const dropsLoader = isTaken && outcome.kind === "entry" && this.#isOrphanResult && !caller.isForeground;
+      if (!this.#running.has(waiter) || dropsLoader) this.#release(waiter, isTaken ? outcome : START_OVER);
+      else if (waiter.isBackground) this.#release(waiter, START_OVER);
+    }
+    this.#update();
+  }
+
+  readonly #leave = (waiter: Waiter, kind: "failed" | "fatal", error: Error): void => {
+    const waitedMs = performance.now() - Math.max(waiter.caller.arrivedAt, this.#firstStartAt);
+    if (this.#running.has(waiter) || waitedMs >= PATIENCE_MS) this.#needsAnother = true;
+    this.#release(waiter, { kind, error });
+    this.#update(error);
+  };
+
+  #release(waiter: Waiter, outcome: Outcome): void {
+    if (this.#waiters.delete(waiter)) waiter.release(outcome);
+  }
+
+  /** Cancels what no caller waits for any more, and arranges the next loader. */
+  #update(reason?: Error): void {
+    if (this.#waiters.size === 0) {
+      this.close();
+      this.#offer = undefined;
+      this.#cancelled.abort(reason);
+    }
+    for (const waiter of this.#running) {
+      const outlivesCaller = this.#offer && waiter === this.#first && !waiter.caller.isForeground;
+      if (this.#waiters.has(waiter) || outlivesCaller) continue;
+      this.#running.delete(waiter);
+      waiter.cancelLoader(reason);
+    }
+    this.#scheduleStart();
+  }
+
+  /** Even a start that is due uses a timer, so that all callers that share an aborted signal leave before it. */
+  #scheduleStart(): void {
+    clearTimeout(this.#startTimer);
+    if (!this.#offer || (this.#running.size > 0 && !this.#needsAnother)) return;
+    if (this.#running.size === 0) this.#nextStartAt = 0;
+    const delayMs = this.#nextStartAt - performance.now();
+    this.#startTimer = setTimeout(() => this.#start(), Math.max(delayMs, 0));
+  }
+
+  /** By default, it starts the loader of the newest caller, which has the most time left. */
+  #start(waiter = [...this.#waiters].findLast(({ hasLoaded }) => !hasLoaded)): void {
+    if (!waiter) return;
+    const now = performance.now();
+    if (this.#running.size === 0) {
+      this.#first = waiter;
+      this.#firstStartAt = this.#lastStartAt = now;
+    }
+    this.#nextStartAt = now + 2 * (now - this.#lastStartAt);
+    this.#lastStartAt = now;
+    this.#needsAnother = false;
+    this.#running.add(waiter);
+    void waiter.startLoader().then((end) => this.#onLoaderEnd(waiter, end));
+  }
+
+  #onLoaderEnd(waiter: Waiter, end: LoaderEnd): void {
+    if (!this.#running.delete(waiter)) return;
+    const hasLeft = !this.#waiters.has(waiter);
+    // A loader may fail only because its caller has gone, and with it a transaction. That must fail no other caller.
+    const isPrivate = "error" in end && (hasLeft || (waiter.isBackground && this.#waiters.size > 1));
+    if (this.#offer && !isPrivate) {
+      this.#isOrphanResult = hasLeft || waiter.isBackground;
+      this.#offer(end);
+      this.#offer = undefined;
+    } else this.#release(waiter, outcomeOf(end));
+    this.#update();
   }
 }

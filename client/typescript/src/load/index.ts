@@ -1,6 +1,5 @@
 /** Get-or-load for all sessions of a client. docs/dev/loading.md in the repository has the contract. */
 
-import { deadlineError } from "../errors";
 import type { Transport } from "../transport";
 import type { Loaded } from "../types";
 import type { Caller } from "./caller";
@@ -8,10 +7,14 @@ import { Failures } from "./failures";
 import { Flight } from "./flight";
 import { Load, type Shared } from "./load";
 import { Outage } from "./outage";
+import type { Outcome } from "./outcome";
 import { Standby } from "./standby";
 
-/** The cluster accepts no result after this time. */
-const REFRESH_MS_MAX = 300_000;
+/** What a write changes. With neither field, that may be any key, because a loader's result can have any tag. */
+export interface Change {
+  key?: Buffer;
+  prefix?: Buffer;
+}
 
 export class Loads {
   /** The flights that admit callers. */
@@ -25,7 +28,7 @@ export class Loads {
       transport,
       leaseOutage: new Outage(transport, "lease"),
       standby: new Standby(transport),
-      failures: new Failures(),
+      failures: new Failures(transport.closing),
     };
   }
 
@@ -36,13 +39,28 @@ export class Loads {
       const response = await this.#readOutage.attempt(read, caller.signal);
       const stored = response && caller.entry(response);
       if (stored && stored.state !== "stale_on_error") {
-        if (stored.state === "stale" || response.answer?.refreshDue) void this.#refresh(caller, stored);
-        return stored;
+        if (stored.state !== "stale" && !response.answer?.refreshDue) return stored;
+        if (!caller.awaitsRefresh) {
+          void this.#refresh(caller, stored);
+          return stored;
+        }
       }
       this.#throwIfEnded(caller);
-      const entry = await this.#share(caller, stored, response !== undefined);
-      if (entry) return entry;
+      const outcome = await this.#obtain(caller, stored, response !== undefined);
+      if (outcome.kind === "start_over") continue;
+      if (outcome.kind === "entry") return caller.accept(outcome.entry, outcome.isStale);
+      if (outcome.kind === "fatal" || !stored) throw outcome.error;
+      this.transport.warn("a load failed, so the stale value is served", outcome.error);
+      return caller.accept(stored);
     }
+  }
+
+  /** Keeps later callers out of the flights that may have read the source before this client's write. */
+  closeFlights({ key, prefix }: Change): void {
+    if (this.#flights.size === 0) return;
+    if (key) return this.#flights.get(key.toString("latin1"))?.close();
+    const start = prefix?.toString("latin1") ?? "";
+    for (const [name, flight] of this.#flights) if (name.startsWith(start)) flight.close();
   }
 
   #throwIfEnded(caller: Caller): void {
@@ -50,45 +68,35 @@ export class Loads {
     this.transport.closing.throwIfAborted();
   }
 
-  /** Waits for the key's flight. Returns undefined if the caller must start over. */
-  async #share(caller: Caller, fallback: Loaded | undefined, hasRead: boolean): Promise<Loaded | undefined> {
-    const running = this.#flights.get(caller.name);
-    if (running && fallback) return fallback;
-    const outcome = await (running?.join(caller, caller.signal) ??
-      this.#start(caller, caller.signal, fallback, hasRead));
-    if (outcome.token) caller.session.merge(outcome.token);
-    if (outcome.kind === "start_over") return undefined;
-    if (running && caller.arrivedAt > (outcome.cutoff ?? Infinity)) return undefined;
-    if (outcome.kind === "entry") {
-      const { entry } = outcome;
-      if (entry.value) return { ...entry, value: Buffer.from(entry.value) };
-      return caller.acceptsNotFound ? { ...entry } : undefined;
+  #obtain(caller: Caller, fallback: Loaded | undefined, hasRead: boolean): Outcome | Promise<Outcome> {
+    if (caller.isReentrant) {
+      if (fallback?.state === "fresh") return { kind: "entry", entry: fallback };
+      // The key's flight and lease wait for this call, so it gets a flight of its own and no lease.
+      return this.#start(new Flight(this.transport.closing), caller, undefined, false);
     }
-    if (outcome.kind === "fatal" || !fallback) throw outcome.error;
-    this.transport.warn("a load failed, so the stale value is served", outcome.error);
-    return fallback;
+    const running = this.#flights.get(caller.name);
+    if (!running) return this.#start(this.#open(caller.name), caller, fallback, hasRead);
+    return fallback ? { kind: "entry", entry: fallback } : running.join(caller);
   }
 
-  /** Waits for a flight in place of a caller that has returned the stored entry. */
   async #refresh(caller: Caller, stored: Loaded): Promise<void> {
     if (this.#flights.has(caller.name) || this.transport.closing.aborted) return;
-    const expired = new AbortController();
-    const expire = () => expired.abort(deadlineError("the loader has run for 5 minutes"));
-    const timer = setTimeout(expire, REFRESH_MS_MAX).unref();
-    const outcome = await this.#start(caller, expired.signal, stored, true);
-    clearTimeout(timer);
-    if (outcome.token) caller.session.merge(outcome.token);
+    const outcome = await this.#start(this.#open(caller.name), caller, stored, true, true);
     if ("error" in outcome) this.transport.warn("a background refresh failed", outcome.error);
   }
 
-  #start(starter: Caller, signal: AbortSignal | undefined, fallback: Loaded | undefined, asksForLease: boolean) {
-    const flight = new Flight(starter, this.transport.closing, () => this.#flights.delete(starter.name));
-    this.#flights.set(starter.name, flight);
-    const outcome = flight.join(starter, signal);
+  #open(name: string): Flight {
+    const flight = new Flight(this.transport.closing, () => this.#flights.delete(name));
+    this.#flights.set(name, flight);
+    return flight;
+  }
+
+  #start(flight: Flight, starter: Caller, fallback: Loaded | undefined, asksForLease: boolean, isBackground = false) {
+    const outcome = flight.join(starter, isBackground);
     const load = new Load(this.#shared, flight, starter).run(fallback, asksForLease);
     this.transport.track(load).then(
-      (outcome) => flight.end(outcome),
-      (error: unknown) => flight.end({ kind: "fatal", error }),
+      (ending) => flight.end(ending),
+      (error: unknown) => flight.end({ outcome: { kind: "fatal", error } }),
     );
     return outcome;
   }

@@ -1,6 +1,7 @@
 /** A lease that this client has won. */
 
 import * as convert from "../convert";
+import { hasReason, HoldfastError, isUnavailable } from "../errors";
 import type { CompleteLeaseRequest } from "../generated/holdfast/v1/CompleteLeaseRequest";
 import type { Lease__Output as Grant } from "../generated/holdfast/v1/Lease";
 import { cache } from "../schema";
@@ -13,6 +14,16 @@ import type { Standby } from "./standby";
 export const RENEWAL_MS = 5000;
 /** Removes the old value under the lease's fence, also on a node that does not know `notFound`. */
 const EXPIRED = { expiresAt: { seconds: 1 }, staleWhileRevalidate: {}, staleIfError: {} };
+
+/** How a lease has ended. */
+export interface LeaseEnd {
+  /** Whether the key changed under the lease. */
+  isOvertaken: boolean;
+  isStoredStale?: boolean;
+  token?: Buffer | undefined;
+  /** Undefined if the cluster did not tell. */
+  backoffMs?: number | undefined;
+}
 
 export class Lease {
   readonly #stopped = new AbortController();
@@ -51,21 +62,77 @@ export class Lease {
     this.#stopped.abort();
   }
 
-  complete(result: LoadResult<Buffer>) {
-    const { key, fields, timeoutMs } = this.holder;
+  /** Stores the result of `caller`'s loader with its options. If the cluster refuses it, removes the old value. */
+  async store(caller: Caller, result: LoadResult<Buffer>): Promise<LeaseEnd> {
+    const { fields, timeoutMs } = caller;
     const tags = [...new Set([...fields.tags, ...result.tags])];
-    const request: CompleteLeaseRequest = { ...content(result, fields), key, leaseId: this.grant.id, tags };
+    try {
+      const { stale, token } = await this.#complete({ ...content(result, fields), tags }, timeoutMs);
+      return { isOvertaken: stale, isStoredStale: stale, token };
+    } catch (error) {
+      this.transport.warn("a loaded value was not stored", error);
+      const reason = unstorableReason(error);
+      return reason ? this.#removeOldValue(reason, timeoutMs) : this.#giveUp(error);
+    }
+  }
+
+  async abandon(failed: boolean): Promise<LeaseEnd> {
+    const response = await this.#abandon(failed);
+    if (!response) return { isOvertaken: false };
+    const { token, backoffMs } = response;
+    if (isOvertaken(response)) return { isOvertaken: true, token, backoffMs: 0 };
+    return { isOvertaken: false, token, backoffMs: backoffMs === undefined ? undefined : Number(backoffMs) };
+  }
+
+  async #removeOldValue(unstorableReason: string, timeoutMs: number | undefined): Promise<LeaseEnd> {
+    try {
+      const { stale, token } = await this.#complete({ ...EXPIRED, unstorableReason }, timeoutMs);
+      return { isOvertaken: stale, token };
+    } catch (error) {
+      if (!hasReason(error, "DISK_FULL")) return this.#giveUp(error);
+    }
+    // A leader before release 0.1.4 refuses even that. The Delete is unfenced, but such a leader admits no other value.
+    const abandoned = await this.#abandon(false);
+    const remove = () => this.transport.write(cache.Delete, { key: this.holder.key }, { timeoutMs });
+    const deleted = abandoned?.existed ? await remove().catch(() => undefined) : undefined;
+    return { isOvertaken: abandoned !== undefined && isOvertaken(abandoned), token: deleted?.token };
+  }
+
+  /** Ends the lease after a completion has failed with `error`. */
+  async #giveUp(error: unknown): Promise<LeaseEnd> {
+    if (hasReason(error, "LEASE_LOST")) return { isOvertaken: true };
+    const abandoned = this.abandon(false);
+    // The callers have waited long enough for a cluster that does not respond.
+    return isUnavailable(error) ? { isOvertaken: false } : abandoned;
+  }
+
+  #complete(fields: CompleteLeaseRequest, timeoutMs: number | undefined) {
+    const request: CompleteLeaseRequest = { ...fields, key: this.holder.key, leaseId: this.grant.id };
     return this.transport.write(cache.CompleteLease, request, { timeoutMs });
   }
 
   /** Resolves to undefined if the request fails. */
-  abandon(failed: boolean) {
+  #abandon(failed: boolean) {
     this.stopRenewing();
     const { key, timeoutMs } = this.holder;
     return this.transport
       .track(this.transport.write(cache.AbandonLease, { key, leaseId: this.grant.id, failed }, { timeoutMs }))
       .catch((error: unknown) => void this.transport.warn("a lease was not released, and will expire", error));
   }
+}
+
+function isOvertaken(abandoned: { existed: boolean; stale: boolean }): boolean {
+  return abandoned.stale || !abandoned.existed;
+}
+
+/** Returns the reason if a completion failed because of its result, and not because of the lease, cluster or client. */
+function unstorableReason(error: unknown): string | undefined {
+  // Any other error comes from encoding the request.
+  if (!(error instanceof HoldfastError)) return "INVALID_FIELD";
+  if (isUnavailable(error) || hasReason(error, "LEASE_LOST", "UNAUTHENTICATED", "PERMISSION_DENIED", "CLOSED")) {
+    return undefined;
+  }
+  return error.reason || "UNKNOWN";
 }
 
 function content({ loadedValue: value, ttlMs }: LoadResult<Buffer>, fields: Caller["fields"]): CompleteLeaseRequest {

@@ -1,18 +1,18 @@
-/** The work of one flight: it obtains the key's lease or its value, runs the starter's loader, and ends the lease. */
+/** The work of one flight: it obtains the key's lease or its value, has the flight load, and ends the lease. */
 
-import { abortable, sleep } from "../abort";
+import { sleep } from "../abort";
 import * as convert from "../convert";
-import { hasReason, HoldfastError, isUnavailable } from "../errors";
+import { HoldfastError } from "../errors";
 import type { GetResponse__Output as Response } from "../generated/holdfast/v1/GetResponse";
 import { leaseRequestId } from "../request-ids";
 import type { Transport } from "../transport";
 import type { Loaded } from "../types";
-import { STARTER_ONLY, type Caller, type Outcome } from "./caller";
+import type { Caller } from "./caller";
 import type { Failures } from "./failures";
 import type { Flight } from "./flight";
-import { Lease, RENEWAL_MS } from "./lease";
+import { Lease, RENEWAL_MS, type LeaseEnd } from "./lease";
 import type { Outage } from "./outage";
-import type { LoadResult } from "./result";
+import { outcomeOf, OWNER_ONLY, START_OVER, type Ending, type LoaderEnd } from "./outcome";
 import type { Standby } from "./standby";
 
 const LEASE_TIMEOUT_MS_DEFAULT = 60_000;
@@ -39,21 +39,24 @@ export class Load {
   ) {}
 
   /** @param fallback The starter's stored entry, which it prefers to a load without a lease. */
-  async run(fallback: Loaded | undefined, asksForLease: boolean): Promise<Outcome> {
+  async run(fallback: Loaded | undefined, asksForLease: boolean): Promise<Ending> {
+    const { starter } = this;
+    const isServable = fallback !== undefined && fallback.state !== "stale_on_error";
     let response;
     try {
-      if (asksForLease) response = await this.#awaitTurn(fallback?.state === "stale_on_error");
+      if (asksForLease) response = await this.#awaitTurn(fallback !== undefined && !isServable);
     } catch (error) {
       const isStartersFault = error instanceof HoldfastError && error.metadata.field === "lease_timeout";
-      return { kind: "fatal", error, cutoff: isStartersFault ? STARTER_ONLY : undefined };
+      const outcome = { kind: isServable ? "failed" : "fatal", error } as const;
+      return { outcome, owner: starter, cutoff: isStartersFault ? OWNER_ONLY : undefined };
     }
     const lease = response && this.#leaseOf(response);
     if (lease) return this.#load(lease).finally(() => lease.stopRenewing());
-    const entry = response ? this.starter.entry(response) : fallback;
-    if (entry) return { kind: "entry", entry, token: response?.token, cutoff: STARTER_ONLY };
+    const entry = response ? starter.entry(response) : fallback;
+    if (entry) return { outcome: { kind: "entry", entry }, owner: starter, cutoff: OWNER_ONLY, token: response?.token };
     const failure = response?.lease?.state === "LEASE_STATE_HELD" && response.answer?.lastError;
-    if (failure) return { kind: "failed", error: this.shared.failures.backoffError(this.starter.name, failure) };
-    return this.#load(undefined);
+    if (!failure) return this.#load(undefined);
+    return { outcome: { kind: "failed", error: this.shared.failures.backoffError(starter.name, failure) } };
   }
 
   /**
@@ -69,7 +72,7 @@ export class Load {
       const response = await this.#requestLease(nodeWaits);
       if (response?.lease?.state !== "LEASE_STATE_HELD") return response;
       if (this.starter.entry(response) || response.answer?.lastError) return response;
-      this.flight.enter("held");
+      this.flight.limitWaits();
       // Renewals do not move the reported expiry, so a later one means a new holder.
       const expiresInMs = Number(response.lease.expiresInMs);
       if (expiresBy === undefined || polledAt + expiresInMs > expiresBy) {
@@ -104,76 +107,40 @@ export class Load {
     return lease?.state === "LEASE_STATE_WON" ? new Lease(this.shared.transport, this.starter, lease) : undefined;
   }
 
-  async #load(lease: Lease | undefined): Promise<Outcome> {
+  /** The end of the lease tells which callers may have changed the key before they came. */
+  async #load(lease: Lease | undefined): Promise<Ending> {
     const startedAt = performance.now();
-    let result;
-    try {
-      result = await this.#runLoader(lease);
-    } catch (error) {
-      return this.#fail(lease, error, startedAt);
-    }
-    this.shared.failures.forget(this.starter.name);
-    const ageMs = Math.round(performance.now() - startedAt);
-    const { isStale, ...ending } = lease ? await this.#store(lease, result, startedAt) : { isStale: false };
-    const entry: Loaded = result.loadedValue
-      ? { value: result.loadedValue, state: isStale ? "stale" : "fresh", ageMs }
-      : { value: undefined, state: "negative", ageMs };
-    return { kind: "entry", entry, ...ending };
-  }
-
-  async #runLoader(lease: Lease | undefined): Promise<LoadResult<Buffer>> {
-    const { signal } = this.flight;
-    signal.throwIfAborted();
-    this.flight.enter("loading");
-    let isRunning = true;
-    const retire = () => isRunning && this.flight.retire();
-    const timeoutMs = convert.timeout(this.starter.leaseTimeoutMs || LEASE_TIMEOUT_MS_DEFAULT);
-    const timer = setTimeout(retire, timeoutMs).unref();
-    lease?.startRenewing(this.shared.standby, retire);
-    try {
-      return await abortable(this.starter.load(signal), signal);
-    } finally {
-      isRunning = false;
-      clearTimeout(timer);
-    }
-  }
-
-  async #fail(lease: Lease | undefined, error: unknown, startedAt: number): Promise<Outcome> {
-    if (this.flight.signal.aborted || isCancellation(error, this.starter.signal)) {
+    const end = await this.#awaitLoaders(lease);
+    if (!end) {
       await lease?.abandon(false);
-      return { kind: "start_over" };
+      return { outcome: START_OVER };
     }
-    if (lease) this.shared.failures.remember(this.starter.name, error);
-    const sentAt = performance.now();
-    const abandoned = await lease?.abandon(true);
-    return { kind: "failed", error, token: abandoned?.token, cutoff: isOvertaken(abandoned) ? startedAt : sentAt };
+    if ("result" in end) this.shared.failures.forget(this.starter.name);
+    if (!lease) return { outcome: outcomeOf(end) };
+    const returnedAt = performance.now();
+    const { isOvertaken, isStoredStale, token } = await ("result" in end
+      ? lease.store(end.caller, end.result)
+      : this.#reportFailure(lease, end.error));
+    const cutoff = isOvertaken ? startedAt : returnedAt;
+    return { outcome: outcomeOf(end, isStoredStale), owner: end.caller, cutoff, token };
   }
 
-  /** Offers the result to the cluster, whose response tells which callers may have changed the key before they came. */
-  async #store(lease: Lease, result: LoadResult<Buffer>, startedAt: number) {
-    const sentAt = performance.now();
-    try {
-      const { stale, token } = await lease.complete(result);
-      return { isStale: stale, token, cutoff: stale ? startedAt : sentAt };
-    } catch (error) {
-      this.shared.transport.warn("a loaded value was not stored", error);
-      let isLost = hasReason(error, "LEASE_LOST");
-      // The callers have waited long enough for a cluster that does not respond.
-      if (isUnavailable(error)) void lease.abandon(false);
-      else isLost ||= isOvertaken(await lease.abandon(false));
-      return { isStale: false, cutoff: isLost ? startedAt : sentAt };
-    }
+  /** Returns undefined if all callers have left. */
+  async #awaitLoaders(lease: Lease | undefined): Promise<LoaderEnd | undefined> {
+    if (this.flight.signal.aborted) return undefined;
+    const retire = () => this.flight.retire();
+    const timer = setTimeout(retire, convert.timeout(this.starter.leaseTimeoutMs || LEASE_TIMEOUT_MS_DEFAULT)).unref();
+    lease?.startRenewing(this.shared.standby, retire);
+    const end = await this.flight.load(this.starter).catch(() => undefined);
+    clearTimeout(timer);
+    return end;
   }
-}
 
-/** Returns whether the key changed under an abandoned lease. */
-function isOvertaken(abandoned: { existed: boolean; stale: boolean } | undefined): boolean {
-  return abandoned !== undefined && (abandoned.stale || !abandoned.existed);
-}
-
-/** Returns whether a loader seems to have failed because it used the signal of its own caller. */
-function isCancellation(error: unknown, signal: AbortSignal | undefined): boolean {
-  if (!signal?.aborted) return false;
-  const { name, cause } = Object(error) as Partial<Error>;
-  return error === signal.reason || cause === signal.reason || name === "AbortError";
+  async #reportFailure(lease: Lease, error: unknown): Promise<LeaseEnd> {
+    // Another caller can meet the backoff before the response arrives.
+    const setBackoff = this.shared.failures.remember(this.starter.name, error);
+    const ended = await lease.abandon(true);
+    if (ended.backoffMs !== undefined) setBackoff(ended.backoffMs);
+    return ended;
+  }
 }
