@@ -79,6 +79,7 @@ func (c *Client) Close() error {
 	limit := time.AfterFunc(2*time.Second, c.pool.cancel)
 	defer limit.Stop()
 	c.tasks.close()
+	c.loads.errors.forgetAll()
 	c.pool.cancel()
 	c.pool.goroutines.Wait()
 	return nil

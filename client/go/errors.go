@@ -145,6 +145,15 @@ func fromStatus(err error) *Error {
 	return e
 }
 
+// reasonOf returns the node's reason for an error, or "".
+func reasonOf(err error) string {
+	var failure *Error
+	if !errors.As(err, &failure) {
+		return ""
+	}
+	return failure.Reason
+}
+
 // interrupted returns the error of a call that its context or Close ended. It keeps the last failure, if there is one.
 func interrupted(cause error, last *Error) *Error {
 	e := Error{Code: codes.Canceled, Message: cause.Error()}

@@ -1,11 +1,13 @@
 package holdfast
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "holdfast/v1"
 )
@@ -13,7 +15,7 @@ import (
 // leaseRenewal is how long a lease lasts without a renewal, and so how long a dead holder blocks its key.
 const leaseRenewal = 5 * time.Second
 
-// lease is a lease that a loader has won. Its owner must call complete or abandon.
+// lease is a lease that a loader has won. Its owner must call complete, fail or abandon.
 type lease struct {
 	*loader
 	id uint64
@@ -40,7 +42,7 @@ func requestLease(ctx context.Context, l *loader, hurried <-chan struct{}) (*lea
 		case replies <- reply:
 		case <-left:
 			if reply.held != nil {
-				reply.held.abandon(ctx, false, outcome{})
+				reply.held.abandon(ctx, &outcome{})
 			}
 		}
 	})
@@ -123,45 +125,113 @@ func (l *lease) renew(ctx context.Context) {
 	}
 }
 
-// complete stores a result, even if no caller waits any more. It returns the result with what the cluster reported.
-func (l *lease) complete(ctx context.Context, request *pb.CompleteLeaseRequest, result outcome) outcome {
-	ctx, cancel := l.client.detach(ctx)
-	defer cancel()
-	request.Key, request.LeaseId = []byte(l.key), l.id
-	response, err := write(ctx, l.client, pb.CacheServiceClient.CompleteLease, request, &request.RequestId)
+// complete stores a result, even if no caller waits any more. Like fail and abandon, it adds what the cluster reported
+// to the result.
+func (l *lease) complete(ctx context.Context, request *pb.CompleteLeaseRequest, result *outcome) {
+	response, err := l.sendCompletion(ctx, request)
 	if err == nil {
 		result.token = response.Token
 		result.entry.Version, result.entry.Replica, result.entry.Token = response.Version, response.Replica, tokenOf(response.Token)
 		if response.Stale {
-			if result.audience = earlyCallers; result.entry.State == Fresh {
-				result.entry.State = Stale
-			}
+			result.markOvertaken()
+			result.markStale()
 		}
-		return result
+		return
 	}
 	l.warn("cannot store a loaded value", err)
-	var failure *Error
-	switch {
-	case errors.As(err, &failure) && failure.Reason == "LEASE_LOST":
-		result.audience = earlyCallers
-	case isUnserved(err):
-		// The callers must not wait for a second timeout.
-		l.client.tasks.spawn(func() { l.abandon(ctx, false, outcome{}) })
-	default:
-		return l.abandon(ctx, false, result)
+	if reason := unstorableReason(err); reason != "" {
+		l.removeOldValue(ctx, reason, result)
+	} else {
+		l.endAfter(ctx, err, result)
 	}
-	return result
 }
 
-// abandon lets the next client load the value, after a backoff if this load failed. It returns the result with what the
-// cluster reported.
-func (l *lease) abandon(ctx context.Context, hasFailed bool, result outcome) outcome {
+// removeOldValue ends the lease of a result that was refused. The old value would be served for its whole stale window.
+func (l *lease) removeOldValue(ctx context.Context, reason string, result *outcome) {
+	request := expiredCompletion()
+	request.UnstorableReason = reason
+	switch response, err := l.sendCompletion(ctx, request); {
+	case err == nil:
+		if result.token = response.Token; response.Stale {
+			result.markOvertaken()
+		}
+	case reasonOf(err) != "DISK_FULL":
+		l.endAfter(ctx, err, result)
+	case l.abandon(ctx, result).GetExisted():
+		// A leader before 0.1.4 refuses even the removal. No lease fences this deletion, but nobody had written the key.
+		ctx, cancel := l.client.detach(ctx)
+		defer cancel()
+		deletion := &pb.DeleteRequest{Target: &pb.DeleteRequest_Key{Key: []byte(l.key)}}
+		if response, err := write(ctx, l.client, pb.CacheServiceClient.Delete, deletion, &deletion.RequestId); err == nil {
+			result.token = response.Token
+		}
+	}
+}
+
+// endAfter ends the lease after its completion has failed with err.
+func (l *lease) endAfter(ctx context.Context, err error, result *outcome) {
+	switch {
+	case reasonOf(err) == "LEASE_LOST":
+		result.markOvertaken()
+	case isUnserved(err):
+		// The callers must not wait for a second timeout.
+		l.client.tasks.spawn(func() { l.abandon(ctx, &outcome{}) })
+	default:
+		l.abandon(ctx, result)
+	}
+}
+
+// fail starts the key's backoff, and keeps the result's error for as long as that lasts.
+func (l *lease) fail(ctx context.Context, result *outcome) {
+	keepFor := l.client.loads.errors.record(l.key, result.err)
+	switch response := l.sendAbandonment(ctx, true, result); {
+	case response == nil:
+		// The backoff may have begun.
+	case !response.Existed:
+		keepFor(0)
+	case response.BackoffMs != nil:
+		keepFor(time.Duration(*response.BackoffMs) * time.Millisecond)
+	}
+}
+
+// abandon lets the next client load the value at once. It returns nil if the request fails.
+func (l *lease) abandon(ctx context.Context, result *outcome) *pb.AbandonLeaseResponse {
+	return l.sendAbandonment(ctx, false, result)
+}
+
+func (l *lease) sendCompletion(ctx context.Context, request *pb.CompleteLeaseRequest) (*pb.CompleteLeaseResponse, error) {
+	ctx, cancel := l.client.detach(ctx)
+	defer cancel()
+	request.Key, request.LeaseId = []byte(l.key), l.id
+	return write(ctx, l.client, pb.CacheServiceClient.CompleteLease, request, &request.RequestId)
+}
+
+func (l *lease) sendAbandonment(ctx context.Context, hasFailed bool, result *outcome) *pb.AbandonLeaseResponse {
 	ctx, cancel := l.client.detach(ctx)
 	defer cancel()
 	request := &pb.AbandonLeaseRequest{Key: []byte(l.key), LeaseId: l.id, Failed: hasFailed}
 	response, err := write(ctx, l.client, pb.CacheServiceClient.AbandonLease, request, &request.RequestId)
-	if result.token = response.GetToken(); err == nil && (response.Stale || !response.Existed) && result.audience == allCallers {
-		result.audience = earlyCallers
+	if result.token = response.GetToken(); err == nil && (response.Stale || !response.Existed) {
+		result.markOvertaken()
 	}
-	return result
+	return response
+}
+
+// expiredCompletion returns a request that removes the old value, also on a node that ignores NotFound.
+func expiredCompletion() *pb.CompleteLeaseRequest {
+	return &pb.CompleteLeaseRequest{
+		ExpiresAt: timestamppb.New(time.Unix(1, 0)), StaleWhileRevalidate: durationpb.New(0), StaleIfError: durationpb.New(0),
+	}
+}
+
+// unstorableReason returns why a completion's result was refused, or "" if its failure has nothing to do with the result.
+func unstorableReason(err error) string {
+	switch reason := reasonOf(err); {
+	case reason == "LEASE_LOST", isUnserved(err), errors.Is(err, ErrDenied):
+		return ""
+	case errors.Is(err, ErrInvalid):
+		return cmp.Or(reason, "INVALID_FIELD")
+	default:
+		return cmp.Or(reason, "UNKNOWN")
+	}
 }

@@ -18,6 +18,17 @@ func (o leaseTimeout) applyToLoad(l *loader) { l.leaseTimeout = time.Duration(o)
 // A later result is still stored, unless that caller's is first. The default is 1 minute, and the maximum is 5.
 func LeaseTimeout(timeout time.Duration) LoadOption { return leaseTimeout(timeout) }
 
+type foreground struct{}
+
+func (foreground) applyToLoad(l *loader) { l.isForeground = true }
+
+// Foreground keeps the load function from outliving the call, so that it can use a request's database transaction. The
+// function gets the call's context, with its deadline, and the call returns only after the function has.
+//
+// A value that is due or [Stale] is refreshed before the call returns. The old value is returned if that fails or
+// exceeds the deadline, or if another caller is loading.
+func Foreground() LoadOption { return foreground{} }
+
 // Loaded is the result of a load function. [Found] and [NotFound] create one.
 type Loaded[T any] struct {
 	Value T
@@ -51,9 +62,18 @@ func NotFound[T any](options ...EntryOption) Loaded[T] {
 //   - A [NotFound] result gives [ErrNotFound] and the state [Negative]. An error from load is always a failure.
 //   - If the cluster is unavailable, or has not responded by half of the context's deadline, load runs without a lease.
 //     A value that was not stored has version 0.
+//   - A result that the cluster refuses, such as one that is too large, goes to the callers and removes the old value.
 //
-// load runs on its own goroutine, and may outlive the call. Its context has the values of ctx but not its deadline, and
-// is cancelled when no caller waits any more. A panic is repeated in the call that started the load, if it still waits.
+// load runs at most once, on its own goroutine. Without [Foreground], it may outlive the call: its context has the values
+// of ctx but not its deadline, and is cancelled when no caller waits any more. A panic is repeated in the call that
+// passed load, if it still waits.
+//
+// When a caller gives up, the load may be hanging, so the newest waiting caller runs its own function too, with its own
+// context. The first result is stored. The error of a function whose caller has left reaches no other caller.
+//
+// A call with the context of a running load function is in [Foreground] mode. If it still returns a stale value, that
+// function's result is stored and returned as [Stale]. If it asks for the key that is being loaded, its function runs
+// directly, and nothing is stored.
 //
 // The client's timeout applies to each request, and not to load or to the wait for another caller.
 func (c *Client) Load(

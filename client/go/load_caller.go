@@ -2,6 +2,7 @@ package holdfast
 
 import (
 	"bytes"
+	"container/list"
 	"context"
 	"errors"
 	"time"
@@ -11,121 +12,133 @@ import (
 	pb "holdfast/v1"
 )
 
-// errStartOver makes a caller read the key again. No call returns it.
-var errStartOver = errors.New("holdfast: start over")
+// These end a caller's wait for a flight. No call returns them.
+var (
+	errStartOver   = errors.New("holdfast: start over")
+	errInterrupted = errors.New("holdfast: interrupted")
+)
 
 // caller is one call of get-or-load. It reads the key in its own session, and on a miss waits for the key's flight.
 // docs/dev/loading.md has the contract that all client libraries follow.
 type caller struct {
 	*loader
+	ctx     context.Context
 	arrival time.Time
+	// tagChanges is the client's count at that time.
+	tagChanges uint64
+	// scope is that of the load function that made this call, or nil.
+	scope *loadScope
+	// fallback is the old value that the call returns if it gets no newer one.
+	fallback *Entry
+
+	// The mutex of the caller's group guards these. run is final once the caller has left or the group is closed. A
+	// caller that has one never starts over, so its function runs at most once.
+	membership *list.Element
+	run        *loadRun
 }
 
 func getOrLoad(ctx context.Context, l *loader, options []LoadOption) (Entry, error) {
-	l.leaseTimeout = time.Minute
+	c := &caller{loader: l, ctx: ctx, arrival: time.Now(), tagChanges: l.client.loads.flights.tagChanges.Load(), scope: scopeOf(ctx)}
+	l.leaseTimeout, l.isForeground = time.Minute, c.scope != nil
 	for _, option := range options {
 		option.applyToLoad(l)
 	}
-	c := caller{loader: l, arrival: time.Now()}
-	for {
-		if entry, err := c.attempt(ctx); err != errStartOver {
-			return entry, err
-		}
+	o := c.attempt()
+	for o.err == errStartOver {
+		o = c.attempt()
 	}
+	if o.exit != nil {
+		o.exit()
+	}
+	if c.fallsBack(o) {
+		c.warn("a load failed; serving the old value", o.err)
+		o = outcome{entry: *c.fallback}
+	}
+	if o.isStale || o.entry.State == Stale || o.entry.State == StaleOnError {
+		c.scope.taint()
+	}
+	if o.entry.State == Negative {
+		return o.entry, ErrNotFound
+	}
+	return o.entry, o.err
 }
 
-func (c *caller) attempt(ctx context.Context) (Entry, error) {
-	halfway := halfwayToDeadline(ctx)
-	reading, cancel := context.WithTimeout(ctx, c.client.pool.config.Timeout)
+func (c *caller) attempt() outcome {
+	c.fallback = nil
+	halfway := halfwayToDeadline(c.ctx)
+	reading, cancel := context.WithTimeout(c.ctx, c.client.pool.config.Timeout)
 	defer cancel()
 	read, pending := c.read(reading, halfway)
-	if c.isHit(read) {
-		if l := c.loader; read.State == Stale || read.Answer.RefreshDue {
-			l.client.tasks.refresh(l.key, func() { refresh(ctx, l) })
+	isDue := read.State == Stale || read.Answer.GetRefreshDue()
+	isRecursive := c.scope.isLoading(c.key)
+	switch {
+	case c.isHit(read) && !c.isForeground:
+		if isDue {
+			c.client.tasks.refresh(c.key, func() { refresh(c.ctx, c.loader) })
 		}
-		return read.Entry, read.Err
+		return outcome{entry: read.Entry, err: read.Err}
+	case c.isHit(read) && (!isDue || read.State == Negative || read.State == Fresh && isRecursive):
+		return outcome{entry: read.Entry, err: read.Err}
+	case !isRecursive && (c.isHit(read) || read.State == StaleOnError):
+		fallback := read.Entry
+		c.fallback = &fallback
 	}
-	if cause := c.client.pool.interruption(ctx); cause != nil {
-		return Entry{}, interrupted(cause, nil)
+	if cause := c.interruption(); cause != nil {
+		return noResult(interrupted(cause, nil))
 	}
-	f := c.client.loads.flights.join(ctx, c.loader, read)
-	if f == nil && read.State == StaleOnError {
-		return read.Entry, nil
+	if isRecursive {
+		// The key's flight waits for this call.
+		run := c.startLoad(c.ctx, false, func() {})
+		defer run.cancel()
+		<-run.done
+		return run.outcome
+	}
+	f := c.client.loads.flights.join(c, read.Err)
+	if f == nil && c.fallback != nil {
+		return outcome{entry: *c.fallback}
 	} else if f == nil {
-		return Entry{}, interrupted(ErrClosed, nil)
+		return noResult(interrupted(ErrClosed, nil))
 	}
-	if f.loader == c.loader {
-		defer close(f.starterLeft)
+	o := c.wait(f, pending, halfway)
+	f.group.leave(c)
+	if c.run != nil && c.isForeground {
+		<-c.run.done
 	}
-	defer c.client.loads.flights.leave(f)
-	return c.wait(ctx, f, pending, halfway)
-}
-
-// read reads the key. If it stops waiting for the response, the result has errNoResponse, and the channel delivers the
-// real one.
-func (c *caller) read(ctx context.Context, halfway time.Time) (Result, <-chan Result) {
-	client, key, reads := c.client, c.key, &c.client.loads.reads
-	if failure, _ := client.pool.outage(); failure != nil {
-		// There is no connection to send a read on.
-		client.pool.probe()
-		return Result{Err: failure}, nil
+	if o.err == errInterrupted {
+		return noResult(c.interruptionError())
 	}
-	isOutage, isProbe := reads.begin()
-	if !isOutage && halfway.IsZero() {
-		return recordedGet(ctx, client, key), nil
-	}
-	results := make(chan Result, 1)
-	if isProbe {
-		client.tasks.spawn(func() {
-			defer reads.endProbe()
-			probing, cancel := client.detach(ctx)
-			defer cancel()
-			defer context.AfterFunc(client.tasks.closing, cancel)()
-			results <- recordedGet(probing, client, key)
-		})
-	} else {
-		go func() { results <- recordedGet(ctx, client, key) }()
-	}
-	var waited <-chan time.Time
-	if isOutage {
-		waited = time.After(briefWait)
-	}
-	select {
-	case result := <-results:
-		return result, nil
-	case <-waited:
-	case <-at(halfway):
-	case <-ctx.Done():
-	}
-	return Result{Err: errNoResponse}, results
+	return o
 }
 
 func (c *caller) isHit(read Result) bool {
 	return read.State == Fresh || read.State == Stale || read.State == Negative && c.acceptsNotFound
 }
 
-func (c *caller) wait(ctx context.Context, f *flight, pending <-chan Result, halfway time.Time) (Entry, error) {
-	isStarter := f.loader == c.loader
+func (c *caller) wait(f *flight, pending <-chan Result, halfway time.Time) outcome {
 	hurry, loaded, overdue := at(halfway), f.loaded, f.overdue
-	if isStarter {
-		overdue = nil
-	}
 	var unconfirmed <-chan time.Time
 	for {
 		select {
 		case read := <-pending:
 			// This starts no refresh, because the call's function may be running, and must not run twice.
-			if c.isHit(read) || read.State == StaleOnError {
-				return read.Entry, read.Err
+			switch {
+			case !c.isHit(read) && read.State != StaleOnError:
+			case !c.isForeground:
+				return outcome{entry: read.Entry, err: read.Err}
+			default:
+				// Returning would cancel the function, which can abort its caller's transaction.
+				c.fallback = &read.Entry
 			}
 		case <-hurry:
 			f.hurry()
 		case <-overdue:
-			return Entry{}, errStartOver
+			if overdue = nil; c.run == nil {
+				return noResult(errStartOver)
+			}
 		case <-loaded:
-			limit := halfwayToDeadline(ctx)
+			limit := halfwayToDeadline(c.ctx)
 			// Only the cluster can tell a late caller that the result is outdated, so it gets the time to do that.
-			if !limit.IsZero() && !c.arrival.Before(f.loadStart) && time.Until(limit) < briefWait {
+			if !limit.IsZero() && c.isLate(f) && time.Until(limit) < briefWait {
 				limit = time.Now().Add(briefWait)
 			}
 			loaded, unconfirmed = nil, at(limit)
@@ -133,78 +146,81 @@ func (c *caller) wait(ctx context.Context, f *flight, pending <-chan Result, hal
 			return c.take(f, f.result)
 		case <-f.done:
 			return c.take(f, f.outcome)
-		case <-ctx.Done():
-			if isStarter && f.isLoading.Load() {
-				// Programs compare this error with ==, as if the load function had returned it.
-				return Entry{}, ctx.Err()
-			}
-			return Entry{}, interrupted(ctx.Err(), nil)
+		case <-c.ctx.Done():
+			return noResult(errInterrupted)
 		case <-c.client.tasks.closing.Done():
-			return Entry{}, interrupted(ErrClosed, nil)
+			return noResult(errInterrupted)
 		}
 	}
 }
 
-// take turns a flight's outcome into the caller's own result.
-func (c *caller) take(f *flight, o outcome) (Entry, error) {
+// take turns a flight's outcome into the caller's own.
+func (c *caller) take(f *flight, o outcome) outcome {
 	c.client.session.observe(o.token)
+	if f.starter == c && f.hasResponse {
+		c.fallback = f.fallback
+	}
+	isShared := (o.audience == allCallers || o.audience == earlyCallers && !c.isLate(f)) && !f.predates(c) &&
+		(o.entry.State != Negative || c.acceptsNotFound)
 	switch {
-	case f.loader == c.loader:
-		if o.exit != nil {
-			o.exit()
-		}
-		if o.err != nil && o.audience != starterOnly && f.fallback != nil {
-			c.warn("a load failed; serving the stale value", o.err)
-			return *f.fallback, nil
-		}
-	case o.audience == starterOnly,
-		o.audience == earlyCallers && !c.arrival.Before(f.loadStart),
-		o.entry.State == Negative && !c.acceptsNotFound:
-		return Entry{}, errStartOver
+	case o.owner == c.loader:
+	case c.run != nil && !(isShared && f.group.isOrphan && !c.isForeground):
+		// Cancelling a query can abort its transaction. That risk is taken only for a load that outlasted its caller,
+		// because this one may outlast its deadline too.
+		return c.awaitOwnLoad()
+	case !isShared:
+		return noResult(errStartOver)
 	}
-	if o.err != nil {
-		return Entry{}, o.err
-	}
-	entry := o.entry
-	entry.Value, entry.Replica = bytes.Clone(entry.Value), proto.Clone(entry.Replica).(*pb.Replica)
-	if entry.State == Negative {
-		return entry, ErrNotFound
-	}
-	return entry, nil
+	o.entry.Value, o.entry.Replica = bytes.Clone(o.entry.Value), proto.Clone(o.entry.Replica).(*pb.Replica)
+	return o
 }
 
-func recordedGet(ctx context.Context, client *Client, key string) Result {
-	start := time.Now()
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	// A Get would wait its whole timeout for a node to return.
-	defer time.AfterFunc(reconnectWait, func() {
-		if failure, _ := client.pool.outage(); failure != nil {
-			cancel(errNoResponse)
-		}
-	}).Stop()
-	entry, err := client.Get(ctx, key)
-	if err != nil && context.Cause(ctx) == errNoResponse {
-		// The pool remembers this outage, and notices its end.
-		return Result{Err: errNoResponse}
-	}
-	client.loads.reads.record(err, start)
-	return Result{entry, err}
+// isLate reports whether the caller arrived after the flight's first load had started.
+func (c *caller) isLate(f *flight) bool {
+	return !c.arrival.Before(f.group.firstStart)
 }
 
-// halfwayToDeadline returns the zero time if the context has no deadline.
-func halfwayToDeadline(ctx context.Context) time.Time {
-	deadline, ok := ctx.Deadline()
-	if !ok {
-		return time.Time{}
+// awaitOwnLoad returns the result of a load that has not won, and so is not stored.
+func (c *caller) awaitOwnLoad() outcome {
+	select {
+	case <-c.run.done:
+	case <-c.ctx.Done():
+	case <-c.client.tasks.closing.Done():
 	}
-	return deadline.Add(-time.Until(deadline) / 2)
+	if c.interruption() != nil {
+		return noResult(errInterrupted)
+	}
+	return c.run.outcome
 }
 
-// at returns a channel that receives once at the given time, or never if that is zero.
-func at(t time.Time) <-chan time.Time {
-	if t.IsZero() {
-		return nil
+// fallsBack reports whether the caller returns its fallback in place of an outcome.
+func (c *caller) fallsBack(o outcome) bool {
+	switch {
+	case c.fallback == nil || o.err == nil:
+		return false
+	case c.fallback.State == StaleOnError:
+		return o.audience != ownerOnly
+	default:
+		// Outside foreground mode, this value would have been returned at once.
+		cause := c.interruption()
+		return cause == nil || cause == context.DeadlineExceeded
 	}
-	return time.After(time.Until(t))
+}
+
+// interruption returns why the caller must give up, or nil.
+func (c *caller) interruption() error {
+	if c.client.tasks.closing.Err() != nil {
+		return ErrClosed
+	}
+	return c.client.pool.interruption(c.ctx)
+}
+
+// interruptionError returns the error of a caller that has given up and left its flight.
+func (c *caller) interruptionError() error {
+	cause := c.interruption()
+	if c.run != nil && cause != ErrClosed {
+		// Programs compare this error with ==, as if the load function had returned it.
+		return cause
+	}
+	return interrupted(cause, nil)
 }

@@ -10,7 +10,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "holdfast/v1"
 )
@@ -25,32 +24,57 @@ type loader struct {
 	entry           pb.SetRequest
 	leaseTimeout    time.Duration
 	acceptsNotFound bool
+	isForeground    bool
 }
 
-// loadReturn is how a load function has ended. exit repeats a panic or runtime.Goexit on another goroutine.
-type loadReturn struct {
-	loaded Loaded[[]byte]
-	err    error
-	exit   func()
+// loadRun is one run of a load function.
+type loadRun struct {
+	// isDetached means that the function's context does not end with its caller's.
+	isDetached bool
+	cancel     context.CancelFunc
+
+	// The other fields are final once done is closed. completion stores the result, and is nil after a failure.
+	done       chan struct{}
+	outcome    outcome
+	completion *pb.CompleteLeaseRequest
 }
 
-// call runs the load function, and sends how it ended, even if it ends the goroutine.
-func (l *loader) call(ctx context.Context, returns chan<- loadReturn) {
-	r := loadReturn{err: errLoadExited, exit: runtime.Goexit}
-	defer func() {
-		if value := recover(); value != nil {
-			// The starter may have left, and its own panic would not show this stack.
-			l.client.pool.config.Logger.Error("holdfast: a load panicked", "panic", value, "stack", string(debug.Stack()))
-			r.exit = func() { panic(value) }
+// startLoad runs the load function on a new goroutine. It then calls finish, even if the function ends that goroutine.
+func (l *loader) startLoad(ctx context.Context, isDetached bool, finish func()) *loadRun {
+	if isDetached {
+		ctx = context.WithoutCancel(ctx)
+	}
+	run := &loadRun{isDetached: isDetached, done: make(chan struct{})}
+	ctx, run.cancel = context.WithCancel(ctx)
+	ctx, scope := enterScope(ctx, l.key)
+	go func() {
+		run.outcome = outcome{owner: l, audience: ownerOnly, err: errLoadExited, exit: runtime.Goexit}
+		defer func() {
+			if value := recover(); value != nil {
+				// The caller may have left, and its own panic would not show this stack.
+				l.client.pool.config.Logger.Error("holdfast: a load panicked", "panic", value, "stack", string(debug.Stack()))
+				run.outcome.exit = func() { panic(value) }
+			}
+			scope.hasEnded.Store(true)
+			close(run.done)
+			finish()
+		}()
+		loaded, err := l.load(ctx)
+		result := outcome{owner: l, err: err}
+		if err == nil {
+			isTainted := scope.isTainted.Load()
+			if result.entry, run.completion = l.describe(loaded, isTainted); isTainted {
+				result.markStale()
+			}
 		}
-		returns <- r
+		run.outcome = result
 	}()
-	r.loaded, r.err = l.load(ctx)
-	r.exit = nil
+	return run
 }
 
 // describe combines a result with the call's options. It returns the callers' entry, and the request that stores it.
-func (l *loader) describe(loaded Loaded[[]byte]) (Entry, *pb.CompleteLeaseRequest) {
+// A tainted result was built from a stale value, so it must not be stored as fresh.
+func (l *loader) describe(loaded Loaded[[]byte], isTainted bool) (Entry, *pb.CompleteLeaseRequest) {
 	set := proto.Clone(&l.entry).(*pb.SetRequest)
 	set.Ttl, set.ExpiresAt = nil, nil
 	for _, option := range loaded.Options {
@@ -64,17 +88,15 @@ func (l *loader) describe(loaded Loaded[[]byte]) (Entry, *pb.CompleteLeaseReques
 		entry = Entry{State: Negative}
 	}
 	if loaded.NotFound || isExpired {
-		// An expired value removes the old one, also on a node that ignores NotFound.
-		request := &pb.CompleteLeaseRequest{
-			Tags: set.Tags, ExpiresAt: timestamppb.New(time.Unix(1, 0)),
-			StaleWhileRevalidate: durationpb.New(0), StaleIfError: durationpb.New(0),
-		}
-		if !isExpired {
+		request := expiredCompletion()
+		if request.Tags = set.Tags; !isExpired && !isTainted {
 			request.NotFound = &pb.LeaseNotFound{Ttl: set.Ttl}
 		}
 		return entry, request
 	}
-	if set.Ttl == nil && set.ExpiresAt == nil {
+	if isTainted {
+		set.Ttl, set.ExpiresAt = durationpb.New(time.Millisecond), nil
+	} else if set.Ttl == nil && set.ExpiresAt == nil {
 		set.Ttl, set.ExpiresAt = l.entry.Ttl, l.entry.ExpiresAt
 	}
 	return entry, &pb.CompleteLeaseRequest{

@@ -63,6 +63,8 @@ func TestReadmeWorksWithThePackedModule(t *testing.T) {
 		}
 		program += "func(ctx context.Context, client *holdfast.Client) error {\n" + block + "return nil\n},\n"
 	}
+	// The blocks marked "golang" declare functions, which are only compiled.
+	program += "}\n" + strings.Join(blocks["golang"], "")
 	directory := t.TempDir()
 	archive, err := os.ReadFile(os.Getenv("HOLDFAST_GO_ARCHIVE"))
 	check(t, err)
@@ -70,7 +72,7 @@ func TestReadmeWorksWithThePackedModule(t *testing.T) {
 		"holdfast-go-" + holdfast.Version + ".tar.gz": string(archive),
 
 		"main.go":     strings.ReplaceAll(blocks["go"][0], "127.0.0.1:7400", shared.endpoints[0]),
-		"examples.go": strings.ReplaceAll(program, "127.0.0.1:7400", shared.endpoints[0]) + "}\n",
+		"examples.go": strings.ReplaceAll(program, "127.0.0.1:7400", shared.endpoints[0]),
 	} {
 		check(t, os.WriteFile(filepath.Join(directory, name), []byte(content), 0o600))
 	}

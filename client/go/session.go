@@ -3,7 +3,6 @@ package holdfast
 import (
 	"encoding/base64"
 	"encoding/binary"
-	"errors"
 	"maps"
 	"slices"
 	"sync"
@@ -108,8 +107,7 @@ func (s *session) token() []byte {
 // forgetIfRefused starts the session again if the cluster does not know the sent token, as after a restore. Otherwise
 // no later read could succeed.
 func (s *session) forgetIfRefused(sent []byte, err error) {
-	var failure *Error
-	if !errors.As(err, &failure) || failure.Reason != "TOKEN_EPOCH" && failure.Reason != "TOKEN_AHEAD" {
+	if reason := reasonOf(err); reason != "TOKEN_EPOCH" && reason != "TOKEN_AHEAD" {
 		return
 	}
 	s.mutex.Lock()

@@ -21,6 +21,7 @@ func (c *Client) Conn() grpc.ClientConnInterface {
 type stubConn struct{ client *Client }
 
 func (s stubConn) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	s.client.loads.flights.closeFor(request)
 	conn, err := s.pick(ctx)
 	if err != nil {
 		return err
@@ -53,7 +54,18 @@ func (s stubConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method s
 		return nil, err
 	}
 	context.AfterFunc(stream.Context(), conn.users.Done)
-	return stream, nil
+	return stubStream{stream, s.client}, nil
+}
+
+// stubStream sees the writes that an Exchange stream carries.
+type stubStream struct {
+	grpc.ClientStream
+	client *Client
+}
+
+func (s stubStream) SendMsg(message any) error {
+	s.client.loads.flights.closeFor(message)
+	return s.ClientStream.SendMsg(message)
 }
 
 func (s stubConn) pick(ctx context.Context) (*connection, error) {

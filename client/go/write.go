@@ -90,6 +90,7 @@ func (c *Client) Set(ctx context.Context, key string, value []byte, options ...S
 	for _, option := range options {
 		option.applyToSet(request)
 	}
+	c.loads.flights.closeFor(request)
 	response, err := write(ctx, c, pb.CacheServiceClient.Set, request, &request.RequestId)
 	return response.GetVersion(), err
 }
@@ -107,6 +108,7 @@ func (c *Client) Delete(ctx context.Context, target Target) (existed bool, err e
 	case allTarget:
 		request.Target = &pb.DeleteRequest_All{All: true}
 	}
+	c.loads.flights.closeFor(request)
 	response, err := write(ctx, c, pb.CacheServiceClient.Delete, request, &request.RequestId)
 	return response.GetExisted(), err
 }
@@ -125,6 +127,7 @@ func (c *Client) Invalidate(ctx context.Context, target Target) (existed bool, e
 	case allTarget:
 		request.Target = &pb.InvalidateRequest_All{All: true}
 	}
+	c.loads.flights.closeFor(request)
 	response, err := write(ctx, c, pb.CacheServiceClient.Invalidate, request, &request.RequestId)
 	return response.GetExisted(), err
 }

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"log"
 	"os"
+	"runtime"
 	"strings"
 	"sync"
 	"time"
@@ -16,17 +17,22 @@ import (
 )
 
 type command struct {
-	Op, Client, Key, Value string
-	ID, Rounds, Repeat     int
-	Tags                   []string
-	Released, Error        bool
-	NotFound               bool    `json:"not_found"`
-	TTL                    *millis `json:"ttl_ms"`
-	Stale                  *millis `json:"stale_ms"`
-	StaleIfError           *millis `json:"stale_if_error_ms"`
-	LeaseTimeout           *millis `json:"lease_timeout_ms"`
-	Deadline               *millis `json:"deadline_ms"`
-	Block                  millis  `json:"block_ms"`
+	Op, Client, Key, Value, Kind string
+	ID, Rounds, Repeat           int
+	Tags                         []string
+	Released, Error, Foreground  bool
+	Inner                        *command
+	NotFound                     bool    `json:"not_found"`
+	TTL                          *millis `json:"ttl_ms"`
+	Stale                        *millis `json:"stale_ms"`
+	StaleIfError                 *millis `json:"stale_if_error_ms"`
+	LeaseTimeout                 *millis `json:"lease_timeout_ms"`
+	Deadline                     *millis `json:"deadline_ms"`
+	Block                        millis  `json:"block_ms"`
+	Linger                       millis  `json:"linger_ms"`
+
+	// finish delivers the command that ends the call's loader.
+	finish chan command
 }
 
 type millis int64
@@ -35,7 +41,16 @@ func (m millis) duration() time.Duration { return time.Duration(m) * time.Millis
 
 type fields = map[string]any
 
-var errLoader = errors.New("the loader failed")
+type loaderError struct{ message string }
+
+func (e *loaderError) Error() string { return e.message }
+
+// newLoaderError returns an error that reports when it is freed.
+func newLoaderError(id int) error {
+	err := &loaderError{"the loader failed"}
+	runtime.AddCleanup(err, func(id int) { emit("freed", id, fields{}) }, id)
+	return err
+}
 
 var output sync.Mutex
 
@@ -62,19 +77,28 @@ func main() {
 		switch c.Op {
 		case "call":
 			ctx, cancel := context.WithCancel(context.Background())
-			finishes[c.ID], cancels[c.ID] = make(chan command, 1), cancel
-			go call(ctx, clients[c.Client], c, finishes[c.ID])
+			c.finish = make(chan command, 1)
+			finishes[c.ID], cancels[c.ID] = c.finish, cancel
+			go call(ctx, clients[c.Client], c)
 		case "finish":
+			if c.Inner != nil {
+				c.Inner.finish = make(chan command, 1)
+				finishes[c.Inner.ID] = c.Inner.finish
+			}
 			finishes[c.ID] <- c
 		case "cancel":
 			cancels[c.ID]()
+		case "write":
+			go write(clients[c.Client], c)
+		case "collect":
+			runtime.GC()
 		case "compare":
 			compare(clients[c.Client], c)
 		}
 	}
 }
 
-func call(ctx context.Context, client *holdfast.Client, c command, finish <-chan command) {
+func call(ctx context.Context, client *holdfast.Client, c command) ([]byte, error) {
 	if c.Deadline != nil {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.Deadline.duration())
@@ -87,18 +111,25 @@ func call(ctx context.Context, client *holdfast.Client, c command, finish <-chan
 	if c.LeaseTimeout != nil {
 		options = append(options, holdfast.LeaseTimeout(c.LeaseTimeout.duration()))
 	}
+	if c.Foreground {
+		options = append(options, holdfast.Foreground())
+	}
 	load := func(ctx context.Context) (loaded holdfast.Loaded[[]byte], err error) {
 		emit("loading", c.ID, fields{})
 		time.Sleep(c.Block.duration())
 		select {
-		case end := <-finish:
+		case end := <-c.finish:
 			if end.Error {
-				return loaded, errLoader
+				return loaded, newLoaderError(c.ID)
 			}
 			loaded = holdfast.Found(bytes.Repeat([]byte(end.Value), end.Repeat), end.entryOptions()...)
 			loaded.NotFound = end.NotFound
-			return loaded, nil
+			if end.Inner != nil {
+				loaded.Value, err = call(ctx, client, *end.Inner)
+			}
+			return loaded, err
 		case <-ctx.Done():
+			time.Sleep(c.Linger.duration())
 			emit("aborted", c.ID, fields{})
 			return loaded, ctx.Err()
 		}
@@ -113,9 +144,31 @@ func call(ctx context.Context, client *holdfast.Client, c command, finish <-chan
 	} else {
 		entry, err = client.Load(ctx, c.Key, load, options...)
 	}
-	result := describe(entry, err)
+	result, value := describe(entry, err), bytes.Clone(entry.Value)
 	clear(entry.Value)
 	emit("result", c.ID, result)
+	return value, err
+}
+
+// write ignores errors, because the scenarios also write during outages.
+func write(client *holdfast.Client, c command) {
+	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
+	defer cancel()
+	switch c.Kind {
+	case "set":
+		client.Set(ctx, c.Key, []byte("written"))
+	case "delete":
+		client.Delete(ctx, holdfast.Key(c.Key))
+	case "invalidate":
+		client.Invalidate(ctx, holdfast.Key(c.Key))
+	case "tag":
+		client.Invalidate(ctx, holdfast.Tag(c.Key))
+	case "prefix":
+		client.Delete(ctx, holdfast.Prefix(c.Key))
+	default:
+		log.Fatalf("unknown kind of write %q", c.Kind)
+	}
+	emit("result", c.ID, fields{"state": "done"})
 }
 
 func (c command) entryOptions() []holdfast.EntryOption {
@@ -132,17 +185,18 @@ func (c command) entryOptions() []holdfast.EntryOption {
 }
 
 func describe(entry holdfast.Entry, err error) fields {
+	var cause *loaderError
 	switch {
 	case err == nil:
 		state := strings.ToLower(strings.TrimPrefix(entry.State.String(), "STATE_"))
 		return fields{"state": state, "value": string(entry.Value[:min(len(entry.Value), 100)]), "size": len(entry.Value)}
 	case errors.Is(err, holdfast.ErrNotFound) && entry.State == holdfast.Negative:
 		return fields{"state": "not_found"}
-	case errors.Is(err, holdfast.ErrUpstream) && errors.Is(err, errLoader):
+	case errors.Is(err, holdfast.ErrUpstream) && errors.As(err, &cause):
 		return fields{"error": "failing", "cause": "loader"}
 	case errors.Is(err, holdfast.ErrUpstream):
 		return fields{"error": "failing"}
-	case err == errLoader:
+	case errors.As(err, &cause) && err == cause:
 		return fields{"error": "loader"}
 	case errors.Is(err, context.Canceled):
 		return fields{"error": "cancelled"}
@@ -159,7 +213,9 @@ func compare(client *holdfast.Client, c command) {
 		ctx, cancel = context.WithTimeout(ctx, c.Deadline.duration())
 		defer cancel()
 	}
-	load := func(context.Context) (holdfast.Loaded[[]byte], error) { return holdfast.Loaded[[]byte]{}, errLoader }
+	load := func(context.Context) (holdfast.Loaded[[]byte], error) {
+		return holdfast.Loaded[[]byte]{}, newLoaderError(c.ID)
+	}
 	var gets, loads []float64
 	for range c.Rounds {
 		gets = append(gets, seconds(func() (holdfast.Entry, error) { return client.Get(ctx, c.Key) }))
