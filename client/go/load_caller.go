@@ -26,6 +26,8 @@ type caller struct {
 	arrival time.Time
 	// tagChanges is the client's count at that time.
 	tagChanges uint64
+	// followsChange means that the caller has waited for a load that predates its client's change of a tag.
+	followsChange bool
 	// scope is that of the load function that made this call, or nil.
 	scope *loadScope
 	// fallback is the old value that the call returns if it gets no newer one.
@@ -69,6 +71,10 @@ func (c *caller) attempt() outcome {
 	reading, cancel := context.WithTimeout(c.ctx, c.client.pool.config.Timeout)
 	defer cancel()
 	read, pending := c.read(reading, halfway)
+	if c.followsChange && (read.State == Stale || read.State == StaleOnError) {
+		// This is that load's value, and the caller needs the next one.
+		read = Result{Err: ErrNotFound}
+	}
 	isDue := read.State == Stale || read.Answer.GetRefreshDue()
 	isRecursive := c.scope.isLoading(c.key)
 	switch {
@@ -169,6 +175,7 @@ func (c *caller) take(f *flight, o outcome) outcome {
 		// because this one may outlast its deadline too.
 		return c.awaitOwnLoad()
 	case !isShared:
+		c.followsChange = f.predates(c)
 		return noResult(errStartOver)
 	}
 	o.entry.Value, o.entry.Replica = bytes.Clone(o.entry.Value), proto.Clone(o.entry.Replica).(*pb.Replica)
