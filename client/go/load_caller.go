@@ -76,7 +76,7 @@ func (c *caller) attempt() outcome {
 		read = Result{Err: ErrNotFound}
 	}
 	isDue := read.State == Stale || read.Answer.GetRefreshDue()
-	isRecursive := c.scope.isLoading(c.key)
+	isRecursive := c.scope.isLoading(c.loader)
 	switch {
 	case c.isHit(read) && !c.isForeground:
 		if isDue {

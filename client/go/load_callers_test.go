@@ -243,3 +243,14 @@ func TestSlowLoadOutlivesImpatientCallersDespiteUnrelatedTags(t *testing.T) {
 		return second(client.Get(t.Context(), "key")) == nil
 	})
 }
+
+func TestLoadFillsTheSameKeyInAnotherCluster(t *testing.T) {
+	ctx, near, key := begin(t)
+	far := connect(t, holdfast.Config{Endpoints: ownCluster(t, 1, nil, object{}).endpoints})
+	_, err := near.GetOrLoad(ctx, key, func(ctx context.Context) ([]byte, error) {
+		entry, err := far.GetOrLoad(ctx, key, constant("origin"))
+		return entry.Value, err
+	})
+	check(t, err)
+	equal(t, string(get(t, far, key).Value), "origin")
+}

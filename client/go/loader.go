@@ -46,7 +46,7 @@ func (l *loader) startLoad(ctx context.Context, isDetached bool, finish func()) 
 	}
 	run := &loadRun{isDetached: isDetached, done: make(chan struct{})}
 	ctx, run.cancel = context.WithCancel(ctx)
-	ctx, scope := enterScope(ctx, l.key)
+	ctx, scope := enterScope(ctx, l)
 	go func() {
 		run.outcome = outcome{owner: l, audience: ownerOnly, err: errLoadExited, exit: runtime.Goexit}
 		defer func() {

@@ -315,10 +315,12 @@ def load_outlives_its_caller_and_the_first_value_wins(s):
     second.expect("aborted")
 
 
-@scenario(CANCELLABLE)
-def slow_load_outlives_impatient_callers(s):
+@scenario(CANCELLABLE, alone=False, despite_an_unrelated_tag=True)
+def slow_load_outlives_impatient_callers(s, variant):
     first, second = leave_to_a_waiter(s, LAPSE_SECONDS)
     second.loading()
+    if variant:
+        s.write("tag")
     third = s.call()
     s.keep_waiting([third])
     second.cancel()

@@ -22,7 +22,8 @@ export function stubChanges(path: string, request: unknown): Change[] {
 }
 
 function change(request: unknown): Change {
-  const { key, prefix } = Object(request) as Record<string, unknown>;
+  const { key, prefix, tag } = Object(request) as Record<string, unknown>;
+  if (typeof tag === "string") return { tag };
   if (key instanceof Uint8Array) return { key: Buffer.from(key) };
   return prefix instanceof Uint8Array ? { prefix: Buffer.from(prefix) } : {};
 }

@@ -215,6 +215,12 @@ test("a loader does not wait for its own key on another client", async (t) => {
   assert.equal(String(await client.getOrLoad("layers", inner)), "inner");
 });
 
+test("a loader fills the same key in another cluster", async (t) => {
+  const [near, far] = [open(t, address), open(t, (await startCluster(["a"]))[0]!.address)];
+  await near.getOrLoad("tiers", () => far.getOrLoad("tiers", () => "origin"));
+  assert.equal(String(await far.getOrLoad("tiers", () => "again")), "origin");
+});
+
 test("work that a loader leaves behind is no longer within it", async (t) => {
   const [client, resume] = [open(t, address), deferred()];
   await storeStale(client, "later");

@@ -97,7 +97,7 @@ class Writes(Handle):
     ) -> Done:
         """Removes everything of a tag, under a prefix, or at all, at the cost of one key."""
         request = v1.DeleteRequest(**scope(tag, prefix, all))
-        self._shared.loads.flights.close_many(request.prefix)
+        self._shared.loads.flights.close_many(request.tag, request.prefix)
         return self._done(await self._mutate(contract.DELETE, request, timeout))
 
     async def invalidate(self, key: Bytes, *, timeout: Seconds | None = None) -> Done:
@@ -116,7 +116,7 @@ class Writes(Handle):
     ) -> Done:
         """As `invalidate` of everything of a tag, under a prefix, or at all, at the cost of one key."""
         request = v1.InvalidateRequest(**scope(tag, prefix, all))
-        self._shared.loads.flights.close_many(request.prefix)
+        self._shared.loads.flights.close_many(request.tag, request.prefix)
         return self._done(await self._mutate(contract.INVALIDATE, request, timeout))
 
     def _done(self, response: Any) -> Done:

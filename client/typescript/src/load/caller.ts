@@ -26,6 +26,8 @@ export class Caller {
   readonly #enclosing = enclosingLoaders();
   /** The end of `timeoutMs`, once the caller has begun to wait for another's load. */
   waitsUntil: number | undefined;
+  /** Set after waiting for a load that predates the client's change of a tag. Its stale value is of no use. */
+  followsChange = false;
 
   constructor(
     private readonly transport: Transport,
@@ -50,15 +52,20 @@ export class Caller {
     return this.isForeground || this.#enclosing.some((scope) => scope.isRunning);
   }
 
-  /** Whether the call runs within a loader of its own key. */
+  /** Whether the call runs within a loader of its own key. A client without a common endpoint may use another cluster. */
   get isReentrant(): boolean {
-    return this.#enclosing.some((scope) => scope.isRunning && scope.name === this.name);
+    const isShared = (address: string) => this.transport.settings.endpoints.includes(address);
+    return this.#enclosing.some(({ isRunning, name, endpoints }) => {
+      return isRunning && name === this.name && endpoints.some(isShared);
+    });
   }
 
   /** Never rejects. */
   async runLoader(signal: AbortSignal): Promise<LoaderEnd> {
     const startedAt = performance.now();
-    const scope = { name: this.name, isForeground: this.isForeground, isRunning: true, usedStale: false };
+    const { name, isForeground } = this;
+    const { endpoints } = this.transport.settings;
+    const scope = { name, endpoints, isForeground, isRunning: true, usedStale: false };
     try {
       signal.throwIfAborted();
       const loaded = await runInScope(scope, () => this.load(signal));

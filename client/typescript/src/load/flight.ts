@@ -19,6 +19,10 @@ export class Flight {
   readonly #running = new Set<Waiter>();
   readonly #cancelled = new AbortController();
   #admits = true;
+  /** When the client first changed a tag. A later caller keeps the load running, but does not take its outcome. */
+  #tagChangedAt = Infinity;
+  /** Whether this or another client holds the key's lease. */
+  isLeased = false;
   #limitsWaits = false;
   /** Resolves `load`. It is set for as long as the flight needs a loader's result. */
   #offer: ((end: LoaderEnd) => void) | undefined;
@@ -74,6 +78,15 @@ export class Flight {
     this.#admits = false;
   }
 
+  noteTagChange(): void {
+    this.#tagChangedAt = Math.min(this.#tagChangedAt, performance.now());
+  }
+
+  /** Without the cluster, a caller that cannot take the outcome has no reason to wait for it. */
+  closeIfOutdated(isReachable: boolean): void {
+    if (this.#tagChangedAt < Infinity && !(isReachable && this.isLeased)) this.close();
+  }
+
   /** Gives up on the running loaders: all callers but theirs start over. */
   retire(): void {
     if (!this.#offer) return;
@@ -87,7 +100,8 @@ export class Flight {
     this.close();
     for (const waiter of this.#waiters) {
       const { caller } = waiter;
-      const isTaken = takes(caller, ending);
+      caller.followsChange = caller !== ending.owner && caller.arrivedAt >= this.#tagChangedAt;
+      const isTaken = !caller.followsChange && takes(caller, ending);
       if (token) caller.session.merge(token);
       // Cancelling a query can abort its caller's transaction. Only a load that is slower than a deadline justifies that.
       const dropsLoader = isTaken && outcome.kind === "entry" && this.#isOrphanResult && !caller.isForeground;

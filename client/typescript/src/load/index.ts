@@ -10,10 +10,11 @@ import { Outage } from "./outage";
 import type { Outcome } from "./outcome";
 import { Standby } from "./standby";
 
-/** What a write changes. With neither field, that may be any key, because a loader's result can have any tag. */
+/** What a write changes. With no field, that may be any key. */
 export interface Change {
   key?: Buffer;
   prefix?: Buffer;
+  tag?: string;
 }
 
 export class Loads {
@@ -37,9 +38,10 @@ export class Loads {
     for (;;) {
       this.#throwIfEnded(caller);
       const response = await this.#readOutage.attempt(read, caller.signal);
-      const stored = response && caller.entry(response);
+      let stored = response && caller.entry(response);
+      if (caller.followsChange && stored?.state.startsWith("stale")) stored = undefined;
       if (stored && stored.state !== "stale_on_error") {
-        if (stored.state !== "stale" && !response.answer?.refreshDue) return stored;
+        if (stored.state !== "stale" && !response?.answer?.refreshDue) return stored;
         if (!caller.awaitsRefresh) {
           void this.#refresh(caller, stored);
           return stored;
@@ -56,9 +58,11 @@ export class Loads {
   }
 
   /** Keeps later callers out of the flights that may have read the source before this client's write. */
-  closeFlights({ key, prefix }: Change): void {
+  closeFlights({ key, prefix, tag }: Change): void {
     if (this.#flights.size === 0) return;
     if (key) return this.#flights.get(key.toString("latin1"))?.close();
+    // A loader's result can have any tag.
+    if (tag) return this.#flights.forEach((flight) => flight.noteTagChange());
     const start = prefix?.toString("latin1") ?? "";
     for (const [name, flight] of this.#flights) if (name.startsWith(start)) flight.close();
   }
@@ -74,6 +78,7 @@ export class Loads {
       // The key's flight and lease wait for this call, so it gets a flight of its own and no lease.
       return this.#start(new Flight(this.transport.closing), caller, undefined, false);
     }
+    this.#flights.get(caller.name)?.closeIfOutdated(hasRead);
     const running = this.#flights.get(caller.name);
     if (!running) return this.#start(this.#open(caller.name), caller, fallback, hasRead);
     return fallback ? { kind: "entry", entry: fallback } : running.join(caller);

@@ -72,6 +72,7 @@ export class Load {
       const response = await this.#requestLease(nodeWaits);
       if (response?.lease?.state !== "LEASE_STATE_HELD") return response;
       if (this.starter.entry(response) || response.answer?.lastError) return response;
+      this.flight.isLeased = true;
       this.flight.limitWaits();
       // Renewals do not move the reported expiry, so a later one means a new holder.
       const expiresInMs = Number(response.lease.expiresInMs);
@@ -110,6 +111,7 @@ export class Load {
   /** The end of the lease tells which callers may have changed the key before they came. */
   async #load(lease: Lease | undefined): Promise<Ending> {
     const startedAt = performance.now();
+    this.flight.isLeased = lease !== undefined;
     const end = await this.#awaitLoaders(lease);
     if (!end) {
       await lease?.abandon(false);

@@ -2,10 +2,11 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
-/** Timers and sockets that a loader creates keep its scope alive, so a scope refers to no other object. */
+/** Timers and sockets that a loader creates keep its scope alive, so a scope refers to no call. */
 export interface LoaderScope {
   /** The key, as in `Caller.name`. */
   readonly name: string;
+  readonly endpoints: readonly string[];
   readonly isForeground: boolean;
   isRunning: boolean;
   /** Whether a call within the loader has returned a stale result. */

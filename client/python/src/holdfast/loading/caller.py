@@ -41,6 +41,8 @@ class Load:
         self._loads = client._shared.loads
         self._job = job
         self._terms = terms
+        #: Set after waiting for a load that predates the client's change of a tag. Its stale value is of no use.
+        self._follows_change = False
         self.key = key
 
     async def run(self, timeout: Seconds | None = None) -> Entry[bytes | None]:
@@ -52,6 +54,8 @@ class Load:
             stored = entry_of(answer) if answer else None
             if stored and stored.state in _CURRENT and answer and not answer.refresh_due:
                 return stored
+            if self._follows_change and stored and stored.state not in _CURRENT:
+                answer, stored = None, None
             if scopes := [scope for scope in nesting.enclosing() if scope.key == self.key]:
                 return await self._reenter(stored, scopes)
             if answer and self._is_deferred(answer, stored):
@@ -117,7 +121,7 @@ class Load:
     ) -> Entry[bytes | None] | None:
         """Starts or joins the key's flight. Returns the caller's result, or None if it must start over."""
         own = self._flight()
-        flight = self._loads.flights.join(own)
+        flight = self._loads.flights.join(own, is_reachable=is_reachable)
         runner = Runner(self._client, flight, self._job, self._terms, stored)
         if flight is own:
             return self._result(await runner.obtain(timer, is_reachable), runner.stored)
@@ -135,7 +139,8 @@ class Load:
             return self._result(await self._take_turn(flight, runner), None)
         if outcome.token:
             self._client.see(outcome.token)
-        return self._result(outcome, None) if arrived_at < outcome.cutoff else None
+        self._follows_change = arrived_at >= flight.tag_changed_at
+        return None if self._follows_change or arrived_at >= outcome.cutoff else self._result(outcome, None)
 
     async def _take_turn(self, flight: Flight, runner: Runner) -> Outcome:
         """Runs the loader in this task, unless loads keep ending with their callers and so might never finish."""

@@ -59,6 +59,8 @@ class Flight:
         self.waiters: dict[object, Signal] = {}
         #: Cleared when the client changes the key, which a later caller must see.
         self.admits_callers = True
+        #: When the client first changed a tag. A later caller keeps the load running, but does not take its outcome.
+        self.tag_changed_at = math.inf
         self.outcome: Outcome | None = None
         self._loop = waiting.event_loop()
         self._timeout = timeout
@@ -84,6 +86,12 @@ class Flight:
 
     def admit_for_request(self) -> None:
         self.admit_for(self._timeout + _SLACK_SECONDS)
+
+    def admits(self, new: Flight, is_reachable: bool) -> bool:
+        """Returns whether the caller that would start `new` joins this flight instead."""
+        # Without the cluster, a caller that cannot take the outcome has no reason to wait for it.
+        is_useful = self.tag_changed_at == math.inf or (is_reachable and self.has_holder)
+        return self.is_open and self.admits_callers and is_useful and (new.is_background or not self.is_background)
 
     def is_wanted(self) -> bool:
         """Returns whether a load whose caller has left should continue. At most one such load runs."""
@@ -173,12 +181,11 @@ class Flights:
         flight = self._flights.get(key)
         return flight if flight and flight.is_open else None
 
-    def join(self, new: Flight, overtakes: bool = False) -> Flight:
+    def join(self, new: Flight, overtakes: bool = False, is_reachable: bool = True) -> Flight:
         """Returns the key's open flight, or else registers and returns `new`, which the caller must then run."""
         with LOCK:
             current = self._flights.get(new.key)
-            is_joinable = current and current.admits_callers and (new.is_background or not current.is_background)
-            if current and current.is_open and is_joinable and not overtakes:
+            if current and not overtakes and current.admits(new, is_reachable):
                 return current
             if current and current._is_orphan:
                 # Its closed event loop can neither complete nor abandon the lease. The same request wins it again.
@@ -203,9 +210,12 @@ class Flights:
         if flight := self._flights.get(key):
             flight.admits_callers = False
 
-    def close_many(self, prefix: bytes) -> None:
-        """Closes the flights under a prefix. A tag needs the empty one, because a result's tags are not known yet."""
+    def close_many(self, tag: str, prefix: bytes) -> None:
+        """Closes the flights under a prefix. A tag may concern any flight, whose result's tags are not known yet."""
+        now = time.monotonic()
         with LOCK:
             for flight in self._flights.values():
-                if flight.key.startswith(prefix):
+                if tag:
+                    flight.tag_changed_at = min(flight.tag_changed_at, now)
+                elif flight.key.startswith(prefix):
                     flight.admits_callers = False
