@@ -26,6 +26,8 @@ const FLAGS: &str = "-std=c++20 -include cstdint -DNDEBUG=1 -DLZ4=1 -DHAVE_ALIGN
     -DHAVE_UINT128_EXTENSION -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX";
 const LINUX_FLAGS: &str = "-DOS_LINUX -DROCKSDB_SCHED_GETCPU_PRESENT
     -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT";
+/// That script omits `HAVE_FULLFSYNC`, without which a sync ends in the drive's cache.
+const MACOS_FLAGS: &str = "-DOS_MACOSX -DHAVE_FULLFSYNC";
 
 /// Tells cargo to link the library, unless the user or `librocksdb-sys` supplies one.
 pub(super) fn link() -> Result<()> {
@@ -39,7 +41,7 @@ pub(super) fn link() -> Result<()> {
     }
     let system_flags = match variable("CARGO_CFG_TARGET_OS")?.as_str() {
         "linux" => LINUX_FLAGS,
-        "macos" => "-DOS_MACOSX",
+        "macos" => MACOS_FLAGS,
         other => {
             println!(
                 "cargo::warning=linking the RocksDB in /usr/local/lib; set ROCKSDB_COMPILE=1 to compile one for {other}"
