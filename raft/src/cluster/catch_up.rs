@@ -96,6 +96,7 @@ impl CatchUpTracker {
             (true, false) => tracing::info!(shard, "this replica is no longer behind its leader"),
             _ => {}
         }
+        replica.service().set_stuck(catch_up.cause.is_some());
         catch_up.cause.is_some()
     }
 

@@ -35,6 +35,8 @@ pub(crate) struct ServiceState {
     /// Every request asks, and must not take the channel's lock.
     is_withdrawn: AtomicBool,
     withdrawals: watch::Sender<bool>,
+    /// The replica hears a leader, but cannot catch up with it.
+    is_stuck: watch::Sender<bool>,
     closed: CancellationToken,
 }
 
@@ -51,6 +53,7 @@ impl ServiceState {
             is_arriving: AtomicBool::new(parts.is_arriving),
             is_withdrawn: AtomicBool::new(false),
             withdrawals: watch::Sender::new(false),
+            is_stuck: watch::Sender::new(false),
             closed: CancellationToken::new(),
         }
     }
@@ -81,6 +84,24 @@ impl ServiceState {
         let mut withdrawals = self.withdrawals.subscribe();
         // The sender lives as long as `self`.
         let _ = withdrawals.wait_for(|is_withdrawn| *is_withdrawn).await;
+    }
+
+    pub(super) fn is_stuck(&self) -> bool {
+        *self.is_stuck.borrow()
+    }
+
+    pub(super) async fn stuck(&self) {
+        // The sender lives as long as `self`.
+        let _ = self
+            .is_stuck
+            .subscribe()
+            .wait_for(|is_stuck| *is_stuck)
+            .await;
+    }
+
+    pub(crate) fn set_stuck(&self, is_stuck: bool) {
+        self.is_stuck
+            .send_if_modified(|known| std::mem::replace(known, is_stuck) != is_stuck);
     }
 
     /// Returns the token that is cancelled when the replica is closed for deletion.

@@ -165,7 +165,7 @@ impl ShardWatchers {
             tokio::join!(
                 self.dispatch(),
                 self.wake_without_leader(),
-                self.wake_while_withdrawn()
+                self.wake_while_out_of_use()
             )
         };
         tokio::select! {
@@ -180,10 +180,13 @@ impl ShardWatchers {
         wake(wakers);
     }
 
-    /// Wakes idle watchers when the replica is withdrawn, so that they move to another holder.
-    async fn wake_while_withdrawn(&self) {
+    /// Wakes idle watchers when the replica is withdrawn or stuck, so that they move to another one.
+    async fn wake_while_out_of_use(&self) {
         loop {
-            self.replica.withdrawn().await;
+            tokio::select! {
+                () = self.replica.withdrawn() => {}
+                () = self.replica.stuck() => {}
+            }
             self.wake_all();
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }

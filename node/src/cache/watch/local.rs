@@ -73,7 +73,7 @@ impl ShardWatch {
         let replica = replica.ok_or_else(|| Error::not_here(shard))?.into_owned();
         // A first state is a read, which a node without a leader still serves.
         if !cursor.in_first_state {
-            check_has_leader(&replica)?;
+            check_follows_leader(&replica)?;
         }
         let mut required = watch.params.options.clone();
         // Failover mode must not start a watch behind its token.
@@ -133,11 +133,11 @@ impl ShardWatch {
         Ok(())
     }
 
-    /// Fails if the replica is withdrawn, or if `needs_leader` and it has lost its leader.
+    /// Fails if the replica is withdrawn, or if `needs_leader` and it has lost its leader or is stuck.
     pub(super) fn check_receives_changes(&self, needs_leader: bool) -> Result<(), Error> {
         check_in_service(&self.replica)?;
         if needs_leader {
-            check_has_leader(&self.replica)
+            check_follows_leader(&self.replica)
         } else {
             Ok(())
         }
@@ -237,12 +237,16 @@ impl ShardWatch {
 }
 
 /// Fails with BEHIND, on which clients try another node at once. On NO_LEADER they would wait for this one.
-fn check_has_leader(replica: &Replica) -> Result<(), Error> {
-    if !has_lost_leader(replica) {
+fn check_follows_leader(replica: &Replica) -> Result<(), Error> {
+    let problem = if has_lost_leader(replica) {
+        "has lost"
+    } else if replica.is_stuck() {
+        "cannot catch up with"
+    } else {
         return Ok(());
-    }
+    };
     let message = format!(
-        "this node has lost the leader of shard {} and receives no changes: resume the watch on another node from its last token",
+        "this node {problem} the leader of shard {} and receives no changes: resume the watch on another node from its last token",
         replica.shard()
     );
     Err(Error::new(reason::BEHIND, message))

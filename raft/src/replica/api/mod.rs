@@ -283,6 +283,16 @@ impl Replica {
         self.service.withdrawn().await;
     }
 
+    /// Returns true while this replica hears a leader, but cannot catch up with it.
+    pub fn is_stuck(&self) -> bool {
+        self.service.is_stuck()
+    }
+
+    /// Resolves once [`Self::is_stuck`] holds.
+    pub async fn stuck(&self) {
+        self.service.stuck().await;
+    }
+
     /// Resolves once this replica is being closed for deletion.
     pub async fn closed(&self) {
         self.service.closed().cancelled().await;

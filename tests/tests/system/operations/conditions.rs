@@ -4,10 +4,16 @@
 use std::{fs, time::Duration};
 
 use anyhow::Context as _;
+use futures::TryStreamExt as _;
 use holdfast_client::Error;
+use holdfast_proto::{
+    reason,
+    v1::{self, cache_service_client::CacheServiceClient},
+};
 use holdfast_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, PATIENCE},
     origin::{Answer, Behaviour, Origin},
+    wire::WireError,
 };
 use serde_json::Value;
 
@@ -136,6 +142,25 @@ async fn follower_is_not_ready_while_its_snapshots_fail() -> anyhow::Result<()> 
     fs::remove_dir_all(&snapshots)?;
     fs::write(&snapshots, "a file in place of the directory")?;
     others.iter().try_for_each(|&node| cluster.resume(node))?;
+
+    // No progress message is due during the test, so the node has to notice by itself.
+    let watch = v1::WatchRequest {
+        target: Some(v1::watch_request::Target::All(true)),
+        first_state: true,
+        progress_interval: Duration::from_secs(60).try_into().ok(),
+        ..Default::default()
+    };
+    let has_leader = async || {
+        let gauge = cluster.metric(stuck, "holdfast_has_leader", &[]).await;
+        gauge.is_ok_and(|has_leader| has_leader == 1.0)
+    };
+    cluster.until("it has a leader", has_leader).await?;
+    let mut watcher = CacheServiceClient::new(cluster.channel(stuck));
+    let messages = watcher.watch(watch).await?.into_inner();
+    let ended = tokio::time::timeout(PATIENCE, messages.try_collect::<Vec<_>>()).await?;
+    let error = WireError::of(&ended.err().context("the watch ended without an error")?);
+    assert_eq!(error.reason, reason::BEHIND, "{error:?}");
+    assert!(error.message.contains("cannot catch up"), "{error:?}");
 
     let cause = "shard 0: cannot access the snapshot files";
     reports(&cluster, leader, "WARNING", cause).await?;

@@ -1,11 +1,11 @@
-//! Routed reads while some or all holders of their shard are far behind.
+//! Routed reads and watches while some or all holders of their shard are far behind.
 
 use std::fs;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use holdfast_client::Follow;
-use holdfast_proto::v1::Consistency;
-use holdfast_tests::cluster::{Cluster, until};
+use holdfast_proto::v1::{self, Consistency, cache_service_client::CacheServiceClient};
+use holdfast_tests::cluster::{Cluster, PATIENCE, until};
 
 use super::{holders, placed, start, status};
 use crate::{
@@ -65,12 +65,41 @@ async fn reads_leave_a_stuck_holder() -> anyhow::Result<()> {
     fs::remove_dir_all(&snapshots)?;
     fs::write(&snapshots, "a file in place of the directory")?;
     others.iter().try_for_each(|&node| cluster.resume(node))?;
+    let mut watches = Vec::new();
+    for node in [stuck, reader] {
+        let request = v1::WatchRequest {
+            target: Some(v1::watch_request::Target::Key("k".into())),
+            first_state: true,
+            with_values: true,
+            ..Default::default()
+        };
+        let mut watcher = CacheServiceClient::new(cluster.channel(node));
+        let is_open = async || {
+            let opened = watcher.watch(request.clone()).await;
+            opened.map(|it| watches.push(it.into_inner())).is_ok()
+        };
+        until("the watch has begun", is_open).await?;
+    }
     until("the holder is stuck", async || {
         let gauge = cluster.metric(stuck, "holdfast_replica_is_stuck", &[]);
         gauge.await.is_ok_and(|stuck| stuck > 0.0)
     })
     .await?;
 
+    for mut watch in watches {
+        let is_new = |event: &v1::WatchEvent| {
+            (event.answer.as_ref()).is_some_and(|answer| answer.value() == b"new")
+        };
+        let delivered = async {
+            while let Some(message) = watch.message().await? {
+                if message.events.iter().any(is_new) {
+                    return Ok(());
+                }
+            }
+            bail!("the watch has ended")
+        };
+        tokio::time::timeout(PATIENCE, delivered).await??;
+    }
     assert_eq!(cluster.wire(stuck)?.read("k").await?.1, "old");
     assert_eq!(cluster.wire(reader)?.read("k").await?.1, "new");
     let mut redis = RespConnection::open(cluster.addresses(reader).resp).await?;
