@@ -11,8 +11,8 @@ impl Upstream {
         match self.breaker() {
             _ if self.paused => UpstreamState::Paused,
             BreakerState::Open => UpstreamState::Failing,
-            BreakerState::HalfOpen => UpstreamState::Probed,
             _ if self.ongoing_failure().is_some() => UpstreamState::Failing,
+            BreakerState::HalfOpen => UpstreamState::Probed,
             _ if self
                 .nodes
                 .iter()
@@ -81,6 +81,25 @@ mod tests {
         UpstreamAtNode {
             last_success: Some(Timestamp { seconds, nanos: 0 }),
             ..Default::default()
+        }
+    }
+
+    #[test]
+    fn probed_upstream_is_failing_while_its_calls_fail() {
+        for (nodes, state) in [
+            (vec![failed(500, 6, 6)], UpstreamState::Failing),
+            (vec![failed(500, 0, 0)], UpstreamState::Failing),
+            (vec![failed(500, 1, 6)], UpstreamState::Probed),
+            (vec![], UpstreamState::Probed),
+        ] {
+            let upstream = Upstream {
+                breaker: BreakerState::HalfOpen.into(),
+                nodes,
+                ..Default::default()
+            };
+            assert_eq!(upstream.derive_state(), state, "{upstream:?}");
+            let is_failing = crate::verdict::is_failing(&upstream);
+            assert_eq!(is_failing, state == UpstreamState::Failing);
         }
     }
 
