@@ -89,7 +89,8 @@ pub struct UpstreamUsage {
     pub fetches: BTreeMap<String, u64>,
     /// The fetches of one batch are one call.
     pub calls: u64,
-    /// The reads minus the calls, leaving out a proxy's writes. Negative if the cache adds calls.
+    /// The reads minus the calls, leaving out a proxy's writes. A failed read saves nothing. Negative if
+    /// the cache adds calls.
     pub calls_saved: i64,
     /// The fetched values that came due again without a read.
     pub refreshes_unused: u64,

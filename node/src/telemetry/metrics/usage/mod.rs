@@ -160,6 +160,11 @@ pub(crate) fn sum(reports: &[&UpstreamReport], nodes: usize) -> v1::UpstreamUsag
         sum.calls_saved += usage.calls_saved;
         sum.refreshes_unused += usage.refreshes_unused;
     }
+    // A failed read saves nothing. Its call would also have been made without a cache, so it cannot
+    // turn the saving into a cost.
+    let failed = sum.reads.get(ReadState::ALL[ReadState::Failed as usize]);
+    let failed = failed.map_or(0, |reads| reads.cast_signed());
+    sum.calls_saved -= failed.min(sum.calls_saved).max(0);
     sum
 }
 
@@ -217,6 +222,21 @@ mod tests {
         assert_eq!((usage.reads["fresh"], usage.fetches["scheduled"]), (20, 5));
         assert_eq!((usage.calls, usage.calls_saved), (4, 19));
         assert_eq!((usage.refreshes_unused, usage.nodes_missing), (1, 1));
+    }
+
+    #[test]
+    fn failed_reads_are_neither_savings_nor_costs() {
+        let saved = |fresh, failed, calls| {
+            let (leader, follower) = (Metrics::new(), Metrics::new());
+            read(&leader, ReadState::Fresh, "a", fresh);
+            read(&follower, ReadState::Failed, "b", failed);
+            (0..calls).for_each(|_| leader.upstream("db").fetch_began(FetchReason::Scheduled));
+            sum(&[&report(&leader), &report(&follower)], 2).calls_saved
+        };
+        assert_eq!(saved(10, 0, 4), 6);
+        assert_eq!(saved(10, 100, 4), 6);
+        assert_eq!(saved(0, 100, 100), 0);
+        assert_eq!(saved(0, 100, 103), -3);
     }
 
     #[test]
