@@ -478,19 +478,19 @@ fn refusal(key: &str, section: &str, keys: &SectionKeys) -> String {
     if keys.not_built.contains(&key) {
         return format!("`{key}`{within} is not supported yet; remove it");
     }
-    // Bounds the cost for a huge key, which is not close to any known one.
-    let prefix: String = key.chars().take(64).collect();
-    let closest = keys
-        .built
-        .iter()
-        .map(|known| (strsim::levenshtein(&prefix, known), known))
-        .min();
-    match closest {
-        Some((distance, known)) if distance <= 1 + known.len() / 4 => {
-            format!("unknown key `{key}`{within}: did you mean `{known}`?")
-        }
-        _ => format!("unknown key `{key}`{within}"),
+    match closest(key, keys.built.iter().copied()) {
+        Some(known) => format!("unknown key `{key}`{within}: did you mean `{known}`?"),
+        None => format!("unknown key `{key}`{within}"),
     }
+}
+
+/// Returns the known name of which `name` is probably a misspelling.
+pub(super) fn closest<'k>(name: &str, known: impl Iterator<Item = &'k str>) -> Option<&'k str> {
+    // Bounds the cost for a huge name, which is not close to any known one.
+    let prefix = name.chars().take(64).collect::<String>().to_lowercase();
+    let distance = |known: &str| strsim::osa_distance(&prefix, &known.to_lowercase());
+    let (distance, known) = known.map(|known| (distance(known), known)).min()?;
+    (distance <= 1 + known.len() / 4).then_some(known)
 }
 
 #[cfg(test)]

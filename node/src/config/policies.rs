@@ -10,7 +10,7 @@ use holdfast_proto::{
 
 use super::{
     error::{Place, Problems},
-    fields::{Fields, Located, SectionKeys, WAIT_MAX},
+    fields::{Fields, Located, SectionKeys, WAIT_MAX, closest},
     proxies::add_default_policy,
     tree::Tree,
     upstreams::DeclaredUpstreams,
@@ -604,7 +604,11 @@ fn source(
 ) -> Option<Located<Arc<str>>> {
     let (place, problems) = (fields.place_of("leases"), fields.problems);
     if fields.boolean("leases") != Some(true) {
-        if !fields.has("upstream") && OF_STORAGE.iter().any(|key| fields.has(key)) {
+        // Settings such as `ttl` show that a pattern near a proxy's name was meant for the proxy.
+        let is_misspelled = pattern.is_some_and(|it| respelled(&it.value, proxies).is_some())
+            && beyond_storage(fields).next().is_some();
+        let is_storage_only = OF_STORAGE.iter().any(|key| fields.has(key)) && !is_misspelled;
+        if !fields.has("upstream") && is_storage_only {
             check_storage_only(fields);
             return Some(Located::new("".into(), place));
         }
@@ -637,21 +641,28 @@ fn missing_prefix(pattern: &Glob, proxies: &[ProxySettings]) -> String {
         Some("" | "*") => format!("`{}/*`", proxy.name),
         _ => format!("`{}/{path}`", proxy.name),
     };
-    let examples: Vec<String> = proxies.iter().take(NAMES_SHOWN_MAX).map(prefixed).collect();
+    let examples: Vec<String> = match respelled(pattern, proxies) {
+        Some(corrected) => vec![format!("`{corrected}`")],
+        None => proxies.iter().take(NAMES_SHOWN_MAX).map(prefixed).collect(),
+    };
     format!(
         "`{pattern}` does not begin with a proxy's name and `/`, as its keys do: write {}, or set `upstream` if the policy is for other keys",
         examples.join(" or ")
     )
 }
 
+/// Corrects a pattern whose first segment is close to a proxy's name.
+fn respelled(pattern: &Glob, proxies: &[ProxySettings]) -> Option<String> {
+    let (first, rest) = pattern.as_str().split_once('/')?;
+    let name = closest(first, proxies.iter().map(|it| &*it.name))?;
+    (name != first).then(|| format!("{name}/{rest}"))
+}
+
 /// Rejects the settings that would have no effect without an upstream or leases, such as a `ttl`,
 /// which does not apply to a Set.
 fn check_storage_only(fields: &Fields<'_>) {
-    let is_ineffective = |key: &&&str| {
-        !OF_STORAGE.contains(*key) && !OF_EVERY_POLICY.contains(*key) && fields.has(key)
-    };
-    for key in POLICY.built.iter().filter(is_ineffective) {
-        let needed = if OF_UPSTREAMS.contains(key) {
+    for key in beyond_storage(fields) {
+        let needed = if OF_UPSTREAMS.contains(&key) {
             "an `upstream`"
         } else {
             "an `upstream` or `leases: true`"
@@ -661,6 +672,14 @@ fn check_storage_only(fields: &Fields<'_>) {
         );
         fields.problems.add(&fields.place_of(key), reason);
     }
+}
+
+/// Returns the policy's keys that need an upstream or leases.
+fn beyond_storage(fields: &Fields<'_>) -> impl Iterator<Item = &'static str> {
+    let keys = POLICY.built.iter().copied();
+    keys.filter(|key| {
+        !OF_STORAGE.contains(key) && !OF_EVERY_POLICY.contains(key) && fields.has(key)
+    })
 }
 
 pub(super) fn find_upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, String> {

@@ -99,7 +99,6 @@ pub(super) fn proxies(
         taken.extend(listen);
         let upstream = needed(&mut fields, "upstream", |name| upstream(name, upstreams));
         // The other settings are checked even if these are wrong.
-        let has_upstream = upstream.is_some();
         let upstream = upstream.unwrap_or_default();
         let statuses = fields.integers("withdraw_on", 300..=599).into_iter();
         let is_version_2 = version >= ConfigVersion::V2;
@@ -144,7 +143,7 @@ pub(super) fn proxies(
             queries: Default::default(),
             unshared: Default::default(),
         };
-        proxies.extend(has_upstream.then_some(proxy));
+        proxies.push(proxy);
     }
     // Their order in the file must not change the hash of the policies.
     proxies.sort_by(|one, other| one.name.cmp(&other.name));
@@ -160,6 +159,10 @@ pub(super) fn add_default_policy<T>(
     problems: &Problems,
 ) {
     let (name, upstream) = (&proxy.name, &proxy.upstream);
+    // Its upstream is invalid, which has been reported.
+    if upstream.is_empty() {
+        return;
+    }
     let prefix = format!("{name}/");
     let Ok(pattern) = Glob::parse(&format!("{prefix}*")) else {
         return;

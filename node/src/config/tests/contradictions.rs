@@ -314,3 +314,22 @@ fn pattern_without_its_proxys_name_gets_a_suggestion() {
         refused(&yaml, 3, "write `api/rates*`");
     }
 }
+
+#[test]
+fn misspelled_proxy_name_is_corrected() {
+    let proxy = "upstreams: {u: {http: {url: 'http://h/'}}}\nproxies: {api: {listen: '127.0.0.1:8080', upstream: u}}";
+    for name in ["apo", "aip", "apis", "API"] {
+        for settings in ["ttl: 1h", "ttl: 1h, tags: [rates]"] {
+            let yaml = format!("{proxy}\npolicies: [{{match: '{name}/rates*', {settings}}}]\n");
+            refused(&yaml, 3, "write `api/rates*`");
+        }
+    }
+    let broken = proxy.replace("upstream: u", "upstream: v");
+    let yaml = format!("{broken}\npolicies: [{{match: 'apo/rates*', ttl: 1h}}]\n");
+    let complaints = Fixture::new(&yaml).complaints();
+    assert!(complaints.contains("write `api/rates*`"), "{complaints}");
+    // These may well be keys that clients Set.
+    load(&format!(
+        "{proxy}\npolicies: [{{match: 'app/*', tags: [app]}}]\n"
+    ));
+}
