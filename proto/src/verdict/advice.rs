@@ -88,6 +88,7 @@ pub(super) fn advice(problem: &NodeProblem, node: &NodeStatus, has_leaders: bool
     in_memory(kind)
         .filter(|_| node.has_problem(Kind::InMemory))
         .or_else(|| without_quorum(kind).filter(|_| !has_leaders))
+        .or_else(|| suspended(kind).filter(|_| problem.is_suspension()))
         .or_else(|| by_kind(kind))
         .or_else(by_condition)
         .unwrap_or(DEFAULT_ADVICE)
@@ -147,6 +148,19 @@ fn without_quorum(kind: Kind) -> Option<&'static str> {
         }
         Kind::LostLog | Kind::StatesSplit => {
             "Keep its data directory, and restore the quorum first."
+        }
+        _ => return None,
+    })
+}
+
+/// Replaces the advice for a node that takes no writes, not even deletions.
+fn suspended(kind: Kind) -> Option<&'static str> {
+    Some(match kind {
+        Kind::DiskFull => {
+            "Remove other files from its file system, or enlarge it. The node is running, and resumes by itself."
+        }
+        Kind::DiskSlow => {
+            "Check its disk and the kernel's log. The node is running, and resumes by itself once the disk responds."
         }
         _ => return None,
     })

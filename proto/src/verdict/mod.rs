@@ -357,7 +357,13 @@ fn leader_finding(status: &StatusResponse) -> Option<Detected> {
     };
     let (voters, reachable) = (first.voters.len(), reachable_voters(status, first));
     let needed = voters / 2 + 1;
-    let advice = if lost.is_some_and(|shard| shard.shard != 0) {
+    let suspended = suspended_voters(status, first);
+    let advice = if reachable < needed && reachable + suspended.len() >= needed {
+        format!(
+            "{reachable} of {voters} voters can vote and {needed} are needed: repair the disks of {}, which are running and resume by themselves.",
+            suspended.join(", ")
+        )
+    } else if lost.is_some_and(|shard| shard.shard != 0) {
         lost_shard_advice(first, reachable)
     } else if reachable < needed {
         format!(
@@ -371,6 +377,16 @@ fn leader_finding(status: &StatusResponse) -> Option<Detected> {
         )
     };
     Some(found(Condition::NoLeader, problem, advice))
+}
+
+/// Returns the names of the shard's voters that run, but wait for their disks.
+fn suspended_voters<'s>(status: &'s StatusResponse, shard: &ShardStatus) -> Vec<&'s str> {
+    let nodes = status.nodes.iter();
+    nodes
+        .filter(|node| shard.voters.contains(&node.name))
+        .filter(|node| node.detailed_problems().any(|it| it.is_suspension()))
+        .map(|node| node.name.as_str())
+        .collect()
 }
 
 /// Returns the remedy if the missing voters cannot return. A recovery needs a data directory.

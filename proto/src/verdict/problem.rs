@@ -38,6 +38,29 @@ impl NodeProblem {
         }
     }
 
+    /// Creates the problem of a running node that refuses peer traffic, because its file system is
+    /// full or else its disk hangs.
+    #[doc(hidden)]
+    pub fn suspension(is_disk_full: bool) -> Self {
+        let problem = if is_disk_full {
+            let text = "its disk is full, and it refuses peer traffic until space is freed";
+            Self::new(Kind::DiskFull, text)
+        } else {
+            let text = "its disk hangs, so it does not respond to its peers";
+            Self::new(Kind::DiskSlow, text)
+        };
+        Self {
+            effect: Effect::NotVoting.into(),
+            ..problem
+        }
+    }
+
+    /// Returns whether this is a [`Self::suspension`].
+    #[doc(hidden)]
+    pub fn is_suspension(&self) -> bool {
+        matches!(self.kind(), Kind::DiskFull | Kind::DiskSlow) && self.effect() == Effect::NotVoting
+    }
+
     /// Names the upstream, policy, voter or shards that the problem concerns.
     #[must_use]
     pub fn about(self, subject: impl Into<String>) -> Self {

@@ -406,6 +406,24 @@ fn long_missing_voter_is_critical_only_without_a_spare() {
 }
 
 #[test]
+fn voters_that_wait_for_their_disks_are_not_taken_for_lost() {
+    let mut status = status();
+    for (name, is_disk_full) in [("b", true), ("c", false)] {
+        let node = node(&mut status, name);
+        node.healthy = false;
+        node.add_problem(NodeProblem::suspension(is_disk_full));
+    }
+    status.per_shard[0].leader.clear();
+    assert_eq!(reachable_voters(&status, &status.per_shard[0]), 1);
+    let found = findings(&status, &[], 0);
+    let remedies = ["the disks of b, c", "Remove other files", "Check its disk"];
+    assert_eq!(found.len(), remedies.len(), "{found:?}");
+    for (finding, remedy) in found.iter().zip(remedies) {
+        assert!(finding.advice.contains(remedy), "{finding:?}");
+    }
+}
+
+#[test]
 fn full_disks_are_critical_but_no_lost_quorum() {
     let mut status = status();
     for node in &mut status.nodes {

@@ -32,6 +32,7 @@ use holdfast_proto::{
     limits::PEER_MESSAGE_BYTES_MAX,
     peer::{Header, Member, ReplyHeader, StateHash, replica_service_client::ReplicaServiceClient},
     timeline::Millis,
+    v1::NodeProblem,
 };
 use parking_lot::Mutex;
 use tonic::{Status, metadata::AsciiMetadataValue};
@@ -70,6 +71,10 @@ const LOGGED_MAX: usize = 64;
 const REFUSED: &str = "peer refused: ";
 /// The metadata key that marks a rejection which a new handshake may resolve.
 const STRANGER: &str = "holdfast-stranger";
+/// The metadata of a refusal by a node that waits for its disk: [`DISK_FULL`] or [`DISK_HANGS`].
+const STALLED: &str = "holdfast-stalled";
+const DISK_FULL: &str = "full";
+const DISK_HANGS: &str = "hangs";
 /// The start of the rejection of a sender from another cluster.
 const OTHER_CLUSTER: &str = "the sender belongs to cluster";
 const WHY_CLOSED: &str =
@@ -244,7 +249,7 @@ impl Peers {
     /// Checks that a request is addressed to this node and comes from a known member's process.
     pub fn check<'h>(&self, header: Option<&'h Header>) -> Result<&'h Header, Status> {
         if self.is_closed() {
-            return Err(Status::unavailable(WHY_CLOSED));
+            return Err(self.closed_refusal());
         }
         let header =
             header.ok_or_else(|| Status::invalid_argument("the peer header is missing"))?;
@@ -276,6 +281,29 @@ impl Peers {
             tracing::warn!(from = header.from, %refusal, "a peer was refused");
         }
         Err(Status::failed_precondition(format!("{REFUSED}{refusal}")))
+    }
+
+    fn closed_refusal(&self) -> Status {
+        let mut status = Status::unavailable(WHY_CLOSED);
+        if !self.retired.load(Ordering::Relaxed) {
+            let cause = if self.file_system_is_full() {
+                DISK_FULL
+            } else {
+                DISK_HANGS
+            };
+            let cause = AsciiMetadataValue::from_static(cause);
+            status.metadata_mut().insert(STALLED, cause);
+        }
+        status
+    }
+
+    /// Returns the problem of a peer that refused a call because it waits for its disk.
+    pub(crate) fn suspension_in(error: &CallError) -> Option<NodeProblem> {
+        let CallError::Refused(status) = error else {
+            return None;
+        };
+        let cause = status.metadata().get(STALLED)?;
+        Some(NodeProblem::suspension(cause == DISK_FULL))
     }
 
     fn check_sender<'h>(&self, header: &'h Header) -> Result<&'h Header, Status> {

@@ -33,7 +33,9 @@ pub(crate) fn own_problems(local: &LocalNode, opened: &OpenReplicas) -> Vec<Node
     let mut problems: Vec<_> = local.retirement().into_iter().collect();
     problems.extend(succession::problems(local));
     let peers = &opened.peers;
-    if peers.disk_used_permille() >= FULL_PERMILLE || peers.file_system_is_full() {
+    if peers.is_stalled() && peers.members().len() > 1 {
+        problems.push(NodeProblem::suspension(peers.file_system_is_full()));
+    } else if peers.disk_used_permille() >= FULL_PERMILLE || peers.file_system_is_full() {
         let text = "its disk is full; values are refused until space is freed";
         problems.push(NodeProblem::new(ProblemKind::DiskFull, text));
     }

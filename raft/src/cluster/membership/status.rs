@@ -21,7 +21,7 @@ use crate::{
         placement::status::{Survey, add_placement},
     },
     replica::Replica,
-    transport::Peers,
+    transport::{CallError, Peers},
 };
 
 pub(super) const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
@@ -46,8 +46,12 @@ pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
     let members = members_of(local, first);
     let requests = members
         .iter()
-        .map(|member| request_report(local, &peers, member));
-    let reports = join_all(requests).await;
+        .map(|member| try_report(local, &peers, member));
+    let responses = join_all(requests).await;
+    let suspension =
+        |response: &Result<_, CallError>| Peers::suspension_in(response.as_ref().err()?);
+    let suspensions: Vec<_> = responses.iter().map(suspension).collect();
+    let reports: Vec<_> = responses.into_iter().map(Result::ok).collect();
     let name = |id: u64| {
         let member = members.iter().find(|member| member.id == id);
         member.map(|member| member.name.clone()).unwrap_or_default()
@@ -64,7 +68,7 @@ pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
             .leader()
             .map(|leader| name(leader.id))
             .unwrap_or_default(),
-        nodes: nodes(&peers, first, &members, &reports),
+        nodes: nodes(&peers, first, &members, &reports, suspensions),
         per_shard: local
             .held()
             .iter()
@@ -195,9 +199,14 @@ impl Reports<'_> {
         settled(own).map(lag).max().unwrap_or(0)
     }
 
-    /// Returns the reasons why a member is unhealthy.
-    fn problems(&self, member: u64, own: Option<&ReportResponse>) -> Vec<NodeProblem> {
-        let mut problems = Vec::new();
+    /// Returns the reasons why a member is unhealthy. `suspension` is why it refused to report.
+    fn problems(
+        &self,
+        member: u64,
+        own: Option<&ReportResponse>,
+        suspension: Option<NodeProblem>,
+    ) -> Vec<NodeProblem> {
+        let mut problems = Vec::from_iter(suspension);
         if let Some(own) = own {
             problems.extend(detailed(own, &own.problems));
             problems.extend(settled(own).filter_map(|of| {
@@ -208,8 +217,10 @@ impl Reports<'_> {
                 })
             }));
         }
+        // Otherwise it is already known why the leaders get nothing from it.
+        let takes_part = own.is_some() && !problems.iter().any(NodeProblem::is_suspension);
         for accusation in self.answered().flat_map(|report| &report.accusations) {
-            if accusation.id == member && (own.is_some() || accusation.is_refused) {
+            if accusation.id == member && (takes_part || accusation.is_refused) {
                 problems
                     .push(NodeProblem::find(&accusation.problem, &accusation.details).into_owned());
             }
@@ -231,6 +242,7 @@ fn nodes(
     first: &Replica,
     members: &[Member],
     reports: &[Option<ReportResponse>],
+    suspensions: Vec<Option<NodeProblem>>,
 ) -> Vec<v1::NodeStatus> {
     let leader = first.leader().map_or(0, |leader| leader.id);
     let voters = first.settled_voters();
@@ -240,14 +252,14 @@ fn nodes(
         .zip(reports)
         .find(|(member, _)| member.id == leader);
     let judged_by = leaders.and_then(|(_, answer)| Some(answer.as_ref()?.policy_hash));
-    let node = |(member, answer): (&Member, &Option<ReportResponse>)| {
+    let node = |((member, answer), suspension): ((&Member, &Option<ReportResponse>), _)| {
         let shard = answer.as_ref().and_then(|answer| answer.shards.first());
         let view = peers.view(0, member.id).unwrap_or_default();
         let (revision, applied_index) = match shard {
             Some(shard) => (shard.revision, shard.applied_index),
             None => (view.revision, view.applied_index),
         };
-        let mut problems = all.problems(member.id, answer.as_ref());
+        let mut problems = all.problems(member.id, answer.as_ref(), suspension);
         let healthy = problems.is_empty();
         if answer.as_ref().is_some_and(|answer| answer.in_failover) {
             problems.push(NodeProblem::new(ProblemKind::Failover, IN_FAILOVER));
@@ -285,7 +297,8 @@ fn nodes(
             ..Default::default()
         }
     };
-    members.iter().zip(reports).map(node).collect()
+    let members = members.iter().zip(reports).zip(suspensions);
+    members.map(node).collect()
 }
 
 /// Returns the feature level of a member's release. One that cannot limit it names it only in the header.
@@ -329,8 +342,16 @@ pub(crate) async fn request_report(
     peers: &Peers,
     member: &Member,
 ) -> Option<ReportResponse> {
+    try_report(local, peers, member).await.ok()
+}
+
+async fn try_report(
+    local: &LocalNode,
+    peers: &Peers,
+    member: &Member,
+) -> Result<ReportResponse, CallError> {
     if member.id == peers.identity().node_id {
-        return Some(report(local));
+        return Ok(report(local));
     }
     let header = peers.header(member.id, 0);
     let deadline = local.clock().deadline(REPORT_TIMEOUT);
@@ -340,7 +361,7 @@ pub(crate) async fn request_report(
         &deadline,
         ReportRequest::default(),
     );
-    call.await.ok()
+    call.await
 }
 
 /// Builds this node's own report.
@@ -503,7 +524,7 @@ mod tests {
             None,
         ];
         let all = Reports(&reports);
-        let problems = |id, of: usize| texts(&all.problems(id, reports[of].as_ref()));
+        let problems = |id, of: usize| texts(&all.problems(id, reports[of].as_ref(), None));
         assert!(problems(1, 0).is_empty());
         assert_eq!(
             problems(2, 1),
@@ -513,5 +534,14 @@ mod tests {
         // Who does not answer is not heard from either.
         assert_eq!(problems(3, 3), ["accused of true"]);
         assert_eq!(problems(4, 3), ["it does not respond"]);
+
+        let full = vec![NodeProblem::suspension(true)];
+        assert_eq!(all.problems(4, None, full.first().cloned()), full);
+        let own = ReportResponse {
+            problems: texts(&full),
+            problem_details: full.clone(),
+            ..report(5000, &[])
+        };
+        assert_eq!(all.problems(4, Some(&own), None), full);
     }
 }

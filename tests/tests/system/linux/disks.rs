@@ -13,6 +13,7 @@ use holdfast_tests::cluster::{Cluster, Setup, until};
 use tracing::info;
 
 use crate::{
+    operations::conditions::reports,
     processes,
     storage::durability::{is_disk_full, settable},
 };
@@ -228,6 +229,35 @@ async fn nodes_survive_completely_full_disks() -> anyhow::Result<()> {
         ends_well(&mut cluster, node).await?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs user namespaces"]
+async fn node_without_any_space_is_reported_as_full() -> anyhow::Result<()> {
+    let cluster = on_small_disks(processes()).await?;
+    let full = cluster.follower().await?;
+    until("its reserve is used up", async || {
+        fill(&cluster, full).is_ok() && cluster.log_of(full).contains("reserve is used up")
+    })
+    .await?;
+    for node in 0..cluster.len() {
+        let mut verdict = String::new();
+        until("`check` names the cause", async || {
+            let check = fill(&cluster, full).and_then(|()| cluster.holdfast(node, &["check"]));
+            verdict = check.map_or_else(
+                |error| error.to_string(),
+                |check| String::from_utf8_lossy(&check.stdout).into_owned(),
+            );
+            verdict.contains("its disk is full") && verdict.contains("Remove other files")
+        })
+        .await
+        .with_context(|| verdict.clone())?;
+        ensure!(!verdict.contains("Start the node"), "{verdict}");
+    }
+
+    make_room(&cluster, full)?;
+    reports(&cluster, full, "OK", "").await?;
+    cluster.stop().await
 }
 
 /// One full disk is one node's trouble, also where leaders are wanted there.
