@@ -734,6 +734,19 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastNotificationsLost", alertstate="firing", job="holdfast", upstream="users", severity="warning"}', value: 1}
 
+  - name: ForeignCluster ignores an address that is briefly reused
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_foreign_clusters{instance="node1:7402", job="holdfast"}', values: "0x5 1x2 0x5 1x20"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastForeignCluster", alertstate="firing"}
+        eval_time: 8m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastForeignCluster", alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastForeignCluster", alertstate="firing", job="holdfast", severity="warning"}', value: 1}
+
   - name: PoliciesDiffer ignores a rollout
     interval: 1m
     input_series:

@@ -76,6 +76,10 @@ pub(super) const BY_CONDITION: &[(Condition, &str)] = &[
         Condition::ConfigReloadFailed,
         "Its log gives the reason, and `holdfastd check-config FILE` lists all errors. Correct the files, or restart it if the change needs that.",
     ),
+    (
+        Condition::ForeignCluster,
+        "The two share no data. If they are meant to be separate, remove the addresses of each from the other's `cluster.discover`, and reload. Otherwise send all clients to one, copy what you need from the other with `holdfast export jsonl FILE`, and start its nodes with empty data directories.",
+    ),
 ];
 
 pub(super) fn advice(problem: &NodeProblem, node: &NodeStatus, has_leaders: bool) -> String {

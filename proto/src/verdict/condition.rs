@@ -66,6 +66,7 @@ conditions! {
     PoliciesDiffer: Warning,
     ShardUnreachable: Critical,
     MoveBlocked: Warning,
+    ForeignCluster: Warning,
 }
 
 impl Condition {
@@ -86,7 +87,7 @@ impl Condition {
         all.find(|condition| condition.name() == name)
     }
 
-    /// Returns whether the condition concerns an upstream, a policy or shards rather than the reporting node.
+    /// Returns whether the condition concerns its subject, such as an upstream, rather than the reporting node.
     pub(super) fn is_cluster_wide(self) -> bool {
         matches!(
             self,
@@ -96,6 +97,7 @@ impl Condition {
                 | Self::NotificationsLost
                 | Self::RefreshBacklog
                 | Self::ShardUnreachable
+                | Self::ForeignCluster
         )
     }
 }

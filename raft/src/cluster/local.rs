@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     catch_up::CatchUpTracker,
+    foreign::ForeignNodes,
     founding::FoundingQueue,
     identity::{self, IdentityFile},
     lineage::sightings::Sightings,
@@ -119,6 +120,7 @@ pub(crate) struct LocalNode {
     feature_limit: Arc<FeatureLimit>,
     progress: StallTracker,
     catch_up: CatchUpTracker,
+    foreign_nodes: ForeignNodes,
     opened: OnceLock<OpenReplicas>,
     /// The values of [`Options::expect`] and [`Options::discover`] that are in effect.
     discovery: Mutex<(u32, Vec<String>)>,
@@ -200,6 +202,7 @@ impl LocalNode {
             feature_limit: Arc::default(),
             progress: StallTracker::default(),
             catch_up: CatchUpTracker::default(),
+            foreign_nodes: ForeignNodes::default(),
             opened: OnceLock::new(),
             policy_hash: AtomicU64::new(0),
             failover_after: Mutex::default(),
@@ -507,6 +510,10 @@ impl LocalNode {
 
     pub(crate) fn catch_up(&self) -> &CatchUpTracker {
         &self.catch_up
+    }
+
+    pub(crate) fn foreign_nodes(&self) -> &ForeignNodes {
+        &self.foreign_nodes
     }
 
     // ---- replicas ----

@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     bootstrap::{Bootstrap, discovery::state_of},
+    foreign,
     lineage::source,
     local::LocalNode,
     membership::{self, Admission, ChangeCoordinator, HelloExchange, MemberChange},
@@ -75,6 +76,8 @@ impl MembershipServer {
             return String::new();
         }
         let (name, theirs) = (&member.name, &caller.cluster_id);
+        let lineage = caller.lineage.as_ref();
+        foreign::meet(&self.local, &member.peer_address, theirs, lineage);
         let (pending, confirmed) = source::split(&cluster.predecessors);
         let is_theirs = |old: &Predecessor| old.cluster_id == *theirs;
         let known_rivals = rivals::current(&self.local);

@@ -4,6 +4,7 @@
 pub(crate) mod bootstrap;
 mod catch_up;
 pub(crate) mod concurrent;
+pub(crate) mod foreign;
 pub(crate) mod founding;
 pub(crate) mod heartbeats;
 pub(crate) mod host;

@@ -31,7 +31,7 @@ use crate::{
     cluster::{
         bootstrap::Bootstrap,
         concurrent::concurrently,
-        heartbeats, host,
+        foreign, heartbeats, host,
         identity::{IdentityError, IdentityFile},
         leaders::LeaderBalancer,
         local::{LocalNode, Membership, Options},
@@ -212,6 +212,7 @@ impl Replicas {
         let contact = &self.contact;
         self.duty("greet members", contact, HelloExchange::greet);
         self.duty("search members", contact, HelloExchange::search);
+        self.duty("probe discovery", &self.local, foreign::probe_discovery);
         self.duty(
             "look up newcomers",
             contact,
@@ -372,6 +373,12 @@ impl Replicas {
     /// same cluster as its own.
     pub fn has_rival_successor(&self) -> bool {
         !rivals::current(&self.local).is_empty()
+    }
+
+    /// Returns the number of unrelated clusters with which this node is in contact.
+    pub fn foreign_clusters(&self) -> usize {
+        let now = self.local.clock().monotonic();
+        self.local.foreign_nodes().clusters(now).len()
     }
 
     /// Sets the time without a leader after which the status reports this node in failover mode.

@@ -258,6 +258,16 @@ groups:
             Both accept writes, and each lacks those of the other. Run `holdfast check` to see where the other runs. Choose
             one, send all clients to it, and stop the nodes of the other.
 
+      - alert: HoldfastForeignCluster
+        expr: max by (cluster, namespace, job) (holdfast_foreign_clusters) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} is in contact with another cluster"
+          description: >-
+            The two share no data, so a client that uses both gets two values for one key. Run `holdfast check` to see where
+            the other runs. Correct `cluster.discover` if they are meant to be separate. Otherwise keep one, and empty the other.
+
       # A leader's clock is off by more than a second, or any clock is two seconds from log time.
       - alert: HoldfastClockSkewed
         expr: holdfast_clock_is_skewed == 1 or abs(holdfast_log_time_ahead_seconds) >= 2

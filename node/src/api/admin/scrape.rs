@@ -148,6 +148,11 @@ fn register_voters(add: &mut Registrar, replicas: &Replicas) {
         "1 while the node is in contact with a second cluster recovered from the same cluster",
     );
     has_rival.set(replicas.has_rival_successor().into());
+    let foreign: Gauge = add.plain(
+        "foreign_clusters",
+        "Other clusters that run at an address of this one, or that list this node's address",
+    );
+    foreign.set(signed(replicas.foreign_clusters()));
     let is_voter: Gauge = add.plain("is_voter", "1 if this node votes, 0 for a learner");
     if let Some(first) = replicas.replica(0) {
         let voters = first.settled_voters();

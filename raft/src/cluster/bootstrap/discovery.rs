@@ -22,11 +22,7 @@ pub(crate) async fn all(
     local: &LocalNode,
     names: Vec<String>,
 ) -> (Vec<DiscoveredNode>, Option<String>) {
-    let resolved = names
-        .iter()
-        .map(|name| tokio::net::lookup_host(name.clone()));
-    let resolved = join_all(resolved).await;
-    let addresses: BTreeSet<SocketAddr> = resolved.into_iter().flatten().flatten().collect();
+    let addresses = resolve(names).await;
     let asked = addresses.into_iter().map(|address| async move {
         match ask(local, hello(local), &address.to_string(), HELLO_TIMEOUT).await {
             Ok(hello) => Ok(DiscoveredNode { address, hello }),
@@ -46,6 +42,12 @@ pub(crate) async fn all(
             .is_some_and(|member| seen.insert(member.incarnation))
     });
     (met, silent)
+}
+
+/// Returns the addresses of the names that resolve.
+pub(crate) async fn resolve(names: Vec<String>) -> BTreeSet<SocketAddr> {
+    let resolved = join_all(names.into_iter().map(tokio::net::lookup_host)).await;
+    resolved.into_iter().flatten().flatten().collect()
 }
 
 /// Sends a `Hello` that asks the peer to verify this node's membership.

@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use crate::{
     cluster::{
         bootstrap::discovery::{self, HELLO_TIMEOUT},
+        foreign,
         local::{LocalNode, OpenReplicas},
     },
     replica::{ReadRequirement, Replica},
@@ -192,6 +193,8 @@ impl HelloExchange {
         };
         let (peers, roster) = (&opened.peers, opened.peers.roster());
         if answer.cluster_id != peers.identity().cluster_id {
+            let lineage = answer.lineage.as_ref();
+            foreign::meet(&self.local, dialled, &answer.cluster_id, lineage);
             let refusal = &answer.refusal;
             // A node that this response has just fenced has logged a better remedy.
             if !refusal.is_empty() && !self.local.is_retired() && peers.is_news(refusal) {

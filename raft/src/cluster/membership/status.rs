@@ -17,6 +17,7 @@ use holdfast_proto::{
 use super::{health, members_of};
 use crate::{
     cluster::{
+        foreign,
         local::LocalNode,
         placement::status::{Survey, add_placement},
     },
@@ -372,6 +373,7 @@ pub(crate) fn report(local: &LocalNode) -> ReportResponse {
         .conditions()
         .get()
         .map_or_else(Vec::new, |list| list());
+    conditions.extend(foreign::problems(local));
     if health::is_joining(local) {
         conditions.push(NodeProblem::new(ProblemKind::Joining, JOINING));
     }

@@ -349,6 +349,8 @@ async fn peer_of_another_cluster_is_rejected() -> anyhow::Result<()> {
                 && theirs.contains("the sender belongs to cluster")
         })
         .await?;
+    let found = format!(", at {}", place.peer);
+    crate::operations::conditions::reports(&cluster, 0, "WARNING", &found).await?;
     info!("--- neither takes anything from the other");
     cluster.client(1).set("k", "still ours").await?;
     let theirs = cluster.client(2).get("k").await?;

@@ -183,3 +183,28 @@ async fn follower_is_not_ready_while_its_snapshots_fail() -> anyhow::Result<()> 
     reports(&cluster, leader, "OK", "").await?;
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_clusters_report_a_discover_address_of_the_other() -> anyhow::Result<()> {
+    let single = || processes().in_memory().nodes(1, 1).start();
+    let (listing, listed) = (single().await?, single().await?);
+    let (own, other) = (listing.addresses(0).peer, listed.addresses(0).peer);
+    let (nobody, wrong) = ("discover: []", format!("discover: ['{other}']"));
+    change(&listing, nobody, &wrong)?;
+    listing.hang_up(0)?;
+    for (cluster, address) in [(&listing, other), (&listed, own)] {
+        reports(cluster, 0, "WARNING", &format!(", at {address}")).await?;
+        let foreign = cluster.metric(0, "holdfast_foreign_clusters", &[]);
+        assert_eq!(foreign.await?, 1.0);
+        // A rolling restart must not wait for it.
+        assert_eq!(cluster.health(0)?.0, Some(0));
+    }
+
+    change(&listing, &wrong, nobody)?;
+    listing.hang_up(0)?;
+    for cluster in [listing, listed] {
+        reports(&cluster, 0, "OK", "").await?;
+        cluster.stop().await?;
+    }
+    Ok(())
+}
