@@ -747,6 +747,22 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastForeignCluster", alertstate="firing", job="holdfast", severity="warning"}', value: 1}
 
+  - name: ResultsUnstorable ignores a single result, and ends when they stop
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_unstorable_results_total{instance="node1:7402", job="holdfast", reason="too_large"}', values: "0x2 1x17 2+1x29 31x20"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastResultsUnstorable", alertstate="firing"}
+        eval_time: 19m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastResultsUnstorable", alertstate="firing"}
+        eval_time: 45m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastResultsUnstorable", alertstate="firing", job="holdfast", reason="too_large", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastResultsUnstorable", alertstate="firing"}
+        eval_time: 65m
+        exp_samples: []
+
   - name: PoliciesDiffer ignores a rollout
     interval: 1m
     input_series:

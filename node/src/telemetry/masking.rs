@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use holdfast_proto::content_hash;
 use percent_encoding::percent_decode;
 
 const MASK: &[u8] = b"***";
@@ -28,6 +29,15 @@ const SECRET_ENDINGS: [&str; 16] = [
 ];
 /// These match only a whole name, because many harmless ones end like them.
 const SECRET_NAMES: [&str; 5] = ["code", "hmac", "otp", "pass", "sig"];
+
+/// Formats a key for the log.
+pub(crate) fn logged_key(key: &[u8], is_redacted: bool) -> String {
+    if is_redacted {
+        format!("xxh3:{:016x}", content_hash(key))
+    } else {
+        mask_parameters(key).escape_ascii().to_string()
+    }
+}
 
 /// Returns a key or a URL with `***` in place of each value that may be a secret.
 pub(crate) fn mask_parameters(key: &[u8]) -> Cow<'_, [u8]> {

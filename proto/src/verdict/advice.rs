@@ -80,6 +80,10 @@ pub(super) const BY_CONDITION: &[(Condition, &str)] = &[
         Condition::ForeignCluster,
         "The two share no data. If they are meant to be separate, remove the addresses of each from the other's `cluster.discover`, and reload. Otherwise send all clients to one, copy what you need from the other with `holdfast export jsonl FILE`, and start its nodes with empty data directories.",
     ),
+    (
+        Condition::ResultsUnstorable,
+        "Their old values were removed, so every read of these keys runs its loader. The log of {} names some keys, and the application's log has each error. Return a smaller value or raise `max_value_bytes` in the key's policy, give a result at most 64 tags of 1 to 256 bytes, or make room if the disk or a quota is full.",
+    ),
 ];
 
 pub(super) fn advice(problem: &NodeProblem, node: &NodeStatus, has_leaders: bool) -> String {

@@ -67,6 +67,7 @@ conditions! {
     ShardUnreachable: Critical,
     MoveBlocked: Warning,
     ForeignCluster: Warning,
+    ResultsUnstorable: Warning,
 }
 
 impl Condition {
@@ -97,6 +98,7 @@ impl Condition {
                 | Self::NotificationsLost
                 | Self::RefreshBacklog
                 | Self::ShardUnreachable
+                | Self::ResultsUnstorable
                 | Self::ForeignCluster
         )
     }

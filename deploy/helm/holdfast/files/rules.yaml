@@ -499,6 +499,16 @@ groups:
             Changed values stay FRESH until their `ttl` ends. Run `holdfast check` for the cause. `listen` needs the
             primary, directly or through session pooling: if `url` is neither, set `listen_url`.
 
+      - alert: HoldfastResultsUnstorable
+        expr: sum by (cluster, namespace, job, reason) (increase(holdfast_unstorable_results_total[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Results of get-or-load calls cannot be stored: {{ $labels.reason }}"
+          description: >-
+            Every read of these keys runs its loader. The nodes' logs name some keys, and the application's log has each error.
+            Return a smaller value or raise `max_value_bytes`, give a result at most 64 tags, or make room on a full disk.
+
       # Counts values served after their `stale_while_revalidate` window.
       - alert: HoldfastOldValuesServed
         expr: |

@@ -52,10 +52,13 @@ use super::{
 };
 use crate::{
     error::Error,
-    policy::{Policy, rules::CurrentRules},
+    policy::{
+        Policy,
+        rules::{CurrentRules, Rules},
+    },
     refresh::Failure,
     request::Call,
-    telemetry::metrics::Metrics,
+    telemetry::{masking::logged_key, metrics::Metrics},
 };
 
 /// How long a reader that has a value waits for the log to pick a holder: enough for an election.
@@ -461,6 +464,9 @@ impl Leases {
                 },
             })?;
             let (route, progress) = self.ending_lease(set.key(), &call.deadline).await?;
+            if !request.unstorable_reason.is_empty() {
+                self.record_unstorable(set.key(), &request.unstorable_reason, &rules);
+            }
             let (lease_id, now) = (request.lease_id, progress.now_ms);
             let computation = LeaseComputation {
                 took: Duration::from_millis(progress.held_ms),
@@ -505,6 +511,16 @@ impl Leases {
             },
             leader: written.leader,
         })
+    }
+
+    /// Counts a result that its holder could not store, and logs the keys of some.
+    fn record_unstorable(&self, key: &Key, reason: &str, rules: &Rules) {
+        let now = self.router.clock().monotonic();
+        if let Some(reason) = self.metrics.unstorable_result(reason, now) {
+            let is_redacted = rules.redacts(key) || rules.leased(key).redact_keys;
+            let key = logged_key(key, is_redacted);
+            tracing::warn!(key, reason, "a client could not store a loaded result");
+        }
     }
 
     pub(super) async fn abandon(

@@ -13,6 +13,7 @@ pub(crate) mod protection;
 pub(crate) mod proxy;
 mod tallies;
 mod unprotected;
+mod unstorable;
 pub(crate) mod upstream;
 pub(crate) mod usage;
 
@@ -33,7 +34,7 @@ use prometheus_client::{
 use self::{
     counter::FrequentCounter, durations::DurationHistogram, eviction::EvictionFamilies,
     failover::FailoverFamilies, placement::PlacementFamilies, proxy::ProxyFamilies,
-    upstream::UpstreamFamilies, usage::UsageHistories,
+    unstorable::UnstorableResults, upstream::UpstreamFamilies, usage::UsageHistories,
 };
 pub(crate) use self::{tallies::Tally, upstream::UpstreamMetrics};
 use super::methods::Method;
@@ -132,6 +133,7 @@ pub struct Metrics {
     usage: UsageHistories,
     commits: Family<OutcomeLabel, Counter>,
     leases: Family<OutcomeLabel, Counter>,
+    unstorable: UnstorableResults,
     evictions: EvictionFamilies,
     failover: FailoverFamilies,
     placement: PlacementFamilies,
@@ -232,6 +234,7 @@ impl Metrics {
                 "leases",
                 "Leases by outcome; held means that a reader found the lease already taken",
             ),
+            unstorable: UnstorableResults::register(&mut add),
             evictions: EvictionFamilies::register(&mut add),
             failover: FailoverFamilies::register(&mut add),
             placement: PlacementFamilies::register(&mut add),

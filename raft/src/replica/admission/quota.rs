@@ -18,7 +18,10 @@ use arc_swap::{ArcSwapOption, Guard};
 use bytes::Bytes;
 use holdfast_proto::{
     Key,
-    peer::{Command, HashAction, TxnOp, command::Op, commit_fetch, txn_modify::Change, txn_op},
+    peer::{
+        Command, CompleteLease, HashAction, TxnOp, command::Op, commit_fetch, txn_modify::Change,
+        txn_op,
+    },
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -334,7 +337,9 @@ fn stores_value(command: &Command) -> bool {
 fn each_value<'c>(command: &'c Command, mut each: impl FnMut(NewValue<'c>)) {
     match &command.op {
         Some(Op::Set(set)) => each(NewValue::new(&set.key, set.value.len())),
-        Some(Op::CompleteLease(lease)) => each(NewValue::new(&lease.key, lease.value.len())),
+        Some(Op::CompleteLease(lease)) if !is_removal(lease) => {
+            each(NewValue::new(&lease.key, lease.value.len()));
+        }
         Some(Op::CommitFetch(commit)) => match &commit.result {
             Some(commit_fetch::Result::Fetched(fetched)) => {
                 each(NewValue::new(&commit.key, fetched.value.len()));
@@ -358,6 +363,19 @@ fn each_value<'c>(command: &'c Command, mut each: impl FnMut(NewValue<'c>)) {
         }
         _ => {}
     }
+}
+
+/// Returns whether a holder only removes the key's old value, which a full disk must not prevent.
+fn is_removal(lease: &CompleteLease) -> bool {
+    /// Clients date a removal at most this long after the epoch.
+    const EXPIRES_AT_MS_MAX: u64 = 1_000;
+    let lifetime = lease.lifetime.unwrap_or_default();
+    lease.value.is_empty()
+        && lease
+            .expires_at_ms
+            .is_some_and(|at| at <= EXPIRES_AT_MS_MAX)
+        && lifetime.stale_while_revalidate_ms == 0
+        && lifetime.stale_if_error_ms == 0
 }
 
 /// Like `each_value`. A size that only apply knows counts as growth, except that of a counter.

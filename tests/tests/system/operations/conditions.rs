@@ -1,12 +1,16 @@
 //! `holdfast check` on any node, the overview and the metrics report a condition while its cause
 //! lasts, and no longer.
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use anyhow::Context as _;
 use futures::TryStreamExt as _;
 use holdfast_client::Error;
 use holdfast_proto::{
+    limits::CLIENT_MESSAGE_BYTES_MAX,
     reason,
     v1::{self, cache_service_client::CacheServiceClient},
 };
@@ -207,4 +211,102 @@ async fn both_clusters_report_a_discover_address_of_the_other() -> anyhow::Resul
         cluster.stop().await?;
     }
     Ok(())
+}
+
+/// Invalidates a key and takes its lease. Returns the request that removes its value for `reason`.
+async fn removal(
+    cluster: &Cluster,
+    node: usize,
+    key: &'static str,
+    reason: &str,
+) -> anyhow::Result<v1::CompleteLeaseRequest> {
+    cluster.client(node).invalidate(key).await?;
+    let request = v1::GetRequest {
+        key: key.into(),
+        lease: true,
+        consistency: v1::Consistency::Linearizable.into(),
+        ..Default::default()
+    };
+    let leased = cluster.wire(node)?.send_get(request).await?;
+    Ok(v1::CompleteLeaseRequest {
+        key: key.into(),
+        lease_id: leased.lease.context("no lease")?.id,
+        expires_at: Some((UNIX_EPOCH + Duration::from_secs(1)).into()),
+        stale_while_revalidate: Some(Default::default()),
+        stale_if_error: Some(Default::default()),
+        unstorable_reason: reason.to_owned(),
+        ..Default::default()
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unstorable_result_removes_the_old_value_and_is_reported() -> anyhow::Result<()> {
+    let cluster = in_process().in_memory().start().await?;
+    let (leader, follower) = (cluster.leader().await?, cluster.follower().await?);
+    let (client, day) = (cluster.client(leader), Duration::from_secs(86_400));
+    let mut holder = CacheServiceClient::new(cluster.channel(leader));
+    for is_overtaken in [false, true] {
+        let set = client.set("k", "old").ttl(day);
+        set.stale_while_revalidate(day).await?;
+        let removal = removal(&cluster, leader, "k", reason::TOO_LARGE).await?;
+        // The lease outlasts the transport's refusal.
+        let oversized = v1::CompleteLeaseRequest {
+            key: removal.key.clone(),
+            lease_id: removal.lease_id,
+            value: vec![0; CLIENT_MESSAGE_BYTES_MAX].into(),
+            ..Default::default()
+        };
+        let refused = holder.complete_lease(oversized).await.err();
+        let refused = WireError::of(&refused.context("it was stored")?);
+        assert_eq!(refused.reason, reason::TOO_LARGE);
+        if is_overtaken {
+            client.invalidate("k").await?;
+        }
+        assert_eq!(client.get("k").await?.answer.value, Some("old".into()));
+        let removed = holder.complete_lease(removal).await?.into_inner();
+        assert_eq!(removed.stale, is_overtaken);
+        assert_eq!(client.get("k").await?.answer.value, None);
+    }
+    reports(&cluster, follower, "WARNING", "they are too large").await?;
+    let name = "holdfast_unstorable_results_total";
+    let counted = cluster.metric(leader, name, &["reason=\"too_large\""]);
+    assert_eq!(counted.await?, 2.0);
+
+    cluster.advance(Duration::from_secs(60)).await?;
+    reports(&cluster, follower, "OK", "").await?;
+    cluster.stop().await
+}
+
+#[cfg(feature = "rocksdb")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_disk_admits_the_removal_of_an_old_value() -> anyhow::Result<()> {
+    let setup = processes().nodes(1, 1).extra("storage: {max_bytes: 1GiB}");
+    let cluster = setup.start().await?;
+    let (client, day) = (cluster.client(0), Duration::from_secs(86_400));
+    let set = client.set("k", "old").ttl(day);
+    set.stale_while_revalidate(day).await?;
+    for key in 0..96 {
+        client
+            .set(
+                format!("k{key}"),
+                crate::capacity::fill::noise(key, 500_000),
+            )
+            .await?;
+    }
+    change(&cluster, "1GiB", "16MiB")?;
+    cluster.hang_up(0)?;
+    let is_full = async || {
+        let replaced = client.set("k0", "").await;
+        matches!(replaced, Err(Error::DiskFull { .. }))
+    };
+    cluster
+        .until("even a replacement is refused", is_full)
+        .await?;
+
+    let removal = removal(&cluster, 0, "k", reason::DISK_FULL).await?;
+    assert_eq!(client.get("k").await?.answer.value, Some("old".into()));
+    let mut holder = CacheServiceClient::new(cluster.channel(0));
+    holder.complete_lease(removal).await?;
+    assert_eq!(client.get("k").await?.answer.value, None);
+    cluster.stop().await
 }

@@ -104,6 +104,12 @@ impl ConditionMonitor {
                 );
             }
         }
+        let now = self.node.replicas.clock().monotonic();
+        for (reason, why) in self.node.metrics.recently_unstorable(now) {
+            let text = format!("results of get-or-load calls cannot be stored: {why}");
+            problems
+                .push(NodeProblem::of_condition(Condition::ResultsUnstorable, text).about(reason));
+        }
         if self.node.metrics.is_reload_rejected() {
             let text = "it rejected its last reload, and keeps its previous configuration";
             problems.push(NodeProblem::of_condition(
