@@ -57,6 +57,8 @@ pub(crate) struct FetchReport {
     pub(crate) times: Option<FetchTimes>,
     /// For a timeout, when this node learned of the call, on the monotonic clock.
     pub(crate) unanswered_since: Option<Duration>,
+    /// The response may yet be stored. Until then, other reads still see the value that it replaces.
+    pub(crate) is_committing: bool,
 }
 
 /// The log times of an upstream response.
@@ -80,6 +82,7 @@ impl From<FetchOutcome> for FetchReport {
             outcome,
             times: None,
             unanswered_since: None,
+            is_committing: false,
         }
     }
 }

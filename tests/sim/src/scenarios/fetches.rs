@@ -150,7 +150,7 @@ pub(super) fn flood(setup: &mut Setup, world: World) -> Script {
 }
 
 /// Declares an upstream for the keys under its name. Each call returns a new value.
-fn declare(
+pub(super) fn declare(
     setup: &mut Setup,
     world: World,
     name: &str,

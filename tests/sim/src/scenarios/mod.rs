@@ -20,6 +20,7 @@ mod refreshes;
 mod removals;
 mod requests;
 mod returns;
+mod slow_commits;
 mod stuck;
 mod targets;
 mod ticks;
@@ -140,6 +141,8 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     max_age_holds_for_a_miss_on_a_lagging_follower => upstreams::max_age_on_a_lagging_follower(),
     max_age_holds_for_a_miss_that_the_leader_answers => upstreams::max_age_on_a_forwarded_miss(),
     no_cache_read_that_the_leader_answers_fetches_once => upstreams::no_cache_on_a_forwarded_miss(),
+    misses_get_a_version_with_voters_120_ms_apart => slow_commits::distant_voters(ms(120)),
+    misses_get_a_version_with_voters_300_ms_apart => slow_commits::distant_voters(ms(300)),
     age_includes_the_wait_for_the_commit => upstreams::late_commit(),
     no_cache_read_gets_no_old_value_after_a_failed_fetch =>
         upstreams::no_cache_during_invalidations(UpstreamHealth::Hung),

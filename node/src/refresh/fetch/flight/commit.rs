@@ -16,7 +16,7 @@ use super::{
 };
 use crate::refresh::{
     Failover, commit,
-    fetch::outcome::{CommitOutcome, FetchOutcome, Need},
+    fetch::outcome::{CommitOutcome, FetchOutcome, FetchReport, Need},
 };
 
 /// The minimum wait for a commit before waiters get the value unstored, even if `soft_timeout` is
@@ -60,8 +60,9 @@ impl FetchAttempt<'_> {
         unstored.map(|outcome| response.report(outcome).into())
     }
 
-    /// Commits the result. If that takes longer than the soft timeout, waiters get the value
-    /// unstored in the meantime. `responded_at` is the monotonic time of the upstream's response.
+    /// Commits the result. If that takes longer than the quorum's round trip plus the soft timeout,
+    /// waiters are offered the value unstored in the meantime. `responded_at` is the monotonic time of
+    /// the upstream's response.
     pub(super) async fn store(
         &self,
         groups: &CommitGroups,
@@ -97,7 +98,8 @@ impl FetchAttempt<'_> {
         let waited = self.node.clock.monotonic().saturating_sub(responded_at);
         let (result, stored_label) = self.result(response, waited);
         let op = Op::CommitFetch(self.commit(result));
-        let mut wait_max = policy.soft_timeout.max(COMMIT_WAIT_MIN);
+        let round_trip = flight.replica.pace().round_trip;
+        let mut wait_max = round_trip.saturating_add(policy.soft_timeout.max(COMMIT_WAIT_MIN));
         let is_routine =
             flight.need() == Need::IfDue && self.live.is_some_and(|live| !live.is_invalidated());
         let may_wait = !flight.reporter.has_waiters()
@@ -111,7 +113,10 @@ impl FetchAttempt<'_> {
             Ok(written) => written,
             Err(_) => {
                 if let Some(late) = self.unstored(response, FailureClass::Unspecified).await {
-                    flight.reporter.report(response.report(late));
+                    flight.reporter.report(FetchReport {
+                        is_committing: true,
+                        ..response.report(late)
+                    });
                 }
                 write.await
             }

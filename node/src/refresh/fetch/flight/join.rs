@@ -133,9 +133,16 @@ impl FlightRequest<'_> {
                 // The flight chose to send validators before this request joined it.
                 && !(self.need == Need::Newest && waiter.is_conditional())
                 && !self.was_stored_by(&report, requested_at)
-                && let Some(outcome) = self.validate(report.outcome, requested_at).await
             {
-                return Some(FetchReport { outcome, ..report });
+                let outcome = tokio::select! {
+                    biased;
+                    // The commit may end during the validation's quorum round, and has a version.
+                    true = waiter.changed(), if report.is_committing => continue,
+                    outcome = self.validate(report.outcome, requested_at) => outcome,
+                };
+                if let Some(outcome) = outcome {
+                    return Some(FetchReport { outcome, ..report });
+                }
             }
             tokio::select! {
                 more = waiter.changed() => if !more { return None },
