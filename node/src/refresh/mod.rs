@@ -70,7 +70,7 @@ pub(crate) use self::{
     },
     fetch::{
         leader_check::fetch_with_leader_check,
-        outcome::{FetchReport, FetchTimes, NOT_FOUND_TYPE},
+        outcome::{FetchConsistency, FetchReport, FetchTimes, NOT_FOUND_TYPE},
     },
     proxy::{ProxyCall, direct::DirectRequest},
     remote::server::FetchResponseStream,

@@ -644,6 +644,10 @@ impl Call {
         }
     }
 
+    pub(crate) fn is_redis(&self) -> bool {
+        (self.admission.as_ref()).is_some_and(|admission| admission.is_redis)
+    }
+
     /// Returns a token that is cancelled when the access rules change. Only endless streams have one.
     pub(crate) fn until_access_changes(&self) -> Option<CancellationToken> {
         self.access_changed.clone()

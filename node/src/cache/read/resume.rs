@@ -9,7 +9,7 @@ use futures::{
     future::{BoxFuture, join_all},
 };
 use holdfast_proto::{Key, Token, reason, v1};
-use holdfast_raft::{Deadline, Replica, Route};
+use holdfast_raft::{Deadline, ReadRequirement, Replica, Route};
 use smallvec::SmallVec;
 
 use super::{
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     cache::{assign_lease_id, relay::while_in_service, router::tokens::ConcurrentWrites},
     error::Error,
-    policy::rules::Rules,
+    policy::{redis::RedisConsistency, rules::Rules},
     request::Call,
 };
 
@@ -39,6 +39,7 @@ struct ReadContext<'a> {
     rules: &'a Rules,
     options: &'a ReadOptions,
     hop: Hop,
+    is_linearizable: bool,
     deadline: &'a Deadline,
     storage: &'a StorageRead<'a>,
 }
@@ -165,10 +166,13 @@ impl ReadPath {
         call: &Call,
     ) -> Vec<KeyResult> {
         let storage = StorageRead::new(&batch.shards, is_large, call);
+        let redis = batch.rules.policy_set().node.redis.consistency;
         let context = ReadContext {
             rules: &batch.rules,
             options: &batch.options,
             hop,
+            is_linearizable: batch.options.requirement == ReadRequirement::Everything
+                || call.is_redis() && redis == RedisConsistency::Linearizable,
             deadline: &call.deadline,
             storage: &storage,
         };
@@ -323,6 +327,7 @@ impl ReadPath {
                     options: context.options,
                     rules: context.rules,
                     hop: context.hop,
+                    is_linearizable: context.is_linearizable,
                     deadline: context.deadline,
                 };
                 let resolved = read.resolve(*wait, reason).await;

@@ -163,6 +163,7 @@ impl UnheldReads {
                     rules,
                     // The stand-in's leader knows nothing of the key.
                     hop: Hop::Forwarded,
+                    is_linearizable: false,
                     deadline,
                 };
                 read.resolve(*wait, reason).await?

@@ -42,6 +42,8 @@ pub enum FetchOutcome {
     Overloaded,
     /// The deadline passed during the upstream call. The fetch continues.
     TimedOut,
+    /// The deadline of a linearizable read passed during the commit of the upstream's response.
+    CommitPending,
     /// The leader's policies name no upstream for this key.
     NoPolicy,
     /// The key's shard has no leader, or the node that got the request no longer leads.
@@ -115,6 +117,17 @@ impl Need {
     }
 }
 
+/// Which fetched values the consistency level of a read accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FetchConsistency {
+    /// Also those that this node fetches in failover mode.
+    Local,
+    /// Those that the leader fetches, whether or not it stores them.
+    Leader,
+    /// Like `Leader`, but no unstored value that a later read could go back from.
+    Linearizable,
+}
+
 /// The outcome of committing a fetched value.
 pub(crate) enum CommitOutcome {
     Stored(Revision),
@@ -124,6 +137,8 @@ pub(crate) enum CommitOutcome {
     Fenced,
     /// The value cannot be stored. Waiters still get it, and the next refresh backs off with this class.
     Unstored(FailureClass),
+    /// The commit has failed, but its log entry may still be applied.
+    Unknown,
 }
 
 /// Encodes an outcome for a follower.
@@ -155,7 +170,7 @@ impl From<FetchOutcome> for fetch_response::Result {
                 refused.next_attempt_ms = failure.next_attempt_ms;
             }
             FetchOutcome::Overloaded => refused.class = FailureClass::Overloaded.into(),
-            FetchOutcome::TimedOut => refused.timed_out = true,
+            FetchOutcome::TimedOut | FetchOutcome::CommitPending => refused.timed_out = true,
             FetchOutcome::NoPolicy => refused.no_policy = true,
             FetchOutcome::NotLeading => refused.not_leader = true,
         }

@@ -4,6 +4,7 @@ use std::{sync::OnceLock, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::outcome::{FetchOutcome, FetchReport, Need};
 
@@ -27,6 +28,14 @@ pub(crate) struct FetchWaiter {
     missed_single_use: bool,
     /// Declared after `progress`, so that it runs once this waiter no longer counts.
     _on_drop: OnDrop,
+}
+
+/// The steps that a request has reached, in any of the flights that it joins.
+#[derive(Default)]
+pub(crate) struct FetchSignals {
+    pub(crate) call_started: CancellationToken,
+    /// A linearizable request waits for a slow commit.
+    pub(crate) commit_delayed: CancellationToken,
 }
 
 struct OnDrop(Option<Box<dyn FnOnce() + Send + Sync>>);
@@ -157,6 +166,12 @@ impl FetchWaiter {
     /// Whether the upstream has been called.
     pub(crate) fn is_called(&self) -> bool {
         self.progress.borrow().called_at.is_some()
+    }
+
+    /// Whether the upstream has responded, and the response may yet be stored.
+    pub(crate) fn is_committing(&self) -> bool {
+        let progress = self.progress.borrow();
+        (progress.report.as_ref()).is_some_and(|report| report.is_committing)
     }
 
     /// Returns the report for a waiter whose time is up, if the upstream has been called for it.

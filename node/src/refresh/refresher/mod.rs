@@ -13,14 +13,13 @@ use holdfast_raft::{
     task::{DUTY, Tasks},
 };
 use tokio::sync::{Semaphore, watch};
-use tokio_util::sync::CancellationToken;
 
 use super::{
-    AccessTimes, BRIEF_WAIT, Breakers, Failover, FetchOutcome, FetchQueues, FetchReport, Flights,
-    Need, NodeContext, ProxyCall, ProxyState, ReadTracker, Scheduler,
+    AccessTimes, BRIEF_WAIT, Breakers, Failover, FetchConsistency, FetchOutcome, FetchQueues,
+    FetchReport, Flights, Need, NodeContext, ProxyCall, ProxyState, ReadTracker, Scheduler,
     breaker::{health::OriginHealth, outage::Observation, replication::KeyFetch},
     failover::{NO_TERM, handback::Handback},
-    fetch::queue::FlightRequest,
+    fetch::{queue::FlightRequest, waiter::FetchSignals},
     proxy::{self, direct::DirectCalls},
     remote::{client::LeaderLinks, server::FetchServer},
     runway::estimate_idle_runways,
@@ -161,19 +160,18 @@ impl Refresher {
         timeout: Duration,
         need: Need,
     ) -> FetchOutcome {
-        let report = self.fetch_for_read(key, policy, timeout, need, false);
+        let report = self.fetch_for_read(key, policy, timeout, need, FetchConsistency::Leader);
         report.await.outcome
     }
 
-    /// Like [`fetch`](Self::fetch). With `allows_overlay`, a node in failover mode fetches the key
-    /// itself.
+    /// Like [`fetch`](Self::fetch), for a read at any consistency level.
     pub(crate) async fn fetch_for_read(
         self: &Arc<Self>,
         key: &Key,
         policy: &Policy,
         timeout: Duration,
         need: Need,
-        allows_overlay: bool,
+        consistency: FetchConsistency,
     ) -> FetchReport {
         let queue = self.queues.get(&policy.upstream);
         let Some(_permit) = queue.reader_permit() else {
@@ -182,7 +180,7 @@ impl Refresher {
         };
         let began = self.node.clock.monotonic();
         let deadline = self.node.clock.deadline(timeout);
-        let fetch = Box::pin(self.route_fetch(key, policy, &deadline, need, allows_overlay));
+        let fetch = Box::pin(self.route_fetch(key, policy, &deadline, need, consistency));
         let mut report = tokio::select! {
             report = fetch => report,
             () = self.node.tasks.stopping().cancelled() => FetchOutcome::NotLeading.into(),
@@ -332,8 +330,14 @@ impl Refresher {
         let key = own_key(key).unwrap_or_else(|| key.clone());
         let (this, policy) = (self.clone(), policy.clone());
         let fetch = async move {
-            this.fetch_for_read(&key, &policy, policy.hard_timeout, need, true)
-                .await;
+            this.fetch_for_read(
+                &key,
+                &policy,
+                policy.hard_timeout,
+                need,
+                FetchConsistency::Local,
+            )
+            .await;
         };
         let fetch = Trace::here().within(ProxyCall::scope(call, fetch));
         self.node.tasks.spawn_apart("fetch behind", fetch);
@@ -447,8 +451,9 @@ impl Refresher {
         policy: &Policy,
         deadline: &Deadline,
         need: Need,
-        allows_overlay: bool,
+        consistency: FetchConsistency,
     ) -> FetchReport {
+        let allows_overlay = consistency == FetchConsistency::Local;
         let Some(replica) = &self.node.replica_of(key) else {
             if allows_overlay {
                 return Box::pin(self.fetch_unheld(key, policy, deadline, need)).await;
@@ -467,12 +472,13 @@ impl Refresher {
         let is_outdated = !self.node.is_failing_over(replica)
             && self.failover.awaits_handback(replica, key).await;
         let need = if is_outdated { Need::Newest } else { need };
-        let call_started = CancellationToken::new();
+        let signals = FetchSignals::default();
         let is_local = || allows_overlay && self.node.is_failing_over(replica);
-        let join = |term: u64| {
-            let request = FlightRequest::new(key, replica, term, need);
-            self.flights.join(request, policy, deadline, &call_started)
+        let request = |term: u64| {
+            FlightRequest::new(key, replica, term, need)
+                .linearizable(consistency == FetchConsistency::Linearizable)
         };
+        let join = |term| self.flights.join(request(term), policy, deadline, &signals);
         loop {
             let leader = match replica.leader() {
                 None if !is_local() => tokio::select! {
@@ -489,9 +495,9 @@ impl Refresher {
                     let upstream = &policy.upstream;
                     let began = self.node.clock.monotonic();
                     let began_at = replica.now();
-                    let report = self
-                        .links
-                        .forward_fetch(key, need, upstream, replica, leader, deadline);
+                    let report =
+                        self.links
+                            .forward_fetch(request(leader.term), upstream, leader, deadline);
                     let report = report.await;
                     let took = self.node.clock.monotonic().saturating_sub(began);
                     let call = ProxyCall::current();
@@ -530,10 +536,10 @@ impl Refresher {
         deadline: &Deadline,
         need: Need,
     ) -> FetchReport {
-        let call_started = CancellationToken::new();
+        let signals = FetchSignals::default();
         while let Some(first) = self.node.stand_in(key) {
             let request = FlightRequest::new(key, first, NO_TERM, need);
-            let report = self.flights.join(request, policy, deadline, &call_started);
+            let report = self.flights.join(request, policy, deadline, &signals);
             let report = report.await;
             // A new leader of shard 0 ends the flights on its replica.
             if report.outcome != FetchOutcome::NotLeading || deadline.has_passed() {

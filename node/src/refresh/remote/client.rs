@@ -10,8 +10,9 @@
 //!
 //! A reader that joins a request after a change to the key asks again if the result is from before it.
 //!
-//! Callers that require a new response share a request only within one millisecond. Later, its result
-//! may already be on the way, and only the leader knows whether the flight is still running.
+//! Linearizable reads and callers that require a new response share a request only within one
+//! millisecond. Later, its result may already be on the way, and only the leader knows whether the
+//! flight is still running.
 
 use std::{
     collections::HashMap,
@@ -40,7 +41,10 @@ use crate::{
     refresh::{
         FetchOutcome, FetchQueues, FetchReport, FetchTimes, Need, NodeContext, ProxyCall,
         ProxyState,
-        fetch::waiter::{FetchWaiter, ProgressReporter},
+        fetch::{
+            queue::FlightRequest,
+            waiter::{FetchWaiter, ProgressReporter},
+        },
         status_map::{StatusGuard, StatusMap},
     },
     telemetry::trace,
@@ -76,9 +80,27 @@ pub(crate) struct LeaderLink {
     in_flight: Arc<StatusMap<Duration>>,
 }
 
-/// Requests are coalesced only if their `Need` is equal, since a weaker one cannot serve a stronger one.
-/// The last field is the monotonic millisecond of a request that requires a new response.
-type RequestKey = (Key, Need, Option<u128>);
+/// Requests are coalesced only if they require the same, since a weaker one cannot serve a stronger one.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct RequestKey {
+    key: Key,
+    need: Need,
+    is_linearizable: bool,
+    /// The monotonic millisecond of a request that later callers must not share.
+    millisecond: Option<u128>,
+}
+
+impl RequestKey {
+    fn new(key: &Key, need: Need, is_linearizable: bool, now: Duration) -> Self {
+        Self {
+            // Copy the key, so that the request does not keep the whole message alive.
+            key: own_key(key).unwrap_or_else(|| key.clone()),
+            need,
+            is_linearizable,
+            millisecond: (is_linearizable || need != Need::IfDue).then_some(now.as_millis()),
+        }
+    }
+}
 
 struct PendingRequest {
     id: u64,
@@ -122,19 +144,18 @@ impl LeaderLinks {
     /// Requests a fetch from the leader, coalesced with other local requests for the key.
     pub(crate) async fn forward_fetch(
         self: &Arc<Self>,
-        key: &Key,
-        need: Need,
+        request: FlightRequest<'_>,
         upstream: &str,
-        replica: &Arc<Replica>,
         leader: Leader,
         deadline: &Deadline,
     ) -> FetchReport {
+        let (key, replica) = (request.key, request.replica);
         let link = self.link(upstream, replica, leader);
         let (now, arrived_at) = (replica.now(), replica.applied().revision);
         let stored = replica.peek(key).await.ok().flatten();
         let is_missed = !stored.is_some_and(|view| view.is_live(now));
         let report = loop {
-            let report = self.ask(&link, key, need, is_missed, replica, deadline);
+            let report = self.ask(&link, request, is_missed, deadline);
             let report = match report.await {
                 Ok(report) => report,
                 Err(refused) => {
@@ -161,18 +182,18 @@ impl LeaderLinks {
     async fn ask(
         &self,
         link: &Arc<LeaderLink>,
-        key: &Key,
-        need: Need,
+        request: FlightRequest<'_>,
         is_missed: bool,
-        replica: &Replica,
         deadline: &Deadline,
     ) -> Result<FetchReport, FetchOutcome> {
-        let (applied, now) = (replica.applied().revision, self.node.clock.monotonic());
+        let applied = request.replica.applied().revision;
+        let now = self.node.clock.monotonic();
+        let want = RequestKey::new(request.key, request.need, request.is_linearizable, now);
         let (mut waiter, requested_at) =
-            link.request(key, need, is_missed, applied, now, deadline.left())?;
+            link.request(want, is_missed, applied, now, deadline.left())?;
         let reported = async {
             loop {
-                if let Some(report) = waiter.report() {
+                if let Some(report) = waiter.report().filter(|report| !report.is_committing) {
                     return report;
                 }
                 if !waiter.changed().await {
@@ -182,6 +203,7 @@ impl LeaderLinks {
         };
         let mut report = match deadline.limit(reported).await {
             Ok(report) => report,
+            Err(_) if waiter.is_committing() => FetchOutcome::CommitPending.into(),
             Err(_) => match waiter.timeout() {
                 Some(report) => report,
                 // The leader has queued the fetch or is silent. `LeaderCheck` tells which.
@@ -309,8 +331,7 @@ impl LeaderLink {
     /// Joins or creates the key's request. Also returns the applied revision at its creation.
     fn request(
         self: &Arc<Self>,
-        key: &Key,
-        need: Need,
+        want: RequestKey,
         is_missed: bool,
         requested_at: Revision,
         now: Duration,
@@ -320,16 +341,9 @@ impl LeaderLink {
         if self.stream.is_closed() {
             return Err(FetchOutcome::NotLeading);
         }
-        let millisecond = (need != Need::IfDue).then_some(now.as_millis());
-        // Copy the key, so that the request does not keep the whole message alive.
-        let want = (
-            own_key(key).unwrap_or_else(|| key.clone()),
-            need,
-            millisecond,
-        );
         let question = match pending.get(&want) {
             // Its upstream call began too early. A new request can be sent once it has ended.
-            Some(question) if need == Need::Newest && question.reporter.is_called() => {
+            Some(question) if want.need == Need::Newest && question.reporter.is_called() => {
                 return Err(FetchOutcome::NotLeading);
             }
             Some(question) => question.clone(),
@@ -337,7 +351,8 @@ impl LeaderLink {
                 return Err(FetchOutcome::Overloaded);
             }
             None => {
-                let is_extra = need != Need::IfDue && self.in_flight.read(key).is_some();
+                let is_extra =
+                    want.millisecond.is_some() && self.in_flight.read(&want.key).is_some();
                 let proxy_call = ProxyCall::current();
                 let question = Arc::new(PendingRequest {
                     id: self.send(want.clone(), proxy_call.as_deref(), now, patience)?,
@@ -369,16 +384,17 @@ impl LeaderLink {
     ) -> Result<u64, FetchOutcome> {
         let question = FetchQuestion {
             id: 0,
-            key: want.0.clone().into(),
+            key: want.key.clone().into(),
             traceparent: trace::traceparent(),
-            anew: want.1 != Need::IfDue,
-            newest: want.1 == Need::Newest,
+            anew: want.need != Need::IfDue,
+            newest: want.need == Need::Newest,
+            linearizable: want.is_linearizable,
             proxy_request: proxy_call
                 .map(|call| call.request.encode())
                 .unwrap_or_default(),
             wait_ms: millis(patience),
         };
-        let guard = self.in_flight.post(&want.0, now);
+        let guard = self.in_flight.post(&want.key, now);
         let id = self.stream.push(question, (want, guard));
         id.map_err(|_| FetchOutcome::NotLeading)
     }
@@ -400,7 +416,7 @@ impl LeaderLink {
     fn find(&self, id: u64) -> Option<(Key, Arc<PendingRequest>)> {
         let pending = self.pending.lock();
         let found = self.stream.with_waiter(id, |(want, _)| {
-            Some((want.0.clone(), pending.get(want)?.clone()))
+            Some((want.key.clone(), pending.get(want)?.clone()))
         });
         found.flatten()
     }
@@ -408,11 +424,15 @@ impl LeaderLink {
     fn answered(&self, answer: FetchResponse, now: Duration) {
         let mut pending = self.pending.lock();
         let Some(result) = answer.result else {
-            self.stream.with_waiter(answer.id, |(want, _)| {
-                if let Some(question) = pending.get(want) {
-                    question.reporter.set_called(now);
-                }
-            });
+            self.stream
+                .with_waiter(answer.id, |(want, _)| match pending.get(want) {
+                    Some(question) if answer.committing => question.reporter.report(FetchReport {
+                        is_committing: true,
+                        ..FetchOutcome::CommitPending.into()
+                    }),
+                    Some(question) => question.reporter.set_called(now),
+                    None => {}
+                });
             return;
         };
         // The key is no longer in flight when its waiters wake.
@@ -472,9 +492,20 @@ mod tests {
     fn request(link: &Arc<LeaderLink>, need: Need, at_ms: u64) -> FetchWaiter {
         let key = Key::new("key").unwrap();
         let now = Duration::from_millis(at_ms);
-        link.request(&key, need, false, 0, now, Duration::ZERO)
-            .unwrap()
-            .0
+        let want = RequestKey::new(&key, need, false, now);
+        link.request(want, false, 0, now, Duration::ZERO).unwrap().0
+    }
+
+    #[test]
+    fn linearizable_read_shares_no_weaker_or_earlier_request() {
+        let (link, key) = (link(), Key::new("key").unwrap());
+        let _waiters =
+            [(false, 0), (true, 0), (true, 0), (true, 1)].map(|(is_linearizable, at_ms)| {
+                let now = Duration::from_millis(at_ms);
+                let want = RequestKey::new(&key, Need::IfDue, is_linearizable, now);
+                link.request(want, true, 0, now, Duration::ZERO).unwrap()
+            });
+        assert_eq!(link.pending.lock().len(), 3);
     }
 
     #[test]

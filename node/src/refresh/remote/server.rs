@@ -1,8 +1,9 @@
 //! Serves followers' fetch requests on the leader.
 //!
 //! Each request is evaluated under this node's policies and is never forwarded again. The follower
-//! is notified of an upstream call that does not end quickly. Work per stream is bounded, and a request
-//! stops waiting once it is withdrawn or its follower disconnects.
+//! is notified of an upstream call that does not end quickly, and of a slow commit that a request waits
+//! for. Work per stream is bounded, and a request stops waiting once it is withdrawn or its
+//! follower disconnects.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -17,14 +18,13 @@ use tokio::{
     task::{AbortHandle, JoinSet},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::client::PENDING_REQUESTS_MAX;
 use crate::{
     refresh::{
         FetchOutcome, FetchReport, Flights, Need, NodeContext, ProxyCall, ProxyState,
-        fetch::queue::FlightRequest,
+        fetch::{queue::FlightRequest, waiter::FetchSignals},
     },
     telemetry::trace,
     upstream::http::reverse::ProxyRequest,
@@ -92,9 +92,10 @@ impl FetchServer {
         &self,
         key: &Key,
         need: Need,
+        is_linearizable: bool,
         patience: Option<Duration>,
         replica: &Arc<Replica>,
-        call_started: &CancellationToken,
+        signals: &FetchSignals,
     ) -> FetchReport {
         let rules = self.node.rules.load_full();
         let Some(term) = replica.leads() else {
@@ -106,7 +107,9 @@ impl FetchServer {
         // The follower withdraws the request when its readers stop waiting.
         let deadline = self.node.clock.deadline(FETCH_TIMEOUT_MAX);
         let patience = patience.unwrap_or(policy.hard_timeout);
-        let request = FlightRequest::new(key, replica, term, need).waiting(patience);
+        let request = FlightRequest::new(key, replica, term, need)
+            .linearizable(is_linearizable)
+            .waiting(patience);
         // A request that outlasts its first reader has others, which the follower does not announce.
         let renew = async {
             loop {
@@ -116,7 +119,7 @@ impl FetchServer {
         };
         let report = tokio::select! {
             biased;
-            report = self.flights.join(request, policy, &deadline, call_started) => report,
+            report = self.flights.join(request, policy, &deadline, signals) => report,
             never = renew => never,
         };
         if matches!(report.outcome, FetchOutcome::Failed(_))
@@ -190,6 +193,7 @@ impl FollowerStream {
         } else {
             Need::Anew
         };
+        let is_linearizable = question.linearizable;
         let patience = (question.wait_ms > 0).then(|| Duration::from_millis(question.wait_ms));
         let call = ProxyRequest::decode(&question.proxy_request).map(ProxyCall::new);
         let longest = if call.is_some() {
@@ -205,7 +209,7 @@ impl FollowerStream {
                 let error = call
                     .and(key.as_ref())
                     .and_then(|key| server.proxies.error_response(key));
-                Ok(FetchResponse {
+                FetchResponse {
                     header: Some(replica.reply()),
                     id,
                     result: report.map(|report| report.outcome.into()),
@@ -215,31 +219,44 @@ impl FollowerStream {
                         .and_then(|call| call.take_private_response())
                         .unwrap_or_default(),
                     error_response: error.unwrap_or_default(),
-                })
+                    committing: false,
+                }
             };
-            let call_started = CancellationToken::new();
+            let signals = FetchSignals::default();
             let report: FetchReport = match &key {
                 Some(_) if is_refused => FetchOutcome::Overloaded.into(),
                 None => FetchOutcome::NotLeading.into(),
                 Some(key) => {
-                    let fetch = server.serve_request(key, need, patience, &replica, &call_started);
-                    let mut fetch = Box::pin(ProxyCall::scope(call.clone(), fetch));
-                    let notice_due = async {
-                        call_started.cancelled().await;
+                    let fetch = server.serve_request(
+                        key,
+                        need,
+                        is_linearizable,
+                        patience,
+                        &replica,
+                        &signals,
+                    );
+                    let fetch = Box::pin(ProxyCall::scope(call.clone(), fetch));
+                    let notify = async {
+                        signals.call_started.cancelled().await;
                         tokio::time::sleep(notice_delay).await;
+                        let _ = answers.send(Ok(answer(None))).await;
+                        signals.commit_delayed.cancelled().await;
+                        let notice = FetchResponse {
+                            committing: true,
+                            ..answer(None)
+                        };
+                        let _ = answers.send(Ok(notice)).await;
+                        std::future::pending().await
                     };
                     tokio::select! {
                         biased;
-                        report = &mut fetch => report,
-                        () = notice_due => {
-                            let _ = answers.send(answer(None)).await;
-                            fetch.await
-                        }
+                        report = fetch => report,
+                        never = notify => never,
                     }
                 }
             };
             // Fails if the follower is gone.
-            let _ = answers.send(answer(Some(report))).await;
+            let _ = answers.send(Ok(answer(Some(report)))).await;
             id
         }
     }

@@ -1,4 +1,5 @@
 //! A read that joins a fetch during its slow commit gets the value's real age, and is judged by it.
+//! A linearizable read waits for the commit instead.
 
 use std::time::Duration;
 
@@ -10,7 +11,10 @@ use holdfast_tests::{
     web::{Web, header},
 };
 
-use crate::{processes, users};
+use crate::{
+    api::resp::connection::{RespConnection, RespReply},
+    processes, users,
+};
 
 const SYNC: Duration = Duration::from_millis(1500);
 const MAX_AGE: Duration = Duration::from_millis(200);
@@ -89,5 +93,35 @@ async fn read_during_a_slow_commit_is_judged_by_the_real_age() -> anyhow::Result
             "{answer:?}"
         );
     }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn linearizable_redis_read_waits_for_the_commit_of_its_fetch() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::compute(|_, _| Answer::text("fetched")));
+    let config = users(&origin, "", ", ttl: 1h, hard_timeout: 20s");
+    let setup = processes().in_memory().nodes(1, 1).resp();
+    let setup = setup.extra(config + "\nredis: {consistency: linearizable}");
+    let mut cluster = setup.configure()?;
+    let library_dir = tempfile::tempdir()?;
+    let disk = SlowDisk::build(library_dir.path())?;
+    let wrapper = disk.wrapper();
+    cluster
+        .start_with(0, &wrapper.each_ref().map(String::as_str))
+        .await?;
+    cluster.ready(0).await?;
+    let mut redis = RespConnection::open(cluster.addresses(0).resp).await?;
+
+    disk.wait(Duration::from_millis(300))?;
+    for (read, key) in [("GET", "user/1"), ("MGET", "user/2")] {
+        let fetched = redis.call(&format!("{read} {key}")).await?;
+        let exists = redis.call(&format!("EXISTS {key}")).await?;
+        ensure!(
+            exists == RespReply::Integer(1),
+            "{read} gave {fetched:?}, and then EXISTS {exists:?}"
+        );
+    }
+    disk.wait(Duration::ZERO)?;
     cluster.stop().await
 }

@@ -41,6 +41,13 @@ impl FailedRead<'_> {
                 Error::deadline().with(reason::UPSTREAM, upstream)
             }
             FetchOutcome::TimedOut => failed(FailureClass::Timeout, 0, None),
+            FetchOutcome::CommitPending => {
+                let message = format!(
+                    "upstream `{upstream}` has responded, but its value was not committed in time; \
+                     retry, or read with SESSION consistency"
+                );
+                Error::new(reason::DEADLINE, message).with(reason::UPSTREAM, upstream)
+            }
             FetchOutcome::Overloaded => {
                 let message =
                     format!("too many fetches from upstream `{upstream}` are in flight or waiting");

@@ -42,8 +42,8 @@ use crate::{
         rules::{CurrentRules, Rules},
     },
     refresh::{
-        BRIEF_WAIT, Failure, FetchOutcome, FetchReport, FetchTimes, Need, OriginHealth, ProxyCall,
-        Refresher, fetch_with_leader_check,
+        BRIEF_WAIT, Failure, FetchConsistency, FetchOutcome, FetchReport, FetchTimes, Need,
+        OriginHealth, ProxyCall, Refresher, fetch_with_leader_check,
     },
     telemetry::metrics::usage::{ReadState, WaitingRead},
     upstream::{BreakerSettings, http::reverse::Fallback},
@@ -64,6 +64,8 @@ pub(super) struct KeyRead<'a> {
     pub(super) options: &'a ReadOptions,
     pub(super) rules: &'a Rules,
     pub(super) hop: Hop,
+    /// A Redis read can be linearizable although `options` has only its session's token.
+    pub(super) is_linearizable: bool,
     pub(super) deadline: &'a Deadline,
 }
 
@@ -389,8 +391,15 @@ impl KeyRead<'_> {
     }
 
     async fn fetch(&self, policy: &Policy, need: Need, deadline: &Deadline) -> FetchReport {
-        let (refresher, overlay) = (self.refresher, self.options.fetch.allows_overlay);
-        let fetch = refresher.fetch_for_read(self.key, policy, deadline.left(), need, overlay);
+        let consistency = if self.is_linearizable {
+            FetchConsistency::Linearizable
+        } else if self.options.fetch.allows_overlay {
+            FetchConsistency::Local
+        } else {
+            FetchConsistency::Leader
+        };
+        let refresher = self.refresher;
+        let fetch = refresher.fetch_for_read(self.key, policy, deadline.left(), need, consistency);
         fetch.await
     }
 

@@ -136,12 +136,14 @@ impl FetchAttempt<'_> {
             }
             Err(error) => {
                 tracing::debug!(%error, "a fetched value was not stored");
-                let label = if error.not_applied() {
-                    "unstored"
+                if error.not_applied() {
+                    (
+                        CommitOutcome::Unstored(FailureClass::Unspecified),
+                        "unstored",
+                    )
                 } else {
-                    "failed"
-                };
-                (CommitOutcome::Unstored(FailureClass::Unspecified), label)
+                    (CommitOutcome::Unknown, "failed")
+                }
             }
         };
         self.node.metrics.commit(label);

@@ -1,25 +1,25 @@
 //! Waits for a key's flight on this node, which leads the shard or is in failover mode.
 //!
 //! No caller waits past its deadline. An outcome is never older than a write acknowledged before
-//! the request, and a timeout is attributed to the upstream only if it was called.
+//! the request, and a timeout is attributed to the upstream only if it was called. A linearizable
+//! request gets no value that is still committing, or that leaves an older one stored.
 
 use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::Revision;
+use holdfast_proto::{Revision, content_hash, v1::Origin};
 use holdfast_raft::{Deadline, Leader};
-use tokio_util::sync::CancellationToken;
 
 use super::Flights;
 use crate::{
     policy::Policy,
     refresh::{
-        FetchOutcome, FetchReport, Need, ProxyCall,
+        Failure, FetchOutcome, FetchReport, NOT_FOUND_TYPE, Need, ProxyCall,
         breaker::replication::KeyFetch,
         catch_up,
         failover::NO_TERM,
         fetch::{
             queue::{FetchCause, FlightRequest},
-            waiter::FetchWaiter,
+            waiter::{FetchSignals, FetchWaiter},
         },
     },
 };
@@ -36,14 +36,41 @@ impl Flights {
             && report.times.is_some_and(|it| is_outdated(it.answered_at))
     }
 
-    /// Joins the key's flight on this node, or starts it. Cancels `call_started` once the upstream is called
-    /// for it.
+    /// Returns whether the outcome is an unstored value, and later reads may get an older, stored one.
+    async fn leaves_older_value(&self, request: FlightRequest<'_>, outcome: &FetchOutcome) -> bool {
+        let FetchOutcome::Unstored {
+            value,
+            content_type,
+            started,
+            ..
+        } = outcome
+        else {
+            return false;
+        };
+        let view = match request.replica.peek(request.key).await {
+            Ok(Some(view)) if !outcome.is_marker() => view,
+            Ok(_) => return false,
+            Err(_) => return true,
+        };
+        let now = request.replica.now();
+        let view = self.node.rules.load().judge(request.key, view, now);
+        let is_same = if content_type == NOT_FOUND_TYPE {
+            view.is_negative()
+        } else {
+            !view.is_negative() && view.content_hash() == content_hash(value)
+        };
+        // A client's write during the fetch is newer. A fetched value can be an earlier flight's late commit.
+        let is_newer = view.version() > *started && view.origin() != Origin::Fetched;
+        view.is_live(now) && !is_same && !is_newer
+    }
+
+    /// Joins the key's flight on this node, or starts it.
     pub(crate) async fn join(
         self: &Arc<Self>,
         request: FlightRequest<'_>,
         policy: &Policy,
         deadline: &Deadline,
-        call_started: &CancellationToken,
+        signals: &FetchSignals,
     ) -> FetchReport {
         let (key, replica, need) = (request.key, request.replica, request.need);
         let queue = self.queues.get(&policy.upstream);
@@ -96,7 +123,7 @@ impl Flights {
                 let _ = deadline.limit(waiter.ended()).await;
                 continue;
             }
-            let report = request.wait(&mut waiter, requested_at, call_started);
+            let report = request.wait(&mut waiter, requested_at, signals);
             match deadline.limit(report).await {
                 // The next flight uses the new rules, so once is enough.
                 Ok(Some(report)) if may_repeat && self.predates_reload(&report) => {
@@ -105,9 +132,23 @@ impl Flights {
                         return FetchOutcome::Overloaded.into();
                     }
                 }
+                Ok(Some(report))
+                    if request.is_linearizable
+                        && self.leaves_older_value(request, &report.outcome).await =>
+                {
+                    if let Some(failure) = request.failure_to_store(&report.outcome).await {
+                        return FetchOutcome::Failed(failure).into();
+                    }
+                    if deadline.limit(waiter.ended()).await.is_err() {
+                        return FetchOutcome::Overloaded.into();
+                    }
+                }
                 Ok(Some(report)) => return report,
                 // The flight ended without an outcome that is valid for this request.
                 Ok(None) => {}
+                Err(_) if request.is_linearizable && waiter.is_committing() => {
+                    return FetchOutcome::CommitPending.into();
+                }
                 Err(_) => return waiter.timeout().unwrap_or(FetchOutcome::Overloaded.into()),
             }
         }
@@ -120,15 +161,19 @@ impl FlightRequest<'_> {
         &self,
         waiter: &mut FetchWaiter,
         requested_at: Revision,
-        call_started: &CancellationToken,
+        signals: &FetchSignals,
     ) -> Option<FetchReport> {
         let mut leads = self.replica.watch_leads();
         loop {
             if waiter.is_called() {
-                call_started.cancel();
+                signals.call_started.cancel();
             }
             let is_called = waiter.is_called();
-            if let Some(report) = waiter.report()
+            let mut report = waiter.report();
+            if self.is_linearizable && report.take_if(|report| report.is_committing).is_some() {
+                signals.commit_delayed.cancel();
+            }
+            if let Some(report) = report
                 && self.need.is_met_by(&report.outcome, is_called)
                 // The flight chose to send validators before this request joined it.
                 && !(self.need == Need::Newest && waiter.is_conditional())
@@ -151,6 +196,22 @@ impl FlightRequest<'_> {
                 }
             }
         }
+    }
+
+    /// Returns why a value was not stored. Returns `None` if a change to the key was the cause, so that
+    /// the next flight may succeed.
+    async fn failure_to_store(&self, outcome: &FetchOutcome) -> Option<Failure> {
+        let FetchOutcome::Unstored {
+            tags,
+            started,
+            class,
+            ..
+        } = outcome
+        else {
+            return None;
+        };
+        let is_overtaken = self.replica.changed_since(self.key, tags, *started).await;
+        (!is_overtaken).then(|| Failure::unstored(*class, 1, self.replica.now()))
     }
 
     /// Returns whether the report's response was already stored at revision `requested_at`, so that the
@@ -209,6 +270,7 @@ impl FlightRequest<'_> {
 mod tests {
     use super::*;
     use crate::refresh::{
+        FetchConsistency,
         fetch::waiter::ProgressReporter,
         test_support::{Node, PATIENCE, key, policy},
     };
@@ -219,7 +281,13 @@ mod tests {
         let key = key("a");
         let policy = policy();
         let refresher = &node.refresher;
-        let fetch = refresher.fetch_for_read(&key, &policy, PATIENCE, Need::IfDue, false);
+        let fetch = refresher.fetch_for_read(
+            &key,
+            &policy,
+            PATIENCE,
+            Need::IfDue,
+            FetchConsistency::Leader,
+        );
         let times = fetch.await.times;
         node.applied(|node| node.view(&key).is_some()).await;
         let revision = node.view(&key).unwrap().changed();
@@ -237,8 +305,8 @@ mod tests {
                 reporter.report(report.clone());
                 reporter.ended();
                 let request = FlightRequest::new(&key, node.replica(), term, need);
-                let call_started = CancellationToken::new();
-                let shared = request.wait(&mut waiter, requested_at, &call_started).await;
+                let signals = FetchSignals::default();
+                let shared = request.wait(&mut waiter, requested_at, &signals).await;
                 assert_eq!(shared.is_some(), is_shared, "{need:?} at {requested_at}");
             }
         }

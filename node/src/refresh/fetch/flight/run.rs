@@ -256,6 +256,16 @@ impl RunningFlight<'_> {
                 attempt.withdraw(&response, class).await
             }
             CommitOutcome::Unstored(class) => attempt.hand_over(&response, class).await,
+            CommitOutcome::Unknown if attempt.is_withdrawn_by(&response) => {
+                attempt.withdraw(&response, FailureClass::Unspecified).await
+            }
+            CommitOutcome::Unknown => {
+                let mut result = attempt
+                    .hand_over(&response, FailureClass::Unspecified)
+                    .await?;
+                result.report.is_committing = true;
+                Some(result)
+            }
             CommitOutcome::Overtaken => {
                 queue.gate.failures.forget(&flight.key);
                 attempt

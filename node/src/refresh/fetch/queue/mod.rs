@@ -111,6 +111,8 @@ pub(crate) struct FlightRequest<'a> {
     /// The term in which this node leads, or `NO_TERM` in failover mode.
     pub(crate) term: u64,
     pub(crate) need: Need,
+    /// The caller takes no unstored value that a later read could go back from.
+    pub(crate) is_linearizable: bool,
     replaced: ValueAge,
     /// The key's policy has `refresh: always`.
     is_always: bool,
@@ -125,9 +127,17 @@ impl<'a> FlightRequest<'a> {
             replica,
             term,
             need,
+            is_linearizable: false,
             replaced: ValueAge::UNKNOWN,
             is_always: false,
             patience: Duration::MAX,
+        }
+    }
+
+    pub(crate) fn linearizable(self, is_linearizable: bool) -> Self {
+        Self {
+            is_linearizable,
+            ..self
         }
     }
 
