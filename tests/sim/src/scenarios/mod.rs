@@ -143,6 +143,9 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     no_cache_read_that_the_leader_answers_fetches_once => upstreams::no_cache_on_a_forwarded_miss(),
     misses_get_a_version_with_voters_120_ms_apart => slow_commits::distant_voters(ms(120)),
     misses_get_a_version_with_voters_300_ms_apart => slow_commits::distant_voters(ms(300)),
+    linearizable_read_waits_for_the_commit_of_its_fetch => slow_commits::linearizable_reads(),
+    linearizable_read_fails_if_the_commit_outlasts_its_wait => slow_commits::commit_outlasts_the_wait(),
+    linearizable_read_skips_a_value_that_cannot_replace_the_stored_one => slow_commits::value_too_large(),
     age_includes_the_wait_for_the_commit => upstreams::late_commit(),
     no_cache_read_gets_no_old_value_after_a_failed_fetch =>
         upstreams::no_cache_during_invalidations(UpstreamHealth::Hung),

@@ -157,7 +157,15 @@ async fn client(world: World, group: &Group, writes: f64) {
                 3 => ReadMode::MaxAge(Duration::from_millis(world.range(100..1_500))),
                 _ => ReadMode::Plain,
             };
-            group.read(node, index, consistency, mode).await;
+            let answer = group.read(node, index, consistency, mode).await;
+            let is_unstored = answer.is_some_and(|answer| answer.value.is_some() && !answer.stored);
+            // The next read is the likeliest to go back from such a value, before any commit ends.
+            if consistency == Consistency::Linearizable && is_unstored {
+                world.pause(1..5).await;
+                group
+                    .read(world.any_node(), index, consistency, ReadMode::Plain)
+                    .await;
+            }
         }
         world.pause(10..250).await;
     }

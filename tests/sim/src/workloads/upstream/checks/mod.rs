@@ -1,10 +1,11 @@
-//! Checks one key's history against the guarantees P2 to P7 of `docs/consistency.md`, and against
-//! failover mode's.
+//! Checks one key's history against the guarantees P2 to P7 and P9 of `docs/consistency.md`, and
+//! against failover mode's.
 //!
 //! Fencing is judged by revisions, so it is exact at every consistency level. Only `freshness` and the
 //! bound on a read's duration need a tolerance.
 
 mod freshness;
+mod order;
 mod rates;
 #[cfg(test)]
 mod tests;
@@ -71,7 +72,8 @@ impl Checker<'_> {
                 .check_availability(read)
                 .and_then(|()| self.check_answer(read));
             checked.map_err(|violation| format!("{violation}; {read}"))
-        })
+        })?;
+        self.check_order()
     }
 
     /// Counts the successful fetches that a write overtook, which is when fencing matters.

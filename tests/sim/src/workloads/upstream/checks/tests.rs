@@ -230,6 +230,43 @@ fn read_that_joins_a_slow_commit_reports_the_true_age() {
 }
 
 #[test]
+fn linearizable_read_may_not_go_back_from_an_unstored_value() {
+    // Another read gets a newer, unstored value. The read of the stored one begins at 800 ms.
+    let check = |consistency, end| {
+        check_disturbed(|history| {
+            let newer = Bytes::from_static(b"newer");
+            history.fetches.push(Fetch {
+                start: ms(600),
+                end: Some(ms(610)),
+                commit_end: None,
+                response: Response::Value(newer.clone()),
+                ..history.fetches[0].clone()
+            });
+            let answer = Answer {
+                value: Some(newer),
+                state: State::Fresh.into(),
+                age_ms: 100,
+                ttl_ms: Some(0),
+                ..Answer::default()
+            };
+            history.reads[0].consistency = Consistency::Linearizable;
+            history.reads.push(Read {
+                consistency,
+                mode: ReadMode::NoCache,
+                start: ms(590),
+                end: ms(end),
+                result: Ok((answer, 2)),
+                ..history.reads[0].clone()
+            });
+        })
+    };
+    assert_eq!(check(Consistency::Local, 710), Ok(()));
+    assert_eq!(check(Consistency::Linearizable, 810), Ok(()));
+    let violation = check(Consistency::Linearizable, 710).unwrap_err();
+    assert!(violation.contains("went backwards"), "{violation}");
+}
+
+#[test]
 fn stored_value_is_served_at_once() {
     assert_rejected("took more", |history| history.reads[0].end = ms(900));
     assert_rejected("not served", |history| {
