@@ -14,7 +14,7 @@ use crate::{
     AtomicGet, BatchGet, Builder, Cluster, Delete, Error, Get, Incr, Inspect, Invalidate, Member,
     Refresh, Scan, Set, Touch, Txn, Upstreams, Value, Watch,
     members::Members,
-    ops::load::LoadState,
+    ops::load::{Flights, LoadState},
     request_id::RequestIds,
     session::Session,
     transport::{
@@ -213,7 +213,6 @@ impl Client {
     }
 
     /// Returns the configured endpoints.
-    #[cfg(feature = "cli")]
     pub(crate) fn endpoints(&self) -> Vec<String> {
         self.shared.routes.endpoints()
     }
@@ -344,6 +343,11 @@ impl Client {
     /// Returns [`Self::token`], encoded for a read.
     pub(crate) fn encoded_token(&self) -> Bytes {
         self.session.encoded()
+    }
+
+    /// Returns the running loads. A write closes those of its keys before anything in it can fail.
+    pub(crate) fn flights(&self) -> &Flights {
+        &self.shared.loads.flights
     }
 
     /// Starts a call's deadline.

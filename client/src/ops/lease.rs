@@ -323,7 +323,17 @@ impl CompleteLease {
             }
             _ => self.request.value.clear(),
         }
-        // An expired value removes the old one, also on a node that ignores `not_found`.
+        self.expired()
+    }
+
+    /// Removes the old value, and reports why its successor was refused.
+    pub(crate) fn unstorable(mut self, reason: &str) -> Self {
+        self.request.unstorable_reason = reason.to_owned();
+        self.expired()
+    }
+
+    /// An expired value removes the old one, also on a node that ignores `not_found`.
+    fn expired(mut self) -> Self {
         self.request.content_type.clear();
         self.expires_at(UNIX_EPOCH)
             .stale_while_revalidate(Duration::ZERO)
@@ -331,6 +341,12 @@ impl CompleteLease {
     }
 
     async fn send(self) -> Result<Stored, Error> {
+        self.client.flights().close(&self.request.key);
+        self.call().await
+    }
+
+    /// Sends the request, and leaves the key's flight open.
+    pub(crate) async fn call(self) -> Result<Stored, Error> {
         let Self {
             client,
             mut request,
@@ -376,7 +392,12 @@ impl AbandonLease {
     setters!(timeout);
 
     /// In the response, `existed` tells whether the caller still held the lease.
-    async fn send(mut self) -> Result<Done, Error> {
+    async fn send(self) -> Result<Done, Error> {
+        self.call().await.map(|(done, _)| done)
+    }
+
+    /// Also returns the backoff of a failure, if the node reports it.
+    pub(crate) async fn call(mut self) -> Result<(Done, Option<Duration>), Error> {
         let client = &self.client;
         let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
@@ -388,10 +409,11 @@ impl AbandonLease {
                 async move { channel.cache().abandon_lease(request).await }
             });
         let response = response.await?;
-        Ok(Done {
+        let done = Done {
             stale: response.stale,
             ..done(client, response.existed, response.replica, &response.token)?
-        })
+        };
+        Ok((done, response.backoff_ms.map(Duration::from_millis)))
     }
 }
 

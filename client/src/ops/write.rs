@@ -91,6 +91,7 @@ impl Set {
 
     async fn send(mut self) -> Result<Stored, Error> {
         let client = &self.client;
+        client.flights().close(&self.request.key);
         check_value_size(&self.request.value)?;
         let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
@@ -126,6 +127,7 @@ impl Touch {
 
     async fn send(mut self) -> Result<Done, Error> {
         let client = &self.client;
+        client.flights().close(&self.request.key);
         let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
         self.request.request_id = mutation.as_ref().map(RequestIdGuard::id);
@@ -151,6 +153,12 @@ impl Delete {
 
     async fn send(self) -> Result<Done, Error> {
         let client = &self.client;
+        match &self.target {
+            delete_request::Target::Key(key) => client.flights().close(key),
+            delete_request::Target::Prefix(prefix) => client.flights().close_prefix(prefix),
+            delete_request::Target::Tag(_) => client.flights().note_tag_change(),
+            delete_request::Target::All(_) => client.flights().close_all(),
+        }
         let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
         let request = v1::DeleteRequest {
@@ -182,6 +190,12 @@ impl Invalidate {
 
     async fn send(self) -> Result<Done, Error> {
         let client = &self.client;
+        match &self.target {
+            invalidate_request::Target::Key(key) => client.flights().close(key),
+            invalidate_request::Target::Prefix(prefix) => client.flights().close_prefix(prefix),
+            invalidate_request::Target::Tag(_) => client.flights().note_tag_change(),
+            invalidate_request::Target::All(_) => client.flights().close_all(),
+        }
         let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
         let request = v1::InvalidateRequest {

@@ -125,7 +125,6 @@ impl Routes {
         })
     }
 
-    #[cfg(feature = "cli")]
     pub(crate) fn endpoints(&self) -> Vec<String> {
         let addresses = self.endpoints.iter().map(|node| node.address().to_owned());
         addresses.collect()

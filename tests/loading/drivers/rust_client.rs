@@ -3,19 +3,28 @@
 
 #![forbid(unsafe_code)]
 
-use std::{collections::HashMap, env, error::Error, io, thread, time::Duration};
+use std::{collections::HashMap, env, error::Error, io, sync::Arc, thread, time::Duration};
 
-use holdfast_client::{Client, CompleteLease, LoadError, Loaded, State};
+use futures::future::BoxFuture;
+use holdfast_client::{Client, CompleteLease, LoadError, Loaded, Scope, State};
 use holdfast_raft::Clock;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 const CALLS_PER_ROUND: usize = 1_000;
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The `finish` commands that loaders wait for, by call.
+type Finishes = Arc<Mutex<HashMap<u64, oneshot::Sender<Value>>>>;
+/// A call's state and value, or the name of its error.
+type CallResult = Result<(String, Vec<u8>), String>;
+
+/// Reports when it is freed.
 #[derive(Debug)]
-struct LoaderError;
+struct LoaderError(u64);
 
-/// Reports that a loader was dropped before its `finish`.
+/// Reports that a loader was dropped before it returned.
 struct AbortGuard(Option<u64>);
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -25,7 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build()?;
     let _entered = runtime.enter();
     let mut clients = HashMap::new();
-    let mut finishes = HashMap::new();
+    let finishes = Finishes::default();
     let mut cancels = HashMap::new();
     emit("ready", 0, json!({}));
     for line in io::stdin().lines() {
@@ -37,28 +46,31 @@ fn main() -> Result<(), Box<dyn Error>> {
             let client = Client::builder().endpoints(env::args().skip(1)).build()?;
             clients.insert(name.to_owned(), client);
         }
+        let client = || clients[text(&command["client"])].clone();
         match text(&command["op"]) {
             "call" => {
-                let (finish, finished) = oneshot::channel();
                 let (cancel, cancelled) = oneshot::channel::<()>();
-                finishes.insert(id, finish);
                 cancels.insert(id, cancel);
-                let client = clients[text(&command["client"])].clone();
                 let deadline = millis(&command["deadline_ms"]).unwrap_or(Duration::MAX);
-                let call = tokio::time::timeout(deadline, call(client, id, command, finished));
+                let call = call(client(), command, finishes.clone());
+                let call = tokio::time::timeout(deadline, call);
                 runtime.spawn(async move {
                     let result = tokio::select! {
-                        result = call => result.unwrap_or_else(|_| json!({"error": "deadline"})),
-                        _ = cancelled => json!({"error": "cancelled"}),
+                        result = call => result.unwrap_or_else(|_| Err("deadline".to_owned())),
+                        _ = cancelled => Err("cancelled".to_owned()),
                     };
-                    emit("result", id, result);
+                    emit_result(id, &result);
                 });
             }
-            "finish" => _ = finishes.remove(&id).map(|finish| finish.send(command)),
+            "finish" => {
+                let finish = finishes.lock().remove(&id);
+                _ = finish.map(|finish| finish.send(command));
+            }
             "cancel" => _ = cancels.remove(&id),
+            "write" => _ = runtime.spawn(write(client(), id, command)),
+            "collect" => {}
             _ => {
-                let client = clients[text(&command["client"])].clone();
-                let times = runtime.block_on(runtime.spawn(compare(client, command)))??;
+                let times = runtime.block_on(runtime.spawn(compare(client(), command)))??;
                 emit("result", id, times);
             }
         }
@@ -66,40 +78,76 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-async fn call(client: Client, id: u64, call: Value, finished: oneshot::Receiver<Value>) -> Value {
-    let key = text(&call["key"]).to_owned();
-    let lasts = millis(&call["lease_timeout_ms"]).unwrap_or(Duration::from_secs(60));
-    let load = loader(id, millis(&call["block_ms"]), finished);
-    if call["released"] == true {
-        let load = || async { load.await.map(|result| value_of(&result)) };
-        let request = client.get_or_load(key, load).lasts(lasts);
-        let value = request.store(move |store| options(store, &call)).await;
-        return value.map_or_else(failure, |value| entry("", &value));
-    }
-    let request = client.load(key, || async { load.await.map(loaded) });
-    let request = request.lasts(lasts);
-    match request.store(move |store| options(store, &call)).await {
-        Ok(found) if found.state == State::Negative => entry("not_found", b""),
-        Ok(found) => {
-            let state = found.state.as_str().to_lowercase();
-            entry(&state, &found.value.unwrap_or_default())
+/// Boxed, because a loader can make a call too.
+fn call(client: Client, call: Value, finishes: Finishes) -> BoxFuture<'static, CallResult> {
+    Box::pin(async move {
+        let key = text(&call["key"]).to_owned();
+        let lasts = millis(&call["lease_timeout_ms"]).unwrap_or(Duration::from_secs(60));
+        let is_foreground = call["foreground"] == true;
+        let load = loader(client.clone(), call.clone(), finishes);
+        if call["released"] == true {
+            let load = || async { load.await.map(|result| value_of(&result)) };
+            let mut request = client.get_or_load(key, load).lasts(lasts);
+            if is_foreground {
+                request = request.foreground();
+            }
+            let value = request.store(move |store| options(store, &call)).await;
+            return Ok((String::new(), value.map_err(failure)?.into()));
         }
-        Err(error) => failure(error),
-    }
+        let mut request = client.load(key, || async { load.await.map(loaded) });
+        if is_foreground {
+            request = request.foreground();
+        }
+        let request = request.store(move |store| options(store, &call));
+        let found = request.lasts(lasts).await.map_err(failure)?;
+        let state = match found.state {
+            State::Negative => "not_found".to_owned(),
+            state => state.as_str().to_lowercase(),
+        };
+        Ok((state, found.value.unwrap_or_default().into()))
+    })
 }
 
-async fn loader(
-    id: u64,
-    block: Option<Duration>,
-    finished: oneshot::Receiver<Value>,
-) -> Result<Value, LoaderError> {
+/// Returns the loader's `finish` command.
+async fn loader(client: Client, command: Value, finishes: Finishes) -> Result<Value, LoaderError> {
+    let id = command["id"].as_u64().unwrap_or_default();
     let mut guard = AbortGuard(Some(id));
+    let (finish, finished) = oneshot::channel();
+    finishes.lock().insert(id, finish);
     emit("loading", id, json!({}));
-    thread::sleep(block.unwrap_or_default());
-    let result = finished.await.ok();
+    thread::sleep(millis(&command["block_ms"]).unwrap_or_default());
+    let mut result = finished.await.unwrap_or_else(|_| json!({"error": true}));
+    if let Some(inner_id) = result["inner"]["id"].as_u64() {
+        let inner = call(client, result["inner"].take(), finishes).await;
+        emit_result(inner_id, &inner);
+        match inner {
+            Ok((_, value)) => result["value"] = String::from_utf8_lossy(&value).into(),
+            Err(_) => result["error"] = true.into(),
+        }
+    }
     guard.0 = None;
-    let result = result.filter(|result| result["error"] != true);
-    result.ok_or(LoaderError)
+    if result["error"] == true {
+        return Err(LoaderError(id));
+    }
+    Ok(result)
+}
+
+async fn write(client: Client, id: u64, command: Value) {
+    let key = text(&command["key"]);
+    match text(&command["kind"]) {
+        "set" => _ = client.set(key, "written").timeout(WRITE_TIMEOUT).await,
+        "delete" => _ = client.delete(key).timeout(WRITE_TIMEOUT).await,
+        "invalidate" => _ = client.invalidate(key).timeout(WRITE_TIMEOUT).await,
+        "tag" => {
+            let request = client.invalidate_many(Scope::Tag(key.to_owned()));
+            _ = request.timeout(WRITE_TIMEOUT).await;
+        }
+        _ => {
+            let request = client.delete_many(Scope::Prefix(key.to_owned().into()));
+            _ = request.timeout(WRITE_TIMEOUT).await;
+        }
+    }
+    emit("result", id, json!({"state": "done"}));
 }
 
 fn options(mut store: CompleteLease, call: &Value) -> CompleteLease {
@@ -148,17 +196,23 @@ async fn compare(client: Client, command: Value) -> anyhow::Result<Value> {
     Ok(json!({"get": gets, "load": loads}))
 }
 
-fn entry(state: &str, value: &[u8]) -> Value {
-    let start = String::from_utf8_lossy(&value[..value.len().min(100)]);
-    json!({"state": state, "value": start, "size": value.len()})
+fn failure<E>(error: LoadError<E>) -> String {
+    match error {
+        LoadError::Load(_) => "loader".to_owned(),
+        LoadError::Call(error) => error.to_string(),
+        _ => "failing".to_owned(),
+    }
 }
 
-fn failure<E>(error: LoadError<E>) -> Value {
-    match error {
-        LoadError::Load(_) => json!({"error": "loader"}),
-        LoadError::Call(error) => json!({"error": error.to_string()}),
-        _ => json!({"error": "failing"}),
-    }
+fn emit_result(id: u64, result: &CallResult) {
+    let fields = match result {
+        Ok((state, value)) => {
+            let start = String::from_utf8_lossy(&value[..value.len().min(100)]);
+            json!({"state": state, "value": start, "size": value.len()})
+        }
+        Err(error) => json!({"error": error}),
+    };
+    emit("result", id, fields);
 }
 
 fn emit(event: &str, id: u64, mut fields: Value) {
@@ -188,5 +242,11 @@ impl Drop for AbortGuard {
         if let Some(id) = self.0 {
             emit("aborted", id, json!({}));
         }
+    }
+}
+
+impl Drop for LoaderError {
+    fn drop(&mut self) {
+        emit("freed", self.0, json!({}));
     }
 }

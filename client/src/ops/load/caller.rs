@@ -1,17 +1,18 @@
 //! One call: reads the key, then starts or joins its flight, and decides whether the outcome applies.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use futures::future::BoxFuture;
-use tokio::{runtime::Handle, sync::watch, time::Instant};
+use tokio::time::Instant;
 
 use super::{
     LoadEntry, LoadError,
-    flight::{Flight, LoadParams, Loader, Outcome, SharedError},
-    state::{Registration, Seat},
+    flight::{Outcome, Seat, Start, Wakeup},
+    loader::{Computed, Loader, SharedError},
+    nesting,
+    params::LoadParams,
 };
 use crate::{
-    Applied, Error, FetchOnMiss, LastError, Leased, Maker, State,
+    Applied, Error, FetchOnMiss, LastError, Lease, Leased, Maker, Revision, State,
     transport::deadline::{Deadline, now},
 };
 
@@ -29,23 +30,22 @@ enum Read {
     Unavailable,
 }
 
-/// A flight that runs in its starter's task, and so sees its task-local values. If the starter leaves
-/// while others wait, it moves to a task of its own.
-struct StartedFlight {
-    running: Option<BoxFuture<'static, Result<Outcome, Error>>>,
-    joiners: watch::Sender<Option<Outcome>>,
-}
-
 /// Runs a call. `loader` is built only if the read does not suffice.
 pub(super) async fn run(
-    params: LoadParams,
+    mut params: LoadParams,
     loader: impl FnOnce() -> Loader,
 ) -> Result<LoadEntry, Failure> {
     let arrived_at = now();
-    match read(&params).await {
-        Read::Entry { entry, is_due } if !is_due => Ok(entry),
-        read => Box::pin(resolve(params, loader(), read, arrived_at)).await,
+    let found = match read(&params).await {
+        Read::Entry { entry, is_due } if !is_due => return Ok(entry),
+        found => found,
+    };
+    params.is_foreground |= nesting::is_within_loader();
+    let entry = Box::pin(resolve(params, loader(), found, arrived_at)).await?;
+    if is_stale(entry.state) {
+        nesting::report_stale();
     }
+    Ok(entry)
 }
 
 async fn read(params: &LoadParams) -> Read {
@@ -57,7 +57,7 @@ async fn read(params: &LoadParams) -> Read {
         // The lease request reports the error too, unless the session has just been reset.
         Err(_) => return Read::Missing,
     };
-    let is_due = answer.refresh_due || matches!(answer.state, State::Stale | State::StaleOnError);
+    let is_due = answer.refresh_due || is_stale(answer.state);
     match LoadEntry::cached(answer) {
         Some(entry) if entry.value.is_some() || params.accepts_not_found => {
             Read::Entry { entry, is_due }
@@ -72,149 +72,146 @@ async fn resolve(
     mut found: Read,
     arrived_at: Instant,
 ) -> Result<LoadEntry, Failure> {
+    // The enclosing loader has this key's lease, so this call would wait for itself.
+    if nesting::is_within_loader_of(&params) {
+        return match found {
+            Read::Entry { entry, .. } if !is_stale(entry.state) => Ok(entry),
+            _ => accept(loader.run(params, None).await.computed, true),
+        };
+    }
     let deadline = params.timeout.map(Deadline::after);
-    let mut flight = Flight {
-        params: params.clone(),
-        loader,
-        registration: None,
-    };
     loop {
-        let is_unavailable = match found {
-            Read::Entry { entry, .. } if entry.state == State::StaleOnError => {
-                return replace(flight, entry).await;
+        let start = match found {
+            Read::Entry { entry, is_due } if !is_due => return Ok(entry),
+            Read::Entry { entry, .. }
+                if params.is_foreground || entry.state == State::StaleOnError =>
+            {
+                return Ok(refresh_now(&params, loader, entry).await);
             }
-            Read::Entry { entry, is_due } => {
-                if is_due {
-                    flight.refresh(entry.version);
-                }
+            Read::Entry { entry, .. } => {
+                refresh_in_background(params, loader, entry.version);
                 return Ok(entry);
             }
-            Read::Missing => false,
-            Read::Unavailable => true,
+            Read::Missing => Start::Acquire(deadline),
+            Read::Unavailable => Start::Load(None),
         };
-        let outcome = match params.client.shared.loads.join(&params.key) {
-            Seat::Starter(registration) => {
-                let registration = Arc::new(registration);
-                flight.registration = Some(registration.clone());
-                let running = async move {
-                    if is_unavailable {
-                        Ok(flight.load(None).await)
-                    } else {
-                        flight.obtain(deadline).await
-                    }
-                };
-                let outcome = StartedFlight::new(running, registration).finish().await?;
-                return accept(&params, outcome, true);
+        let mut seat = Seat::join(&params, start);
+        let is_first = seat.is_first();
+        let outcome = match wait(&params, &mut seat, deadline).await? {
+            Wakeup::Turn(turn) => return accept(seat.load(turn, loader, arrived_at).await, true),
+            Wakeup::Ended(outcome) => outcome,
+        };
+        let follows_tag_change = seat.follows_tag_change(arrived_at);
+        drop(seat);
+        match outcome {
+            Outcome::Loaded(shared) => {
+                params.client.see(&shared.token);
+                if !follows_tag_change && shared.applies_to(&params, arrived_at) {
+                    return accept(shared.computed, false);
+                }
             }
-            Seat::Joiner(outcome) => wait(&params, outcome, deadline).await?,
-        };
-        match &outcome {
-            Outcome::Cached(_, token) => params.client.see(token),
-            Outcome::StartOver => {}
-            Outcome::Loaded {
-                valid_until, token, ..
-            } if arrived_at > *valid_until => params.client.see(token),
-            Outcome::Loaded {
-                result: Ok(entry), ..
-            } if entry.value.is_none() && !params.accepts_not_found => {}
-            Outcome::Loaded { .. } | Outcome::Backoff(_) => return accept(&params, outcome, false),
+            Outcome::Cached(entry, _) if is_first => return Ok(entry),
+            Outcome::Cached(_, token) => params.client.see(&token),
+            Outcome::Backoff(backoff) => {
+                let failures = &params.client.shared.loads.failures;
+                let cause = failures.cause(&params.key, &backoff);
+                return Err(Failure::Backoff(backoff, cause));
+            }
+            Outcome::Failed(error) if is_first => return Err(error.into()),
+            Outcome::Failed(_) | Outcome::StartOver => {}
         }
-        found = read(&params).await;
+        found = match read(&params).await {
+            // This is the value of the load that predates the change.
+            Read::Entry { entry, .. } if follows_tag_change && is_stale(entry.state) => {
+                Read::Missing
+            }
+            found => found,
+        };
     }
-}
-
-/// Loads the successor of a value that is served only on errors. The other callers get the old value
-/// meanwhile, so none joins this flight.
-async fn replace(flight: Flight, old: LoadEntry) -> Result<LoadEntry, Failure> {
-    // The node waits for another caller's value for as long as the key's policy allows.
-    let Some(Leased { found, maker }) = flight.params.lease(FetchOnMiss::Sync).await? else {
-        return Ok(old);
-    };
-    let Maker::Caller(lease) = maker else {
-        return Ok(LoadEntry::cached(found.answer).unwrap_or(old));
-    };
-    Ok(match flight.load(Some(lease)).await {
-        Outcome::Loaded {
-            result: Ok(entry), ..
-        } => entry,
-        _ => old,
-    })
 }
 
 async fn wait(
     params: &LoadParams,
-    mut joined: watch::Receiver<Option<Outcome>>,
+    seat: &mut Seat<'_>,
     deadline: Option<Deadline>,
-) -> Result<Outcome, Error> {
-    // A flight makes no progress while its starter's future is not polled.
+) -> Result<Wakeup, Error> {
+    // The flight applies this deadline itself, and loads instead if it is the cluster that is late.
+    if seat.is_first() {
+        return Ok(seat.wait().await);
+    }
+    // The flight's task may be on another runtime, which nobody drives any more.
     let patience = params.lasts.saturating_add(params.request_timeout());
     let left = deadline.map_or(Duration::MAX, |deadline| deadline.left());
-    let ended = tokio::time::timeout(patience.min(left), joined.wait_for(Option::is_some));
-    if ended.await.is_err() {
-        match deadline {
-            Some(deadline) if left <= patience => {
-                return Err(Error::deadline(deadline.total(), Some(Applied::No)));
-            }
-            _ => params.client.shared.loads.dismiss(&params.key, &joined),
+    let wakeup = tokio::time::timeout(patience.min(left), seat.wait()).await;
+    match (wakeup, deadline) {
+        (Ok(wakeup), _) => Ok(wakeup),
+        (Err(_), Some(deadline)) if left <= patience => {
+            Err(Error::deadline(deadline.total(), Some(Applied::No)))
         }
-    }
-    Ok(joined.borrow().clone().unwrap_or(Outcome::StartOver))
-}
-
-fn accept(params: &LoadParams, outcome: Outcome, is_own: bool) -> Result<LoadEntry, Failure> {
-    match outcome {
-        Outcome::Loaded { result, token, .. } => {
-            params.client.see(&token);
-            result.map_err(|error| Failure::Load { error, is_own })
+        (Err(_), _) => {
+            seat.close_flight();
+            Ok(Wakeup::Ended(Outcome::StartOver))
         }
-        Outcome::Cached(entry, _) => Ok(entry),
-        Outcome::Backoff(backoff) => {
-            let cause = params.client.shared.loads.cause(&params.key, &backoff);
-            Err(Failure::Backoff(backoff, cause))
-        }
-        Outcome::StartOver => unreachable!("only a joiner is told to start over, and it does"),
     }
 }
 
-impl StartedFlight {
-    fn new(
-        flight: impl Future<Output = Result<Outcome, Error>> + Send + 'static,
-        registration: Arc<Registration>,
-    ) -> Self {
-        Self {
-            joiners: registration.outcome.clone(),
-            running: Some(Box::pin(async move {
-                let outcome = flight.await;
-                registration.close(outcome.clone().unwrap_or(Outcome::StartOver));
-                outcome
-            })),
-        }
-    }
-
-    async fn finish(mut self) -> Result<Outcome, Error> {
-        let running = self.running.as_mut().expect("it is taken only on drop");
-        let outcome = running.await;
-        self.running = None;
-        outcome
-    }
+/// Loads the successor of `old`, and returns `old` if that fails or another caller is loading.
+async fn refresh_now(params: &LoadParams, loader: Loader, old: LoadEntry) -> LoadEntry {
+    // The node waits for another caller's value for as long as the key's policy allows.
+    let Some(Leased { found, maker }) = lease_for_refresh(params, FetchOnMiss::Sync).await else {
+        return old;
+    };
+    let new = match maker {
+        Maker::Caller(lease) => load_alone(params, loader, lease).await,
+        _ => LoadEntry::cached(found.answer),
+    };
+    new.unwrap_or(old)
 }
 
-impl Drop for StartedFlight {
-    fn drop(&mut self) {
-        if let Some(running) = self.running.take()
-            && !self.joiners.is_closed()
-            && !std::thread::panicking()
-            && let Ok(runtime) = Handle::try_current()
+/// Loads in the background, unless the value is no longer the one with this version.
+fn refresh_in_background(params: LoadParams, loader: Loader, version: Revision) {
+    let Some(permit) = params.client.shared.loads.admit(&params.key) else {
+        return;
+    };
+    tokio::spawn(async move {
+        let leased = lease_for_refresh(&params, FetchOnMiss::Async).await;
+        drop(permit);
+        // The lease does not fence a write or a deletion that came before it.
+        if let Some(Leased { found, maker }) = leased
+            && let Maker::Caller(lease) = maker
+            && found.answer.version == version
         {
-            let joiners = self.joiners.clone();
-            runtime.spawn(async move {
-                tokio::select! {
-                    _ = running => {}
-                    () = joiners.closed() => {}
-                }
-            });
+            load_alone(&params, loader, lease).await;
         }
+    });
+}
+
+async fn lease_for_refresh(params: &LoadParams, wait: FetchOnMiss) -> Option<Leased> {
+    params.lease(wait).await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot get the lease for a refresh");
+        None
+    })
+}
+
+/// Runs a refresh. The other callers get the old value meanwhile, so none joins it.
+async fn load_alone(params: &LoadParams, loader: Loader, lease: Lease) -> Option<LoadEntry> {
+    let mut seat = Seat::alone(params, Start::Load(Some(lease)));
+    match seat.wait().await {
+        Wakeup::Turn(turn) => accept(seat.load(turn, loader, now()).await, true).ok(),
+        Wakeup::Ended(_) => None,
     }
+}
+
+fn accept(computed: Computed, is_own: bool) -> Result<LoadEntry, Failure> {
+    if computed.is_stale {
+        nesting::report_stale();
+    }
+    let result = computed.result;
+    result.map_err(|error| Failure::Load { error, is_own })
+}
+
+fn is_stale(state: State) -> bool {
+    matches!(state, State::Stale | State::StaleOnError)
 }
 
 impl Failure {

@@ -9,8 +9,12 @@
 //! ```
 
 mod caller;
+mod failures;
 mod flight;
+mod loader;
+mod nesting;
 mod outage;
+mod params;
 mod result;
 mod state;
 
@@ -21,11 +25,12 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 pub use self::result::{LoadEntry, LoadError, Loaded};
-pub(crate) use self::state::LoadState;
 use self::{
     caller::Failure,
-    flight::{LoadParams, Loader, SharedError, Store},
+    loader::{Loader, SharedError, Store},
+    params::LoadParams,
 };
+pub(crate) use self::{flight::Flights, state::LoadState};
 use crate::{Client, CompleteLease, Value};
 
 /// A request that reads a key and computes its value if needed. Created by [`Client::get_or_load`].
@@ -47,8 +52,15 @@ pub struct Load<F> {
 impl Client {
     /// Returns the key's entry, calling `load` if it is missing or due for a refresh.
     ///
-    /// One caller in the cluster runs `load` at a time. The callers of one client share its value or
-    /// its error, also while the cluster is unavailable, and it runs while any of them waits.
+    /// One caller in the cluster runs `load`. The callers of one client share its value or its error,
+    /// also while the cluster is unavailable. If a caller is dropped or times out, the newest of them
+    /// runs its own `load` too, so a load that hangs does not fail them all.
+    ///
+    /// `load` can outlive its call: it refreshes a stale value in the background, and continues for the
+    /// other callers if this one is dropped. [`Load::foreground`] prevents both.
+    ///
+    /// A call within `load` is in foreground mode, unless it is in a task that `load` has spawned. If it
+    /// still returns a stale value, the result of `load` is stale too.
     ///
     /// By default, a value is returned as stale for 10 minutes after its TTL, and for 30 days if `load`
     /// fails. [`LoadEntry::state`] tells which. This token is never returned after its TTL:
@@ -115,6 +127,16 @@ macro_rules! load_options {
             /// maximum is 5 minutes.
             pub fn lasts(mut self, time: Duration) -> Self {
                 self.params.lasts = time;
+                self
+            }
+
+            /// Never runs `load` after this call has returned or was dropped. Use it if `load` needs
+            /// something that ends with its caller, such as a request's database transaction.
+            ///
+            /// The call then waits for the refresh of a due or stale value. It returns the old value if
+            /// `load` fails or another caller is loading.
+            pub fn foreground(mut self) -> Self {
+                self.params.is_foreground = true;
                 self
             }
 

@@ -66,6 +66,7 @@ impl Incr {
 
     async fn send(mut self) -> Result<Incremented, Error> {
         let client = &self.client;
+        client.flights().close(&self.request.key);
         let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
         self.request.request_id = mutation.as_ref().map(RequestIdGuard::id);

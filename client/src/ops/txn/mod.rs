@@ -8,7 +8,11 @@ pub(crate) mod outcome;
 
 use std::{collections::HashMap, time::Duration};
 
-use holdfast_proto::{limits::TXN_BYTES_MAX, reason, v1};
+use holdfast_proto::{
+    limits::TXN_BYTES_MAX,
+    reason,
+    v1::{self, txn_op::Op},
+};
 use prost::Message as _;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -76,6 +80,11 @@ impl Txn {
             mut request,
             timeout,
         } = self;
+        for op in request.then.iter().chain(&request.otherwise) {
+            if let Some(op) = op.op.as_ref().filter(|op| !matches!(op, Op::Get(_))) {
+                client.flights().close(key_of(op));
+            }
+        }
         // Checked here only because the request might not fit in a message.
         let size = request.encoded_len();
         if size > TXN_BYTES_MAX {
@@ -117,12 +126,15 @@ send_when_awaited!(Txn => TxnOutcome);
 
 /// Returns the key that routes a transaction. With several shards, all its keys share a slot.
 fn first_key(request: &v1::TxnRequest) -> Option<&[u8]> {
-    use v1::txn_op::Op;
     if let Some(compare) = request.compare.first() {
         return Some(&compare.key[..]);
     }
     let first = request.then.first().or(request.otherwise.first())?;
-    let key = match first.op.as_ref()? {
+    first.op.as_ref().map(key_of)
+}
+
+fn key_of(op: &Op) -> &[u8] {
+    match op {
         Op::Get(op) => &op.key,
         Op::Set(op) => &op.key,
         Op::Delete(op) => &op.key,
@@ -130,8 +142,7 @@ fn first_key(request: &v1::TxnRequest) -> Option<&[u8]> {
         Op::Touch(op) => &op.key,
         Op::Add(op) => &op.key,
         Op::Append(op) => &op.key,
-    };
-    Some(&key[..])
+    }
 }
 
 /// Replaces the bare `UNIMPLEMENTED` of a node without TxnService, which cannot have applied the

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Revision, content_hash,
+    Feature, Revision,
     limits::VALUE_BYTES_MAX,
     peer::{self, CommitFetch, commit_fetch},
     timeline::{Millis, after},
@@ -29,7 +29,7 @@ use crate::{
             queue::{FetchQueue, Flight},
         },
     },
-    telemetry::masking::mask_parameters,
+    telemetry::masking::logged_key,
     upstream::{BreakerSettings, FetchFailed, Upstream, cause, http::reverse::key::is_callers},
 };
 
@@ -84,12 +84,7 @@ impl FetchAttempt<'_> {
     }
 
     pub(super) fn logged_key(&self) -> String {
-        let key = &self.flight.key;
-        if self.policy.redact_keys {
-            format!("xxh3:{:016x}", content_hash(key))
-        } else {
-            mask_parameters(key).escape_ascii().to_string()
-        }
+        logged_key(&self.flight.key, self.policy.redact_keys)
     }
 
     pub(super) fn has_directives(&self) -> bool {
