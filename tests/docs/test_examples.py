@@ -259,6 +259,22 @@ def test_database_query_guide(unprivileged_shell: Shell) -> None:
     assert unprivileged_shell.follow("docs/guides/database-query.md") >= 12
 
 
+def test_database_query_guide_with_partitions_and_other_spellings(unprivileged_shell: Shell, tmp_path: Path) -> None:
+    user = "3f2b8c1e-9a4d-4e6f-b7a0-5c1d2e3f4a5b"
+    text = (ROOT / "docs/guides/database-query.md").read_text()
+    for pattern, replacement in [
+        (r"(CREATE TABLE (\w+) .*);", r"\1 PARTITION BY RANGE (id); CREATE TABLE \2_all PARTITION OF \2 DEFAULT;"),
+        ("user_id int", "user_id uuid"),
+        (r"(VALUES \(\d+), 7,", rf"\1, '{user}',"),
+        ("orders/7", f"orders/{user.upper()}"),
+    ]:
+        text, count = re.subn(pattern, replacement, text)
+        assert count, pattern
+    page = tmp_path / "guide.md"
+    page.write_text(text)
+    assert unprivileged_shell.follow(str(page)) >= 12
+
+
 def test_function_result_guide(shell: Shell) -> None:
     # Stands in for the reader's virtual environment without a download: pytest's own has the client's dependencies.
     programs, client = (shlex.quote(str(path)) for path in (Path(sys.executable).parent, ROOT / "client/python/src"))
