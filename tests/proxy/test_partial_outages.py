@@ -44,6 +44,18 @@ def test_broken_part_is_spared_and_refuses_nothing_else(start, own_api, broken, 
         assert [status(healthy), status(healthy, "POST")] == [200, 200]
 
 
+@pytest.mark.parametrize("part", ["id", "endpoint", "account"])
+def test_many_broken_parts_refuse_no_healthy_one(start, own_api, part):
+    follower, *_ = start({"url": own_api.url}, proxy={"per_caller": True}, nodes=3, **DEFAULTS)
+    for number in range(1, 200):
+        path = {"id": f"/items/{number}", "endpoint": f"/{number}/7", "account": "/me"}[part]
+        headers = {"Authorization": str(number)} if part == "account" else {}
+        is_healthy = number % 5 == 0
+        own_api.routes[path] = (200, FRESH, b"") if is_healthy else (500, {}, b"")
+        statuses = {call(follower.proxy_port, path, method, **headers).status for method in ("GET", "POST")}
+        assert statuses == {200} or not is_healthy, number
+
+
 def test_whole_outage_is_spared(start, own_api):
     follower, *_ = start({"url": own_api.url}, nodes=3, **DEFAULTS)
     for number in range(300):

@@ -99,7 +99,11 @@ impl BreakerPermit<'_> {
         let settings = self.gate.breaker()?;
         let failed = failed.is_some_and(indicates_outage);
         let mut breaker = self.gate.breaker.lock();
-        breaker.record(self.attempt?, failed, &settings, now)
+        let verdict = breaker.record(self.attempt?, failed, &settings, now);
+        if verdict == Some(BreakerVerdict::Opens) {
+            self.gate.outages.spot_check.allow();
+        }
+        verdict
     }
 }
 
@@ -141,10 +145,12 @@ impl UpstreamGate {
     ) -> Evidence {
         let failure = self.suspended(record, now);
         let is_suspended = state(record, false, now) != GateState::Closed;
+        let window = self.breaker().unwrap_or(BreakerSettings::DEFAULT).window;
+        let is_outside = |request| !self.outages.hits(request, window, now);
         Evidence {
             suspension: failure.filter(|_| is_suspended),
             open_breaker: failure,
-            is_outside_outage: request.is_some_and(|request| !self.outages.hits(request)),
+            is_outside_outage: request.is_some_and(is_outside),
             ..Evidence::default()
         }
     }

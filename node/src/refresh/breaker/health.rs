@@ -41,7 +41,7 @@ pub(crate) struct Evidence {
     pub(crate) suspension: Option<Failure>,
     /// The upstream's breaker admits no call.
     pub(crate) open_breaker: Option<Failure>,
-    /// The request differs from those whose failures keep the breaker open.
+    /// The request differs from those whose failures keep the breaker open, or others like it succeed.
     pub(crate) is_outside_outage: bool,
     /// The key's last fetch failed.
     pub(crate) key_failure: Option<Failure>,

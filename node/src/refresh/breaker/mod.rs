@@ -20,6 +20,7 @@ pub(crate) mod health;
 pub(crate) mod hold;
 pub(crate) mod outage;
 pub(crate) mod replication;
+mod spot_check;
 pub(crate) mod window;
 
 use std::{

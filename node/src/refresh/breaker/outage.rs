@@ -8,9 +8,18 @@
 //! failed:  /reviews/1  /reviews/2 … /reviews/8      covered: /reviews/9      not covered: /products/9
 //! ```
 //! A request that is not covered goes to the origin, and widens the outage if it fails too. A whole outage
-//! thus costs a few calls more than a breaker alone would allow. Any answer to a covered request ends it.
+//! thus costs a few calls more than a breaker alone would allow.
+//!
+//! An answer to a request like the failed ones shows that the features do not tell them apart, as when half
+//! of the IDs are broken. No request is then refused for the breaker's window, however many others fail.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use arc_swap::ArcSwapOption;
 use holdfast_proto::{
@@ -18,9 +27,13 @@ use holdfast_proto::{
     v1::FailureClass,
 };
 use smallvec::SmallVec;
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64, xxh3_64_with_seed};
 
-use super::health::{BRIEF_WAIT, Silence, indicates_outage};
+use super::{
+    health::{BRIEF_WAIT, Silence, indicates_outage},
+    later,
+    spot_check::SpotCheck,
+};
 use crate::{
     policy::{millis, proxy::ProxySettings},
     refresh::{FetchOutcome, FetchReport},
@@ -35,8 +48,8 @@ const SEGMENTS: usize = 7;
 const FEATURES: usize = SEGMENTS + 6;
 /// A request is refused only if a feature has failed with this many values, or with its own.
 const VARIETY_TO_REFUSE: usize = 8;
-/// A shorter wait costs a reader far less than a refusal, so it takes fewer.
-const VARIETY_TO_HURRY: usize = 3;
+/// It takes fewer to shorten a request's wait, or for its answer to end the outage: neither fails a reader.
+const VARIETY_TO_RESEMBLE: usize = 3;
 /// A failure this long after the last one begins a new outage.
 const FORGOTTEN_AFTER_MS: Millis = 60_000;
 
@@ -64,6 +77,9 @@ pub(crate) enum Observation {
 pub(crate) struct Outages {
     failing: ArcSwapOption<Extent>,
     silent: ArcSwapOption<Extent>,
+    /// When a request like the failed ones was last answered, or 0.
+    answered_at: AtomicU64,
+    pub(super) spot_check: SpotCheck,
 }
 
 #[derive(Clone, Default)]
@@ -161,15 +177,33 @@ impl RequestFeatures {
         *is_write = Some(1);
         self
     }
+
+    fn digest(&self) -> u64 {
+        let values = self.0.iter().flatten();
+        values.fold(0, |seed, value| {
+            xxh3_64_with_seed(&value.to_le_bytes(), seed)
+        })
+    }
 }
 
 impl Outages {
-    /// Returns whether requests like this one are failing.
-    pub(crate) fn hits(&self, request: impl FnOnce() -> RequestFeatures) -> bool {
-        let failing = self.failing.load();
-        failing
-            .as_ref()
-            .is_some_and(|extent| extent.covers(&request(), VARIETY_TO_REFUSE))
+    /// Returns whether an open breaker applies to a request: those like it are failing, and none has been
+    /// answered within `window`.
+    pub(crate) fn hits(
+        &self,
+        request: impl FnOnce() -> RequestFeatures,
+        window: Duration,
+        now: Millis,
+    ) -> bool {
+        let answered_at = self.answered_at.load(Ordering::Relaxed);
+        if answered_at != 0 && now < later(answered_at, window) {
+            return false;
+        }
+        self.failing.load().as_ref().is_some_and(|extent| {
+            let request = request();
+            extent.covers(&request, VARIETY_TO_REFUSE)
+                && !self.spot_check.admits(request.digest(), extent.last_at)
+        })
     }
 
     /// Returns the last timeout of requests like this one, unless one has been answered since.
@@ -177,7 +211,7 @@ impl Outages {
         let silent = self.silent.load();
         let extent = silent.as_ref()?;
         extent
-            .covers(&request(), VARIETY_TO_HURRY)
+            .covers(&request(), VARIETY_TO_RESEMBLE)
             .then_some(Silence {
                 waited: extent.longest_wait,
                 began_at: extent.last_began_at,
@@ -196,6 +230,7 @@ impl Outages {
             return;
         }
         let request = request();
+        self.spot_check.end(request.digest());
         let widen = |extent: &ArcSwapOption<Extent>, waited, is_whole: bool| {
             extent.rcu(|old| {
                 let mut new = Extent::with(old.as_deref(), &request, waited, now);
@@ -203,21 +238,26 @@ impl Outages {
                 Some(Arc::new(new))
             });
         };
-        let end = |extent: &ArcSwapOption<Extent>, variety| {
-            let is_over = |old: &Arc<Extent>| old.covers(&request, variety) || old.is_old(now);
+        let is_alike = |old: &Arc<Extent>| old.covers(&request, VARIETY_TO_RESEMBLE);
+        let end = |extent: &ArcSwapOption<Extent>| {
+            let is_over = |old: &Arc<Extent>| is_alike(old) || old.is_old(now);
             if extent.load().as_ref().is_some_and(is_over) {
                 extent.store(None);
             }
         };
         match observation {
             Observation::Answered(took) => {
-                end(&self.failing, VARIETY_TO_REFUSE);
+                let is_disproved = |old: &Arc<Extent>| is_alike(old) && !old.is_old(now);
+                if self.failing.load().as_ref().is_some_and(is_disproved) {
+                    self.answered_at.store(now, Ordering::Relaxed);
+                }
+                end(&self.failing);
                 // A slow call from before the hang does not show that it is over.
                 let is_earlier = |silent: &Arc<Extent>| {
                     after(now, millis(silent.longest_wait)) < after(silent.last_at, millis(took))
                 };
                 if !self.silent.load().as_ref().is_some_and(is_earlier) {
-                    end(&self.silent, VARIETY_TO_HURRY);
+                    end(&self.silent);
                 }
             }
             Observation::Failed => widen(&self.failing, Duration::ZERO, false),
@@ -267,7 +307,13 @@ mod tests {
     use crate::refresh::Failure;
 
     const WAIT: Duration = Duration::from_secs(4);
+    const WINDOW: Duration = Duration::from_secs(10);
+    const NOW: Millis = 1_000;
     const ANSWERED: Observation = Observation::Answered(Duration::ZERO);
+
+    fn refuses(outages: &Outages, request: RequestFeatures) -> bool {
+        outages.hits(|| request, WINDOW, NOW)
+    }
 
     fn read(target: &str, account: &str) -> RequestFeatures {
         let mut headers = HeaderMap::new();
@@ -314,7 +360,7 @@ mod tests {
     fn broken_endpoints_hit_only_their_own_requests() {
         let parts = ["reviews", "ratings"];
         let outages = failing(|n| read(&format!("/users/{n}/{}", parts[n % 2]), "a"));
-        assert!(outages.hits(|| read("/users/new/reviews", "a")));
+        assert!(refuses(&outages, read("/users/new/reviews", "a")));
         for spared in [
             read("/users/1/profile", "a"),
             read("/users/1", "a"),
@@ -322,7 +368,7 @@ mod tests {
             read("/users/1/reviews", "b"),
             read("/users/1/reviews", "a").of_write(),
         ] {
-            assert!(!outages.hits(|| spared));
+            assert!(!refuses(&outages, spared));
         }
     }
 
@@ -337,8 +383,8 @@ mod tests {
             RequestFeatures::of(b"api/a", Some((&ProxySettings::example(), &request)))
         };
         let outages = failing(|cookie| read_as("ann", cookie));
-        assert!(outages.hits(|| read_as("ann", 99)));
-        assert!(!outages.hits(|| read_as("bob", 1)));
+        assert!(refuses(&outages, read_as("ann", 99)));
+        assert!(!refuses(&outages, read_as("bob", 1)));
     }
 
     #[test]
@@ -347,22 +393,84 @@ mod tests {
         let mut calls = 0;
         for n in 0..1_000 {
             let request = read(&format!("/{}/{n}?q={n}", n % 50), &(n % 30).to_string());
-            if !outages.hits(|| request) {
+            if !refuses(&outages, request) {
                 calls += 1;
                 outages.record(Observation::Failed, || request, 0);
             }
         }
         assert_eq!(calls, VARIETY_TO_REFUSE);
-        assert!(outages.hits(|| RequestFeatures::of(b"api/a/b#digest", None)));
+        assert!(refuses(
+            &outages,
+            RequestFeatures::of(b"api/a/b#digest", None)
+        ));
     }
 
     #[test]
     fn only_an_answer_to_a_covered_request_ends_the_outage() {
         let outages = failing(|n| read(&format!("/reviews/{n}"), "a"));
         outages.record(ANSWERED, || read("/products/1", "a"), 0);
-        assert!(outages.hits(|| read("/reviews/1", "a")));
+        assert!(refuses(&outages, read("/reviews/1", "a")));
         outages.record(ANSWERED, || read("/reviews/99", "a"), 0);
-        assert!(!outages.hits(|| read("/reviews/1", "a")));
+        assert!(!refuses(&outages, read("/reviews/1", "a")));
+    }
+
+    #[test]
+    fn nothing_is_refused_while_like_requests_are_answered() {
+        type Numbered = fn(usize) -> RequestFeatures;
+        let kinds: [(&str, Numbered); 4] = [
+            ("IDs", |n| read(&format!("/users/{n}"), "a")),
+            ("accounts", |n| read("/me", &n.to_string())),
+            ("endpoints", |n| read(&format!("/{n}/7"), "a")),
+            ("queries", |n| read(&format!("/search?q={n}"), "a")),
+        ];
+        for (kind, request) in kinds {
+            let outages = Outages::default();
+            // Failures come in ever longer runs, as when they return faster than answers.
+            let is_healthy = |n: usize| n.isqrt().pow(2) == n;
+            for n in 0..1_000 {
+                let now = NOW + 100 * n as Millis;
+                assert!(!outages.hits(|| request(n), WINDOW, now), "{kind}: {n}");
+                let observation = if is_healthy(n) {
+                    ANSWERED
+                } else {
+                    Observation::Failed
+                };
+                outages.record(observation, || request(n), now);
+            }
+        }
+    }
+
+    #[test]
+    fn refusals_resume_a_window_after_the_last_answer() {
+        let user = |n: usize| read(&format!("/users/{n}"), "a");
+        let outages = failing(user);
+        outages.record(ANSWERED, || user(20), NOW);
+        (21..40).for_each(|n| outages.record(Observation::Failed, || user(n), NOW));
+        let refuses_after = |ms| outages.hits(|| user(40), WINDOW, NOW + ms);
+        assert_eq!([9_999, 10_000].map(refuses_after), [false, true]);
+    }
+
+    #[test]
+    fn answers_before_an_outage_do_not_delay_refusals() {
+        let user = |n: usize| read(&format!("/users/{n}"), "a");
+        let outages = Outages::default();
+        (0..20).for_each(|n| outages.record(ANSWERED, || user(n), NOW));
+        (20..40).for_each(|n| outages.record(Observation::Failed, || user(n), NOW));
+        assert!(refuses(&outages, user(40)));
+    }
+
+    #[test]
+    fn spot_check_is_one_call() {
+        let user = |n: usize| read(&format!("/users/{n}"), "a");
+        let outages = failing(user);
+        outages.spot_check.allow();
+        let admitted = || Vec::from_iter((20..200).filter(|&n| !refuses(&outages, user(n))));
+        let [chosen] = admitted()[..] else {
+            panic!("admitted {:?}", admitted());
+        };
+        assert_eq!(admitted(), [chosen]);
+        outages.record(Observation::Failed, || user(chosen), NOW);
+        assert!(admitted().is_empty());
     }
 
     #[test]
@@ -370,7 +478,7 @@ mod tests {
         let (outages, other) = (Outages::default(), read("/b/2", "b"));
         let timeout = Observation::of_call(Some(&FailureClass::Connect.into()), WAIT);
         outages.record(timeout.unwrap(), || read("/a/1", "a"), 0);
-        assert!(outages.silence(|| other).is_some() && !outages.hits(|| other));
+        assert!(outages.silence(|| other).is_some() && !refuses(&outages, other));
         outages.record(ANSWERED, || read("/c/3", "c"), 0);
         assert_eq!(outages.silence(|| other), None);
     }
@@ -390,7 +498,7 @@ mod tests {
     fn old_failures_do_not_widen_a_new_outage() {
         let outages = failing(|n| read(&format!("/{n}"), "a"));
         outages.record(Observation::Failed, || read("/a", "a"), FORGOTTEN_AFTER_MS);
-        assert!(outages.hits(|| read("/a", "a")) && !outages.hits(|| read("/b", "a")));
+        assert!(refuses(&outages, read("/a", "a")) && !refuses(&outages, read("/b", "a")));
     }
 
     #[test]
@@ -403,6 +511,6 @@ mod tests {
         let silence = outages.silence(|| read("/reports/9", "a")).unwrap();
         assert_eq!((silence.waited, silence.ended_at), (WAIT, 7));
         assert_eq!(outages.silence(|| read("/prices/1", "a")), None);
-        assert!(!outages.hits(|| read("/reports/1", "a")));
+        assert!(!refuses(&outages, read("/reports/1", "a")));
     }
 }

@@ -1,9 +1,12 @@
 //! The breaker tells broken keys from a dead upstream, and an explicit refresh ignores backoff.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use futures::future::join_all;
 use holdfast_client::{BreakerState, Client, Scope};
-use holdfast_tests::origin::{Answer, Behaviour, Origin};
+use holdfast_tests::{
+    cluster::Cluster,
+    origin::{Answer, Behaviour, Origin},
+};
 
 use super::{KEYS, MINUTE, SECOND, listed, until_breaker};
 use crate::{cluster, stored, users};
@@ -47,6 +50,76 @@ async fn few_broken_keys_back_off_without_denying_healthy_ones() -> anyhow::Resu
     ensure!(origin.calls() > 20, "only {} calls failed", origin.calls());
     stored(&client, "user/healthy").await?;
     assert_eq!(listed(&client).await?.breaker, BreakerState::Closed);
+    cluster.stop().await
+}
+
+/// Starts a cluster whose open breaker tells keys apart.
+async fn version_2(origin: &Origin, breaker: &str) -> anyhow::Result<Cluster> {
+    origin.respond(fails_broken_keys());
+    cluster(format!("version: 2\n{}", users(origin, breaker, ""))).await
+}
+
+/// Reads `broken` new keys that fail, then a healthy one, and returns the result of that read.
+async fn read_round(client: &Client, round: usize, broken: usize) -> anyhow::Result<()> {
+    for n in 0..broken {
+        ensure!(client.get(format!("user/broken{round}-{n}")).await.is_err());
+    }
+    client.get(format!("user/healthy{round}")).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_breaker_serves_healthy_keys_among_broken_ones() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let cluster = version_2(&origin, LONG_WINDOW).await?;
+    let client = cluster.client(cluster.follower().await?);
+    read_round(&client, 0, 4).await?;
+    for round in 1..10 {
+        read_round(&client, round, 25).await?;
+    }
+    ensure!(listed(&client).await?.breaker != BreakerState::Closed);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_breaker_finds_healthy_keys_that_never_probe() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let cluster = version_2(&origin, ", breaker: {window: 5min, open: 2s}").await?;
+    let client = cluster.client(cluster.follower().await?);
+    read_broken(&client, KEYS).await?;
+    // Each round outlasts the open time, and its first key takes the probe.
+    let mut rounds = 0..100;
+    while read_round(&client, rounds.next().context("always refused")?, 1)
+        .await
+        .is_err()
+    {
+        cluster.advance(2 * SECOND).await?;
+    }
+    for round in 100..105 {
+        read_round(&client, round, 25).await?;
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upstream_that_stops_answering_is_spared() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let cluster = version_2(&origin, LONG_WINDOW).await?;
+    let client = cluster.client(cluster.follower().await?);
+    read_round(&client, 0, 4).await?;
+    origin.respond(Behaviour::status(503));
+    cluster.advance(10 * MINUTE).await?;
+    read_broken(&client, KEYS).await?;
+    super::until_listed(&cluster, |upstream| {
+        upstream.breaker != BreakerState::Closed
+    })
+    .await?;
+    // After so long an outage, a failed probe opens the breaker for minutes.
+    cluster.advance(60 * MINUTE).await?;
+    let calls = origin.calls();
+    ensure!(read_round(&client, 1, 200).await.is_err());
+    let calls = origin.calls() - calls;
+    ensure!((1..10).contains(&calls), "{calls} calls for 201 reads");
     cluster.stop().await
 }
 
