@@ -49,7 +49,7 @@ pub struct ConnectOptions {
     pub(crate) target: TargetSession,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HostAddress {
     /// A host name, an IP address or the directory of a Unix socket.
     pub(crate) name: String,
@@ -126,6 +126,17 @@ impl ConnectOptions {
             self.target = TargetSession::Primary;
         }
         self
+    }
+
+    /// Returns whether both options lead to the same database. A pooler may choose it by the user or by
+    /// `options`, so those must be equal too.
+    pub fn is_same_database(&self, other: &Self) -> bool {
+        let (own, others) = (&self.session, &other.session);
+        self.hosts == other.hosts
+            && self.target == other.target
+            && own.get_dbname() == others.get_dbname()
+            && own.get_user() == others.get_user()
+            && own.get_options() == others.get_options()
     }
 
     /// Returns whether the URL lists more than one host.
@@ -253,6 +264,22 @@ fn seconds(parameters: &mut Parameters, name: &'static str) -> Result<Option<Dur
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn whatever_a_pooler_routes_by_makes_another_database() {
+        let own = ConnectOptions::parse("postgres://u@db/app").unwrap();
+        for (url, is_same) in [
+            ("postgresql://u@db:5432/app?application_name=other", true),
+            ("postgres://u@db2/app", false),
+            ("postgres://u@db:5433/app", false),
+            ("postgres://u@db/app2", false),
+            ("postgres://u.project@db/app", false),
+            ("postgres://u@db/app?options=endpoint%3Dother", false),
+        ] {
+            let other = ConnectOptions::parse(url).unwrap();
+            assert_eq!(own.is_same_database(&other), is_same, "{url}");
+        }
+    }
 
     #[test]
     fn hosts_are_paired_with_their_ports() {

@@ -22,7 +22,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 pub use self::BatchKey as Wanted;
 use super::{
     Bounds, CallAllowance, ChangeEvent, Content, FetchFailed, FetchParams, Fetched, Limits, Parts,
-    Source, UpstreamEvent, cause, limits::CallSlots,
+    Source, UpstreamEvent, cause, limits::CallSlots, postgres::Subscriber,
 };
 
 /// Multiplies the batch wait for background refreshes, which can afford to wait for a fuller batch.
@@ -51,6 +51,12 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
     /// See [`Source::events`].
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         Some(self.change_events()?.map(UpstreamEvent::from).boxed())
+    }
+
+    /// See [`Source::subscriber`].
+    #[doc(hidden)]
+    fn subscriber(&self) -> Option<&Subscriber> {
+        None
     }
 
     /// See [`Source::lagging_calls`].
@@ -184,6 +190,10 @@ impl<S: BatchSource> Source for Batches<S> {
 
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         self.0.source.events()
+    }
+
+    fn subscriber(&self) -> Option<&Subscriber> {
+        self.0.source.subscriber()
     }
 
     fn lagging_calls(&self) -> u64 {

@@ -34,6 +34,7 @@ mod allowance;
 mod bodies;
 mod body;
 mod coding;
+mod feed;
 mod fetched;
 mod limits;
 mod no_store;
@@ -63,7 +64,7 @@ use tracing::Span;
 #[doc(hidden)]
 pub use self::{CacheDirectives as Said, FetchParams as Question};
 #[doc(hidden)]
-pub use self::{allowance::CallAllowance, limits::LimitShare};
+pub use self::{allowance::CallAllowance, feed::ChangeFeed, limits::LimitShare};
 use self::{
     bodies::{BUDGET_BYTES, BodyBudget, BodyWorkers},
     file::{FileSpec, InvalidFile},
@@ -71,7 +72,7 @@ use self::{
     http::{Http, HttpSpec, InvalidHttp, OwnListeners, auth::TokenExchange},
     limits::CallSlots,
     no_store::NoStoreTracker,
-    postgres::{InvalidPostgres, PostgresSpec, ResultTags},
+    postgres::{InvalidPostgres, PostgresSpec, ResultTags, Subscriber},
     redis::{InvalidRedis, RedisSpec},
     secret::Secrets,
     tls::SystemRoots,
@@ -152,6 +153,12 @@ pub trait Source: fmt::Debug + Send + Sync {
     /// Like `change_events`, but also reports changed tags.
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         Some(self.change_events()?.map(UpstreamEvent::from).boxed())
+    }
+
+    /// Returns what a PostgreSQL source listens to, so that several can share one stream of `events`.
+    #[doc(hidden)]
+    fn subscriber(&self) -> Option<&Subscriber> {
+        None
     }
 
     /// Returns why the stream of `change_events` can deliver nothing at present, if so.

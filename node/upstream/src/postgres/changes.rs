@@ -3,11 +3,13 @@
 //! Reconnects with backoff and reports each new subscription, because PostgreSQL does not keep
 //! notifications for a disconnected listener. A transaction pooler accepts LISTEN but delivers
 //! nothing, so each subscription is tested with a notification on a separate channel.
+//!
+//! A tag covers the entries of all upstreams, so those with the same channel for tags share a listener.
 
 use std::{future::poll_fn, sync::Arc, time::Duration};
 
-use futures::{Stream, stream};
-use holdfast_postgres::{ConnectError, Connection, drive};
+use futures::{Stream, StreamExt as _, stream};
+use holdfast_postgres::{ConnectError, ConnectOptions, Connection, drive};
 use holdfast_proto::{Key, Scope};
 use holdfast_runtime::task;
 use parking_lot::Mutex;
@@ -15,6 +17,7 @@ use tokio_postgres::{AsyncMessage, Client, Notification};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
+    PostgresSpec,
     connection::Dialer,
     failure::{CallError, Redacted},
     query::quoted,
@@ -29,21 +32,27 @@ const PROBE_CHANNEL: &str = "holdfast_listen_probe";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a listener can receive nothing at present, if so.
-pub(super) type ListenProblem = Arc<Mutex<Option<String>>>;
+type ListenProblem = Arc<Mutex<Option<String>>>;
 
-/// The names of an upstream's channels, by what their payloads are.
+/// An upstream that has a notification channel.
 #[derive(Debug, Clone)]
-pub(super) struct Channels {
-    pub(super) keys: Option<String>,
-    pub(super) tags: Option<String>,
-}
-
-/// The listener of one upstream.
-pub(super) struct Listener {
+pub struct Subscriber {
     upstream: String,
-    channels: Channels,
+    database: ConnectOptions,
+    /// The channel whose payloads are keys.
+    keys: Option<String>,
+    /// The channel whose payloads are tags.
+    tags: Option<String>,
     routes: Arc<Routes>,
     problem: ListenProblem,
+}
+
+/// One connection, and the upstreams that it serves.
+pub(crate) struct Listener {
+    /// Never empty. All have the same database, and the same channel for tags.
+    subscribers: Vec<Subscriber>,
+    /// Their names, for the log.
+    upstream: String,
     subscription: Option<Subscription>,
     /// The delay before the next connection attempt; zero for the first.
     pause: Duration,
@@ -59,62 +68,65 @@ struct Subscription {
     probe: Option<AbortOnDropHandle<()>>,
 }
 
-impl Channels {
-    pub(super) fn names(&self) -> impl Iterator<Item = &String> {
-        self.keys.iter().chain(&self.tags)
+impl Subscriber {
+    /// Returns `None` if the upstream has no channel.
+    pub(super) fn new(upstream: &str, spec: &PostgresSpec, routes: &Arc<Routes>) -> Option<Self> {
+        let server = &spec.server;
+        spec.listen.as_ref().or(server.listen_tags.as_ref())?;
+        let database = server.listen_options.as_deref().unwrap_or(&server.options);
+        Some(Self {
+            upstream: upstream.to_owned(),
+            database: database.clone().pinned_to_primary(),
+            keys: spec.listen.clone(),
+            tags: server.listen_tags.clone(),
+            routes: routes.clone(),
+            problem: ListenProblem::default(),
+        })
     }
 
-    /// Returns `None` for the probe's channel, and the reason if the payload is invalid.
-    fn event(&self, notification: &Notification) -> Option<Result<UpstreamEvent, String>> {
-        let (channel, payload) = (Some(notification.channel()), notification.payload());
-        if channel == self.keys.as_deref() {
-            let event = Key::new(payload.to_owned()).map(UpstreamEvent::Changed);
-            Some(event.map_err(|error| error.to_string()))
-        } else if channel == self.tags.as_deref() {
-            let event = Scope::tag(payload).map(|_| UpstreamEvent::TagChanged(payload.to_owned()));
-            Some(event.map_err(|error| error.to_string()))
-        } else {
-            None
-        }
+    /// Returns whether both would be notified of the same tags.
+    pub(crate) fn shares_tags_with(&self, other: &Self) -> bool {
+        self.tags.is_some()
+            && self.tags == other.tags
+            && self.database.is_same_database(&other.database)
+    }
+
+    pub(super) fn problem(&self) -> Option<String> {
+        self.problem.lock().clone()
     }
 }
 
 impl Listener {
-    pub(super) fn new(
-        upstream: String,
-        channels: Channels,
-        routes: Arc<Routes>,
-        problem: ListenProblem,
-    ) -> Self {
+    pub(crate) fn new(subscribers: Vec<Subscriber>) -> Self {
+        let names = Vec::from_iter(subscribers.iter().map(|one| one.upstream.as_str()));
         Self {
-            upstream,
-            channels,
-            routes,
-            problem,
+            upstream: names.join(", "),
+            subscribers,
             subscription: None,
             pause: Duration::ZERO,
             ignored: 0,
         }
     }
 
-    /// Returns an endless stream, which connects when first polled.
-    pub(super) fn events(self) -> impl Stream<Item = UpstreamEvent> {
-        stream::unfold(self, |mut listener| async move {
-            let event = listener.next().await;
-            Some((event, listener))
-        })
+    /// Returns an endless stream, which connects when first polled. Each event comes with the index of its
+    /// subscriber. A tag goes only to the first.
+    pub(crate) fn events(self) -> impl Stream<Item = (usize, UpstreamEvent)> {
+        let batches = stream::unfold(self, |mut listener| async move {
+            let events = listener.next().await;
+            Some((stream::iter(events), listener))
+        });
+        batches.flatten()
     }
 
-    async fn next(&mut self) -> UpstreamEvent {
+    async fn next(&mut self) -> Vec<(usize, UpstreamEvent)> {
         while let Some(subscription) = &mut self.subscription {
             match poll_fn(|context| subscription.connection.poll_message(context)).await {
                 Some(Ok(AsyncMessage::Notification(notification))) => {
                     subscription.probe = None;
-                    *self.problem.lock() = None;
-                    match self.channels.event(&notification) {
-                        Some(Ok(event)) => return event,
-                        Some(Err(error)) => self.ignore(notification.channel(), &error),
-                        None => {}
+                    report(&self.subscribers, None);
+                    match self.events_of(&notification) {
+                        Ok(events) => return events,
+                        Err(error) => self.ignore(notification.channel(), &error),
                     }
                 }
                 Some(Ok(_)) => {}
@@ -132,23 +144,45 @@ impl Listener {
             }
         }
         self.reconnect().await;
-        self.routes.subscribed();
-        UpstreamEvent::Subscribed
+        for subscriber in &self.subscribers {
+            subscriber.routes.subscribed();
+        }
+        let indexes = 0..self.subscribers.len();
+        indexes
+            .map(|index| (index, UpstreamEvent::Subscribed))
+            .collect()
+    }
+
+    /// Returns no events for the probe's channel, and the reason if the payload is invalid.
+    fn events_of(
+        &self,
+        notification: &Notification,
+    ) -> Result<Vec<(usize, UpstreamEvent)>, String> {
+        let (channel, payload) = (Some(notification.channel()), notification.payload());
+        let mut events = Vec::new();
+        for (index, subscriber) in self.subscribers.iter().enumerate() {
+            if channel == subscriber.keys.as_deref() {
+                let key = Key::new(payload.to_owned()).map_err(|error| error.to_string())?;
+                events.push((index, UpstreamEvent::Changed(key)));
+            } else if channel == subscriber.tags.as_deref() && index == 0 {
+                Scope::tag(payload).map_err(|error| error.to_string())?;
+                events.push((index, UpstreamEvent::TagChanged(payload.to_owned())));
+            }
+        }
+        Ok(events)
     }
 
     async fn reconnect(&mut self) {
-        for attempt in 1_u64.. {
+        // They take turns, so that a wrong password of one does not cut off the others.
+        for (attempt, subscriber) in (1_u64..).zip(self.subscribers.iter().cycle()) {
             tokio::time::sleep(self.pause.mul_f64(rand::random_range(0.5..=1.0))).await;
             self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-            let subscribing = Box::pin(subscribe(
-                &self.upstream,
-                self.routes.listening(),
-                &self.channels,
-                &self.problem,
-            ));
+            let dialer = subscriber.routes.listening();
+            let subscribing = Box::pin(subscribe(&self.upstream, dialer, &self.subscribers));
             let subscribed = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribing).await;
             let subscribed = subscribed.unwrap_or(Err(CallError::Connect(ConnectError::Timeout)));
-            *self.problem.lock() = subscribed.as_ref().err().map(ToString::to_string);
+            let problem = subscribed.as_ref().err().map(ToString::to_string);
+            report(&self.subscribers, problem.as_deref());
             match subscribed {
                 Ok(subscription) => {
                     tracing::info!(
@@ -188,18 +222,31 @@ impl Listener {
     }
 }
 
+fn report(subscribers: &[Subscriber], problem: Option<&str>) {
+    for subscriber in subscribers {
+        *subscriber.problem.lock() = problem.map(str::to_owned);
+    }
+}
+
 async fn subscribe(
     upstream: &str,
     dialer: &Arc<Dialer>,
-    channels: &Channels,
-    problem: &ListenProblem,
+    subscribers: &[Subscriber],
 ) -> Result<Subscription, CallError> {
     let (client, mut connection) = dialer.dial().await?;
-    let mut names: Vec<String> = channels.names().map(|name| quoted(name)).collect();
+    let mut names: Vec<String> = subscribers
+        .iter()
+        .flat_map(|one| one.keys.iter().chain(&one.tags))
+        .map(|name| quoted(name))
+        .collect();
     names.push(PROBE_CHANNEL.to_owned());
     let listen = format!("LISTEN {}", names.join("; LISTEN "));
     drive(&mut connection, client.batch_execute(&listen)).await?;
-    let probe = task::spawn(probe(upstream.to_owned(), dialer.clone(), problem.clone()));
+    let probe = task::spawn(probe(
+        upstream.to_owned(),
+        dialer.clone(),
+        subscribers.to_vec(),
+    ));
     Ok(Subscription {
         _client: client,
         connection,
@@ -209,7 +256,7 @@ async fn subscribe(
 
 /// Sends a test notification. It needs a second connection: a pooler does deliver a notification
 /// to the client that sent it.
-async fn probe(upstream: String, dialer: Arc<Dialer>, problem: ListenProblem) {
+async fn probe(upstream: String, dialer: Arc<Dialer>, subscribers: Vec<Subscriber>) {
     let notify = async {
         let (client, mut connection) = dialer.dial().await?;
         let notify = format!("NOTIFY {PROBE_CHANNEL}");
@@ -227,7 +274,7 @@ async fn probe(upstream: String, dialer: Arc<Dialer>, problem: ListenProblem) {
     }
     tokio::time::sleep(PROBE_TIMEOUT).await;
     let cause = "a test notification did not arrive, as happens behind a transaction pooler";
-    *problem.lock() = Some(cause.to_owned());
+    report(&subscribers, Some(cause));
     tracing::warn!(
         target: "holdfast_node::upstream::postgres::changes",
         upstream,

@@ -33,10 +33,10 @@ use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use http::HeaderMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+pub(crate) use self::changes::Listener;
 #[doc(hidden)]
-pub use self::tags::ResultTags;
+pub use self::{changes::Subscriber, tags::ResultTags};
 use self::{
-    changes::{Channels, ListenProblem, Listener},
     failure::CallError,
     parameters::TextParam,
     query::{KeyResult, KeyRows, Query},
@@ -98,9 +98,7 @@ struct Postgres {
     version_query: Option<Query>,
     /// Hash of the server and queries. It is stored, so their `Debug` output must not change.
     config_hash: u64,
-    channels: Channels,
-    listen_problem: ListenProblem,
-    routes: Arc<Routes>,
+    subscriber: Option<Subscriber>,
     sessions: Arc<SessionPool>,
     /// Consecutive failed calls.
     failures: AtomicU64,
@@ -176,17 +174,12 @@ impl Postgres {
                 .as_ref()
                 .map(|of| query(of, Shape::Rows, None)),
             config_hash: xxh3_64(format!("{settings:?}{tags}").as_bytes()),
-            channels: Channels {
-                keys: spec.listen.clone(),
-                tags: spec.server.listen_tags.clone(),
-            },
-            listen_problem: ListenProblem::default(),
+            subscriber: Subscriber::new(parts.name, spec, &routes),
             sessions: Arc::new(SessionPool::new(
-                routes.clone(),
+                routes,
                 parts.limits.max_concurrent,
                 parts.shared.clock.clone(),
             )),
-            routes,
             failures: AtomicU64::new(0),
             lagging_calls: AtomicU64::new(0),
         })
@@ -332,10 +325,12 @@ impl BatchSource for Postgres {
     }
 
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
-        self.channels.names().next()?;
-        let (routes, problem) = (self.routes.clone(), self.listen_problem.clone());
-        let listener = Listener::new(self.name.clone(), self.channels.clone(), routes, problem);
-        Some(listener.events().boxed())
+        let listener = Listener::new(vec![self.subscriber.clone()?]);
+        Some(listener.events().map(|(_, event)| event).boxed())
+    }
+
+    fn subscriber(&self) -> Option<&Subscriber> {
+        self.subscriber.as_ref()
     }
 
     fn lagging_calls(&self) -> u64 {
@@ -347,7 +342,7 @@ impl BatchSource for Postgres {
     }
 
     fn notification_problem(&self) -> Option<String> {
-        self.listen_problem.lock().clone()
+        self.subscriber.as_ref()?.problem()
     }
 }
 

@@ -31,7 +31,7 @@ use crate::{
     refresh::{
         AccessTimes, Breakers, Failover, FetchQueues, Flights, NodeContext, ROUNDING_MS, commit,
     },
-    upstream::{Upstream, UpstreamEvent},
+    upstream::{ChangeFeed, Upstream, UpstreamEvent},
 };
 
 /// Maximum concurrent invalidations, which are batched into shared commits.
@@ -46,6 +46,13 @@ pub(crate) struct ChangeListener {
     pub(in crate::refresh) access_times: Arc<AccessTimes>,
 }
 
+struct FollowedUpstream {
+    upstream: Arc<Upstream>,
+    /// Signals, by shard, that notifications may have been lost.
+    gaps: Vec<Arc<Notify>>,
+    has_subscribed: AtomicBool,
+}
+
 impl ChangeListener {
     /// Listens to the configured upstreams, and starts over after a reload.
     pub(crate) async fn run(self: Arc<Self>) {
@@ -58,7 +65,8 @@ impl ChangeListener {
             for queue in self.queues.all().values() {
                 queue.gaps.retain(|_| false);
             }
-            let followed = join_all(rules.upstreams().map(|it| self.follow_upstream(&rules, it)));
+            let feeds = ChangeFeed::of_all(rules.upstreams()).into_iter();
+            let followed = join_all(feeds.map(|feed| self.follow_feed(&rules, feed)));
             tokio::select! {
                 _ = reloaded.changed() => {}
                 () = async {
@@ -69,33 +77,41 @@ impl ChangeListener {
         }
     }
 
-    async fn follow_upstream(self: &Arc<Self>, rules: &Arc<Rules>, upstream: &Upstream) {
-        let Some(events) = upstream.events() else {
-            return;
+    async fn follow_feed(self: &Arc<Self>, rules: &Arc<Rules>, feed: ChangeFeed) {
+        let shards = self.node.replicas.shards();
+        let followed = |upstream| FollowedUpstream {
+            upstream,
+            gaps: (0..shards).map(|_| Arc::default()).collect(),
+            has_subscribed: AtomicBool::new(false),
         };
-        let gaps: &Vec<Arc<Notify>> = &(0..self.node.replicas.shards())
-            .map(|_| Arc::default())
-            .collect();
-        let has_subscribed = &AtomicBool::new(false);
+        let all: &Vec<FollowedUpstream> = &feed.upstreams.into_iter().map(followed).collect();
         let recover = |replica: Arc<Replica>| {
-            let gap = gaps[replica.shard() as usize].clone();
-            // A replica that opens later has missed the subscription, which is the first gap.
-            if has_subscribed.load(Ordering::Relaxed) {
-                gap.notify_one();
-            }
-            let recovery = GapRecovery {
-                listener: self.clone(),
-                rules: rules.clone(),
-                queue: self.queues.get(upstream.name()),
-                replica,
-                gap,
-            };
-            recovery.run()
+            let recoveries = all.iter().map(|followed| {
+                let gap = followed.gaps[replica.shard() as usize].clone();
+                // A replica that opens later has missed the subscription, which is the first gap.
+                if followed.has_subscribed.load(Ordering::Relaxed) {
+                    gap.notify_one();
+                }
+                let recovery = GapRecovery {
+                    listener: self.clone(),
+                    rules: rules.clone(),
+                    queue: self.queues.get(followed.upstream.name()),
+                    replica: replica.clone(),
+                    gap,
+                };
+                recovery.run()
+            });
+            join_all(recoveries).map(drop)
         };
-        let apply = |event: UpstreamEvent| async move {
+        let apply = |(index, event): (usize, UpstreamEvent)| async move {
+            let upstream = &all[index].upstream;
             if matches!(event, UpstreamEvent::Subscribed) {
-                has_subscribed.store(true, Ordering::Relaxed);
+                all[index].has_subscribed.store(true, Ordering::Relaxed);
             }
+            let concerned = match event {
+                UpstreamEvent::TagChanged(_) => &all[..],
+                _ => &all[index..=index],
+            };
             let replicas = match &event {
                 UpstreamEvent::Changed(key) => {
                     if let Some(first) = self.node.stand_in(key) {
@@ -114,11 +130,14 @@ impl ChangeListener {
             }
             for (shard, applied) in tasks {
                 if !applied.await.unwrap_or(false) {
-                    gaps[shard as usize].notify_one();
+                    for followed in concerned {
+                        followed.gaps[shard as usize].notify_one();
+                    }
                 }
             }
         };
-        let applied = events
+        let applied = feed
+            .events
             .for_each_concurrent(CONCURRENT_INVALIDATIONS, apply)
             .boxed();
         let recovered = self.node.replicas.for_each_replica(recover).boxed();

@@ -7,6 +7,7 @@ mod notified;
 mod pooled;
 mod removed;
 mod served;
+mod shared_channel;
 mod tagged;
 mod urls;
 
