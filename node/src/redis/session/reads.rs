@@ -14,6 +14,7 @@ use crate::{
     },
     cache::{Cache, PendingRead, Txn, TxnOp, read::provenance::Provenance},
     error::{Code, Error},
+    policy::redis::RedisConsistency,
     redis::{
         Resp,
         plan::{PlanReply, string_reply, type_name},
@@ -53,8 +54,25 @@ impl Session {
     }
 
     pub(in crate::redis) fn with_token(&mut self, mut request: v1::GetRequest) -> v1::GetRequest {
-        request.token = self.read_token(Some(slice::from_ref(&request.key)));
+        let keys = slice::from_ref(&request.key);
+        request.token = self.read_token(Some(keys));
+        request.consistency = self.consistency_for(keys).into();
         request
+    }
+
+    /// The session's token suffices for stored values. A holder that may fetch a key must also know that
+    /// the read is linearizable, so that it waits for the commit.
+    fn consistency_for(&self, keys: &[Bytes]) -> v1::Consistency {
+        let cache = &self.resp.cache;
+        let holder_may_fetch =
+            |key: &Bytes| cache.router().is_remote(key) && cache.rules().fetching(key).is_some();
+        if self.resp.settings.consistency == RedisConsistency::Linearizable
+            && keys.iter().any(holder_may_fetch)
+        {
+            v1::Consistency::Linearizable
+        } else {
+            v1::Consistency::Unspecified
+        }
     }
 
     /// Reads one key for a command that does not send its value as it is.
@@ -146,6 +164,7 @@ impl Session {
     ) -> Result<BatchRead, Error> {
         let read = reader.atomic_batch_get(v1::BatchGetRequest {
             token: self.read_token(Some(&keys[..])),
+            consistency: self.consistency_for(&keys).into(),
             keys,
             ..Default::default()
         })?;
@@ -174,6 +193,7 @@ impl Session {
         self.until_readable().await?;
         let request = v1::BatchGetRequest {
             token: self.read_token(Some(keys)),
+            consistency: self.consistency_for(keys).into(),
             keys: keys.to_vec(),
             ..Default::default()
         };

@@ -15,6 +15,7 @@ mod redis_cluster;
 mod refresh;
 mod routing;
 mod scans;
+mod slow_commits;
 mod spread;
 mod stale_holders;
 mod watches;
