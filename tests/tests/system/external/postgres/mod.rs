@@ -2,12 +2,12 @@
 //! replaced.
 
 mod batch_of_one;
+mod channel_listener;
 mod gaps;
 mod notified;
 mod pooled;
 mod removed;
 mod served;
-mod shared_channel;
 mod tagged;
 mod urls;
 
