@@ -216,3 +216,17 @@ async fn not_found_from_a_stale_value_is_not_stored() -> anyhow::Result<()> {
     assert_eq!(client.get("offer").await?.answer.state, State::Miss);
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn loader_fills_the_same_key_in_another_cluster() -> anyhow::Result<()> {
+    let near_cluster = cluster("").await?;
+    let far_cluster = cluster("").await?;
+    let near = near_cluster.client(0);
+    let far = far_cluster.client(0);
+    let inner = far.get_or_load("key", || async { Ok::<_, Error>("origin") });
+    near.get_or_load("key", || inner.into_future()).await?;
+    let again = far.get_or_load("key", || async { Ok::<_, Error>("again") });
+    assert_eq!(again.await?, "origin");
+    near_cluster.stop().await?;
+    far_cluster.stop().await
+}
