@@ -139,7 +139,7 @@ async fn wait(
     if seat.is_first() {
         return Ok(seat.wait().await);
     }
-    // The flight's task may be on another runtime, which nobody drives any more.
+    // The flight's task may be on another runtime that is no longer running.
     let patience = params.lasts.saturating_add(params.request_timeout());
     let left = deadline.map_or(Duration::MAX, |deadline| deadline.left());
     let wakeup = tokio::time::timeout(patience.min(left), seat.wait()).await;

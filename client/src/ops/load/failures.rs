@@ -31,7 +31,8 @@ impl Failures {
         let kept_at = now();
         let mut errors = self.0.lock();
         let mut timer = JoinSet::new();
-        let (weak, timer_key) = (Arc::downgrade(&self.0), key.clone());
+        let weak = Arc::downgrade(&self.0);
+        let timer_key = key.clone();
         timer.spawn(async move {
             tokio::time::sleep(backoff.saturating_add(REPORT_TIME)).await;
             if let Some(errors) = weak.upgrade() {

@@ -70,7 +70,7 @@ async fn remove_old_value(params: &LoadParams, lease: Lease, reason: &str) -> bo
     let removal = client.complete_lease(key, lease.id(), "");
     match removal.unstorable(reason).call().await {
         // A node before 0.1.4 refuses even that on a full disk. The deletion is not fenced, but a lease
-        // that still existed shows that nobody had written the key.
+        // that still existed shows that no client had written the key.
         Err(Error::DiskFull { .. }) => {
             let done = client.abandon_lease(key, lease.keep()).await;
             if done.as_ref().is_ok_and(|done| done.existed) {

@@ -52,7 +52,7 @@ impl<'p> Seat<'p> {
         seat
     }
 
-    /// Starts a flight that nobody can join.
+    /// Starts a flight that other callers cannot join.
     pub(in crate::ops::load) fn alone(params: &'p LoadParams, start: Start) -> Self {
         let seat = Self::new(params, Flight::new());
         task::spawn(seat.flight.clone(), params.clone(), start);

@@ -72,7 +72,8 @@ impl FlightTask {
         let Some((finished, is_detached)) = self.first_result(lease.as_ref()).await else {
             return Outcome::StartOver;
         };
-        let (client, ended_at) = (finished.params.client.clone(), finished.ended_at);
+        let client = finished.params.client.clone();
+        let ended_at = finished.ended_at;
         let (computed, is_overtaken) = release(lease, finished).await;
         Outcome::Loaded(SharedLoad {
             computed,
