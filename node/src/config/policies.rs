@@ -605,7 +605,8 @@ fn source(
     let (place, problems) = (fields.place_of("leases"), fields.problems);
     if fields.boolean("leases") != Some(true) {
         // Settings such as `ttl` show that a pattern near a proxy's name was meant for the proxy.
-        let is_misspelled = pattern.is_some_and(|it| respelled(&it.value, proxies).is_some())
+        let is_misspelled = pattern
+            .is_some_and(|pattern| respelled(&pattern.value, proxies).is_some())
             && beyond_storage(fields).next().is_some();
         let is_storage_only = OF_STORAGE.iter().any(|key| fields.has(key)) && !is_misspelled;
         if !fields.has("upstream") && is_storage_only {
@@ -654,7 +655,7 @@ fn missing_prefix(pattern: &Glob, proxies: &[ProxySettings]) -> String {
 /// Corrects a pattern whose first segment is close to a proxy's name.
 fn respelled(pattern: &Glob, proxies: &[ProxySettings]) -> Option<String> {
     let (first, rest) = pattern.as_str().split_once('/')?;
-    let name = closest(first, proxies.iter().map(|it| &*it.name))?;
+    let name = closest(first, proxies.iter().map(|proxy| &*proxy.name))?;
     (name != first).then(|| format!("{name}/{rest}"))
 }
 

@@ -384,7 +384,10 @@ fn suspended_voters<'s>(status: &'s StatusResponse, shard: &ShardStatus) -> Vec<
     let nodes = status.nodes.iter();
     nodes
         .filter(|node| shard.voters.contains(&node.name))
-        .filter(|node| node.detailed_problems().any(|it| it.is_suspension()))
+        .filter(|node| {
+            node.detailed_problems()
+                .any(|problem| problem.is_suspension())
+        })
         .map(|node| node.name.as_str())
         .collect()
 }

@@ -78,7 +78,8 @@ pub(super) fn meet(
 pub(super) fn problems(local: &LocalNode) -> impl Iterator<Item = NodeProblem> {
     let clusters = local.foreign_nodes().clusters(local.clock().monotonic());
     clusters.into_iter().map(move |(cluster_id, addresses)| {
-        let (name, addresses) = (&local.options().name, addresses.join(", "));
+        let name = &local.options().name;
+        let addresses = addresses.join(", ");
         let text =
             format!("{name} is in contact with another cluster, {cluster_id}, at {addresses}");
         NodeProblem::of_condition(Condition::ForeignCluster, text).about(cluster_id)
@@ -96,7 +97,8 @@ pub(crate) async fn probe_discovery(local: Arc<LocalNode>) {
                 continue;
             }
             let members = peers.members();
-            let is_member = |address: &str| members.iter().any(|it| it.peer_address == address);
+            let is_member =
+                |address: &str| members.iter().any(|member| member.peer_address == address);
             let mut names = local.seeds();
             names.retain(|name| !is_member(name));
             let addresses = discovery::resolve(names).await;
@@ -114,8 +116,8 @@ pub(crate) async fn probe_discovery(local: Arc<LocalNode>) {
     }
 }
 
-/// Returns the cluster of the node at `address`. Only a foreign node learns who asks, because an
-/// empty one would take that for an invitation.
+/// Returns the cluster of the node at `address`. Only a foreign node gets this node's identity,
+/// because an empty one would take that for an invitation.
 async fn visit(local: &LocalNode, address: &str) -> Option<String> {
     let anonymous = HelloRequest {
         is_probe: true,
@@ -135,16 +137,16 @@ async fn visit(local: &LocalNode, address: &str) -> Option<String> {
 }
 
 async fn call(local: &LocalNode, address: &str, hello: HelloRequest) -> Option<HelloResponse> {
-    let (links, deadline) = (
-        &local.options().peer_links,
-        local.clock().deadline(PROBE_TIMEOUT),
-    );
+    let links = &local.options().peer_links;
+    let deadline = local.clock().deadline(PROBE_TIMEOUT);
     call_address(address, links, &deadline, hello).await.ok()
 }
 
 /// Returns a cluster and its predecessors.
 fn family<'c>(cluster_id: &'c str, lineage: Option<&'c Successor>) -> BTreeSet<&'c str> {
-    let predecessors = lineage.into_iter().flat_map(|it| &it.replaces);
+    let predecessors = lineage
+        .into_iter()
+        .flat_map(|successor| &successor.replaces);
     predecessors
         .map(String::as_str)
         .chain([cluster_id])

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn every_place_in_a_repeated_burst_is_drawn() {
-        let (check, mut wins) = (SpotCheck::default(), [0; 5]);
+        let check = SpotCheck::default();
+        let mut wins = [0; 5];
         for seed in 0..100 {
             check.allow();
             for (place, request) in (100..105).enumerate() {

@@ -149,7 +149,8 @@ impl LeaderLinks {
         leader: Leader,
         deadline: &Deadline,
     ) -> FetchReport {
-        let (key, replica) = (request.key, request.replica);
+        let key = request.key;
+        let replica = request.replica;
         let link = self.link(upstream, replica, leader);
         let (now, arrived_at) = (replica.now(), replica.applied().revision);
         let stored = replica.peek(key).await.ok().flatten();
@@ -498,7 +499,8 @@ mod tests {
 
     #[test]
     fn linearizable_read_shares_no_weaker_or_earlier_request() {
-        let (link, key) = (link(), Key::new("key").unwrap());
+        let link = link();
+        let key = Key::new("key").unwrap();
         let _waiters =
             [(false, 0), (true, 0), (true, 0), (true, 1)].map(|(is_linearizable, at_ms)| {
                 let now = Duration::from_millis(at_ms);

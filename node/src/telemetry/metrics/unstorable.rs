@@ -54,7 +54,8 @@ impl Metrics {
     pub(crate) fn unstorable_result(&self, reason: &str, now: Duration) -> Option<&'static str> {
         let known = REASONS.iter().position(|known| known.0 == reason);
         let index = known.unwrap_or(REASONS.len() - 1);
-        let (results, reason) = (&self.unstorable, REASONS[index].1);
+        let results = &self.unstorable;
+        let reason = REASONS[index].1;
         results.counts.get_or_create(&ReasonLabel { reason }).inc();
         let latest = &mut results.latest.lock()[index];
         latest.reported_at = Some(now);
@@ -95,14 +96,16 @@ mod tests {
 
     #[test]
     fn reason_is_recent_until_a_minute_after_its_last_result() {
-        let (metrics, at) = (Metrics::new(), Duration::from_secs);
+        let metrics = Metrics::new();
+        let at = Duration::from_secs;
         let recent = |seconds| {
             let reasons = metrics.recently_unstorable(at(seconds)).into_iter();
             Vec::from_iter(reasons.map(|(label, _)| label))
         };
         assert!(recent(0).is_empty());
         assert_eq!(metrics.unstorable_result("NEW", at(1)), Some("other"));
-        let logged = [1, 10, 11].map(|it| metrics.unstorable_result(reason::TOO_LARGE, at(it)));
+        let logged =
+            [1, 10, 11].map(|seconds| metrics.unstorable_result(reason::TOO_LARGE, at(seconds)));
         assert_eq!(logged, [Some("too_large"), None, Some("too_large")]);
         assert_eq!(recent(60), ["too_large", "other"]);
         assert_eq!(recent(70), ["too_large"]);

@@ -158,7 +158,8 @@ impl Listener {
         &self,
         notification: &Notification,
     ) -> Result<Vec<(usize, UpstreamEvent)>, String> {
-        let (channel, payload) = (Some(notification.channel()), notification.payload());
+        let channel = Some(notification.channel());
+        let payload = notification.payload();
         let mut events = Vec::new();
         for (index, subscriber) in self.subscribers.iter().enumerate() {
             if channel == subscriber.keys.as_deref() {

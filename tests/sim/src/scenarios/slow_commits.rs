@@ -32,7 +32,8 @@ pub(super) fn distant_voters(setup: &mut Setup, world: World, round_trip: Durati
             leader(world).await;
             let misses = (0..MISSES).map(|number| async move {
                 sleep(ms(15 * number as u64)).await;
-                let (node, key) = (NODES[number % 3], format!("users/{phase}{number}"));
+                let node = NODES[number % 3];
+                let key = format!("users/{phase}{number}");
                 let reply = get(world, node, get_request(&key, Consistency::Session)).await;
                 let found = answer(&succeeded(reply)?);
                 ensure!(found.stored && found.version > 0, "{key} is {found:?}");

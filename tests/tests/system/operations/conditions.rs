@@ -193,8 +193,9 @@ async fn both_clusters_report_a_discover_address_of_the_other() -> anyhow::Resul
     let single = || processes().in_memory().nodes(1, 1).start();
     let (listing, listed) = (single().await?, single().await?);
     let (own, other) = (listing.addresses(0).peer, listed.addresses(0).peer);
-    let (nobody, wrong) = ("discover: []", format!("discover: ['{other}']"));
-    change(&listing, nobody, &wrong)?;
+    let empty = "discover: []";
+    let wrong = format!("discover: ['{other}']");
+    change(&listing, empty, &wrong)?;
     listing.hang_up(0)?;
     for (cluster, address) in [(&listing, other), (&listed, own)] {
         reports(cluster, 0, "WARNING", &format!(", at {address}")).await?;
@@ -204,7 +205,7 @@ async fn both_clusters_report_a_discover_address_of_the_other() -> anyhow::Resul
         assert_eq!(cluster.health(0)?.0, Some(0));
     }
 
-    change(&listing, &wrong, nobody)?;
+    change(&listing, &wrong, empty)?;
     listing.hang_up(0)?;
     for cluster in [listing, listed] {
         reports(&cluster, 0, "OK", "").await?;
@@ -243,7 +244,8 @@ async fn removal(
 async fn unstorable_result_removes_the_old_value_and_is_reported() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().start().await?;
     let (leader, follower) = (cluster.leader().await?, cluster.follower().await?);
-    let (client, day) = (cluster.client(leader), Duration::from_secs(86_400));
+    let client = cluster.client(leader);
+    let day = Duration::from_secs(86_400);
     let mut holder = CacheServiceClient::new(cluster.channel(leader));
     for is_overtaken in [false, true] {
         let set = client.set("k", "old").ttl(day);
@@ -282,7 +284,8 @@ async fn unstorable_result_removes_the_old_value_and_is_reported() -> anyhow::Re
 async fn full_disk_admits_the_removal_of_an_old_value() -> anyhow::Result<()> {
     let setup = processes().nodes(1, 1).extra("storage: {max_bytes: 1GiB}");
     let cluster = setup.start().await?;
-    let (client, day) = (cluster.client(0), Duration::from_secs(86_400));
+    let client = cluster.client(0);
+    let day = Duration::from_secs(86_400);
     let set = client.set("k", "old").ttl(day);
     set.stale_while_revalidate(day).await?;
     for key in 0..96 {

@@ -76,7 +76,9 @@ async fn reads_leave_a_stuck_holder() -> anyhow::Result<()> {
         let mut watcher = CacheServiceClient::new(cluster.channel(node));
         let is_open = async || {
             let opened = watcher.watch(request.clone()).await;
-            opened.map(|it| watches.push(it.into_inner())).is_ok()
+            opened
+                .map(|stream| watches.push(stream.into_inner()))
+                .is_ok()
         };
         until("the watch has begun", is_open).await?;
     }
