@@ -7,7 +7,6 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Callable, Protocol
 
@@ -81,6 +80,8 @@ class Shared:
         self.mutations = Mutations()
         self.loads = LoadState()
         self.patience = Patience(retries, retries, Budget())
+        #: For calls that can do without the cluster.
+        self.short_patience = Patience(retries, 1, self.patience.budget)
         self.timeout = seconds(timeout)
         renew_in_child(self)
         if wait_at_exit:
@@ -112,6 +113,12 @@ class Handle:
         self._shared = shared
         self._session = Session()
         self._patience = shared.patience
+
+    def __copy__(self) -> Self:
+        # Every get-or-load copies its handle, and the default copy takes several times as long.
+        client = object.__new__(type(self))
+        client.__dict__.update(self.__dict__)
+        return client
 
     # ---- what was seen ----
 
@@ -150,9 +157,9 @@ class Handle:
     # ---- calls ----
 
     def _impatient(self) -> Self:
-        """The same session, for who can do without the cluster: it is told soon that nobody can be connected to."""
+        """Returns the same session with calls that fail soon if no node accepts a connection."""
         client = copy.copy(self)
-        client._patience = replace(self._patience, unreachable_retries=1)
+        client._patience = self._shared.short_patience
         return client
 
     def _timer(self, timeout: Seconds | None) -> Timer:

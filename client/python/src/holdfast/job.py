@@ -60,7 +60,7 @@ class Job(Protocol):
         """Returns a job that can run after the call has returned, or None if that would not be safe."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class CallbackJob:
     """The callback of `get_or_load`, which takes no arguments."""
 

@@ -14,6 +14,7 @@ Seconds = Union[int, float, timedelta]
 #: As a lifetime or a stale window: for ever. 10,000 years, the longest duration of the contract.
 FOREVER = timedelta(seconds=315_576_000_000)
 
+_FOREVER_SECONDS = FOREVER.total_seconds()
 _FOREVER_MS = 315_576_000_000_000
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
@@ -22,10 +23,12 @@ def span(time: Seconds) -> timedelta:
     """Longer than for ever is for ever."""
     if isinstance(time, timedelta):
         return min(time, FOREVER)
-    return timedelta(seconds=min(time, FOREVER.total_seconds()))
+    return timedelta(seconds=min(time, _FOREVER_SECONDS))
 
 
 def seconds(time: Seconds) -> float:
+    if isinstance(time, float) and 0 <= time <= _FOREVER_SECONDS:
+        return time
     return span(time).total_seconds()
 
 

@@ -10,7 +10,8 @@ from ..times import Seconds, seconds
 _LEASE_SECONDS = 60.0
 
 
-@dataclass(frozen=True)
+# Not frozen, because every hit constructs one, and a frozen class takes several times as long.
+@dataclass
 class Terms:
     """See `get_or_load` for the fields."""
 
