@@ -96,7 +96,13 @@ impl Reader {
                 .context("SESSION of its own")?;
             ensure!(session.answer.is_hit(), "SESSION found {session:?}");
             ensure!(
-                session.replica.revision >= local.replica.revision,
+                session.answer.version >= local.answer.version,
+                "the session went back from {local:?} to {session:?}"
+            );
+            // With placement, another holder may answer. It needs only the key's last change.
+            let is_same_replica = session.replica.node_id == local.replica.node_id;
+            ensure!(
+                !is_same_replica || session.replica.revision >= local.replica.revision,
                 "the node went back from {local:?} to {session:?}"
             );
             if let Some((key, token)) = self.writes.newest() {
