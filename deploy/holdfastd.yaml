@@ -354,6 +354,10 @@ cluster:
 ##       bypass: []
 ##       ## Statuses that remove the stored response instead of counting as an outage, such as 403 and 451.
 ##       withdraw_on: []
+##       ## How long the origin may take to begin a response, unless the upstream sets fetch_timeout.
+##       response_timeout: 60s
+##       ## How long a streamed body may pause.
+##       idle_timeout: 60s
 
 ## Defaults for all policies. Accepts every policy key except match, upstream, leases, warm, tags and
 ## max_bytes. Its `eviction` and `max_value_bytes` also apply to keys that match no policy.

@@ -6,7 +6,8 @@
 //! | `cli` | The commands of `holdfastd`, and the life of its process |
 //! | [`server`] | Builds, reloads and stops one node |
 //! | `redis` | The Redis server: commands, scripts and discovery |
-//! | [`api`] | Protocol front ends: gRPC, REST, proxies, the admin port and peer RPCs |
+//! | `proxy` | The HTTP proxy's front end |
+//! | [`api`] | Protocol front ends: gRPC, REST, the admin port and peer RPCs |
 //! | [`config`] | Parses and validates the configuration |
 //! | [`cache`] | The read path, the write path, watches and leases |
 //! | [`refresh`] | Fetches values from upstreams, once per key in the cluster |
@@ -41,6 +42,7 @@ mod access_times;
 mod cli;
 mod compat;
 mod eviction;
+mod proxy;
 mod redis;
 
 #[doc(hidden)]

@@ -368,11 +368,6 @@ impl FinishedGet {
         }
     }
 
-    /// Records the Get with this code instead of its error's.
-    pub(crate) fn record_as(&self, code: Code) {
-        self.operation.ended(code, "");
-    }
-
     /// Returns whether a holder is asked again: for a large value, or because its answer is older than
     /// what `seen` requires.
     pub(crate) fn must_repeat(&self, cache: &Cache, seen: &Token) -> bool {

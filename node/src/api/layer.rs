@@ -255,7 +255,7 @@ where
 }
 
 impl<B> RequestBody<B> {
-    pub(super) fn new(body: B, operation: Option<Arc<Operation>>) -> Self {
+    pub(crate) fn new(body: B, operation: Option<Arc<Operation>>) -> Self {
         Self {
             body,
             operation,
@@ -290,7 +290,7 @@ impl<B> Drop for RequestBody<B> {
 
 impl ResponseBody {
     /// Wraps the body of a response. `operation` is `None` if the request never waited.
-    pub(super) fn new(body: Body, operation: Option<Arc<Operation>>) -> Self {
+    pub(crate) fn new(body: Body, operation: Option<Arc<Operation>>) -> Self {
         Self { body, operation }
     }
 
@@ -298,16 +298,21 @@ impl ResponseBody {
         let Some(operation) = self.operation.clone() else {
             return bytes;
         };
-        let permit = operation.call().permit();
         // The last frame takes all that is left, which saves a second release under the budget's lock.
         let is_last = http_body::Body::is_end_stream(self);
         let share = if is_last { usize::MAX } else { bytes.len() };
-        Bytes::from_owner(ReservedBytes {
-            _reservation: permit.map(|permit| permit.split_reservation(share)),
-            _operation: operation,
-            bytes,
-        })
+        reserved(bytes, operation, share)
     }
+}
+
+/// Moves up to `share` of an operation's buffer space to `bytes`, which hold it until their last slice is dropped.
+pub(crate) fn reserved(bytes: Bytes, operation: Arc<Operation>, share: usize) -> Bytes {
+    let permit = operation.call().permit();
+    Bytes::from_owner(ReservedBytes {
+        _reservation: permit.map(|permit| permit.split_reservation(share)),
+        _operation: operation,
+        bytes,
+    })
 }
 
 impl http_body::Body for ResponseBody {

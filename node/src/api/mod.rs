@@ -5,7 +5,7 @@
 //! client port ─► layer                  ├─► request ─► cache
 //!                 └─ any other ─► http ─┘
 //!                                  └─ rest · cachish · dache
-//! proxy ports ─► http::proxy ──────────► request ─► cache
+//! proxy ports ─► proxy ────────────────► request ─► cache
 //! ```
 //! A front end only translates. Permissions, metrics and cache semantics are the same for all of them.
 
@@ -22,7 +22,7 @@ pub(crate) mod relay;
 pub(crate) mod usage;
 
 mod json;
-mod layer;
+pub(crate) mod layer;
 mod reconnect;
 
 use std::task::{Context, Poll};

@@ -9,10 +9,11 @@ use holdfast_proto::{
     Key,
     limits::{BATCH_KEYS_MAX, DEADLINE_DEFAULT, PEER_MESSAGE_BYTES_MAX},
     peer::{
-        EndTurnRequest, EndTurnResponse, FetchRequest, ForwardSetRequest, ForwardSetResponse,
-        Header, ReadRequest, ReadResponse, ReportReadsRequest, ReportReadsResponse,
-        ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse,
-        ShareTokenRequest, ShareTokenResponse, TakeTurnRequest, TakeTurnResponse,
+        CallOriginRequest, EndTurnRequest, EndTurnResponse, FetchRequest, ForwardSetRequest,
+        ForwardSetResponse, Header, ReadRequest, ReadResponse, ReportReadsRequest,
+        ReportReadsResponse, ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest,
+        ReportUsageResponse, ShareTokenRequest, ShareTokenResponse, TakeTurnRequest,
+        TakeTurnResponse,
         refresh_service_server::{RefreshService, RefreshServiceServer},
     },
     timeline::Millis,
@@ -26,7 +27,7 @@ use crate::{
     access_times::ReadReport,
     cache::{Cache, relay::while_in_service},
     error::Error,
-    refresh::{FetchResponseStream, Refresher},
+    refresh::{CallOriginStream, FetchResponseStream, Refresher},
     request::{
         ForwardedRequest, Operation, Operations,
         auth::{ClientRequest as _, Subject},
@@ -96,11 +97,20 @@ impl PeerServer {
     }
 }
 
+/// Returns the message of a stream that has its header.
+async fn first_message<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
+    let first = tokio::time::timeout(FIRST_WITHIN, stream.message()).await;
+    let first = first.map_err(|_| Status::deadline_exceeded("the stream has no header"))??;
+    first.ok_or_else(|| Status::invalid_argument("the stream has no header"))
+}
+
 holdfast_proto::serve! {
     impl RefreshService for PeerServer {
         type FetchStream = FetchResponseStream;
+        type CallOriginStream = CallOriginStream;
 
         fn fetch(Streaming<FetchRequest>) -> FetchResponseStream;
+        fn call_origin(Streaming<CallOriginRequest>) -> CallOriginStream;
         fn report_reads(ReportReadsRequest) -> ReportReadsResponse;
         fn forward_set(ForwardSetRequest) -> ForwardSetResponse;
         fn report_upstreams(ReportUpstreamsRequest) -> ReportUpstreamsResponse;
@@ -118,12 +128,24 @@ impl PeerServer {
         request: Request<Streaming<FetchRequest>>,
     ) -> Result<Response<FetchResponseStream>, Status> {
         let mut questions = request.into_inner();
-        let first = tokio::time::timeout(FIRST_WITHIN, questions.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("the stream has no header"))??;
-        let first = first.ok_or_else(|| Status::invalid_argument("the stream has no header"))?;
+        let first = first_message(&mut questions).await?;
         let replica = self.checked(first.header.as_ref())?;
         let server = self.refresher.fetch_server();
         Ok(Response::new(server.serve(replica, first, questions)))
+    }
+
+    async fn call_origin(
+        &self,
+        request: Request<Streaming<CallOriginRequest>>,
+    ) -> Result<Response<CallOriginStream>, Status> {
+        let mut requests = request.into_inner();
+        let first = first_message(&mut requests).await?;
+        let replica = self.checked(first.header.as_ref())?;
+        Ok(Response::new(
+            self.refresher
+                .origin_calls()
+                .serve(replica, first, requests),
+        ))
     }
 
     async fn report_reads(

@@ -228,6 +228,7 @@ fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> Explic
         max_value_bytes: inherited.max_value_bytes || fields.has("max_value_bytes"),
         soft_timeout: inherited.soft_timeout || fields.has("soft_timeout"),
         hard_timeout: inherited.hard_timeout || fields.has("hard_timeout"),
+        error_ttl: inherited.error_ttl || fields.has("error_ttl"),
         retry_cap: inherited.retry_cap || fields.has("retry_cap"),
         refresh: inherited.refresh || fields.has("refresh"),
         min_refresh_interval: inherited.min_refresh_interval || fields.has("min_refresh_interval"),

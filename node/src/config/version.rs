@@ -130,9 +130,14 @@ const PROXY_CHANGES: &[VersionChange] = &[
         },
     },
     VersionChange {
-        effect: "a fetch stores a response that passed through, and counts against the upstream's limits",
+        effect: "earlier failures refuse no miss or write, unless `breaker` or `error_ttl` is set, and `Retry-After` first holds only its endpoint",
         kept_by: None,
-        applies: |keys| keys.upstream_has("rate_limit") || keys.upstream_has("max_concurrent"),
+        applies: |_| true,
+    },
+    VersionChange {
+        effect: "a HEAD is sent as a HEAD, and a range of items is cached",
+        kept_by: None,
+        applies: |_| true,
     },
     VersionChange {
         effect: "requests pass through without a limit on their number, unless the upstream sets `max_concurrent`",

@@ -9,13 +9,14 @@ use arc_swap::ArcSwap;
 use holdfast_proto::{
     database,
     timeline::{Millis, Phase},
+    v1::Origin,
 };
 use holdfast_raft::View;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     policy::{
-        Matched, Policies, Policy, directives,
+        Matched, Policies, Policy, directives, millis,
         proxy::ProxySettings,
         source::{SourceHash, SourceHistory},
         write::WriteRules,
@@ -194,6 +195,24 @@ impl Rules {
             .proxy_of(key)
             .is_some_and(is_required_by_proxy)
             || (phase == Phase::StaleOnError && is_required_by_origin())
+    }
+
+    /// Returns whether `no_cache` or `network_first` may call the upstream: not while the stored value is
+    /// fresh and was fetched within the policy's `min_recheck_interval`.
+    pub(crate) fn may_recheck(&self, key: &[u8], live: Option<&View>, now: Millis) -> bool {
+        let is_fetched =
+            |view: &&View| view.origin() == Origin::Fetched && view.phase(now) == Phase::Fresh;
+        let Some(view) = live.filter(is_fetched) else {
+            return true;
+        };
+        // `fetched_at` includes the origin's `Age`. An entry that has directives was last changed by its fetch.
+        let checked_at = if view.directives().is_some() {
+            view.changed_at()
+        } else {
+            view.timeline().fetched_at
+        };
+        let interval = self.policy_set().explicit(key).min_recheck_interval;
+        now.saturating_sub(checked_at) >= millis(interval)
     }
 
     /// Returns the rules for a value that a client writes.

@@ -6,13 +6,13 @@
 //! - `breaker` decides whether an origin is failing, and holds back the calls that an outage hits.
 //! - `reads` records reads, and reports a follower's to the leader. `demand` draws conclusions from them.
 //! - `remote` carries followers' fetch requests to the leader.
-//! - `proxy` carries the requests of HTTP proxies to flights, and limits those that pass through.
+//! - `proxy` makes the calls of HTTP proxies, whose responses can stream and are stored as a side effect.
 //! - `runway` estimates when values expire while their upstream is not called.
 //! - `tokens` carries the upstreams' OAuth 2 tokens between nodes.
 //! - `failover` lets a node that has long had no leader, or reached no holder, fetch into a local overlay.
 //!
-//! Outside failover mode, only the leader of a key's shard calls the upstream, with at most one flight
-//! per key and term. A fetch that fails, or that a newer write overtakes, leaves the stored value
+//! Outside failover mode, and apart from a proxy's calls, only the leader of a key's shard calls the upstream,
+//! with at most one flight per key and term. A fetch that fails, or that a newer write overtakes, leaves the stored value
 //! unchanged. All queues and waits are bounded. A node that does not hold a key's shard only reports
 //! reads and invalidations to the leader, again outside failover mode.
 
@@ -72,7 +72,11 @@ pub(crate) use self::{
         leader_check::fetch_with_leader_check,
         outcome::{FetchConsistency, FetchReport, FetchTimes, NOT_FOUND_TYPE},
     },
-    proxy::{ProxyCall, direct::DirectRequest},
+    proxy::{
+        Disposition, Fault, OriginCalls, PassedCall, ProxyRead, Relayed, Reply, StoredState,
+        StoredUse,
+        peer::{CallOriginStream, older::OlderReply},
+    },
     remote::server::FetchResponseStream,
 };
 use crate::{access_times::AccessTimes, policy::Policy};

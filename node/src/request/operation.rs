@@ -30,6 +30,7 @@ use super::{
     admission::{Admission, RequestInfo, not_applied},
     auth::{ClientRequest, Principal, Subject},
     capacity::{Full, Permit, STALL_TIMEOUT},
+    lookups::MISS_WAIT,
     value_charges::{Delivery, ValueId},
     waits::{self, Waits},
 };
@@ -133,14 +134,6 @@ impl Operation {
             },
             admission,
         })
-    }
-
-    /// Holds buffer space for the response to a read that is already recorded, if there is any.
-    pub(crate) fn for_response(admission: Admission, bytes: usize) -> Option<Arc<Self>> {
-        let operation = Self::start(admission, Method::GET, None).ok()?;
-        operation.hold(bytes).ok()?;
-        operation.call.permit()?.try_reserve_response(bytes).ok()?;
-        Some(Arc::new(operation))
     }
 
     /// Holds one more response of `bytes`, in an operation that holds nothing else, if `reserve` gets its
@@ -329,33 +322,76 @@ impl Operation {
         T: Answered,
         F: Future<Output = Result<T, Error>>,
     {
-        let buffered = async {
-            let mut response = read.await?;
-            let bytes = response.bytes();
-            self.hold(bytes)?;
-            let Some(permit) = self.call.permit() else {
-                return Ok(response);
-            };
-            if !try_buffer(permit, &mut response, delivery, false) {
-                let shared = shared_value(&mut response, delivery).map(|(id, _)| id);
-                if permit.holds_read() {
-                    self.wait_for_buffers(bytes, shared).await?;
-                } else {
-                    drop(response);
-                    self.wait_for_buffers(bytes, shared).await?;
-                    response = Box::pin(again()).await?;
-                }
-                if !try_buffer(permit, &mut response, delivery, true) {
-                    let bytes = response.bytes();
-                    self.reserve_response(bytes).await?;
-                    // The response has its space either way, and this lets later ones share it.
-                    try_buffer(permit, &mut response, delivery, true);
-                }
-            }
-            permit.release_read();
-            Ok(response)
+        self.run(Box::pin(self.buffer_read(delivery, read, again)))
+            .await
+    }
+
+    /// Does the work of [`run_read_from`](Self::run_read_from), without a deadline and without recording it.
+    pub(crate) async fn buffer_read<T, F>(
+        &self,
+        delivery: Delivery,
+        read: impl Future<Output = Result<T, Error>>,
+        again: impl FnOnce() -> F,
+    ) -> Result<T, Error>
+    where
+        T: Answered,
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut response = read.await?;
+        let bytes = response.bytes();
+        self.hold(bytes)?;
+        let Some(permit) = self.call.permit() else {
+            return Ok(response);
         };
-        self.run(Box::pin(buffered)).await
+        if !try_buffer(permit, &mut response, delivery, false) {
+            let shared = shared_value(&mut response, delivery).map(|(id, _)| id);
+            if permit.holds_read() {
+                self.wait_for_buffers(bytes, shared).await?;
+            } else {
+                drop(response);
+                self.wait_for_buffers(bytes, shared).await?;
+                response = Box::pin(again()).await?;
+            }
+            if !try_buffer(permit, &mut response, delivery, true) {
+                let bytes = response.bytes();
+                self.reserve_response(bytes).await?;
+                // The response has its space either way, and this lets later ones share it.
+                try_buffer(permit, &mut response, delivery, true);
+            }
+        }
+        permit.release_read();
+        Ok(response)
+    }
+
+    /// Gives up the space that a read has reserved for a value which it does not send.
+    pub(crate) fn release_buffers(&self) {
+        if let Some(permit) = self.call.permit() {
+            permit.release_read();
+            permit.shrink_response(0);
+        }
+    }
+
+    /// Moves the request to the pool of waiting ones, until the result is dropped.
+    pub(crate) fn park(&self) -> Result<impl Sized, Error> {
+        let parked = self.call.permit().map(Permit::park).transpose();
+        parked.map_err(|Full| self.overloaded("too many requests are waiting; retry later"))
+    }
+
+    /// Runs a proxy's call to its origin, which has timeouts of its own. It counts as a miss unless it ends
+    /// at once.
+    pub(crate) async fn wait_for_origin<T>(
+        self: &Arc<Self>,
+        mut call: impl Future<Output = T> + Unpin,
+    ) -> Result<T, Error> {
+        if let Poll::Ready(done) = futures::poll!(&mut call) {
+            return Ok(done);
+        }
+        let _parked = self.park()?;
+        let waited = async {
+            let _waiting = waits::waiting_for(MISS_WAIT);
+            call.await
+        };
+        Ok(waits::measured(self.clone(), waited).await)
     }
 
     /// Waits until the response has `bytes` of buffer space.

@@ -4,12 +4,10 @@ use futures::{FutureExt as _, future::join_all};
 
 use super::{NodeComponents, client_windows};
 use crate::{
-    api::{
-        ClosePolicy, Reconnect,
-        http::proxy::{Proxy, ProxyConnection},
-    },
+    api::{ClosePolicy, Reconnect},
     config::Config,
     net::{self, Caller, Protocol, ServerHandle, TcpListener},
+    proxy::{Proxy, ProxyConnection},
 };
 
 impl NodeComponents {

@@ -28,7 +28,7 @@ pub(super) struct BodyBudget {
 }
 
 /// A reservation in a [`BodyBudget`], released on drop.
-pub(super) type BodyPermit = OwnedSemaphorePermit;
+pub type BodyPermit = OwnedSemaphorePermit;
 
 impl BodyWorkers {
     /// Runs `work` on a body of `bytes` bytes, inline if it is small. Fails if the work panics.
@@ -61,6 +61,12 @@ impl BodyBudget {
     pub(super) fn new(bytes: u64) -> Self {
         let free_kib = Arc::new(Semaphore::new(bytes.div_ceil(KIB) as usize));
         Self { bytes, free_kib }
+    }
+
+    /// Reserves `bytes`, capped at the whole budget, if they are free.
+    pub(super) fn try_reserve(&self, bytes: u64) -> Option<BodyPermit> {
+        let kib = u32::try_from(bytes.min(self.bytes).div_ceil(KIB)).ok()?;
+        self.free_kib.clone().try_acquire_many_owned(kib).ok()
     }
 
     /// Waits to reserve `bytes`, capped at the whole budget. A fetch must reserve only once, so

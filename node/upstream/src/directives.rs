@@ -20,6 +20,7 @@ pub struct ExplicitSettings {
     pub soft_timeout: bool,
     pub hard_timeout: bool,
     pub retry_cap: bool,
+    pub error_ttl: bool,
     pub refresh: bool,
     pub min_refresh_interval: bool,
     /// How long a fetch satisfies `no_cache` and `network_first` reads. Zero unless it is set.

@@ -40,17 +40,18 @@ use holdfast_proto::peer::{
 use holdfast_proto::{
     limits::PEER_MESSAGE_BYTES_MAX,
     peer::{
-        AcceptRequest, AcceptResponse, AppendRequest, AppendResponse, ChangeMemberRequest,
-        ChangeMemberResponse, DrainRequest, DrainResponse, EndTurnRequest, EndTurnResponse,
-        FetchRequest, FetchResponse, FindCursorRequest, FindCursorResponse, ForwardSetRequest,
-        ForwardSetResponse, Header, HelloRequest, HelloResponse, JoinRequest, JoinResponse,
-        PreVoteRequest, PreVoteResponse, ProposeManyRequest, ProposeManyResponse, ProposeRequest,
-        ProposeResponse, ReadIndexRequest, ReadIndexResponse, ReadRequest, ReadResponse,
-        ReplyHeader, ReportReadsRequest, ReportReadsResponse, ReportRequest, ReportResponse,
-        ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse,
-        ShareTokenRequest, ShareTokenResponse, SyncScriptsRequest, SyncScriptsResponse,
-        TakeTurnRequest, TakeTurnResponse, TransferLeaderRequest, TransferLeaderResponse,
-        VoteRequest, VoteResponse, membership_service_client::MembershipServiceClient,
+        AcceptRequest, AcceptResponse, AppendRequest, AppendResponse, CallOriginRequest,
+        CallOriginResponse, ChangeMemberRequest, ChangeMemberResponse, DrainRequest, DrainResponse,
+        EndTurnRequest, EndTurnResponse, FetchRequest, FetchResponse, FindCursorRequest,
+        FindCursorResponse, ForwardSetRequest, ForwardSetResponse, Header, HelloRequest,
+        HelloResponse, JoinRequest, JoinResponse, PreVoteRequest, PreVoteResponse,
+        ProposeManyRequest, ProposeManyResponse, ProposeRequest, ProposeResponse, ReadIndexRequest,
+        ReadIndexResponse, ReadRequest, ReadResponse, ReplyHeader, ReportReadsRequest,
+        ReportReadsResponse, ReportRequest, ReportResponse, ReportUpstreamsRequest,
+        ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse, ShareTokenRequest,
+        ShareTokenResponse, SyncScriptsRequest, SyncScriptsResponse, TakeTurnRequest,
+        TakeTurnResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        membership_service_client::MembershipServiceClient,
         redis_service_client::RedisServiceClient, refresh_service_client::RefreshServiceClient,
         replica_service_client::ReplicaServiceClient,
     },
@@ -227,6 +228,25 @@ impl Peers {
             }
             Err(_) => Err(CallError::Timeout),
         }
+    }
+
+    /// Opens the stream of one proxied call to a member, over the connection with this number. The first
+    /// request must carry the header. The caller limits the wait.
+    #[doc(hidden)]
+    pub async fn open_origin_call(
+        &self,
+        to: u64,
+        connection: usize,
+        requests: impl Stream<Item = CallOriginRequest> + Send + 'static,
+    ) -> Result<Streaming<CallOriginResponse>, CallError> {
+        let address = self.address_of(to)?;
+        let channel = self
+            .channels
+            .to(&address, ChannelPurpose::Proxy(connection));
+        let mut client = RefreshServiceClient::new(channel)
+            .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
+        Ok(client.call_origin(requests).await?.into_inner())
     }
 
     /// Opens a stream of calls for keys to a holder. The caller limits the wait.

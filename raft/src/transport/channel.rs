@@ -16,6 +16,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The HTTP/2 window: the bandwidth-delay product of a fast link to a distant region.
 const WINDOW_BYTES: u32 = 16 << 20;
+/// The receiver's credit bounds each stream of a proxy. Those that are not being read must not block the others.
+const PROXY_WINDOW_BYTES: u32 = 1 << 30;
 
 /// Selects a channel, so that heartbeats and votes never queue behind appends, and neither queues
 /// behind a snapshot.
@@ -30,6 +32,8 @@ pub enum ChannelPurpose {
     Bulk,
     /// Relayed watches, which may be more than one connection can carry. Each number has its own.
     Watch(usize),
+    /// A proxy's calls, one stream each. Each number has a connection of its own.
+    Proxy(usize),
 }
 
 pub(super) struct Channels {
@@ -58,6 +62,7 @@ impl Channels {
         }
         let channel = match purpose {
             ChannelPurpose::Fetch | ChannelPurpose::Watch(_) => dial(address, &self.links),
+            ChannelPurpose::Proxy(_) => dial_with(address, &self.links, PROXY_WINDOW_BYTES),
             ChannelPurpose::Append
             | ChannelPurpose::Forward
             | ChannelPurpose::Control
@@ -70,9 +75,10 @@ impl Channels {
             ChannelPurpose::Append | ChannelPurpose::Forward | ChannelPurpose::Bulk => {
                 PeerChannel::paced(channel, self.clock.clone())
             }
-            ChannelPurpose::Control | ChannelPurpose::Fetch | ChannelPurpose::Watch(_) => {
-                PeerChannel::unpaced(channel)
-            }
+            ChannelPurpose::Control
+            | ChannelPurpose::Fetch
+            | ChannelPurpose::Watch(_)
+            | ChannelPurpose::Proxy(_) => PeerChannel::unpaced(channel),
         };
         open.insert((address.to_owned(), purpose), channel.clone());
         channel
@@ -91,6 +97,10 @@ impl Channels {
 /// Creates a lazy channel that resolves its host name at each dial. A failed dial fails the waiting
 /// requests, and the next request dials again.
 pub(super) fn dial(address: &str, links: &Arc<PeerLinks>) -> Channel {
+    dial_with(address, links, WINDOW_BYTES)
+}
+
+fn dial_with(address: &str, links: &Arc<PeerLinks>, connection_window: u32) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://address.invalid"));
     let links = links.clone();
@@ -99,6 +109,6 @@ pub(super) fn dial(address: &str, links: &Arc<PeerLinks>) -> Channel {
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(connection_window)
         .connect_with_connector_lazy(tower::service_fn(move |to| connect(to, links.clone())))
 }

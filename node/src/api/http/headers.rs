@@ -14,13 +14,13 @@ use crate::error::Error;
 
 /// The request directives of `Cache-Control` that the cache honours.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct CacheControl {
-    pub(super) no_cache: bool,
-    pub(super) only_if_cached: bool,
+pub(crate) struct CacheControl {
+    pub(crate) no_cache: bool,
+    pub(crate) only_if_cached: bool,
     /// In seconds.
-    pub(super) max_age: Option<u64>,
+    pub(crate) max_age: Option<u64>,
     /// Seconds past expiry; `u64::MAX` accepts any staleness.
-    pub(super) max_stale: Option<u64>,
+    pub(crate) max_stale: Option<u64>,
 }
 
 /// `If-Match` or `If-None-Match`.
@@ -73,7 +73,7 @@ pub(super) fn query(query: Option<&str>) -> Map<String, Value> {
 
 impl CacheControl {
     /// Parses the header, ignoring unknown and malformed directives.
-    pub(super) fn of(headers: &HeaderMap) -> Self {
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
         let mut control = Self::default();
         let lines = headers.get_all(CACHE_CONTROL).iter();
         let lines = lines.filter_map(|line| line.to_str().ok());

@@ -12,12 +12,11 @@ pub(crate) mod cachish;
 mod dache;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-mod headers;
+pub(crate) mod headers;
 mod json_body;
 mod json_text;
-mod problem;
-pub(crate) mod proxy;
-mod rest;
+pub(crate) mod problem;
+pub(crate) mod rest;
 
 use std::{
     convert::Infallible,
@@ -54,7 +53,8 @@ use crate::{
 /// The client's timeout, such as `800ms`.
 const TIMEOUT: HeaderName = HeaderName::from_static("holdfast-timeout");
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-const SANDBOX_POLICY: HeaderValue = HeaderValue::from_static("sandbox; default-src 'none'");
+pub(crate) const SANDBOX_POLICY: HeaderValue =
+    HeaderValue::from_static("sandbox; default-src 'none'");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// The headers of a GET's response, which has the most.
 const RESPONSE_HEADERS: usize = 11;
@@ -86,10 +86,10 @@ pub(crate) struct HttpHandler {
 }
 
 /// A request that has been authenticated and admitted, but not yet authorized.
-struct AdmittedRequest {
-    operation: Arc<Operation>,
-    head: Parts,
-    body: Pin<Box<dyn http_body::Body<Data = Bytes, Error = Status> + Send + Sync>>,
+pub(crate) struct AdmittedRequest {
+    pub(crate) operation: Arc<Operation>,
+    pub(crate) head: Parts,
+    pub(crate) body: Pin<Box<dyn http_body::Body<Data = Bytes, Error = Status> + Send + Sync>>,
 }
 
 impl Http {
@@ -239,7 +239,7 @@ impl AdmittedRequest {
     }
 
     /// Reads the whole body. If it is too large, the error names `field`.
-    async fn body(&mut self, field: &'static str) -> Result<Bytes, Error> {
+    pub(crate) async fn body(&mut self, field: &'static str) -> Result<Bytes, Error> {
         let declared = self.body.size_hint().upper();
         let declared = declared.and_then(|bytes| usize::try_from(bytes).ok());
         let capacity = declared.unwrap_or(usize::MAX).min(CLIENT_MESSAGE_BYTES_MAX);
@@ -315,7 +315,7 @@ fn respond(response: Response<Body>) -> ResponseFuture {
 
 /// Returns whether a browser sent the request from another origin. Such a page cannot read the
 /// response, but could write to a node without authentication, as on a developer's machine.
-fn is_cross_origin<B>(request: &Request<B>) -> bool {
+pub(crate) fn is_cross_origin<B>(request: &Request<B>) -> bool {
     let Some(origin) = request.headers().get(ORIGIN) else {
         return false;
     };

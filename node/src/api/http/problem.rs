@@ -19,12 +19,12 @@ use crate::{
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 const CREDENTIALS: HeaderValue = HeaderValue::from_static("Bearer, Basic realm=\"holdfast\"");
 
-pub(super) fn of(error: Error) -> Response<Body> {
+pub(crate) fn of(error: Error) -> Response<Body> {
     let status = status(&error);
     with_status(error, status)
 }
 
-pub(super) fn with_status(error: Error, status: StatusCode) -> Response<Body> {
+pub(crate) fn with_status(error: Error, status: StatusCode) -> Response<Body> {
     let Details {
         reason,
         message,
@@ -61,7 +61,7 @@ pub(super) fn with_status(error: Error, status: StatusCode) -> Response<Body> {
 }
 
 /// Builds a problem response. `more` holds its extension members.
-pub(super) fn problem(
+pub(crate) fn problem(
     status: StatusCode,
     title: &str,
     detail: &str,
@@ -83,7 +83,7 @@ pub(super) fn no_such_path() -> Response<Body> {
     problem(StatusCode::NOT_FOUND, "Path not found.", detail, Map::new())
 }
 
-pub(super) fn cross_origin() -> Response<Body> {
+pub(crate) fn cross_origin() -> Response<Body> {
     let detail = "Browser requests from another origin are not allowed. Send the request from your own server. If this page is behind a proxy, make the proxy forward the `Host` header (nginx: `proxy_set_header Host $http_host`).";
     let title = "Cross-origin request refused.";
     problem(StatusCode::FORBIDDEN, title, detail, Map::new())
@@ -109,7 +109,7 @@ fn whole_seconds(wait: Duration) -> u64 {
     wait.as_secs() + u64::from(wait.subsec_nanos() > 0 || wait.is_zero())
 }
 
-pub(super) fn status(error: &Error) -> StatusCode {
+pub(crate) fn status(error: &Error) -> StatusCode {
     match error.reason() {
         reason::VERSION_CONFLICT => return StatusCode::PRECONDITION_FAILED,
         reason::TOO_LARGE => return StatusCode::PAYLOAD_TOO_LARGE,

@@ -35,12 +35,12 @@ use crate::{
     cache::checked_key,
     error::Error,
     policy::{
-        Policy, Read, millis,
+        Policy, Read,
         rules::{CurrentRules, FetchingPolicy, Rules},
     },
     refresh::{Refresher, is_due},
     telemetry::metrics::{Metrics, usage::ReadState},
-    upstream::http::reverse::is_copy,
+    upstream::http::reverse::is_response,
 };
 
 part! {
@@ -128,19 +128,19 @@ impl Evaluator {
                 };
                 return Ok(answer::placeholder(policy, status));
             }
-            (live, Some(_)) if fetch.no_cache && may_recheck(rules, key, live.as_ref(), now) => {
+            (live, Some(_)) if fetch.no_cache && rules.may_recheck(key, live.as_ref(), now) => {
                 Wait::Refetch(live)
             }
             (Some(live), Some(_)) if !is_young(&live) => Wait::Refetch(Some(live)),
             (live, Some(policy))
                 if policy.read == Read::NetworkFirst
-                    && may_recheck(rules, key, live.as_ref(), now) =>
+                    && rules.may_recheck(key, live.as_ref(), now) =>
             {
                 Wait::NetworkFirst(live)
             }
             (Some(live), Some(policy))
                 if rules.must_revalidate(key, &live, policy, now)
-                    && self.may_wait(rules, key, &live, policy, policy.hard_timeout) =>
+                    && self.may_wait(key, &live, policy, policy.hard_timeout) =>
             {
                 Wait::Revalidation(live)
             }
@@ -148,7 +148,7 @@ impl Evaluator {
                 if phase == Some(Phase::StaleOnError)
                     && may_fetch
                     && let limit = refresh_wait(rules, fetch, key, policy)
-                    && self.may_wait(rules, key, &live, policy, limit) =>
+                    && self.may_wait(key, &live, policy, limit) =>
             {
                 Wait::Refresh(live, limit)
             }
@@ -184,19 +184,9 @@ impl Evaluator {
         overlaid.flatten().or(view)
     }
 
-    /// Returns whether a read of a stale value goes on to wait. For a proxy's key that depends on the
-    /// caller's request, which only the wait has.
-    fn may_wait(
-        &self,
-        rules: &Rules,
-        key: &Key,
-        view: &View,
-        policy: &Policy,
-        limit: Duration,
-    ) -> bool {
-        !limit.is_zero()
-            && (rules.policy_set().proxy_of(key).is_some()
-                || self.refresher.is_worth_waiting(key, view, policy, limit))
+    /// Returns whether a read of a stale value goes on to wait.
+    fn may_wait(&self, key: &Key, view: &View, policy: &Policy, limit: Duration) -> bool {
+        !limit.is_zero() && self.refresher.is_worth_waiting(key, view, policy, limit)
     }
 
     /// Returns the upstream status of a key that has a value. `due` means past its refresh point.
@@ -283,8 +273,8 @@ impl Evaluator {
             |policy| is_due(view, policy, now),
         );
         let fresh_until = view.timeline().fresh_until;
-        // A proxy reads its copy for outages without serving it.
-        if now >= fresh_until && !is_copy(view.content_type()) {
+        // A proxy also reads responses that it does not serve, and so counts those that it does by itself.
+        if now >= fresh_until && !is_response(view.content_type()) {
             let past = Duration::from_millis(now - fresh_until);
             self.metrics.served_stale(past);
         }
@@ -312,24 +302,6 @@ impl Evaluator {
             None => answer::miss(self.absent_upstream_status(&key, policy)),
         })
     }
-}
-
-/// Returns whether `no_cache` or `network_first` may call the upstream: not while the stored value is
-/// fresh and was fetched within the policy's `min_recheck_interval`.
-fn may_recheck(rules: &Rules, key: &Key, live: Option<&View>, now: Millis) -> bool {
-    let is_fetched =
-        |view: &&View| view.origin() == v1::Origin::Fetched && view.phase(now) == Phase::Fresh;
-    let Some(view) = live.filter(is_fetched) else {
-        return true;
-    };
-    // `fetched_at` includes the origin's `Age`. An entry that has directives was last changed by its fetch.
-    let checked_at = if view.directives().is_some() {
-        view.changed_at()
-    } else {
-        view.timeline().fetched_at
-    };
-    let interval = rules.policy_set().explicit(key).min_recheck_interval;
-    now.saturating_sub(checked_at) >= millis(interval)
 }
 
 /// Returns how long a read waits for the refresh of a value past `stale_while_revalidate`.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_proto::{
-    Revision, ShardId, Token,
+    Key, Revision, ShardId, Token,
     limits::BATCH_BYTES_MAX,
     peer::{
         RelayedAnswer, RelayedBatchGet, RelayedGet,
@@ -36,14 +36,15 @@ use crate::{
         relay::{
             Relay,
             coalesce::{HolderAnswer, SharedCalls},
-            response_of, unexpected_response,
+            unexpected_response,
         },
         router::Router,
     },
     error::Error,
-    refresh::{ProxyCall, Refresher},
+    refresh::{OlderReply, Refresher},
     request::Call,
     telemetry::metrics::Metrics,
+    upstream::http::reverse::ProxyRequest,
 };
 
 /// The values that all holders together may return to a batch without a reservation.
@@ -121,8 +122,8 @@ impl RemoteReads {
         request: &v1::GetRequest,
         deadline: &Deadline,
     ) -> Result<Option<(v1::GetResponse, Provenance)>, Error> {
-        let (route, proxy) = (self.router.route_of(&request.key)?, ProxyCall::current());
-        if self.unheld.skips_holders(route, proxy.is_some()) {
+        let route = self.router.route_of(&request.key)?;
+        if self.unheld.skips_holders(route) {
             let read = Box::pin(self.unheld.get(route, request, deadline)).await;
             // A holder that has returned in the meantime answers instead.
             if route.unserved_since().is_some() {
@@ -141,8 +142,7 @@ impl RemoteReads {
             None
         };
         // Boxed, because its future would be most of a shared read's.
-        let alone =
-            |bytes_max| Box::pin(self.get_alone(route, request, bytes_max, proxy, deadline));
+        let alone = |bytes_max| Box::pin(self.get_alone(route, request, bytes_max, deadline));
         let (answer, provenance) = match shared {
             // Only the shared reply lacked room. A higher limit tells the holder not to count it again.
             Some(HolderAnswer::ValueBytes(bytes)) if response_bytes(bytes) <= UNRESERVED_BYTES => {
@@ -171,28 +171,15 @@ impl RemoteReads {
         route: &Route,
         request: &v1::GetRequest,
         value_bytes_max: usize,
-        proxy: Option<Arc<ProxyCall>>,
         deadline: &Deadline,
     ) -> Result<(HolderAnswer, Provenance), Error> {
-        let proxy_request = proxy.as_ref().map(|proxy| proxy.request.encode());
         let relayed = Request::Get(RelayedGet {
             request: Some(request.clone()),
             value_bytes_max: value_bytes_max as u64,
-            proxy_request: proxy_request.unwrap_or_default(),
+            proxy_request: Bytes::new(),
         });
         self.metrics.routed_calls.inc();
-        let reply = self.relay.call_for_reply(route, relayed, deadline).await?;
-        if let Some(proxy) = proxy {
-            if matches!(reply.response, Some(Response::Error(_))) {
-                let error = Some(&reply.error_response[..]).filter(|error| !error.is_empty());
-                let proxies = self.refresher.proxies();
-                proxies.set_error_response(&request.key, error);
-            }
-            if !reply.private_response.is_empty() {
-                proxy.set_private_response(reply.private_response.clone());
-            }
-        }
-        match response_of(reply)? {
+        match self.relay.call(route, relayed, deadline).await? {
             Response::Get(answer) => {
                 let provenance = provenance_of(&answer);
                 let response = answer.response.ok_or_else(unexpected_response)?;
@@ -266,7 +253,7 @@ impl RemoteReads {
         };
         let keys = part.indexes.iter().map(|&index| batch.keys[index].clone());
         let (keys, deadline) = (Vec::from_iter(keys), &batch.call.deadline);
-        if self.unheld.skips_holders(route, false) {
+        if self.unheld.skips_holders(route) {
             let read = Box::pin(
                 self.unheld
                     .batch_get(route, &keys, &batch.options, deadline),
@@ -300,9 +287,18 @@ impl RemoteReads {
         self.metrics.reads_routed.inc_by(keys as u64);
     }
 
-    /// Returns the origin's last error response to a proxied request for the key.
-    pub(in crate::cache) fn proxy_error(&self, key: &[u8]) -> Option<Bytes> {
-        self.refresher.proxies().error_response(key)
+    /// Answers a Get for the caller of an older node's proxy, with the fields of its reply.
+    pub(in crate::cache) async fn read_for_older(
+        &self,
+        key: &Key,
+        request: ProxyRequest,
+        get: &v1::GetRequest,
+    ) -> OlderReply {
+        let is_forced = get.no_cache || get.max_age.is_some();
+        self.refresher
+            .origin_calls()
+            .read_for_older(key, request, is_forced)
+            .await
     }
 }
 

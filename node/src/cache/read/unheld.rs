@@ -4,7 +4,7 @@
 //! only the overlay can have it. Every other read fails. This node cannot know that a key is absent, so
 //! it never reports a miss.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -30,9 +30,6 @@ use crate::{
     refresh::Refresher,
 };
 
-/// How long the holders may be silent before a proxy's read fails at once. The proxy can ask the origin.
-const PROXY_PATIENCE: Duration = Duration::from_secs(1);
-
 part! {
     /// Serves the shards that this node does not hold, while it reaches no holder.
     pub(in crate::cache) struct UnheldReads {
@@ -47,9 +44,8 @@ part! {
 impl UnheldReads {
     /// Returns whether a read is answered here. The holders are then polled early, because the read
     /// would not notice their return.
-    pub(super) fn skips_holders(&self, route: &Route, is_proxied: bool) -> bool {
-        let skips = self.refresher.context().unheld_outage(route).is_some()
-            || is_proxied && route.unserved_for() >= Some(PROXY_PATIENCE);
+    pub(super) fn skips_holders(&self, route: &Route) -> bool {
+        let skips = self.refresher.context().unheld_outage(route).is_some();
         if skips {
             route.refresh();
         }

@@ -10,6 +10,7 @@
 
 pub(super) mod coalesce;
 pub(crate) mod lag_bound;
+mod older_proxy;
 mod serve;
 mod stream;
 
@@ -72,7 +73,7 @@ impl Relay {
     }
 
     /// Like [`Self::call`], but leaves the replica's error in its reply.
-    pub(super) async fn call_for_reply(
+    async fn call_for_reply(
         &self,
         route: &Route,
         request: Request,

@@ -22,7 +22,6 @@ use crate::{
         txn::load::{load_entries, measure_values},
     },
     error::Error,
-    refresh::ProxyCall,
     request::Call,
     upstream::http::reverse::ProxyRequest,
 };
@@ -177,23 +176,18 @@ impl Cache {
         let Some(request) = &get.request else {
             return error_reply(0, Error::field("request", "the call contains no Get"));
         };
-        let proxy = ProxyRequest::decode(&get.proxy_request).map(ProxyCall::new);
-        let read = async {
-            match read {
-                Some(read) => self.reads().resume_get(read, request, call).await,
-                None => self.reads().get(request.clone(), call).await,
-            }
-        };
-        let result = ProxyCall::scope(proxy.clone(), Box::pin(read)).await;
-        let has_failed = proxy.is_some() && result.is_err();
-        let error_response = has_failed.then(|| self.remote().proxy_error(&request.key));
-        let private_response = proxy.and_then(|proxy| proxy.take_private_response());
-        let answer = |(response, provenance)| relayed_answer(&get, response, provenance);
-        KeyReply {
-            private_response: private_response.unwrap_or_default(),
-            error_response: error_response.flatten().unwrap_or_default(),
-            ..reply(0, result.map(answer))
+        if let Some(proxied) = ProxyRequest::decode(&get.proxy_request)
+            && !request.only_if_cached
+            && let Ok(key) = checked_key(request.key.clone())
+        {
+            return Box::pin(self.serve_older_proxy(&get, &key, proxied, call)).await;
         }
+        let result = match read {
+            Some(read) => Box::pin(self.reads().resume_get(read, request, call)).await,
+            None => Box::pin(self.reads().get(request.clone(), call)).await,
+        };
+        let answer = |(response, provenance)| relayed_answer(&get, response, provenance);
+        reply(0, result.map(answer))
     }
 }
 
@@ -228,7 +222,7 @@ pub(crate) fn error_reply(id: u64, error: Error) -> KeyReply {
     reply(id, Err(error))
 }
 
-fn reply(id: u64, response: Result<Response, Error>) -> KeyReply {
+pub(super) fn reply(id: u64, response: Result<Response, Error>) -> KeyReply {
     KeyReply {
         id,
         response: Some(response.unwrap_or_else(|error| Response::Error(error.into()))),

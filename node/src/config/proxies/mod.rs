@@ -3,6 +3,7 @@
 mod lists;
 mod notation;
 
+use std::time::Duration;
 use std::{net::SocketAddr, sync::Arc};
 
 use http::StatusCode;
@@ -48,6 +49,8 @@ pub(super) const PROXY: SectionKeys = SectionKeys::new(&[
     "ignore_parameters",
     "bypass",
     "withdraw_on",
+    "response_timeout",
+    "idle_timeout",
 ]);
 
 const FALLBACKS: &[(&str, Fallback)] = &[
@@ -58,6 +61,7 @@ const FALLBACKS: &[(&str, Fallback)] = &[
 
 /// Requests and fetches search the list.
 const PROXIES_MAX: usize = 64;
+const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Parses the section. `may_be_public` says whether the client port could listen beyond loopback.
 pub(super) fn proxies(
@@ -101,6 +105,12 @@ pub(super) fn proxies(
         // The other settings are checked even if these are wrong.
         let upstream = upstream.unwrap_or_default();
         let statuses = fields.integers("withdraw_on", 300..=599).into_iter();
+        let mut timeout = |name| {
+            let timeout = fields.duration(name, Duration::from_millis(1)..=TIMEOUT_MAX);
+            timeout.unwrap_or(ProxySettings::TIMEOUT)
+        };
+        let response_timeout = timeout("response_timeout");
+        let idle_timeout = timeout("idle_timeout");
         let is_version_2 = version >= ConfigVersion::V2;
         let fallback = fields.choice("fallback", FALLBACKS);
         let mut parser = ListParser {
@@ -117,6 +127,8 @@ pub(super) fn proxies(
             listen: listen.unwrap_or(([127, 0, 0, 1], 0).into()),
             limits: upstreams.explicit_limits(&upstream),
             upstream,
+            response_timeout,
+            idle_timeout,
             allows_writes: parser.fields.boolean("allow_writes").unwrap_or(false),
             ignore_headers: parser.ignore_headers(&credential_headers, &vary_headers),
             vary_headers,

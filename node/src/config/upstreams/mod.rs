@@ -254,12 +254,15 @@ pub(super) fn upstreams(
         let retry_after = fields.choice("retry_after", &scopes);
         let has_timeout = fields.has("fetch_timeout");
         let has_max_concurrent = fields.has("max_concurrent");
+        let has_breaker = fields.has("breaker");
         let (spec, limits) = upstream(&name, &place, fields, region, secrets, problems);
         let bounds = spec.as_ref().filter(|_| has_timeout);
         let explicit = ExplicitLimits {
             fetch_timeout: bounds.map(|spec| spec.kind().bounds().fetch_timeout),
             has_max_concurrent,
             has_rate_limit: limits.rate.is_some(),
+            has_breaker,
+            retry_after,
         };
         declared.1.insert(name.clone(), declared.0.len());
         let name = Located { value: name, place };

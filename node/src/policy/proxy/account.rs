@@ -24,7 +24,9 @@ impl ProxySettings {
     /// Like [`Self::account`], for the request of a stored response.
     pub(crate) fn stored_account(&self, request: StoredRequest<'_>) -> Vec<u8> {
         account::selection(request.fields().filter(|(name, value)| {
-            str::from_utf8(name).is_ok_and(|name| self.selects(name, value, self.varies_by_all))
+            fields::is_item_range(name, value)
+                || str::from_utf8(name)
+                    .is_ok_and(|name| self.selects(name, value, self.varies_by_all))
         }))
     }
 
@@ -33,7 +35,10 @@ impl ProxySettings {
             let is_sent = || fields::is_shared(name) && !fields::is_listed(headers, name);
             // The lists of incidental headers take longer to search than those of the headers that are not sent.
             let may_select = !by_all || fields::is_shared(name);
-            may_select && self.selects(name.as_str(), value.as_bytes(), by_all) && is_sent()
+            fields::is_item_range(name.as_ref(), value.as_bytes())
+                || (may_select
+                    && self.selects(name.as_str(), value.as_bytes(), by_all)
+                    && is_sent())
         });
         account::selection(selecting.map(|(name, value)| (name.as_ref(), value.as_bytes())))
     }

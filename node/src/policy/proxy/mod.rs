@@ -4,6 +4,7 @@ mod account;
 mod dialects;
 mod fingerprints;
 mod patterns;
+mod predictor;
 mod reads;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -22,7 +23,7 @@ pub(crate) use self::{
     patterns::{NameSet, Patterns},
     reads::*,
 };
-use super::{ConfigVersion, ExplicitSettings, OriginHeaders, Policies, Policy};
+use super::{ConfigVersion, ExplicitSettings, OriginHeaders, Policies, Policy, RetryAfterScope};
 use crate::upstream::http::{
     Http,
     reverse::{
@@ -40,6 +41,10 @@ pub(crate) struct ProxySettings {
     pub(crate) upstream: Arc<str>,
     pub(crate) limits: ExplicitLimits,
     pub(crate) allows_writes: bool,
+    /// How long the origin may take to begin its response.
+    pub(crate) response_timeout: Duration,
+    /// How long a body may pause.
+    pub(crate) idle_timeout: Duration,
     /// Request headers that hold a caller's credential, besides the usual ones.
     pub(crate) credential_headers: NameSet,
     /// The same for query parameters.
@@ -74,6 +79,8 @@ pub(crate) struct ExplicitLimits {
     pub(crate) fetch_timeout: Option<Duration>,
     pub(crate) has_max_concurrent: bool,
     pub(crate) has_rate_limit: bool,
+    pub(crate) has_breaker: bool,
+    pub(crate) retry_after: Option<RetryAfterScope>,
 }
 
 impl ExplicitLimits {
@@ -83,6 +90,24 @@ impl ExplicitLimits {
 }
 
 impl ProxySettings {
+    /// The default of `response_timeout` and `idle_timeout`.
+    pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// Returns whether an open breaker also refuses a request that has no stored response.
+    pub(crate) fn breaker_refuses_misses(&self) -> bool {
+        self.version < ConfigVersion::V2 || self.limits.has_breaker
+    }
+
+    /// Returns whether `Retry-After` at first holds only the endpoint that has sent it.
+    pub(crate) fn throttles_by_endpoint(&self) -> bool {
+        self.version >= ConfigVersion::V2 && self.limits.retry_after.is_none()
+    }
+
+    /// Returns whether a request may fill `key`, and would store no credential there.
+    pub(crate) fn may_fill(&self, http: &Http, key: &[u8], request: &ProxyRequest) -> bool {
+        request.is_for(&self.name, key) && !self.has_credential(http, request)
+    }
+
     pub(crate) fn owns(&self, key: &[u8]) -> bool {
         let rest = key.strip_prefix(self.name.as_bytes());
         rest.is_some_and(|rest| rest.starts_with(b"/"))
@@ -95,15 +120,6 @@ impl ProxySettings {
                 || self.ignore_parameters.matches(name.as_bytes())
         };
         split_query(target, is_left_out).map(|(plain, _)| plain)
-    }
-
-    /// Returns a target as a fetch sends it: with its credentials, and without ignored parameters.
-    pub(crate) fn without_ignored(&self, http: &Http, target: String) -> String {
-        let is_ignored = |name: &str, _: &str| {
-            self.ignore_parameters.matches(name.as_bytes())
-                && !self.is_credential_parameter(http, name)
-        };
-        split_query(&target, is_ignored).map_or(target, |(rest, _)| rest)
     }
 
     /// Returns the key of a target's URL.
@@ -144,8 +160,8 @@ impl ProxySettings {
         }
     }
 
-    /// Returns whether a read that the cluster cannot fetch in time goes to the origin, although it has a
-    /// stale response. Under a configured limit, that response is the better way to keep the limit.
+    /// Returns whether a read waits for its call to leave the queue, although it has a stale
+    /// response. Under a configured limit, that response is the better way to keep the limit.
     pub(crate) fn bypasses_queue(&self) -> bool {
         self.version >= ConfigVersion::V2 && !self.limits.restrict_calls()
     }
@@ -266,15 +282,6 @@ impl Policies {
             .find(|proxy| proxy.owns(key))
     }
 
-    /// Returns whether a proxy's caller asks the origin itself if the key's fetch is delayed.
-    pub(crate) fn can_pass_through(&self, key: &Key) -> bool {
-        self.proxy_of(key).is_some_and(|proxy| {
-            proxy.bypasses_queue()
-                && proxy.limits.fetch_timeout.is_none()
-                && !self.explicit(key).hard_timeout
-        })
-    }
-
     /// Returns whether a key is a proxy's entry for one caller.
     pub(crate) fn is_callers(&self, key: &[u8]) -> bool {
         key::is_callers(key) && self.proxy_of(key).is_some()
@@ -303,6 +310,8 @@ impl ProxySettings {
             listen: ([127, 0, 0, 1], 0).into(),
             upstream: "api".into(),
             allows_writes: false,
+            response_timeout: Self::TIMEOUT,
+            idle_timeout: Self::TIMEOUT,
             credential_headers: NameSet::default(),
             credential_parameters: NameSet::default(),
             replaces_credentials: false,

@@ -21,6 +21,7 @@ use super::{
     failures::{Failure, FailureTracker, RecordedFailure},
     health::{Evidence, indicates_outage},
     outage::{Outages, RequestFeatures},
+    throttles::Throttles,
     window::CallStats,
 };
 use crate::{
@@ -35,12 +36,17 @@ use crate::{
 const LOGGED_PER_SECOND: u32 = 100;
 /// The retry delay reported while an upstream is paused.
 const PAUSED_RETRY_MS: Millis = 1_000;
+/// For this long after a late response, silence is taken for slowness rather than for a hang.
+const SLOW_FOR_MS: Millis = 60_000;
 
 /// Combines one upstream's pause state, circuit breaker and per-key backoff.
 #[derive(Default)]
 pub(crate) struct UpstreamGate {
     pub(crate) failures: FailureTracker,
     pub(crate) outages: Outages,
+    pub(crate) throttles: Throttles,
+    /// When a proxy's call last succeeded after `fetch_timeout`, or 0.
+    late_response_at: AtomicU64,
     logged: Mutex<LogRateLimiter>,
     /// Limits lines in the node's own log; `logged` limits Raft log entries.
     warned: Mutex<LogRateLimiter>,
@@ -75,13 +81,6 @@ impl Drop for BreakerPermit<'_> {
 impl BreakerPermit<'_> {
     pub(crate) fn is_probe(&self) -> bool {
         self.attempt.is_some_and(|attempt| attempt.is_probe())
-    }
-
-    /// Keeps the call's result from the breaker.
-    pub(crate) fn exempt(&mut self) {
-        if self.attempt.take().is_some_and(|call| call.is_probe()) {
-            self.gate.probes.ended();
-        }
     }
 
     /// Records the result of the call and returns the breaker's verdict, if it reaches one.
@@ -197,6 +196,16 @@ impl UpstreamGate {
     fn open_until(&self, record: Option<&UpstreamRecord>, now: Millis) -> Option<Millis> {
         let settings = self.breaker()?;
         self.breaker.lock().open_until(record, &settings, now)
+    }
+
+    pub(crate) fn note_late_response(&self, now: Millis) {
+        self.late_response_at.store(now, Ordering::Relaxed);
+    }
+
+    /// Returns whether the origin has recently answered after `fetch_timeout`.
+    pub(crate) fn is_slow(&self, now: Millis) -> bool {
+        let at = self.late_response_at.load(Ordering::Relaxed);
+        at != 0 && now < at.saturating_add(SLOW_FOR_MS)
     }
 
     /// See [`Breaker::restart`].

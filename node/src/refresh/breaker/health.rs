@@ -1,4 +1,4 @@
-//! Decides whether the origin is failing for one request. Flights, readers and a proxy's direct calls
+//! Decides whether the origin is failing for one request. Flights, readers and a proxy's calls
 //! all act on this decision.
 //!
 //! Only an outage counts, and only for the requests that it hits. A suspicion that rests on timeouts
@@ -56,8 +56,6 @@ pub(crate) struct Evidence {
     pub(crate) may_follow_write: bool,
     /// For how long the key's fetch has been queued or in flight.
     pub(crate) fetch_age: Duration,
-    /// The reader asks the origin itself if that fetch is only queued, so its age alone shows no outage.
-    pub(crate) can_pass_through: bool,
     /// How long the reader would wait for a working origin.
     pub(crate) wait_limit: Duration,
 }
@@ -99,7 +97,7 @@ impl OriginHealth {
             .filter(|silence| evidence.invalidated_at < Some(silence.began_at))
             .map(|silence| silence.shorten(limit, now))
             .fold(limit, Duration::min);
-        let is_overdue = evidence.fetch_age >= wait && (wait < limit || !evidence.can_pass_through);
+        let is_overdue = evidence.fetch_age >= wait;
         Self::Callable {
             wait: if is_overdue { Duration::ZERO } else { wait },
         }
@@ -184,7 +182,6 @@ mod tests {
         invalidated_at: None,
         may_follow_write: false,
         fetch_age: Duration::ZERO,
-        can_pass_through: false,
         wait_limit: Duration::from_secs(4),
     };
 
@@ -216,7 +213,7 @@ mod tests {
         let hanging = Evidence { silence: silence(4_000, 1_000), ..READER };
         let doubted = Evidence { silence: silence(4_000, 30_000), ..READER };
         let writer = Evidence { invalidated_at: Some(NOW - 500), may_follow_write: true, ..READER };
-        let delayed = Evidence { fetch_age: READER.wait_limit, can_pass_through: true, ..READER };
+        let delayed = Evidence { fetch_age: READER.wait_limit, ..READER };
         let broken = Evidence { open_breaker: failure(Breaker, 0), ..writer };
         for (name, evidence, expected) in [
             ("nothing has failed", READER, Ok(4_000)),
@@ -242,9 +239,7 @@ mod tests {
             ("but it tries again soon", Evidence { silence: silence(100, 1_000), ..hasty }, Ok(100)),
             ("fetch is young", Evidence { fetch_age: BRIEF_WAIT, ..READER }, Ok(4_000)),
             ("fetch is overdue", Evidence { fetch_age: BRIEF_WAIT, ..doubted }, Ok(0)),
-            ("fetch may be queued", delayed, Ok(4_000)),
-            ("but only it can answer", Evidence { can_pass_through: false, ..delayed }, Ok(0)),
-            ("or like requests hung", Evidence { silence: doubted.silence, ..delayed }, Ok(0)),
+            ("fetch has outlasted the wait", delayed, Ok(0)),
         ] {
             let found = match OriginHealth::of(&evidence, NOW) {
                 OriginHealth::Callable { wait } => Ok(millis(wait)),

@@ -48,11 +48,13 @@ pub(crate) fn held_until(
     (until != 0 && first.now() < until && may_hold(node, upstream)).then_some(until)
 }
 
-/// Holds back the queue's upstream if `failed` asks for that.
+/// Holds back the queue's upstream if `failed` asks for that. With the key of an `endpoint`, only that is held,
+/// until a second one is throttled too.
 pub(crate) async fn hold_if_requested(
     node: &NodeContext,
     queue: &Arc<FetchQueue>,
     failed: &FetchFailed,
+    endpoint: Option<&[u8]>,
 ) {
     let delay = failed.retry_after.unwrap_or_default().min(HOLD_MAX);
     let is_throttled = failed.class == FailureClass::Status && matches!(failed.status, 403 | 429);
@@ -62,7 +64,12 @@ pub(crate) async fn hold_if_requested(
     let Some(first) = node.replicas.first().cloned() else {
         return;
     };
-    let until = later(first.now(), delay);
+    let now = first.now();
+    let until = later(now, delay);
+    let until = endpoint.map_or(Some(until), |key| {
+        queue.gate.throttles.hold(key, until, now)
+    });
+    let Some(until) = until else { return };
     if queue.gate.held_until.fetch_max(until, Ordering::AcqRel) != 0 {
         // The task that replicates the earlier hold also replicates this one.
         return;

@@ -21,6 +21,7 @@ pub(crate) mod hold;
 pub(crate) mod outage;
 pub(crate) mod replication;
 mod spot_check;
+pub(crate) mod throttles;
 pub(crate) mod window;
 
 use std::{

@@ -23,7 +23,8 @@ use super::{
 };
 use crate::{
     policy::{ConfigVersion, Policy, millis},
-    refresh::{COMMIT_TIMEOUT, Failure, FetchQueue, FetchQueues, NodeContext, ProxyCall},
+    refresh::{COMMIT_TIMEOUT, Failure, FetchQueue, FetchQueues, NodeContext},
+    upstream::http::reverse::ProxyRequest,
 };
 
 /// The state of the upstreams' breakers, pauses and holds, as the cluster and this node know it.
@@ -41,8 +42,8 @@ pub(crate) struct KeyFetch<'a> {
     pub(crate) policy: &'a Policy,
     /// The stored entry, if it may be served.
     pub(crate) view: Option<&'a View>,
-    /// The proxy's caller whose request it would send.
-    pub(crate) call: Option<&'a ProxyCall>,
+    /// The request of the proxy's caller that it would send.
+    pub(crate) request: Option<&'a ProxyRequest>,
 }
 
 impl Breakers {
@@ -131,74 +132,88 @@ impl Breakers {
             key,
             policy,
             view,
-            call,
+            request,
         } = *fetch;
         let (rules, queue) = (self.node.rules.load(), self.queues.get(&policy.upstream));
         let proxy = rules.policy_set().proxy_of(key);
         // Under version 1, the breaker of any other upstream refuses all its keys.
         let tells_apart = proxy.is_some() || rules.policy_set().node.version >= ConfigVersion::V2;
-        let features = tells_apart.then_some(|| self.features(key, call));
+        let features = tells_apart.then_some(|| self.features(key, request));
         let record = self.key_record(replica, key, policy);
         let key_failure = queue.gate.failures.last(key, view);
-        let is_answer = proxy
-            .zip(key_failure)
-            .is_some_and(|(proxy, failure)| proxy.relays(failure.status));
         let now = replica.now();
         let takes_writes =
             proxy.is_some_and(|proxy| proxy.allows_writes && proxy.version >= ConfigVersion::V2);
+        let known = queue.gate.evidence(record.as_ref(), features, now);
+        // A caller with credentials of its own has a quota of its own.
+        let throttled = || {
+            proxy.filter(|proxy| {
+                proxy.throttles_by_endpoint() && !rules.policy_set().is_callers(key)
+            })?;
+            queue.gate.throttles.refusal(key, now)
+        };
         Evidence {
+            suspension: known.suspension.or_else(throttled),
             key_failure,
-            overrides_backoff: is_answer && call.is_some(),
             invalidated_at: view
                 .filter(|view| view.is_invalidated())
                 .map(View::changed_at),
-            may_follow_write: takes_writes && call.is_some(),
-            ..queue.gate.evidence(record.as_ref(), features, now)
+            may_follow_write: takes_writes && request.is_some(),
+            ..known
         }
     }
 
-    /// Judges the origin for a reader that would wait up to `wait_limit`. Takes no lock.
+    /// Adds what only a reader heeds: the probes in flight, and the timeouts of requests like its own.
+    pub(crate) fn evidence_for_reader(&self, replica: &Replica, fetch: &KeyFetch<'_>) -> Evidence {
+        let KeyFetch {
+            key,
+            policy,
+            request,
+            ..
+        } = *fetch;
+        let gate = &self.queues.get(&policy.upstream).gate;
+        let known = self.evidence(replica, fetch);
+        let record = self.key_record(replica, key, policy);
+        Evidence {
+            open_breaker: (known.open_breaker)
+                .or(gate.awaiting_probes(record.as_ref(), replica.now())),
+            silence: gate.outages.silence(|| self.features(key, request)),
+            ..known
+        }
+    }
+
+    /// Judges the origin for a reader that would wait up to `wait_limit` for a flight. Takes no lock.
     pub(crate) fn health_for_reader(
         &self,
         replica: &Replica,
         fetch: &KeyFetch<'_>,
         wait_limit: Duration,
     ) -> OriginHealth {
-        let KeyFetch {
-            key, policy, call, ..
-        } = *fetch;
-        let (queue, now) = (self.queues.get(&policy.upstream), replica.now());
-        let known = self.evidence(replica, fetch);
-        let record = self.key_record(replica, key, policy);
+        let since = self.queues.in_flight_since(fetch.key, fetch.policy);
         let age = |since| self.node.clock.monotonic().saturating_sub(since);
         let evidence = Evidence {
-            open_breaker: (known.open_breaker).or(queue.gate.awaiting_probes(record.as_ref(), now)),
-            silence: queue.gate.outages.silence(|| self.features(key, call)),
-            fetch_age: queue.in_flight.read(key).map(age).unwrap_or_default(),
-            can_pass_through: call.is_some()
-                && self.node.rules.load().policy_set().can_pass_through(key),
+            fetch_age: since.map(age).unwrap_or_default(),
             wait_limit,
-            ..known
+            ..self.evidence_for_reader(replica, fetch)
         };
-        OriginHealth::of(&evidence, now)
+        OriginHealth::of(&evidence, replica.now())
     }
 
-    /// Records what became of a key's fetch, which sent the request of `call` if it had one.
+    /// Records what became of a key's fetch, which sent the `request` of a proxy's caller if it had one.
     pub(crate) fn observe(
         &self,
         key: &Key,
         policy: &Policy,
-        call: Option<&ProxyCall>,
+        request: Option<&ProxyRequest>,
         observation: Observation,
     ) {
         let outages = &self.queues.get(&policy.upstream).gate.outages;
-        outages.record(observation, || self.features(key, call), self.node.now());
+        outages.record(observation, || self.features(key, request), self.node.now());
     }
 
-    fn features(&self, key: &Key, call: Option<&ProxyCall>) -> RequestFeatures {
+    fn features(&self, key: &Key, request: Option<&ProxyRequest>) -> RequestFeatures {
         let rules = self.node.rules.load();
-        let proxy = rules.policy_set().proxy_of(key);
-        RequestFeatures::of(key, proxy.zip(call.map(|call| &call.request)))
+        RequestFeatures::of(key, rules.policy_set().proxy_of(key).zip(request))
     }
 
     /// Returns the replica of shard 0 if it holds the breakers of other shards too.

@@ -11,10 +11,7 @@ use holdfast_proto::{
 };
 use holdfast_raft::Replica;
 
-use crate::{
-    refresh::Failure,
-    upstream::http::reverse::{UNSHARED_COPIED, UNSHARED_TYPE},
-};
+use crate::refresh::Failure;
 
 /// The content type of an unstored value that stands for the upstream's "not found".
 pub(crate) const NOT_FOUND_TYPE: &str = "application/vnd.holdfast.not-found";
@@ -196,22 +193,6 @@ impl From<fetch_response::Result> for FetchOutcome {
 }
 
 impl FetchOutcome {
-    /// Returns the marker that tells a proxy's callers to use a response of their own, and the copy if that fails.
-    pub(crate) fn copied(started: Revision) -> Self {
-        Self::Unstored {
-            value: Bytes::from_static(UNSHARED_COPIED),
-            content_type: UNSHARED_TYPE.to_owned(),
-            tags: Vec::new(),
-            started,
-            class: FailureClass::NoStore,
-        }
-    }
-
-    /// A marker holds no response, so it is never too old for a waiter.
-    pub(crate) fn is_marker(&self) -> bool {
-        matches!(self, Self::Unstored { content_type, .. } if content_type == UNSHARED_TYPE)
-    }
-
     /// Returns whether this is an unstored value that lacks a change up to `arrived_at`, which is the
     /// revision that `replica` had applied when a reader arrived.
     pub(crate) async fn is_obsolete(
@@ -221,7 +202,7 @@ impl FetchOutcome {
         arrived_at: Revision,
     ) -> bool {
         match self {
-            Self::Unstored { started, tags, .. } if !self.is_marker() && arrived_at > *started => {
+            Self::Unstored { started, tags, .. } if arrived_at > *started => {
                 replica.changed_since(key, tags, *started).await
             }
             _ => false,

@@ -24,8 +24,6 @@ pub(crate) struct FetchWaiter {
     missed_call: bool,
     /// The result had been committed when this waiter joined.
     missed_commit: bool,
-    /// A response that must not be reused had been delivered when this waiter joined. It gets no report.
-    missed_single_use: bool,
     /// Declared after `progress`, so that it runs once this waiter no longer counts.
     _on_drop: OnDrop,
 }
@@ -48,7 +46,6 @@ struct FetchProgress {
     called_at: Option<Duration>,
     /// The latest call sent validators.
     is_conditional: bool,
-    is_single_use: bool,
     report: Option<FetchReport>,
     /// No more updates follow.
     has_ended: bool,
@@ -66,11 +63,6 @@ impl ProgressReporter {
     /// Records whether the call that has just started sends validators.
     pub(crate) fn set_conditional(&self, is_conditional: bool) {
         self.publish(|progress| progress.is_conditional = is_conditional);
-    }
-
-    /// Restricts the response to the waiters that join before it is first reported.
-    pub(crate) fn set_single_use(&self) {
-        self.publish(|progress| progress.is_single_use = true);
     }
 
     /// Publishes an outcome, which supersedes any earlier one.
@@ -99,7 +91,6 @@ impl ProgressReporter {
             seen: 0,
             missed_call: progress.called_at.is_some(),
             missed_commit: matches!(outcome, Some(FetchOutcome::Committed { .. })),
-            missed_single_use: progress.is_single_use && outcome.is_some(),
             _on_drop: OnDrop(Some(Box::new(on_drop))),
         }
     }
@@ -132,7 +123,7 @@ impl FetchWaiter {
     pub(crate) fn report(&mut self) -> Option<FetchReport> {
         let progress = self.progress.borrow_and_update();
         self.seen = progress.updates;
-        progress.report.clone().filter(|_| !self.missed_single_use)
+        progress.report.clone()
     }
 
     /// Waits for an unseen update. Returns false if none will come.
@@ -176,9 +167,6 @@ impl FetchWaiter {
 
     /// Returns the report for a waiter whose time is up, if the upstream has been called for it.
     pub(crate) fn timeout(&self) -> Option<FetchReport> {
-        if self.missed_single_use {
-            return None;
-        }
         Some(FetchReport {
             unanswered_since: Some(self.progress.borrow().called_at?),
             ..FetchOutcome::TimedOut.into()
@@ -226,20 +214,6 @@ mod tests {
         assert_eq!(lateness(&queued), [false, false, false]);
         assert_eq!(lateness(&called), [false, false, true]);
         assert_eq!(lateness(&committed), [false, true, true]);
-    }
-
-    #[test]
-    fn single_use_response_reaches_only_earlier_waiters() {
-        let reporter = ProgressReporter::default();
-        reporter.set_called(Duration::ZERO);
-        reporter.set_single_use();
-        let mut early = reporter.waiter(|| {});
-        let outcome = FetchOutcome::Committed { revision: 7 };
-        reporter.report(outcome.clone());
-        let mut late = reporter.waiter(|| {});
-        assert_eq!(early.outcome(), Some(outcome));
-        assert_eq!(late.outcome(), None);
-        assert_eq!(late.timeout(), None, "the origin has answered");
     }
 
     #[tokio::test]

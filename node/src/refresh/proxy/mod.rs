@@ -1,180 +1,223 @@
-//! Connects the callers of an HTTP proxy to the flights of its keys.
+//! Calls the origin for an HTTP proxy: once for each request, deciding afterwards what becomes of the response.
 //!
-//! A key does not hold a whole request. A caller therefore reads within the scope of a [`ProxyCall`],
-//! which follows its wait to the leader's flight. A response that is not stored returns the same way
-//! and is never part of an outcome, so no other reader of the key can see a private one.
+//! ```text
+//! forward ─► plan ─reuse or refuse─────────────────────────────────────► reply
+//!             │ call                                                       ▲
+//!             ▼                                                            │ head, then body
+//!           peer (to the leader) ─► wait ─► table ─► turn ─► call ─► body ─┘
+//!                                 (readers share calls)              │ storable
+//!                                                                    ▼
+//!                                                                  fill ─► log, behind the usual fence
+//! ```
+//! The leader of the key's shard makes the call. The caller's own node makes it if there is no leader, or if
+//! the response is predicted to be unshareable. `pass` is for writes, and for reads that bypass the cache.
+//!
+//! - A call belongs to its own task. It outlives its readers, and its node's leadership.
+//! - No response is dropped and requested again for being slow, large or unstorable.
+//! - A key's fills are ordered by the starts of their calls, and none fences its successor.
+//! - No caller paces a fill. A full budget stops storing, and never relaying.
 
-pub(super) mod direct;
+mod body;
+mod call;
+mod commit;
+mod exchange;
+mod failure;
+mod fill;
+mod pass;
+pub(super) mod peer;
+mod plan;
 mod recent;
+mod refresh;
+mod reply;
+mod table;
+pub(super) mod turn;
+mod wait;
 
 use std::{
-    collections::{BTreeMap, HashMap},
-    sync::{Arc, OnceLock},
+    ops::ControlFlow,
+    sync::{Arc, OnceLock, atomic::AtomicUsize},
+    time::Duration,
 };
 
-use bytes::Bytes;
-use holdfast_proto::{Key, timeline::Millis, v1::FailureClass};
-use holdfast_raft::View;
-use parking_lot::Mutex;
+use holdfast_proto::{Key, Revision, ShardId, v1::FailureClass};
+use holdfast_raft::Route;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
-use self::recent::RecentKeys;
-use super::{Failure, FetchOutcome};
-use crate::upstream::http::reverse::{ProxyRequest, StoredResponse};
+pub(crate) use self::{
+    pass::PassedCall,
+    plan::StoredState,
+    reply::{Disposition, Fault, ProxyRead, Relayed, Reply, StoredUse},
+};
+use self::{peer::PeerFailure, plan::KeyRules, recent::RecentKeys, table::CallTable};
+use super::{Flights, NodeContext, breaker::outage::Observation};
+use crate::upstream::FetchFailed;
 
-tokio::task_local! {
-    static CURRENT: Option<Arc<ProxyCall>>;
-}
-
-/// The request of one caller who may wait for a fetch.
-pub(crate) struct ProxyCall {
-    pub(crate) request: ProxyRequest,
-    private_response: Mutex<Option<Bytes>>,
-}
+/// The longest that a read waits for an election, if its own node should not call the origin.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// This node's state for the keys of all proxies.
 pub(crate) struct ProxyState {
-    /// The calls that wait for each key's flight on this node, oldest first.
-    waiting: Mutex<HashMap<Key, BTreeMap<u64, Arc<ProxyCall>>>>,
-    /// The origin's error response, for keys whose last fetch ended with one.
+    calls: CallTable,
+    /// For each key whose last call failed: its request, and the error response if all callers may have it.
     errors: RecentKeys,
-    /// The markers of the keys whose reads pass through, because their responses have to be streamed.
-    bypassed: RecentKeys,
-    /// The forms of the URLs whose last response took longer than a fetch may.
+    /// The keys whose last response came after `fetch_timeout`.
     slow: RecentKeys,
+    /// The upstreams that the leader has reached after this node could not.
+    unreachable: RecentKeys,
+    /// One permit for each byte that other nodes may send ahead of this node's callers.
+    credit: Arc<Semaphore>,
+    peer_streams: Arc<AtomicUsize>,
     /// Removes all responses of a URL, which may be in any shard.
     on_withdrawal: OnceLock<Box<dyn Fn(Key) + Send + Sync>>,
 }
 
-/// Offers a call to its key's flight until it is dropped.
-pub(super) struct WaitingCall<'a> {
-    state: &'a ProxyState,
-    key: &'a Key,
-    number: u64,
-}
-
-impl ProxyCall {
-    pub(crate) fn new(request: ProxyRequest) -> Arc<Self> {
-        Arc::new(Self {
-            request,
-            private_response: Mutex::default(),
-        })
-    }
-
-    /// Runs `read` on behalf of `call`.
-    pub(crate) fn scope<F: Future>(
-        call: Option<Arc<Self>>,
-        read: F,
-    ) -> impl Future<Output = F::Output> {
-        CURRENT.scope(call, read)
-    }
-
-    pub(crate) fn take_private_response(&self) -> Option<Bytes> {
-        self.private_response.lock().take()
-    }
-
-    pub(crate) fn set_private_response(&self, response: Bytes) {
-        *self.private_response.lock() = Some(response);
-    }
-
-    /// Returns whether the entry is a response whose `Vary` only leads this caller to another key.
-    pub(crate) fn needs_other_variant(&self, key: &Key, entry: (&str, &Bytes)) -> bool {
-        let response = StoredResponse::of_entry(key, entry, self.request.caller.as_ref());
-        response.is_some_and(|response| !response.matches(&self.request))
-    }
-
-    pub(crate) fn needs_other_variant_than(&self, key: &Key, view: &View) -> bool {
-        view.value()
-            .is_some_and(|value| self.needs_other_variant(key, (view.content_type(), &value)))
-    }
-
-    pub(crate) fn current() -> Option<Arc<Self>> {
-        CURRENT.try_with(Clone::clone).ok().flatten()
-    }
+/// The entry point for a proxy's calls to its origin.
+#[derive(Clone)]
+pub(crate) struct OriginCalls {
+    pub(super) flights: Arc<Flights>,
 }
 
 impl ProxyState {
-    pub(super) fn new(clock: &holdfast_raft::Clock) -> Self {
+    pub(super) fn new(clock: &holdfast_raft::Clock, credit_bytes: usize) -> Self {
         Self {
-            waiting: Mutex::default(),
+            calls: CallTable::default(),
             errors: RecentKeys::new(clock.clone()),
-            bypassed: RecentKeys::new(clock.clone()),
             slow: RecentKeys::new(clock.clone()),
+            unreachable: RecentKeys::new(clock.clone()),
+            credit: Arc::new(Semaphore::new(credit_bytes)),
+            peer_streams: Arc::default(),
             on_withdrawal: OnceLock::new(),
         }
     }
 
-    pub(crate) fn error_response(&self, key: &[u8]) -> Option<Bytes> {
-        self.errors.get(key)
-    }
-
-    /// Records the origin's error response to a key's last fetch, or that there was none.
-    pub(crate) fn set_error_response(&self, key: &[u8], response: Option<&[u8]>) {
-        self.errors.set(key, response);
-    }
-
-    /// Returns the marker of a key whose response was streamed a moment ago.
-    pub(crate) fn streamed(&self, key: &[u8]) -> Option<Bytes> {
-        self.bypassed.get(key)
-    }
-
-    pub(crate) fn set_streamed(&self, key: &[u8], marker: &[u8]) {
-        self.bypassed.set(key, Some(marker));
-    }
-
-    pub(crate) fn is_slow(&self, url_form: impl FnOnce() -> Vec<u8>) -> bool {
-        !self.slow.is_empty() && self.slow.get(&url_form()).is_some()
-    }
-
-    pub(crate) fn set_slow(&self, url_form: &[u8], is_slow: bool) {
-        self.slow.set(url_form, is_slow.then_some(&[][..]));
-    }
-
-    pub(crate) fn on_withdrawal(&self, remove: impl Fn(Key) + Send + Sync + 'static) {
-        self.on_withdrawal.get_or_init(|| Box::new(remove));
-    }
-
-    /// Reports that the origin has withdrawn a response that has other variants.
-    pub(super) fn withdraw_url(&self, url: Key) {
-        if let Some(remove) = self.on_withdrawal.get() {
-            remove(url);
-        }
-    }
-
-    /// Offers the current task's call, if it has one.
-    pub(super) fn offer<'a>(&'a self, key: &'a Key) -> Option<WaitingCall<'a>> {
-        let call = ProxyCall::current()?;
-        let mut waiting = self.waiting.lock();
-        let calls = waiting.entry(key.clone()).or_default();
-        let number = calls.last_key_value().map_or(0, |(last, _)| last + 1);
-        calls.insert(number, call);
-        Some(WaitingCall {
-            state: self,
-            key,
-            number,
-        })
-    }
-
-    /// Returns the call that has waited longest for a key.
-    pub(super) fn first_call(&self, key: &Key) -> Option<Arc<ProxyCall>> {
-        self.waiting.lock().get(key)?.values().next().cloned()
+    /// Returns the revision at which the oldest call for a shard's keys began.
+    pub(super) fn oldest_start(&self, shard: ShardId) -> Option<Revision> {
+        self.calls.oldest_start(shard)
     }
 }
 
-impl Drop for WaitingCall<'_> {
-    fn drop(&mut self) {
-        let mut waiting = self.state.waiting.lock();
-        if let Some(calls) = waiting.get_mut(self.key) {
-            calls.remove(&self.number);
-            if calls.is_empty() {
-                waiting.remove(self.key);
+impl OriginCalls {
+    /// Answers a read that this node's memory cannot answer by itself.
+    pub(crate) async fn forward(&self, read: &ProxyRead) -> Reply {
+        let rules = self.node().rules.load_full();
+        let route = self.node().replicas.route(&read.key);
+        let Some((route, rules)) = route.zip(KeyRules::of(&rules, &read.key)) else {
+            return Reply::Unavailable;
+        };
+        let queue = self.flights.queues.get(&rules.policy.upstream);
+        let Some(_reader) = queue.reader_permit() else {
+            queue.metrics.flight_refused();
+            return Fault::OVERLOADED.into();
+        };
+        let replica = route.local().map(|replica| replica.into_owned());
+        let upstream = rules.policy.upstream.as_bytes();
+        let needs_leader =
+            rules.proxy.limits.restrict_calls() || self.state().unreachable.get(upstream).is_some();
+        let Some(replica) = replica else {
+            let reply = self.ask_leader(read, route, needs_leader).await;
+            return reply.unwrap_or(Reply::Unavailable);
+        };
+        if replica.leads().is_some() {
+            return self.read_here(read, &replica).await;
+        }
+        let wait_max = match self.plan_as_follower(read, &replica, &rules).await {
+            Some(ControlFlow::Break(reply)) => return reply,
+            Some(ControlFlow::Continue(terms)) => terms.patience.filter(|_| terms.is_shortened()),
+            None => None,
+        };
+        if needs_leader || !read.is_alone {
+            let began = self.node().clock.monotonic();
+            let shortened = wait_max.map(|_| ProxyRead {
+                wait_max,
+                ..read.clone()
+            });
+            let asked = self.ask_leader(shortened.as_ref().unwrap_or(read), route, needs_leader);
+            if let Some(reply) = asked.await {
+                self.learn_from(&reply, read, &rules, self.node().clock.monotonic() - began);
+                return reply;
             }
         }
+        let reply = self.read_here(read, &replica).await;
+        // The request was not sent, and perhaps only the leader has a route to the origin.
+        if reply.is_unconnected()
+            && !needs_leader
+            && let Some(second) = self.ask_leader(read, route, !read.has_stored).await
+        {
+            if matches!(second, Reply::Response { .. }) {
+                self.state().unreachable.set(upstream, Some(&[]));
+            }
+            return second;
+        }
+        reply
     }
-}
 
-/// Turns the marker of an unshared response into a failure, for a reader that is not a proxy's caller.
-pub(super) fn hide_marker(outcome: &mut FetchOutcome, now: impl FnOnce() -> Millis) {
-    if outcome.is_marker() && ProxyCall::current().is_none() {
-        *outcome = FetchOutcome::Failed(Failure::unstored(FailureClass::NoStore, 1, now()));
+    /// Registers the function that removes all variants of a URL, once the origin withdraws one of them.
+    pub(crate) fn on_withdrawal(&self, remove: impl Fn(Key) + Send + Sync + 'static) {
+        self.state().on_withdrawal.get_or_init(|| Box::new(remove));
+    }
+
+    /// Runs `work` even if the request that began it is cancelled. Its token asks it to end.
+    pub(crate) fn run_detached<F>(&self, work: impl FnOnce(CancellationToken) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let tasks = &self.node().tasks;
+        tasks.spawn("proxy", Box::pin(work(tasks.stopping().clone())));
+    }
+
+    /// Has the shard's leader answer. Returns `None` if none does, or if this node is to make the call.
+    async fn ask_leader(&self, read: &ProxyRead, route: &Route, waits: bool) -> Option<Reply> {
+        let deadline = self.node().clock.deadline(ELECTION_WAIT_MAX);
+        loop {
+            let failure = match route.leader() {
+                Some(leader) if leader.is_self => return None,
+                Some(leader) => match Box::pin(self.read_remotely(read, route, leader)).await {
+                    Ok(reply) => return Some(reply),
+                    Err(PeerFailure::OlderRelease) => {
+                        return Box::pin(self.read_from_older(read, route, leader)).await;
+                    }
+                    Err(failure) => failure,
+                },
+                None => PeerFailure::Lost,
+            };
+            // A leader that refuses is alive, and has just handed over or taken over.
+            let may_retry = waits || failure == PeerFailure::NotLeading;
+            if !may_retry || deadline.has_passed() || route.cut_off_for().is_some() {
+                return None;
+            }
+            route.next_leader(&deadline).await;
+        }
+    }
+
+    /// Records the leader's call as this node's own, so that it has to find a hang only once.
+    fn learn_from(&self, reply: &Reply, read: &ProxyRead, rules: &KeyRules<'_>, took: Duration) {
+        let observation = match reply {
+            Reply::Response { .. } => Some(Observation::Answered(took)),
+            Reply::Failed { fault, .. } if fault.is_called => match fault.class {
+                // A read without a stored response may be a long poll.
+                FailureClass::Timeout => read.has_stored.then_some(Observation::Unanswered(took)),
+                class => {
+                    let failed = FetchFailed {
+                        status: fault.status,
+                        ..class.into()
+                    };
+                    Observation::of_call(Some(&failed), took)
+                }
+            },
+            _ => None,
+        };
+        if let Some(observation) = observation {
+            let breakers = &self.flights.breakers;
+            breakers.observe(&read.key, rules.policy, Some(&read.request), observation);
+        }
+    }
+
+    fn node(&self) -> &NodeContext {
+        &self.flights.node
+    }
+
+    fn state(&self) -> &ProxyState {
+        &self.flights.proxies
     }
 }

@@ -12,8 +12,12 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use holdfast_proto::{Key, ShardId, timeline::Millis, v1::Origin};
-use holdfast_raft::{Leader, Replica, View};
+use holdfast_proto::{
+    Key, ShardId,
+    timeline::Millis,
+    v1::{self, Origin},
+};
+use holdfast_raft::{InMemory, Leader, Replica, View};
 use tokio::sync::{Mutex, mpsc};
 
 use super::{AccessTimes, Flights, NodeContext, ROUNDING_MS, Scheduler, fetch::queue::FetchCause};
@@ -120,6 +124,21 @@ impl ReadTracker {
     /// Records a read of an entry whose key has an upstream. `due` requests its refresh.
     pub(crate) fn note_served(&self, key: &Key, view: &View, due: bool) {
         self.note_read(key, due, ReadScale::of(view));
+    }
+
+    /// Like [`Self::note_served`], for an answer that may come from another node.
+    pub(crate) fn note_answer(&self, key: &Key, answer: &v1::Answer, due: bool) {
+        let replica = self.node.replica_of(key);
+        let lifetime = answer
+            .ttl_ms
+            .map(|ttl| answer.age_ms.saturating_add_signed(ttl));
+        let scale = match replica.map(|replica| replica.in_memory(key)) {
+            Some(InMemory::Found(view)) => ReadScale::of(&view),
+            _ => lifetime
+                .filter(|_| !answer.refresh_due)
+                .map_or(ReadScale::UNKNOWN, ReadScale::Lifetime),
+        };
+        self.note_read(key, due, scale);
     }
 
     pub(super) fn note_read(&self, key: &Key, due: bool, scale: ReadScale) {

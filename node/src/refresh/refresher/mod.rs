@@ -9,18 +9,17 @@ use std::{sync::Arc, time::Duration};
 use futures::FutureExt as _;
 use holdfast_proto::{Key, Revision, ShardId};
 use holdfast_raft::{
-    Clock, Deadline, InMemory, Leader, Replica, Replicas, View,
+    Clock, Deadline, Leader, Replica, Replicas, View,
     task::{DUTY, Tasks},
 };
 use tokio::sync::{Semaphore, watch};
 
 use super::{
-    AccessTimes, BRIEF_WAIT, Breakers, Failover, FetchConsistency, FetchOutcome, FetchQueues,
-    FetchReport, Flights, Need, NodeContext, ProxyCall, ProxyState, ReadTracker, Scheduler,
+    AccessTimes, Breakers, Failover, FetchConsistency, FetchOutcome, FetchQueues, FetchReport,
+    Flights, Need, NodeContext, OriginCalls, ProxyState, ReadTracker, Scheduler,
     breaker::{health::OriginHealth, outage::Observation, replication::KeyFetch},
     failover::{NO_TERM, handback::Handback},
     fetch::{queue::FlightRequest, waiter::FetchSignals},
-    proxy::{self, direct::DirectCalls},
     remote::{client::LeaderLinks, server::FetchServer},
     runway::estimate_idle_runways,
     scheduler::{
@@ -71,7 +70,7 @@ impl Refresher {
     ) -> Arc<Self> {
         replicas.set_policy_hash(rules.load().hash());
         let times = Arc::new(AccessTimes::new(replicas.memory_budget().read_tracking));
-        let proxies = Arc::new(ProxyState::new(&clock));
+        let proxies = Arc::new(ProxyState::new(&clock, replicas.memory_budget().responses));
         let evictor = Evictor::new(&replicas, &rules, &times, &metrics, &clock);
         let node = Arc::new(NodeContext {
             tasks: Tasks::new(metrics.clone()),
@@ -88,7 +87,7 @@ impl Refresher {
         let flights = Flights::new(&node, &queues, &breakers, &failover, &times, &proxies);
         let scheduler = Scheduler::new(&node, &queues, &breakers, &flights, &times);
         Arc::new(Self {
-            links: LeaderLinks::new(&node, &queues, &proxies),
+            links: LeaderLinks::new(&node, &queues),
             reads: ReadTracker::new(&node, &times, &flights, &scheduler),
             background_permits: Arc::new(Semaphore::new(BACKGROUND_REFRESHES_MAX)),
             access_times: times,
@@ -178,24 +177,12 @@ impl Refresher {
             queue.metrics.flight_refused();
             return FetchOutcome::Overloaded.into();
         };
-        let began = self.node.clock.monotonic();
         let deadline = self.node.clock.deadline(timeout);
         let fetch = Box::pin(self.route_fetch(key, policy, &deadline, need, consistency));
-        let mut report = tokio::select! {
+        tokio::select! {
             report = fetch => report,
             () = self.node.tasks.stopping().cancelled() => FetchOutcome::NotLeading.into(),
-        };
-        // The timeout shows no outage if a queue or a leader change has used up the time, or if the
-        // response may not have reached this node.
-        let is_delayed = |called_at| called_at > began + BRIEF_WAIT || self.is_out_of_touch(key);
-        if report.unanswered_since.is_some_and(is_delayed)
-            && ProxyCall::current().is_some()
-            && self.node.rules.load().policy_set().can_pass_through(key)
-        {
-            return FetchOutcome::Overloaded.into();
         }
-        proxy::hide_marker(&mut report.outcome, || self.node.now());
-        report
     }
 
     /// Starts a background `fetch` of a key without a value. Returns whether it is in flight: false
@@ -213,7 +200,7 @@ impl Refresher {
             key,
             policy,
             view: None,
-            call: None,
+            request: None,
         };
         let health = self
             .breakers
@@ -222,7 +209,7 @@ impl Refresher {
             return false;
         }
         let has_fetcher = self.has_fetcher(replica, key);
-        self.spawn_fetch(key, policy, Need::IfDue, None);
+        self.spawn_fetch(key, policy);
         has_fetcher
     }
 
@@ -264,8 +251,7 @@ impl Refresher {
         self.queues.in_flight_since(key, policy).is_some()
     }
 
-    /// Judges the origin for a reader with a stale value, who would wait up to `limit` for its fetch. If a
-    /// proxy's caller does not wait, its request is sent in the background, as no refresh has it.
+    /// Judges the origin for a reader with a stale value, who would wait up to `limit` for its fetch.
     pub(crate) fn origin_health(
         self: &Arc<Self>,
         key: &Key,
@@ -276,19 +262,13 @@ impl Refresher {
         let Some(replica) = &self.node.replica_or_stand_in(key) else {
             return OriginHealth::Callable { wait: limit };
         };
-        let call = ProxyCall::current();
         let fetch = KeyFetch {
             key,
             policy,
             view: Some(view),
-            call: call.as_deref(),
+            request: None,
         };
-        let health = self.breakers.health_for_reader(replica, &fetch, limit);
-        let is_skipped = health.wait().is_none() && health.refusal().is_none();
-        if is_skipped && call.is_some() && !self.is_refreshing(key, policy) {
-            self.spawn_fetch(key, policy, Need::Anew, call);
-        }
-        health
+        self.breakers.health_for_reader(replica, &fetch, limit)
     }
 
     /// Returns whether such a reader should wait at all: the origin may answer, and some node fetches.
@@ -309,24 +289,17 @@ impl Refresher {
 
     /// Records that the refresh of a stored value has not ended within its reader's patience.
     pub(crate) fn note_unanswered(self: &Arc<Self>, key: &Key, policy: &Policy, waited: Duration) {
-        let (call, observation) = (ProxyCall::current(), Observation::Unanswered(waited));
         self.breakers
-            .observe(key, policy, call.as_deref(), observation);
+            .observe(key, policy, None, Observation::Unanswered(waited));
         // A follower sees a late response only if something still waits for it.
         let is_follower =
             (self.node.replica_of(key)).is_some_and(|replica| replica.leads().is_none());
         if is_follower && waited < policy.hard_timeout && self.is_refreshing(key, policy) {
-            self.spawn_fetch(key, policy, Need::IfDue, call);
+            self.spawn_fetch(key, policy);
         }
     }
 
-    fn spawn_fetch(
-        self: &Arc<Self>,
-        key: &Key,
-        policy: &Policy,
-        need: Need,
-        call: Option<Arc<ProxyCall>>,
-    ) {
+    fn spawn_fetch(self: &Arc<Self>, key: &Key, policy: &Policy) {
         let key = own_key(key).unwrap_or_else(|| key.clone());
         let (this, policy) = (self.clone(), policy.clone());
         let fetch = async move {
@@ -334,21 +307,13 @@ impl Refresher {
                 &key,
                 &policy,
                 policy.hard_timeout,
-                need,
+                Need::IfDue,
                 FetchConsistency::Local,
             )
             .await;
         };
-        let fetch = Trace::here().within(ProxyCall::scope(call, fetch));
+        let fetch = Trace::here().within(fetch);
         self.node.tasks.spawn_apart("fetch behind", fetch);
-    }
-
-    /// Returns whether the key's fetches depend on a leader that has not been confirmed for a while.
-    fn is_out_of_touch(&self, key: &Key) -> bool {
-        self.node.replica_of(key).is_some_and(|replica| {
-            replica.lag().is_none_or(|lag| lag > BRIEF_WAIT)
-                && !self.node.is_key_failing_over(&replica, key)
-        })
     }
 
     /// Returns whether some node fetches the key: a leader, or this one in failover mode.
@@ -373,10 +338,6 @@ impl Refresher {
 
     pub(crate) fn access_times(&self) -> &AccessTimes {
         &self.access_times
-    }
-
-    pub(crate) fn proxies(&self) -> &ProxyState {
-        &self.proxies
     }
 
     pub(crate) fn breakers(&self) -> &Breakers {
@@ -409,20 +370,14 @@ impl Refresher {
         }
     }
 
-    pub(crate) fn direct_calls(&self) -> DirectCalls<'_> {
-        DirectCalls {
-            node: &self.node,
-            queues: &self.queues,
-            breakers: &self.breakers,
-            flights: &self.flights,
-        }
+    pub(crate) fn origin_calls(&self) -> OriginCalls {
+        self.flights.origin_calls()
     }
 
     pub(crate) fn fetch_server(&self) -> FetchServer {
         FetchServer {
             node: self.node.clone(),
             flights: self.flights.clone(),
-            proxies: self.proxies.clone(),
         }
     }
 
@@ -500,17 +455,8 @@ impl Refresher {
                             .forward_fetch(request(leader.term), upstream, leader, deadline);
                     let report = report.await;
                     let took = self.node.clock.monotonic().saturating_sub(began);
-                    let call = ProxyCall::current();
-                    // As on the leader, a miss that times out may be a long poll.
-                    let may_be_long_poll = |seen: &Observation| {
-                        matches!(seen, Observation::Unanswered(_))
-                            && call.is_some()
-                            && matches!(replica.in_memory(key), InMemory::Absent)
-                    };
-                    let observation = Observation::of_report(&report, began_at, took);
-                    if let Some(observation) = observation.filter(|seen| !may_be_long_poll(seen)) {
-                        self.breakers
-                            .observe(key, policy, call.as_deref(), observation);
+                    if let Some(observation) = Observation::of_report(&report, began_at, took) {
+                        self.breakers.observe(key, policy, None, observation);
                     }
                     report
                 }
@@ -630,6 +576,6 @@ impl FetchStatus for Refresher {
     fn oldest_fetch(&self, shard: ShardId) -> Option<Revision> {
         let queues = self.queues.all();
         let starts = queues.values().filter_map(|it| it.oldest_start(shard));
-        starts.min()
+        starts.chain(self.proxies.oldest_start(shard)).min()
     }
 }

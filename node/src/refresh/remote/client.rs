@@ -39,8 +39,7 @@ use crate::{
     access_times::own_key,
     policy::millis,
     refresh::{
-        FetchOutcome, FetchQueues, FetchReport, FetchTimes, Need, NodeContext, ProxyCall,
-        ProxyState,
+        FetchOutcome, FetchQueues, FetchReport, FetchTimes, Need, NodeContext,
         fetch::{
             queue::FlightRequest,
             waiter::{FetchWaiter, ProgressReporter},
@@ -66,7 +65,6 @@ const IDLE_SWEEPS: u32 = 30;
 pub(crate) struct LeaderLinks {
     node: Arc<NodeContext>,
     queues: Arc<FetchQueues>,
-    proxies: Arc<ProxyState>,
     links: Mutex<HashMap<(ShardId, String), Arc<LeaderLink>>>,
 }
 
@@ -112,20 +110,13 @@ struct PendingRequest {
     /// earlier request already refreshes the key.
     needs_waiters: AtomicBool,
     reporter: ProgressReporter,
-    /// The call of the first waiter, if that is a proxy's caller.
-    proxy_call: Option<Arc<ProxyCall>>,
 }
 
 impl LeaderLinks {
-    pub(crate) fn new(
-        node: &Arc<NodeContext>,
-        queues: &Arc<FetchQueues>,
-        proxies: &Arc<ProxyState>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(node: &Arc<NodeContext>, queues: &Arc<FetchQueues>) -> Arc<Self> {
         Arc::new(Self {
             node: node.clone(),
             queues: queues.clone(),
-            proxies: proxies.clone(),
             links: Mutex::default(),
         })
     }
@@ -273,20 +264,6 @@ impl LeaderLinks {
         link.close();
     }
 
-    /// Takes the unstored responses from a result, before its waiters wake.
-    fn keep_proxy_responses(&self, link: &LeaderLink, answer: &FetchResponse) {
-        if answer.result.is_some()
-            && let Some((key, request)) = link.find(answer.id)
-            && let Some(call) = &request.proxy_call
-        {
-            let error = Some(&answer.error_response[..]).filter(|error| !error.is_empty());
-            self.proxies.set_error_response(&key, error);
-            if !answer.private_response.is_empty() {
-                call.set_private_response(answer.private_response.clone());
-            }
-        }
-    }
-
     /// Sends requests and receives responses until the stream ends or is idle.
     async fn run_stream(&self, replica: &Replica, link: &LeaderLink) {
         let Some(peers) = self.node.replicas.peers() else {
@@ -310,7 +287,6 @@ impl LeaderLinks {
         });
         let receive = |answer: FetchResponse| {
             peers.heard(replica.shard(), leader, answer.header.as_ref());
-            self.keep_proxy_responses(link, &answer);
             link.answered(answer, self.node.clock.monotonic());
         };
         let until_idle = async {
@@ -354,14 +330,12 @@ impl LeaderLink {
             None => {
                 let is_extra =
                     want.millisecond.is_some() && self.in_flight.read(&want.key).is_some();
-                let proxy_call = ProxyCall::current();
                 let question = Arc::new(PendingRequest {
-                    id: self.send(want.clone(), proxy_call.as_deref(), now, patience)?,
+                    id: self.send(want.clone(), now, patience)?,
                     since: now,
                     requested_at,
                     needs_waiters: AtomicBool::new(is_extra),
                     reporter: ProgressReporter::default(),
-                    proxy_call,
                 });
                 pending.insert(want, question.clone());
                 question
@@ -379,7 +353,6 @@ impl LeaderLink {
     fn send(
         &self,
         want: RequestKey,
-        proxy_call: Option<&ProxyCall>,
         now: Duration,
         patience: Duration,
     ) -> Result<u64, FetchOutcome> {
@@ -390,9 +363,7 @@ impl LeaderLink {
             anew: want.need != Need::IfDue,
             newest: want.need == Need::Newest,
             linearizable: want.is_linearizable,
-            proxy_request: proxy_call
-                .map(|call| call.request.encode())
-                .unwrap_or_default(),
+            proxy_request: Default::default(),
             wait_ms: millis(patience),
         };
         let guard = self.in_flight.post(&want.key, now);
@@ -412,14 +383,6 @@ impl LeaderLink {
         {
             pending.remove(&want);
         }
-    }
-
-    fn find(&self, id: u64) -> Option<(Key, Arc<PendingRequest>)> {
-        let pending = self.pending.lock();
-        let found = self.stream.with_waiter(id, |(want, _)| {
-            Some((want.key.clone(), pending.get(want)?.clone()))
-        });
-        found.flatten()
     }
 
     fn answered(&self, answer: FetchResponse, now: Duration) {

@@ -8,7 +8,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Key, Revision,
+    Key,
     limits::FETCH_TIMEOUT_MAX,
     peer::{FetchQuestion, FetchRequest, FetchResponse},
 };
@@ -23,7 +23,7 @@ use tonic::{Status, Streaming};
 use super::client::PENDING_REQUESTS_MAX;
 use crate::{
     refresh::{
-        FetchOutcome, FetchReport, Flights, Need, NodeContext, ProxyCall, ProxyState,
+        FetchOutcome, FetchReport, Flights, Need, NodeContext,
         fetch::{queue::FlightRequest, waiter::FetchSignals},
     },
     telemetry::trace,
@@ -38,8 +38,6 @@ const WITHDRAWAL_DELAY: Duration = Duration::from_millis(200);
 /// A follower needs to know of a call only if its readers time out, and the result of a quick call makes the
 /// notice needless. Another reader may join with a deadline of its own, which limits the delay.
 const NOTICE_DELAY: Duration = Duration::from_millis(10);
-/// A proxy's callers all wait as long as their policy allows.
-const PROXY_NOTICE_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) type FetchResponseStream = ReceiverStream<Result<FetchResponse, Status>>;
 
@@ -57,7 +55,6 @@ struct FollowerStream {
 pub(crate) struct FetchServer {
     pub(in crate::refresh) node: Arc<NodeContext>,
     pub(in crate::refresh) flights: Arc<Flights>,
-    pub(in crate::refresh) proxies: Arc<ProxyState>,
 }
 
 impl FetchServer {
@@ -117,27 +114,12 @@ impl FetchServer {
                 self.flights.renew_miss(key, policy, patience);
             }
         };
-        let report = tokio::select! {
+        tokio::select! {
             biased;
             report = self.flights.join(request, policy, &deadline, signals) => report,
             never = renew => never,
-        };
-        if matches!(report.outcome, FetchOutcome::Failed(_))
-            && let Some(revision) = other_variant_since(key, replica).await
-        {
-            return FetchOutcome::Committed { revision }.into();
         }
-        report
     }
-}
-
-/// Returns the revision of the key's entry if a proxy's caller needs another variant. A follower that lags
-/// may not know that, and would take this variant's failure for the caller's own.
-async fn other_variant_since(key: &Key, replica: &Replica) -> Option<Revision> {
-    let call = ProxyCall::current()?;
-    let view = replica.read(key).await.ok()??;
-    (view.is_live(replica.now()) && call.needs_other_variant_than(key, &view))
-        .then(|| view.changed())
 }
 
 impl FollowerStream {
@@ -195,33 +177,32 @@ impl FollowerStream {
         };
         let is_linearizable = question.linearizable;
         let patience = (question.wait_ms > 0).then(|| Duration::from_millis(question.wait_ms));
-        let call = ProxyRequest::decode(&question.proxy_request).map(ProxyCall::new);
-        let longest = if call.is_some() {
-            PROXY_NOTICE_DELAY
-        } else {
-            NOTICE_DELAY
-        };
-        let notice_delay = longest.min(patience.unwrap_or_default() / 4);
+        let proxied = ProxyRequest::decode(&question.proxy_request);
+        let notice_delay = NOTICE_DELAY.min(patience.unwrap_or_default() / 4);
         async move {
             let answer = |report: Option<FetchReport>| {
                 let times = report.as_ref().and_then(|report| report.times);
-                let call = call.as_ref().filter(|_| report.is_some());
-                let error = call
-                    .and(key.as_ref())
-                    .and_then(|key| server.proxies.error_response(key));
                 FetchResponse {
                     header: Some(replica.reply()),
                     id,
                     result: report.map(|report| report.outcome.into()),
                     fetched_at_ms: times.map_or(0, |times| times.fetched_at),
                     answered_at_ms: times.map_or(0, |times| times.answered_at),
-                    private_response: call
-                        .and_then(|call| call.take_private_response())
-                        .unwrap_or_default(),
-                    error_response: error.unwrap_or_default(),
-                    committing: false,
+                    ..FetchResponse::default()
                 }
             };
+            if let Some((key, request)) = key.as_ref().zip(proxied).filter(|_| !is_refused) {
+                let _ = answers.send(Ok(answer(None))).await;
+                let calls = server.flights.origin_calls();
+                let older = Box::pin(calls.read_for_older(key, request, need != Need::IfDue)).await;
+                let response = FetchResponse {
+                    private_response: older.response,
+                    error_response: older.error_response,
+                    ..answer(Some(older.report))
+                };
+                let _ = answers.send(Ok(response)).await;
+                return id;
+            }
             let signals = FetchSignals::default();
             let report: FetchReport = match &key {
                 Some(_) if is_refused => FetchOutcome::Overloaded.into(),
@@ -235,7 +216,7 @@ impl FollowerStream {
                         &replica,
                         &signals,
                     );
-                    let fetch = Box::pin(ProxyCall::scope(call.clone(), fetch));
+                    let fetch = Box::pin(fetch);
                     let notify = async {
                         signals.call_started.cancelled().await;
                         tokio::time::sleep(notice_delay).await;

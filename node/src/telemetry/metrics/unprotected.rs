@@ -91,8 +91,8 @@ causes! {
         "The response is too large to store.",
         "Raise the policy's `max_value_bytes`, up to 8MiB. `fallback` raises its default.";
     Streamed: "streamed", "fetch_timeout",
-        "The response is an event stream, or its body is slower than the fetch timeout.",
-        "For a slow body, raise the upstream's `fetch_timeout`.";
+        "The response is an event stream, or it states no lifetime and is slower than the fetch timeout.",
+        "For a slow response, raise the upstream's `fetch_timeout`.";
     Policy: "policy", "stale_if_error",
         "The policy keeps the response for under ten minutes of an outage.",
         "Raise the policy's `stale_if_error`.";

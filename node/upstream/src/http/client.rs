@@ -15,7 +15,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
 use super::{
-    connection::Connection,
+    connection::{Connection, Upload},
     dial::{DialError, Dialer},
     origin::Origin,
     pool::Pool,
@@ -92,8 +92,10 @@ impl Client {
     pub(super) async fn send_once(
         &self,
         request: &OriginRequest,
+        upload: Option<&Upload>,
     ) -> Result<OpenResponse, FetchFailed> {
-        self.checked(Box::pin(self.dial_and_send(request, &AddressPolicy::Configured)).await)
+        let sent = self.dial_and_send(request, upload, &AddressPolicy::Configured);
+        self.checked(Box::pin(sent).await)
     }
 
     fn checked(
@@ -120,7 +122,7 @@ impl Client {
         let now = self.clock.monotonic();
         if let Some(mut used) = self.pool.take(&origin, policy, now).await {
             let wire = request.to_send(used.is_http2(), proxy);
-            match used.send(wire.ok_or(RequestError::Url)?).await {
+            match used.send(wire.ok_or(RequestError::Url)?, None).await {
                 Ok(response) => return Ok((response, used)),
                 Err(error) if !closed_without_response(&error) => return Err(error.into()),
                 Err(error) => {
@@ -133,12 +135,13 @@ impl Client {
                 }
             }
         }
-        self.dial_and_send(request, policy).await
+        self.dial_and_send(request, None, policy).await
     }
 
     async fn dial_and_send(
         &self,
         request: &OriginRequest,
+        upload: Option<&Upload>,
         policy: &AddressPolicy,
     ) -> Result<OpenResponse, RequestError> {
         let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
@@ -148,7 +151,7 @@ impl Client {
             self.keep(shared);
         }
         let wire = request.to_send(new.is_http2(), proxy);
-        let response = new.send(wire.ok_or(RequestError::Url)?).await?;
+        let response = new.send(wire.ok_or(RequestError::Url)?, upload).await?;
         Ok((response, new))
     }
 
@@ -170,7 +173,7 @@ impl Client {
             let frame = match frame {
                 Ok(frame) => frame,
                 Err(error) if allows_abrupt_end && is_unexpected_eof(&error) => break,
-                Err(error) => return Err(self.failed(&RequestError::Body(error))),
+                Err(error) => return Err(self.body_failed(error)),
             };
             // Ignore trailers.
             let Ok(data) = frame.into_data() else {
@@ -211,6 +214,10 @@ impl Client {
         }
     }
 
+    pub(super) fn body_failed(&self, error: hyper::Error) -> FetchFailed {
+        self.failed(&RequestError::Body(error))
+    }
+
     /// Logs the error and converts it. The cause omits the URL, which would contain the key.
     fn failed(&self, error: &RequestError) -> FetchFailed {
         let cause = cause::chain(error);
@@ -233,7 +240,7 @@ impl RequestError {
     }
 }
 
-fn is_unexpected_eof(error: &hyper::Error) -> bool {
+pub(super) fn is_unexpected_eof(error: &hyper::Error) -> bool {
     let source = error
         .source()
         .and_then(|source| source.downcast_ref::<io::Error>());

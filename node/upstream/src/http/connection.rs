@@ -5,13 +5,14 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{Request, Response};
-use http_body_util::Full;
+use http::{Request, Response, header::CONTENT_LENGTH};
+use http_body_util::{Either, Full, combinators::UnsyncBoxBody};
 use hyper::{
     body::Incoming,
     client::conn::{http1, http2},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -20,6 +21,15 @@ use super::origin::Origin;
 /// A request with a buffered body, ready to send.
 pub(super) type WireRequest = Request<Full<Bytes>>;
 
+type UploadBody = UnsyncBoxBody<Bytes, std::io::Error>;
+type SentBody = Either<Full<Bytes>, UploadBody>;
+
+/// A request body that is sent as it arrives, by the first connection that takes it.
+pub struct Upload {
+    body: Mutex<Option<UploadBody>>,
+    length: Option<u64>,
+}
+
 /// An HTTP/2 connection that is silent for this long is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// The connection is closed if a ping gets no reply within this time.
@@ -27,6 +37,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 flow control windows.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// A proxy's caller that stops reading keeps its stream's window full, and must not block the others.
+const HTTP_CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// Maximum size of response headers, as HTTP/2 counts it.
 const HEADER_LIST_BYTES_MAX: u32 = 64 << 10;
 /// After a body ends, an HTTP/1.1 connection becomes ready only once its task has run.
@@ -46,8 +58,16 @@ pub(super) struct Connection {
 
 #[derive(Debug)]
 enum Sender {
-    Http1(http1::SendRequest<Full<Bytes>>),
-    Http2(http2::SendRequest<Full<Bytes>>),
+    Http1(http1::SendRequest<SentBody>),
+    Http2(http2::SendRequest<SentBody>),
+}
+
+impl Upload {
+    /// Wraps a body. Without a `length`, it is sent in chunks.
+    pub fn new(body: UploadBody, length: Option<u64>) -> Self {
+        let body = Mutex::new(Some(body));
+        Self { body, length }
+    }
 }
 
 impl Connection {
@@ -62,6 +82,7 @@ impl Connection {
         // Not in the span of the fetch that happened to dial: the connection outlives it.
         let (sender, driver) = if is_http2 {
             let (sender, connection) = http2_builder()
+                .initial_connection_window_size(HTTP_CONNECTION_WINDOW_BYTES)
                 .keep_alive_interval(PING_INTERVAL)
                 .keep_alive_timeout(PING_TIMEOUT)
                 .keep_alive_while_idle(true)
@@ -119,7 +140,21 @@ impl Connection {
     }
 
     /// Returns the response head. `self` must stay alive until the body has been read.
-    pub(super) async fn send(&mut self, request: WireRequest) -> hyper::Result<Response<Incoming>> {
+    pub(super) async fn send(
+        &mut self,
+        request: WireRequest,
+        upload: Option<&Upload>,
+    ) -> hyper::Result<Response<Incoming>> {
+        let mut request = request.map(Either::Left);
+        if let Some(upload) = upload
+            && let Some(body) = upload.body.lock().take()
+        {
+            *request.body_mut() = Either::Right(body);
+            match upload.length {
+                Some(length) => request.headers_mut().insert(CONTENT_LENGTH, length.into()),
+                None => request.headers_mut().remove(CONTENT_LENGTH),
+            };
+        }
         match &mut self.sender {
             Sender::Http1(sender) => sender.send_request(request).await,
             Sender::Http2(sender) => sender.send_request(request).await,

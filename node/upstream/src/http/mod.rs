@@ -46,7 +46,10 @@ use holdfast_proto::{
     peer::{Directives, RedirectLimit, Validators},
     v1::FailureClass,
 };
-use holdfast_runtime::{clock::Clock, task::request_span};
+use holdfast_runtime::{
+    clock::{Clock, Deadline},
+    task::request_span,
+};
 use http::{Method, StatusCode};
 use smallvec::SmallVec;
 use tracing::{Span, field};
@@ -66,7 +69,7 @@ use self::{
     redirect::{AddressClass, AddressPolicy},
     request::OriginRequest,
     response::BodyInfo,
-    reverse::{ConfiguredCredentials, DirectClients},
+    reverse::ConfiguredCredentials,
 };
 pub use self::{
     redirect::OwnListeners,
@@ -103,10 +106,9 @@ pub struct Http {
     /// Hash of the settings other than the URL. It is stored, so their `Debug` output must not change.
     config_hash: u64,
     secrets: Arc<Secrets>,
-    client: Client,
+    client: Arc<Client>,
     /// For fetches with a caller's own credentials. It presents no client certificate.
-    callers_client: Client,
-    direct: DirectClients,
+    callers_client: Arc<Client>,
     #[doc(hidden)]
     pub credentials: ConfiguredCredentials,
     workers: BodyWorkers,
@@ -186,14 +188,14 @@ impl Http {
         Ok(Self {
             name: name.to_owned(),
             auth: Auth::of(&spec, parts)?,
-            direct: DirectClients::new(dialer.clone(), dialer.anonymous(), parts),
             credentials: ConfiguredCredentials::of(&spec, secrets),
             config_hash: xxh3_64(settings.as_bytes()),
             headers,
             secrets: secrets.clone(),
             // One connection for each call that may run at once.
-            callers_client: Client::new(name, dialer.anonymous(), limits.max_concurrent, shared),
-            client: Client::new(name, dialer, limits.max_concurrent, shared),
+            callers_client: Client::new(name, dialer.anonymous(), limits.max_concurrent, shared)
+                .into(),
+            client: Client::new(name, dialer, limits.max_concurrent, shared).into(),
             workers: shared.workers.clone(),
             own_listeners: shared.own_listeners.clone(),
             down_until: spec.urls.iter().map(|_| AtomicU64::new(0)).collect(),
@@ -210,16 +212,7 @@ impl Http {
         fetch: impl Fn(usize) -> F,
     ) -> FetchResult {
         let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
-        if let Some(auth) = auth {
-            // Get credentials first, so that an issuer's outage does not mark a URL as down.
-            let ready = tokio::time::timeout(deadline.left(), Box::pin(auth.ready())).await;
-            ready.map_err(|_| {
-                failure(
-                    FailureClass::Timeout,
-                    "the token issuer did not respond in time",
-                )
-            })??;
-        }
+        Self::await_credentials(auth, &deadline).await?;
         let places = self.endpoints();
         let mut result = Err(FailureClass::Refused.into());
         for (tried, &place) in places.iter().enumerate() {
@@ -233,6 +226,17 @@ impl Http {
             }
         }
         result
+    }
+
+    /// Gets credentials before any URL is tried, so that an issuer's outage does not mark one as down.
+    async fn await_credentials(
+        auth: Option<&Auth>,
+        deadline: &Deadline,
+    ) -> Result<(), FetchFailed> {
+        let Some(auth) = auth else { return Ok(()) };
+        let ready = tokio::time::timeout(deadline.left(), Box::pin(auth.ready())).await;
+        let cause = "the token issuer did not respond in time";
+        ready.map_err(|_| failure(FailureClass::Timeout, cause))?
     }
 
     /// Returns whether a fetch that fails may succeed at another URL.

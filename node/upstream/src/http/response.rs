@@ -62,11 +62,17 @@ pub(super) fn check_framing<B: http_body::Body>(
     spec: &HttpSpec,
 ) -> Result<bool, FetchFailed> {
     let is_close_delimited = is_close_delimited(response);
+    allow_framing(is_close_delimited, spec)?;
+    Ok(is_close_delimited)
+}
+
+/// Fails for a close-delimited body, if the upstream refuses those.
+pub(super) fn allow_framing(is_close_delimited: bool, spec: &HttpSpec) -> Result<(), FetchFailed> {
     if is_close_delimited && spec.unframed == Unframed::Refuse {
         let cause = "the response has no Content-Length and is not chunked; set `unframed: allow` to accept it";
         return Err(failure(FailureClass::Incomplete, cause));
     }
-    Ok(is_close_delimited)
+    Ok(())
 }
 
 /// Returns whether only the end of the connection marks the end of the body (RFC 9112 §6.3).

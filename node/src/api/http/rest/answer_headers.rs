@@ -15,7 +15,7 @@ use crate::cache::read::provenance::{FetchStatus, ForwardReason, Provenance};
 const STATE: HeaderName = HeaderName::from_static("holdfast-state");
 const REPLICA: HeaderName = HeaderName::from_static("holdfast-replica");
 /// RFC 9211.
-pub(in crate::api::http) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
+pub(crate) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 /// The usual size of all formatted header values of a GET's response.
@@ -104,11 +104,7 @@ fn write_replica(text: &mut String, replica: &v1::Replica) {
 }
 
 /// Formats `Cache-Status` (RFC 9211). A miss that went nowhere is neither `hit` nor `fwd`.
-pub(in crate::api::http) fn write_cache_status(
-    text: &mut String,
-    answer: &v1::Answer,
-    provenance: Provenance,
-) {
+pub(crate) fn write_cache_status(text: &mut String, answer: &v1::Answer, provenance: Provenance) {
     text.push_str("Holdfast");
     match provenance {
         Provenance::Cache | Provenance::Upstream(_, FetchStatus::Skipped) => {

@@ -26,10 +26,8 @@ use http::{Method as Verb, Request, Response, StatusCode, header::CONTENT_TYPE};
 use serde_json::{Map, Value};
 use tonic::body::Body;
 
-pub(super) use self::{
-    answer_headers::{CACHE_STATUS, write_cache_status},
-    read::admit_get,
-};
+pub(crate) use self::answer_headers::{CACHE_STATUS, write_cache_status};
+pub(super) use self::read::admit_get;
 use super::{
     AdmittedRequest, HttpHandler, JSON, headers, json,
     json_text::{self, Piece},

@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use holdfast_proto::{
     Key, Revision, reason,
-    timeline::{Millis, Phase, after},
+    timeline::{Millis, Phase},
     v1::{self, FailureClass},
 };
 use holdfast_raft::{Deadline, Leader, ReadError, Replica, View};
@@ -37,16 +37,14 @@ use crate::{
     cache::router::Router,
     error::Error,
     policy::{
-        ConfigVersion, Policy, millis,
-        proxy::ProxySettings,
+        ConfigVersion, Policy,
         rules::{CurrentRules, Rules},
     },
     refresh::{
         BRIEF_WAIT, Failure, FetchConsistency, FetchOutcome, FetchReport, FetchTimes, Need,
-        OriginHealth, ProxyCall, Refresher, fetch_with_leader_check,
+        Refresher, fetch_with_leader_check,
     },
     telemetry::metrics::usage::{ReadState, WaitingRead},
-    upstream::{BreakerSettings, http::reverse::Fallback},
 };
 
 /// How many fetches a read waits for, if each result is deleted or expires before it can be read.
@@ -164,22 +162,10 @@ impl KeyRead<'_> {
                 }
                 answer
             }
-            WaitOutcome::Unrefreshed {
-                view,
-                status,
-                failure,
-            } => {
+            WaitOutcome::Unrefreshed { view, failure, .. } => {
                 let uses_overlay = self.uses_overlay();
                 let mut answer = self.evaluator.serve(key, &view, now, policy, uses_overlay);
                 answer::note_failure(&mut answer, failure);
-                // An open breaker that has not refused a proxy's request is about other requests.
-                if status.is_some() && failure.is_none() && ProxyCall::current().is_some() {
-                    let is_past =
-                        status == Some(FetchStatus::Skipped) && self.may_have_recovered(&view, now);
-                    answer
-                        .last_error
-                        .take_if(|error| error.count == 0 || is_past);
-                }
                 answer
             }
             WaitOutcome::Unstored(value, content_type, times) => {
@@ -197,17 +183,6 @@ impl KeyRead<'_> {
         };
         read.settle(ReadState::of(&answer, provenance.is_fetched()));
         Ok((WaitResult::Local(answer), provenance))
-    }
-
-    /// Returns whether a proxy's caller, whose fetch did not run, should disregard the entry's last failure.
-    fn may_have_recovered(&self, view: &View, now: Millis) -> bool {
-        let proxy = self.rules.policy_set().proxy_of(self.key);
-        let trusted_ms = millis(BreakerSettings::DEFAULT.open);
-        let is_old = view
-            .failure()
-            .is_some_and(|failure| now >= after(failure.at_ms, trusted_ms));
-        self.replica.leader().is_none()
-            || (is_old && proxy.is_some_and(ProxySettings::bypasses_queue))
     }
 
     async fn wait(&self, wait: Wait, policy: Option<&Policy>) -> Result<WaitOutcome, Error> {
@@ -246,9 +221,6 @@ impl KeyRead<'_> {
             status: None,
             failure,
         };
-        if self.needs_other_variant(live) {
-            return Break(unfetched(None));
-        }
         let health = self.refresher.origin_health(self.key, live, policy, limit);
         match health.wait() {
             // The origin has answered, and only the commit has failed.
@@ -266,11 +238,6 @@ impl KeyRead<'_> {
         }
     }
 
-    /// Returns whether the entry only leads a proxy's caller to its own variant, whatever its age.
-    fn needs_other_variant(&self, view: &View) -> bool {
-        ProxyCall::current().is_some_and(|call| call.needs_other_variant_than(self.key, view))
-    }
-
     /// Shortens a wait, so that the stored value can still reach the client before its deadline.
     fn before_fallback(&self, limit: Duration) -> Duration {
         limit.min(self.deadline.left() / 10 * 9)
@@ -283,35 +250,14 @@ impl KeyRead<'_> {
         }
     }
 
-    /// Waits for a fetch that replaces a value which the request rules out. A proxy serves that value after
-    /// all if the fetch fails, so its callers do not wait for an origin that hangs.
+    /// Waits for a fetch that replaces a value which the request rules out.
     async fn refetch(&self, live: Option<View>, policy: &Policy) -> Result<WaitOutcome, Error> {
-        let proxy = self.rules.policy_set().proxy_of(self.key);
-        let falls_back_later = ProxyCall::current().is_some()
-            && proxy.is_some_and(|proxy| {
-                proxy.fallback != Fallback::None || !self.options.fetch.no_cache
-            });
-        let mut required = FetchRequirement {
+        let required = FetchRequirement {
             need: Need::Anew,
             known: live,
             falls_back: false,
             limit: policy.hard_timeout,
         };
-        if let Some(live) = required.known.as_ref().filter(|_| falls_back_later) {
-            let (refresher, limit) = (self.refresher, required.limit);
-            let wait = match refresher.origin_health(self.key, live, policy, limit) {
-                OriginHealth::Callable { wait } => wait,
-                // The leader refuses the read at once, unless it joins a probe, which may hang.
-                OriginHealth::Unavailable(_) => limit.min(BRIEF_WAIT),
-            };
-            if wait.is_zero() {
-                let (timeout, now) = (FetchOutcome::TimedOut, self.replica.now());
-                return self
-                    .on_failure(policy, &required, timeout, false, now)
-                    .await;
-            }
-            required.limit = wait;
-        }
         self.wait_for_fetch(policy, &required).await
     }
 
@@ -531,10 +477,6 @@ impl KeyRead<'_> {
                     let began = self.wait_began(start);
                     let is_refetched = failed == FetchOutcome::TimedOut
                         && self.was_refetched(required.known.as_ref()).await;
-                    if is_refetched && ProxyCall::current().is_some() {
-                        // The origin answers, but the stored response may lack the caller's own write.
-                        return Ok(WaitOutcome::Absent);
-                    }
                     if !is_refetched && required.known.is_some() && is_timeout(&failed, began) {
                         self.refresher.note_unanswered(self.key, policy, limit);
                     }
@@ -556,9 +498,7 @@ impl KeyRead<'_> {
             };
             let began = self.wait_began(start);
             let fetch = &self.options.fetch;
-            if !is_too_old(&view, fetch, need, revision, is_checked, began)
-                || self.needs_other_variant(&view)
-            {
+            if !is_too_old(&view, fetch, need, revision, is_checked, began) {
                 return Ok(WaitOutcome::Stored(view));
             }
             if need != Need::IfDue {
@@ -598,7 +538,6 @@ impl KeyRead<'_> {
             let report = self.fetch(policy, need, deadline).await;
             let is_committing = match &report.outcome {
                 FetchOutcome::Committed { .. } => false,
-                outcome if outcome.is_marker() => return report,
                 FetchOutcome::Unstored { class, .. } => *class == FailureClass::Unspecified,
                 _ => return report,
             };

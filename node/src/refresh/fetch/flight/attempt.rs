@@ -37,29 +37,31 @@ use crate::{
 const LAGGING_REFRESH_MS: Millis = 5_000;
 
 /// One attempt of a flight.
-pub(super) struct FetchAttempt<'a> {
-    pub(super) node: &'a NodeContext,
-    pub(super) flight: &'a Flight,
-    pub(super) queue: &'a FetchQueue,
-    pub(super) upstream: &'a Upstream,
-    pub(super) policy: &'a Policy,
-    pub(super) explicit: ExplicitSettings,
-    pub(super) source: SourceHash,
+pub(in crate::refresh) struct FetchAttempt<'a> {
+    pub(in crate::refresh) node: &'a NodeContext,
+    pub(in crate::refresh) flight: &'a Flight,
+    pub(in crate::refresh) queue: &'a FetchQueue,
+    pub(in crate::refresh) upstream: &'a Upstream,
+    pub(in crate::refresh) policy: &'a Policy,
+    pub(in crate::refresh) explicit: ExplicitSettings,
+    pub(in crate::refresh) source: SourceHash,
     /// The HTTP proxy whose key this is.
-    pub(super) proxy: Option<&'a ProxySettings>,
-    pub(super) started: Revision,
+    pub(in crate::refresh) proxy: Option<&'a ProxySettings>,
+    /// The term in which the result is committed, or `NO_TERM` in failover mode.
+    pub(in crate::refresh) term: u64,
+    pub(in crate::refresh) started: Revision,
     /// The call probes an upstream whose breaker is half open.
-    pub(super) is_probe: bool,
+    pub(in crate::refresh) is_probe: bool,
     /// The stored entry, even if it is kept only for revalidation.
-    pub(super) stored: Option<&'a View>,
+    pub(in crate::refresh) stored: Option<&'a View>,
     /// The stored entry, if it may be served.
-    pub(super) live: Option<&'a View>,
+    pub(in crate::refresh) live: Option<&'a View>,
 }
 
-pub(super) struct FlightResult {
-    pub(super) report: FetchReport,
+pub(in crate::refresh) struct FlightResult {
+    pub(in crate::refresh) report: FetchReport,
     /// A failure to replicate.
-    pub(super) to_log: Option<CommitFetch>,
+    pub(in crate::refresh) to_log: Option<CommitFetch>,
 }
 
 impl<T: Into<FetchReport>> From<T> for FlightResult {
@@ -73,37 +75,37 @@ impl<T: Into<FetchReport>> From<T> for FlightResult {
 
 impl FetchAttempt<'_> {
     /// Returns whether a reload has changed what the same upstream fetches for the key.
-    pub(super) fn is_redefined(&self) -> bool {
+    pub(in crate::refresh) fn is_redefined(&self) -> bool {
         let rules = self.node.rules.load();
         let (current, source) = rules.policy_set().sourced(&self.flight.key);
         source != self.source && current.is_some_and(|it| it.upstream == self.policy.upstream)
     }
 
-    pub(super) fn config_version(&self) -> ConfigVersion {
+    pub(in crate::refresh) fn config_version(&self) -> ConfigVersion {
         self.node.rules.load().policy_set().node.version
     }
 
-    pub(super) fn logged_key(&self) -> String {
+    pub(in crate::refresh) fn logged_key(&self) -> String {
         logged_key(&self.flight.key, self.policy.redact_keys)
     }
 
-    pub(super) fn has_directives(&self) -> bool {
+    pub(in crate::refresh) fn has_directives(&self) -> bool {
         self.flight.replica.supports(Feature::Directives)
     }
 
     /// A 304 may omit the directives, so an entry stored without them is fetched in full once.
-    pub(super) fn can_apply_not_modified(&self, stored: &View) -> bool {
+    pub(in crate::refresh) fn can_apply_not_modified(&self, stored: &View) -> bool {
         stored.directives().is_some() || !self.has_directives()
     }
 
-    pub(super) fn value_bytes_max(&self) -> u64 {
+    pub(in crate::refresh) fn value_bytes_max(&self) -> u64 {
         let of_proxy = |proxy: &ProxySettings| proxy.value_bytes_max(self.policy, self.explicit);
         let bytes = self.proxy.map_or(self.policy.max_value_bytes, of_proxy);
         bytes.min(VALUE_BYTES_MAX as u64)
     }
 
     /// Returns why the result may not be stored, if so.
-    pub(super) fn refusal(&self, response: &CallResult) -> Option<FailureClass> {
+    pub(in crate::refresh) fn refusal(&self, response: &CallResult) -> Option<FailureClass> {
         let bytes_max = self.value_bytes_max();
         match &response.body {
             _ if response.control.no_store => Some(FailureClass::NoStore),
@@ -118,7 +120,7 @@ impl FetchAttempt<'_> {
     }
 
     /// Returns whether the stored entry must go although `response` is not stored in its place.
-    pub(super) fn is_withdrawn_by(&self, response: &CallResult) -> bool {
+    pub(in crate::refresh) fn is_withdrawn_by(&self, response: &CallResult) -> bool {
         let is_superseded = |stored: &View| match response.body {
             FetchedBody::Nothing => !stored.is_negative() || response.control.no_store,
             FetchedBody::New(_) | FetchedBody::Same(_) => response.control.no_store,
@@ -129,7 +131,7 @@ impl FetchAttempt<'_> {
     /// Builds the commit's payload and its metric label. An unchanged value only gets a new
     /// lifetime, and a proxy's unchanged response also its new head. The value has aged by `waited`
     /// since the upstream's response.
-    pub(super) fn result(
+    pub(in crate::refresh) fn result(
         &self,
         response: &CallResult,
         waited: Duration,
@@ -234,7 +236,11 @@ impl FetchAttempt<'_> {
         is_same_expiry(old, new, elapsed).then_some(RefreshPoint::AtExpiry { counts_down })
     }
 
-    pub(super) fn lifetime(&self, response: &CallResult, has_validators: bool) -> peer::Lifetime {
+    pub(in crate::refresh) fn lifetime(
+        &self,
+        response: &CallResult,
+        has_validators: bool,
+    ) -> peer::Lifetime {
         let (point, random) = match self.repeated_expiry(response) {
             Some(point) => (point, 0.0),
             None => self.refresh_point(response, self.live.is_none()),
@@ -286,7 +292,7 @@ impl FetchAttempt<'_> {
     }
 
     /// Gives the waiters a value that is not stored.
-    pub(super) async fn hand_over(
+    pub(in crate::refresh) async fn hand_over(
         &self,
         response: &CallResult,
         class: FailureClass,
@@ -302,7 +308,7 @@ impl FetchAttempt<'_> {
 
     /// Records that a value was not stored, and returns the failure to replicate. The key backs off only
     /// if it has an entry. Without one, the next reader may fetch again.
-    pub(super) fn note_unstored(
+    pub(in crate::refresh) fn note_unstored(
         &self,
         response: &CallResult,
         class: FailureClass,
@@ -316,7 +322,7 @@ impl FetchAttempt<'_> {
     }
 
     /// Returns the outcome for waiters when the value is not stored, or not in time.
-    pub(super) async fn unstored(
+    pub(in crate::refresh) async fn unstored(
         &self,
         response: &CallResult,
         class: FailureClass,
@@ -339,7 +345,10 @@ impl FetchAttempt<'_> {
     }
 
     /// Returns the outcome for waiters when a "not found" is not stored.
-    pub(super) fn unstored_not_found(&self, response: &CallResult) -> Option<FetchOutcome> {
+    pub(in crate::refresh) fn unstored_not_found(
+        &self,
+        response: &CallResult,
+    ) -> Option<FetchOutcome> {
         // An older follower would serve this as a value.
         let is_supported = self.flight.replica.supports(Feature::OvertakenResults);
         is_supported.then(|| FetchOutcome::Unstored {
@@ -363,7 +372,7 @@ impl FetchAttempt<'_> {
     }
 
     /// Records that a key's first value was not stored. No value is lost, but every read costs a call.
-    pub(super) fn note_first_unstored(&self, class: FailureClass, bytes: usize) {
+    pub(in crate::refresh) fn note_first_unstored(&self, class: FailureClass, bytes: usize) {
         // A failed commit is logged where it happens.
         if class == FailureClass::Unspecified {
             return;
@@ -387,7 +396,11 @@ impl FetchAttempt<'_> {
         }
     }
 
-    pub(super) fn failed(&self, failure: impl Into<CallFailure>, cause: &str) -> FlightResult {
+    pub(in crate::refresh) fn failed(
+        &self,
+        failure: impl Into<CallFailure>,
+        cause: &str,
+    ) -> FlightResult {
         let CallFailure { failed, is_callers } = failure.into();
         let now = self.flight.replica.now();
         let (gate, key) = (&self.queue.gate, &self.flight.key);
@@ -425,8 +438,7 @@ impl FetchAttempt<'_> {
             );
         }
         // After a failed commit, replicating the failure would fail too.
-        let is_logged =
-            recorded.is_logged && !failure.is_of_commit() && self.flight.term != NO_TERM;
+        let is_logged = recorded.is_logged && !failure.is_of_commit() && self.term != NO_TERM;
         let to_log = is_logged.then(|| {
             self.commit(commit_fetch::Result::Failed(peer::FetchFailed {
                 class: failure.class.into(),
@@ -454,7 +466,7 @@ impl FetchAttempt<'_> {
     }
 
     /// Records a "not found" that has removed the entry, as the failure of a key without a value.
-    pub(super) fn not_found(&self) -> FlightResult {
+    pub(in crate::refresh) fn not_found(&self) -> FlightResult {
         let emptied = FetchAttempt {
             stored: None,
             live: None,
@@ -467,7 +479,7 @@ impl FetchAttempt<'_> {
     }
 
     /// Records how late the refresh was, and how long the old value had left.
-    pub(super) fn measure(&self) {
+    pub(in crate::refresh) fn measure(&self) {
         let Some(live) = self.live.filter(|live| live.origin() != Origin::Plain) else {
             return;
         };
@@ -482,11 +494,11 @@ impl FetchAttempt<'_> {
         }
     }
 
-    pub(super) fn commit(&self, result: commit_fetch::Result) -> CommitFetch {
+    pub(in crate::refresh) fn commit(&self, result: commit_fetch::Result) -> CommitFetch {
         CommitFetch {
             key: self.flight.key.clone().into(),
             fetch_started_revision: self.started,
-            term: self.flight.term,
+            term: self.term,
             result: Some(result),
             fetched_by: self.flight.replica.node_id(),
         }

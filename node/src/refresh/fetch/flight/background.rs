@@ -116,7 +116,7 @@ impl Flights {
             key,
             policy,
             view: Some(view),
-            call: None,
+            request: None,
         };
         self.outcome_without_fetch(replica, &fetch, need, now)
             .is_none()

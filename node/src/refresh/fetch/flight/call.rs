@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures::{FutureExt as _, TryFutureExt as _};
 use holdfast_proto::{
     content_hash,
     limits::{FETCH_TIMEOUT_MAX, TAG_BYTES_MAX, TAGS_MAX},
@@ -13,53 +12,60 @@ use holdfast_proto::{
 use holdfast_raft::View;
 use tracing::Instrument as _;
 
-use super::{attempt::FetchAttempt, proxied::Revalidation};
+use super::attempt::FetchAttempt;
 use crate::{
     policy::{
         ConfigVersion, Matched, OnNotFound, Window, accept::PreviousValue, directives, millis,
     },
-    refresh::{
-        ProxyState,
-        fetch::{
-            outcome::{FetchOutcome, FetchReport, FetchTimes, Need},
-            tags,
-        },
+    refresh::fetch::{
+        outcome::{FetchOutcome, FetchReport, FetchTimes, Need},
+        tags,
     },
     telemetry::{metrics::upstream::CallOutcome, trace},
-    upstream::{
-        CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Value,
-        http::reverse::{UNSHARED_NO_STORE, UNSHARED_TYPE, is_copy},
-    },
+    upstream::{CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Value},
 };
 
 /// The result of an upstream call, after applying the policy.
 #[derive(Clone, Default)]
-pub(super) struct CallResult {
-    pub(super) body: FetchedBody,
+pub(in crate::refresh) struct CallResult {
+    pub(in crate::refresh) body: FetchedBody,
     /// Turns the stored value into `body`, if only the head of a proxy's response has changed.
-    pub(super) patch: Option<ValuePatch>,
-    pub(super) control: CacheDirectives,
+    pub(in crate::refresh) patch: Option<ValuePatch>,
+    pub(in crate::refresh) control: CacheDirectives,
     /// The least time until a refresh, if an old `Date` has used up most of the lifetime.
-    pub(super) pause: Option<Duration>,
+    pub(in crate::refresh) pause: Option<Duration>,
     /// `None` if the cluster cannot store them yet.
-    pub(super) directives: Option<Box<Directives>>,
-    pub(super) validators: Option<Validators>,
-    pub(super) tags: Vec<String>,
-    pub(super) took: Duration,
+    pub(in crate::refresh) directives: Option<Box<Directives>>,
+    pub(in crate::refresh) validators: Option<Validators>,
+    pub(in crate::refresh) tags: Vec<String>,
+    pub(in crate::refresh) took: Duration,
     /// In log time.
-    pub(super) answered_at: Millis,
+    pub(in crate::refresh) answered_at: Millis,
     /// It may come from a replica that lacks a notified change.
-    pub(super) may_lag: bool,
+    pub(in crate::refresh) may_lag: bool,
     /// It is a proxy's copy for outages, which no waiter gets.
-    pub(super) is_copy: bool,
+    pub(in crate::refresh) is_copy: bool,
+}
+
+/// How a call has gone, apart from its response.
+#[derive(Clone, Copy)]
+pub(in crate::refresh) struct CallTimes {
+    /// When it began, on the wall clock and in log time.
+    pub(in crate::refresh) requested_ms: Millis,
+    pub(in crate::refresh) began_at: Millis,
+    pub(in crate::refresh) latency: Duration,
+    /// It has sent validators.
+    pub(in crate::refresh) is_conditional: bool,
+    /// See [`CallResult::may_lag`].
+    pub(in crate::refresh) may_lag: bool,
 }
 
 /// A failed upstream call.
 #[derive(Clone, Copy)]
-pub(super) struct CallFailure {
-    pub(super) failed: FetchFailed,
+pub(in crate::refresh) struct CallFailure {
+    pub(in crate::refresh) failed: FetchFailed,
     /// A proxy's caller has caused it, so it does not count against the upstream.
-    pub(super) is_callers: bool,
+    pub(in crate::refresh) is_callers: bool,
 }
 
 impl<T: Into<FetchFailed>> From<T> for CallFailure {
@@ -72,7 +78,7 @@ impl<T: Into<FetchFailed>> From<T> for CallFailure {
 }
 
 #[derive(Clone, Default)]
-pub(super) enum FetchedBody {
+pub(in crate::refresh) enum FetchedBody {
     New(Value),
     /// The stored value: the upstream confirmed it, or sent an identical one.
     Same(View),
@@ -80,9 +86,34 @@ pub(super) enum FetchedBody {
     Nothing,
 }
 
+impl CallTimes {
+    /// Returns the time that the call took, as of log time `now`. That may run slow. The fetch must not
+    /// appear to begin earlier than it did, or the read that triggered it would count as a read of the new value.
+    fn took(&self, now: Millis) -> Duration {
+        self.latency
+            .min(Duration::from_millis(now.saturating_sub(self.began_at)))
+    }
+}
+
 impl CallResult {
+    /// Returns a result that only deletes the stored entry.
+    pub(in crate::refresh) fn withdrawal(times: CallTimes) -> Self {
+        Self {
+            body: FetchedBody::New(Value {
+                body: Default::default(),
+                content_type: String::new(),
+            }),
+            control: CacheDirectives {
+                no_store: true,
+                ..CacheDirectives::default()
+            },
+            answered_at: times.began_at.saturating_add(millis(times.latency)),
+            ..Self::default()
+        }
+    }
+
     /// Returns the size of the body that is held until the commit.
-    pub(super) fn bytes(&self) -> usize {
+    pub(in crate::refresh) fn bytes(&self) -> usize {
         match &self.body {
             FetchedBody::New(value) => value.body.len(),
             FetchedBody::Same(_) | FetchedBody::Nothing => 0,
@@ -90,7 +121,7 @@ impl CallResult {
     }
 
     /// Adds this response's times to the outcome that it led to.
-    pub(super) fn report(&self, outcome: FetchOutcome) -> FetchReport {
+    pub(in crate::refresh) fn report(&self, outcome: FetchOutcome) -> FetchReport {
         let age = millis(self.took.saturating_add(self.control.age));
         let times = FetchTimes {
             fetched_at: self.answered_at.saturating_sub(age),
@@ -104,11 +135,10 @@ impl CallResult {
 }
 
 impl FetchAttempt<'_> {
-    pub(super) async fn call(
+    pub(in crate::refresh) async fn call(
         &self,
         matched: &Matched<'_>,
-        proxies: &ProxyState,
-    ) -> Result<CallResult, CallFailure> {
+    ) -> Result<CallResult, FetchFailed> {
         let (flight, upstream, clock) = (self.flight, self.upstream, &self.node.clock);
         // A key with invalid tags is refused without a call, like one that yields no valid URL.
         let policy_tags = matched.tags(&flight.key).ok_or(FailureClass::Refused)?;
@@ -129,13 +159,7 @@ impl FetchAttempt<'_> {
             known: known.as_ref(),
             is_waited_for: flight.reporter.has_waiters(),
         };
-        let mut revalidation = Revalidation::default();
-        let call = match self.proxy {
-            Some(proxy) => self
-                .fetch_proxied(proxies, proxy, params, &mut revalidation)
-                .boxed(),
-            None => upstream.fetch_with_directives(params).err_into().boxed(),
-        };
+        let call = upstream.fetch_with_directives(params);
         let result = tokio::time::timeout(FETCH_TIMEOUT_MAX, call.instrument(span)).await;
         let result = result.unwrap_or(Err(FailureClass::Timeout.into()));
         let may_lag = upstream.lagging_calls() != lagging_calls;
@@ -150,32 +174,27 @@ impl FetchAttempt<'_> {
                 .is_some_and(|tags| tags.is_null(fetched))
         {
             not_found_tags = std::mem::take(&mut fetched.said.tags);
-            result = Err(FetchFailed::NOT_FOUND
-                .because("the query returned null")
-                .into());
+            result = Err(FetchFailed::NOT_FOUND.because("the query returned null"));
         }
         let latency = clock.monotonic().saturating_sub(began);
         let outcome = match &result {
             Ok(fetched) if fetched.content == Content::Unchanged => CallOutcome::Unchanged,
-            Ok(_) if revalidation.is_confirmed => CallOutcome::Unchanged,
-            Ok(_) => {
-                let not_found = revalidation.not_found.as_ref();
-                not_found.map_or(CallOutcome::Value, CallOutcome::Failed)
-            }
-            Err(failure) if failure.is_callers => CallOutcome::CallersError,
-            Err(failure) => CallOutcome::Failed(&failure.failed),
+            Ok(_) => CallOutcome::Value,
+            Err(failed) => CallOutcome::Failed(failed),
         };
         self.queue.metrics.called(outcome, latency);
         let batched = upstream.take_batched_fetches();
         self.queue.metrics.fetches_batched(batched);
-        // Log time may run slow. The fetch must not appear to begin earlier than it did, or the
-        // read that triggered it would count as a read of the new value.
-        let answered_at = flight.replica.now();
-        let took = latency.min(Duration::from_millis(answered_at.saturating_sub(began_at)));
-        let mut fetched = match result {
-            Err(failure)
-                if !may_lag && self.accepts_not_found(&failure.failed, is_from_primary) =>
-            {
+        let times = CallTimes {
+            requested_ms,
+            began_at,
+            latency,
+            is_conditional: known.is_some(),
+            may_lag,
+        };
+        let fetched = match result {
+            Err(failed) if !may_lag && self.accepts_not_found(&failed, is_from_primary) => {
+                let answered_at = flight.replica.now();
                 let (tags, no_store) = self.entry_tags(&policy_tags, not_found_tags)?;
                 return Ok(CallResult {
                     control: CacheDirectives {
@@ -183,48 +202,64 @@ impl FetchAttempt<'_> {
                         ..CacheDirectives::default()
                     },
                     tags,
-                    took,
+                    took: times.took(answered_at),
                     answered_at,
                     ..CallResult::default()
                 });
             }
             result => result?,
         };
-        let can_revalidate = flight.replica.can_revalidate();
+        let result = self.interpret(fetched, http_directives, &policy_tags, times)?;
+        self.queue.record_latency(latency);
+        Ok(result)
+    }
+
+    /// Applies the policy to the upstream's response.
+    pub(in crate::refresh) fn interpret(
+        &self,
+        mut fetched: Fetched,
+        http_directives: Option<Directives>,
+        policy_tags: &[String],
+        times: CallTimes,
+    ) -> Result<CallResult, FailureClass> {
+        let CallTimes {
+            requested_ms,
+            began_at,
+            is_conditional,
+            may_lag,
+            ..
+        } = times;
+        let answered_at = self.flight.replica.now();
+        let can_revalidate = self.flight.replica.can_revalidate();
         // No validator may later confirm a value that may lack a change.
         let validators = fetched
             .validators
             .take()
             .filter(|_| !may_lag && can_revalidate);
-        let validators = validators.map(|new| tags::mix_into(&new, &policy_tags));
+        let validators = validators.map(|new| tags::mix_into(&new, policy_tags));
         let received =
             http_directives.unwrap_or_else(|| directives::from_cache_directives(&fetched.said));
         let (directives, mut control, pause) =
             self.resolve_directives(&fetched, received, requested_ms, began_at);
-        let is_copy = self.proxy.is_some()
-            && matches!(&fetched.content, Content::Value(value) if is_copy(&value.content_type));
         let own_tags = match fetched.content {
             Content::Value(_) => fetched.said.tags,
             Content::Unchanged => Vec::new(),
         };
-        let (tags, no_store) = self.entry_tags(&policy_tags, own_tags)?;
+        let (tags, no_store) = self.entry_tags(policy_tags, own_tags)?;
         control.no_store |= no_store;
-        let (body, tags) = self.body_and_tags(fetched.content, tags, known.is_some(), may_lag)?;
-        self.queue.record_latency(latency);
+        let (body, tags) = self.body_and_tags(fetched.content, tags, is_conditional, may_lag)?;
         Ok(CallResult {
-            patch: revalidation
-                .patch
-                .filter(|_| self.is_patchable(&body, &tags)),
+            patch: None,
             body,
             control,
             pause,
             directives: self.has_directives().then(|| Box::new(directives)),
             validators,
             tags,
-            took,
+            took: times.took(answered_at),
             answered_at,
             may_lag,
-            is_copy,
+            is_copy: false,
         })
     }
 
@@ -233,7 +268,10 @@ impl FetchAttempt<'_> {
         self.stored.filter(|it| !self.source.differs_from(it))
     }
 
-    fn validators_to_send(&self, policy_tags: &[String]) -> Option<Validators> {
+    pub(in crate::refresh) fn validators_to_send(
+        &self,
+        policy_tags: &[String],
+    ) -> Option<Validators> {
         self.stored_from_source()
             .filter(|stored| !self.needs_full_fetch(stored))
             // A 304 keeps the stored tags, so revalidate only if they still match the policy's.
@@ -268,9 +306,6 @@ impl FetchAttempt<'_> {
             control.age = Duration::ZERO;
         }
         directives::limit_to_redirects(&mut control, &received, self.policy);
-        // No policy stores a proxy's marker.
-        control.no_store |= self.proxy.is_some()
-            && matches!(&fetched.content, Content::Value(value) if value.content_type == UNSHARED_TYPE);
         (directives, control, pause)
     }
 
@@ -331,12 +366,12 @@ impl FetchAttempt<'_> {
         }
     }
 
-    /// Returns whether `body` is new, but has the content type and tags that a revalidation keeps.
-    fn is_patchable(&self, body: &FetchedBody, tags: &[String]) -> bool {
-        let (FetchedBody::New(value), Some(stored)) = (body, self.stored) else {
+    /// Returns whether a value is new, but has the content type and tags that a revalidation keeps.
+    pub(in crate::refresh) fn is_patchable(&self, result: &CallResult) -> bool {
+        let (FetchedBody::New(value), Some(stored)) = (&result.body, self.stored) else {
             return false;
         };
-        stored.content_type() == value.content_type && stored.tags().to_vec() == tags
+        stored.content_type() == value.content_type && stored.tags().to_vec() == result.tags
     }
 
     /// Returns whether the value is known or suspected to have changed. Validators can miss a change,
@@ -355,12 +390,8 @@ impl FetchAttempt<'_> {
     }
 
     /// Records whether `no-store` cancels a `stale_if_error` that the operator has asked for.
-    pub(super) fn note_no_store(&self, response: &CallResult) {
-        // A proxy also passes on private and large responses, which `origin: ignore` would not store.
-        let is_other = self.proxy.is_some()
-            && !matches!(&response.body, FetchedBody::New(marker) if marker.body == UNSHARED_NO_STORE);
-        let is_cancelled = response.control.no_store
-            && !is_other
+    pub(in crate::refresh) fn note_no_store(&self, is_no_store: bool) {
+        let is_cancelled = is_no_store
             // A query's result goes unstored only for its tags.
             && self.upstream.result_tags().is_none()
             && self.explicit.stale_if_error
@@ -384,8 +415,7 @@ impl FetchAttempt<'_> {
         let (flight, policy) = (self.flight, self.policy);
         let is_not_found =
             failed.class == FailureClass::Status && matches!(failed.status, 404 | 410);
-        // A proxy stores the origin's own response instead.
-        if !is_not_found || self.proxy.is_some() || !flight.replica.can_revalidate() {
+        if !is_not_found || !flight.replica.can_revalidate() {
             return false;
         }
         let caches_absence = !policy.negative_ttl.is_zero();

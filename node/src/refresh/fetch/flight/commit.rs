@@ -10,20 +10,67 @@ use holdfast_proto::{
 use holdfast_raft::{InMemory, View};
 
 use super::{
+    Flights,
     attempt::{FetchAttempt, FlightResult},
     call::{CallResult, FetchedBody},
     group::{CommitGroups, GROUP_DELAY, GROUP_FLIGHTS_MIN},
 };
+use crate::policy::rules::Rules;
 use crate::refresh::{
     Failover, commit,
+    failover::NO_TERM,
     fetch::outcome::{CommitOutcome, FetchOutcome, FetchReport, Need},
+    scheduler::extend::extend_if_reloaded,
 };
 
 /// The minimum wait for a commit before waiters get the value unstored, even if `soft_timeout` is
 /// 0: the value has arrived, and a commit takes only a few milliseconds.
-const COMMIT_WAIT_MIN: Duration = Duration::from_millis(20);
+pub(in crate::refresh) const COMMIT_WAIT_MIN: Duration = Duration::from_millis(20);
 
 impl FetchAttempt<'_> {
+    /// Stores a response or deletes the entry that it supersedes. Returns `None` if the waiters need another
+    /// flight. `responded_at` is the monotonic time of the upstream's response.
+    pub(super) async fn keep(
+        &self,
+        flights: &Flights,
+        response: &CallResult,
+        responded_at: Duration,
+        rules: &Rules,
+    ) -> Option<FlightResult> {
+        if self.term == NO_TERM {
+            return Some(self.store_in_overlay(&flights.failover, response));
+        }
+        match self
+            .store(&flights.commit_groups, response, responded_at)
+            .await
+        {
+            CommitOutcome::Stored(revision) => {
+                let (key, replica) = (&self.flight.key, &self.flight.replica);
+                self.queue.gate.failures.forget(key);
+                self.measure();
+                extend_if_reloaded(&flights.node, &flights.queues, replica, key, rules).await;
+                Some(response.report(FetchOutcome::Committed { revision }).into())
+            }
+            CommitOutcome::Unstored(class) if self.is_withdrawn_by(response) => {
+                self.withdraw(response, class).await
+            }
+            CommitOutcome::Unstored(class) => self.hand_over(response, class).await,
+            CommitOutcome::Unknown if self.is_withdrawn_by(response) => {
+                self.withdraw(response, FailureClass::Unspecified).await
+            }
+            CommitOutcome::Unknown => {
+                let mut result = self.hand_over(response, FailureClass::Unspecified).await?;
+                result.report.is_committing = true;
+                Some(result)
+            }
+            CommitOutcome::Overtaken => {
+                self.queue.gate.failures.forget(&self.flight.key);
+                self.overtaken(response, FailureClass::Unspecified).await
+            }
+            CommitOutcome::Fenced => self.fenced(response).await,
+        }
+    }
+
     /// Deletes the entry that an unstored response supersedes. Returns `None` if the waiters need
     /// another flight.
     pub(super) async fn withdraw(
@@ -48,6 +95,7 @@ impl FetchAttempt<'_> {
                 return Some(self.failed(class, "the withdrawn value could not be deleted"));
             }
         };
+        self.flight.set_committed(revision);
         self.queue.gate.failures.forget(&self.flight.key);
         if matches!(response.body, FetchedBody::Nothing) && unstored.is_none() {
             return Some(self.not_found());
@@ -61,9 +109,8 @@ impl FetchAttempt<'_> {
     }
 
     /// Commits the result. If that takes longer than the quorum's round trip plus the soft timeout,
-    /// waiters are offered the value unstored in the meantime. `responded_at` is the monotonic time of
-    /// the upstream's response.
-    pub(super) async fn store(
+    /// waiters are offered the value unstored in the meantime.
+    async fn store(
         &self,
         groups: &CommitGroups,
         response: &CallResult,
@@ -121,6 +168,9 @@ impl FetchAttempt<'_> {
                 write.await
             }
         };
+        if let Ok(Some(outcome::Result::Done(done))) = &written {
+            flight.set_committed(done.revision);
+        }
         let (outcome, label) = match written {
             Ok(Some(outcome::Result::Done(done))) if done.is_overtaken => {
                 (CommitOutcome::Overtaken, stored_label)
@@ -152,11 +202,7 @@ impl FetchAttempt<'_> {
 
     /// Keeps the result in the overlay, by the rules that a leader stores it by. Waiters get the
     /// value itself, because it may be evicted before they read it.
-    pub(super) fn store_in_overlay(
-        &self,
-        failover: &Failover,
-        response: &CallResult,
-    ) -> FlightResult {
+    fn store_in_overlay(&self, failover: &Failover, response: &CallResult) -> FlightResult {
         let (key, replica) = (&self.flight.key, &self.flight.replica);
         if !self.node.is_key_failing_over(replica, key) {
             return FetchOutcome::NotLeading.into();

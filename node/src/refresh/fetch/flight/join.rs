@@ -13,7 +13,7 @@ use super::Flights;
 use crate::{
     policy::Policy,
     refresh::{
-        Failure, FetchOutcome, FetchReport, NOT_FOUND_TYPE, Need, ProxyCall,
+        Failure, FetchOutcome, FetchReport, NOT_FOUND_TYPE, Need,
         breaker::replication::KeyFetch,
         catch_up,
         failover::NO_TERM,
@@ -48,8 +48,8 @@ impl Flights {
             return false;
         };
         let view = match request.replica.peek(request.key).await {
-            Ok(Some(view)) if !outcome.is_marker() => view,
-            Ok(_) => return false,
+            Ok(Some(view)) => view,
+            Ok(None) => return false,
             Err(_) => return true,
         };
         let now = request.replica.now();
@@ -74,7 +74,6 @@ impl Flights {
     ) -> FetchReport {
         let (key, replica, need) = (request.key, request.replica, request.need);
         let queue = self.queues.get(&policy.upstream);
-        let _offered = self.proxies.offer(key);
         // A flight that already exists may have called the upstream before this request.
         let mut is_first = true;
         let mut may_repeat = true;
@@ -93,12 +92,11 @@ impl Flights {
             };
             let found = found.map(|view| self.node.rules.load().judge(key, view, now));
             let live = found.as_ref().filter(|view| view.is_live(now));
-            let call = ProxyCall::current();
             let fetch = KeyFetch {
                 key,
                 policy,
                 view: live,
-                call: call.as_deref(),
+                request: None,
             };
             if let Some(outcome) = self.outcome_without_fetch(replica, &fetch, need, now)
                 && let Some(outcome) = request.validate(outcome, requested_at).await
@@ -232,7 +230,6 @@ impl FlightRequest<'_> {
         requested_at: Revision,
     ) -> Option<FetchOutcome> {
         match outcome {
-            _ if outcome.is_marker() => Some(outcome),
             // The key changed between the commit and the request, and may be gone.
             FetchOutcome::Committed { revision }
                 if requested_at > revision

@@ -1,13 +1,13 @@
 //! Starts flights. A flight is the one fetch of a key that all its waiters share.
 
-mod attempt;
+pub(in crate::refresh) mod attempt;
 mod background;
-mod call;
-mod commit;
+pub(in crate::refresh) mod call;
+pub(in crate::refresh) mod commit;
 mod group;
 mod join;
 mod overtaken;
-pub(in crate::refresh) mod proxied;
+mod proxied;
 mod run;
 
 use std::{sync::Arc, time::Duration};
@@ -26,7 +26,8 @@ use super::{
 use crate::{
     policy::Policy,
     refresh::{
-        AccessTimes, Breakers, Failover, Failure, FetchQueues, NodeContext, ProxyState,
+        AccessTimes, Breakers, Failover, Failure, FetchQueues, NodeContext, OriginCalls,
+        ProxyState,
         breaker::{health::OriginHealth, replication::KeyFetch},
         failover::NO_TERM,
         is_due,
@@ -38,12 +39,12 @@ pub(in crate::refresh) const PACE_EVERY: Duration = Duration::from_millis(20);
 
 /// Puts requests for fetches into their queues, and runs the flights that get a slot.
 pub(crate) struct Flights {
-    node: Arc<NodeContext>,
-    queues: Arc<FetchQueues>,
-    breakers: Arc<Breakers>,
-    failover: Arc<Failover>,
+    pub(in crate::refresh) node: Arc<NodeContext>,
+    pub(in crate::refresh) queues: Arc<FetchQueues>,
+    pub(in crate::refresh) breakers: Arc<Breakers>,
+    pub(in crate::refresh) failover: Arc<Failover>,
     access_times: Arc<AccessTimes>,
-    proxies: Arc<ProxyState>,
+    pub(in crate::refresh) proxies: Arc<ProxyState>,
     commit_groups: CommitGroups,
     /// Wakes the pacing task.
     joined: Notify,
@@ -110,7 +111,7 @@ impl Flights {
             key,
             policy,
             view: Some(view),
-            call: None,
+            request: None,
         };
         if queue.in_flight.read(key).is_none()
             && self.refusal(replica, &fetch, Need::IfDue).is_none()
@@ -136,7 +137,7 @@ impl Flights {
             key,
             policy,
             view: None,
-            call: None,
+            request: None,
         };
         let failure = self.refusal(replica, &fetch, Need::IfDue);
         if failure.is_some() || queue.in_flight.read(key).is_some() {
@@ -155,9 +156,20 @@ impl Flights {
         due_since: Option<Millis>,
     ) -> Option<FetchWaiter> {
         let (waiter, ready) = queue.join(request, rank, due_since);
+        self.start_ready(queue, ready);
+        waiter
+    }
+
+    /// Starts the flights that a change to the queue has given a slot, and paces those that wait.
+    pub(crate) fn start_ready(self: &Arc<Self>, queue: &Arc<FetchQueue>, ready: Vec<ReadyFlight>) {
         self.joined.notify_one();
         self.run_flights(queue, ready);
-        waiter
+    }
+
+    pub(crate) fn origin_calls(self: &Arc<Self>) -> OriginCalls {
+        OriginCalls {
+            flights: self.clone(),
+        }
     }
 
     /// Tells the queue that a key's miss has a new reader, who waits for `patience`.

@@ -17,7 +17,6 @@ use holdfast_raft::View;
 use super::{
     Flights,
     attempt::{FetchAttempt, FlightResult},
-    call::CallResult,
 };
 use crate::{
     policy::{Matched, Policies, rules::Rules},
@@ -31,10 +30,10 @@ use crate::{
         demand::is_wanted,
         failover::NO_TERM,
         fetch::{
-            outcome::{CommitOutcome, FetchOutcome, Need},
+            outcome::{FetchOutcome, Need},
             queue::{FetchCause, FetchQueue, Flight, HeldSlot},
         },
-        scheduler::extend::extend_if_reloaded,
+        proxy::turn::Turn,
     },
     telemetry::metrics::upstream::FetchReason,
     upstream::{
@@ -124,9 +123,7 @@ impl RunningFlight<'_> {
         }
         let (policy, need) = (matched.policy, flight.need());
         let proxy = rules.policy_set().proxy_of(key);
-        let call = proxy.and_then(|_| flights.proxies.first_call(key));
         if proxy.is_some()
-            && call.is_none()
             && let Some(outcome) = outcome_without_caller(key, live, need, now)
         {
             return Some(outcome.into());
@@ -135,10 +132,20 @@ impl RunningFlight<'_> {
             key,
             policy,
             view: live,
-            call: call.as_deref(),
+            request: None,
         };
         if let Some(outcome) = flights.outcome_without_fetch(replica, &fetch, need, now) {
             return Some(outcome.into());
+        }
+        if proxy.is_some() {
+            let slot = std::mem::take(&mut self.has_slot).then_some(HeldSlot {
+                cause: self.cause,
+                has_called: false,
+            });
+            let turn = Turn::new(flights, queue, slot);
+            let calls = flights.origin_calls();
+            let refresh = calls.refresh(flight, &rules, self.reason(live), turn);
+            return Some(Box::pin(refresh).await?.into());
         }
         let evidence = flights.breakers.evidence(replica, &fetch);
         let is_outside = evidence.is_spared_by_breaker(now);
@@ -169,7 +176,8 @@ impl RunningFlight<'_> {
             policy,
             explicit,
             source: rules.source(key),
-            proxy,
+            proxy: None,
+            term: flight.term,
             started,
             is_probe: permit.is_probe(),
             stored: stored.as_ref(),
@@ -183,24 +191,18 @@ impl RunningFlight<'_> {
         &mut self,
         attempt: &FetchAttempt<'_>,
         matched: &Matched<'_>,
-        mut permit: BreakerPermit<'_>,
+        permit: BreakerPermit<'_>,
         rules: &Rules,
     ) -> Option<FlightResult> {
         let (flights, queue, flight) = (self.flights, self.queue, self.flight);
-        let caller = attempt
-            .proxy
-            .and_then(|_| flights.proxies.first_call(&flight.key));
         let began = flights.node.clock.monotonic();
-        let call = Box::pin(attempt.call(matched, &flights.proxies));
-        let (result, causes) = cause::capture(call).await;
-        let fault = result.as_ref().err().filter(|failure| !failure.is_callers);
-        let fault = fault.map(|failure| failure.failed);
+        let (result, causes) = cause::capture(Box::pin(attempt.call(matched))).await;
+        let fault = result.as_ref().err().copied();
         let took = flights.node.clock.monotonic().saturating_sub(began);
-        if fault.is_some_and(|fault| attempt.may_be_long_poll(&fault)) {
-            permit.exempt();
-        } else if let Some(observation) = Observation::of_call(fault.as_ref(), took) {
-            let breakers = &flights.breakers;
-            breakers.observe(&flight.key, attempt.policy, caller.as_deref(), observation);
+        if let Some(observation) = Observation::of_call(fault.as_ref(), took) {
+            flights
+                .breakers
+                .observe(&flight.key, attempt.policy, None, observation);
         }
         if let Some(verdict) = permit.finish(fault.as_ref(), &causes, flight.replica.now()) {
             flights.breakers.replicate_verdict(queue, verdict);
@@ -215,86 +217,21 @@ impl RunningFlight<'_> {
         }
         let response = match result {
             Ok(response) => response,
-            Err(failure) => {
-                if let Some(fault) = &fault {
-                    hold_if_requested(&flights.node, queue, fault).await;
-                }
-                return Some(attempt.failed(failure, &causes.of(&failure.failed)));
+            Err(failed) => {
+                hold_if_requested(&flights.node, queue, &failed, None).await;
+                return Some(attempt.failed(failed, &causes.of(&failed)));
             }
         };
-        attempt.note_no_store(&response);
-        if response.is_copy {
-            return Some(Box::pin(self.keep_copy(attempt, &response)).await);
-        }
-        if attempt.is_single_use(&response) {
-            flight.reporter.set_single_use();
-        }
-        if attempt.is_rewrite_too_soon(&response)
-            && let Some(outcome) = attempt.unstored(&response, FailureClass::Unspecified).await
-        {
-            queue.gate.failures.forget(&flight.key);
-            return Some(response.report(outcome).into());
-        }
-        if flight.term == NO_TERM {
-            return Some(attempt.store_in_overlay(&flights.failover, &response));
-        }
-        // Reserve before releasing the slot, so that an upstream that responds faster than a
-        // quorum commits cannot fill the memory.
+        attempt.note_no_store(response.control.no_store);
         let responded_at = flights.node.clock.monotonic();
-        let _room = queue.reserve_commit_budget(response.bytes()).await;
-        self.release_slot();
-        let groups = &flights.commit_groups;
-        match attempt.store(groups, &response, responded_at).await {
-            CommitOutcome::Stored(revision) => {
-                let (key, replica) = (&flight.key, &flight.replica);
-                queue.gate.failures.forget(key);
-                attempt.measure();
-                extend_if_reloaded(&flights.node, &flights.queues, replica, key, rules).await;
-                Some(response.report(FetchOutcome::Committed { revision }).into())
-            }
-            CommitOutcome::Unstored(class) if attempt.is_withdrawn_by(&response) => {
-                attempt.withdraw(&response, class).await
-            }
-            CommitOutcome::Unstored(class) => attempt.hand_over(&response, class).await,
-            CommitOutcome::Unknown if attempt.is_withdrawn_by(&response) => {
-                attempt.withdraw(&response, FailureClass::Unspecified).await
-            }
-            CommitOutcome::Unknown => {
-                let mut result = attempt
-                    .hand_over(&response, FailureClass::Unspecified)
-                    .await?;
-                result.report.is_committing = true;
-                Some(result)
-            }
-            CommitOutcome::Overtaken => {
-                queue.gate.failures.forget(&flight.key);
-                attempt
-                    .overtaken(&response, FailureClass::Unspecified)
-                    .await
-            }
-            CommitOutcome::Fenced => attempt.fenced(&response).await,
+        let mut _room = None;
+        if flight.term != NO_TERM {
+            // Reserve before releasing the slot, so that an upstream that responds faster than a
+            // quorum commits cannot fill the memory.
+            _room = queue.reserve_commit_budget(response.bytes()).await;
+            self.release_slot();
         }
-    }
-
-    /// Lets the waiters go, and then stores a proxy's copy for outages, unless it has a recent one.
-    async fn keep_copy(
-        &mut self,
-        attempt: &FetchAttempt<'_>,
-        response: &CallResult,
-    ) -> FlightResult {
-        let report = response.report(FetchOutcome::copied(attempt.started));
-        self.queue.gate.failures.forget(&self.flight.key);
-        if !attempt.has_recent_copy() {
-            self.flight.reporter.report(report.clone());
-            if self.flight.term == NO_TERM {
-                attempt.store_in_overlay(&self.flights.failover, response);
-            } else {
-                let _room = self.queue.reserve_commit_budget(response.bytes()).await;
-                self.release_slot();
-                attempt.store_copy(response).await;
-            }
-        }
-        report.into()
+        attempt.keep(flights, &response, responded_at, rules).await
     }
 
     /// Returns whether only the scheduler wants the flight, and the key has had too few reads. The
@@ -310,26 +247,12 @@ impl RunningFlight<'_> {
         match self.cause {
             FetchCause::Miss => FetchReason::Miss,
             FetchCause::Warm => FetchReason::Warm,
-            _ if self.is_forced(live) => FetchReason::Forced,
+            _ if self.flight.need() != Need::IfDue => FetchReason::Forced,
             _ if live.is_some_and(View::is_invalidated) => FetchReason::Invalidated,
             FetchCause::Requested => FetchReason::Read,
             FetchCause::Recovery | FetchCause::Always | FetchCause::Due | FetchCause::Repeat => {
                 FetchReason::Scheduled
             }
-        }
-    }
-
-    /// A proxy also uses `Need::Anew` for the routine refresh of a copy or of a caller's entry.
-    fn is_forced(&self, live: Option<&View>) -> bool {
-        let is_routine = |view: &View| {
-            let rules = self.flights.node.rules.load();
-            let is_callers = rules.policy_set().is_callers(&self.flight.key);
-            is_copy(view.content_type()) || (is_callers && view.is_due(self.flight.replica.now()))
-        };
-        match self.flight.need() {
-            Need::IfDue => false,
-            Need::Anew => !live.is_some_and(is_routine),
-            Need::Newest => true,
         }
     }
 

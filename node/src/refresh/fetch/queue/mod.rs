@@ -12,6 +12,7 @@ mod reservation;
 mod slots;
 #[cfg(test)]
 mod tests;
+mod turns;
 
 use std::{
     collections::HashMap,
@@ -25,12 +26,13 @@ use std::{
 use holdfast_proto::{Key, Revision, ShardId, timeline::Millis};
 use holdfast_raft::{Clock, Replica, View};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 
 pub(crate) use self::{
     collector::CollectedKeys,
     gaps::was_fetched_before,
     slots::{FetchCause, FetchRank},
+    turns::Ticket,
 };
 use self::{
     collector::RefreshCollector,
@@ -85,8 +87,10 @@ pub(crate) struct FetchQueue {
     clock: Clock,
     /// Moving average of the fetch latency in microseconds; 0 before the first fetch.
     average_latency_us: AtomicU64,
-    /// The number of flights, for a lock-free idle check.
+    /// The number of flights and tickets, for a lock-free idle check.
     count: AtomicU64,
+    /// See [`Self::finished_calls`].
+    finished_calls: AtomicU64,
     flights: Mutex<FlightTable>,
     reservation: Mutex<ReservationState>,
 }
@@ -187,7 +191,11 @@ pub(crate) struct Flight {
     is_notified: AtomicBool,
     /// The revision at which the attempt began; the maximum before that.
     started: AtomicU64,
-    pub(in crate::refresh::fetch) reporter: ProgressReporter,
+    /// The revision of its commit, or 0.
+    committed: AtomicU64,
+    /// Its call probes an upstream whose breaker is half open.
+    is_probe: AtomicBool,
+    pub(in crate::refresh) reporter: ProgressReporter,
     /// Cancels the task that runs the flight.
     stop: Notify,
 }
@@ -208,6 +216,8 @@ pub(crate) struct ReadyFlight {
 struct FlightTable {
     access_times: Arc<AccessTimes>,
     by_key: HashMap<Key, KeyClaim>,
+    /// The queued calls that are no flights, each with the signal that grants its slot.
+    tickets: HashMap<Key, oneshot::Sender<()>>,
     slots: Slots,
     /// Per shard, the earliest due time of a refresh that was refused or dropped.
     passed_over: HashMap<ShardId, Millis>,
@@ -243,9 +253,11 @@ impl FetchQueue {
             clock,
             average_latency_us: AtomicU64::new(0),
             count: AtomicU64::new(0),
+            finished_calls: AtomicU64::new(0),
             flights: Mutex::new(FlightTable {
                 access_times,
                 by_key: HashMap::new(),
+                tickets: HashMap::new(),
                 slots: Slots::default(),
                 passed_over: HashMap::new(),
             }),
@@ -435,13 +447,8 @@ impl FetchQueue {
             if flights.has(flight) {
                 flights.by_key.remove(&flight.key);
             }
-            match slot {
-                Some(HeldSlot {
-                    cause,
-                    has_called: true,
-                }) => flights.slots.leave(cause),
-                Some(HeldSlot { cause, .. }) => flights.slots.leave_without_call(cause),
-                None => {}
+            if let Some(slot) = slot {
+                flights.release(slot);
             }
             flight.reporter.ended();
         })
@@ -536,8 +543,10 @@ impl FetchQueue {
     }
 
     fn count(&self, flights: &FlightTable) {
-        self.count
-            .store(flights.by_key.len() as u64, Ordering::Relaxed);
+        self.count.store(
+            (flights.by_key.len() + flights.tickets.len()) as u64,
+            Ordering::Relaxed,
+        );
     }
 }
 
@@ -579,13 +588,7 @@ impl FlightTable {
                 flight: flight.clone(),
                 cause: rank.cause,
             }),
-            SlotAdmission::Queued { instead_of } => {
-                // The displaced flight was only queued, so there is no call to cancel.
-                if let Some(dropped) = instead_of.and_then(|key| self.by_key.remove(&key)) {
-                    self.give_back(&dropped.flight);
-                    dropped.flight.end(FetchOutcome::Overloaded);
-                }
-            }
+            SlotAdmission::Queued { instead_of } => self.displace(instead_of),
         }
         let claim = KeyClaim {
             _in_flight: in_flight.post(&flight.key, now),
@@ -593,6 +596,24 @@ impl FlightTable {
         };
         self.by_key.insert(claim.flight.key.clone(), claim);
         Some(ready)
+    }
+
+    /// Ends the flight or ticket that has lost its place. It was only queued, so there is no call to cancel.
+    fn displace(&mut self, key: Option<Key>) {
+        let Some(key) = key else { return };
+        self.tickets.remove(&key);
+        if let Some(dropped) = self.by_key.remove(&key) {
+            self.give_back(&dropped.flight);
+            dropped.flight.end(FetchOutcome::Overloaded);
+        }
+    }
+
+    fn release(&mut self, slot: HeldSlot) {
+        if slot.has_called {
+            self.slots.leave(slot.cause);
+        } else {
+            self.slots.leave_without_call(slot.cause);
+        }
     }
 
     /// Ends the key's flight. A running flight releases its slot itself.
@@ -618,15 +639,20 @@ impl FlightTable {
         let mut ready = Vec::new();
         let demand_of = |key: &Key| {
             let demand = |claim: &KeyClaim| claim.flight.demand(&self.access_times, false);
-            self.by_key.get(key).map(demand).unwrap_or_default()
+            self.by_key.get(key).map_or(Demand::AWAITED, demand)
         };
         while let Some((key, FetchRank { cause, .. })) = self.slots.next(now, demand_of) {
-            match self.by_key.get(&key) {
-                Some(KeyClaim { flight, .. }) => ready.push(ReadyFlight {
+            if let Some(KeyClaim { flight, .. }) = self.by_key.get(&key) {
+                ready.push(ReadyFlight {
                     flight: flight.clone(),
                     cause,
-                }),
-                None => self.slots.leave_without_call(cause),
+                });
+            } else if self
+                .tickets
+                .remove(&key)
+                .is_none_or(|grant| grant.send(()).is_err())
+            {
+                self.slots.leave_without_call(cause);
             }
         }
         ready
@@ -666,9 +692,35 @@ impl Flight {
             is_wanted_again: AtomicBool::new(false),
             is_notified: AtomicBool::new(false),
             started: AtomicU64::new(Revision::MAX),
+            committed: AtomicU64::new(0),
+            is_probe: AtomicBool::new(false),
             reporter: ProgressReporter::default(),
             stop: Notify::new(),
         }
+    }
+
+    /// Creates a flight that is in no queue, for a proxy's call.
+    pub(crate) fn detached(request: FlightRequest<'_>) -> Self {
+        let flight = Self::new(request, Some(0), "");
+        flight.add_request(FetchCause::Requested, request.need);
+        flight
+    }
+
+    pub(crate) fn set_committed(&self, revision: Revision) {
+        self.committed.store(revision, Ordering::Relaxed);
+    }
+
+    /// Returns the revision at which the flight has changed its key, if it has.
+    pub(crate) fn committed(&self) -> Option<Revision> {
+        Some(self.committed.load(Ordering::Relaxed)).filter(|revision| *revision > 0)
+    }
+
+    pub(crate) fn set_probe(&self, is_probe: bool) {
+        self.is_probe.store(is_probe, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_probe(&self) -> bool {
+        self.is_probe.load(Ordering::Relaxed)
     }
 
     /// Cancels the flight with `outcome`.

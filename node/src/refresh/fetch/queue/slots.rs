@@ -314,7 +314,7 @@ impl Slots {
         highest.is_some_and(|(waits_as, _)| waits_as >= rank)
     }
 
-    fn is_free_for(&self, cause: FetchCause) -> bool {
+    pub(super) fn is_free_for(&self, cause: FetchCause) -> bool {
         let alike = match cause {
             FetchCause::Miss => self.running_misses,
             _ => self.running_refreshes,

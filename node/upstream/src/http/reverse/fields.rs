@@ -12,7 +12,7 @@ pub fn members(headers: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<It
 }
 
 /// Returns the tags that `Surrogate-Key` and `Cache-Tag` list.
-pub(super) fn tags(headers: &HeaderMap) -> Vec<String> {
+pub fn tags(headers: &HeaderMap) -> Vec<String> {
     let lines = headers.get_all("surrogate-key").iter();
     let keys = lines.flat_map(|line| line.as_bytes().split(u8::is_ascii_whitespace));
     let tags = keys
@@ -71,7 +71,7 @@ pub(super) fn is_forwarded(name: &HeaderName, is_write: bool) -> bool {
     }
 }
 
-/// Returns whether a caller's field belongs in a fetch that serves all callers, now and later.
+/// Returns whether a caller's field may select a response, and be stored with it.
 pub fn is_shared(name: &HeaderName) -> bool {
     let is_of_one_call = matches!(
         name.as_str(),
@@ -90,6 +90,17 @@ pub fn is_shared(name: &HeaderName) -> bool {
         && !name.as_str().starts_with("if-")
         && !is_hop_by_hop(name.as_str())
         && is_forwarded(name, false)
+}
+
+/// Returns whether a field asks for a page of items. Unlike a range of bytes, that selects a response.
+pub fn is_item_range(name: &[u8], value: &[u8]) -> bool {
+    let is_of_bytes = |unit: &[u8]| unit.eq_ignore_ascii_case(b"bytes=");
+    name == b"range" && !value.get(..6).is_some_and(is_of_bytes)
+}
+
+/// Returns whether a field asks for less than the whole response: a range, or none if it is unchanged.
+pub fn narrows_response(name: &HeaderName) -> bool {
+    name == header::RANGE || name.as_str().starts_with("if-")
 }
 
 /// Joins the `Cookie` lines of an HTTP/2 request, since HTTP/1.1 allows only one (RFC 9113 §8.2.3).

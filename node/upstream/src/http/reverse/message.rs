@@ -3,20 +3,21 @@
 //! The response's body is the rest of the value, and keeps its content coding. A client can Set any
 //! value, so decoding trusts nothing.
 
-use std::{borrow::Cow, iter, ops::Deref, sync::OnceLock};
+use std::{borrow::Cow, iter, ops::Deref, sync::OnceLock, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::Key;
 use http::{
-    StatusCode,
+    Method, StatusCode,
     header::{self, HeaderMap, HeaderName, HeaderValue},
 };
 use ring::digest::{Digest, SHA256, digest};
 
 use super::{
-    CallerCredentials, fields, key,
+    CallerCredentials, fields, incidental, key,
     variants::{VariedHeaders, list_values},
 };
+use crate::http::freshness::{self, ExchangeTimes};
 
 /// The content type of a stored response. Another format needs another type.
 pub const RESPONSE_TYPE: &str = "application/vnd.holdfast.response";
@@ -39,7 +40,10 @@ static POST_SELECTORS: [HeaderName; 4] = [
 pub struct ProxyRequest {
     pub target: String,
     pub headers: HeaderMap,
-    /// The body of a POST. Without one, the request is a GET.
+    /// The fields that only this caller's own call sends. They are never stored.
+    pub per_call: HeaderMap,
+    pub is_head: bool,
+    /// The body of a POST.
     pub body: Option<Bytes>,
     /// Set if the response belongs to this caller's own cache.
     pub caller: Option<CallerCredentials>,
@@ -72,9 +76,6 @@ pub struct StoredResponse {
     pub body: Bytes,
 }
 
-/// Marks [`StoredResponse::missing`]. It is hop-by-hop, so no origin's response keeps it.
-const MISSING: HeaderName = header::UPGRADE;
-
 /// The text of the request that a stored response answers.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredRequest<'a>(pub(super) &'a [u8]);
@@ -82,6 +83,11 @@ pub struct StoredRequest<'a>(pub(super) &'a [u8]);
 /// Returns whether an entry of this content type is served only while the origin fails.
 pub fn is_copy(content_type: &str) -> bool {
     matches!(content_type, COPY_TYPE | SEALED_COPY_TYPE)
+}
+
+/// Returns whether an entry of this content type is a proxy's response, in any form.
+pub fn is_response(content_type: &str) -> bool {
+    is_copy(content_type) || matches!(content_type, RESPONSE_TYPE | SEALED_RESPONSE_TYPE)
 }
 
 pub(super) fn entry_type(is_sealed: bool, is_copy: bool) -> &'static str {
@@ -171,14 +177,72 @@ impl ProxyRequest {
     pub fn new(target: &str, received: HeaderMap) -> Self {
         let accepted = received.get_all(header::ACCEPT_ENCODING).into_iter();
         let coding = fields::coding(accepted.map(HeaderValue::as_bytes));
-        let mut headers = fields::end_to_end(received, fields::is_shared);
+        let mut headers = fields::end_to_end(received, |name| fields::is_forwarded(name, false));
+        let mut per_call = HeaderMap::new();
+        for (name, value) in &headers {
+            if !fields::is_shared(name) && !fields::is_item_range(name.as_ref(), value.as_bytes()) {
+                per_call.append(name, value.clone());
+            }
+        }
+        for name in per_call.keys() {
+            headers.remove(name);
+        }
         headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static(coding));
         Self {
             target: target.to_owned(),
             headers,
+            per_call,
+            is_head: false,
             body: None,
             caller: None,
         }
+    }
+
+    pub fn method(&self) -> Method {
+        match self.body {
+            Some(_) => Method::POST,
+            None if self.is_head => Method::HEAD,
+            None => Method::GET,
+        }
+    }
+
+    /// Returns the request as a refresh repeats it: without the headers of one call, unless they select
+    /// the response.
+    pub fn for_refresh(&self, selects: impl Fn(&HeaderName) -> bool) -> Self {
+        let mut headers = self.headers.clone();
+        for name in self.headers.keys() {
+            if incidental::describes_call(name.as_str()) && !selects(name) {
+                headers.remove(name);
+            }
+        }
+        Self {
+            target: self.target.clone(),
+            headers,
+            per_call: HeaderMap::new(),
+            is_head: self.is_head,
+            body: self.body.clone(),
+            caller: self.caller.clone(),
+        }
+    }
+
+    /// Returns the target and the headers for the origin. A request that `is_widened` asks for the whole
+    /// response, whatever range or validators the caller has sent.
+    pub fn to_send(&self, is_widened: bool) -> (String, HeaderMap) {
+        let mut target = self.target.clone();
+        let mut headers = self.headers.clone();
+        for (name, value) in &self.per_call {
+            if !(is_widened && fields::narrows_response(name)) {
+                headers.append(name, value.clone());
+            }
+        }
+        if let Some(caller) = &self.caller {
+            headers.extend(caller.headers.clone());
+            if !caller.query.is_empty() {
+                target.push(if target.contains('?') { '&' } else { '?' });
+                target.push_str(&caller.query);
+            }
+        }
+        (target, headers)
     }
 
     /// Returns whether `key` is one that this request can fill.
@@ -190,11 +254,13 @@ impl ProxyRequest {
     /// Encodes the request for a peer. An earlier release decodes only a GET without credentials, and
     /// so cannot take another request for one that all callers share.
     pub fn encode(&self) -> Bytes {
+        let mut headers = self.headers.clone();
+        headers.extend(self.per_call.clone());
+        let request = self.encode_with(&headers);
         let Some(caller) = &self.caller else {
-            return self.encode_stored();
+            return request;
         };
-        let first = ["CALLER ", &caller.query];
-        message(b"", &first, &caller.headers, &self.encode_stored())
+        message(b"", &["CALLER ", &caller.query], &caller.headers, &request)
     }
 
     pub fn decode(text: &Bytes) -> Option<Self> {
@@ -210,16 +276,16 @@ impl ProxyRequest {
     }
 
     /// Leaves out the caller's credentials.
-    pub(super) fn encode_stored(&self) -> Bytes {
+    pub fn encode_stored(&self) -> Bytes {
+        self.encode_with(&self.headers)
+    }
+
+    fn encode_with(&self, headers: &HeaderMap) -> Bytes {
         let Some(body) = &self.body else {
-            return message(
-                b"",
-                &["GET ", &self.target, " HTTP/1.1"],
-                &self.headers,
-                b"",
-            );
+            let method = if self.is_head { "HEAD " } else { "GET " };
+            return message(b"", &[method, &self.target, " HTTP/1.1"], headers, b"");
         };
-        let mut headers = self.headers.clone();
+        let mut headers = headers.clone();
         headers.insert(header::CONTENT_LENGTH, body.len().into());
         message(b"", &["POST ", &self.target, " HTTP/1.1"], &headers, body)
     }
@@ -229,7 +295,7 @@ impl ProxyRequest {
         let (method, target) = first.strip_suffix(" HTTP/1.1")?.split_once(' ')?;
         let headers = read_fields(text, rest)?;
         let body = match method {
-            "GET" => None,
+            "GET" | "HEAD" => None,
             "POST" => {
                 let length = headers.get(header::CONTENT_LENGTH)?.to_str().ok()?;
                 Some(text.slice_ref(rest.split_off(..length.parse().ok()?)?))
@@ -238,6 +304,7 @@ impl ProxyRequest {
         };
         Some(Self {
             body,
+            is_head: method == "HEAD",
             ..Self::new(target, headers)
         })
     }
@@ -254,6 +321,10 @@ impl<'a> StoredRequest<'a> {
         first
             .and_then(|it| it.split(' ').nth(1))
             .unwrap_or_default()
+    }
+
+    pub fn is_head(self) -> bool {
+        self.0.starts_with(b"HEAD ")
     }
 
     /// Returns the names of the headers that a refresh would send.
@@ -302,20 +373,6 @@ impl<'a> StoredRequest<'a> {
 }
 
 impl StoredResponse {
-    /// Stands for the response that a request did not get. It is never stored or relayed.
-    pub fn missing(request: &ProxyRequest) -> Self {
-        Self {
-            request: request.encode_stored(),
-            status: StatusCode::BAD_GATEWAY,
-            headers: HeaderMap::from_iter([(MISSING, HeaderValue::from_static("?1"))]),
-            body: Bytes::new(),
-        }
-    }
-
-    pub fn is_missing(&self) -> bool {
-        self.headers.contains_key(MISSING)
-    }
-
     pub fn encode(&self) -> Bytes {
         let first = ["HTTP/1.1 ", self.status.as_str()];
         message(&self.request, &first, &self.headers, &self.body)
@@ -342,6 +399,11 @@ impl StoredResponse {
         })
     }
 
+    /// Returns whether the origin has stated that the response stays fresh for a while.
+    pub fn states_lifetime(&self, times: ExchangeTimes) -> bool {
+        freshness::parse(&self.headers, times).lifetime > Some(Duration::ZERO)
+    }
+
     /// Returns the request that the origin answered, without any credentials.
     pub fn request(&self) -> Option<ProxyRequest> {
         ProxyRequest::read(&self.request, &mut &self.request[..])
@@ -366,9 +428,18 @@ impl StoredResponse {
 
     /// Returns whether the response also answers `request` (RFC 9111 §4.1).
     pub fn matches(&self, request: &ProxyRequest) -> bool {
-        let varied = VariedHeaders::of(&self.headers);
-        let other = varied.other_selection(self.request_text(), &request.headers);
-        other.is_none() && self.request().is_some()
+        self.other_selection(request).is_none() && self.request().is_some()
+    }
+
+    /// Returns the selection of the variant that `request` needs, unless that is this response.
+    pub fn other_selection(&self, request: &ProxyRequest) -> Option<Vec<u8>> {
+        VariedHeaders::of(&self.headers).other_selection(self.request_text(), &request.headers)
+    }
+
+    /// Returns whether `Vary` names a request header.
+    pub fn varies_by(&self, name: &HeaderName) -> bool {
+        let mut varied = fields::members(&self.headers, header::VARY);
+        varied.any(|member| member.eq_ignore_ascii_case(name.as_ref()))
     }
 }
 

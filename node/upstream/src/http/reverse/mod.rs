@@ -1,21 +1,22 @@
-//! The origin's side of a caching reverse proxy: its keys, its stored responses, and its two ways to
-//! call an HTTP upstream.
+//! The origin's side of a caching reverse proxy: its keys, its call to an HTTP upstream, the verdict on
+//! the response, and the value that stores it.
 //!
-//! A *shared fetch* is a flight like any other, whose value is a whole response. A *direct call*
-//! passes one caller's request through. Neither follows redirects, and neither leaves the base URL.
+//! A call follows no redirect, and never leaves the base URL.
 
 pub mod account;
+mod body_report;
+mod call;
 mod caller;
 mod credentials;
-mod direct;
-mod fetch;
 pub mod fields;
+mod fill;
 pub mod graphql;
 mod heads;
 pub mod incidental;
 pub mod key;
 pub mod links;
 mod message;
+mod origin_body;
 mod variants;
 mod verdict;
 
@@ -23,24 +24,27 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, header::HOST};
 use url::Url;
 
+pub(super) use self::credentials::ConfiguredCredentials;
 pub use self::{
+    body_report::BodyReport,
+    call::{CallKind, OriginCall, OriginResponse},
     caller::CallerCredentials,
     credentials::{identifies_caller, split_query},
-    direct::{DirectCall, DirectResponse},
-    fetch::{
-        SharedFetch, UNSHARED_COPIED, UNSHARED_LARGE, UNSHARED_NO_STORE, UNSHARED_SLOW,
-        UNSHARED_TYPE, Unstored, unshared,
-    },
+    fill::Fill,
     heads::EncodedResponse,
     message::{
         PostBody, ProxyRequest, RESPONSE_TYPE, RequestSelectors, StoredRequest, StoredResponse,
-        is_copy,
+        is_copy, is_response,
     },
+    origin_body::{BodyStream, OriginBody, READ_AHEAD_BYTES},
     variants::{KnownVaries, selection_for},
-    verdict::{Fallback, Previous, Restriction, StoreRules, is_answer, judged_status, withdraws},
+    verdict::{
+        Fallback, Previous, Restriction, StoreRules, Verdict, is_answer, judged_status, withdraws,
+    },
 };
-pub(super) use self::{credentials::ConfiguredCredentials, direct::DirectClients};
-use super::{Http, auth::Auth, refused, request::OriginRequest};
+pub use super::connection::Upload;
+use super::{Http, refused, request::OriginRequest};
+pub use crate::bodies::BodyPermit;
 use crate::{FetchFailed, template::Refused};
 
 /// Whose credentials a request carries to the origin.
@@ -76,8 +80,7 @@ impl Http {
         }
         let url = Some(with_target(base, &target)).filter(|url| url.path().starts_with(prefix));
         // A signature covers the parsed URL, in which a few characters are escaped.
-        let is_signed = identity == Identity::Upstream
-            && matches!(self.auth, Some(Auth::Signer(_) | Auth::Aws(_)));
+        let is_signed = identity == Identity::Upstream && self.signs_bodies();
         let request = OriginRequest {
             method: Method::GET,
             url: url.ok_or_else(|| refused(Refused::Url))?,

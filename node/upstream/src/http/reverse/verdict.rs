@@ -1,4 +1,4 @@
-//! Decides what becomes of an origin's response, from its head alone (RFC 9111 §3).
+//! Decides what becomes of an origin's response: at its head (RFC 9111 §3), and again at its body's end.
 
 use std::time::Duration;
 
@@ -8,18 +8,20 @@ use http::{
     header::{self, HeaderMap, HeaderName},
 };
 
-use super::fields;
+use super::{BodyReport, fields};
 use crate::http::freshness::{self, ExchangeTimes};
 
 /// The caching decision for an origin response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub enum Verdict {
     /// It is stored, and answers later requests.
     Store,
     /// It goes to one caller, and a copy is kept for outages.
     Copy,
     /// It goes to one caller, and the stored response is removed.
     Withdraw,
+    /// It goes to one caller, and says nothing about the stored response.
+    Relay,
     /// The fetch has failed, so the stored response stays.
     Fail,
 }
@@ -66,6 +68,12 @@ pub struct StoreRules<'a> {
     pub withdraw_on: &'a [StatusCode],
     /// The entry belongs to one caller.
     pub is_private_cache: bool,
+    /// The request has the caller's own range or validators.
+    pub is_narrowed: bool,
+    /// The request asks for a range of items, so a 206 is a complete response.
+    pub is_item_range: bool,
+    /// A response with `errors`, or without `data`, is never reused.
+    pub is_graphql: bool,
 }
 
 impl Fallback {
@@ -130,7 +138,8 @@ pub fn withdraws(status: StatusCode, withdraw_on: &[StatusCode], is_private_cach
 }
 
 impl StoreRules<'_> {
-    pub(super) fn verdict(
+    /// Decides from the head.
+    pub fn verdict(
         &self,
         status: StatusCode,
         headers: &HeaderMap,
@@ -142,6 +151,9 @@ impl StoreRules<'_> {
                 Previous::Absent => Verdict::Fail,
                 _ => Verdict::Withdraw,
             };
+        }
+        if self.is_narrowed && matches!(status.as_u16(), 206 | 304 | 412 | 416) {
+            return Verdict::Relay;
         }
         let lifetime = freshness::parse(headers, times).lifetime;
         let lifetime = lifetime.filter(|_| self.honours_origin);
@@ -163,8 +175,27 @@ impl StoreRules<'_> {
         }
     }
 
-    /// Corrects a verdict for a response whose body forbids its reuse.
-    pub(super) fn without_reuse(&self, verdict: Verdict) -> Verdict {
+    /// Corrects the verdict of the head by what the whole body reports.
+    pub fn verdict_after_body(
+        &self,
+        verdict: Verdict,
+        status: StatusCode,
+        report: BodyReport,
+    ) -> Verdict {
+        match report {
+            BodyReport::NotFound { .. } if status == StatusCode::BAD_REQUEST => Verdict::Withdraw,
+            _ if !status.is_success() || verdict == Verdict::Fail => verdict,
+            BodyReport::Value => verdict,
+            BodyReport::NotFound { has_data: true } => self.without_reuse(verdict),
+            BodyReport::NotFound { has_data: false } => Verdict::Withdraw,
+            // The query may be at fault, so this alone does not count against the upstream.
+            BodyReport::Error if self.is_graphql && !self.previous.is_good() => Verdict::Withdraw,
+            BodyReport::Error => Verdict::Fail,
+        }
+    }
+
+    /// Corrects a verdict for a response that must not be reused.
+    pub fn without_reuse(&self, verdict: Verdict) -> Verdict {
         match verdict {
             Verdict::Store if self.fallback.keeps(None) => Verdict::Copy,
             Verdict::Store => Verdict::Withdraw,
@@ -175,7 +206,8 @@ impl StoreRules<'_> {
     fn is_failure(&self, status: StatusCode, is_fresh: bool) -> bool {
         match status.as_u16() {
             404 | 410 => self.previous.is_good() && self.keeps_old,
-            ..200 | 206 | 304 | 401 | 403 | 407 | 408 | 429 | 500.. => true,
+            206 => !self.is_item_range,
+            ..200 | 304 | 401 | 403 | 407 | 408 | 429 | 500.. => true,
             400.. => self.previous.is_good() || !is_fresh,
             // As to a maintenance or login page.
             302 | 303 | 307 => self.previous == Previous::Success && !is_fresh,
@@ -206,6 +238,9 @@ mod tests {
     use super::{Verdict::*, *};
 
     const RULES: StoreRules<'_> = StoreRules {
+        is_narrowed: false,
+        is_item_range: false,
+        is_graphql: false,
         bytes_max: 1 << 20,
         tags_max: 2,
         honours_origin: true,

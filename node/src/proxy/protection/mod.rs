@@ -4,16 +4,14 @@ mod misses;
 mod tarballs;
 
 use holdfast_proto::{Key, peer::ProxyExample, timeline::Millis, v1};
-use http::{
-    HeaderMap, Method, StatusCode,
-    header::{CONTENT_LENGTH, COOKIE},
-};
+use http::{Method, header::COOKIE};
 
 pub(super) use self::misses::MissHistory;
 use self::misses::MissedRead;
 use super::{ProxiedRequest, Proxy};
 use crate::{
     policy::{OriginHeaders, proxy::ProxySettings},
+    refresh::Disposition,
     telemetry::metrics::proxy::Unprotected,
     upstream::http::{
         freshness::forbids_stale,
@@ -111,27 +109,18 @@ impl ProxiedRequest {
     /// Returns why a response that goes to one caller is unprotected.
     pub(super) fn exposure_of_unshared(
         &self,
-        status: StatusCode,
-        headers: &HeaderMap,
+        disposition: Disposition,
+        response: &StoredResponse,
     ) -> Option<Unprotected> {
-        let key = &self.access.key;
-        let policies = self.rules.policy_set();
-        let policy = policies.of(key)?;
-        let length = headers
-            .get(CONTENT_LENGTH)
-            .and_then(|value| value.to_str().ok()?.parse().ok());
+        let policy = self.rules.policy_set().of(&self.access.key)?;
         let honours_origin = policy.origin == OriginHeaders::Honour;
-        let restriction = Restriction::of(headers, honours_origin, self.caller.is_some());
+        let restriction = Restriction::of(&response.headers, honours_origin, self.caller.is_some());
         Some(match restriction {
-            _ if length
-                > Some(
-                    self.settings()
-                        .value_bytes_max(policy, policies.explicit(key)),
-                ) =>
-            {
-                Unprotected::TooLarge
+            _ if disposition == Disposition::TooLarge => Unprotected::TooLarge,
+            _ if disposition == Disposition::Streamed => Unprotected::Streamed,
+            None if response.status.is_success() && disposition != Disposition::Copied => {
+                Unprotected::Other
             }
-            None if status.is_success() => Unprotected::Other,
             _ if self.settings().fallback.keeps(restriction) => {
                 return self.has_short_window().then_some(Unprotected::Policy);
             }

@@ -22,15 +22,14 @@ use hyper::body::Incoming;
 use tonic::body::Body;
 
 use super::{
-    ProxiedRequest, ProxiedResponse, Proxy, cached::CachedRead, direct, failure, is_write,
-    method_of, treatment::Treatment,
+    ProxiedRequest, ProxiedResponse, Proxy, ProxyError, cached::CachedRead, is_write, method_of,
+    treatment::Treatment, upload,
 };
 use crate::{
     api::{
         http::{SANDBOX_POLICY, is_cross_origin, problem},
         layer::ResponseBody,
     },
-    error::Error,
     net::Caller,
     request::HttpSession,
     telemetry::{self, metrics::proxy::ProxyOutcome, trace::Trace},
@@ -108,7 +107,7 @@ impl ProxyConnection {
             return None;
         }
         let hit = CachedRead::new(&self.proxy, request, trace).fresh_hit()?;
-        Some(self.finish(request, hit))
+        Some(self.finish(request, Ok(hit)))
     }
 
     async fn resume(
@@ -117,23 +116,25 @@ impl ProxyConnection {
         next: NextStage,
         trace: &Trace,
     ) -> Result<Response<ResponseBody>, Box<Response<Body>>> {
-        let (treatment, upload) = match next {
-            NextStage::Run(treatment) => (treatment, None),
+        let (treatment, upload, streamed) = match next {
+            NextStage::Run(treatment) => (treatment, None, None),
             NextStage::Receive(body) => {
-                let received = Box::pin(trace.clone().within(direct::receive(request, body)));
-                let upload = received.await.map_err(failure)?;
+                let received = Box::pin(trace.clone().within(upload::receive(request, body)));
+                let (upload, streamed) = received.await.map_err(problem::of)?;
                 let treatment = trace.enter(|| request.decide(&self.proxy))?;
                 if let Some(hit) = trace.enter(|| self.fresh_hit(request, treatment, trace)) {
                     return Ok(hit);
                 }
-                (treatment, Some(upload))
+                (treatment, Some(upload), streamed)
             }
         };
         let mut proxied = if treatment == Treatment::Cache {
             let read = CachedRead::new(&self.proxy, request, trace);
             read.run(upload).await
         } else {
-            let pass = self.proxy.pass_uncached(request, upload, treatment);
+            let pass = self
+                .proxy
+                .pass_uncached(request, upload, streamed, treatment);
             Box::pin(trace.clone().within(pass)).await
         };
         self.proxy
@@ -145,12 +146,12 @@ impl ProxyConnection {
     fn finish(
         &self,
         request: &ProxiedRequest,
-        result: Result<ProxiedResponse, Error>,
+        result: Result<ProxiedResponse, ProxyError>,
     ) -> Response<ResponseBody> {
         request.count_read(result.as_ref().ok());
         let mut proxied = match result {
             Ok(proxied) => proxied,
-            Err(error) => return self.refuse(failure(error)),
+            Err(failure) => return self.refuse(failure.into_response()),
         };
         let headers = proxied.response.headers_mut();
         links::localize(headers, || own_origin(&request.head, self.session.caller()));

@@ -5,18 +5,17 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use holdfast_proto::Key;
-use holdfast_raft::InMemory;
 use http::Method;
 use tokio::sync::oneshot;
 
-use super::{ProxiedRequest, Proxy};
+use super::{ProxiedRequest, Proxy, ProxyError};
 use crate::{
     cache::{Cache, Purge, PurgeEffect, PurgeTarget},
     error::Error,
     policy::ConfigVersion,
-    refresh::{DirectRequest, Refresher},
+    refresh::{PassedCall, Refresher},
     request::Operation,
-    upstream::http::reverse::{DirectResponse, key, links},
+    upstream::http::reverse::{OriginResponse, key, links},
 };
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -39,44 +38,44 @@ impl Proxy {
     pub(super) async fn write(
         self: &Arc<Self>,
         request: &ProxiedRequest,
-        direct: DirectRequest,
+        passed: PassedCall,
         operation: Arc<Operation>,
-    ) -> Result<DirectResponse, Error> {
+    ) -> Result<OriginResponse, ProxyError> {
         let (proxy, url) = (self.clone(), request.access.key.clone());
         let (settings, http) = (request.settings().clone(), request.http().clone());
+        let method = passed.call.method.clone();
+        let target = passed.call.target.clone();
         // A POST usually adds to its URL, and does not replace it.
-        let is_post = settings.version >= ConfigVersion::V2 && direct.call.method == Method::POST;
+        let is_post = settings.version >= ConfigVersion::V2 && method == Method::POST;
         let keeps_stale = settings.is_graphql(&url) || (is_post && !http.is_s3());
         let features = request.features().of_write();
         let (respond, response) = oneshot::channel();
-        let calls = self.node.refresher.direct_calls();
-        calls.run_detached(|stop| async move {
-            let calls = proxy.node.refresher.direct_calls();
-            let deadline = &operation.call().deadline;
+        let calls = self.node.refresher.origin_calls();
+        calls.clone().run_detached(|stop| async move {
             let features = move || features;
-            let called = calls.call(&settings.upstream, &http, &direct, &features, deadline);
-            let result = stop.run_until_cancelled(called).await;
-            let result = result.unwrap_or_else(|| Err(stopping()));
+            let result = match stop.run_until_cancelled(calls.pass(passed, &features)).await {
+                Some(called) => called.map_err(|fault| ProxyError::of_fault(fault, &settings.upstream)),
+                None => Err(stopping().into()),
+            };
             let effect = match &result {
                 Ok(response) if response.status.as_u16() < 400 && keeps_stale => {
                     PurgeEffect::Supersede
                 }
                 Ok(response) if response.status.as_u16() < 400 => PurgeEffect::Delete,
                 // The origin may be down, so its last good responses stay in service.
-                Err(error) if !error.is_not_applied() => PurgeEffect::Invalidate,
+                Err(failure) if !failure.error.is_not_applied() => PurgeEffect::Invalidate,
                 _ => return drop(respond.send(result)),
             };
-            let call = &direct.call;
             let mut outdated = OutdatedKeys::new(&proxy.name);
             let mut related = OutdatedKeys::new(&proxy.name);
             outdated.add_url(url);
             if http.is_s3() {
-                outdated.add_s3_write(&call.method, &call.target);
+                outdated.add_s3_write(&method, &target);
             } else {
-                related.add_path(split_target(&call.target).0);
+                related.add_path(split_target(&target).0);
             }
             if let Ok(response) = &result {
-                for target in links::named_targets(&response.headers, &call.target) {
+                for target in links::named_targets(&response.headers, &target) {
                     outdated.add_url(settings.url_key(&http, &target));
                 }
             }
@@ -84,7 +83,7 @@ impl Proxy {
             let mut purges = outdated.into_purges(effect);
             purges.extend(related.into_purges(effect.min(PurgeEffect::Supersede)));
             let mut is_published = proxy.publish(&purges).await;
-            drop((respond.send(result), direct, operation));
+            drop((respond.send(result), operation));
             if !is_published {
                 is_published = stop.run_until_cancelled(proxy.retry(&purges)).await == Some(true);
             }
@@ -96,29 +95,6 @@ impl Proxy {
             }
         });
         response.await.map_err(|_| stopping())?
-    }
-
-    /// Deletes the entry of a request that passed through, and that the origin has turned down.
-    pub(super) async fn withdraw(&self, key: &Key) {
-        let target = PurgeTarget::Key(key.clone());
-        self.publish(&[Purge {
-            target,
-            effect: PurgeEffect::Delete,
-        }])
-        .await;
-    }
-
-    /// Returns once this node has lost an entry that the leader has just withdrawn. A follower can get
-    /// the origin's refusal before the deletion.
-    pub(super) async fn follow_withdrawal(&self, key: &Key) {
-        let replica = self.node.replicas.route(key).and_then(|it| it.local());
-        let is_behind = replica.is_some_and(|replica| {
-            replica.leader().is_some_and(|leader| !leader.is_self)
-                && !matches!(replica.in_memory(key), InMemory::Absent)
-        });
-        if is_behind {
-            self.withdraw(key).await;
-        }
     }
 
     /// Returns false if this node does not belong to a cluster.

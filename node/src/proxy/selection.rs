@@ -8,22 +8,27 @@ use http::{
     header::{self, CONTENT_LENGTH, CONTENT_RANGE, DATE, ETAG, LAST_MODIFIED},
     request::Parts,
 };
-use http_body_util::Full;
-use tonic::body::Body;
 
 use crate::upstream::http::reverse::StoredResponse;
 
-pub(super) fn respond(request: &Parts, stored: StoredResponse) -> Response<Body> {
+/// Returns whether the request's validators show that the caller has the response already.
+pub(super) fn is_unchanged(request: &Parts, response: &StoredResponse) -> bool {
+    matches!(request.method, Method::GET | Method::HEAD)
+        && response.status.is_success()
+        && is_not_modified(&request.headers, &response.headers)
+}
+
+pub(super) fn respond(request: &Parts, stored: StoredResponse) -> Response<Bytes> {
+    let is_unchanged = is_unchanged(request, &stored);
+    // A response to HEAD has the length of a body that it lacks.
+    let has_body = !stored.request_text().is_head();
     let StoredResponse {
         mut status,
         mut headers,
         mut body,
         ..
     } = stored;
-    if matches!(request.method, Method::GET | Method::HEAD)
-        && status.is_success()
-        && is_not_modified(&request.headers, &headers)
-    {
+    if is_unchanged {
         status = StatusCode::NOT_MODIFIED;
         headers.remove(header::CONTENT_ENCODING);
         remove_checksums(&mut headers);
@@ -50,10 +55,11 @@ pub(super) fn respond(request: &Parts, stored: StoredResponse) -> Response<Body>
     }
     if matches!(status, StatusCode::NOT_MODIFIED | StatusCode::NO_CONTENT) {
         body.clear();
-    } else {
+        headers.remove(CONTENT_LENGTH);
+    } else if has_body {
         headers.insert(CONTENT_LENGTH, body.len().into());
     }
-    let mut response = Response::new(Body::new(Full::new(body)));
+    let mut response = Response::new(body);
     (*response.status_mut(), *response.headers_mut()) = (status, headers);
     response
 }

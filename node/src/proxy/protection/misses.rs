@@ -45,7 +45,7 @@ const TRACING_ENDINGS: [&str; 3] = ["correlationid", "requestid", "traceid"];
 
 /// The recent misses of one proxy on this node.
 #[derive(Default)]
-pub(in crate::api::http::proxy) struct MissHistory(Mutex<Vec<Slot>>);
+pub(in crate::proxy) struct MissHistory(Mutex<Vec<Slot>>);
 
 /// The components of a missed read's cache key.
 #[derive(Default)]

@@ -1,25 +1,33 @@
 //! The caching reverse proxy: a front end on the read path, for clients that only change their base URL.
 //!
 //! ```text
-//! guards ─► grant ─► body ─► caller ─► treatment ─┬─ cache ─► cached ─► lookup ─► step ─► selection
-//!                                                 │             │ the cache cannot answer
-//!                                                 ├─ pass ──► direct
-//!                                                 └─ write ─► direct ─► invalidation
+//! connection ─► upload ─► caller ─► treatment ─┬─ cache ─► cached ─► respond ─► selection, relay
+//!                                              ├─ pass ──► pass ─► relay
+//!                                              └─ write ─► pass ─► invalidation
 //! ```
+//! A miss takes these steps:
+//!
+//! 1. `cached` has `lookup` find the stored response for the request's variant. A fresh one is served.
+//! 2. Otherwise it describes the read, and hands it to [`crate::refresh::OriginCalls::forward`]. That calls the
+//!    origin once, usually on the leader, decides what becomes of the response, and stores it if it may.
+//! 3. The reply says what to serve: the stored response, the origin's as it arrives, or the stored one in place
+//!    of a failure. `respond` adds the cache's headers, and `selection` applies a range or validators.
+//!
 //! A request with credentials of its own neither reads nor fills the shared cache.
 
 mod ahead;
 mod cached;
 mod caller;
 mod connection;
-mod direct;
 mod invalidation;
 mod lookup;
+mod pass;
 mod protection;
+mod relay;
+mod respond;
 mod selection;
-mod step;
 mod treatment;
-mod unshared;
+mod upload;
 
 use std::{
     sync::{Arc, OnceLock},
@@ -27,7 +35,7 @@ use std::{
 };
 
 use arc_swap::Guard;
-use holdfast_proto::{Key, reason};
+use holdfast_proto::{Key, limits::FETCH_TIMEOUT_MAX, v1::FailureClass};
 use http::{HeaderValue, Method as Verb, Response, StatusCode, header::ALLOW, request::Parts};
 use serde_json::Map;
 use tokio::sync::Semaphore;
@@ -36,19 +44,22 @@ use tonic::body::Body;
 pub(crate) use self::connection::ProxyConnection;
 use self::{
     ahead::CallerRefreshes,
-    cached::not_cached,
     caller::RequestCredentials,
+    pass::PassTerms,
     protection::MissHistory,
-    step::{is_outage, origin_status},
+    respond::not_cached,
     treatment::{RequestParts, Treatment, treatment},
+    upload::StreamedUpload,
 };
-use super::{headers::CacheControl, problem, rest::CACHE_STATUS};
 use crate::{
-    api::usage::UsageSources,
+    api::{
+        http::{headers::CacheControl, problem},
+        usage::UsageSources,
+    },
     cache::Cache,
-    error::Error,
+    error::{Code, Error},
     policy::{proxy::ProxySettings, rules::Rules},
-    refresh::RequestFeatures,
+    refresh::{Fault, RequestFeatures, is_outage_status},
     request::{
         Admission, HttpSession, Operation, RequestInfo,
         auth::{ClientRequest, Permission, Subject},
@@ -60,6 +71,7 @@ use crate::{
             usage::ReadState,
         },
     },
+    upstream::FetchFailed,
     upstream::http::{
         Http,
         reverse::{
@@ -124,6 +136,13 @@ struct ProxiedResponse {
     operation: Option<Arc<Operation>>,
 }
 
+/// Why a request has no response of the origin.
+struct ProxyError {
+    error: Error,
+    /// Set unless this node itself has failed.
+    fault: Option<Fault>,
+}
+
 impl Proxy {
     /// Creates the named proxies of one node.
     pub(crate) fn all(
@@ -132,9 +151,9 @@ impl Proxy {
         node: &UsageSources,
     ) -> Vec<Arc<Self>> {
         let remover = invalidation::url_remover(cache, &node.refresher);
-        node.refresher.proxies().on_withdrawal(remover);
+        node.refresher.origin_calls().on_withdrawal(remover);
         let bytes = node.replicas.memory_budget().responses;
-        let streams = Arc::new(Semaphore::new(bytes.max(direct::CHUNK_BYTES_MAX)));
+        let streams = Arc::new(Semaphore::new(bytes.max(relay::CHUNK_BYTES_MAX)));
         let proxy = |name: Arc<str>| Self {
             counters: node.operations.metrics().proxy(&name),
             name,
@@ -153,8 +172,9 @@ impl Proxy {
         self: &Arc<Self>,
         request: &ProxiedRequest,
         upload: Option<Operation>,
+        streamed: Option<StreamedUpload>,
         treatment: Treatment,
-    ) -> Result<ProxiedResponse, Error> {
+    ) -> Result<ProxiedResponse, ProxyError> {
         let cause = match treatment {
             Treatment::Pass(_) if CacheControl::of(&request.head.headers).only_if_cached => {
                 return Ok(not_cached());
@@ -162,7 +182,17 @@ impl Proxy {
             Treatment::Pass(cause) => cause,
             _ => request.exposure_of_write(),
         };
-        let proxied = self.pass(request, upload, direct::PassTerms::Plain).await?;
+        let operation = request.operation(upload)?;
+        let passed = self
+            .pass(request, &operation, streamed, PassTerms::Plain)
+            .await;
+        operation.ended(
+            passed
+                .as_ref()
+                .map_or_else(|failure| failure.error.code(), |_| Code::Ok),
+            "",
+        );
+        let proxied = passed?;
         let status = proxied.response.status();
         // A signature covers the proxy's host, so the origin usually rejects it.
         let is_missigned = cause == Some(Unprotected::Signed)
@@ -278,7 +308,7 @@ impl Proxy {
         let is_write = !may_be_read
             || (is_write(&head) && settings.allows_writes && !admission.may_read(&key));
         if is_write {
-            let checked = direct::check_write(&head);
+            let checked = pass::check_write(&head);
             checked.map_err(|error| problem::of(admission.reject(method_of(true), error)))?;
         }
         let access = UrlAccess { key, is_write };
@@ -329,7 +359,21 @@ impl ProxiedRequest {
         }
     }
 
-    /// Returns the request as a fetch would send it.
+    /// Returns the operation that holds the request's capacity. `upload` already holds that of its body.
+    fn operation(&self, upload: Option<Operation>) -> Result<Arc<Operation>, Error> {
+        let method = method_of(self.access.is_write);
+        // A large stored response may wait for its buffer space for as long as other downloads take.
+        let timeout = Some(FETCH_TIMEOUT_MAX);
+        let mut operation = match upload {
+            Some(operation) => operation,
+            None => Operation::start(self.admission.clone(), method, timeout)?,
+        };
+        operation.set_timeout(timeout);
+        operation.add(RequestInfo::of(method, &self.access), 0)?;
+        Ok(Arc::new(operation))
+    }
+
+    /// Returns the request as a cached read sends it.
     fn to_read(&self) -> ProxyRequest {
         let mut headers = self.head.headers.clone();
         for name in self
@@ -361,13 +405,6 @@ impl ProxiedRequest {
         let explicit = self.rules.policy_set().explicit(key);
         self.settings()
             .explicit_timeout(self.rules.policy(key)?, explicit)
-    }
-
-    /// Returns the URL's key without the values of its parameters, which differ from one long poll to the next.
-    fn url_form(&self) -> Vec<u8> {
-        let parts = self.access.key.split(|byte| *byte == b'&');
-        let names = parts.filter_map(|part| part.split(|byte| *byte == b'=').next());
-        names.collect::<Vec<_>>().join(&b'&')
     }
 
     /// Returns false for OPTIONS, which needs a write grant but outdates nothing.
@@ -443,7 +480,7 @@ impl ProxiedRequest {
             self.access.is_write = true;
             let authorized = self.admission.authorize(method_of(true), &self.access);
             authorized.map_err(problem::of)?;
-            let checked = direct::check_write(&self.head);
+            let checked = pass::check_write(&self.head);
             checked
                 .inspect_err(|error| self.record_failure(error))
                 .map_err(problem::of)?;
@@ -462,13 +499,49 @@ impl ProxiedRequest {
 
 impl ProxiedResponse {
     fn is_outage(&self) -> bool {
-        let response = &self.response;
-        self.read == Some(ReadState::Failed)
-            || is_outage(judged_status(response.status(), response.headers()))
-            || response
-                .extensions()
-                .get::<direct::ReportedError>()
-                .is_some()
+        self.read == Some(ReadState::Failed) || self.outage().is_some()
+    }
+
+    /// Returns the outage that the status reports.
+    fn outage(&self) -> Option<Fault> {
+        let status = judged_status(self.response.status(), self.response.headers());
+        let status = status.as_u16().into();
+        is_outage_status(status).then(|| Fault::of_call(&FetchFailed::from_status(status, None)))
+    }
+}
+
+impl ProxyError {
+    fn of_fault(fault: Fault, upstream: &str) -> Self {
+        Self {
+            error: fault.to_error(upstream),
+            fault: Some(fault),
+        }
+    }
+
+    /// Builds the response, with a gateway's status if the origin gave none.
+    fn into_response(self) -> Response<Body> {
+        let status = match self.fault.map(|fault| (fault.class, fault.status)) {
+            Some((FailureClass::Timeout, _)) => StatusCode::GATEWAY_TIMEOUT,
+            None
+            | Some((
+                FailureClass::Paused
+                | FailureClass::Breaker
+                | FailureClass::Overloaded
+                | FailureClass::Unspecified,
+                _,
+            )) => problem::status(&self.error),
+            Some((_, status)) => u16::try_from(status)
+                .ok()
+                .and_then(|status| StatusCode::from_u16(status).ok())
+                .unwrap_or(StatusCode::BAD_GATEWAY),
+        };
+        problem::with_status(self.error, status)
+    }
+}
+
+impl From<Error> for ProxyError {
+    fn from(error: Error) -> Self {
+        Self { error, fault: None }
     }
 }
 
@@ -516,14 +589,4 @@ fn writes_not_allowed(why: &str) -> Box<Response<Body>> {
         .headers_mut()
         .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
     response.into()
-}
-
-/// Builds the response for an error, with a gateway's status if the origin gave no response.
-fn failure(error: Error) -> Response<Body> {
-    let status = match error.metadata(reason::CLASS) {
-        Some("TIMEOUT") => StatusCode::GATEWAY_TIMEOUT,
-        Some("PAUSED" | "BREAKER") | None => problem::status(&error),
-        Some(_) => origin_status(&error).unwrap_or(StatusCode::BAD_GATEWAY),
-    };
-    problem::with_status(error, status)
 }

@@ -1,12 +1,15 @@
 //! Chooses how a request is handled: through the cache, as an uncached read, or as a write.
 
 use http::{
-    HeaderMap, Method,
+    HeaderMap, HeaderValue, Method,
     header::{CACHE_CONTROL, IF_MATCH, IF_UNMODIFIED_SINCE, RANGE},
 };
 
 use crate::{
-    policy::proxy::{ProxySettings, READ_BODY_BYTES_MAX},
+    policy::{
+        ConfigVersion,
+        proxy::{ProxySettings, READ_BODY_BYTES_MAX},
+    },
     telemetry::metrics::proxy::Unprotected,
     upstream::http::reverse::{CallerCredentials, PostBody, fields, graphql::WriteReason},
 };
@@ -66,15 +69,10 @@ pub(super) fn treatment(settings: &ProxySettings, request: &RequestParts<'_>) ->
     if settings.bypass.matches_path(target) || settings.asks_for_latest(target) {
         return Treatment::Pass(None);
     }
-    // Only an origin can evaluate these preconditions (RFC 9111 §4.3.2), or page by a range of items.
-    let is_of_bytes = |range: &[u8]| {
-        range
-            .get(..6)
-            .is_some_and(|unit| unit.eq_ignore_ascii_case(b"bytes="))
-    };
-    let needs_origin = headers
-        .get(RANGE)
-        .is_some_and(|range| !is_of_bytes(range.as_bytes()))
+    // Only an origin can evaluate these preconditions (RFC 9111 §4.3.2).
+    let is_of_items = |range: &HeaderValue| fields::is_item_range(RANGE.as_ref(), range.as_bytes());
+    let needs_origin = (settings.version < ConfigVersion::V2
+        && headers.get(RANGE).is_some_and(is_of_items))
         || headers.contains_key(IF_MATCH)
         || headers.contains_key(IF_UNMODIFIED_SINCE)
         || fields::members(headers, CACHE_CONTROL).any(|it| it.eq_ignore_ascii_case(b"no-store"));

@@ -1,0 +1,455 @@
+//! Answers a read through the cache: from the stored response, or by one call to the origin.
+//!
+//! If the origin fails, a stored response that the read has passed over is served after all.
+
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+
+use holdfast_proto::{Revision, v1};
+use http::{Method, StatusCode};
+
+use super::{
+    ProxiedRequest, ProxiedResponse, Proxy, ProxyError,
+    lookup::{Entry, EntryLookup},
+    pass::PassTerms,
+    respond::{Responder, not_cached},
+};
+use crate::{
+    api::http::headers::CacheControl,
+    cache::{
+        PurgeEffect,
+        read::provenance::{FetchStatus, ForwardReason, Provenance},
+    },
+    error::{Code, Error},
+    policy::{ConfigVersion, Read},
+    refresh::{Disposition, Fault, ProxyRead, Relayed, Reply, StoredUse},
+    request::{Answered, Operation},
+    telemetry::{metrics::proxy::Unprotected, trace::Trace},
+    upstream::http::reverse::{Fallback, is_answer},
+};
+
+/// The URL's first response, its variant, another if that has just changed its `Vary`, and one to spare.
+const ROUNDS_MAX: usize = 4;
+
+/// One read of a request whose treatment is the cache.
+pub(super) struct CachedRead<'a> {
+    proxy: &'a Arc<Proxy>,
+    request: &'a ProxiedRequest,
+    trace: &'a Trace,
+    control: CacheControl,
+    lookup: EntryLookup<'a>,
+    /// The entry that the cluster offers has turned out to be of no use.
+    is_outdated: bool,
+    /// The whole response is too large for the caller's range to be cut from it.
+    sends_range: bool,
+    /// Lets the read return to its own call. It is 0 until the read needs one.
+    id: u64,
+}
+
+/// What a read remembers of the stored entry while it waits for the origin. The value would take buffer space.
+#[derive(Clone, Copy)]
+struct PassedOver {
+    reason: ForwardReason,
+    /// It is a copy for outages that is too young to rewrite.
+    is_recent_copy: bool,
+}
+
+/// A response, or a reason to look at the cache again.
+type Step = Result<ControlFlow<ProxiedResponse>, ProxyError>;
+
+impl<'a> CachedRead<'a> {
+    pub(super) fn new(
+        proxy: &'a Arc<Proxy>,
+        request: &'a ProxiedRequest,
+        trace: &'a Trace,
+    ) -> Self {
+        Self {
+            proxy,
+            request,
+            trace,
+            control: CacheControl::of(&request.head.headers),
+            lookup: EntryLookup::new(proxy, request, trace),
+            is_outdated: false,
+            sends_range: false,
+            id: 0,
+        }
+    }
+
+    /// Answers the read without waiting, if it takes any fresh response and one is in memory. Otherwise
+    /// nothing is counted.
+    pub(super) fn fresh_hit(&self) -> Option<ProxiedResponse> {
+        let control = &self.control;
+        if control.no_cache || control.only_if_cached || control.max_age.is_some() {
+            return None;
+        }
+        let (entry, operation) = self.lookup.fresh_hit()?;
+        Some(self.responder().stored(entry, Provenance::Cache, operation))
+    }
+
+    /// `upload` holds the capacity of the request's body.
+    pub(super) async fn run(
+        mut self,
+        upload: Option<Operation>,
+    ) -> Result<ProxiedResponse, ProxyError> {
+        let operation = self.request.operation(upload)?;
+        let result = self.answer(&operation).await;
+        operation.ended(
+            result
+                .as_ref()
+                .map_or_else(|failure| failure.error.code(), |_| Code::Ok),
+            "",
+        );
+        result
+    }
+
+    async fn answer(&mut self, operation: &Arc<Operation>) -> Result<ProxiedResponse, ProxyError> {
+        self.id = rand::random();
+        self.lookup.choose_key();
+        if self.request.head.method == Method::HEAD
+            && self.request.settings().version >= ConfigVersion::V2
+        {
+            let whole = self.lookup.find(operation, None).await.ok().flatten();
+            if let Some(entry) = whole.filter(|entry| self.accepts(entry))
+                && let Some(served) = self.serve(entry, Provenance::Cache, operation).await?
+            {
+                return Ok(served);
+            }
+            self.lookup.turn_to_head();
+        }
+        for _ in 0..ROUNDS_MAX {
+            if let ControlFlow::Break(response) = self.look_up_or_call(operation).await? {
+                return Ok(response);
+            }
+        }
+        self.pass(operation).await
+    }
+
+    async fn look_up_or_call(&mut self, operation: &Arc<Operation>) -> Step {
+        let found = self.lookup.find(operation, None).await;
+        let entry = match found {
+            Err(error) if self.control.only_if_cached => return Err(error.into()),
+            // The origin may well work, although the cluster does not.
+            found => found.ok().flatten(),
+        };
+        let entry = match entry {
+            Some(entry) if self.accepts(&entry) => {
+                return Ok(step(self.serve(entry, Provenance::Cache, operation).await?));
+            }
+            _ if self.control.only_if_cached => return Ok(ControlFlow::Break(not_cached())),
+            entry => entry,
+        };
+        let passed_over = self.passed_over(entry.as_ref());
+        let read = self.read(entry.as_ref(), passed_over);
+        drop(entry);
+        operation.release_buffers();
+        let calls = self.proxy.node.refresher.origin_calls();
+        let forward = calls.forward(&read);
+        let reply = self
+            .trace
+            .clone()
+            .within(operation.wait_for_origin(Box::pin(forward)));
+        let fetched = Provenance::Upstream(passed_over.reason, FetchStatus::Succeeded);
+        match reply.await? {
+            Reply::OtherVariant(selection) => {
+                self.lookup.turn_to_variant(&selection);
+                Ok(ControlFlow::Continue(()))
+            }
+            Reply::Stored {
+                revision,
+                is_fetched,
+            } => {
+                let provenance = if is_fetched {
+                    fetched
+                } else {
+                    Provenance::Cache
+                };
+                let served = self.serve_at(revision, provenance, operation).await?;
+                self.is_outdated |= served.is_none() && *self.lookup.key() == read.key;
+                Ok(step(served))
+            }
+            Reply::Response { relayed, revision } => {
+                if let Some(revision) = revision
+                    && relayed.disposition == Disposition::Stored
+                    && let Ok(Some(served)) = self.serve_at(revision, fetched, operation).await
+                {
+                    return Ok(ControlFlow::Break(served));
+                }
+                self.lookup.follow(revision).await;
+                self.relay(relayed, &read, passed_over, operation).await
+            }
+            Reply::Failed {
+                fault,
+                relayed,
+                revision,
+            } => {
+                let stored = self.fall_back(&fault, revision, passed_over.reason, operation);
+                if let Some(served) = Box::pin(stored).await {
+                    return Ok(ControlFlow::Break(served));
+                }
+                // The read has left its call for a stored response that is gone by now, and returns to that call.
+                if fault.class == v1::FailureClass::Timeout && self.may_wait_longer(&read) {
+                    self.is_outdated = true;
+                    return Ok(ControlFlow::Continue(()));
+                }
+                let failed = self.responder().failure(&fault, relayed, operation);
+                Ok(ControlFlow::Break(failed?))
+            }
+            Reply::Unavailable => Ok(ControlFlow::Break(Box::pin(self.pass(operation)).await?)),
+        }
+    }
+
+    /// Returns whether an entry is served without asking the leader.
+    fn accepts(&self, entry: &Entry) -> bool {
+        let answer = &entry.answer;
+        let max_age = self.control.max_age.filter(|seconds| *seconds > 0);
+        let is_young = max_age.is_none_or(|seconds| answer.age_ms <= seconds.saturating_mul(1000));
+        if entry.is_copy()
+            || self.is_too_stale(entry)
+            || !is_young
+            || self.pending_purge().is_some()
+        {
+            return false;
+        }
+        let policy = self.request.rules.policy(self.lookup.key());
+        self.control.only_if_cached
+            || (answer.state() == v1::State::Fresh
+                && self.max_age() != Some(Duration::ZERO)
+                && policy.is_some_and(|policy| policy.read != Read::NetworkFirst))
+    }
+
+    fn is_too_stale(&self, entry: &Entry) -> bool {
+        let stale_ms = entry
+            .answer
+            .ttl_ms
+            .map_or(0, |ttl| ttl.min(0).unsigned_abs());
+        let most = self.control.max_stale.filter(|_| !self.control.no_cache);
+        !entry.is_copy() && most.is_some_and(|most| stale_ms > most.saturating_mul(1000))
+    }
+
+    fn max_age(&self) -> Option<Duration> {
+        let seconds = if self.control.no_cache {
+            Some(0)
+        } else {
+            self.control.max_age
+        };
+        seconds.map(Duration::from_secs)
+    }
+
+    /// Returns the effect of a write that has outdated the key, if the cluster does not know of that yet.
+    fn pending_purge(&self) -> Option<PurgeEffect> {
+        let pending = self.proxy.cache.purges().pending(self.lookup.key());
+        pending.filter(|effect| *effect > PurgeEffect::Invalidate)
+    }
+
+    fn passed_over(&self, entry: Option<&Entry>) -> PassedOver {
+        let is_fresh = entry.is_some_and(|entry| entry.answer.state() == v1::State::Fresh);
+        let reason = match entry {
+            None => ForwardReason::Miss,
+            Some(_) if !is_fresh => ForwardReason::Stale,
+            Some(_) if self.max_age().is_some() => ForwardReason::Request,
+            Some(_) => ForwardReason::Policy,
+        };
+        PassedOver {
+            reason,
+            is_recent_copy: is_fresh && entry.is_some_and(Entry::is_copy),
+        }
+    }
+
+    fn read(&self, entry: Option<&Entry>, passed_over: PassedOver) -> ProxyRead {
+        let key = self.lookup.key();
+        let purge = self.pending_purge();
+        let is_too_stale = entry.is_some_and(|entry| self.is_too_stale(entry));
+        let fallback = match purge {
+            _ if !self.may_fall_back() || is_too_stale || self.is_outdated => {
+                StoredUse::Unspecified
+            }
+            None => StoredUse::AfterWait,
+            // The stored response lacks a write, so it replaces only a failure, and not a slow response.
+            Some(PurgeEffect::Supersede) => StoredUse::AfterFailure,
+            Some(_) => StoredUse::Unspecified,
+        };
+        let is_unshared = passed_over.is_recent_copy || self.request.settings().is_unshared(key);
+        ProxyRead {
+            key: key.clone(),
+            request: self.lookup.to_read(),
+            max_age: self.max_age(),
+            is_outdated: self.is_outdated || is_too_stale || purge.is_some(),
+            is_alone: is_unshared || self.sends_range,
+            has_stored: entry.is_some() || self.lookup.has_alternative_in_memory(),
+            fallback,
+            id: self.id,
+            wait_max: None,
+        }
+    }
+
+    /// Returns whether the stored response is served if a newer one, which the caller asked for, cannot be
+    /// fetched. Against `no-cache`, that takes `fallback` or an explicit `stale_if_error`.
+    fn may_fall_back(&self) -> bool {
+        let ProxiedRequest { rules, access, .. } = self.request;
+        !self.control.no_cache
+            || self.request.settings().fallback != Fallback::None
+            || rules.policy_set().explicit(&access.key).stale_if_error
+    }
+
+    fn may_wait_longer(&self, read: &ProxyRead) -> bool {
+        let limit = self.request.explicit_timeout();
+        read.fallback == StoredUse::AfterWait
+            && self.request.admission.elapsed()
+                < limit.unwrap_or(self.request.settings().response_timeout)
+    }
+
+    /// Serves the response that is stored at `revision` or later.
+    async fn serve_at(
+        &mut self,
+        revision: Revision,
+        provenance: Provenance,
+        operation: &Arc<Operation>,
+    ) -> Result<Option<ProxiedResponse>, Error> {
+        let entry = self.lookup.find(operation, Some(revision)).await?;
+        match entry.filter(|entry| !entry.is_copy() && self.pending_purge().is_none()) {
+            Some(entry) => self.serve(entry, provenance, operation).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Serves an entry once it has buffer space. Returns `None` if it is gone by then.
+    async fn serve(
+        &self,
+        entry: Entry,
+        provenance: Provenance,
+        operation: &Arc<Operation>,
+    ) -> Result<Option<ProxiedResponse>, Error> {
+        let entry = self.lookup.buffer(entry, operation).await?;
+        Ok(entry.map(|entry| self.send(entry, provenance, operation)))
+    }
+
+    fn send(
+        &self,
+        mut entry: Entry,
+        provenance: Provenance,
+        operation: &Arc<Operation>,
+    ) -> ProxiedResponse {
+        let answer = &mut entry.answer;
+        if provenance.is_fetched() && answer.state() == v1::State::StaleOnError {
+            // A response can be stale on arrival. That is no error.
+            answer.set_state(v1::State::Stale);
+        }
+        if !self.control.only_if_cached {
+            self.proxy.note_served(&self.lookup, &entry, provenance);
+        }
+        operation.ended(Code::Ok, Answered::state(&entry.answer));
+        self.responder()
+            .stored(entry, provenance, Some(operation.clone()))
+    }
+
+    /// Serves a stored response in place of a failure, if the fault and the request allow that.
+    async fn fall_back(
+        &mut self,
+        fault: &Fault,
+        revision: Option<Revision>,
+        reason: ForwardReason,
+        operation: &Arc<Operation>,
+    ) -> Option<ProxiedResponse> {
+        if !self.may_fall_back() {
+            return None;
+        }
+        let mut own = self.lookup.find(operation, revision).await;
+        if own.is_err() && revision.is_some() {
+            own = self.lookup.find(operation, None).await;
+        }
+        let entry = match own {
+            Ok(Some(entry)) => entry,
+            _ if fault.is_rejection() => return None,
+            _ => self.lookup.find_alternative(operation).await?,
+        };
+        let settings = self.request.settings();
+        if self.is_too_stale(&entry) || !entry.state(settings).outlasts(settings, fault) {
+            return None;
+        }
+        let status = FetchStatus::Failed {
+            status: (fault.status != 0).then_some(fault.status),
+        };
+        let mut entry = self.lookup.buffer(entry, operation).await.ok()??;
+        let mut provenance = Provenance::Cache;
+        if entry.is_copy() || self.pending_purge().is_some() {
+            // A copy's own lifetime only paces its rewrites, and a write has ended the other's.
+            entry.answer.set_state(v1::State::StaleOnError);
+            entry.answer.ttl_ms = None;
+            provenance = Provenance::Upstream(ForwardReason::Stale, status);
+        } else if fault.is_called {
+            provenance = Provenance::Upstream(reason, status);
+        }
+        Some(self.send(entry, provenance, operation))
+    }
+
+    /// Gives the caller a response that it does not get from the cache.
+    async fn relay(
+        &mut self,
+        relayed: Relayed,
+        read: &ProxyRead,
+        passed_over: PassedOver,
+        operation: &Arc<Operation>,
+    ) -> Step {
+        let is_whole = relayed.response.status == StatusCode::OK;
+        if is_whole
+            && !relayed.is_complete
+            && read.widens_range()
+            && self.request.head.method == Method::GET
+        {
+            // The one deliberate second call: the caller wants a small part of a large response.
+            self.sends_range = true;
+            return Ok(ControlFlow::Continue(()));
+        }
+        self.proxy.node.refresher.note_read(&read.key, false);
+        let responder = self.responder();
+        let response = responder.relayed(
+            relayed,
+            passed_over.reason,
+            passed_over.is_recent_copy,
+            operation,
+        );
+        Ok(ControlFlow::Break(response.await?))
+    }
+
+    /// Passes the request through, because no node that has its shard can take it.
+    async fn pass(&mut self, operation: &Arc<Operation>) -> Result<ProxiedResponse, ProxyError> {
+        let stored = self.lookup.find(operation, None).await;
+        let has_fallback = self.may_fall_back() && stored.is_ok_and(|entry| entry.is_some());
+        operation.release_buffers();
+        let terms = if has_fallback {
+            PassTerms::WithFallback
+        } else {
+            PassTerms::Plain
+        };
+        let passed = self.proxy.pass(self.request, operation, None, terms);
+        let passed = self.trace.clone().within(passed).await;
+        let fault = match &passed {
+            Ok(passed) => passed.outage(),
+            Err(failure) => failure.fault,
+        };
+        if let Some(fault) = fault.filter(|_| has_fallback)
+            && let Some(served) = self
+                .fall_back(&fault, None, ForwardReason::Stale, operation)
+                .await
+        {
+            return Ok(served);
+        }
+        let passed = passed?;
+        if is_answer(passed.response.status()) {
+            self.proxy
+                .count_protection(self.request, Some(Unprotected::Other));
+        }
+        Ok(passed)
+    }
+
+    fn responder(&self) -> Responder<'a> {
+        Responder {
+            proxy: self.proxy,
+            request: self.request,
+            is_counted: !self.control.only_if_cached,
+        }
+    }
+}
+
+fn step(served: Option<ProxiedResponse>) -> ControlFlow<ProxiedResponse> {
+    served.map_or(ControlFlow::Continue(()), ControlFlow::Break)
+}

@@ -1,0 +1,367 @@
+//! Carries out the verdict on a call's response, and tells its readers.
+//!
+//! | Verdict | The entry | Who gets the response |
+//! |--|--|--|
+//! | `Store` | Is replaced | Every reader that may reuse it |
+//! | `Copy` | Becomes a copy for outages | The call's own reader |
+//! | `Withdraw` | Is deleted | The call's own reader |
+//! | `Relay` | Stays | The call's own reader |
+//! | `Fail` | Stays, and backs off | The call's own reader; the others too if it reports an outage |
+
+use std::{sync::Arc, time::Duration};
+
+use holdfast_proto::{
+    Revision,
+    limits::TAGS_MAX,
+    timeline::Millis,
+    v1::{FailureClass, Origin},
+};
+use http::header::RANGE;
+
+use super::{
+    Disposition, OriginCalls,
+    body::BodyBuffer,
+    call::Purpose,
+    exchange::Exchange,
+    plan::{KeyRules, Stored},
+    table::{CallClaim, Outcome, Received, Sharing},
+    turn::Turn,
+};
+use crate::{
+    policy::{OnNotFound, OriginHeaders, accept::PreviousValue, millis},
+    refresh::{
+        Failure, FetchCause, FetchOutcome, FetchQueue, FetchReport,
+        breaker::gate::BreakerPermit,
+        failover::NO_TERM,
+        fetch::{
+            flight::{attempt::FetchAttempt, call::CallResult},
+            queue::Flight,
+        },
+    },
+    upstream::{
+        FetchFailed, Value,
+        cause::Causes,
+        http::reverse::{
+            Fallback, Previous, Restriction, StoreRules, StoredResponse, Verdict, fields, key,
+        },
+    },
+};
+
+/// A call that has started.
+pub(super) struct Call<'a> {
+    pub(super) calls: &'a OriginCalls,
+    pub(super) claim: &'a CallClaim,
+    /// Is in no queue. It lets the call commit as a flight does.
+    pub(super) flight: Flight,
+    pub(super) queue: &'a Arc<FetchQueue>,
+    pub(super) rules: KeyRules<'a>,
+    pub(super) purpose: Purpose,
+    pub(super) stored: Option<Stored>,
+    /// Any change to the key after this revision wins over the response.
+    pub(super) revision: Revision,
+    /// On the monotonic clock.
+    pub(super) began: Duration,
+    /// In log time.
+    pub(super) began_at: Millis,
+}
+
+impl<'a> Call<'a> {
+    /// Ends the call with what the origin has done.
+    pub(super) async fn conclude(
+        mut self,
+        result: Result<Exchange, FetchFailed>,
+        causes: &Causes,
+        turn: Turn,
+        permit: Option<BreakerPermit<'a>>,
+    ) {
+        let failure = self.failure_of(&result);
+        self.record_health(&result, failure, causes, permit);
+        self.claim.call.settled.cancel();
+        // Readers that joined after a reload must not get the old source's response.
+        let is_redefined = self.attempt(NO_TERM).is_redefined();
+        let report = match (result, failure) {
+            (result, Some(failure)) => Box::pin(self.fail(result.ok(), failure, causes)).await,
+            (Ok(exchange), None) if is_redefined => {
+                self.publish(self.received(&exchange, Disposition::Unspecified));
+                self.flight.set_overtaken();
+                FetchOutcome::NotLeading.into()
+            }
+            (Ok(exchange), None) => Box::pin(self.fill(exchange, turn)).await,
+            (Err(_), None) => return,
+        };
+        let calls = self.calls;
+        self.claim
+            .call
+            .publish(|progress| progress.report = Some(report));
+        let is_last = calls.state().calls.of(&self.claim.key).len() == 1;
+        if self.flight.is_overtaken() && is_last && matches!(self.purpose, Purpose::Read { .. }) {
+            calls
+                .flights
+                .request_refresh(&self.claim.key, FetchCause::Repeat);
+        }
+    }
+
+    /// Offers the readers a response whose body is still arriving.
+    pub(super) fn announce(&self, exchange: &Exchange, body: &Arc<BodyBuffer>) {
+        let head = self.prepare(exchange).filter(|head| !head.is_copy);
+        let disposition = head
+            .as_ref()
+            .map_or(Disposition::Copied, |_| Disposition::Unspecified);
+        let received = Received {
+            body: Some(body.clone()),
+            sharing: head.map(|head| self.sharing(&head, self.revision)),
+            ..self.received(exchange, disposition)
+        };
+        self.claim
+            .call
+            .publish(|progress| progress.arriving = Some(Arc::new(received)));
+    }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        self.calls
+            .node()
+            .clock
+            .monotonic()
+            .saturating_sub(self.began)
+    }
+
+    /// Returns the stored entry, if it may be served.
+    pub(super) fn live(&self) -> Option<&Stored> {
+        self.stored.as_ref().filter(|stored| stored.is_live)
+    }
+
+    /// Returns the stored response whose validators the call sends, and their source.
+    pub(super) fn response_to_revalidate(
+        &self,
+    ) -> Result<Option<(&StoredResponse, u64)>, FetchFailed> {
+        let request = &self.claim.call.request;
+        let known = self
+            .attempt(NO_TERM)
+            .validators_to_send(&self.policy_tags()?);
+        let stored = self
+            .stored
+            .as_ref()
+            .and_then(|stored| stored.response.as_ref());
+        let stored =
+            stored.filter(|(response, _)| !self.is_narrowed() && response.matches(request));
+        Ok(stored
+            .zip(known)
+            .map(|((response, _), known)| (response, known.source)))
+    }
+
+    pub(super) fn store_rules(&self) -> StoreRules<'a> {
+        let KeyRules {
+            proxy,
+            policy,
+            explicit,
+            ..
+        } = self.rules;
+        let request = &self.claim.call.request;
+        let live = self.stored.as_ref().and_then(Stored::live);
+        let has_window = policy.stale_if_error.as_millis() > 0;
+        StoreRules {
+            bytes_max: self.attempt(NO_TERM).value_bytes_max(),
+            tags_max: TAGS_MAX.saturating_sub(policy.tags.len()),
+            honours_origin: policy.origin == OriginHeaders::Honour,
+            negative_ttl: policy.negative_ttl,
+            previous: match live.map(|live| live.status.as_u16()) {
+                Some(..300) => Previous::Success,
+                Some(300..400) => Previous::Redirect,
+                _ if self.stored.is_some() => Previous::Other,
+                _ => Previous::Absent,
+            },
+            keeps_old: explicit.on_not_found && policy.on_not_found == OnNotFound::KeepOld,
+            fallback: if has_window {
+                proxy.fallback
+            } else {
+                Fallback::None
+            },
+            withdraw_on: &proxy.withdraw_on,
+            is_private_cache: request.caller.is_some(),
+            is_narrowed: self.is_narrowed(),
+            is_item_range: request.headers.contains_key(RANGE),
+            is_graphql: proxy.graphql.matches_path(&request.target)
+                && (request.body.is_some() || request.target.contains('?')),
+        }
+    }
+
+    /// Applies the policy's `accept` and `on_empty` to the body of a successful response.
+    pub(super) fn check_policy(&self, response: &StoredResponse) -> Result<(), FailureClass> {
+        let live = self.stored.as_ref().and_then(Stored::live);
+        let before = live
+            .filter(|live| live.status.is_success())
+            .map(|good| PreviousValue {
+                content_type: good.content_type(),
+                origin: Origin::Fetched,
+                is_empty: good.body.is_empty(),
+            });
+        let body = Value {
+            content_type: response.content_type().to_owned(),
+            body: response.body.clone(),
+        };
+        self.rules.policy.wanted.judge(&body, before)
+    }
+
+    fn is_narrowed(&self) -> bool {
+        let mut per_call = self.claim.call.request.per_call.keys();
+        self.purpose.is_alone() && per_call.any(fields::narrows_response)
+    }
+
+    pub(super) fn policy_tags(&self) -> Result<Vec<String>, FailureClass> {
+        let key = &self.claim.key;
+        let tags = self
+            .rules
+            .all
+            .matched(key)
+            .and_then(|matched| matched.tags(key));
+        tags.ok_or(FailureClass::Refused)
+    }
+
+    pub(super) fn attempt(&self, term: u64) -> FetchAttempt<'_> {
+        FetchAttempt {
+            node: self.calls.node(),
+            flight: &self.flight,
+            queue: self.queue,
+            upstream: self.rules.upstream,
+            policy: self.rules.policy,
+            explicit: self.rules.explicit,
+            source: self.rules.all.source(&self.claim.key),
+            proxy: Some(self.rules.proxy),
+            term,
+            started: self.revision,
+            is_probe: self.flight.is_probe(),
+            stored: self.stored.as_ref().map(|stored| &stored.view),
+            live: self.live().map(|stored| &stored.view),
+        }
+    }
+
+    /// Commits the response, its copy, or the deletion of the entry that it supersedes.
+    async fn fill(&mut self, mut exchange: Exchange, turn: Turn) -> FetchReport {
+        let claim = self.claim;
+        let replica = self.flight.replica.clone();
+        self.calls.state().errors.set(&claim.key, None);
+        let prepared = self
+            .prepare(&exchange)
+            .filter(|_| exchange.unread.is_none());
+        let disposition = match (&exchange.unread, &prepared, exchange.verdict) {
+            (Some((_, disposition)), ..) => *disposition,
+            (_, Some(prepared), _) if prepared.is_copy => Disposition::Copied,
+            (_, Some(_), _) => Disposition::Unspecified,
+            (.., Verdict::Store | Verdict::Copy) => {
+                exchange.verdict = Verdict::Withdraw;
+                Disposition::TooLarge
+            }
+            (.., Verdict::Relay) if !self.is_narrowed() => Disposition::Streamed,
+            _ => Disposition::Unshared,
+        };
+        let response = &exchange.response;
+        self.rules.proxy.predict(
+            &claim.key,
+            response,
+            disposition,
+            self.store_rules().bytes_max,
+        );
+        self.note_response(&exchange, prepared.is_some());
+        let unstored =
+            FetchOutcome::Failed(Failure::unstored(FailureClass::NoStore, 1, replica.now()));
+        let withdraws = exchange.verdict == Verdict::Withdraw && self.stored.is_some();
+        if prepared.is_none() && !withdraws {
+            self.queue.gate.failures.forget(&claim.key);
+            self.publish(self.received(&exchange, disposition));
+            return unstored.into();
+        }
+        claim.call.publish(|progress| progress.is_committing = true);
+        let reusable = prepared.as_ref().filter(|prepared| !prepared.is_copy);
+        let mut received = Received {
+            sharing: reusable.map(|prepared| self.sharing(prepared, self.revision)),
+            age_ms: reusable.map_or(0, |prepared| millis(prepared.took + prepared.control.age)),
+            ..self.received(&exchange, disposition)
+        };
+        let wait = self.commit_wait(disposition);
+        let mut committed = Box::pin(self.commit(&exchange, prepared, turn));
+        let Ok(report) = tokio::time::timeout(wait, &mut committed).await else {
+            let outcome = Outcome::Response(Arc::new(received));
+            claim
+                .call
+                .publish(|progress| progress.outcome = Some(outcome));
+            let report = committed.await;
+            return if disposition == Disposition::Unspecified {
+                report
+            } else {
+                unstored.into()
+            };
+        };
+        drop(committed);
+        received.revision = self.flight.committed();
+        if let Some(sharing) = &mut received.sharing {
+            sharing.revision = self.revision;
+            if let (FetchOutcome::Committed { .. }, Some(revision)) =
+                (&report.outcome, received.revision)
+            {
+                received.disposition = Disposition::Stored;
+                sharing.revision = revision;
+            }
+        }
+        self.publish(received);
+        if disposition == Disposition::Unspecified {
+            report
+        } else {
+            unstored.into()
+        }
+    }
+
+    /// Records what a response says beyond its own key.
+    fn note_response(&self, exchange: &Exchange, is_kept: bool) {
+        let KeyRules { proxy, .. } = self.rules;
+        let request = &self.claim.call.request;
+        let response = &exchange.response;
+        if is_kept {
+            self.queue.record_latency(self.elapsed());
+        }
+        let restriction = Restriction::of(&response.headers, true, request.caller.is_some());
+        let is_no_store =
+            exchange.verdict == Verdict::Withdraw && restriction == Some(Restriction::NoStore);
+        self.attempt(NO_TERM).note_no_store(is_no_store);
+        let stored = self
+            .stored
+            .as_ref()
+            .and_then(|stored| stored.response.as_ref());
+        if request.caller.is_none()
+            && request.body.is_none()
+            && proxy.withdraw_on.contains(&response.status)
+            && stored.is_some_and(|(stored, _)| stored.varies())
+            && let Some(remove) = self.calls.state().on_withdrawal.get()
+        {
+            remove(key::of_target(&proxy.name, &request.target));
+        }
+    }
+
+    fn sharing(&self, result: &CallResult, revision: Revision) -> Sharing {
+        let lifetime = self.attempt(NO_TERM).lifetime(result, false);
+        let window_ms = lifetime
+            .fresh_ms
+            .saturating_add(lifetime.stale_while_revalidate_ms);
+        Sharing {
+            reusable_for: Duration::from_millis(window_ms).saturating_sub(result.control.age),
+            revision,
+        }
+    }
+
+    pub(super) fn received(&self, exchange: &Exchange, disposition: Disposition) -> Received {
+        Received {
+            response: exchange.response.clone(),
+            body: exchange.unread.as_ref().map(|(body, _)| body.clone()),
+            disposition,
+            sharing: None,
+            revision: None,
+            age_ms: 0,
+        }
+    }
+
+    fn publish(&self, received: Received) {
+        let outcome = Outcome::Response(Arc::new(received));
+        self.claim
+            .call
+            .publish(|progress| progress.outcome = Some(outcome));
+    }
+}

@@ -1,0 +1,143 @@
+//! Calls the origin from this node for a write, or for a read whose response is not to be stored.
+
+use std::time::Duration;
+
+use holdfast_proto::{Key, v1::FailureClass};
+use tokio::sync::watch;
+
+use super::{Fault, OriginCalls, failure::is_callers_error, plan::KeyRules};
+use crate::{
+    refresh::{
+        BRIEF_WAIT,
+        breaker::{
+            health::OriginHealth,
+            hold::hold_if_requested,
+            outage::{Observation, RequestFeatures},
+            replication::without_hold,
+        },
+    },
+    telemetry::metrics::upstream::{CallOutcome, FetchReason},
+    upstream::{
+        FetchFailed, cause,
+        http::reverse::{CallKind, Identity, OriginCall, OriginResponse},
+    },
+};
+
+/// A request that passes through.
+pub(crate) struct PassedCall {
+    /// The key of its URL.
+    pub(crate) url: Key,
+    pub(crate) call: OriginCall<'static>,
+    /// How long the response's head may take.
+    pub(crate) timeout: Duration,
+    /// Changes with each part of an upload, which starts the timeout again.
+    pub(crate) upload: Option<watch::Receiver<()>>,
+}
+
+impl OriginCalls {
+    /// Passes a request through. `features` runs only in an outage.
+    pub(crate) async fn pass(
+        &self,
+        mut passed: PassedCall,
+        features: &(dyn Fn() -> RequestFeatures + Sync),
+    ) -> Result<OriginResponse, Fault> {
+        let node = self.node();
+        let rules = node.rules.load_full();
+        let rules = KeyRules::of(&rules, &passed.url);
+        let rules = rules.ok_or(Fault::of_call(&FailureClass::Refused.into()))?;
+        let queue = self.flights.queues.get(&rules.policy.upstream);
+        let is_callers = passed.call.identity == Identity::Caller;
+        let endpoint = rules
+            .proxy
+            .throttles_by_endpoint()
+            .then_some(&passed.url[..]);
+        if let Some(first) = node.replicas.replica(0) {
+            let now = first.now();
+            let record = self
+                .flights
+                .breakers
+                .upstream_record(&first, &rules.policy.upstream);
+            let record = if is_callers {
+                record.and_then(without_hold)
+            } else {
+                record
+            };
+            let mut evidence = queue.gate.evidence(record.as_ref(), Some(features), now);
+            let throttled = || {
+                queue
+                    .gate
+                    .throttles
+                    .refusal(endpoint.filter(|_| !is_callers)?, now)
+            };
+            evidence.suspension = evidence.suspension.or_else(throttled);
+            evidence.is_outside_outage |= !rules.proxy.breaker_refuses_misses();
+            if let Some(failure) = OriginHealth::of(&evidence, now).refusal() {
+                return Err(Fault::of_refusal(&failure, now));
+            }
+        }
+        let mut turn = Some(self.turn_in_cluster(&passed.url, &rules).await?);
+        let is_write = matches!(passed.call.kind, CallKind::Write(_));
+        queue.metrics.fetch_began(if is_write {
+            FetchReason::Write
+        } else {
+            FetchReason::Passed
+        });
+        let began = node.clock.monotonic();
+        let mut upload = passed.upload.take();
+        let timed_out = async {
+            while let Some(progress) = &mut upload {
+                match tokio::time::timeout(passed.timeout, progress.changed()).await {
+                    // A long upload is an open stream, which must not starve the other calls.
+                    Ok(Ok(())) if node.clock.monotonic() > began + BRIEF_WAIT => turn = None,
+                    Ok(Ok(())) => {}
+                    Ok(Err(_)) => upload = None,
+                    Err(_) => return,
+                }
+            }
+            tokio::time::sleep(passed.timeout).await;
+        };
+        let exchange = async {
+            tokio::select! {
+                biased;
+                called = rules.http.call(&passed.call) => called,
+                () = timed_out => Err(FailureClass::Timeout.into()),
+            }
+        };
+        let (result, causes) = cause::capture(Box::pin(exchange)).await;
+        drop(turn);
+        let took = node.clock.monotonic().saturating_sub(began);
+        let observe = |failed: Option<&FetchFailed>| {
+            if let Some(observation) = Observation::of_call(failed, took) {
+                queue.gate.outages.record(observation, features, node.now());
+            }
+        };
+        let response = result.map_err(|failed: FetchFailed| {
+            observe(Some(&failed));
+            queue.metrics.called(CallOutcome::Failed(&failed), took);
+            if queue.gate.may_warn(node.now()).is_some() {
+                let upstream = &*rules.policy.upstream;
+                tracing::warn!(
+                    upstream,
+                    cause = causes.of(&failed),
+                    "cannot pass a request through"
+                );
+            }
+            Fault {
+                status: 0,
+                ..Fault::of_call(&failed)
+            }
+        })?;
+        let failed = response.as_failure();
+        let is_callers = is_callers_error(&failed, true, is_callers);
+        observe((!is_callers).then_some(&failed));
+        if is_callers {
+            queue.metrics.called(CallOutcome::CallersError, took);
+        } else if failed.status < 400 {
+            queue.metrics.called(CallOutcome::Value, took);
+        } else {
+            queue.metrics.called(CallOutcome::Failed(&failed), took);
+            hold_if_requested(node, &queue, &failed, endpoint).await;
+        }
+        Ok(response)
+    }
+}

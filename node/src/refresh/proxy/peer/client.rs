@@ -1,0 +1,294 @@
+//! The end of the stream on the caller's node.
+
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use holdfast_proto::{
+    Key,
+    peer::{
+        CallOriginRequest, CallOriginResponse, ProxiedRead, ProxiedReply,
+        call_origin_request::Request, call_origin_response::Response,
+    },
+    v1::FailureClass,
+};
+use holdfast_raft::{CallError, Leader, Route};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Streaming};
+
+use super::{FREE_BYTES, KEEPALIVE_INTERVAL, PeerFailure};
+use crate::{
+    policy::millis,
+    refresh::proxy::{
+        Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply, plan::KeyRules, turn::Turn,
+    },
+    telemetry::trace,
+    upstream::{
+        FetchFailed,
+        http::reverse::{BodyStream, StoredResponse},
+    },
+};
+
+/// Below a peer's limit of streams on one connection.
+const STREAMS_PER_CONNECTION: usize = 1_800;
+/// How long a node may be silent, once it no longer leads.
+const DEPOSED_SILENCE_MAX: Duration = Duration::from_millis(700);
+/// How long it may be silent in any case.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
+/// The most credit that one body has.
+const WINDOW_BYTES_MAX: usize = 4 << 20;
+
+/// An open stream to the leader.
+pub(in crate::refresh::proxy) struct PeerStream {
+    /// Carries the credits.
+    requests: mpsc::Sender<CallOriginRequest>,
+    responses: Streaming<CallOriginResponse>,
+    _count: StreamCount,
+}
+
+/// A turn under the limits, which ends on drop.
+#[expect(dead_code, reason = "the fields are guards")]
+pub(in crate::refresh::proxy) enum ClusterTurn {
+    Here(Turn),
+    AtLeader(Box<PeerStream>),
+}
+
+struct StreamCount(Arc<AtomicUsize>);
+
+/// Grants credit as the caller takes the body. The window grows while the node's budget allows.
+struct BodyReceiver {
+    stream: PeerStream,
+    budget: Arc<Semaphore>,
+    permits: Vec<OwnedSemaphorePermit>,
+    window: usize,
+    /// The part of the window that the leader does not have as credit.
+    taken: usize,
+}
+
+impl OriginCalls {
+    pub(in crate::refresh::proxy) async fn read_remotely(
+        &self,
+        read: &ProxyRead,
+        route: &Route,
+        leader: Leader,
+    ) -> Result<Reply, PeerFailure> {
+        let request = Request::Read(ProxiedRead {
+            key: read.key.clone().into(),
+            request: read.request.encode(),
+            traceparent: trace::traceparent(),
+            max_age_ms: read.max_age.map(millis),
+            is_outdated: read.is_outdated,
+            is_alone: read.is_alone,
+            has_stored: read.has_stored,
+            fallback: read.fallback.into(),
+            id: read.id,
+            wait_max_ms: read.wait_max.map(millis),
+        });
+        let (reply, stream) = self.exchange(route, leader, request).await?;
+        let revision = (reply.revision > 0).then_some(reply.revision);
+        let relayed = StoredResponse::decode(&reply.response).map(|response| {
+            let is_stored = reply.disposition() == Disposition::Stored;
+            Relayed {
+                response,
+                stream: reply
+                    .has_chunks
+                    .then(|| self.receive_body(stream, is_stored)),
+                is_complete: reply.is_complete,
+                disposition: reply.disposition(),
+                age_ms: reply.age_ms,
+            }
+        });
+        Ok(match (reply.selection, reply.fault, relayed) {
+            (Some(selection), ..) => Reply::OtherVariant(selection.into()),
+            (_, Some(fault), relayed) => Reply::Failed {
+                fault: fault.into(),
+                relayed,
+                revision,
+            },
+            (_, _, Some(relayed)) => {
+                let rules = self.node().rules.load();
+                if let Some(rules) = KeyRules::of(&rules, &read.key) {
+                    let bytes_max = rules.proxy.value_bytes_max(rules.policy, rules.explicit);
+                    rules.proxy.predict(
+                        &read.key,
+                        &relayed.response,
+                        relayed.disposition,
+                        bytes_max,
+                    );
+                }
+                Reply::Response { relayed, revision }
+            }
+            (None, None, None) => Reply::Stored {
+                revision: reply.revision,
+                is_fetched: false,
+            },
+        })
+    }
+
+    /// Waits for the turn of a call that this node makes. The leader of the URL's shard keeps the configured
+    /// limits, unless there is none.
+    pub(in crate::refresh::proxy) async fn turn_in_cluster(
+        &self,
+        url: &Key,
+        rules: &KeyRules<'_>,
+    ) -> Result<ClusterTurn, Fault> {
+        let per_node = &rules.all.policy_set().node.per_node_upstreams;
+        // A limit per minute or hour has a ledger, which every node reserves from.
+        let has_pace = rules.proxy.limits.has_rate_limit && rules.upstream.quota().is_none();
+        let is_shared = (rules.proxy.limits.has_max_concurrent || has_pace)
+            && !per_node.contains(rules.upstream.name());
+        if let Some(route) = self.node().replicas.route(url).filter(|_| is_shared)
+            && let Some(leader) = route.leader().filter(|leader| !leader.is_self)
+            && let Ok((reply, stream)) = self
+                .exchange(route, leader, Request::Turn(url.clone().into()))
+                .await
+        {
+            let granted = ClusterTurn::AtLeader(Box::new(stream));
+            return reply.fault.map_or(Ok(granted), |fault| Err(fault.into()));
+        }
+        let mut turn = self.turn(rules, None).await?;
+        if turn.begin_call().await {
+            Ok(ClusterTurn::Here(turn))
+        } else {
+            Err(Fault::OVERLOADED)
+        }
+    }
+
+    async fn exchange(
+        &self,
+        route: &Route,
+        leader: Leader,
+        request: Request,
+    ) -> Result<(ProxiedReply, PeerStream), PeerFailure> {
+        let peers = self.node().replicas.peers().ok_or(PeerFailure::Lost)?;
+        let streams = self.state().peer_streams.clone();
+        let connection = streams.fetch_add(1, Ordering::Relaxed) / STREAMS_PER_CONNECTION;
+        let count = StreamCount(streams);
+        let (requests, sent) = mpsc::channel(1);
+        let first = CallOriginRequest {
+            header: Some(route.header(leader.id)),
+            request: Some(request),
+        };
+        let sent = stream::iter([first]).chain(ReceiverStream::new(sent));
+        let opened = peers.open_origin_call(leader.id, connection, sent);
+        let mut responses = match self.while_alive(route, leader, opened).await? {
+            Ok(responses) => responses,
+            Err(CallError::Refused(status)) if status.code() == Code::Unimplemented => {
+                return Err(PeerFailure::OlderRelease);
+            }
+            Err(_) => return Err(PeerFailure::Lost),
+        };
+        loop {
+            let message = self.while_alive(route, leader, responses.message()).await?;
+            match message.ok().flatten().ok_or(PeerFailure::Lost)?.response {
+                Some(Response::Reply(reply))
+                    if reply.fault.is_some_and(|fault| fault.not_leader) =>
+                {
+                    return Err(PeerFailure::NotLeading);
+                }
+                Some(Response::Reply(reply))
+                    if reply.fault.is_some_and(|fault| fault.no_policy) =>
+                {
+                    return Err(PeerFailure::Lost);
+                }
+                Some(Response::Reply(reply)) => {
+                    return Ok((
+                        reply,
+                        PeerStream {
+                            requests,
+                            responses,
+                            _count: count,
+                        },
+                    ));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Waits for the leader's next message, unless its silence shows that it is gone.
+    async fn while_alive<T>(
+        &self,
+        route: &Route,
+        leader: Leader,
+        next: impl Future<Output = T>,
+    ) -> Result<T, PeerFailure> {
+        let mut next = pin!(next);
+        let step = KEEPALIVE_INTERVAL / 2;
+        // Counted in steps, so that a pause of this node is not taken for the leader's.
+        let mut silence = Duration::ZERO;
+        loop {
+            if let Ok(message) = tokio::time::timeout(step, &mut next).await {
+                return Ok(message);
+            }
+            silence += step;
+            if silence >= SILENCE_MAX
+                || (silence >= DEPOSED_SILENCE_MAX && route.leader() != Some(leader))
+            {
+                return Err(PeerFailure::Lost);
+            }
+        }
+    }
+
+    /// The leader sends a stored body only on request, because this node usually has it already.
+    fn receive_body(&self, stream: PeerStream, is_stored: bool) -> BodyStream {
+        let receiver = BodyReceiver {
+            stream,
+            budget: self.state().credit.clone(),
+            permits: Vec::new(),
+            window: FREE_BYTES,
+            taken: if is_stored { FREE_BYTES } else { 0 },
+        };
+        stream::try_unfold(receiver, BodyReceiver::next).boxed()
+    }
+}
+
+impl BodyReceiver {
+    async fn next(mut self) -> Result<Option<(Bytes, Self)>, FetchFailed> {
+        if self.taken >= self.window / 2 {
+            let mut credit = std::mem::take(&mut self.taken);
+            if self.window < WINDOW_BYTES_MAX
+                && let Ok(permit) = self
+                    .budget
+                    .clone()
+                    .try_acquire_many_owned(self.window as u32)
+            {
+                self.permits.push(permit);
+                credit += self.window;
+                self.window *= 2;
+            }
+            // The leader may have sent all of the body, and closed the stream.
+            let _ = self
+                .stream
+                .requests
+                .send(CallOriginRequest {
+                    header: None,
+                    request: Some(Request::Credit(credit as u64)),
+                })
+                .await;
+        }
+        let message = self.stream.responses.message().await;
+        match message.ok().flatten().and_then(|message| message.response) {
+            Some(Response::Chunk(chunk)) => {
+                self.taken += chunk.len();
+                Ok(Some((chunk, self)))
+            }
+            Some(Response::End(_)) => Ok(None),
+            _ => Err(FailureClass::Incomplete.into()),
+        }
+    }
+}
+
+impl Drop for StreamCount {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}

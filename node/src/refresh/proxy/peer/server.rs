@@ -1,0 +1,239 @@
+//! The end of the stream on the leader.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use futures::{StreamExt as _, stream};
+use holdfast_proto::{
+    Key,
+    peer::{
+        CallOriginRequest, CallOriginResponse, FetchRefused, ProxiedRead, ProxiedReply,
+        call_origin_request::Request, call_origin_response::Response,
+    },
+};
+use holdfast_raft::Replica;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::{FREE_BYTES, KEEPALIVE_INTERVAL};
+use crate::{
+    refresh::proxy::{Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply, plan::KeyRules},
+    telemetry::trace,
+    upstream::http::reverse::{BodyStream, ProxyRequest},
+};
+
+/// The largest chunk of a body in one message.
+const CHUNK_BYTES_MAX: usize = 128 << 10;
+
+pub(crate) type CallOriginStream = ReceiverStream<Result<CallOriginResponse, Status>>;
+
+/// The stream of one request of another node.
+struct CallerStream {
+    calls: OriginCalls,
+    replica: Arc<Replica>,
+    requests: Streaming<CallOriginRequest>,
+    responses: mpsc::Sender<Result<CallOriginResponse, Status>>,
+}
+
+impl OriginCalls {
+    /// Serves another node's request until it is answered, or that node closes the stream.
+    pub(crate) fn serve(
+        &self,
+        replica: Arc<Replica>,
+        first: CallOriginRequest,
+        requests: Streaming<CallOriginRequest>,
+    ) -> CallOriginStream {
+        let (responses, stream) = mpsc::channel(1);
+        let closed = responses.clone();
+        let mut caller = CallerStream {
+            calls: self.clone(),
+            replica,
+            requests,
+            responses,
+        };
+        let serve = async move {
+            match first.request {
+                _ if caller.replica.leads().is_none() => {
+                    caller
+                        .refuse(FetchRefused {
+                            not_leader: true,
+                            ..FetchRefused::default()
+                        })
+                        .await
+                }
+                Some(Request::Read(read)) => {
+                    let trace = trace::of_question(&read.traceparent);
+                    trace.within(caller.serve_read(read)).await
+                }
+                Some(Request::Turn(url)) => caller.serve_turn(Key::new(url).ok()).await,
+                Some(Request::Credit(_)) | None => None,
+            }
+        };
+        self.node().spawn("answer proxy", async move {
+            tokio::select! {
+                biased;
+                _ = serve => {}
+                () = closed.closed() => {}
+            }
+        });
+        ReceiverStream::new(stream)
+    }
+
+    /// Checks a read that another node has sent. That node may have other settings, and may share what
+    /// this one takes for a credential.
+    pub(super) fn accept_read(&self, key: &Key, request: &ProxyRequest, replica: &Replica) -> bool {
+        let rules = self.node().rules.load();
+        let shard = self.node().replicas.route(key).map(|route| route.shard());
+        shard == Some(replica.shard())
+            && KeyRules::of(&rules, key)
+                .is_some_and(|rules| rules.proxy.may_fill(rules.http, key, request))
+    }
+}
+
+impl CallerStream {
+    async fn serve_read(&mut self, read: ProxiedRead) -> Option<()> {
+        let key = Key::new(read.key.clone()).ok();
+        let accepted = key.zip(ProxyRequest::decode(&read.request));
+        let accepted =
+            accepted.filter(|(key, request)| self.calls.accept_read(key, request, &self.replica));
+        let Some((key, request)) = accepted else {
+            return self.refuse_unknown().await;
+        };
+        let read = ProxyRead {
+            key,
+            request,
+            max_age: read.max_age_ms.map(Duration::from_millis),
+            is_outdated: read.is_outdated,
+            is_alone: read.is_alone,
+            has_stored: read.has_stored,
+            fallback: read.fallback(),
+            id: read.id,
+            wait_max: read.wait_max_ms.map(Duration::from_millis),
+        };
+        let mut reply = ProxiedReply::default();
+        let (relayed, revision) = match self
+            .keep_alive(self.calls.read_here(&read, &self.replica))
+            .await
+        {
+            Reply::Unavailable => return self.refuse_unknown().await,
+            Reply::Stored { revision, .. } => (None, Some(revision)),
+            Reply::Response { relayed, revision } => (Some(relayed), revision),
+            Reply::OtherVariant(selection) => {
+                reply.selection = Some(selection.into());
+                (None, None)
+            }
+            Reply::Failed {
+                fault,
+                relayed,
+                revision,
+            } => {
+                reply.fault = Some(fault.into());
+                (relayed, revision)
+            }
+        };
+        reply.revision = revision.unwrap_or(0);
+        let body = relayed.and_then(|relayed| describe(relayed, &mut reply));
+        let credit = if reply.disposition() == Disposition::Stored {
+            0
+        } else {
+            FREE_BYTES
+        };
+        self.send(Some(Response::Reply(reply))).await?;
+        self.send_body(body?, credit).await
+    }
+
+    /// Holds a turn until the other node closes the stream.
+    async fn serve_turn(&mut self, url: Option<Key>) -> Option<()> {
+        let rules = self.calls.node().rules.load_full();
+        let Some(rules) = url.as_ref().and_then(|url| KeyRules::of(&rules, url)) else {
+            return self.refuse_unknown().await;
+        };
+        let mut turn = match self.keep_alive(self.calls.turn(&rules, None)).await {
+            Ok(turn) => turn,
+            Err(fault) => return self.refuse(fault.into()).await,
+        };
+        if !turn.begin_call().await {
+            return self.refuse(Fault::OVERLOADED.into()).await;
+        }
+        self.send(Some(Response::Reply(ProxiedReply::default())))
+            .await?;
+        // The other node may freeze while it has the turn.
+        let _ = tokio::time::timeout(rules.proxy.response_timeout, self.requests.message()).await;
+        Some(())
+    }
+
+    async fn send_body(&mut self, mut body: BodyStream, mut credit: usize) -> Option<()> {
+        while let Some(chunk) = body.next().await {
+            let mut chunk = chunk.ok()?;
+            while !chunk.is_empty() {
+                while credit == 0 {
+                    let Request::Credit(more) = self.requests.message().await.ok()??.request?
+                    else {
+                        return None;
+                    };
+                    credit = usize::try_from(more).ok()?;
+                }
+                let part = chunk.split_to(chunk.len().min(credit).min(CHUNK_BYTES_MAX));
+                credit -= part.len();
+                self.send(Some(Response::Chunk(part))).await?;
+            }
+        }
+        self.send(Some(Response::End(true))).await
+    }
+
+    async fn keep_alive<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut work).await {
+                Ok(done) => return done,
+                // A message that is still queued serves the same purpose.
+                Err(_) => _ = self.responses.try_send(Ok(CallOriginResponse::default())),
+            }
+        }
+    }
+
+    async fn refuse_unknown(&self) -> Option<()> {
+        self.refuse(FetchRefused {
+            no_policy: true,
+            ..FetchRefused::default()
+        })
+        .await
+    }
+
+    async fn refuse(&self, fault: FetchRefused) -> Option<()> {
+        let reply = ProxiedReply {
+            fault: Some(fault),
+            ..ProxiedReply::default()
+        };
+        self.send(Some(Response::Reply(reply))).await
+    }
+
+    async fn send(&self, response: Option<Response>) -> Option<()> {
+        self.responses
+            .send(Ok(CallOriginResponse { response }))
+            .await
+            .ok()
+    }
+}
+
+/// Puts a response into its reply. Returns its body if that does not fit.
+fn describe(relayed: Relayed, reply: &mut ProxiedReply) -> Option<BodyStream> {
+    let Relayed {
+        mut response,
+        mut stream,
+        ..
+    } = relayed;
+    if response.body.len() > FREE_BYTES {
+        let body = std::mem::take(&mut response.body);
+        response
+            .headers
+            .insert(http::header::CONTENT_LENGTH, body.len().into());
+        stream = Some(stream::iter([Ok(body)]).boxed());
+    }
+    reply.response = response.encode();
+    reply.has_chunks = stream.is_some();
+    reply.is_complete = relayed.is_complete;
+    reply.age_ms = relayed.age_ms;
+    reply.set_disposition(relayed.disposition);
+    stream
+}

@@ -1,0 +1,307 @@
+//! The calls in flight on this node, by key, and the progress that their readers follow.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use holdfast_proto::{Key, Revision, ShardId, timeline::Millis};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::{Disposition, Fault, ProxyState, body::BodyBuffer};
+use crate::{
+    access_times::own_key,
+    refresh::{FetchOutcome, FetchReport},
+    upstream::http::reverse::{ProxyRequest, StoredResponse},
+};
+
+/// So many shared calls of one key overlap. Further readers share the next.
+const OVERLAP_MAX: usize = 4;
+/// Calls outlive their readers, so the number of readers does not bound them.
+const CALLS_MAX: usize = 20_000;
+
+#[derive(Default)]
+pub(super) struct CallTable(Mutex<Calls>);
+
+#[derive(Default)]
+struct Calls {
+    by_key: HashMap<Key, KeyCalls>,
+    count: usize,
+    last_number: u64,
+}
+
+struct KeyCalls {
+    shard: ShardId,
+    /// In the order of their numbers.
+    calls: Vec<Arc<SharedCall>>,
+    fills: Arc<KeyFills>,
+}
+
+/// Orders the fills of one key's overlapping calls.
+pub(super) struct KeyFills {
+    /// The number of the latest call that has a response to commit.
+    pub(super) newest: AtomicU64,
+    /// Held during a commit.
+    pub(super) committing: Semaphore,
+    /// The revisions of the commits that a call in flight may have missed.
+    pub(super) revisions: Mutex<Vec<Revision>>,
+}
+
+/// One call to the origin.
+pub(super) struct SharedCall {
+    pub(super) number: u64,
+    pub(super) request: ProxyRequest,
+    /// The ID of the read that has sent the request, or 0.
+    pub(super) read_id: u64,
+    /// Other readers may wait for it.
+    is_shared: bool,
+    /// It waits for no other call of its key.
+    pub(super) is_first: bool,
+    progress: watch::Sender<Progress>,
+    /// Cancelled once the origin has responded or been silent for long, so that another call may start.
+    pub(super) settled: CancellationToken,
+    pub(super) cancelled: CancellationToken,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Progress {
+    pub(super) start: Option<Moment>,
+    /// The origin has not responded within `fetch_timeout`.
+    pub(super) is_silent: bool,
+    /// The head of a response whose body is arriving, and may yet be stored.
+    pub(super) arriving: Option<Arc<Received>>,
+    /// The origin has done its part, and the outcome waits only for a commit.
+    pub(super) is_committing: bool,
+    pub(super) outcome: Option<Outcome>,
+    /// The result for readers of other protocols, once the commit has ended.
+    pub(super) report: Option<FetchReport>,
+}
+
+/// A monotonic time, and the revision that the replica had applied then.
+#[derive(Clone, Copy)]
+pub(super) struct Moment {
+    pub(super) at: Duration,
+    pub(super) revision: Revision,
+}
+
+#[derive(Clone)]
+pub(super) enum Outcome {
+    Response(Arc<Received>),
+    Failed(Fault, Option<Arc<Received>>),
+    /// The call was not made, or has ended without a result. Its readers start over.
+    Skipped,
+}
+
+/// A response, and what its readers must know to share it.
+pub(super) struct Received {
+    pub(super) response: StoredResponse,
+    /// The body, unless `response` has it.
+    pub(super) body: Option<Arc<BodyBuffer>>,
+    pub(super) disposition: Disposition,
+    /// Set if readers other than the call's own may have it.
+    pub(super) sharing: Option<Sharing>,
+    /// The revision of its commit, or of the withdrawal that it has caused.
+    pub(super) revision: Option<Revision>,
+    pub(super) age_ms: Millis,
+}
+
+pub(super) struct Sharing {
+    /// It serves the readers who arrive within this long of the call's start.
+    pub(super) reusable_for: Duration,
+    /// It reflects the changes up to this revision.
+    pub(super) revision: Revision,
+}
+
+/// Keeps a call in the table until it is dropped.
+pub(super) struct CallClaim {
+    state: Arc<ProxyState>,
+    pub(super) key: Key,
+    pub(super) call: Arc<SharedCall>,
+    pub(super) fills: Arc<KeyFills>,
+    /// The call that must be settled before this one starts.
+    pub(super) predecessor: Option<CancellationToken>,
+}
+
+/// The result of asking for a new call.
+pub(super) enum Admission {
+    Started(CallClaim),
+    /// Another reader has just started one.
+    Joined(Arc<SharedCall>),
+    Full,
+}
+
+impl CallTable {
+    /// Returns the key's latest call that readers may wait for.
+    pub(super) fn latest_shared(&self, key: &Key) -> Option<Arc<SharedCall>> {
+        self.0.lock().by_key.get(key)?.latest_shared().cloned()
+    }
+
+    /// Returns the key's calls.
+    pub(super) fn of(&self, key: &Key) -> Vec<Arc<SharedCall>> {
+        let table = self.0.lock();
+        table
+            .by_key
+            .get(key)
+            .map_or_else(Vec::new, |known| known.calls.clone())
+    }
+
+    pub(super) fn oldest_start(&self, shard: ShardId) -> Option<Revision> {
+        let table = self.0.lock();
+        let keys = table.by_key.values().filter(|known| known.shard == shard);
+        let starts = keys
+            .flat_map(|known| &known.calls)
+            .filter_map(|call| call.start());
+        starts.map(|start| start.revision).min()
+    }
+}
+
+impl ProxyState {
+    /// Adds a call. A shared one names the latest shared call that its reader has turned down, or 0.
+    pub(super) fn admit(
+        self: &Arc<Self>,
+        key: &Key,
+        shard: ShardId,
+        request: &ProxyRequest,
+        read_id: u64,
+        shared_after: Option<u64>,
+    ) -> Admission {
+        let mut table = self.calls.0.lock();
+        let latest = table.by_key.get(key).and_then(KeyCalls::latest_shared);
+        if let Some((latest, known)) = latest.zip(shared_after)
+            && latest.number > known
+        {
+            return Admission::Joined(latest.clone());
+        }
+        if table.count >= CALLS_MAX {
+            return Admission::Full;
+        }
+        table.count += 1;
+        table.last_number += 1;
+        let number = table.last_number;
+        // A request's key is a slice of the whole message, which the call must not keep alive.
+        let key = own_key(key).unwrap_or_else(|| key.clone());
+        let known = table.by_key.entry(key.clone());
+        let known = known.or_insert_with(|| KeyCalls::new(shard));
+        known.cancel_abandoned();
+        let mut unsettled = (known.calls.iter().rev())
+            .filter(|other| other.is_shared && !other.settled.is_cancelled());
+        let predecessor = shared_after.and_then(|_| unsettled.nth(OVERLAP_MAX - 1));
+        let call = Arc::new(SharedCall {
+            number,
+            request: request.clone(),
+            read_id,
+            is_shared: shared_after.is_some(),
+            is_first: predecessor.is_none(),
+            progress: watch::Sender::default(),
+            settled: CancellationToken::new(),
+            cancelled: CancellationToken::new(),
+        });
+        let claim = CallClaim {
+            state: self.clone(),
+            predecessor: predecessor.map(|other| other.settled.clone()),
+            key,
+            call: call.clone(),
+            fills: known.fills.clone(),
+        };
+        known.calls.push(call);
+        Admission::Started(claim)
+    }
+}
+
+impl KeyCalls {
+    fn new(shard: ShardId) -> Self {
+        let fills = KeyFills {
+            newest: AtomicU64::new(0),
+            committing: Semaphore::new(1),
+            revisions: Mutex::default(),
+        };
+        Self {
+            shard,
+            calls: Vec::new(),
+            fills: Arc::new(fills),
+        }
+    }
+
+    fn latest_shared(&self) -> Option<&Arc<SharedCall>> {
+        self.calls.iter().rev().find(|call| call.is_shared)
+    }
+
+    /// Ends the silent calls that have no readers, except the oldest. If the origin is only slow, that one
+    /// ends first. If it hangs, the newest shows when it has recovered.
+    fn cancel_abandoned(&self) {
+        let is_abandoned = |call: &&Arc<SharedCall>| {
+            let progress = call.progress.borrow();
+            progress.is_silent && progress.arriving.is_none() && !progress.is_committing
+        };
+        let abandoned = self.calls.iter().filter(is_abandoned).skip(1);
+        for call in abandoned.filter(|call| !call.has_readers()) {
+            call.cancelled.cancel();
+        }
+    }
+}
+
+impl KeyFills {
+    /// Returns whether a later call has a response to commit.
+    pub(super) fn is_superseded(&self, call: &SharedCall) -> bool {
+        self.newest.load(Ordering::Relaxed) > call.number
+    }
+}
+
+impl SharedCall {
+    /// Makes the caller a reader, until it drops the result.
+    pub(super) fn subscribe(&self) -> watch::Receiver<Progress> {
+        self.progress.subscribe()
+    }
+
+    pub(super) fn has_readers(&self) -> bool {
+        self.progress.receiver_count() > 0
+    }
+
+    /// Resolves once the call has no readers.
+    pub(super) async fn abandoned(&self) {
+        self.progress.closed().await;
+    }
+
+    pub(super) fn progress(&self) -> watch::Ref<'_, Progress> {
+        self.progress.borrow()
+    }
+
+    pub(super) fn start(&self) -> Option<Moment> {
+        self.progress.borrow().start
+    }
+
+    pub(super) fn publish(&self, change: impl FnOnce(&mut Progress)) {
+        self.progress.send_modify(change);
+    }
+}
+
+impl Drop for CallClaim {
+    fn drop(&mut self) {
+        let mut table = self.state.calls.0.lock();
+        table.count -= 1;
+        if let Some(known) = table.by_key.get_mut(&self.key) {
+            known.calls.retain(|call| call.number != self.call.number);
+            let starts = known.calls.iter().filter_map(|call| call.start());
+            let oldest = starts.map(|start| start.revision).min();
+            let is_missed = |revision: &Revision| oldest.is_some_and(|start| *revision > start);
+            known.fills.revisions.lock().retain(is_missed);
+            if known.calls.is_empty() {
+                table.by_key.remove(&self.key);
+            }
+        }
+        drop(table);
+        self.call.settled.cancel();
+        self.call.publish(|progress| {
+            progress.outcome.get_or_insert(Outcome::Skipped);
+            progress
+                .report
+                .get_or_insert(FetchOutcome::NotLeading.into());
+        });
+    }
+}

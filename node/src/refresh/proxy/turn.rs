@@ -1,0 +1,198 @@
+//! Holds a proxy's calls to their upstream's limits, in one queue with its refreshes.
+//!
+//! A configured `max_concurrent` is a bound. The default only smooths a burst of quick misses: it lets a call
+//! pass once no other finishes, so it never fails a request.
+
+use std::{sync::Arc, time::Duration};
+
+use holdfast_raft::task;
+
+use super::{Fault, OriginCalls, plan::KeyRules};
+use crate::refresh::{
+    BRIEF_WAIT, FetchCause, FetchQueue, Flights,
+    fetch::{
+        flight::PACE_EVERY,
+        leader_check::{LeaderCheck, LeaderState},
+        queue::{HeldSlot, Ticket},
+    },
+};
+
+/// The right to make one call. Dropping it frees the call's slot.
+pub(in crate::refresh) struct Turn {
+    flights: Arc<Flights>,
+    queue: Arc<FetchQueue>,
+    /// `None` for a call that takes no slot, or has given it back.
+    slot: Option<HeldSlot>,
+}
+
+/// A place in the queue, which is given up on drop.
+struct QueuedTurn {
+    turn: Turn,
+    cause: FetchCause,
+    ticket: Ticket,
+}
+
+impl OriginCalls {
+    /// Waits until the limits allow a call. Without a `cause`, the default limit does not apply.
+    pub(super) async fn turn(
+        &self,
+        rules: &KeyRules<'_>,
+        cause: Option<FetchCause>,
+    ) -> Result<Turn, Fault> {
+        let limits = rules.proxy.limits;
+        let queue = self.flights.queues.get(&rules.policy.upstream);
+        let cause = cause.or(limits.has_max_concurrent.then_some(FetchCause::Miss));
+        // A slot is sure to become free, whereas a rate may be used up for an hour.
+        let patience = if limits.has_rate_limit || rules.explicit.hard_timeout {
+            rules.policy.hard_timeout
+        } else {
+            rules.proxy.response_timeout
+        };
+        let deadline = self.node().clock.deadline(patience);
+        let turn = async {
+            if let Some(cause) = cause
+                && let Some(turn) = self.wait_for_slot(&queue, rules, cause, patience).await?
+            {
+                return Ok(turn);
+            }
+            self.wait_for_rate(&queue).await;
+            Ok(Turn::new(&self.flights, &queue, None))
+        };
+        let mut quota = LeaderCheck::of_quota(self.node(), &rules.policy.upstream, &deadline);
+        let turn: Result<Result<Turn, Fault>, _> = tokio::select! {
+            biased;
+            turn = deadline.limit(turn) => turn,
+            never = quota.probe() => match never {},
+        };
+        // The queue drops a ticket at the same deadline.
+        let turn = turn
+            .ok()
+            .filter(|turn| turn.is_ok() || !deadline.has_passed());
+        turn.unwrap_or_else(|| match quota.state() {
+            LeaderState::Live => Err(Fault::OVERLOADED),
+            LeaderState::Unconfirmed | LeaderState::Absent => Err(Fault::NO_QUOTA_LEADER),
+        })
+    }
+
+    /// Returns `None` if the default limit lets the call go without a slot.
+    async fn wait_for_slot(
+        &self,
+        queue: &Arc<FetchQueue>,
+        rules: &KeyRules<'_>,
+        cause: FetchCause,
+        patience: Duration,
+    ) -> Result<Option<Turn>, Fault> {
+        let limits = rules.proxy.limits;
+        let refused = || {
+            queue.metrics.flight_refused();
+            if limits.restrict_calls() {
+                Err(Fault::OVERLOADED)
+            } else {
+                Ok(None)
+            }
+        };
+        let (ticket, ready) = queue.request_turn(rules.policy.rank(cause), patience);
+        self.flights.start_ready(queue, ready);
+        let mut queued = QueuedTurn {
+            turn: Turn::new(&self.flights, queue, None),
+            cause,
+            ticket,
+        };
+        let yields_at = self
+            .node()
+            .clock
+            .deadline(rules.http.fetch_timeout().min(rules.policy.hard_timeout));
+        loop {
+            let finished = queue.finished_calls();
+            match tokio::time::timeout(BRIEF_WAIT, &mut queued.ticket.granted).await {
+                Ok(Ok(())) => {
+                    let slot = HeldSlot {
+                        cause,
+                        has_called: false,
+                    };
+                    return Ok(Some(Turn::new(&self.flights, queue, Some(slot))));
+                }
+                Ok(Err(_)) => return refused(),
+                Err(_) if limits.has_max_concurrent || queue.has_slot_for(cause) => {}
+                Err(_) if queue.finished_calls() == finished || yields_at.has_passed() => {
+                    return Ok(None);
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn wait_for_rate(&self, queue: &Arc<FetchQueue>) {
+        let mut every = task::every(PACE_EVERY);
+        while !queue.try_pace() {
+            every.tick().await;
+        }
+        // The pacing task reserves calls only while there are flights.
+        let reserve = async {
+            loop {
+                self.flights.reserve_calls(queue);
+                every.tick().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = async { while !queue.take_call().await {} } => {}
+            () = reserve => {}
+        }
+    }
+}
+
+impl Turn {
+    pub(in crate::refresh) fn new(
+        flights: &Arc<Flights>,
+        queue: &Arc<FetchQueue>,
+        slot: Option<HeldSlot>,
+    ) -> Self {
+        Self {
+            flights: flights.clone(),
+            queue: queue.clone(),
+            slot,
+        }
+    }
+
+    /// Takes the call that has been reserved for the slot. Returns false if none came in time.
+    pub(super) async fn begin_call(&mut self) -> bool {
+        let Some(slot) = &mut self.slot else {
+            return true;
+        };
+        slot.has_called = self.queue.take_call().await;
+        if slot.has_called {
+            self.queue.first_call_made();
+        }
+        slot.has_called
+    }
+
+    /// Gives the slot back. Unlike the end of the turn, this does not show that the queue is moving.
+    pub(super) fn give_back(&mut self) {
+        if let Some(slot) = self.slot.take() {
+            self.flights
+                .start_ready(&self.queue, self.queue.end_turn(slot));
+        }
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        if self.slot.is_some() {
+            self.queue.note_finished_call();
+            self.give_back();
+        }
+    }
+}
+
+impl Drop for QueuedTurn {
+    fn drop(&mut self) {
+        self.turn.queue.withdraw_turn(&self.ticket);
+        if self.ticket.granted.try_recv().is_ok() {
+            self.turn.slot = Some(HeldSlot {
+                cause: self.cause,
+                has_called: false,
+            });
+        }
+    }
+}
