@@ -15,6 +15,8 @@ FRESH = {"Cache-Control": "max-age=600"}
 # Longer than `call` waits, so a request that waits for such a timeout fails its test.
 NEVER = "50s"
 SERVICE_KEY = "Bearer service-key"
+# Every default, in place of the long timeouts and the disabled breaker of conftest.py.
+DEFAULTS = {"upstream": {"breaker": None, "fetch_timeout": None}, "policy_defaults": {"hard_timeout": None}}
 
 
 class Api(http.server.ThreadingHTTPServer):

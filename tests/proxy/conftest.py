@@ -18,7 +18,7 @@ def _proxied(directory, http, *, upstream=None, proxy=None, nodes=1, shards=1, *
     config["policy_defaults"] = {"hard_timeout": "20s"} | config.get("policy_defaults", {})
     with cluster(under_test(), directory, config, nodes=nodes, shards=shards) as started:
         until(lambda: all(node.metric("feature_level") > 1 for node in started))
-        # A leader transfer repeats a fetch, and tests count fetches.
+        # Tests rely on which node leads.
         until(lambda: sum(node.metric("is_leader") == 1 for node in started) == shards)
         yield sorted(started, key=lambda node: node.metric("is_leader"))
 

@@ -31,7 +31,7 @@ def test_reads_pass_through_without_a_quorum(start, own_api):
         assert call(alone.proxy_port, path).body == b"new", path
     own_api.close()
     assert [call(alone.proxy_port, path).body for path in kinds] == [b"old", b"old"]
-    assert call(alone.proxy_port, "/new").status == 502
+    assert call(alone.proxy_port, "/unread").status == 502
 
 
 def test_slow_body_streams_but_does_not_replace_a_good_one(start, own_api):
@@ -46,7 +46,7 @@ def test_slow_body_streams_but_does_not_replace_a_good_one(start, own_api):
     stored(node.proxy_port, "/good")
     own_api.routes["/watch"] = own_api.routes["/good"] = lambda _: (200, {}, lines())
     assert [call(node.proxy_port, "/watch").body for _ in range(2)] == [b"0\n1\n2\n"] * 2
-    assert len(own_api.seen("/watch")) == 3
+    assert len(own_api.seen("/watch")) == 2
     assert call(node.proxy_port, "/good", Cache_Control="max-age=0").body == b"good"
 
 

@@ -11,7 +11,7 @@ from api import FRESH, NEVER, call, stored, until
 
 DOWN = (503, {}, b"down")
 BRIEF = {"Cache-Control": "max-age=1"}
-# Every default, where the other files' clusters have long timeouts and no breaker.
+# The default timeouts, and a breaker that refuses misses too, because it is set.
 DEFAULTS = {"upstream": {"breaker": {}, "fetch_timeout": None}, "policy_defaults": {"hard_timeout": None}}
 
 
@@ -69,7 +69,7 @@ def test_long_polls_succeed_and_refuse_nothing(start, own_api):
     own_api.routes["/kv"] = lambda request: time.sleep(5 * ("wait" in request.target)) or (200, {}, b"")
     with ThreadPoolExecutor(60) as pool:
         polls = [pool.submit(call, node.proxy_port, f"/kv?after={number}&wait") for number in range(60)]
-        until(lambda: len(own_api.requests) > 60)
+        until(lambda: len(own_api.requests) == 60)
         assert [call(node.proxy_port, "/kv", method).status for method in ("GET", "PUT")] == [200] * 2
         assert {poll.result().status for poll in polls} == {200}
     before = len(own_api.requests)

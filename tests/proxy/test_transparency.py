@@ -117,8 +117,7 @@ def test_large_body_is_streamed_in_bounded_memory(start, own_api):
             assert all(response.read(len(chunk)) == chunk for _ in range(count))
             assert response.read() == b""
     assert node.memory_bytes("VmHWM") - before < count * len(chunk) / 4
-    # Only the first request tries to store it.
-    assert len(own_api.requests) == 3
+    assert len(own_api.requests) == 2
 
 
 def test_events_arrive_before_their_stream_ends(api, port):

@@ -1,4 +1,4 @@
-"""Reads of a URL whose responses cannot be shared skip the fetch, and return to it once that changes."""
+"""Reads of a URL whose responses cannot be shared skip the leader and its queue, until that changes."""
 
 import re
 import signal
@@ -14,11 +14,17 @@ NO_STORE = {"Cache-Control": "no-store"}
 DOWN = (503, {}, b"down")
 
 
+def passed_calls(node):
+    return sum(count for series, count in read_counters(node).items() if 'cause="passed"' in series)
+
+
 def is_passed(node, api, **headers):
-    """Reads `/a` once. A fetch leaves out the request's ID, which a direct call sends."""
+    """Reads `/a` once, and returns whether the node predicted that it cannot be shared."""
+    before = passed_calls(node)
     response = call(node.proxy_port, "/a", X_Request_Id="1", **headers)
     assert (response.status, response.headers["Cache-Status"]) == (200, "Holdfast; fwd=miss")
-    return api.requests[-1].headers["X-Request-Id"] == "1"
+    assert api.requests[-1].headers["X-Request-Id"] == "1"
+    return passed_calls(node) > before
 
 
 def learn(node, api, headers=NO_STORE):
@@ -32,7 +38,7 @@ def test_repeated_reads_pass_through_and_count_as_misses(start, own_api, headers
     own_api.routes["/a"] = (200, headers, b"own")
     passed = [is_passed(node, own_api) for _ in range(20)]
     # The key's period may end once.
-    assert passed[:2] == [False, False]
+    assert not passed[0]
     assert passed.count(False) <= 4
     assert len(own_api.requests) == node.metric("proxy_requests_total", '"fetched"') == 20
     assert call(node.proxy_port, "/a", Cache_Control="only-if-cached").status == 504
@@ -122,10 +128,11 @@ def test_configured_timeout_applies(start, own_api, hang):
     assert call(node.proxy_port, "/a").status == 504
 
 
-def test_reads_under_a_configured_limit_stay_fetches(start, own_api):
-    [node] = start({"url": own_api.url}, upstream={"max_concurrent": 4})
+def test_reads_under_a_configured_limit_are_the_leaders_calls(start, own_api):
+    follower, _, leader = start({"url": own_api.url}, upstream={"max_concurrent": 4}, nodes=3)
     own_api.routes["/a"] = (200, NO_STORE, b"own")
-    assert not any(is_passed(node, own_api) for _ in range(6))
+    assert not any(is_passed(follower, own_api) for _ in range(6))
+    assert leader.metric("upstream_calls_total") == 6
 
 
 def test_error_still_leads_to_the_next_url(start, own_api, stack):
@@ -166,23 +173,22 @@ def test_passing_through_matches_a_fetch(start, own_api):
         (410, NO_STORE, b"gone"),
     ]
 
-    def observe(node, response):
-        own_api.routes["/a"] = response
+    def observe(path, response):
+        own_api.routes[path] = response
         before = read_counters(node)
-        reply = call(node.proxy_port, "/a", X_Request_Id="1")
-        has_passed = own_api.requests[-1].headers["X-Request-Id"] == "1"
+        reply = call(node.proxy_port, path)
+        has_passed = any('cause="passed"' in series for series in read_counters(node) - before)
         # A read that passes through has no entry, and so no state, and its call has a cause of its own.
         counted = (read_counters(node) - before).items()
         counts = {re.sub(r'state="[A-Z_]*"|cause="(miss|passed)"', "", series): count for series, count in counted}
         return has_passed, (reply.status, timeless_head(reply), reply.body, counts)
 
-    [passing] = start({"url": own_api.url})
-    [fetching] = start({"url": own_api.url}, upstream={"max_concurrent": 4})
+    [node] = start({"url": own_api.url})
     passed = 0
-    for response in responses:
-        learn(passing, own_api)
-        has_passed, actual = observe(passing, response)
-        assert observe(fetching, response) == (False, actual)
+    for number, response in enumerate(responses):
+        learn(node, own_api)
+        has_passed, actual = observe("/a", response)
+        assert observe(f"/first-{number}", response) == (False, actual)
         passed += has_passed
     # The key's period may end once.
     assert passed >= len(responses) - 1

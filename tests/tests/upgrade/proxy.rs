@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::ensure;
+use bytes::Bytes;
 use holdfast_tests::{
     cluster::{Cluster, free_ports, until},
     origin::{Answer, Behaviour, Origin},
@@ -103,6 +104,32 @@ async fn stored_response_serves_only_its_account_after_the_upgrade() -> anyhow::
                 let has_failed = read.status().is_server_error();
                 ensure!(has_failed, "{other:?} {path}: {read:?}");
             }
+        }
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mixed_cluster_relays_what_it_cannot_store() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let large = Bytes::from(vec![b'x'; 9 << 20]);
+    origin.respond_at("/large", Behaviour::text(large.clone()));
+    origin.respond_at("/denied", Behaviour::status(403));
+    origin.respond_at(
+        "/cookie",
+        Behaviour::by_request(|_| Answer::text("own").header("set-cookie", "id=1")),
+    );
+    let Some((mut cluster, proxies)) = start_earlier(&origin).await? else {
+        return Ok(());
+    };
+    replace(&mut cluster, 0, TODAY).await?;
+    for leader in [0, 1] {
+        lead(&cluster, leader).await?;
+        for (node, reader) in proxies[..2].iter().enumerate() {
+            let get = async |path: &str| reader.get(&format!("{path}?{leader}-{node}")).await;
+            ensure!(*get("/large").await?.body() == large, "the body differs");
+            assert_eq!(get("/denied").await?.status(), 403);
+            assert_eq!(header(&get("/cookie").await?, "set-cookie"), "id=1");
         }
     }
     cluster.stop().await

@@ -1,0 +1,221 @@
+"""A request reaches the origin once, as it was sent, however slow or large it or its response is."""
+
+import http.client
+import itertools
+import socket
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from api import DEFAULTS, FRESH, call, stored, until
+
+# Longer than the default `fetch_timeout`.
+SLOW = 4.5
+DOWN = (503, {}, b"down")
+MIB = 1 << 20
+
+
+@pytest.fixture(scope="module")
+def nodes(start_for_module):
+    return start_for_module({}, version=2, nodes=3, proxy={"fallback": "all"}, **DEFAULTS)
+
+
+def after(seconds, response):
+    return lambda _: time.sleep(seconds) or response
+
+
+def cached(port, path, **headers):
+    return call(port, path, Cache_Control="only-if-cached", **headers)
+
+
+def open_response(stack, port, path):
+    connection = stack.enter_context(closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)))
+    connection.request("GET", path)
+    return connection.getresponse()
+
+
+def test_slow_response_is_shared_and_stored(api, ports):
+    api.routes["/report"] = after(SLOW, (200, FRESH, b"report"))
+    with ThreadPoolExecutor(9) as pool:
+        assert {response.body for response in pool.map(lambda port: call(port, "/report"), ports * 3)} == {b"report"}
+    until(lambda: cached(ports[0], "/report").status == 200)
+    assert len(api.seen("/report")) == 1
+
+
+def test_late_response_replaces_the_one_that_its_reader_left_with(api, port, stack):
+    api.routes["/list"] = (200, {"Cache-Control": "no-cache"}, b"old")
+    stored(port, "/list")
+    released = threading.Event()
+    stack.callback(released.set)
+    api.routes["/list"] = lambda _: released.wait() and (200, FRESH, b"new")
+    assert call(port, "/list").body == b"old"
+    released.set()
+    until(lambda: cached(port, "/list").body == b"new")
+
+
+def test_call_outlives_its_caller(api, port):
+    api.routes["/left"] = after(1, (200, FRESH, b"left"))
+    with closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
+        connection.request("GET", "/left")
+        until(lambda: api.seen("/left"))
+    until(lambda: cached(port, "/left").status == 200)
+    assert len(api.seen("/left")) == 1
+
+
+@pytest.mark.parametrize("control", ["no-store", None])
+def test_slow_poll_loses_no_message(api, port, control):
+    path, numbers = f"/queue/{control}", itertools.count()
+    headers = {"Cache-Control": control} if control else {}
+    api.routes[path] = lambda _: time.sleep(SLOW) or (200, headers, b"%d" % next(numbers))
+    assert [call(port, path).body for _ in range(2)] == [b"0", b"1"]
+
+
+def test_stream_arrives_at_once_and_survives_a_leader_transfer(start, own_api, stack):
+    follower, successor, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    moved = threading.Event()
+    stack.callback(moved.set)
+
+    def lines():
+        yield b"first\n"
+        moved.wait()
+        yield b"second\n"
+
+    own_api.routes["/lines"] = lambda _: (200, FRESH, lines())
+    response = open_response(stack, follower.proxy_port, "/lines")
+    assert response.readline() == b"first\n"
+    command = ["--endpoint", f"127.0.0.1:{leader.client_port}", "cluster", "transfer-leader", successor.name]
+    subprocess.run([Path(leader.process.args[0]).with_name("holdfast"), *command], check=True)
+    until(lambda: successor.metric("is_leader") == 1)
+    moved.set()
+    assert response.read() == b"second\n"
+    until(lambda: cached(follower.proxy_port, "/lines").status == 200)
+    assert len(own_api.requests) == 1
+
+
+def test_caller_that_stops_reading_delays_no_other(api, ports, stack):
+    body = b"x" * (6 * MIB)
+    api.routes["/unread"] = after(0.5, (200, FRESH, body))
+    open_response(stack, ports[0], "/unread")
+    assert all(call(port, "/unread").body == body for port in ports)
+    assert len(api.seen("/unread")) == 1
+
+
+def test_download_and_upload_through_a_follower_take_little_memory(start, own_api, stack):
+    nodes = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    port, part, count = nodes[0].proxy_port, bytes(MIB), 200
+    own_api.routes["/blob"] = lambda sent: (
+        (200, FRESH, itertools.repeat(part, count)) if sent.method == "GET" else (201, {}, b"%d" % len(sent.body))
+    )
+    assert call(port, "/blob", "PUT", b"warm").status == 201
+    before = [node.memory_bytes("VmHWM") for node in nodes]
+    response = open_response(stack, port, "/blob")
+    assert sum(map(len, iter(lambda: response.read(MIB), b""))) == count * MIB
+    upload = call(port, "/blob", "PUT", itertools.repeat(part, count), Content_Length=str(count * MIB))
+    assert int(upload.body) == count * MIB
+    for node, peak in zip(nodes, before, strict=True):
+        assert node.memory_bytes("VmHWM") - peak < count * MIB / 4
+    assert len(own_api.requests) == 3
+
+
+def test_timeouts_are_settings(start, own_api, hang, stack):
+    limits = {"response_timeout": "1s", "idle_timeout": "1s"}
+    [node] = start({"url": own_api.url}, version=2, proxy=limits, **DEFAULTS)
+    own_api.routes["/silent"] = hang
+    assert [call(node.proxy_port, "/silent", method).status for method in ("GET", "PUT")] == [504, 504]
+
+    def events():
+        yield b"data: 1\n\n"
+        yield hang(None)
+
+    own_api.routes["/events"] = lambda _: (200, {"Content-Type": "text/event-stream"}, events())
+    with pytest.raises((http.client.IncompleteRead, ConnectionError)):
+        open_response(stack, node.proxy_port, "/events").read()
+
+
+def test_headers_of_one_call_are_sent_with_it_and_never_again(api, nodes, port):
+    headers = {"X_Request_Id": "call-17", "Traceparent": "00-" + "a" * 32 + "-" + "b" * 16 + "-01"}
+    api.routes["/traced"] = (200, FRESH, b"{}")
+    stored(port, "/traced", **headers)
+    entry = call(nodes[0].client_port, "/v1/kv/api/traced", Cache_Control="no-cache")
+    assert entry.status == 200
+    assert b"call-17" not in entry.body
+    own, refresh = api.seen("/traced")
+    assert (own.headers["X-Request-Id"], own.headers["Traceparent"]) == tuple(headers.values())
+    assert refresh.headers["X-Request-Id"] is None
+
+
+def test_head_stays_a_head_and_survives_an_outage(api, port):
+    api.routes["/link"] = (200, {"Cache-Control": "max-age=1"}, b"download")
+    assert call(port, "/link", "HEAD").headers["Content-Length"] == "8"
+    until(lambda: call(port, "/link", "HEAD", Cache_Control="only-if-cached").status == 200)
+    api.routes["/link"] = DOWN
+    assert call(port, "/link", "HEAD", Cache_Control="no-cache").status == 200
+    assert {sent.method for sent in api.seen("/link")} == {"HEAD"}
+    assert call(port, "/link").status == 503
+
+
+def test_ranges_and_validators_of_an_unstorable_response_pass(start, own_api):
+    [node] = start({"url": own_api.url}, version=2)
+    private = {"Cache-Control": "private", "ETag": '"1"'}
+
+    def respond(sent):
+        if sent.headers["If-None-Match"]:
+            return 304, private, b""
+        if sent.headers["Range"]:
+            return 206, private | {"Content-Range": "bytes 0-1/6"}, b"ab"
+        return 200, private, b"abcdef"
+
+    own_api.routes["/file"] = respond
+    for _ in range(5):
+        assert call(node.proxy_port, "/file", Range="bytes=0-1")[::2] == (206, b"ab")
+        assert call(node.proxy_port, "/file", If_None_Match='"1"').status == 304
+    whole = [sent for sent in own_api.requests if not sent.headers["Range"] and not sent.headers["If-None-Match"]]
+    # The prediction's period may end once.
+    assert len(whole) in (1, 2)
+    assert len(own_api.requests) == 10
+
+
+def test_range_of_items_survives_an_outage(api, port):
+    api.routes["/rows"] = lambda sent: (206, {"Cache-Control": "no-cache"}, sent.headers["Range"].encode())
+    for page in ("items=0-9", "items=10-19"):
+        assert call(port, "/rows", Range=page).body == page.encode()
+    api.routes["/rows"] = DOWN
+    for page in ("items=0-9", "items=10-19"):
+        assert call(port, "/rows", Range=page)[::2] == (206, page.encode())
+
+
+def test_read_after_a_write_does_not_wait_for_an_earlier_call(api, port, stack):
+    released = threading.Event()
+    pool = stack.enter_context(ThreadPoolExecutor(1))
+    stack.callback(released.set)
+    api.routes["/order"] = lambda _: released.wait() and (200, FRESH, b"old")
+    earlier = pool.submit(call, port, "/order")
+    until(lambda: api.seen("/order"))
+    api.routes["/order"] = (200, FRESH, b"new")
+    assert call(port, "/order", "PUT", b"new").status == 200
+    assert call(port, "/order").body == b"new"
+    assert not earlier.done()
+    released.set()
+    assert earlier.result().body == b"old"
+    assert call(port, "/order").body == b"new"
+
+
+def test_readers_of_a_no_cache_response_make_few_calls(api, ports):
+    api.routes["/busy"] = after(0.5, (200, {"Cache-Control": "no-cache"}, b"busy"))
+    stored(ports[0], "/busy")
+    with ThreadPoolExecutor(120) as pool:
+        assert {response.body for response in pool.map(lambda port: call(port, "/busy"), ports * 40)} == {b"busy"}
+    assert len(api.seen("/busy")) < 60
+
+
+def test_hung_endpoint_gets_only_its_share_of_the_timeout(start, own_api, stack):
+    hung = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", own_api.url]
+    [node] = start({"endpoints": [{"url": url} for url in urls]}, version=2, **DEFAULTS)
+    own_api.routes["/a"] = (200, FRESH, b"second")
+    # The client gives up before `response_timeout`.
+    assert call(node.proxy_port, "/a").body == b"second"
