@@ -12,6 +12,9 @@ use crate::{
 pub(super) const UPSTREAM_KEY: &str = "Bearer upstream";
 /// The default `hard_timeout`.
 pub(super) const HARD_TIMEOUT: Duration = Duration::from_secs(4);
+/// The `max_value_bytes` of every policy, and the size of the bodies that exceed it.
+const VALUE_BYTES_MAX: usize = 16 << 10;
+pub(super) const LARGE_BODY_BYTES: usize = 80 << 10;
 /// Each `Cache-Control`, with its lifetime and its own stale window in seconds.
 const CACHE_CONTROLS: &[(&str, u64, Option<u64>)] = &[
     ("max-age=2", 2, None),
@@ -61,6 +64,10 @@ pub(super) struct Endpoint {
     /// The longest time that a read takes.
     pub(super) latency: Duration,
     pub(super) validation: Validation,
+    /// Whether a read's time passes in the middle of its body, rather than before its head.
+    pub(super) has_slow_body: bool,
+    /// Whether its successful responses are too large to store.
+    pub(super) has_large_body: bool,
     /// The mean time between changes of one resource that bypass the proxy.
     pub(super) change_interval: Duration,
     /// The state that such a change may give a resource.
@@ -147,6 +154,8 @@ impl Api {
             sets_window: false,
             latency: Duration::from_millis(latency_ms),
             validation: Validation::Etag,
+            has_slow_body: false,
+            has_large_body: false,
             change_interval: Duration::from_secs(4),
             fate: Fate::Present,
         };
@@ -201,6 +210,10 @@ impl Api {
         for name in ["policy_defaults.ttl", "policy_defaults.negative_ttl"] {
             setup.set(name, format!("{}s", self.ttl.as_secs()));
         }
+        setup.set(
+            "policy_defaults.max_value_bytes",
+            format!("{VALUE_BYTES_MAX}B"),
+        );
         // The default window of a response without a lifetime would outlast the run.
         let windowed = self
             .endpoints
@@ -249,6 +262,8 @@ impl Api {
             sets_window,
             latency: Duration::from_millis(world.pick(&latencies)),
             validation: world.pick(&[None, None, Etag, Etag, Bare304, Html304]),
+            has_slow_body: world.chance(0.15),
+            has_large_body: !style.is_graphql() && world.chance(0.08),
             change_interval: Duration::from_secs(world.pick(&[1, 4, 10])),
             fate,
         });

@@ -1,6 +1,12 @@
 //! Clients with random habits, and the record of their requests.
 
-use std::{cell::RefCell, fmt, io, rc::Rc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    fmt, io,
+    rc::Rc,
+    time::Duration,
+};
 
 use futures::future::join_all;
 use serde_json::json;
@@ -13,7 +19,7 @@ use tokio::{
 use super::{
     CLIENTS, ORIGIN, PORT,
     api::{Api, Style, UPSTREAM_KEY},
-    model::{BAD_HEADER, PAGE_TOKEN, Route},
+    model::{BAD_HEADER, BYTE_RANGE, PAGE_TOKEN, REQUEST_ID, Route},
     origin::Origin,
     wire::Message,
 };
@@ -24,8 +30,11 @@ use crate::{
 
 /// Far longer than the slowest endpoint takes.
 const PATIENCE: Duration = Duration::from_secs(20);
+const BURST: u64 = 80;
 
 pub(super) struct Exchange {
+    /// The request's ID, which `request` leaves out.
+    pub(super) id: u64,
     /// As the client would send it to the origin.
     pub(super) request: Message,
     pub(super) route: Route,
@@ -45,6 +54,18 @@ enum Habit {
     WritesSteadily,
     /// Reads what the jobs read, with a header that the API rejects.
     SendsBadRequests,
+    /// Reads more resources at once than the default `max_concurrent` allows.
+    Bursts,
+}
+
+/// What a client asks for when it reads an item.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Whole,
+    Head,
+    Range,
+    /// The item, unless it still has the last `ETag` that the client has seen.
+    Conditional,
 }
 
 struct Client {
@@ -52,6 +73,10 @@ struct Client {
     origin: Rc<Origin>,
     is_direct: bool,
     habit: Habit,
+    form: Form,
+    /// By target.
+    etags: RefCell<BTreeMap<String, String>>,
+    last_id: Rc<Cell<u64>>,
     credential: Option<&'static str>,
     tenant: u64,
     favourite_endpoint: usize,
@@ -73,12 +98,22 @@ pub(super) async fn run(
     habits.extend([Habit::RunsJob; 2]);
     habits.extend(world.chance(0.3).then_some(Habit::WritesSteadily));
     habits.extend(world.chance(0.3).then_some(Habit::SendsBadRequests));
+    habits.extend(world.chance(0.15).then_some(Habit::Bursts));
+    let last_id = Rc::new(Cell::new(0));
+    let forms = [Form::Head, Form::Range, Form::Conditional];
     world.trace(format_args!("clients: {habits:?}"));
     let clients = habits.into_iter().map(|habit| Client {
         world,
         origin: origin.clone(),
         is_direct,
         habit,
+        form: if world.chance(0.3) {
+            world.pick(&forms)
+        } else {
+            Form::Whole
+        },
+        etags: RefCell::default(),
+        last_id: last_id.clone(),
         credential: (!api.credentials.is_empty()).then(|| world.pick(api.credentials)),
         tenant: world.range(0..api.tenants()),
         favourite_endpoint: world.index(api.endpoints.len()),
@@ -100,6 +135,7 @@ impl Client {
             Habit::RunsJob => 6_000..14_000,
             Habit::WritesSteadily => 100..400,
             Habit::SendsBadRequests => 500..2_500,
+            Habit::Bursts => 20_000..40_000,
         };
         let mut visits = Vec::new();
         while self.world.is_running() {
@@ -128,6 +164,9 @@ impl Client {
                     }
                 }
             }
+            Habit::Bursts => {
+                join_all((0..BURST).map(|id| self.read(self.favourite_endpoint, id, 0))).await;
+            }
             Habit::WritesSteadily => self.write(self.favourite_endpoint, 0).await,
         }
     }
@@ -154,6 +193,15 @@ impl Client {
             Style::ListByToken => get("").with(PAGE_TOKEN, view),
             Style::ListByRange => get("").with("range", format!("items={view}0-{view}9")),
         };
+        if matches!(endpoint.style, Style::Items | Style::ListByQuery) {
+            let etag = self.etags.borrow().get(request.target()).cloned();
+            request = match (self.form, etag) {
+                (Form::Head, _) => Message::request("HEAD", request.target()),
+                (Form::Range, _) => request.with("range", BYTE_RANGE),
+                (Form::Conditional, Some(etag)) => request.with("if-none-match", etag),
+                _ => request,
+            };
+        }
         if self.habit == Habit::SendsBadRequests {
             request = request.with(BAD_HEADER, "on");
         }
@@ -197,7 +245,10 @@ impl Client {
             request = request.with("cookie", cookie);
         }
         let (node, start) = (world.any_node(), world.now());
-        let response = timeout(PATIENCE, self.call(node, request.clone())).await;
+        let id = self.last_id.get() + 1;
+        self.last_id.set(id);
+        let sent = request.clone().with(REQUEST_ID, id);
+        let response = timeout(PATIENCE, self.call(node, sent)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let received = response.as_ref().ok();
         if let Some(cookie) = received.and_then(|response| response.header("set-cookie"))
@@ -205,8 +256,14 @@ impl Client {
         {
             self.cookie.replace(Some(cookie.into()));
         }
+        if let Some(etag) = received.and_then(|response| response.header("etag")) {
+            self.etags
+                .borrow_mut()
+                .insert(request.target().into(), etag.into());
+        }
         let body = received.map(|response| response.body.clone());
         let exchange = Exchange {
+            id,
             route: self.api().route(&request),
             request,
             node,
@@ -227,7 +284,11 @@ impl Client {
         let connecting = self.world.network().connect(CLIENTS, address.to_string());
         let mut stream = BufReader::new(connecting.await?);
         stream.write_all(&request.encode()).await?;
-        Message::read(&mut stream).await
+        if request.method() == "HEAD" {
+            Message::read_head(&mut stream).await
+        } else {
+            Message::read(&mut stream).await
+        }
     }
 
     fn api(&self) -> &Api {
@@ -249,8 +310,14 @@ impl Exchange {
 
 impl fmt::Display for Exchange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { node, request, .. } = self;
-        write!(f, "{}..{} n{node} {request} -> ", self.start, self.end)?;
+        let Self {
+            id, node, request, ..
+        } = self;
+        write!(
+            f,
+            "{}..{} #{id} n{node} {request} -> ",
+            self.start, self.end
+        )?;
         match &self.response {
             Ok(response) => write!(f, "{response}"),
             Err(error) => write!(f, "{error}"),

@@ -20,6 +20,7 @@ pub(super) enum Scope {
     Endpoint(usize),
     Caller(&'static str),
     Tenant(u64),
+    OddIds,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +68,7 @@ impl Outage {
             Scope::Endpoint(endpoint) => route.resource.endpoint == endpoint,
             Scope::Caller(credential) => route.credential == Some(credential),
             Scope::Tenant(tenant) => route.resource.tenant == tenant,
+            Scope::OddIds => route.resource.id % 2 == 1,
         }
     }
 
@@ -92,7 +94,7 @@ impl Outage {
 impl Scope {
     fn random(world: World, api: &Api) -> Self {
         let last = api.endpoints.len() - 1;
-        let mut parts = vec![Self::Endpoint(world.index(last + 1))];
+        let mut parts = vec![Self::Endpoint(world.index(last + 1)), Self::OddIds];
         if api.endpoints[last].style.is_graphql() {
             parts.push(Self::Endpoint(last));
         }
@@ -113,6 +115,11 @@ impl Scope {
 impl Failure {
     pub(super) fn causes_timeouts(self) -> bool {
         matches!(self, Self::Hang | Self::Unreachable)
+    }
+
+    /// Returns true if a connection may close before any byte of a response, as an idle one does.
+    pub(super) fn drops_connections(self) -> bool {
+        self.causes_timeouts() || matches!(self, Self::Close | Self::Refuse)
     }
 
     fn random(world: World, api: &Api, scope: Scope) -> Self {

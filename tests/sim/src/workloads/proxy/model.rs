@@ -6,11 +6,17 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::{
-    api::{Api, Fate, UPSTREAM_KEY},
+    api::{Api, Fate, LARGE_BODY_BYTES, UPSTREAM_KEY},
     wire::Message,
 };
 
 pub(super) const PAGE_TOKEN: &str = "x-continuation-token";
+/// Identifies one request of a client.
+pub(super) const REQUEST_ID: &str = "x-request-id";
+/// The only range of bytes that clients ask for.
+pub(super) const BYTE_RANGE: &str = "bytes=0-15";
+/// Repeats the label of the body, for the responses that lack it.
+const LABEL: &str = "x-label";
 /// The API rejects every request with this header.
 pub(super) const BAD_HEADER: &str = "x-obsolete-option";
 /// The longest time for which a blocking query waits.
@@ -41,7 +47,8 @@ impl Api {
         let endpoint = endpoint.expect("clients request only the API's endpoints");
         let tenant = self.tenant_header.and_then(|name| request.header(name));
         let is_sent = |known: &&str| request.header("authorization") == Some(*known);
-        let is_write = request.method() != "GET" && !request.body.contains("{ node");
+        let is_write =
+            !matches!(request.method(), "GET" | "HEAD") && !request.body.contains("{ node");
         let latency = self.endpoints[endpoint].latency;
         Route {
             resource: Resource {
@@ -74,15 +81,15 @@ impl Api {
     pub(super) fn answer(&self, request: &Message, version: usize, fate: Fate) -> Message {
         let route = self.route(request);
         let Resource { id, tenant, .. } = route.resource;
-        let range = request.header("range");
+        let range = request.header("range").filter(|range| *range != BYTE_RANGE);
         let label = format!(
-            "resource={}:{}:{id} page={} tenant={tenant} caller={} version={version} ",
-            request.method(),
+            "resource={}:{}:{id} page={} tenant={tenant} caller={} version={version} .",
+            request.method().replace("HEAD", "GET"),
             request.target(),
             range.or(request.header(PAGE_TOKEN)).unwrap_or("none"),
             route.credential.unwrap_or("none").replace(' ', ":"),
         );
-        let (status, body) = match fate {
+        let (status, mut body) = match fate {
             Fate::Present if range.is_some() => (206, json!({"data": label})),
             Fate::Present => (200, json!({"data": {"node": label}})),
             Fate::Status(status) => (status, json!({"error": label})),
@@ -96,8 +103,31 @@ impl Api {
                 (200, json!({"errors": [error]}))
             }
         };
-        Message::response(status).with_json(body)
+        if self.is_large(&route) && fate == Fate::Present {
+            body["padding"] = ".".repeat(LARGE_BODY_BYTES).into();
+        }
+        Message::response(status).with_json(body).with(LABEL, label)
     }
+
+    pub(super) fn is_large(&self, route: &Route) -> bool {
+        !route.is_write && self.endpoints[route.resource.endpoint].has_large_body
+    }
+}
+
+/// Returns the part of a whole response that a HEAD or a range of bytes asks for.
+pub(super) fn narrow(request: &Message, mut response: Message) -> Message {
+    if request.header("range") == Some(BYTE_RANGE) && response.status() == 200 {
+        let range = format!("{}/{}", BYTE_RANGE.replace('=', " "), response.body.len());
+        let mut part = Message::response(206);
+        part.headers = response.headers;
+        response = part
+            .with_json(&response.body[..16])
+            .with("content-range", range);
+    }
+    if request.method() == "HEAD" {
+        response.body.clear();
+    }
+    response
 }
 
 impl Route {
@@ -107,9 +137,9 @@ impl Route {
     }
 }
 
-/// Returns one part of the label in an answer's body, such as `tenant`.
+/// Returns one part of the label of an answer, such as `tenant`.
 pub(super) fn label_part<'a>(answer: &'a Message, name: &str) -> Option<&'a str> {
-    let (_, rest) = answer.body.split_once(&format!("{name}="))?;
+    let (_, rest) = answer.header(LABEL)?.split_once(&format!("{name}="))?;
     rest.split(' ').next()
 }
 

@@ -14,7 +14,7 @@ use super::{
     ORIGIN, PORT,
     api::{Api, Fate, Validation},
     faults::{Failure, Outage},
-    model::{PAGE_TOKEN, Resource, Route},
+    model::{PAGE_TOKEN, Resource, Route, narrow},
     wire::Message,
 };
 use crate::{machine::Machine, world::World};
@@ -23,8 +23,8 @@ pub(super) struct Origin {
     pub(super) api: Api,
     pub(super) outages: Vec<Outage>,
     versions: RefCell<BTreeMap<Resource, Vec<Version>>>,
-    /// Each read that the proxy could have answered or refused: its arrival, and what selects its response.
-    pub(super) reads: RefCell<Vec<(Duration, String)>>,
+    /// Each request, with the time of its arrival.
+    pub(super) requests: RefCell<Vec<(Duration, Message)>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +39,7 @@ impl Origin {
             api,
             outages,
             versions: RefCell::default(),
-            reads: RefCell::default(),
+            requests: RefCell::default(),
         })
     }
 
@@ -113,18 +113,16 @@ impl Origin {
             let request = Message::read(&mut stream).await?;
             let route = self.api.route(&request);
             let now = world.time();
-            if !route.is_write && request.header("range").is_none() {
-                let selecting =
-                    ["authorization", "cookie", PAGE_TOKEN].map(|name| request.header(name));
-                let identity = format!("{} {:?} {selecting:?}", request.target(), route.resource);
-                self.reads.borrow_mut().push((now, identity));
-            }
+            self.requests.borrow_mut().push((now, request.clone()));
             let mut outages = self.outages.iter();
             let outage = outages.find(|one| one.hits(&route) && one.time.contains(&now));
             let failure = outage.map(|outage| outage.failure);
             world.trace(format_args!("origin: {request} fails by {failure:?}"));
             let response = match outage.map(|outage| (outage.failure, outage.time.end)) {
-                None => self.respond(world, &request, route).await,
+                None => {
+                    self.respond(world, &request, route, &mut stream).await?;
+                    continue;
+                }
                 Some((Failure::Status(status), _)) => error(status),
                 Some((Failure::RetryAfter(status, seconds), _)) => {
                     error(status).with("retry-after", seconds)
@@ -135,6 +133,9 @@ impl Origin {
                     .with_json(json!({"data": null, "errors": [{"message": "Internal error"}]})),
                 Some((Failure::CutBody, _)) => {
                     let cut = error(200).with("content-length", 1000);
+                    if request.method() == "HEAD" {
+                        return Ok(());
+                    }
                     return stream.write_all(&cut.encode()).await;
                 }
                 Some((Failure::Hang | Failure::Unreachable, end)) => {
@@ -143,21 +144,28 @@ impl Origin {
                 }
                 Some((Failure::Close | Failure::Refuse, _)) => return Ok(()),
             };
-            stream.write_all(&response.encode()).await?;
+            let has_body = request.method() != "HEAD";
+            let bytes = response.encode();
+            let end = bytes.len() - if has_body { 0 } else { response.body.len() };
+            stream.write_all(&bytes[..end]).await?;
         }
     }
 
     /// Reads the resource before the delay, so that a change can overtake the response.
-    async fn respond(&self, world: World, request: &Message, route: Route) -> Message {
+    async fn respond(
+        &self,
+        world: World,
+        request: &Message,
+        route: Route,
+        stream: &mut BufReader<TcpStream>,
+    ) -> io::Result<()> {
         if let Some(rejection) = self.api.rejection(request) {
-            return rejection;
+            return stream.write_all(&narrow(request, rejection).encode()).await;
         }
         if route.is_write {
             self.change(world, route.resource, Fate::Present);
         }
         let (version, fate) = self.current(route.resource);
-        let latency = route.latency.as_millis() as u64;
-        world.pause(latency * 3 / 4..latency).await;
         let mut response = self.api.answer(request, version, fate);
         if !route.is_write {
             response = self.with_cache_headers(request, response, version);
@@ -165,7 +173,19 @@ impl Origin {
         if self.api.sets_cookie && request.header("cookie").is_none() {
             response = response.with("set-cookie", format!("backend={}", world.index(2)));
         }
-        response
+        let response = narrow(request, response);
+        let bytes = response.encode();
+        let has_slow_body = self.api.endpoints[route.resource.endpoint].has_slow_body;
+        let (early, late) = match response.body.len() / 2 {
+            half if half > 0 && has_slow_body && !route.is_write => {
+                bytes.split_at(bytes.len() - half)
+            }
+            _ => bytes.split_at(0),
+        };
+        stream.write_all(early).await?;
+        let latency = route.latency.as_millis() as u64;
+        world.pause(latency * 3 / 4..latency).await;
+        stream.write_all(late).await
     }
 
     fn with_cache_headers(&self, request: &Message, answer: Message, version: usize) -> Message {

@@ -58,10 +58,19 @@ impl Message {
         format!("{}\r\n{fields}\r\n{}", self.first_line, self.body).into_bytes()
     }
 
-    pub(super) async fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Self> {
+    /// Reads a message without its body, which is all of a response to HEAD.
+    pub(super) async fn read_head(stream: &mut BufReader<TcpStream>) -> io::Result<Self> {
         let mut message = Self::new(read_line(stream).await?);
         while let Some((name, value)) = read_line(stream).await?.split_once(": ") {
             message = message.with(&name.to_ascii_lowercase(), value);
+        }
+        Ok(message)
+    }
+
+    pub(super) async fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Self> {
+        let mut message = Self::read_head(stream).await?;
+        if message.status() == 304 {
+            return Ok(message);
         }
         if let Some(length) = message.header("content-length") {
             message.body = read_text(stream, length, 10).await?;
@@ -97,7 +106,7 @@ impl fmt::Display for Message {
                 write!(f, " [{name}: {value}]")?;
             }
         }
-        write!(f, " {}", self.body.trim_end())
+        write!(f, " {:.400}", self.body.trim_end())
     }
 }
 

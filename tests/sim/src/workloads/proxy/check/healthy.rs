@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Checker, Judged, RECOVERY, TRANSIT, VARIETY, Verdict};
+use super::{CATCH_UP, Checker, Judged, RECOVERY, TRANSIT, VARIETY, Verdict};
 use crate::{
     workloads::proxy::{
         api::{Fate, HARD_TIMEOUT},
@@ -23,7 +23,6 @@ impl Checker<'_> {
     pub(super) fn check_success(&self, &Judged { exchange, verdict }: &Judged<'_>) {
         let exemptions = [
             ("outage", self.is_hit(exchange, Duration::ZERO)),
-            ("recovery", self.is_hit(exchange, RECOVERY)),
             ("node_down", self.is_down(exchange)),
         ];
         if !self.applies("successes", &exemptions) {
@@ -68,14 +67,16 @@ impl Checker<'_> {
         let (Verdict::Answer(version, fate), false) = (verdict, exchange.route.is_write) else {
             return;
         };
+        let Some(fetch) = self.fetching_read(exchange) else {
+            return;
+        };
         let limit = self.age_limit(exchange, fate);
         let (oldest, current) = self.origin.versions(exchange.route.resource, |all| {
-            let oldest = all.partition_point(|one| one.since + limit < exchange.start.time);
+            let oldest = all.partition_point(|one| one.since + limit < fetch.start.time);
             let oldest = oldest.saturating_sub(1);
             (oldest, all[oldest].fate)
         });
         let exemptions = [
-            ("slow_read", exchange.route.latency > HARD_TIMEOUT),
             ("outage", self.is_hit(exchange, Duration::ZERO)),
             ("recovery", self.is_hit(exchange, RECOVERY)),
             ("short_wait", self.may_stop_waiting(exchange)),
@@ -101,9 +102,12 @@ impl Checker<'_> {
         let (Verdict::Answer(version, fate), false) = (verdict, exchange.route.is_write) else {
             return;
         };
+        let Some(fetch) = self.fetching_read(exchange) else {
+            return;
+        };
         let writes = self.history.iter().filter_map(|other| {
             let Exchange { route, end, .. } = other.exchange;
-            let is_earlier = route.resource == exchange.route.resource && *end < exchange.start;
+            let is_earlier = route.resource == exchange.route.resource && *end < fetch.start;
             match other.verdict {
                 Verdict::Answer(written, _) if route.is_write && is_earlier => {
                     Some((written, other.exchange))
@@ -114,7 +118,7 @@ impl Checker<'_> {
         let Some((written, write)) = writes.max_by_key(|(written, _)| *written) else {
             return;
         };
-        let is_recent = exchange.start.time < write.end.time + self.age_limit(exchange, fate);
+        let is_recent = fetch.start.time < write.end.time + self.age_limit(exchange, fate);
         let is_unhealthy = self.is_node_unhealthy(exchange) || self.is_node_unhealthy(write);
         // Only a failure after the write counts. A call from the end of a hang can time out much later.
         let since_write = exchange.start.time - write.start.time;
@@ -126,7 +130,6 @@ impl Checker<'_> {
         let is_hit = self.is_hit(exchange, RECOVERY.min(since_write))
             || (may_time_out && self.is_hit(exchange, RECOVERY));
         let exemptions = [
-            ("slow_read", exchange.route.latency > HARD_TIMEOUT),
             ("outage", is_hit),
             ("short_wait", self.may_stop_waiting(exchange)),
             ("unhealthy_node", is_unhealthy),
@@ -147,6 +150,36 @@ impl Checker<'_> {
             let details = format_args!("{exchange}, after {write}");
             self.violation("bounded_age", kind, details);
         }
+    }
+
+    /// Returns the read whose call this one must reflect. A slow read may leave with the stored response, which
+    /// is then the late result of the same request's last call, if nothing has kept that from being stored.
+    fn fetching_read<'a>(&'a self, exchange: &'a Exchange) -> Option<&'a Exchange> {
+        let latency = exchange.route.latency;
+        if latency <= HARD_TIMEOUT || !exchange.has_cache_status("STALE") {
+            return Some(exchange);
+        }
+        let reads = self.history.iter().rev().map(|judged| judged.exchange);
+        let mut reads = reads.filter(|read| read.request == exchange.request);
+        let stored_by = |read: &Exchange| read.start.time + latency + REUSE;
+        let read = reads.find(|read| stored_by(read) < exchange.start.time)?;
+        let is_disturbed = self.faults.iter().any(|fault| {
+            let from = read.start.time.saturating_sub(CATCH_UP);
+            fault.overlaps(from, exchange.end.time, FaultKind::ALL)
+        });
+        let is_hit = self.origin.outages.iter().any(|outage| {
+            outage.time.start < stored_by(read) && read.start.time < outage.time.end + RECOVERY
+        });
+        let is_overtaken = self.history.iter().any(|other| {
+            let Exchange {
+                route, start, end, ..
+            } = other.exchange;
+            route.is_write
+                && route.resource.endpoint == read.route.resource.endpoint
+                && read.start < *end
+                && start.time < stored_by(read)
+        });
+        (!is_disturbed && !is_hit && !is_overtaken).then_some(read)
     }
 
     /// Returns true if the read got an old response after a call may have timed out because its node was

@@ -1,7 +1,8 @@
-//! Checks a run's history against the four guarantees, and counts what each of them covered.
+//! Checks a run's history against the five guarantees, and counts what each of them covered.
 //!
 //! The checks know only what the clients and the origin saw, and which faults were injected.
 
+mod calls;
 mod healthy;
 mod outage;
 
@@ -11,7 +12,7 @@ use super::{
     api::{Fate, UPSTREAM_KEY},
     clients::Exchange,
     faults::{Failure, Scope},
-    model::label_part,
+    model::{label_part, narrow},
     origin::Origin,
 };
 use crate::world::{Fault, FaultKind, NodeId, World};
@@ -27,24 +28,21 @@ pub(super) const MINIMUMS: &[(&str, u64)] = &[
     ("proxy_own_writes.checked", 900),
     ("proxy_outage_reads.checked", 600),
     ("proxy_waits.checked", 40),
+    ("proxy_calls.checked", 4000),
     ("proxy_whole_outages.checked.reads", 20),
 ];
 /// The highest percentage of a check that each reason may exempt.
 pub(crate) const CEILINGS: &[(&str, u64)] = &[
     ("proxy_successes.exempt.outage", 45),
-    ("proxy_successes.exempt.recovery", 30),
     ("proxy_successes.exempt.node_down", 3),
-    ("proxy_ages.exempt.slow_read", 30),
     ("proxy_ages.exempt.outage", 45),
     ("proxy_ages.exempt.recovery", 30),
     ("proxy_ages.exempt.short_wait", 20),
     ("proxy_ages.exempt.node_down", 3),
     ("proxy_ages.exempt.timeout", 3),
-    ("proxy_own_writes.exempt.slow_read", 45),
     ("proxy_own_writes.exempt.outage", 20),
     ("proxy_own_writes.exempt.short_wait", 20),
     ("proxy_own_writes.exempt.unhealthy_node", 20),
-    ("proxy_outage_reads.exempt.passed_through", 45),
     ("proxy_outage_reads.exempt.node_down", 3),
     ("proxy_outage_reads.exempt.deleted", 25),
     ("proxy_outage_reads.exempt.withdrawn", 35),
@@ -54,7 +52,7 @@ pub(crate) const CEILINGS: &[(&str, u64)] = &[
     ("proxy_waits.exempt.first_readers", 60),
 ];
 
-/// How long after an outage the requests that it hit may still be refused, or get old responses.
+/// How long after an outage the requests that it hit may still get old responses.
 const RECOVERY: Duration = Duration::from_secs(11);
 /// Covers the network's latency, and a commit.
 const TRANSIT: Duration = Duration::from_millis(100);
@@ -115,7 +113,8 @@ pub(super) fn run(world: World, origin: &Origin, history: &[Exchange], is_direct
         }
     }
     if !is_direct {
-        checker.check_spared(world.plan().shards.into());
+        checker.check_calls();
+        checker.check_load();
     }
     for (name, count) in checker.counts.take() {
         world.add(format!("proxy_{name}").leak(), count);
@@ -127,23 +126,39 @@ pub(super) fn run(world: World, origin: &Origin, history: &[Exchange], is_direct
 }
 
 fn verdict(origin: &Origin, exchange: &Exchange) -> Verdict {
+    let request = &exchange.request;
     let Ok(response) = &exchange.response else {
         return Verdict::Failure;
     };
-    let Some(version) = label_part(response, "version").and_then(|text| text.parse::<usize>().ok())
-    else {
-        let rejection = origin.api.rejection(&exchange.request);
-        return match rejection {
+    let is_unchanged = response.status() == 304;
+    let version = if is_unchanged {
+        request
+            .header("if-none-match")
+            .map(|tag| tag.trim_matches('"'))
+    } else {
+        label_part(response, "version")
+    };
+    let Some(version) = version.and_then(|text| text.parse::<usize>().ok()) else {
+        let rejection = origin.api.rejection(request);
+        return match rejection.map(|due| narrow(request, due)) {
             Some(due) if (due.status(), &due.body) == (response.status(), &response.body) => {
                 Verdict::Rejection
             }
+            _ if is_unchanged => Verdict::Foreign("status"),
             _ => Verdict::Failure,
         };
     };
     let known = origin.versions(exchange.route.resource, |all| all.get(version).copied());
     let known = known.filter(|known| known.since <= exchange.end.time);
     let fate = known.map_or(Fate::Present, |known| known.fate);
-    let due = origin.api.answer(&exchange.request, version, fate);
+    if is_unchanged {
+        return Verdict::Answer(version, fate);
+    }
+    let mut due = origin.api.answer(request, version, fate);
+    // A server may ignore a range.
+    if response.status() != 200 || request.method() == "HEAD" {
+        due = narrow(request, due);
+    }
     let mut parts = ["resource", "page", "tenant", "caller"].into_iter();
     match parts.find(|part| label_part(response, part) != label_part(&due, part)) {
         Some(part) => Verdict::Foreign(part),
@@ -185,11 +200,12 @@ impl Checker<'_> {
                 outage.time.start <= exchange.end.time
                     && exchange.start.time <= outage.time.end + after + TRANSIT
             };
-            // The upstream's credential obeys a `Retry-After`, whichever request received it.
+            // The upstream's credential obeys a `Retry-After` for its endpoint, and for all if several send one.
             let is_held = matches!(outage.failure, Failure::RetryAfter(403 | 429, seconds)
                 if overlaps(Duration::from_secs(seconds)))
                 && exchange.route.is_shared()
-                && !matches!(outage.scope, Scope::Caller(key) if key != UPSTREAM_KEY);
+                && !matches!(outage.scope, Scope::Caller(key) if key != UPSTREAM_KEY)
+                && !matches!(outage.scope, Scope::Endpoint(_) if !outage.hits(&exchange.route));
             is_held || outage.hits(&exchange.route) && overlaps(before)
         })
     }

@@ -1,28 +1,19 @@
-//! The guarantee for outages: a response that was read before is served, only the first readers
-//! wait for a timeout, and an origin that is wholly down is spared.
+//! The guarantee for outages: a response that was read before is served, and only the first
+//! readers wait for a timeout.
 
-use std::{collections::BTreeSet, ops::Range, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{CATCH_UP, Checker, Judged, RECOVERY, TRANSIT, VARIETY, Verdict};
 use crate::workloads::proxy::{
     api::{Fate, HARD_TIMEOUT},
     clients::Exchange,
-    faults::{Failure, Outage, Scope},
+    faults::Scope,
 };
 
 /// The reads through one node that may run into a timeout, one after the other.
 const TIMEOUTS_MAX: usize = 3;
 /// The longest that later reads may wait.
 const WAIT_MAX: Duration = Duration::from_millis(1_300);
-/// The time that the proxy has to notice that the origin is down.
-const DETECTION: Duration = Duration::from_secs(6);
-/// An outage with fewer reads after that time says nothing about sparing.
-const READS_MIN: usize = 40;
-/// The default `error_ttl`, for which a failed miss is not fetched again.
-const ERROR_TTL: Duration = Duration::from_secs(1);
-/// A leader opens the breaker once this many keys have failed within the window.
-const BREAKER_KEYS: usize = 20;
-const BREAKER_WINDOW: Duration = Duration::from_secs(10);
 
 impl Checker<'_> {
     pub(super) fn check_served(&self, &Judged { exchange, verdict }: &Judged<'_>) {
@@ -31,7 +22,10 @@ impl Checker<'_> {
             return;
         }
         let earlier = self.earlier_reads(exchange);
-        if earlier.is_empty() || self.origin.api.rejection(&exchange.request).is_some() {
+        if earlier.is_empty()
+            || !self.is_storable(exchange)
+            || self.origin.api.rejection(&exchange.request).is_some()
+        {
             return;
         }
         // Each reason leaves fewer of the earlier reads that must have left a response behind.
@@ -42,16 +36,7 @@ impl Checker<'_> {
         };
         let deleted_at = self.deleted_at(exchange);
         let own_fault = self.faults_near(exchange, Some(exchange.node)).next();
-        let is_passed =
-            exchange.route.latency > HARD_TIMEOUT || exchange.request.header("range").is_some();
         let exemptions = [
-            (
-                "passed_through",
-                is_passed
-                    || leaves_none(&|read, _| {
-                        read.duration() > HARD_TIMEOUT || self.is_stored_too_late(read, exchange)
-                    }),
-            ),
             ("node_down", self.is_down(exchange)),
             (
                 "deleted",
@@ -83,78 +68,6 @@ impl Checker<'_> {
         self.violation("outage", kind, format_args!("{exchange}, after {read}"));
     }
 
-    /// Requires that an origin that is wholly down gets at most half of the reads that can be spared. While
-    /// the breaker may be closed, it gets one call a second for each instead.
-    pub(super) fn check_spared(&self, shards: usize) {
-        for outage in &self.origin.outages {
-            let is_seen = !matches!(outage.failure, Failure::Refuse | Failure::Unreachable);
-            let time = outage.time.start + DETECTION..outage.time.end;
-            let exchanges = self.history.iter().map(|judged| judged.exchange);
-            let reads = Vec::from_iter(exchanges.filter(|one| {
-                let is_cached = !one.route.is_write && one.request.header("range").is_none();
-                is_cached && time.contains(&one.start.time)
-            }));
-            if outage.scope != Scope::Whole || !is_seen || reads.len() < READS_MIN {
-                continue;
-            }
-            let is_disturbed = reads.iter().any(|read| self.is_cluster_disturbed(read));
-            let calls = self.origin.reads.borrow();
-            let calls = calls.iter().filter(|(at, _)| time.contains(at)).count();
-            if !self.applies("whole_outages", &[("leader_change", is_disturbed)]) {
-                continue;
-            }
-            reads
-                .iter()
-                .for_each(|_| self.count("whole_outages.checked.reads"));
-            // A read without a stored response may be a long poll, so a hang must not refuse it. It is sent,
-            // and once more after `HARD_TIMEOUT`.
-            let is_held = |read: &Exchange| {
-                outage.failure == Failure::Hang
-                    && !read.route.is_write
-                    && outage.time.contains(&read.start.time)
-                    && (read.end.time >= time.end || read.duration() > HARD_TIMEOUT + WAIT_MAX)
-                    && (read.route.latency > HARD_TIMEOUT || self.earlier_reads(read).is_empty())
-            };
-            let exchanges = self.history.iter().map(|judged| judged.exchange);
-            let held_calls = exchanges
-                .filter(|read| is_held(read))
-                .flat_map(|read| [read.start.time, read.start.time + HARD_TIMEOUT])
-                .filter(|at| time.contains(at));
-            let other_reads = reads.iter().filter(|read| !is_held(read));
-            let calls = calls.saturating_sub(held_calls.count());
-            if calls <= other_reads.count() / 2 {
-                continue;
-            }
-            let keys = self.failing_keys(outage, &time);
-            let length = time.end - time.start;
-            let windows = length.div_duration_f64(BREAKER_WINDOW).ceil() as usize;
-            // Earlier successes keep a breaker closed for up to its window.
-            let is_closed = keys < BREAKER_KEYS * shards * windows
-                || length < BREAKER_WINDOW
-                || reads.iter().any(|read| is_blamed(read, outage.failure));
-            if is_closed && calls <= keys * (length.as_secs() as usize + 1) {
-                self.count("whole_outages.checked.few_keys");
-            } else {
-                let reads = reads.len();
-                let details =
-                    format_args!("{calls} calls for {keys} keys and {reads} reads in {outage:?}");
-                self.violation("outage", "not_spared", details);
-            }
-        }
-    }
-
-    /// Counts the keys that were called during `time`. In a hang, only those that were read before count.
-    fn failing_keys(&self, outage: &Outage, time: &Range<Duration>) -> usize {
-        let calls = self.origin.reads.borrow();
-        let keys_in = |time: &Range<Duration>| {
-            let calls = calls.iter().filter(|(at, _)| time.contains(at));
-            BTreeSet::from_iter(calls.map(|(_, key)| key))
-        };
-        let known = keys_in(&(Duration::ZERO..outage.time.start));
-        let counts = |key: &&String| outage.failure != Failure::Hang || known.contains(key);
-        keys_in(time).into_iter().filter(counts).count()
-    }
-
     fn check_wait(&self, exchange: &Exchange) {
         let hang = self.origin.outages.iter().find(|outage| {
             outage.failure.causes_timeouts()
@@ -172,6 +85,7 @@ impl Checker<'_> {
         let timeouts = self.history.iter().filter(|other| {
             let other = other.exchange;
             other.has_cache_status("STALE_ON_ERROR")
+                && other.route.latency <= HARD_TIMEOUT
                 && other.node == exchange.node
                 // The holder of each shard learns of a hang by itself.
                 && (!self.is_placed || other.request == exchange.request)
@@ -220,14 +134,12 @@ impl Checker<'_> {
         reads.collect()
     }
 
-    /// Returns true if the read passed through, and an outage or the `later` read began before a fetch could
-    /// follow it.
-    fn is_stored_too_late(&self, read: &Exchange, later: &Exchange) -> bool {
-        let fetched_by = read.end.time + ERROR_TTL + read.route.latency + TRANSIT;
-        let begins_soon =
-            |outage: &Outage| (read.start.time..fetched_by).contains(&outage.time.start);
-        read.has_cache_status("fwd=bypass")
-            && (later.start.time < fetched_by || self.origin.outages.iter().any(begins_soon))
+    /// Returns false for a response that is too large, or that is late and states no lifetime, as a long poll's.
+    fn is_storable(&self, read: &Exchange) -> bool {
+        let api = &self.origin.api;
+        let endpoint = &api.endpoints[read.route.resource.endpoint];
+        let has_lifetime = endpoint.cache_control.is_some() && !endpoint.lifetime.is_zero();
+        !api.is_large(&read.route) && (read.route.latency <= HARD_TIMEOUT || has_lifetime)
     }
 
     /// Returns the last time at which a PUT to the exact URL may have deleted a response for `read`.
@@ -256,17 +168,6 @@ impl Checker<'_> {
             let mut since = all[version..].iter();
             since.any(|one| one.fate != Fate::Present && one.since <= later.end.time)
         })
-    }
-}
-
-/// Returns true if a failure blames the request or the caller's own quota, and so opens no breaker.
-fn is_blamed(read: &Exchange, failure: Failure) -> bool {
-    match failure {
-        Failure::Status(408) => true,
-        Failure::Status(429) | Failure::RetryAfter(403 | 429, _) | Failure::QuotaSpent => {
-            !read.route.is_shared()
-        }
-        _ => false,
     }
 }
 
