@@ -8,6 +8,7 @@ use crate::workloads::proxy::{
     api::{Fate, HARD_TIMEOUT},
     clients::Exchange,
     faults::Scope,
+    model::{BYTE_RANGE, REQUEST_ID},
 };
 
 /// The reads through one node that may run into a timeout, one after the other.
@@ -129,9 +130,25 @@ impl Checker<'_> {
             let is_same = read.route.resource == exchange.route.resource
                 && read.end.time + TRANSIT < exchange.start.time
                 && read.request == exchange.request;
-            is_same.then_some((read, version))
+            (is_same && !self.is_sent_narrow(read)).then_some((read, version))
         });
         reads.collect()
+    }
+
+    /// Returns true if the origin got the client's own range or validator, and so sent no whole response.
+    fn is_sent_narrow(&self, read: &Exchange) -> bool {
+        let response = read.response.as_ref();
+        let name = match response.map(|response| response.status()) {
+            Ok(206) if read.request.header("range") == Some(BYTE_RANGE) => "range",
+            Ok(304) => "if-none-match",
+            _ => return false,
+        };
+        let id = read.id.to_string();
+        read.has_cache_status("fwd=miss")
+            && self.origin.requests.borrow().iter().any(|(_, call)| {
+                call.header(REQUEST_ID) == Some(id.as_str())
+                    && call.header(name) == read.request.header(name)
+            })
     }
 
     /// Returns false for a response that is too large, or that is late and states no lifetime, as a long poll's.
