@@ -110,6 +110,23 @@ def test_only_the_first_readers_wait_for_a_hanging_origin(start, own_api, hang, 
         assert call(port, target).body == target.encode()
 
 
+def test_id_that_works_is_fetched_after_others_have_hung(start, own_api, hang):
+    policy = {"hard_timeout": "2s", "stale_while_revalidate": "0s", "refresh": "never"}
+    [node] = start({"url": own_api.url}, version=2, upstream={"fetch_timeout": NEVER}, policy_defaults=policy)
+    *broken, working = [f"/users/{number}" for number in range(4)]
+    for path in broken:
+        own_api.routes[path] = (200, BRIEF, b"old")
+        call(node.proxy_port, path)
+        own_api.routes[path] = hang
+    own_api.routes[working] = lambda _: time.sleep(0.5) or (200, BRIEF, b"old")
+    call(node.proxy_port, working)
+    own_api.routes[working] = (200, BRIEF, b"new")
+    time.sleep(2)
+    with ThreadPoolExecutor() as pool:
+        assert set(pool.map(lambda path: call(node.proxy_port, path).body, broken)) == {b"old"}
+    assert call(node.proxy_port, working).body == b"new"
+
+
 @pytest.mark.parametrize("status", [302, 400, 403, 409])
 def test_working_origins_answer_is_relayed_and_the_response_stays(api, ports, status):
     path = f"/changed/{status}"

@@ -58,6 +58,9 @@ pub(crate) struct Evidence {
     pub(crate) fetch_age: Duration,
     /// How long the reader would wait for a working origin.
     pub(crate) wait_limit: Duration,
+    /// How long a working origin needs for this key, or zero if that is unknown. The timeouts of other keys
+    /// leave the reader this much of a brief wait, because its own key may still work.
+    pub(crate) usual_wait: Duration,
 }
 
 /// Waits for the origin that ended without a response.
@@ -91,12 +94,15 @@ impl OriginHealth {
                 began_at: failure.at_ms.saturating_sub(millis(limit)),
                 ended_at: failure.at_ms,
             });
-        let wait = [evidence.silence, own_silence]
-            .into_iter()
-            .flatten()
-            .filter(|silence| evidence.invalidated_at < Some(silence.began_at))
-            .map(|silence| silence.shorten(limit, now))
-            .fold(limit, Duration::min);
+        let shorten = |silence: Option<Silence>| {
+            silence
+                .filter(|silence| evidence.invalidated_at < Some(silence.began_at))
+                .map_or(limit, |silence| silence.shorten(limit, now))
+        };
+        let least = evidence.usual_wait.min(BRIEF_WAIT);
+        let wait = shorten(evidence.silence)
+            .max(least)
+            .min(shorten(own_silence));
         let is_overdue = evidence.fetch_age >= wait;
         Self::Callable {
             wait: if is_overdue { Duration::ZERO } else { wait },
@@ -183,6 +189,7 @@ mod tests {
         may_follow_write: false,
         fetch_age: Duration::ZERO,
         wait_limit: Duration::from_secs(4),
+        usual_wait: Duration::ZERO,
     };
 
     /// Returns a failure from this long ago, whose backoff lasts 2 s.
@@ -211,6 +218,7 @@ mod tests {
         let forced = Evidence { overrides_backoff: true, ..READER };
         let hasty = Evidence { wait_limit: Duration::from_millis(100), ..READER };
         let hanging = Evidence { silence: silence(4_000, 1_000), ..READER };
+        let quick = Evidence { usual_wait: Duration::from_millis(200), ..hanging };
         let doubted = Evidence { silence: silence(4_000, 30_000), ..READER };
         let writer = Evidence { invalidated_at: Some(NOW - 500), may_follow_write: true, ..READER };
         let delayed = Evidence { fetch_age: READER.wait_limit, ..READER };
@@ -230,6 +238,10 @@ mod tests {
             ("key has just timed out", Evidence { key_failure: failure(Timeout, 3_000), ..READER }, Ok(0)),
             ("key timed out earlier", Evidence { key_failure: failure(Timeout, 9_000), ..READER }, Ok(1_000)),
             ("like requests hang", hanging, Ok(0)),
+            ("this key may still work", quick, Ok(200)),
+            ("but slowly", Evidence { usual_wait: Duration::from_secs(3), ..hanging }, Ok(1_000)),
+            ("it has timed out too", Evidence { key_failure: failure(Timeout, 3_000), ..quick }, Ok(0)),
+            ("its reader is hasty", Evidence { wait_limit: hasty.wait_limit, ..quick }, Ok(100)),
             ("like requests hung", doubted, Ok(1_000)),
             ("the hang is long past", Evidence { silence: silence(4_000, 60_000), ..READER }, Ok(4_000)),
             ("write during the hang", Evidence { invalidated_at: Some(NOW - 4_000), ..hanging }, Ok(4_000)),

@@ -33,6 +33,9 @@ use crate::{
     },
 };
 
+/// Covers the jitter of a quick origin, and a new connection to it.
+const LATENCY_MARGIN: Duration = Duration::from_millis(100);
+
 /// The settings that apply to one key of a proxy.
 #[derive(Clone, Copy)]
 pub(super) struct KeyRules<'a> {
@@ -257,6 +260,7 @@ impl OriginCalls {
             read.fallback != StoredUse::Unspecified && (live.is_some() || read.has_stored);
         let evidence = Evidence {
             wait_limit: limit,
+            usual_wait: live.map_or(Duration::ZERO, |stored| usual_wait(&stored.view)),
             ..self.evidence(&read.key, &read.request, falls_back, replica, rules, stored)
         };
         let wait = match OriginHealth::of(&evidence, now) {
@@ -417,6 +421,13 @@ fn must_wait(read: &ProxyRead, rules: &KeyRules<'_>, stored: &Stored, now: Milli
         || rules
             .all
             .must_revalidate(&read.key, view, rules.policy, now)
+}
+
+/// Predicts how long a working origin needs, from the call that has stored the entry. An `Age` header or a
+/// later change of the entry can only lengthen the prediction.
+fn usual_wait(view: &View) -> Duration {
+    let took = view.changed_at().saturating_sub(view.timeline().fetched_at);
+    Duration::from_millis(took.saturating_mul(2)).saturating_add(LATENCY_MARGIN)
 }
 
 /// Predicts for how long the key's next response may be reused.

@@ -137,8 +137,6 @@ impl Failure {
             Scope::Endpoint(index) if api.endpoints[index].style.is_graphql() => {
                 failures.extend([Self::GatewayNotice, Self::GraphqlError].repeat(3));
             }
-            // A node takes three IDs that time out for all of them, and then serves healthy ones stale.
-            Scope::OddIds => failures.retain(|failure| !failure.causes_timeouts()),
             _ => {}
         }
         world.pick(&failures)

@@ -204,19 +204,16 @@ impl Checker<'_> {
             && BTreeSet::from_iter(hung.map(|one| &one.request.headers)).len() >= VARIETY
     }
 
-    /// Returns true if the read follows a hang of requests like it, so that it may not have waited for its fetch.
+    /// Returns true if a slow read follows a hang of requests like it, so that it may not have waited for its fetch.
     fn may_stop_waiting(&self, exchange: &Exchange) -> bool {
-        let after = doubted_for(exchange);
         let follows = |outage: &Outage| {
             outage.failure.causes_timeouts()
-                && (outage.time.start..outage.time.end + after).contains(&exchange.start.time)
-                && if outage.hits(&exchange.route) {
-                    is_slow(exchange)
-                } else {
-                    self.hangs_for_any_headers(outage, exchange.start.time)
-                }
+                && (outage.time.start..outage.time.end + DOUBT).contains(&exchange.start.time)
+                && (outage.hits(&exchange.route)
+                    || outage.scope == Scope::OddIds
+                    || self.hangs_for_any_headers(outage, exchange.start.time))
         };
-        self.origin.outages.iter().any(follows)
+        is_slow(exchange) && self.origin.outages.iter().any(follows)
     }
 
     fn age_limit(&self, exchange: &Exchange, fate: Fate) -> Duration {
