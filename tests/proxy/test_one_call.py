@@ -96,6 +96,20 @@ def test_stream_arrives_at_once_and_survives_a_leader_transfer(start, own_api, s
     assert len(own_api.requests) == 1
 
 
+def test_leader_finishes_a_followers_call_before_it_stops(start, own_api):
+    follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+
+    def respond_once_deposed(_):
+        leader.process.terminate()
+        until(lambda: leader.metric("is_leader") == 0)
+        time.sleep(0.3)
+        return 200, FRESH, b"paid"
+
+    own_api.routes["/paid"] = respond_once_deposed
+    assert call(follower.proxy_port, "/paid").body == b"paid"
+    assert len(own_api.requests) == 1
+
+
 def test_caller_that_stops_reading_delays_no_other(api, ports, stack):
     body = b"x" * (6 * MIB)
     api.routes["/unread"] = after(0.5, (200, FRESH, body))

@@ -353,7 +353,8 @@ impl Node {
             .into_iter()
             .flatten();
         let stopped = join_all(servers.map(|server| server.stop(CLIENTS_TIMEOUT)));
-        let mut clients = Box::pin(async { _ = stopped.await });
+        let origin_calls = self.parts.refresher.origin_calls();
+        let mut clients = Box::pin(async { _ = tokio::join!(stopped, origin_calls.drained()) });
         let refresh = within(
             REFRESH_TIMEOUT,
             "stopping background refresh",

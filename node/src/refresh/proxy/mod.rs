@@ -41,7 +41,7 @@ use std::{
 
 use holdfast_proto::{Key, Revision, ShardId, v1::FailureClass};
 use holdfast_raft::Route;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
@@ -68,6 +68,8 @@ pub(crate) struct ProxyState {
     /// One permit for each byte that other nodes may send ahead of this node's callers.
     credit: Arc<Semaphore>,
     peer_streams: Arc<AtomicUsize>,
+    /// Has a receiver for each request of another node that this node is serving.
+    served: watch::Sender<()>,
     /// Removes all responses of a URL, which may be in any shard.
     on_withdrawal: OnceLock<Box<dyn Fn(Key) + Send + Sync>>,
 }
@@ -87,6 +89,7 @@ impl ProxyState {
             unreachable: RecentKeys::new(clock.clone()),
             credit: Arc::new(Semaphore::new(credit_bytes)),
             peer_streams: Arc::default(),
+            served: watch::Sender::new(()),
             on_withdrawal: OnceLock::new(),
         }
     }

@@ -69,7 +69,9 @@ impl OriginCalls {
                 Some(Request::Credit(_)) | None => None,
             }
         };
+        let served = self.state().served.subscribe();
         self.node().spawn("answer proxy", async move {
+            let _served = served;
             tokio::select! {
                 biased;
                 _ = serve => {}
@@ -77,6 +79,11 @@ impl OriginCalls {
             }
         });
         ReceiverStream::new(stream)
+    }
+
+    /// Waits until this node serves no request of another node. That node would send the request again.
+    pub(crate) async fn drained(&self) {
+        self.state().served.closed().await;
     }
 
     /// Checks a read that another node has sent. That node may have other settings, and may share what
