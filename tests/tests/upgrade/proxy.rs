@@ -14,7 +14,9 @@ use holdfast_tests::{
     web::{Web, header},
 };
 
-use super::{TODAY, earlier, lead, level_of, replace, setup, until_raised};
+use super::{
+    TODAY, earlier, lead, level_of, replace, rollback::replace_with_limit, setup, until_raised,
+};
 
 /// The level of the first release with `fallback` and `per_caller`.
 const FALLBACK_LEVEL: f64 = 18.0;
@@ -130,6 +132,53 @@ async fn mixed_cluster_relays_what_it_cannot_store() -> anyhow::Result<()> {
             ensure!(*get("/large").await?.body() == large, "the body differs");
             assert_eq!(get("/denied").await?.status(), 403);
             assert_eq!(header(&get("/cookie").await?, "set-cookie"), "id=1");
+        }
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn held_cluster_calls_once_and_its_responses_survive_a_rollback() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let large = Bytes::from(vec![b'x'; 9 << 20]);
+    origin.respond(Behaviour::by_request(|request| {
+        Answer::text("held").header("cache-control", control_of(&request.target))
+    }));
+    origin.respond_at("/large", Behaviour::text(large.clone()));
+    let Some((mut cluster, proxies)) = start_earlier(&origin).await? else {
+        return Ok(());
+    };
+    let held = level_of(earlier()?).await? as u32;
+    for node in 0..cluster.len() {
+        replace_with_limit(&mut cluster, node, TODAY, Some(held)).await?;
+    }
+    lead(&cluster, 0).await?;
+    let follower = &proxies[1];
+    ensure!(
+        *follower.get("/large").await?.body() == large,
+        "the body differs"
+    );
+    assert_eq!(origin.calls_of("/large"), 1);
+    let callers = [
+        follower.clone(),
+        follower.clone().with("authorization", "Bearer key"),
+    ];
+    for path in ["/copy", "/fresh"] {
+        for caller in &callers {
+            assert_eq!(caller.get(path).await?.body(), "held");
+        }
+        assert_eq!(origin.calls_of(path), 2);
+    }
+    until_stored(&cluster, "api/", 4).await?;
+
+    for node in 0..cluster.len() {
+        replace_with_limit(&mut cluster, node, earlier()?, None).await?;
+    }
+    origin.respond(Behaviour::status(503));
+    for path in ["/copy", "/fresh"] {
+        for caller in &callers {
+            let read = caller.get(path).await?;
+            ensure!(read.status() == 200 && read.body() == "held", "{read:?}");
         }
     }
     cluster.stop().await

@@ -109,7 +109,7 @@ async fn earlier_release_joins_only_at_its_own_level() -> anyhow::Result<()> {
 }
 
 /// Replaces a node's program. Its file changes while it is stopped, as in the manual.
-async fn replace_with_limit(
+pub(super) async fn replace_with_limit(
     cluster: &mut Cluster,
     node: usize,
     programs: Programs,
