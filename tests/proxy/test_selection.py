@@ -3,6 +3,8 @@
 import json
 import signal
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from api import FRESH, SERVICE_KEY, call, stored, until
@@ -39,17 +41,39 @@ def test_each_account_has_its_own_response(api, ports, header, own):
     assert read(ports[0], call, "west", "de").status == 503
 
 
-def test_response_from_before_the_setting_serves_only_its_tenant(start, own_api):
-    [node] = start({"url": own_api.url})
-    own_api.routes["/plan"] = own_api.routes["/probe"] = echo("X-Tenant")
-    for target in ("/plan", "/probe"):
-        stored(node.proxy_port, target, X_Tenant="north")
+def select_by_tenant(node):
+    """Reloads the node with `x-tenant` in `vary_headers`. `/probe` must be stored for a tenant."""
     path = node.data_dir.with_suffix(".yaml")
     config = json.loads(path.read_text())
     config["proxies"]["api"]["vary_headers"] = ["x-tenant"]
     path.write_text(json.dumps(config))
     node.process.send_signal(signal.SIGHUP)
     until(lambda: call(node.proxy_port, "/probe").body == b"None")
+
+
+def test_call_from_before_the_setting_serves_only_its_tenant(start, own_api):
+    [node] = start({"url": own_api.url})
+    respond = own_api.routes["/plan"] = own_api.routes["/probe"] = echo("X-Tenant")
+    for target in ("/plan", "/probe"):
+        stored(node.proxy_port, target, X_Tenant="north")
+    select_by_tenant(node)
+    own_api.routes["/plan"] = lambda sent: time.sleep(0.5) or respond(sent)
+    tenants = ["north", None, "south"] * 3
+
+    def read(tenant):
+        headers = {"X_Tenant": tenant} if tenant else {}
+        return call(node.proxy_port, "/plan", Cache_Control="no-cache", **headers).body.decode()
+
+    with ThreadPoolExecutor(len(tenants)) as pool:
+        assert list(pool.map(read, tenants)) == [str(tenant) for tenant in tenants]
+
+
+def test_response_from_before_the_setting_serves_only_its_tenant(start, own_api):
+    [node] = start({"url": own_api.url})
+    own_api.routes["/plan"] = own_api.routes["/probe"] = echo("X-Tenant")
+    for target in ("/plan", "/probe"):
+        stored(node.proxy_port, target, X_Tenant="north")
+    select_by_tenant(node)
     own_api.routes["/plan"] = DOWN
     assert call(node.proxy_port, "/plan", X_Tenant="north").body == b"north"
     assert [call(node.proxy_port, "/plan", **tenant).status for tenant in ({"X_Tenant": "south"}, {})] == [503] * 2

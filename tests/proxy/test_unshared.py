@@ -1,5 +1,6 @@
 """Reads of a URL whose responses cannot be shared skip the leader and its queue, until that changes."""
 
+import http.client
 import re
 import signal
 import socket
@@ -97,6 +98,38 @@ def test_json_that_the_end_of_its_connection_cuts_is_a_failure(start, stack):
     threading.Thread(target=respond, daemon=True).start()
     [node] = start({"url": f"http://127.0.0.1:{listener.getsockname()[1]}", "unframed": "allow"})
     assert [call(node.proxy_port, "/a").status for _ in range(5)] == [200] * 4 + [502]
+
+
+def serve_unframed(stack, responses):
+    """Answers each connection with one header and the parts of a body that only its end delimits. Returns the URL."""
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+
+    def respond():
+        for header, *parts in responses:
+            with listener.accept()[0] as connection:
+                connection.recv(4096)
+                connection.sendall(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n%s\r\n\r\n" % header)
+                for part in parts:
+                    time.sleep(0.3)
+                    connection.sendall(part)
+
+    threading.Thread(target=respond, daemon=True).start()
+    return f"http://127.0.0.1:{listener.getsockname()[1]}"
+
+
+def test_streamed_json_that_the_end_of_its_connection_cuts_does_not_look_complete(start, stack):
+    url = serve_unframed(stack, [(b"Cache-Control: max-age=600", b'{"a": ', b"[1, ")])
+    [node] = start({"url": url, "unframed": "allow"})
+    with pytest.raises((http.client.IncompleteRead, ConnectionError)):
+        call(node.proxy_port, "/a")
+
+
+def test_refused_framing_is_not_stored_after_an_unshared_response(start, stack):
+    private = (b"Cache-Control: no-store\r\nContent-Length: 2", b"{}")
+    url = serve_unframed(stack, [private, (b"Cache-Control: max-age=600", b"{}"), private])
+    [node] = start({"url": url, "unframed": "refuse"})
+    assert [call(node.proxy_port, "/a").status for _ in range(2)] == [200, 200]
+    assert call(node.proxy_port, "/a").headers["Cache-Control"] == "no-store"
 
 
 def test_variant_outlasts_an_outage_after_its_first_response_turns_private(start, own_api):

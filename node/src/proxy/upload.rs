@@ -71,7 +71,7 @@ async fn begin_stream(
     idle_timeout: Duration,
 ) -> Result<StreamedUpload, Error> {
     let mut length = body.size_hint().exact();
-    let mut start: Vec<Bytes> = Vec::new();
+    let mut start: Vec<Vec<u8>> = Vec::new();
     let mut bytes = 0;
     let _parked = operation.park()?;
     while length.is_none() && bytes <= CLIENT_MESSAGE_BYTES_MAX {
@@ -87,14 +87,17 @@ async fn begin_stream(
         };
         bytes += data.len();
         // A copy, because a frame keeps the connection's whole buffer alive.
-        start.push(Bytes::copy_from_slice(&data));
+        match start.last_mut() {
+            Some(last) if last.len() < READ_AHEAD_BYTES => last.extend_from_slice(&data),
+            _ => start.push(data.to_vec()),
+        }
         if operation.reserve_request_bytes(data.len()).is_err() {
             break;
         }
     }
     let (sent, progress) = watch::channel(());
     let rest = body.into_data_stream().map_err(io::Error::other);
-    let parts = stream::iter(start).map(Ok).chain(rest);
+    let parts = stream::iter(start).map(Bytes::from).map(Ok).chain(rest);
     // Each part would become a chunk of its own, however large the caller's chunks are.
     let group = if length.is_some() { 1 } else { CHUNK_PARTS_MAX };
     let groups = tokio_stream::StreamExt::chunks_timeout(parts, group, CHUNK_DELAY_MAX);

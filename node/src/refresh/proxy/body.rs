@@ -78,7 +78,8 @@ impl BodyWriter {
         self.grow_to(length.unwrap_or(0), http, bytes_max)
     }
 
-    /// Reads to the end, and returns the whole body. Cancelling this loses nothing.
+    /// Reads to the end, and returns the whole body. Readers see the end only after [`Self::finish`].
+    /// Cancelling this loses nothing.
     pub(super) async fn read(
         &mut self,
         http: &Http,
@@ -101,11 +102,13 @@ impl BodyWriter {
                 return Ok(Err(overflow));
             }
             self.bytes = bytes;
+            // A chunk keeps the connection's whole buffer alive, which the budget does not cover.
+            let chunk = Bytes::copy_from_slice(&chunk);
             self.buffer
                 .arrived
                 .send_modify(|arrived| arrived.chunks.push(chunk));
         }
-        self.end(BufferEnd::Complete);
+        self.origin = None;
         let whole = Bytes::from_owner(BudgetedBody {
             bytes: self.buffer.arrived.borrow().chunks.concat(),
             _permits: self.buffer.permits.lock().clone(),
@@ -118,6 +121,11 @@ impl BodyWriter {
             }
         });
         Ok(Ok(whole))
+    }
+
+    /// Ends a body that has been read, with the result of checking it.
+    pub(super) fn finish(mut self, checked: Result<(), FetchFailed>) {
+        self.end(checked.map_or_else(BufferEnd::Failed, |()| BufferEnd::Complete));
     }
 
     fn grow_to(&mut self, bytes: u64, http: &Http, bytes_max: u64) -> Result<(), Overflow> {

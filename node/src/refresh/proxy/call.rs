@@ -139,6 +139,7 @@ impl OriginCalls {
             purpose,
             stored,
             revision,
+            position: claim.fills.next_position(),
             began: self.node().clock.monotonic(),
             began_at: replica.now(),
         };

@@ -71,14 +71,14 @@ impl Call<'_> {
         claim
             .fills
             .newest
-            .fetch_max(claim.call.number, Ordering::Relaxed);
+            .fetch_max(self.position, Ordering::Relaxed);
         let _committing = claim.fills.committing.acquire().await;
         if calls.fill_term(&replica).is_none() && replica.leader_lost_for().is_none() {
             replica.some_leader(super::ELECTION_WAIT_MAX).await;
         }
         let term = calls
             .fill_term(&replica)
-            .filter(|_| !claim.fills.is_superseded(&claim.call));
+            .filter(|_| !claim.fills.is_superseded(self.position));
         let Some(term) = term else {
             return FetchOutcome::NotLeading.into();
         };

@@ -92,20 +92,27 @@ impl Call<'_> {
             ));
             return Ok(exchange);
         }
-        if exchange.verdict != Verdict::Fail && !self.purpose.is_alone() {
-            http.check_framing(is_close_delimited)?;
-        }
-        match origin.body.take_whole() {
-            Some(body) => exchange.response.body = body,
-            None => {
-                let has_length = origin.body.length().is_some();
-                let writer = BodyWriter::new(origin.body);
-                self.read_body(&mut exchange, writer, has_length, &deadline)
-                    .await?;
+        if let Err(failed) = http.check_framing(is_close_delimited) {
+            match exchange.verdict {
+                Verdict::Fail => {}
+                _ if !self.purpose.is_alone() => return Err(failed),
+                Verdict::Store | Verdict::Copy => exchange.verdict = Verdict::Relay,
+                Verdict::Withdraw | Verdict::Relay => {}
             }
         }
-        if exchange.unread.is_none() {
+        if let Some(body) = origin.body.take_whole() {
+            exchange.response.body = body;
             self.judge_body(&mut exchange, is_close_delimited).await?;
+            return Ok(exchange);
+        }
+        let has_length = origin.body.length().is_some();
+        let mut writer = BodyWriter::new(origin.body);
+        self.read_body(&mut exchange, &mut writer, has_length, &deadline)
+            .await?;
+        if exchange.unread.is_none() {
+            let judged = self.judge_body(&mut exchange, is_close_delimited).await;
+            writer.finish(judged);
+            judged?;
         }
         Ok(exchange)
     }
@@ -114,7 +121,7 @@ impl Call<'_> {
     async fn read_body(
         &self,
         exchange: &mut Exchange,
-        mut writer: BodyWriter,
+        writer: &mut BodyWriter,
         has_length: bool,
         deadline: &Deadline,
     ) -> Result<(), FetchFailed> {

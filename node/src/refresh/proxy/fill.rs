@@ -59,6 +59,8 @@ pub(super) struct Call<'a> {
     pub(super) stored: Option<Stored>,
     /// Any change to the key after this revision wins over the response.
     pub(super) revision: Revision,
+    /// Its position among the key's calls, in the order of their starts.
+    pub(super) position: u64,
     /// On the monotonic clock.
     pub(super) began: Duration,
     /// In log time.

@@ -45,7 +45,9 @@ struct KeyCalls {
 
 /// Orders the fills of one key's overlapping calls.
 pub(super) struct KeyFills {
-    /// The number of the latest call that has a response to commit.
+    /// Counts the calls that have started. A call may start before one that was admitted earlier.
+    started: AtomicU64,
+    /// The position of the latest call that has a response to commit.
     pub(super) newest: AtomicU64,
     /// Held during a commit.
     pub(super) committing: Semaphore,
@@ -217,6 +219,7 @@ impl ProxyState {
 impl KeyCalls {
     fn new(shard: ShardId) -> Self {
         let fills = KeyFills {
+            started: AtomicU64::new(0),
             newest: AtomicU64::new(0),
             committing: Semaphore::new(1),
             revisions: Mutex::default(),
@@ -247,9 +250,14 @@ impl KeyCalls {
 }
 
 impl KeyFills {
+    /// Returns the position of a call that starts now.
+    pub(super) fn next_position(&self) -> u64 {
+        self.started.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
     /// Returns whether a later call has a response to commit.
-    pub(super) fn is_superseded(&self, call: &SharedCall) -> bool {
-        self.newest.load(Ordering::Relaxed) > call.number
+    pub(super) fn is_superseded(&self, position: u64) -> bool {
+        self.newest.load(Ordering::Relaxed) > position
     }
 }
 

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     refresh::{BRIEF_WAIT, breaker::outage::Observation},
-    upstream::http::reverse::fields,
+    upstream::http::reverse::{ProxyRequest, fields},
 };
 
 /// A read waits for at most so many calls. The last one is its own, whatever is stored by then.
@@ -250,6 +250,11 @@ impl Waiter<'_> {
         mut terms: WaitTerms,
         has_entry: bool,
     ) -> ControlFlow<Reply, Retry> {
+        // Accounts share a key if one of them still uses the entry that earlier settings have stored.
+        let account = |request: &ProxyRequest| self.rules.proxy.account(&request.headers);
+        if !seat.is_own && account(&seat.call.request) != account(&self.read.request) {
+            return ControlFlow::Continue(Retry::Alone);
+        }
         let clock = &self.calls.node().clock;
         let seated_at = clock.monotonic();
         loop {

@@ -83,7 +83,11 @@ impl OriginCalls {
             }
         };
         let own = |response: Option<StoredResponse>, disposition| {
-            let response = response.filter(|response| response.matches(request));
+            let account = rules.proxy.account(&request.headers);
+            let response = response.filter(|response| {
+                response.matches(request)
+                    && rules.proxy.stored_account(response.request_text()) == account
+            });
             // This header marks a response that stands for a request without one.
             let response =
                 response.filter(|response| !response.headers.contains_key(http::header::UPGRADE));
