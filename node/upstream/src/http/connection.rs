@@ -2,7 +2,16 @@
 //!
 //! The socket closes when its last handle is dropped, so a cancelled fetch releases its connection.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    future::poll_fn,
+    net::SocketAddr,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http::{Request, Response, header::CONTENT_LENGTH};
@@ -59,7 +68,8 @@ pub(super) struct Connection {
 #[derive(Debug)]
 enum Sender {
     Http1(http1::SendRequest<SentBody>),
-    Http2(http2::SendRequest<SentBody>),
+    /// With the number of streams that the origin allows at once.
+    Http2(http2::SendRequest<SentBody>, Arc<AtomicUsize>),
 }
 
 impl Upload {
@@ -88,8 +98,17 @@ impl Connection {
                 .keep_alive_while_idle(true)
                 .handshake(io)
                 .await?;
-            let driver = tokio::spawn(async move { _ = connection.await });
-            (Sender::Http2(sender), driver)
+            let streams_max = Arc::new(AtomicUsize::new(connection.current_max_send_streams()));
+            let published = streams_max.clone();
+            let driver = tokio::spawn(async move {
+                let mut connection = pin!(connection);
+                _ = poll_fn(|context| {
+                    published.store(connection.current_max_send_streams(), Ordering::Relaxed);
+                    connection.as_mut().poll(context)
+                })
+                .await;
+            });
+            (Sender::Http2(sender, streams_max), driver)
         } else {
             let (sender, connection) = http1::Builder::new().handshake(io).await?;
             let driver = tokio::spawn(async move { _ = connection.await });
@@ -106,25 +125,39 @@ impl Connection {
 
     /// Returns another handle to an HTTP/2 connection, or `None` for HTTP/1.1.
     pub(super) fn share(&self) -> Option<Self> {
-        let Sender::Http2(sender) = &self.sender else {
+        let Sender::Http2(sender, streams_max) = &self.sender else {
             return None;
         };
         Some(Self {
             origin: self.origin.clone(),
-            sender: Sender::Http2(sender.clone()),
+            sender: Sender::Http2(sender.clone(), streams_max.clone()),
             driver: self.driver.clone(),
             ..*self
         })
     }
 
     pub(super) fn is_http2(&self) -> bool {
-        matches!(self.sender, Sender::Http2(_))
+        matches!(self.sender, Sender::Http2(..))
+    }
+
+    /// Returns whether the pool's handle can start a request at once. Every other handle holds a stream.
+    pub(super) fn has_free_stream(&self) -> bool {
+        match &self.sender {
+            Sender::Http1(_) => true,
+            Sender::Http2(_, streams_max) => {
+                Arc::strong_count(&self.driver) <= streams_max.load(Ordering::Relaxed)
+            }
+        }
+    }
+
+    pub(super) fn shares_socket_with(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.driver, &other.driver)
     }
 
     pub(super) fn is_closed(&self) -> bool {
         match &self.sender {
             Sender::Http1(sender) => sender.is_closed(),
-            Sender::Http2(sender) => sender.is_closed(),
+            Sender::Http2(sender, _) => sender.is_closed(),
         }
     }
 
@@ -133,7 +166,7 @@ impl Connection {
         let ready = async {
             match &mut self.sender {
                 Sender::Http1(sender) => sender.ready().await,
-                Sender::Http2(sender) => sender.ready().await,
+                Sender::Http2(sender, _) => sender.ready().await,
             }
         };
         matches!(tokio::time::timeout(READY_TIMEOUT, ready).await, Ok(Ok(())))
@@ -157,7 +190,7 @@ impl Connection {
         }
         match &mut self.sender {
             Sender::Http1(sender) => sender.send_request(request).await,
-            Sender::Http2(sender) => sender.send_request(request).await,
+            Sender::Http2(sender, _) => sender.send_request(request).await,
         }
     }
 }

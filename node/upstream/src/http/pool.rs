@@ -54,10 +54,12 @@ impl Pool {
     /// Adds an idle connection, or a handle to a shared HTTP/2 connection.
     pub(super) fn put(&self, connection: Connection, now: Duration) {
         let idle = &mut self.idle.lock().connections;
-        let is_known = connection.is_http2()
-            && idle
-                .iter()
-                .any(|own| own.is_http2() && own.origin == connection.origin);
+        let replaces_it = |own: &Connection| {
+            own.is_http2()
+                && own.origin == connection.origin
+                && (own.has_free_stream() || own.shares_socket_with(&connection))
+        };
+        let is_known = connection.is_http2() && idle.iter().any(replaces_it);
         if !is_known && is_usable(&connection, now) && idle.len() < self.idle_max {
             idle.push(connection);
         }
@@ -82,7 +84,7 @@ impl Pool {
         loop {
             let leads_there = |own: &Connection| {
                 let may_be_reached = own.address.is_none_or(|address| policy.permits(address));
-                own.origin == *origin && may_be_reached
+                own.origin == *origin && may_be_reached && own.has_free_stream()
             };
             let at = connections.iter().rposition(leads_there)?;
             let shared = connections[at].share();

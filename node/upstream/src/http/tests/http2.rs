@@ -6,6 +6,7 @@ use std::{
         Mutex,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use h2::Reason;
@@ -26,7 +27,11 @@ enum Way {
     Fail,
     /// The connection ends.
     Close,
+    /// It stays open, without a response.
+    Hold,
 }
+
+const STREAMS_MAX: usize = 30;
 
 /// An origin that speaks nothing else.
 struct Http2 {
@@ -55,7 +60,12 @@ impl Http2 {
                 let (acceptor, streams) = (acceptor.clone(), streams.clone());
                 tokio::spawn(async move {
                     let stream = acceptor.accept(stream).await.ok()?;
-                    let mut connection = h2::server::handshake(stream).await.ok()?;
+                    let mut connection = h2::server::Builder::new()
+                        .max_concurrent_streams(STREAMS_MAX as u32)
+                        .handshake::<_, Bytes>(stream)
+                        .await
+                        .ok()?;
+                    let mut held = Vec::new();
                     while let Some(Ok((_, mut respond))) = connection.accept().await {
                         let number = streams.fetch_add(1, Ordering::SeqCst) as usize;
                         match ways.get(number).unwrap_or(&Way::Answer) {
@@ -67,6 +77,7 @@ impl Http2 {
                             Way::Refuse => respond.send_reset(Reason::REFUSED_STREAM),
                             Way::Fail => respond.send_reset(Reason::INTERNAL_ERROR),
                             Way::Close => return None,
+                            Way::Hold => held.push(respond),
                         }
                     }
                     Some(())
@@ -111,6 +122,25 @@ async fn many_fetches_share_one_connection() {
     let fetches = futures::future::join_all((0..20).map(|_| fetch(&http))).await;
     assert!(fetches.iter().all(Result::is_ok), "{fetches:?}");
     assert_eq!(origin.counts(), (1, 21));
+}
+
+#[tokio::test]
+async fn full_connection_delays_no_fetch() {
+    let origin = Http2::start(&[Way::Hold; STREAMS_MAX]).await;
+    let http = origin.client(&[], Secrets::default());
+    let mut held = futures::stream::FuturesUnordered::new();
+    for streams in 1..=STREAMS_MAX as u64 {
+        held.push(fetch(&http));
+        while origin.counts().1 < streams {
+            let next = futures::StreamExt::next(&mut held);
+            let ended = tokio::time::timeout(Duration::from_millis(1), next).await;
+            assert!(ended.is_err(), "{ended:?}");
+        }
+    }
+    for _ in 0..2 {
+        assert_eq!(fetch(&http).await.unwrap(), "by http/2");
+    }
+    assert_eq!(origin.counts(), (2, STREAMS_MAX as u64 + 2));
 }
 
 #[tokio::test]
