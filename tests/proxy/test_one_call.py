@@ -233,3 +233,61 @@ def test_hung_endpoint_gets_only_its_share_of_the_timeout(start, own_api, stack)
     own_api.routes["/a"] = (200, FRESH, b"second")
     # The client gives up before `response_timeout`.
     assert call(node.proxy_port, "/a").body == b"second"
+
+
+def test_endpoint_that_stalls_after_its_head_is_replaced(start, api, own_api):
+    [node] = start({"endpoints": [{"url": api.url}, {"url": own_api.url}]}, version=2, **DEFAULTS)
+    api.routes["/stalled"] = (200, FRESH | {"Content-Length": 6}, b"fi")
+    own_api.routes["/stalled"] = (200, FRESH, b"second")
+    assert call(node.proxy_port, "/stalled").body == b"second"
+
+
+def test_known_long_poll_is_sent_to_one_endpoint(start, own_api):
+    urls = [f"{own_api.url}/one", f"{own_api.url}/two"]
+    [node] = start({"endpoints": [{"url": url} for url in urls]}, version=2, **DEFAULTS)
+    own_api.routes["/one/poll"] = own_api.routes["/two/poll"] = after(SLOW, (200, {}, b"message"))
+    assert call(node.proxy_port, "/poll?since=1").body == b"message"
+    own_api.requests.clear()
+    assert call(node.proxy_port, "/poll?since=2").body == b"message"
+    assert len(own_api.requests) == 1
+
+
+def test_long_polls_do_not_wait_for_each_other(api, ports):
+    api.routes["/changes"] = after(SLOW, (200, {}, b"none"))
+    assert call(ports[0], "/changes?since=1").body == b"none"
+    # Sooner than a reader leaves a silent call.
+    together = threading.Barrier(len(ports), timeout=3)
+    api.routes["/changes"] = lambda _: (200, {}, b"%d" % together.wait())
+    with ThreadPoolExecutor(len(ports)) as pool:
+        assert {poll.body for poll in pool.map(lambda port: call(port, "/changes?since=2"), ports)} == {
+            b"0",
+            b"1",
+            b"2",
+        }
+
+
+def test_wait_for_a_private_response_does_not_use_up_a_configured_timeout(start, own_api):
+    [node] = start({"url": own_api.url}, version=2, policy_defaults={"hard_timeout": "3s"})
+    own_api.routes["/me"] = after(2, (200, {"Cache-Control": "private"}, b"own"))
+    with ThreadPoolExecutor(3) as pool:
+        assert set(pool.map(lambda _: call(node.proxy_port, "/me").status, range(3))) == {200}
+
+
+def test_range_is_sent_if_the_whole_outlasts_a_configured_timeout(start, own_api):
+    [node] = start({"url": own_api.url}, version=2, policy_defaults={"hard_timeout": "1s"})
+    own_api.routes["/video"] = lambda sent: (
+        (206, FRESH | {"Content-Range": "bytes 0-1/6"}, b"ab")
+        if sent.headers["Range"]
+        else (200, FRESH | {"Content-Length": 6}, b"a")
+    )
+    assert call(node.proxy_port, "/video", Range="bytes=0-1")[::2] == (206, b"ab")
+
+
+def test_client_with_validators_gets_a_response_stored_once_it_is_public(start, own_api):
+    [node] = start({"url": own_api.url}, version=2)
+    headers = {"Cache-Control": "private", "ETag": '"1"'}
+    own_api.routes["/a"] = lambda sent: (304, headers, b"") if sent.headers["If-None-Match"] else (200, headers, b"a")
+    for control in ("private", "max-age=600"):
+        headers["Cache-Control"] = control
+        assert [call(node.proxy_port, "/a", If_None_Match='"1"').status for _ in range(3)] == [304] * 3
+    until(lambda: cached(node.proxy_port, "/a").status == 200)

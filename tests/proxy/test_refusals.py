@@ -104,3 +104,19 @@ def test_configured_limit_covers_all_nodes_and_open_streams_do_not_use_it_up(sta
     with ThreadPoolExecutor(24) as pool:
         assert set(pool.map(send, range(24))) == {200}
     assert gauge.peak == 2
+
+
+def test_writes_to_one_url_get_the_whole_configured_limit(start, own_api):
+    nodes = start({"url": own_api.url}, version=2, upstream={"max_concurrent": 6}, nodes=3, shards=3)
+    own_api.routes["/a"] = gauge = Gauge(0.2)
+    with ThreadPoolExecutor(30) as pool:
+        assert set(pool.map(lambda _: call(nodes[0].proxy_port, "/a", "PUT").status, range(60))) == {200}
+    assert 2 < gauge.peak <= 6
+
+
+def test_default_limit_queues_quick_writes_under_version_1(start, own_api):
+    [node] = start({"url": own_api.url}, **DEFAULTS)
+    own_api.routes["/a"] = gauge = Gauge(0.2)
+    with ThreadPoolExecutor(120) as pool:
+        assert set(pool.map(lambda _: call(node.proxy_port, "/a", "PUT").status, range(120))) == {200}
+    assert gauge.peak <= 50

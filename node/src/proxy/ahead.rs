@@ -89,6 +89,7 @@ impl Proxy {
             fallback: StoredUse::AtOnce,
             id: 0,
             wait_max: None,
+            is_from_older: false,
         };
         let calls = self.node.refresher.origin_calls();
         calls.clone().run_detached(|stop| async move {

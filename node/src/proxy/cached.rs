@@ -278,6 +278,7 @@ impl<'a> CachedRead<'a> {
             fallback,
             id: self.id,
             wait_max: None,
+            is_from_older: false,
         }
     }
 
@@ -397,6 +398,7 @@ impl<'a> CachedRead<'a> {
         {
             // The one deliberate second call: the caller wants a small part of a large response.
             self.sends_range = true;
+            self.id = rand::random();
             return Ok(ControlFlow::Continue(()));
         }
         self.proxy.node.refresher.note_read(&read.key, false);

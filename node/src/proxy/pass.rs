@@ -126,6 +126,7 @@ impl ProxiedRequest {
             },
             read_ahead,
             idle_timeout: settings.idle_timeout,
+            is_slow: false,
         };
         PassedCall {
             url: self.access.key.clone(),

@@ -7,6 +7,9 @@ use http::{StatusCode, header::CONTENT_RANGE};
 use super::ProxySettings;
 use crate::upstream::http::reverse::{Restriction, StoredResponse, key};
 
+/// Marks a key whose response is too large to store, which a 304 does not show.
+const TOO_LARGE: &str = "too large";
+
 impl ProxySettings {
     pub(crate) fn is_unshared(&self, key: &[u8]) -> bool {
         self.unshared.contains(key)
@@ -19,17 +22,37 @@ impl ProxySettings {
         response: &StoredResponse,
         disposition: Disposition,
         bytes_max: u64,
+        has_stored: bool,
     ) {
-        let is_unshared = match disposition {
+        let is_restricted =
+            || Restriction::of(&response.headers, true, key::is_callers(key)).is_some();
+        let (is_unshared, is_large) = match (disposition, response.status) {
             // The stored copy predicts its successors.
-            Disposition::Unspecified | Disposition::Stored | Disposition::Copied => false,
-            Disposition::Unshared if response.status == StatusCode::PARTIAL_CONTENT => {
-                Restriction::of(&response.headers, true, key::is_callers(key)).is_some()
-                    || whole_length(response).is_none_or(|length| length >= bytes_max)
+            (Disposition::Unspecified | Disposition::Stored | Disposition::Copied, _) => {
+                (false, false)
             }
-            Disposition::Unshared | Disposition::TooLarge | Disposition::Streamed => true,
+            // A later request must be sent without its range or validators, to renew what is stored.
+            (Disposition::Unshared, StatusCode::PARTIAL_CONTENT | StatusCode::NOT_MODIFIED)
+                if has_stored =>
+            {
+                return;
+            }
+            (Disposition::Unshared, StatusCode::PARTIAL_CONTENT) => (
+                is_restricted(),
+                whole_length(response).is_none_or(|length| length >= bytes_max),
+            ),
+            (Disposition::Unshared, StatusCode::NOT_MODIFIED) => {
+                (is_restricted(), self.unshared.contains((key, TOO_LARGE)))
+            }
+            (Disposition::TooLarge, _) => (true, true),
+            (Disposition::Unshared | Disposition::Streamed, _) => (true, false),
         };
-        if is_unshared {
+        if is_large {
+            self.unshared.insert((key, TOO_LARGE));
+        } else if self.is_unshared(key) {
+            self.unshared.remove((key, TOO_LARGE));
+        }
+        if is_unshared || is_large {
             self.unshared.insert(key);
         } else {
             self.unshared.remove(key);

@@ -58,6 +58,7 @@ impl Call<'_> {
             kind: CallKind::Fetch(revalidated.map(|(stored, source)| (&stored.headers, source))),
             read_ahead: READ_AHEAD,
             idle_timeout: proxy.idle_timeout,
+            is_slow: self.calls.state().is_slow(&self.claim.key),
         };
         let clock = &self.calls.node().clock;
         let deadline = clock.deadline(self.rules.call_timeout());
@@ -108,7 +109,8 @@ impl Call<'_> {
         let has_length = origin.body.length().is_some();
         let mut writer = BodyWriter::new(origin.body);
         self.read_body(&mut exchange, &mut writer, has_length, &deadline)
-            .await?;
+            .await
+            .inspect_err(|failed| http.note_cut_body(origin.endpoint, *failed))?;
         if exchange.unread.is_none() {
             let judged = self.judge_body(&mut exchange, is_close_delimited).await;
             writer.finish(judged);

@@ -256,13 +256,18 @@ impl<'a> Call<'a> {
             (.., Verdict::Relay) if !self.is_narrowed() => Disposition::Streamed,
             _ => Disposition::Unshared,
         };
-        let response = &exchange.response;
         self.rules.proxy.predict(
             &claim.key,
-            response,
+            &exchange.response,
             disposition,
             self.store_rules().bytes_max,
+            self.live().is_some(),
         );
+        if matches!(disposition, Disposition::Streamed | Disposition::Unshared)
+            && claim.call.progress().is_silent
+        {
+            self.calls.state().note_long_poll(&claim.key);
+        }
         self.note_response(&exchange, prepared.is_some());
         let unstored =
             FetchOutcome::Failed(Failure::unstored(FailureClass::NoStore, 1, replica.now()));

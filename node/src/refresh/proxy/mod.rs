@@ -63,6 +63,8 @@ pub(crate) struct ProxyState {
     errors: RecentKeys,
     /// The keys whose last response came after `fetch_timeout`.
     slow: RecentKeys,
+    /// The forms of the URLs whose response was both late and unshareable, as a long poll's is.
+    polls: RecentKeys,
     /// The upstreams that the leader has reached after this node could not.
     unreachable: RecentKeys,
     /// One permit for each byte that other nodes may send ahead of this node's callers.
@@ -86,6 +88,7 @@ impl ProxyState {
             calls: CallTable::default(),
             errors: RecentKeys::new(clock.clone()),
             slow: RecentKeys::new(clock.clone()),
+            polls: RecentKeys::new(clock.clone()),
             unreachable: RecentKeys::new(clock.clone()),
             credit: Arc::new(Semaphore::new(credit_bytes)),
             peer_streams: Arc::default(),
@@ -97,6 +100,19 @@ impl ProxyState {
     /// Returns the revision at which the oldest call for a shard's keys began.
     pub(super) fn oldest_start(&self, shard: ShardId) -> Option<Revision> {
         self.calls.oldest_start(shard)
+    }
+
+    fn note_long_poll(&self, key: &Key) {
+        self.polls.set(&without_query_values(key), Some(&[]));
+    }
+
+    fn is_like_long_poll(&self, key: &Key) -> bool {
+        !self.polls.is_empty() && self.polls.get(&without_query_values(key)).is_some()
+    }
+
+    /// Returns whether a working origin is expected to be silent for long.
+    fn is_slow(&self, key: &Key) -> bool {
+        self.slow.get(key).is_some() || self.is_like_long_poll(key)
     }
 }
 
@@ -223,4 +239,11 @@ impl OriginCalls {
     fn state(&self) -> &ProxyState {
         &self.flights.proxies
     }
+}
+
+/// Each poll of a client has a new cursor, and so a new key.
+fn without_query_values(key: &[u8]) -> Vec<u8> {
+    let parameters = key.split(|byte| *byte == b'&');
+    let names = parameters.flat_map(|text| text.iter().take_while(|byte| **byte != b'='));
+    names.copied().collect()
 }

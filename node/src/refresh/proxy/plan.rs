@@ -376,8 +376,14 @@ impl OriginCalls {
     }
 
     /// Returns whether the key's responses are unshareable, as far as this node has seen.
-    pub(super) fn is_unshared(rules: &KeyRules<'_>, key: &Key, stored: Option<&Stored>) -> bool {
-        rules.proxy.is_unshared(key) || stored.is_some_and(Stored::is_copy)
+    pub(super) fn is_unshared(
+        &self,
+        rules: &KeyRules<'_>,
+        key: &Key,
+        stored: Option<&Stored>,
+    ) -> bool {
+        rules.proxy.is_unshared(key)
+            || stored.map_or_else(|| self.state().is_like_long_poll(key), Stored::is_copy)
     }
 }
 

@@ -29,6 +29,8 @@ pub(crate) struct ProxyRead {
     pub(crate) fallback: StoredUse,
     pub(crate) id: u64,
     pub(crate) wait_max: Option<Duration>,
+    /// It comes from a node of an earlier release, which takes no streamed body.
+    pub(crate) is_from_older: bool,
 }
 
 /// The result of a read. A `revision` is that at which the key's entry must be read.
@@ -80,6 +82,10 @@ impl ProxyRead {
     /// Returns whether the call asks for the whole response, from which the caller gets a range.
     pub(crate) fn widens_range(&self) -> bool {
         !self.is_alone && self.request.per_call.contains_key(RANGE)
+    }
+
+    pub(super) fn needs_whole(&self) -> bool {
+        self.is_from_older || self.widens_range()
     }
 }
 

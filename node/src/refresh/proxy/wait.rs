@@ -90,6 +90,7 @@ impl Waiter<'_> {
             ..
         } = self;
         let mut may_share = !read.is_alone;
+        let mut timed_from = self.arrival.at;
         for rounds_left in (0..ROUNDS_MAX).rev() {
             let stored = calls
                 .stored_for(&read.key, &read.request, replica, rules)
@@ -101,10 +102,10 @@ impl Waiter<'_> {
             let live = stored.as_ref().filter(|stored| stored.live().is_some());
             let revision = live.map(|stored| stored.view.changed());
             let is_last = rounds_left == 0;
-            may_share &= !is_last && !OriginCalls::is_unshared(rules, &read.key, stored.as_ref());
+            may_share &= !is_last && !calls.is_unshared(rules, &read.key, stored.as_ref());
             let seat = self.take_seat(&terms, stored, may_share, is_last).await;
             let waited = match seat {
-                Ok(seat) => self.wait(seat, terms, revision.is_some()).await,
+                Ok(seat) => self.wait(seat, terms, revision.is_some(), timed_from).await,
                 Err(fault) => ControlFlow::Break(fault.into()),
             };
             match waited {
@@ -116,7 +117,12 @@ impl Waiter<'_> {
                     };
                 }
                 ControlFlow::Break(reply) => return reply,
-                ControlFlow::Continue(retry) => may_share &= matches!(retry, Retry::Shared),
+                ControlFlow::Continue(Retry::Shared) => {}
+                ControlFlow::Continue(Retry::Alone) => {
+                    may_share = false;
+                    // Another reader's call must not use up the time that this one's has.
+                    timed_from = calls.node().clock.monotonic();
+                }
             }
         }
         Reply::Unavailable
@@ -174,7 +180,7 @@ impl Waiter<'_> {
                 let purpose = Purpose::Read {
                     is_alone: read.is_alone,
                     is_forced: read.tolerance() != Duration::MAX,
-                    needs_whole: terms.falls_back || read.widens_range(),
+                    needs_whole: terms.falls_back || read.needs_whole(),
                     falls_back: terms.falls_back,
                     planned: (!is_last).then_some(planned),
                 };
@@ -244,11 +250,13 @@ impl Waiter<'_> {
     }
 
     /// `has_entry` means that the stored response, if the read falls back on one, is the key's own.
+    /// A configured `hard_timeout` counts from `timed_from`.
     async fn wait(
         &self,
         mut seat: Seat,
         mut terms: WaitTerms,
         has_entry: bool,
+        timed_from: Duration,
     ) -> ControlFlow<Reply, Retry> {
         // Accounts share a key if one of them still uses the entry that earlier settings have stored.
         let account = |request: &ProxyRequest| self.rules.proxy.account(&request.headers);
@@ -269,7 +277,7 @@ impl Waiter<'_> {
                     let taken = self.take(&seat, received).await;
                     // Without a length, the body may outgrow the buffer, and then reaches only one reader.
                     let can_stream = !terms.falls_back
-                        && !self.read.widens_range()
+                        && !self.read.needs_whole()
                         && (seat.is_own || received.response.headers.contains_key(CONTENT_LENGTH));
                     if can_stream || !matches!(taken, ControlFlow::Break(Reply::Response { .. })) {
                         return taken;
@@ -280,7 +288,7 @@ impl Waiter<'_> {
             // A call that waits for its turn gives up after the same time, and knows what has kept it.
             let is_queued = seat.is_own && seat.call.is_first && progress.start.is_none();
             let explicit = self.rules.explicit.hard_timeout && !is_queued;
-            let limit = explicit.then(|| self.arrival.at + self.rules.policy.hard_timeout);
+            let limit = explicit.then(|| timed_from + self.rules.policy.hard_timeout);
             let leaves_at = match progress.start {
                 None => terms.queue_patience.map(|wait| self.arrival.at + wait),
                 // In a hang, the queue is slow because the origin is.
@@ -297,6 +305,13 @@ impl Waiter<'_> {
             };
             if clock.deadline_at(until).limit(changed).await.is_ok() {
                 continue;
+            }
+            // The range by itself may well arrive in time.
+            if let Some(received) = &progress.arriving
+                && self.read.widens_range()
+                && !terms.falls_back
+            {
+                return self.take(&seat, received).await;
             }
             if Some(until) == limit || !has_entry || self.is_still_stored().await {
                 return ControlFlow::Break(self.give_up(&progress, &terms, seated_at).into());

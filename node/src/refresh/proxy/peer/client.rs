@@ -20,6 +20,7 @@ use holdfast_proto::{
     v1::FailureClass,
 };
 use holdfast_raft::{CallError, Leader, Route};
+use rand::seq::IteratorRandom as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
@@ -122,6 +123,7 @@ impl OriginCalls {
                         &relayed.response,
                         relayed.disposition,
                         bytes_max,
+                        read.has_stored,
                     );
                 }
                 Reply::Response { relayed, revision }
@@ -133,8 +135,8 @@ impl OriginCalls {
         })
     }
 
-    /// Waits for the turn of a call that this node makes. The leader of the URL's shard keeps the configured
-    /// limits, unless there is none.
+    /// Waits for the turn of a call that this node makes. The leaders share the configured limits,
+    /// so a random shard's leader grants it, unless there is none.
     pub(in crate::refresh::proxy) async fn turn_in_cluster(
         &self,
         url: &Key,
@@ -145,7 +147,11 @@ impl OriginCalls {
         let has_pace = rules.proxy.limits.has_rate_limit && rules.upstream.quota().is_none();
         let is_shared = (rules.proxy.limits.has_max_concurrent || has_pace)
             && !per_node.contains(rules.upstream.name());
-        if let Some(route) = self.node().replicas.route(url).filter(|_| is_shared)
+        let replicas = &self.node().replicas;
+        let shard = replicas.data_shards().choose(&mut rand::rng());
+        if let Some(route) = shard
+            .filter(|_| is_shared)
+            .and_then(|shard| replicas.route_to(shard))
             && let Some(leader) = route.leader().filter(|leader| !leader.is_self)
             && let Ok((reply, stream)) = self
                 .exchange(route, leader, Request::Turn(url.clone().into()))

@@ -53,6 +53,19 @@ impl OriginCalls {
         let rules = self.node().rules.load_full();
         let rules = KeyRules::of(&rules, &read.key)?;
         let deadline = self.node().clock.deadline(rules.policy.hard_timeout);
+        // That leader waits for its fetch, however soon this read would take the stored response.
+        let planned = match route
+            .local()
+            .filter(|_| read.fallback == StoredUse::AfterWait)
+        {
+            Some(replica) => self.plan_as_follower(read, &replica, &rules).await,
+            None => None,
+        };
+        let patience = planned.and_then(|planned| planned.continue_value()?.patience);
+        let leaves_at = self
+            .node()
+            .clock
+            .deadline(patience.unwrap_or(deadline.left()));
         let first = FetchRequest {
             header: Some(route.header(leader.id)),
             questions: vec![FetchQuestion {
@@ -74,7 +87,7 @@ impl OriginCalls {
             .ok()?;
         let falls_back = read.has_stored && read.fallback != StoredUse::Unspecified;
         let (answer, result) = loop {
-            let Ok(answer) = deadline.limit(answers.message()).await else {
+            let Ok(answer) = leaves_at.limit(answers.message()).await else {
                 return falls_back.then(|| Fault::TIMED_OUT.into());
             };
             let mut answer = answer.ok()??;
@@ -160,6 +173,7 @@ impl OriginCalls {
         let read = ProxyRead {
             id: 0,
             wait_max: None,
+            is_from_older: true,
             key: key.clone(),
             request,
             max_age: is_forced.then_some(Duration::ZERO),

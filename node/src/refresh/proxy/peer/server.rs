@@ -116,6 +116,7 @@ impl CallerStream {
             fallback: read.fallback(),
             id: read.id,
             wait_max: read.wait_max_ms.map(Duration::from_millis),
+            is_from_older: false,
         };
         let mut reply = ProxiedReply::default();
         let (relayed, revision) = match self

@@ -41,6 +41,8 @@ pub struct OriginCall<'a> {
     pub read_ahead: Duration,
     /// How long the body may pause.
     pub idle_timeout: Duration,
+    /// A working origin is expected to take long, so silence is no reason to try the next endpoint.
+    pub is_slow: bool,
 }
 
 /// Decides when a call may try again.
@@ -64,6 +66,8 @@ pub struct OriginResponse {
     pub source: u64,
     /// It is a 304 for the validators of [`CallKind::Fetch`].
     pub is_confirmation: bool,
+    /// The position of the endpoint that has sent it.
+    pub endpoint: usize,
 }
 
 impl OriginResponse {
@@ -92,8 +96,9 @@ impl Http {
         let mut result = Err(FailureClass::Refused.into());
         for (tried, &place) in places.iter().enumerate() {
             let left = u32::try_from(places.len() - tried).unwrap_or(u32::MAX);
-            let sent = Box::pin(self.call_below(place, call));
-            result = if is_fetch && left > 1 {
+            let is_timed = is_fetch && left > 1 && !call.is_slow;
+            let sent = Box::pin(self.call_below(place, call, is_timed));
+            result = if is_timed {
                 let timed = tokio::time::timeout(deadline.left() / left, sent).await;
                 timed.unwrap_or(Err(FailureClass::Timeout.into()))
             } else {
@@ -108,6 +113,14 @@ impl Http {
             self.mark_down(place, failed);
         }
         result
+    }
+
+    /// Has the next calls prefer another endpoint than one whose body has broken off.
+    #[doc(hidden)]
+    pub fn note_cut_body(&self, endpoint: usize, failed: FetchFailed) {
+        if should_fail_over(failed) {
+            self.mark_down(endpoint, failed);
+        }
     }
 
     /// Returns whether a request's signature covers its body, which therefore cannot stream.
@@ -133,6 +146,7 @@ impl Http {
         &self,
         place: usize,
         call: &OriginCall<'_>,
+        is_timed: bool,
     ) -> Result<OriginResponse, FetchFailed> {
         let is_write = matches!(call.kind, CallKind::Write(_));
         let mut headers = fields::end_to_end(call.headers.clone(), |name| {
@@ -186,9 +200,16 @@ impl Http {
             times,
             source,
             is_confirmation: is_conditional && head.status == StatusCode::NOT_MODIFIED,
+            endpoint: place,
         };
-        if !call.read_ahead.is_zero() && !response.is_event_stream() {
-            let read = tokio::time::timeout(call.read_ahead, response.body.read_ahead()).await;
+        // If a body of known length stalls at its start, the next endpoint can still replace it.
+        let read_ahead = if is_timed && response.body.length().is_some() {
+            Duration::MAX
+        } else {
+            call.read_ahead
+        };
+        if !read_ahead.is_zero() && !response.is_event_stream() {
+            let read = tokio::time::timeout(read_ahead, response.body.read_ahead()).await;
             // The status of an error says more than the cut of its body, which the relay repeats.
             if let (Ok(Err(failed)), true) = (read, response.status.is_success()) {
                 return Err(failed);
