@@ -87,7 +87,7 @@ def test_stream_arrives_at_once_and_survives_a_leader_transfer(start, own_api, s
     own_api.routes["/lines"] = lambda _: (200, FRESH, lines())
     response = open_response(stack, follower.proxy_port, "/lines")
     assert response.readline() == b"first\n"
-    command = ["--endpoint", f"127.0.0.1:{leader.client_port}", "cluster", "transfer-leader", successor.name]
+    command = ["--endpoints", f"127.0.0.1:{leader.client_port}", "cluster", "transfer-leader", successor.name]
     subprocess.run([Path(leader.process.args[0]).with_name("holdfast"), *command], check=True)
     until(lambda: successor.metric("is_leader") == 1)
     moved.set()
@@ -257,13 +257,10 @@ def test_long_polls_do_not_wait_for_each_other(api, ports):
     assert call(ports[0], "/changes?since=1").body == b"none"
     # Sooner than a reader leaves a silent call.
     together = threading.Barrier(len(ports), timeout=3)
-    api.routes["/changes"] = lambda _: (200, {}, b"%d" % together.wait())
+    api.routes["/changes"] = lambda _: (200, {"Cache-Control": "no-store"}, b"%d" % together.wait())
     with ThreadPoolExecutor(len(ports)) as pool:
-        assert {poll.body for poll in pool.map(lambda port: call(port, "/changes?since=2"), ports)} == {
-            b"0",
-            b"1",
-            b"2",
-        }
+        polls = pool.map(lambda port: call(port, "/changes?since=2"), ports)
+        assert {poll.body for poll in polls} == {b"0", b"1", b"2"}
 
 
 def test_wait_for_a_private_response_does_not_use_up_a_configured_timeout(start, own_api):
