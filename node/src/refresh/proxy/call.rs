@@ -31,6 +31,8 @@ use crate::{
 
 /// Under a configured `max_concurrent`, a call that no reader waits for makes room after this long.
 const PREEMPTED_AFTER: Duration = Duration::from_secs(10);
+/// A longer gap between two observations of a call is a process pause.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
 
 /// A call that is ready to run.
 pub(super) struct CallOrder {
@@ -142,6 +144,7 @@ impl OriginCalls {
             position: claim.fills.next_position(),
             began: self.node().clock.monotonic(),
             began_at: replica.now(),
+            was_paused: false,
         };
         let permit = match call.admit() {
             Ok(permit) => permit,
@@ -283,13 +286,16 @@ impl<'a> Call<'a> {
                 pending::<()>().await;
             }
         };
+        let mut observed = Duration::ZERO;
         let (result, causes) = tokio::select! {
             biased;
             exchanged = Box::pin(exchange) => exchanged,
             () = is_unwanted, if is_disposable => return,
             never = self.watch_silence(&mut permit) => match never {},
+            never = self.observe_time(&mut observed) => match never {},
             () = self.hold(&mut turn) => (Err(FailureClass::Timeout.into()), cause::Causes::default()),
         };
+        self.was_paused = self.elapsed() > observed + PAUSE_MIN;
         Box::pin(self.conclude(result, &causes, turn, permit)).await;
     }
 
@@ -300,6 +306,17 @@ impl<'a> Call<'a> {
             self.note_silence(permit);
         }
         pending().await
+    }
+
+    /// Advances `observed` with the call's duration, until a gap shows that the process was paused.
+    async fn observe_time(&self, observed: &mut Duration) -> Infallible {
+        loop {
+            tokio::time::sleep(PAUSE_MIN / 2).await;
+            if self.elapsed() > *observed + PAUSE_MIN {
+                return pending().await;
+            }
+            *observed = self.elapsed();
+        }
     }
 
     /// Keeps a slow call from blocking the queue. Resolves if the call has to end for that.

@@ -190,7 +190,7 @@ impl Call<'_> {
             began_at: self.began_at,
             latency: self.elapsed(),
             is_conditional: false,
-            may_lag: false,
+            may_lag: self.was_paused,
         }
     }
 }

@@ -65,6 +65,8 @@ pub(super) struct Call<'a> {
     pub(super) began: Duration,
     /// In log time.
     pub(super) began_at: Millis,
+    /// This process was paused during the exchange, so the response may have waited for long in its socket.
+    pub(super) was_paused: bool,
 }
 
 impl<'a> Call<'a> {

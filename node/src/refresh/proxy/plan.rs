@@ -330,8 +330,8 @@ impl OriginCalls {
             ))
         });
         evidence.overrides_backoff = evidence.key_failure.is_some_and(|failure| match state {
-            // The origin has answered, and only the commit has failed.
-            _ if failure.is_of_commit() => true,
+            // The origin has answered, and only the commit of its response or withdrawal has failed.
+            _ if failure.is_of_commit() || failure.class == FailureClass::NoStore => true,
             Some(state) => !state.outlasts(proxy, &Fault::of_refusal(&failure, now)),
             None => !self.refuses_miss(key, request, rules, &failure),
         });

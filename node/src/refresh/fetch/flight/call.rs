@@ -41,7 +41,7 @@ pub(in crate::refresh) struct CallResult {
     pub(in crate::refresh) took: Duration,
     /// In log time.
     pub(in crate::refresh) answered_at: Millis,
-    /// It may come from a replica that lacks a notified change.
+    /// It may come from a replica that lacks a notified change, or may have waited for this paused process.
     pub(in crate::refresh) may_lag: bool,
     /// It is a proxy's copy for outages, which no waiter gets.
     pub(in crate::refresh) is_copy: bool,
