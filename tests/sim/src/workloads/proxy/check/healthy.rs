@@ -1,7 +1,7 @@
 //! The guarantees for requests that the origin would answer: no added failure, no foreign answer,
 //! and bounded age.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, io::ErrorKind::UnexpectedEof, time::Duration};
 
 use super::{CATCH_UP, Checker, Judged, RECOVERY, TRANSIT, VARIETY, Verdict};
 use crate::{
@@ -47,6 +47,11 @@ impl Checker<'_> {
                 Ok(400) => "rejection_of_another",
                 Ok(429) => "overloaded",
                 Ok(503) => "refused",
+                Err(error)
+                    if error.kind() == UnexpectedEof && self.is_cluster_disturbed(exchange) =>
+                {
+                    "cut_in_a_leader_change"
+                }
                 _ => circumstance.map_or("all_healthy", |&(name, _)| name),
             };
             self.violation("no_added_failure", kind, exchange);

@@ -110,7 +110,13 @@ impl Checker<'_> {
         );
         let is_first = timeouts.len() < TIMEOUTS_MAX
             || !(has_failed_to_connect || resembles(exchange, &timeouts));
-        let has_waited = exchange.duration() > WAIT_MAX;
+        // Once the hang has ended, a read that gets a new response has waited for a working origin.
+        let waited_until = if exchange.has_cache_status("STALE_ON_ERROR") {
+            exchange.end.time
+        } else {
+            exchange.end.time.min(hang.time.end)
+        };
+        let has_waited = waited_until > exchange.start.time + WAIT_MAX;
         let exemptions = [
             ("leader_change", self.is_cluster_disturbed(exchange)),
             ("first_readers", has_waited && is_first),
