@@ -73,13 +73,7 @@ impl Call<'_> {
             .newest
             .fetch_max(self.position, Ordering::Relaxed);
         let _committing = claim.fills.committing.acquire().await;
-        if calls.fill_term(&replica).is_none() && replica.leader_lost_for().is_none() {
-            replica.some_leader(super::ELECTION_WAIT_MAX).await;
-        }
-        let term = calls
-            .fill_term(&replica)
-            .filter(|_| !claim.fills.is_superseded(self.position));
-        let Some(term) = term else {
+        let Some(term) = self.commit_term().await else {
             return FetchOutcome::NotLeading.into();
         };
         let has_moved = self.skip_earlier_fills(exchange).await;
@@ -96,11 +90,20 @@ impl Call<'_> {
             .call
             .has_readers()
             .then(|| self.flight.reporter.waiter(|| {}));
-        let flights = &calls.flights;
-        let result = self
-            .attempt(term)
-            .fill(flights, &response, responded_at, self.rules.all)
-            .await;
+        let fill = async |term| {
+            let attempt = self.attempt(term);
+            attempt
+                .fill(&calls.flights, &response, responded_at, self.rules.all)
+                .await
+        };
+        let mut result = fill(term).await;
+        // A change of leader has dropped or fenced it. If it was applied after all, it fences its repetition.
+        if self.flight.committed().is_none()
+            && term != NO_TERM
+            && let Some(next) = self.commit_term().await.filter(|next| *next > term)
+        {
+            result = Box::pin(fill(next)).await;
+        }
         claim.fills.revisions.lock().extend(self.flight.committed());
         let Some(FlightResult { report, to_log }) = result else {
             return FetchOutcome::NotLeading.into();
@@ -109,6 +112,16 @@ impl Call<'_> {
             let _ = commit(&replica, Op::CommitFetch(failure)).await;
         }
         report
+    }
+
+    /// Returns the term to commit in, after a brief election, unless a later call has a response.
+    async fn commit_term(&self) -> Option<u64> {
+        let replica = &self.flight.replica;
+        if self.calls.fill_term(replica).is_none() && replica.leader_lost_for().is_none() {
+            replica.some_leader(super::ELECTION_WAIT_MAX).await;
+        }
+        let term = self.calls.fill_term(replica);
+        term.filter(|_| !self.claim.fills.is_superseded(self.position))
     }
 
     /// Moves the call's revision past the fills of earlier calls, as long as nothing else has changed the key.

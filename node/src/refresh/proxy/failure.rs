@@ -91,10 +91,6 @@ impl<'a> Call<'a> {
                 .failover_fetched(failure.is_none());
         }
         let is_late = self.claim.call.progress().is_silent;
-        // An unexpectedly late response shows that a hang has ended. A long poll may have begun before the hang.
-        let is_expected = || self.stored.is_none() || self.calls.state().is_slow(&self.claim.key);
-        let is_news = is_late && (fault.is_some() || !is_expected());
-        let age = if is_news { Duration::ZERO } else { took };
         let slow = &self.calls.state().slow;
         if fault.is_none() && (is_late || !slow.is_empty()) {
             slow.set(&self.claim.key, is_late.then_some(&[]));
@@ -107,8 +103,12 @@ impl<'a> Call<'a> {
         match permit {
             // An outage that has held a call for so long may be over by now.
             _ if is_late && fault.is_some_and(|fault| fault.status == 0) => {}
-            Some(permit) => self.observe(fault.as_ref(), age, causes, permit),
-            None if fault.is_none() => self.record(Observation::Answered(age)),
+            // A late error is no timeout.
+            Some(permit) if is_late && fault.is_some() => {
+                self.observe(fault.as_ref(), Duration::ZERO, causes, permit);
+            }
+            Some(permit) => self.observe(fault.as_ref(), took, causes, permit),
+            None if fault.is_none() => self.record(Observation::Answered(took)),
             None => {}
         }
     }
