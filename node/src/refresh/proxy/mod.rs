@@ -137,7 +137,9 @@ impl OriginCalls {
             let reply = self.ask_leader(read, route, needs_leader).await;
             return reply.unwrap_or(Reply::Unavailable);
         };
-        if replica.leads().is_some() {
+        // A read that returns to its call finds it here if there was no leader at first.
+        let returns = read.is_outdated && self.state().calls.running_for(read).is_some();
+        if replica.leads().is_some() || returns {
             return self.read_here(read, &replica).await;
         }
         let wait_max = match self.plan_as_follower(read, &replica, &rules).await {

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{Disposition, Fault, ProxyState, body::BodyBuffer};
+use super::{Disposition, Fault, ProxyRead, ProxyState, body::BodyBuffer};
 use crate::{
     access_times::own_key,
     refresh::{FetchOutcome, FetchReport},
@@ -151,6 +151,13 @@ impl CallTable {
             .by_key
             .get(key)
             .map_or_else(Vec::new, |known| known.calls.clone())
+    }
+
+    /// Returns the call that has sent a read's own request, unless it has ended.
+    pub(super) fn running_for(&self, read: &ProxyRead) -> Option<Arc<SharedCall>> {
+        self.of(&read.key).into_iter().find(|call| {
+            read.id != 0 && call.read_id == read.id && call.progress().outcome.is_none()
+        })
     }
 
     pub(super) fn oldest_start(&self, shard: ShardId) -> Option<Revision> {

@@ -143,17 +143,16 @@ impl Waiter<'_> {
             ..
         } = *self;
         let table = &calls.state().calls;
-        let running = table.of(&read.key);
         // A reader that does not wait only has to make sure that some call looks for a recovery.
         if terms.patience == Some(Duration::ZERO)
-            && running.iter().any(|call| !call.settled.is_cancelled())
+            && table
+                .of(&read.key)
+                .iter()
+                .any(|call| !call.settled.is_cancelled())
         {
             return Err(Fault::NOT_AWAITED);
         }
-        let own = running.into_iter().find(|call| {
-            read.id != 0 && call.read_id == read.id && call.progress().outcome.is_none()
-        });
-        if let Some(own) = own {
+        if let Some(own) = table.running_for(read) {
             return Ok(self.seat_at(own, true));
         }
         let latest = may_share.then(|| table.latest_shared(&read.key)).flatten();
