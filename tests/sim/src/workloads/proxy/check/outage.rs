@@ -23,10 +23,7 @@ impl Checker<'_> {
             return;
         }
         let earlier = self.earlier_reads(exchange);
-        if earlier.is_empty()
-            || !self.is_storable(exchange)
-            || self.origin.api.rejection(&exchange.request).is_some()
-        {
+        if earlier.is_empty() || self.origin.api.rejection(&exchange.request).is_some() {
             return;
         }
         // Each reason leaves fewer of the earlier reads that must have left a response behind.
@@ -136,7 +133,8 @@ impl Checker<'_> {
             let is_same = read.route.resource == exchange.route.resource
                 && read.end.time + TRANSIT < exchange.start.time
                 && read.request == exchange.request;
-            (is_same && !self.is_sent_narrow(read)).then_some((read, version))
+            (is_same && self.is_storable(read) && !self.is_sent_narrow(read))
+                .then_some((read, version))
         });
         reads.collect()
     }
@@ -162,7 +160,10 @@ impl Checker<'_> {
         let api = &self.origin.api;
         let endpoint = &api.endpoints[read.route.resource.endpoint];
         let has_lifetime = endpoint.cache_control.is_some() && !endpoint.lifetime.is_zero();
-        !api.is_large(&read.route) && (read.route.latency <= HARD_TIMEOUT || has_lifetime)
+        // A hang makes a quick response late too.
+        let is_late = read.route.latency > HARD_TIMEOUT
+            || (read.duration() > HARD_TIMEOUT && read.has_cache_status("fwd=bypass"));
+        !api.is_large(&read.route) && (!is_late || has_lifetime)
     }
 
     /// Returns the last time at which a PUT to the exact URL may have deleted a response for `read`.
