@@ -5,13 +5,13 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use holdfast_raft::Clock;
+use holdfast_raft::{Clock, harness::free_port_and};
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use parking_lot::Mutex;
@@ -237,8 +237,9 @@ impl Origin {
     /// Listens on a free port of 127.0.0.1 and answers every call with status 200 and the JSON
     /// `{}`.
     pub async fn start() -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let address = listener.local_addr()?;
+        // An ephemeral port may be that of another test's closed server, which its clients still call.
+        let address = free_port_and(&[])?;
+        let listener = TcpListener::bind(address).await?;
         let shared = Arc::new(Shared {
             state: Mutex::new(State::new()),
             calls: watch::Sender::new(0),

@@ -480,7 +480,7 @@ async fn export_and_import_round_trip() -> anyhow::Result<()> {
     user.done(&export).await?;
     assert_eq!(fs::read_to_string(&file)?, before);
     assert_eq!(scanned().await?, scanned_before);
-    assert_eq!(origin.calls(), 1, "nothing was asked for again");
+    assert_eq!(origin.calls(), 1, "{:#?}", origin.requests());
 
     info!("--- through a pipe, and a part of it");
     let some = user.types("export jsonl --prefix t --local").await?;
