@@ -82,6 +82,12 @@ impl CallStats {
         }
     }
 
+    /// Returns when the latest call ended, if it failed.
+    pub(crate) fn latest_if_failed(&self) -> Option<Millis> {
+        let failed_at = self.last_failure.map(|(_, at)| at);
+        failed_at.filter(|_| failed_at > self.last_success)
+    }
+
     pub(crate) fn total(&mut self, now: Millis) -> CallCounts {
         self.tally.total(STATS_WINDOW_SECONDS, now)
     }

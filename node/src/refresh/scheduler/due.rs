@@ -25,7 +25,7 @@ use super::{
 use crate::{
     policy::{Policy, Refresh, rules::Rules},
     refresh::{
-        AccessTimes, Breakers, FetchQueues, Flights, GateState, Need, NodeContext,
+        AccessTimes, Breakers, FetchQueue, FetchQueues, Flights, GateState, Need, NodeContext,
         demand::is_wanted, fetch::queue::FetchCause,
     },
 };
@@ -50,6 +50,8 @@ const PROBES_AGAIN_MS: Millis = 2_000;
 const PROBES_AGAIN_MAX_MS: Millis = 120_000;
 /// Failed keys retried per poll while the breaker is half open.
 const PROBES_PER_POLL: usize = 3;
+/// The scheduler probes a proxy's failing origin once no other call has done so for this long.
+const PROBED_FOR_MS: Millis = 10_000;
 
 pub(crate) struct Scheduler {
     node: Arc<NodeContext>,
@@ -304,6 +306,9 @@ impl Scheduler {
                     RELEASED_PER_POLL
                 }
             };
+            if is_probed_by_callers(&rules, &queue, now) {
+                continue;
+            }
             for key in queue.gate.failures.retries(now, retries) {
                 if let Some(own) = &self.node.replica_of(&key) {
                     self.refresh_if_due(&rules, own, &key);
@@ -466,12 +471,26 @@ impl Scheduler {
         let policy = rules.policy(key)?;
         let cause = match policy.refresh {
             Refresh::Always => Some(FetchCause::Always),
-            Refresh::OnAccess => self
-                .is_wanted(rules, replica, key)
-                .then_some(FetchCause::Due),
+            Refresh::OnAccess => (self.is_wanted(rules, replica, key)
+                && !self.awaits_recovery(rules, policy, replica, key))
+            .then_some(FetchCause::Due),
             Refresh::Never => None,
         };
         Some((policy, cause?))
+    }
+
+    /// Returns whether the key's last fetch has failed, and its retry waits until the origin answers a caller.
+    fn awaits_recovery(
+        &self,
+        rules: &Rules,
+        policy: &Policy,
+        replica: &Replica,
+        key: &Key,
+    ) -> bool {
+        let queue = self.queues.get(&policy.upstream);
+        is_probed_by_callers(rules, &queue, replica.now())
+            && matches!(replica.in_memory(key), InMemory::Found(view)
+                if queue.gate.failures.last(key, Some(&view)).is_some())
     }
 
     /// Counts a fetched value that has come due without a read.
@@ -501,4 +520,17 @@ impl Scheduler {
             InMemory::Unknown => self.access_times.read_at(key).is_some(),
         }
     }
+}
+
+/// Returns whether a proxy's origin is failing, and its callers' requests will show when it has recovered. No
+/// breaker holds those back, so retries would give the origin more calls than it gets without a cache.
+fn is_probed_by_callers(rules: &Rules, queue: &FetchQueue, now: Millis) -> bool {
+    let upstream = &**queue.upstream();
+    let failed_at = queue.gate.calls().latest_if_failed();
+    let mut proxies = rules.policy_set().node.proxies.iter();
+    failed_at.is_some_and(|at| now.abs_diff(at) < PROBED_FOR_MS)
+        && proxies.any(|proxy| *proxy.upstream == *upstream && !proxy.breaker_refuses_misses())
+        && !rules
+            .policies()
+            .any(|policy| *policy.upstream == *upstream && policy.refresh == Refresh::Always)
 }
