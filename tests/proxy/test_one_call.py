@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from signal import SIGKILL, SIGSTOP, SIGTERM
 
 import pytest
 from api import DEFAULTS, FRESH, call, stored, until
@@ -108,6 +109,77 @@ def test_leader_finishes_a_followers_call_before_it_stops(start, own_api):
     own_api.routes["/paid"] = respond_once_deposed
     assert call(follower.proxy_port, "/paid").body == b"paid"
     assert len(own_api.requests) == 1
+
+
+@pytest.mark.parametrize(
+    ("signal", "headers", "second_start", "rest"),
+    [
+        pytest.param(SIGKILL, FRESH, b"first\n", b"second\n", id="crash"),
+        pytest.param(SIGTERM, FRESH, b"first\n", b"second\n", id="shutdown"),
+        pytest.param(SIGSTOP, {"Cache-Control": "no-store", "ETag": '"1"'}, b"first\n", b"second\n", id="freeze"),
+        pytest.param(SIGKILL, FRESH, b"other\n", None, id="changed"),
+    ],
+)
+def test_body_outlives_its_leader_unless_it_has_changed(start, own_api, hang, stack, signal, headers, second_start, rest):
+    follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    stack.callback(leader.process.kill)
+    bodies = iter([itertools.chain([b"first\n"], map(hang, [None])), iter([second_start + b"sec", b"ond\n"])])
+    own_api.routes["/lines"] = lambda _: (200, headers, next(bodies))
+    response = open_response(stack, follower.proxy_port, "/lines")
+    assert response.readline() == b"first\n"
+    leader.process.send_signal(signal)
+    if rest:
+        assert response.read() == rest
+    else:
+        with pytest.raises(http.client.IncompleteRead) as cut:
+            response.read()
+        assert cut.value.partial == b""
+    assert len(own_api.requests) == 2
+
+
+@pytest.mark.parametrize("culprit", ["origin", "leader"])
+def test_cut_body_is_not_requested_again(start, own_api, stack, culprit):
+    follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    received = threading.Event()
+    stack.callback(received.set)
+
+    def lines():
+        yield b"first\n"
+        received.wait()
+        if culprit == "leader":
+            leader.process.kill()
+            leader.process.wait()
+        yield None
+
+    # A second call for a queue's message would consume the next one.
+    own_api.routes["/lines"] = lambda _: (200, FRESH if culprit == "origin" else {"Cache-Control": "no-store"}, lines())
+    response = open_response(stack, follower.proxy_port, "/lines")
+    assert response.readline() == b"first\n"
+    received.set()
+    with pytest.raises(http.client.IncompleteRead):
+        response.read()
+    assert len(own_api.requests) == 1
+
+
+def test_origin_that_is_down_gets_no_retries_beside_its_callers(start, own_api):
+    [node] = start({"url": own_api.url}, version=2, policies=[{"match": "api/*", "refresh": "on_access"}], **DEFAULTS)
+    port, paths = node.proxy_port, [f"/items/{number}" for number in range(5)]
+    own_api.routes |= dict.fromkeys(paths, (200, {"Cache-Control": "max-age=2"}, b"old"))
+    for path in paths:
+        stored(port, path)
+    own_api.routes |= dict.fromkeys([*paths, "/miss"], DOWN)
+    calls = {path: len(own_api.seen(path)) for path in paths}
+    assert all(call(port, path).body == b"old" for path in paths)
+    until(lambda: all(len(own_api.seen(path)) > calls[path] for path in paths))
+    before = len(own_api.requests)
+    for _ in range(10):
+        assert call(port, "/miss").status == 503
+        time.sleep(0.4)
+    assert len(own_api.requests) - before == 10
+
+    own_api.routes |= dict.fromkeys([*paths, "/miss"], (200, FRESH, b"new"))
+    assert call(port, "/miss").body == b"new"
+    until(lambda: all(cached(port, path).body == b"new" for path in paths))
 
 
 def test_caller_that_stops_reading_delays_no_other(api, ports, stack):

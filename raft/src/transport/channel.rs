@@ -32,7 +32,7 @@ pub enum ChannelPurpose {
     Bulk,
     /// Relayed watches, which may be more than one connection can carry. Each number has its own.
     Watch(usize),
-    /// A proxy's calls, one stream each. Each number has a connection of its own.
+    /// A proxy's calls, one stream for each that is in flight. Each number has a connection of its own.
     Proxy(usize),
 }
 

@@ -29,13 +29,14 @@ mod plan;
 mod recent;
 mod refresh;
 mod reply;
+mod resume;
 mod table;
 pub(super) mod turn;
 mod wait;
 
 use std::{
     ops::ControlFlow,
-    sync::{Arc, OnceLock, atomic::AtomicUsize},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -49,7 +50,12 @@ pub(crate) use self::{
     plan::StoredState,
     reply::{Disposition, Fault, ProxyRead, Relayed, Reply, StoredUse},
 };
-use self::{peer::PeerFailure, plan::KeyRules, recent::RecentKeys, table::CallTable};
+use self::{
+    peer::{PeerFailure, StreamPool},
+    plan::KeyRules,
+    recent::RecentKeys,
+    table::CallTable,
+};
 use super::{Flights, NodeContext, breaker::outage::Observation};
 use crate::upstream::FetchFailed;
 
@@ -69,7 +75,7 @@ pub(crate) struct ProxyState {
     unreachable: RecentKeys,
     /// One permit for each byte that other nodes may send ahead of this node's callers.
     credit: Arc<Semaphore>,
-    peer_streams: Arc<AtomicUsize>,
+    peer_streams: StreamPool,
     /// Has a receiver for each request of another node that this node is serving.
     served: watch::Sender<()>,
     /// Removes all responses of a URL, which may be in any shard.
@@ -91,7 +97,7 @@ impl ProxyState {
             polls: RecentKeys::new(clock.clone()),
             unreachable: RecentKeys::new(clock.clone()),
             credit: Arc::new(Semaphore::new(credit_bytes)),
-            peer_streams: Arc::default(),
+            peer_streams: StreamPool::default(),
             served: watch::Sender::new(()),
             on_withdrawal: OnceLock::new(),
         }
@@ -119,6 +125,15 @@ impl ProxyState {
 impl OriginCalls {
     /// Answers a read that this node's memory cannot answer by itself.
     pub(crate) async fn forward(&self, read: &ProxyRead) -> Reply {
+        let mut reply = self.answer(read).await;
+        if let Reply::Response { relayed, .. } = &mut reply {
+            self.make_resumable(relayed, read);
+        }
+        reply
+    }
+
+    /// Chooses the node that calls the origin, and waits for its reply.
+    async fn answer(&self, read: &ProxyRead) -> Reply {
         let rules = self.node().rules.load_full();
         let route = self.node().replicas.route(&read.key);
         let Some((route, rules)) = route.zip(KeyRules::of(&rules, &read.key)) else {

@@ -63,6 +63,8 @@ pub(crate) struct Relayed {
     pub(crate) stream: Option<BodyStream>,
     /// The origin has sent the whole body, even if it comes as a stream from another node.
     pub(crate) is_complete: bool,
+    /// The stream comes from another node.
+    pub(super) is_from_leader: bool,
     pub(crate) disposition: Disposition,
     pub(crate) age_ms: Millis,
 }
@@ -111,6 +113,7 @@ impl Relayed {
             response,
             stream: None,
             is_complete: true,
+            is_from_leader: false,
             disposition,
             age_ms: 0,
         }

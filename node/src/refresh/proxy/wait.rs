@@ -446,6 +446,7 @@ impl Received {
             response: self.response.clone(),
             stream: self.body.clone().map(|body| body.stream(is_own)),
             is_complete: self.body.is_none(),
+            is_from_leader: false,
             disposition: self.disposition,
             age_ms: self.age_ms,
         }

@@ -1,21 +1,14 @@
 //! The end of the stream on the caller's node.
 
-use std::{
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use holdfast_proto::{
     Key,
     peer::{
-        CallOriginRequest, CallOriginResponse, ProxiedRead, ProxiedReply,
-        call_origin_request::Request, call_origin_response::Response,
+        CallOriginRequest, ProxiedRead, ProxiedReply, call_origin_request::Request,
+        call_origin_response::Response,
     },
     v1::FailureClass,
 };
@@ -23,13 +16,14 @@ use holdfast_raft::{CallError, Leader, Route};
 use rand::seq::IteratorRandom as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Streaming};
+use tonic::Code;
 
-use super::{FREE_BYTES, KEEPALIVE_INTERVAL, PeerFailure};
+use super::{FREE_BYTES, KEEPALIVE_INTERVAL, PeerFailure, pool::PeerStream};
 use crate::{
     policy::millis,
     refresh::proxy::{
-        Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply, plan::KeyRules, turn::Turn,
+        Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply, plan::KeyRules,
+        resume::LEADER_LOST, turn::Turn,
     },
     telemetry::trace,
     upstream::{
@@ -38,8 +32,6 @@ use crate::{
     },
 };
 
-/// Below a peer's limit of streams on one connection.
-const STREAMS_PER_CONNECTION: usize = 1_800;
 /// How long a node may be silent, once it no longer leads.
 const DEPOSED_SILENCE_MAX: Duration = Duration::from_millis(700);
 /// How long it may be silent in any case.
@@ -47,22 +39,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// The most credit that one body has.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
 
-/// An open stream to the leader.
-pub(in crate::refresh::proxy) struct PeerStream {
-    /// Carries the credits.
-    requests: mpsc::Sender<CallOriginRequest>,
-    responses: Streaming<CallOriginResponse>,
-    _count: StreamCount,
-}
-
 /// A turn under the limits, which ends on drop.
 #[expect(dead_code, reason = "the fields are guards")]
 pub(in crate::refresh::proxy) enum ClusterTurn {
     Here(Turn),
     AtLeader(Box<PeerStream>),
 }
-
-struct StreamCount(Arc<AtomicUsize>);
 
 /// Grants credit as the caller takes the body. The window grows while the node's budget allows.
 struct BodyReceiver {
@@ -94,18 +76,20 @@ impl OriginCalls {
             wait_max_ms: read.wait_max.map(millis),
         });
         let (reply, stream) = self.exchange(route, leader, request).await?;
+        let body = if reply.has_chunks {
+            Some(self.receive_body(stream, reply.disposition() == Disposition::Stored))
+        } else {
+            self.state().peer_streams.put(route.shard(), stream);
+            None
+        };
         let revision = (reply.revision > 0).then_some(reply.revision);
-        let relayed = StoredResponse::decode(&reply.response).map(|response| {
-            let is_stored = reply.disposition() == Disposition::Stored;
-            Relayed {
-                response,
-                stream: reply
-                    .has_chunks
-                    .then(|| self.receive_body(stream, is_stored)),
-                is_complete: reply.is_complete,
-                disposition: reply.disposition(),
-                age_ms: reply.age_ms,
-            }
+        let relayed = StoredResponse::decode(&reply.response).map(|response| Relayed {
+            response,
+            stream: body,
+            is_from_leader: true,
+            is_complete: reply.is_complete,
+            disposition: reply.disposition(),
+            age_ms: reply.age_ms,
         });
         Ok(match (reply.selection, reply.fault, relayed) {
             (Some(selection), ..) => Reply::OtherVariant(selection.into()),
@@ -174,26 +158,10 @@ impl OriginCalls {
         leader: Leader,
         request: Request,
     ) -> Result<(ProxiedReply, PeerStream), PeerFailure> {
-        let peers = self.node().replicas.peers().ok_or(PeerFailure::Lost)?;
-        let streams = self.state().peer_streams.clone();
-        let connection = streams.fetch_add(1, Ordering::Relaxed) / STREAMS_PER_CONNECTION;
-        let count = StreamCount(streams);
-        let (requests, sent) = mpsc::channel(1);
-        let first = CallOriginRequest {
-            header: Some(route.header(leader.id)),
-            request: Some(request),
-        };
-        let sent = stream::iter([first]).chain(ReceiverStream::new(sent));
-        let opened = peers.open_origin_call(leader.id, connection, sent);
-        let mut responses = match self.while_alive(route, leader, opened).await? {
-            Ok(responses) => responses,
-            Err(CallError::Refused(status)) if status.code() == Code::Unimplemented => {
-                return Err(PeerFailure::OlderRelease);
-            }
-            Err(_) => return Err(PeerFailure::Lost),
-        };
+        let mut stream = self.send(route, leader, request).await?;
         loop {
-            let message = self.while_alive(route, leader, responses.message()).await?;
+            let message = stream.responses.message();
+            let message = self.while_alive(route, leader, message).await?;
             match message.ok().flatten().ok_or(PeerFailure::Lost)?.response {
                 Some(Response::Reply(reply))
                     if reply.fault.is_some_and(|fault| fault.not_leader) =>
@@ -205,18 +173,49 @@ impl OriginCalls {
                 {
                     return Err(PeerFailure::Lost);
                 }
-                Some(Response::Reply(reply)) => {
-                    return Ok((
-                        reply,
-                        PeerStream {
-                            requests,
-                            responses,
-                            _count: count,
-                        },
-                    ));
-                }
+                Some(Response::Reply(reply)) => return Ok((reply, stream)),
                 _ => {}
             }
+        }
+    }
+
+    /// Sends a request on an idle stream, or on a new one.
+    async fn send(
+        &self,
+        route: &Route,
+        leader: Leader,
+        request: Request,
+    ) -> Result<PeerStream, PeerFailure> {
+        let pool = &self.state().peer_streams;
+        let now = self.node().clock.monotonic();
+        let mut message = CallOriginRequest {
+            header: None,
+            request: Some(request),
+        };
+        if let Some(idle) = pool.take(route.shard(), leader, now) {
+            match idle.requests.try_send(message) {
+                Ok(()) => return Ok(idle),
+                Err(closed) => message = closed.into_inner(),
+            }
+        }
+        message.header = Some(route.header(leader.id));
+        let peers = self.node().replicas.peers().ok_or(PeerFailure::Lost)?;
+        let place = pool.place_for_new();
+        let (requests, later) = mpsc::channel(1);
+        let sent = stream::iter([message]).chain(ReceiverStream::new(later));
+        let opened = Box::pin(peers.open_origin_call(leader.id, place.connection, sent));
+        match self.while_alive(route, leader, opened).await? {
+            Ok(responses) => Ok(PeerStream {
+                requests,
+                responses,
+                leader,
+                opened_at: now,
+                _place: place,
+            }),
+            Err(CallError::Refused(status)) if status.code() == Code::Unimplemented => {
+                Err(PeerFailure::OlderRelease)
+            }
+            Err(_) => Err(PeerFailure::Lost),
         }
     }
 
@@ -287,14 +286,9 @@ impl BodyReceiver {
                 self.taken += chunk.len();
                 Ok(Some((chunk, self)))
             }
-            Some(Response::End(_)) => Ok(None),
-            _ => Err(FailureClass::Incomplete.into()),
+            Some(Response::End(true)) => Ok(None),
+            Some(_) => Err(FailureClass::Incomplete.into()),
+            None => Err(LEADER_LOST.into()),
         }
-    }
-}
-
-impl Drop for StreamCount {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::{FREE_BYTES, KEEPALIVE_INTERVAL};
+use super::{FREE_BYTES, KEEPALIVE_INTERVAL, REUSED_FOR};
 use crate::{
     refresh::proxy::{Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply, plan::KeyRules},
     telemetry::trace,
@@ -24,10 +24,12 @@ use crate::{
 
 /// The largest chunk of a body in one message.
 const CHUNK_BYTES_MAX: usize = 128 << 10;
+/// Leaves ample time for a request that the other node has sent at the last moment.
+const IDLE_MAX: Duration = REUSED_FOR.saturating_mul(3);
 
 pub(crate) type CallOriginStream = ReceiverStream<Result<CallOriginResponse, Status>>;
 
-/// The stream of one request of another node.
+/// A stream of another node's requests.
 struct CallerStream {
     calls: OriginCalls,
     replica: Arc<Replica>,
@@ -36,7 +38,7 @@ struct CallerStream {
 }
 
 impl OriginCalls {
-    /// Serves another node's request until it is answered, or that node closes the stream.
+    /// Serves another node's requests in turn, until that node closes the stream or leaves it idle.
     pub(crate) fn serve(
         &self,
         replica: Arc<Replica>,
@@ -51,30 +53,18 @@ impl OriginCalls {
             requests,
             responses,
         };
-        let serve = async move {
-            match first.request {
-                _ if caller.replica.leads().is_none() => {
-                    caller
-                        .refuse(FetchRefused {
-                            not_leader: true,
-                            ..FetchRefused::default()
-                        })
-                        .await
-                }
-                Some(Request::Read(read)) => {
-                    let trace = trace::of_question(&read.traceparent);
-                    trace.within(caller.serve_read(read)).await
-                }
-                Some(Request::Turn(url)) => caller.serve_turn(Key::new(url).ok()).await,
-                Some(Request::Credit(_)) | None => None,
-            }
-        };
-        let served = self.state().served.subscribe();
         self.node().spawn("answer proxy", async move {
-            let _served = served;
+            let serve = async {
+                let mut request = first.request;
+                loop {
+                    caller.answer(request?).await?;
+                    let next = tokio::time::timeout(IDLE_MAX, caller.requests.message());
+                    request = next.await.ok()?.ok()??.request;
+                }
+            };
             tokio::select! {
                 biased;
-                _ = serve => {}
+                None::<()> = serve => {}
                 () = closed.closed() => {}
             }
         });
@@ -98,6 +88,26 @@ impl OriginCalls {
 }
 
 impl CallerStream {
+    /// Returns `None` if the stream takes no further request.
+    async fn answer(&mut self, request: Request) -> Option<()> {
+        let _served = self.calls.state().served.subscribe();
+        match request {
+            Request::Credit(_) => None,
+            _ if self.replica.leads().is_none() => {
+                let refusal = FetchRefused {
+                    not_leader: true,
+                    ..FetchRefused::default()
+                };
+                self.refuse(refusal).await
+            }
+            Request::Read(read) => {
+                let trace = trace::of_question(&read.traceparent);
+                trace.within(self.serve_read(read)).await
+            }
+            Request::Turn(url) => self.serve_turn(Key::new(url).ok()).await,
+        }
+    }
+
     async fn serve_read(&mut self, read: ProxiedRead) -> Option<()> {
         let key = Key::new(read.key.clone()).ok();
         let accepted = key.zip(ProxyRequest::decode(&read.request));
@@ -147,7 +157,10 @@ impl CallerStream {
             FREE_BYTES
         };
         self.send(Some(Response::Reply(reply))).await?;
-        self.send_body(body?, credit).await
+        match body {
+            Some(body) => self.send_body(body, credit).await,
+            None => Some(()),
+        }
     }
 
     /// Holds a turn until the other node closes the stream.
@@ -167,12 +180,18 @@ impl CallerStream {
             .await?;
         // The other node may freeze while it has the turn.
         let _ = tokio::time::timeout(rules.proxy.response_timeout, self.requests.message()).await;
-        Some(())
+        None
     }
 
     async fn send_body(&mut self, mut body: BodyStream, mut credit: usize) -> Option<()> {
         while let Some(chunk) = body.next().await {
-            let mut chunk = chunk.ok()?;
+            let Ok(mut chunk) = chunk else {
+                // A node that stops cuts its own calls short, and the other node can then resume the body.
+                if !self.calls.node().tasks.stopping().is_cancelled() {
+                    self.send(Some(Response::End(false))).await;
+                }
+                return None;
+            };
             while !chunk.is_empty() {
                 while credit == 0 {
                     let Request::Credit(more) = self.requests.message().await.ok()??.request?
