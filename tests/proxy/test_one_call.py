@@ -9,7 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from signal import SIGKILL, SIGSTOP, SIGTERM
+from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 
 import pytest
 from api import DEFAULTS, FRESH, call, stored, until
@@ -120,7 +120,9 @@ def test_leader_finishes_a_followers_call_before_it_stops(start, own_api):
         pytest.param(SIGKILL, FRESH, b"other\n", None, id="changed"),
     ],
 )
-def test_body_outlives_its_leader_unless_it_has_changed(start, own_api, hang, stack, signal, headers, second_start, rest):
+def test_body_outlives_its_leader_unless_it_has_changed(
+    start, own_api, hang, stack, signal, headers, second_start, rest
+):
     follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
     stack.callback(leader.process.kill)
     bodies = iter([itertools.chain([b"first\n"], map(hang, [None])), iter([second_start + b"sec", b"ond\n"])])
@@ -158,6 +160,21 @@ def test_cut_body_is_not_requested_again(start, own_api, stack, culprit):
     received.set()
     with pytest.raises(http.client.IncompleteRead):
         response.read()
+    assert len(own_api.requests) == 1
+
+
+@pytest.mark.parametrize("size", [100, MIB])
+def test_follower_gets_a_response_that_is_deleted_before_it_can_read_it(start, own_api, stack, size):
+    follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    pool = stack.enter_context(ThreadPoolExecutor(1))
+    stack.callback(follower.process.send_signal, SIGCONT)
+    own_api.routes["/gone"] = lambda _: follower.freeze() or (200, FRESH, b"x" * size)
+    response = pool.submit(call, follower.proxy_port, "/gone")
+    until(lambda: cached(leader.proxy_port, "/gone").status == 200)
+    call(leader.client_port, "/v1/kv/api/gone", "DELETE")
+    assert cached(leader.proxy_port, "/gone").status == 504
+    follower.process.send_signal(SIGCONT)
+    assert response.result().body == b"x" * size
     assert len(own_api.requests) == 1
 
 

@@ -166,6 +166,17 @@ impl<'a> CachedRead<'a> {
                 self.is_outdated |= served.is_none() && *self.lookup.key() == read.key;
                 Ok(step(served))
             }
+            Reply::Filled { revision, held } => {
+                if let Ok(Some(served)) = self.serve_at(revision, fetched, operation).await {
+                    return Ok(ControlFlow::Break(served));
+                }
+                let Some(relayed) = Box::pin(held.fetch()).await else {
+                    self.is_outdated = true;
+                    return Ok(ControlFlow::Continue(()));
+                };
+                self.lookup.follow(Some(revision)).await;
+                self.relay(relayed, &read, passed_over, operation).await
+            }
             Reply::Response { relayed, revision } => {
                 if let Some(revision) = revision
                     && relayed.disposition == Disposition::Stored

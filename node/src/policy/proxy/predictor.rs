@@ -15,6 +15,14 @@ impl ProxySettings {
         self.unshared.contains(key)
     }
 
+    /// Learns that a key's latest response is kept.
+    pub(crate) fn predict_shared(&self, key: &[u8]) {
+        if self.is_unshared(key) {
+            self.unshared.remove((key, TOO_LARGE));
+            self.unshared.remove(key);
+        }
+    }
+
     /// Learns from what has become of a key's latest response. `bytes_max` is the most that is stored.
     pub(crate) fn predict(
         &self,
@@ -29,7 +37,7 @@ impl ProxySettings {
         let (is_unshared, is_large) = match (disposition, response.status) {
             // The stored copy predicts its successors.
             (Disposition::Unspecified | Disposition::Stored | Disposition::Copied, _) => {
-                (false, false)
+                return self.predict_shared(key);
             }
             // A later request must be sent without its range or validators, to renew what is stored.
             (Disposition::Unshared, StatusCode::PARTIAL_CONTENT | StatusCode::NOT_MODIFIED)

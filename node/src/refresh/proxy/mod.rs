@@ -180,7 +180,7 @@ impl OriginCalls {
             && !needs_leader
             && let Some(second) = self.ask_leader(read, route, !read.has_stored).await
         {
-            if matches!(second, Reply::Response { .. }) {
+            if matches!(second, Reply::Response { .. } | Reply::Filled { .. }) {
                 self.state().unreachable.set(upstream, Some(&[]));
             }
             return second;
@@ -229,7 +229,7 @@ impl OriginCalls {
     /// Records the leader's call as this node's own, so that it has to find a hang only once.
     fn learn_from(&self, reply: &Reply, read: &ProxyRead, rules: &KeyRules<'_>, took: Duration) {
         let observation = match reply {
-            Reply::Response { .. } => Some(Observation::Answered(took)),
+            Reply::Response { .. } | Reply::Filled { .. } => Some(Observation::Answered(took)),
             Reply::Failed { fault, .. } if fault.is_called => match fault.class {
                 // A read without a stored response may be a long poll.
                 FailureClass::Timeout => read.has_stored.then_some(Observation::Unanswered(took)),

@@ -8,6 +8,7 @@ pub(crate) use holdfast_proto::peer::{
 use holdfast_proto::{Key, Revision, reason, timeline::Millis, v1::FailureClass};
 use http::header::RANGE;
 
+use super::peer::HeldResponse;
 use crate::{
     error::{Error, UpstreamFailure},
     refresh::{Failure, is_outage_status},
@@ -39,6 +40,11 @@ pub(crate) enum Reply {
     Stored {
         revision: Revision,
         is_fetched: bool,
+    },
+    /// The leader has stored the response to this read, and holds it in case the entry cannot be read.
+    Filled {
+        revision: Revision,
+        held: HeldResponse,
     },
     Response {
         relayed: Relayed,

@@ -86,8 +86,10 @@ impl ResumableBody {
 
     /// Repeats the request. Returns the bytes that the caller lacks, unless the response has changed.
     async fn rest(self: Box<Self>) -> Option<BodyStream> {
-        let Reply::Response { relayed, .. } = self.calls.answer(&self.read).await else {
-            return None;
+        let relayed = match self.calls.answer(&self.read).await {
+            Reply::Response { relayed, .. } => relayed,
+            Reply::Filled { held, .. } => held.fetch().await?,
+            _ => return None,
         };
         if !is_same_head(&self.head, &relayed) {
             return None;

@@ -39,6 +39,14 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// The most credit that one body has.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
 
+/// A response that the leader has stored. It sends that only on request, because this node usually has it already.
+pub(crate) struct HeldResponse {
+    calls: OriginCalls,
+    stream: Option<Box<PeerStream>>,
+    /// An idle stream would keep too much memory on the leader.
+    is_large: bool,
+}
+
 /// A turn under the limits, which ends on drop.
 #[expect(dead_code, reason = "the fields are guards")]
 pub(in crate::refresh::proxy) enum ClusterTurn {
@@ -48,7 +56,7 @@ pub(in crate::refresh::proxy) enum ClusterTurn {
 
 /// Grants credit as the caller takes the body. The window grows while the node's budget allows.
 struct BodyReceiver {
-    stream: PeerStream,
+    stream: Box<PeerStream>,
     budget: Arc<Semaphore>,
     permits: Vec<OwnedSemaphorePermit>,
     window: usize,
@@ -76,21 +84,21 @@ impl OriginCalls {
             wait_max_ms: read.wait_max.map(millis),
         });
         let (reply, stream) = self.exchange(route, leader, request).await?;
-        let body = if reply.has_chunks {
-            Some(self.receive_body(stream, reply.disposition() == Disposition::Stored))
-        } else {
-            self.state().peer_streams.put(route.shard(), stream);
-            None
-        };
+        if reply.disposition() == Disposition::Stored {
+            if let Some(proxy) = self.node().rules.load().policy_set().proxy_of(&read.key) {
+                proxy.predict_shared(&read.key);
+            }
+            return Ok(Reply::Filled {
+                revision: reply.revision,
+                held: HeldResponse {
+                    calls: self.clone(),
+                    stream: Some(stream),
+                    is_large: reply.has_chunks,
+                },
+            });
+        }
         let revision = (reply.revision > 0).then_some(reply.revision);
-        let relayed = StoredResponse::decode(&reply.response).map(|response| Relayed {
-            response,
-            stream: body,
-            is_from_leader: true,
-            is_complete: reply.is_complete,
-            disposition: reply.disposition(),
-            age_ms: reply.age_ms,
-        });
+        let relayed = self.receive(&reply, stream);
         Ok(match (reply.selection, reply.fault, relayed) {
             (Some(selection), ..) => Reply::OtherVariant(selection.into()),
             (_, Some(fault), relayed) => Reply::Failed {
@@ -141,7 +149,7 @@ impl OriginCalls {
                 .exchange(route, leader, Request::Turn(url.clone().into()))
                 .await
         {
-            let granted = ClusterTurn::AtLeader(Box::new(stream));
+            let granted = ClusterTurn::AtLeader(stream);
             return reply.fault.map_or(Ok(granted), |fault| Err(fault.into()));
         }
         let mut turn = self.turn(rules, None).await?;
@@ -157,7 +165,7 @@ impl OriginCalls {
         route: &Route,
         leader: Leader,
         request: Request,
-    ) -> Result<(ProxiedReply, PeerStream), PeerFailure> {
+    ) -> Result<(ProxiedReply, Box<PeerStream>), PeerFailure> {
         let mut stream = self.send(route, leader, request).await?;
         loop {
             let message = stream.responses.message();
@@ -185,7 +193,7 @@ impl OriginCalls {
         route: &Route,
         leader: Leader,
         request: Request,
-    ) -> Result<PeerStream, PeerFailure> {
+    ) -> Result<Box<PeerStream>, PeerFailure> {
         let pool = &self.state().peer_streams;
         let now = self.node().clock.monotonic();
         let mut message = CallOriginRequest {
@@ -205,13 +213,14 @@ impl OriginCalls {
         let sent = stream::iter([message]).chain(ReceiverStream::new(later));
         let opened = Box::pin(peers.open_origin_call(leader.id, place.connection, sent));
         match self.while_alive(route, leader, opened).await? {
-            Ok(responses) => Ok(PeerStream {
+            Ok(responses) => Ok(Box::new(PeerStream {
                 requests,
                 responses,
+                shard: route.shard(),
                 leader,
                 opened_at: now,
                 _place: place,
-            }),
+            })),
             Err(CallError::Refused(status)) if status.code() == Code::Unimplemented => {
                 Err(PeerFailure::OlderRelease)
             }
@@ -243,16 +252,58 @@ impl OriginCalls {
         }
     }
 
-    /// The leader sends a stored body only on request, because this node usually has it already.
-    fn receive_body(&self, stream: PeerStream, is_stored: bool) -> BodyStream {
+    /// Returns the reply's response, whose body may follow on the stream.
+    fn receive(&self, reply: &ProxiedReply, stream: Box<PeerStream>) -> Option<Relayed> {
+        let body = if reply.has_chunks {
+            Some(self.receive_body(stream))
+        } else {
+            self.state().peer_streams.put(stream);
+            None
+        };
+        Some(Relayed {
+            response: StoredResponse::decode(&reply.response)?,
+            stream: body,
+            is_from_leader: true,
+            is_complete: reply.is_complete,
+            disposition: reply.disposition(),
+            age_ms: reply.age_ms,
+        })
+    }
+
+    fn receive_body(&self, stream: Box<PeerStream>) -> BodyStream {
         let receiver = BodyReceiver {
             stream,
             budget: self.state().credit.clone(),
             permits: Vec::new(),
             window: FREE_BYTES,
-            taken: if is_stored { FREE_BYTES } else { 0 },
+            taken: 0,
         };
         stream::try_unfold(receiver, BodyReceiver::next).boxed()
+    }
+}
+
+impl HeldResponse {
+    /// Returns `None` if the leader is lost.
+    pub(crate) async fn fetch(mut self) -> Option<Relayed> {
+        let mut stream = self.stream.take()?;
+        let credit = CallOriginRequest {
+            header: None,
+            request: Some(Request::Credit(FREE_BYTES as u64)),
+        };
+        stream.requests.send(credit).await.ok()?;
+        let message = tokio::time::timeout(SILENCE_MAX, stream.responses.message());
+        match message.await.ok()?.ok()??.response? {
+            Response::Reply(reply) => self.calls.receive(&reply, stream),
+            Response::Chunk(_) | Response::End(_) => None,
+        }
+    }
+}
+
+impl Drop for HeldResponse {
+    fn drop(&mut self) {
+        if let Some(stream) = self.stream.take_if(|_| !self.is_large) {
+            self.calls.state().peer_streams.put(stream);
+        }
     }
 }
 

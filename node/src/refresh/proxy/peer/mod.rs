@@ -13,7 +13,7 @@ use std::time::Duration;
 use holdfast_proto::peer::FetchRefused;
 
 pub(super) use self::pool::StreamPool;
-pub(crate) use self::server::CallOriginStream;
+pub(crate) use self::{client::HeldResponse, server::CallOriginStream};
 use super::Fault;
 use crate::{policy::millis, upstream::http::reverse::READ_AHEAD_BYTES};
 

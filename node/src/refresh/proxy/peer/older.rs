@@ -198,7 +198,9 @@ impl OriginCalls {
         };
         let mut times = None;
         let (outcome, relayed) = match reply {
-            Reply::Stored { revision, .. } => (FetchOutcome::Committed { revision }, None),
+            Reply::Stored { revision, .. } | Reply::Filled { revision, .. } => {
+                (FetchOutcome::Committed { revision }, None)
+            }
             Reply::Response { relayed, revision } => {
                 times = Some(FetchTimes {
                     fetched_at: began_at,

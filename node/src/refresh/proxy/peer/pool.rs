@@ -26,7 +26,7 @@ const IDLE_PER_SHARD_MAX: usize = 256;
 
 #[derive(Default)]
 pub(in crate::refresh::proxy) struct StreamPool {
-    idle: Mutex<HashMap<ShardId, VecDeque<PeerStream>>>,
+    idle: Mutex<HashMap<ShardId, VecDeque<Box<PeerStream>>>>,
     open: Arc<AtomicUsize>,
 }
 
@@ -34,6 +34,7 @@ pub(in crate::refresh::proxy) struct StreamPool {
 pub(in crate::refresh::proxy) struct PeerStream {
     pub(super) requests: mpsc::Sender<CallOriginRequest>,
     pub(super) responses: Streaming<CallOriginResponse>,
+    pub(super) shard: ShardId,
     pub(super) leader: Leader,
     /// On the monotonic clock.
     pub(super) opened_at: Duration,
@@ -49,7 +50,12 @@ pub(super) struct StreamPlace {
 
 impl StreamPool {
     /// Takes an idle stream, and closes those before it that are too old or go to another leader.
-    pub(super) fn take(&self, shard: ShardId, leader: Leader, now: Duration) -> Option<PeerStream> {
+    pub(super) fn take(
+        &self,
+        shard: ShardId,
+        leader: Leader,
+        now: Duration,
+    ) -> Option<Box<PeerStream>> {
         loop {
             let stream = self.idle.lock().get_mut(&shard)?.pop_front()?;
             if stream.leader == leader && now < stream.opened_at + REUSED_FOR {
@@ -59,9 +65,9 @@ impl StreamPool {
     }
 
     /// Keeps a stream whose request has been answered in full.
-    pub(super) fn put(&self, shard: ShardId, stream: PeerStream) {
+    pub(super) fn put(&self, stream: Box<PeerStream>) {
         let mut idle = self.idle.lock();
-        let streams = idle.entry(shard).or_default();
+        let streams = idle.entry(stream.shard).or_default();
         if streams.len() < IDLE_PER_SHARD_MAX {
             streams.push_back(stream);
         }

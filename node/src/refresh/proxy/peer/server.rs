@@ -9,23 +9,24 @@ use holdfast_proto::{
         CallOriginRequest, CallOriginResponse, FetchRefused, ProxiedRead, ProxiedReply,
         call_origin_request::Request, call_origin_response::Response,
     },
+    timeline::Millis,
 };
 use holdfast_raft::Replica;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::{FREE_BYTES, KEEPALIVE_INTERVAL, REUSED_FOR};
+use super::{FREE_BYTES, KEEPALIVE_INTERVAL};
 use crate::{
     refresh::proxy::{Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply, plan::KeyRules},
     telemetry::trace,
-    upstream::http::reverse::{BodyStream, ProxyRequest},
+    upstream::http::reverse::{BodyStream, ProxyRequest, StoredResponse},
 };
 
 /// The largest chunk of a body in one message.
 const CHUNK_BYTES_MAX: usize = 128 << 10;
-/// Leaves ample time for a request that the other node has sent at the last moment.
-const IDLE_MAX: Duration = REUSED_FOR.saturating_mul(3);
+/// Leaves a node that lags the time to ask for a held response.
+const IDLE_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) type CallOriginStream = ReceiverStream<Result<CallOriginResponse, Status>>;
 
@@ -35,6 +36,8 @@ struct CallerStream {
     replica: Arc<Replica>,
     requests: Streaming<CallOriginRequest>,
     responses: mpsc::Sender<Result<CallOriginResponse, Status>>,
+    /// The stored response to the last read and its age, which the other node may ask for.
+    held: Option<(StoredResponse, Millis)>,
 }
 
 impl OriginCalls {
@@ -52,6 +55,7 @@ impl OriginCalls {
             replica,
             requests,
             responses,
+            held: None,
         };
         self.node().spawn("answer proxy", async move {
             let serve = async {
@@ -91,8 +95,17 @@ impl CallerStream {
     /// Returns `None` if the stream takes no further request.
     async fn answer(&mut self, request: Request) -> Option<()> {
         let _served = self.calls.state().served.subscribe();
+        let held = self.held.take();
         match request {
-            Request::Credit(_) => None,
+            Request::Credit(_) => {
+                let (response, age_ms) = held?;
+                let relayed = Relayed {
+                    age_ms,
+                    ..Relayed::whole(response, Disposition::Stored)
+                };
+                self.send_reply(ProxiedReply::default(), Some(relayed))
+                    .await
+            }
             _ if self.replica.leads().is_none() => {
                 let refusal = FetchRefused {
                     not_leader: true,
@@ -134,7 +147,9 @@ impl CallerStream {
             .await
         {
             Reply::Unavailable => return self.refuse_unknown().await,
-            Reply::Stored { revision, .. } => (None, Some(revision)),
+            Reply::Stored { revision, .. } | Reply::Filled { revision, .. } => {
+                (None, Some(revision))
+            }
             Reply::Response { relayed, revision } => (Some(relayed), revision),
             Reply::OtherVariant(selection) => {
                 reply.selection = Some(selection.into());
@@ -150,15 +165,26 @@ impl CallerStream {
             }
         };
         reply.revision = revision.unwrap_or(0);
+        match relayed {
+            Some(relayed) if relayed.disposition == Disposition::Stored => {
+                reply.set_disposition(Disposition::Stored);
+                reply.has_chunks = relayed.response.body.len() > FREE_BYTES;
+                self.held = Some((relayed.response, relayed.age_ms));
+                self.send_reply(reply, None).await
+            }
+            relayed => self.send_reply(reply, relayed).await,
+        }
+    }
+
+    async fn send_reply(
+        &mut self,
+        mut reply: ProxiedReply,
+        relayed: Option<Relayed>,
+    ) -> Option<()> {
         let body = relayed.and_then(|relayed| describe(relayed, &mut reply));
-        let credit = if reply.disposition() == Disposition::Stored {
-            0
-        } else {
-            FREE_BYTES
-        };
         self.send(Some(Response::Reply(reply))).await?;
         match body {
-            Some(body) => self.send_body(body, credit).await,
+            Some(body) => self.send_body(body).await,
             None => Some(()),
         }
     }
@@ -183,7 +209,8 @@ impl CallerStream {
         None
     }
 
-    async fn send_body(&mut self, mut body: BodyStream, mut credit: usize) -> Option<()> {
+    async fn send_body(&mut self, mut body: BodyStream) -> Option<()> {
+        let mut credit = FREE_BYTES;
         while let Some(chunk) = body.next().await {
             let Ok(mut chunk) = chunk else {
                 // A node that stops cuts its own calls short, and the other node can then resume the body.
