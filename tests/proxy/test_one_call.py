@@ -17,6 +17,7 @@ from api import DEFAULTS, FRESH, call, stored, until
 # Longer than the default `fetch_timeout`.
 SLOW = 4.5
 DOWN = (503, {}, b"down")
+TAGGED = {"Cache-Control": "no-store", "ETag": '"1"'}
 MIB = 1 << 20
 
 
@@ -112,21 +113,24 @@ def test_leader_finishes_a_followers_call_before_it_stops(start, own_api):
 
 
 @pytest.mark.parametrize(
-    ("signal", "headers", "second_start", "rest"),
+    ("signal", "headers", "second", "rest"),
     [
-        pytest.param(SIGKILL, FRESH, b"first\n", b"second\n", id="crash"),
-        pytest.param(SIGTERM, FRESH, b"first\n", b"second\n", id="shutdown"),
-        pytest.param(SIGSTOP, {"Cache-Control": "no-store", "ETag": '"1"'}, b"first\n", b"second\n", id="freeze"),
-        pytest.param(SIGKILL, FRESH, b"other\n", None, id="changed"),
+        pytest.param(SIGKILL, FRESH, ({}, b"first\n"), b"second\n", id="crash"),
+        pytest.param(SIGTERM, FRESH, ({}, b"first\n"), b"second\n", id="shutdown"),
+        pytest.param(SIGSTOP, TAGGED, ({"X-Served-By": "b"}, b"first\n"), b"second\n", id="freeze"),
+        pytest.param(SIGKILL, FRESH, ({}, b"other\n"), None, id="other-body"),
+        pytest.param(SIGKILL, FRESH | {"X-Checksum": "1"}, ({"X-Checksum": "2"}, b"first\n"), None, id="other-head"),
     ],
 )
-def test_body_outlives_its_leader_unless_it_has_changed(
-    start, own_api, hang, stack, signal, headers, second_start, rest
-):
+def test_body_outlives_its_leader_unless_it_has_changed(start, own_api, hang, stack, signal, headers, second, rest):
     follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
     stack.callback(leader.process.kill)
-    bodies = iter([itertools.chain([b"first\n"], map(hang, [None])), iter([second_start + b"sec", b"ond\n"])])
-    own_api.routes["/lines"] = lambda _: (200, headers, next(bodies))
+    second_headers, second_start = second
+    responses = [
+        (200, headers, itertools.chain([b"first\n"], map(hang, [None]))),
+        (200, headers | second_headers, iter([second_start + b"sec", b"ond\n"])),
+    ]
+    own_api.routes["/lines"] = lambda _: responses.pop(0)
     response = open_response(stack, follower.proxy_port, "/lines")
     assert response.readline() == b"first\n"
     leader.process.send_signal(signal)

@@ -1,14 +1,12 @@
 //! Continues a body whose leader is lost while it relays it, from a second call.
 //!
-//! Bytes that a caller has cannot be taken back, so the second response must begin with exactly those.
-//! The caller then gets that response's body. Otherwise its body is cut short.
+//! Bytes that a caller has cannot be taken back, so the second response must have the same head, and begin
+//! with exactly those bytes. Otherwise its body is cut short.
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, future::ready, stream};
 use holdfast_proto::v1::FailureClass;
-use http::header::{
-    CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, LAST_MODIFIED,
-};
+use http::header::{AGE, CONTENT_ENCODING, CONTENT_LENGTH, DATE, ETAG};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Disposition, OriginCalls, ProxyRead, Relayed, Reply, StoredUse};
@@ -117,16 +115,21 @@ fn is_same_head(sent: &StoredResponse, second: &Relayed) -> bool {
         None => Some(response.body.len().into()),
     };
     let sent_length = sent.headers.get(CONTENT_LENGTH);
-    let names = [
-        CONTENT_ENCODING,
-        CONTENT_RANGE,
-        CONTENT_TYPE,
-        ETAG,
-        LAST_MODIFIED,
-    ];
+    // Any header may describe the body, as a checksum or a signature does.
+    let lasting = |response: &StoredResponse| {
+        let mut headers = response.headers.clone();
+        for name in [AGE, CONTENT_LENGTH, DATE] {
+            headers.remove(name);
+        }
+        headers
+    };
+    let is_equal = |name| sent.headers.get(&name) == response.headers.get(&name);
+    let tag = sent.headers.get(ETAG);
+    let is_strong = tag.is_some_and(|tag| tag.as_bytes().starts_with(b"\""));
     sent.status == response.status
         && (sent_length.is_none() || sent_length == length.as_ref())
-        && (names.iter()).all(|name| sent.headers.get(name) == response.headers.get(name))
+        && (lasting(sent) == lasting(response)
+            || (is_strong && is_equal(ETAG) && is_equal(CONTENT_ENCODING)))
 }
 
 fn once(chunk: Bytes) -> BodyStream {
