@@ -43,6 +43,8 @@ pub(super) struct CachedRead<'a> {
     sends_range: bool,
     /// Lets the read return to its own call. It is 0 until the read needs one.
     id: u64,
+    /// It has left a call that the leader makes, and must return there whatever is predicted by now.
+    has_left_shared_call: bool,
 }
 
 /// What a read remembers of the stored entry while it waits for the origin. The value would take buffer space.
@@ -71,6 +73,7 @@ impl<'a> CachedRead<'a> {
             is_outdated: false,
             sends_range: false,
             id: 0,
+            has_left_shared_call: false,
         }
     }
 
@@ -199,6 +202,7 @@ impl<'a> CachedRead<'a> {
                 // The read has left its call for a stored response that is gone by now, and returns to that call.
                 if fault.class == v1::FailureClass::Timeout && self.may_wait_longer(&read) {
                     self.is_outdated = true;
+                    self.has_left_shared_call = !read.is_alone;
                     return Ok(ControlFlow::Continue(()));
                 }
                 let failed = self.responder().failure(&fault, relayed, operation);
@@ -284,7 +288,7 @@ impl<'a> CachedRead<'a> {
             request: self.lookup.to_read(),
             max_age: self.max_age(),
             is_outdated: self.is_outdated || is_too_stale || purge.is_some(),
-            is_alone: is_unshared || self.sends_range,
+            is_alone: (is_unshared && !self.has_left_shared_call) || self.sends_range,
             has_stored: entry.is_some() || self.lookup.has_alternative_in_memory(),
             fallback,
             id: self.id,

@@ -91,6 +91,7 @@ impl Waiter<'_> {
         } = self;
         let mut may_share = !read.is_alone;
         let mut timed_from = self.arrival.at;
+        let mut had_entry = false;
         for rounds_left in (0..ROUNDS_MAX).rev() {
             let stored = calls
                 .stored_for(&read.key, &read.request, replica, rules)
@@ -101,11 +102,12 @@ impl Waiter<'_> {
             };
             let live = stored.as_ref().filter(|stored| stored.live().is_some());
             let revision = live.map(|stored| stored.view.changed());
+            had_entry |= revision.is_some();
             let is_last = rounds_left == 0;
             may_share &= !is_last && !calls.is_unshared(rules, &read.key, stored.as_ref());
             let seat = self.take_seat(&terms, stored, may_share, is_last).await;
             let waited = match seat {
-                Ok(seat) => self.wait(seat, terms, revision.is_some(), timed_from).await,
+                Ok(seat) => self.wait(seat, terms, had_entry, timed_from).await,
                 Err(fault) => ControlFlow::Break(fault.into()),
             };
             match waited {
@@ -248,7 +250,7 @@ impl Waiter<'_> {
         seat.is_early || seat.call.start().is_some_and(is_within)
     }
 
-    /// `has_entry` means that the stored response, if the read falls back on one, is the key's own.
+    /// `has_entry` means that the stored response, if the read falls back on one, is or was the key's own.
     /// A configured `hard_timeout` counts from `timed_from`.
     async fn wait(
         &self,
