@@ -260,7 +260,8 @@ impl OriginCalls {
             read.fallback != StoredUse::Unspecified && (live.is_some() || read.has_stored);
         let evidence = Evidence {
             wait_limit: limit,
-            usual_wait: live.map_or(Duration::ZERO, |stored| usual_wait(&stored.view)),
+            // A response under another key, such as the GET's for a HEAD, predicts nothing.
+            usual_wait: live.map_or(BRIEF_WAIT, |stored| usual_wait(&stored.view)),
             ..self.evidence(&read.key, &read.request, falls_back, replica, rules, stored)
         };
         let wait = match OriginHealth::of(&evidence, now) {
