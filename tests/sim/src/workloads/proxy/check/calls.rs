@@ -1,6 +1,9 @@
 //! The guarantee for the origin: a request reaches it once, as it was sent.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{CATCH_UP, Checker, TRANSIT};
 use crate::{
@@ -21,10 +24,10 @@ const REQUESTS_MIN: usize = 40;
 impl Checker<'_> {
     pub(super) fn check_calls(&self) {
         let requests = self.origin.requests.borrow();
-        let mut calls_by_id = BTreeMap::<&str, Vec<&Message>>::new();
-        for (_, call) in requests.iter() {
+        let mut calls_by_id = BTreeMap::<&str, Vec<(Duration, &Message)>>::new();
+        for (at, call) in requests.iter() {
             match call.header(REQUEST_ID) {
-                Some(id) => calls_by_id.entry(id).or_default().push(call),
+                Some(id) => calls_by_id.entry(id).or_default().push((*at, call)),
                 None if self.origin.api.route(call).is_write => {
                     self.violation("one_call", "write_without_its_id", call);
                 }
@@ -36,10 +39,14 @@ impl Checker<'_> {
                 continue;
             };
             self.applies("calls", &[]);
-            if let Some(call) = calls.iter().find(|call| !is_same(call, &exchange.request)) {
+            if let Some((_, call)) = calls
+                .iter()
+                .find(|(_, call)| !is_same(call, &exchange.request))
+            {
                 self.violation("one_call", "altered", format_args!("{exchange}, as {call}"));
             }
-            if calls.len() > self.calls_max(exchange) {
+            let last_repeated = calls.iter().rev().nth(1);
+            if last_repeated.is_some_and(|(at, _)| calls.len() > self.calls_max(exchange, *at)) {
                 let kind = if exchange.route.is_write {
                     "write_repeated"
                 } else {
@@ -69,7 +76,14 @@ impl Checker<'_> {
                 self.count("whole_outages.checked.reads");
             }
             let requests = self.origin.requests.borrow();
-            let calls = requests.iter().filter(|(at, _)| time.contains(at)).count();
+            // The call of an earlier request may have been queued. The origin would have got it directly too.
+            let ids = BTreeSet::from_iter(sent.iter().map(|one| one.id.to_string()));
+            let is_counted =
+                |call: &Message| call.header(REQUEST_ID).is_none_or(|id| ids.contains(id));
+            let calls = requests
+                .iter()
+                .filter(|(at, call)| time.contains(at) && is_counted(call));
+            let calls = calls.count();
             if calls > sent.len() {
                 let details =
                     format_args!("{calls} calls for {} requests in {outage:?}", sent.len());
@@ -79,7 +93,8 @@ impl Checker<'_> {
     }
 
     /// Returns how often a request may reach the origin. Only a read is ever sent again.
-    fn calls_max(&self, exchange: &Exchange) -> usize {
+    /// `repeated_at` is the arrival of the call before the last.
+    fn calls_max(&self, exchange: &Exchange, repeated_at: Duration) -> usize {
         if exchange.route.is_write {
             return 1;
         }
@@ -90,7 +105,7 @@ impl Checker<'_> {
             let is_head = outage.failure == Failure::CutBody && exchange.request.method() == "HEAD";
             (outage.failure.drops_connections() || is_head)
                 && outage.hits(&exchange.route)
-                && outage.time.start <= to + exchange.route.latency
+                && outage.time.start <= to.max(repeated_at) + exchange.route.latency
                 && from <= outage.time.end
         });
         let lost_nodes = self.faults.iter().filter(|fault| {
