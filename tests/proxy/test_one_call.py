@@ -203,6 +203,21 @@ def test_origin_that_is_down_gets_no_retries_beside_its_callers(start, own_api):
     until(lambda: all(cached(port, path).body == b"new" for path in paths))
 
 
+def test_range_of_a_small_slow_body_takes_one_call(start, stack):
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    listener.settimeout(30)
+    [node] = start({"url": f"http://127.0.0.1:{listener.getsockname()[1]}"}, version=2, **DEFAULTS)
+    pool = stack.enter_context(ThreadPoolExecutor(1))
+    response = pool.submit(call, node.proxy_port, "/slow", Range="bytes=4-5")
+    with listener.accept()[0] as connection:
+        listener.close()
+        connection.recv(4096)
+        connection.sendall(b"HTTP/1.1 200 OK\r\nCache-Control: no-store\r\nContent-Length: 8\r\n\r\n0123")
+        time.sleep(2)
+        connection.sendall(b"4567")
+        assert (response.result().status, response.result().body) == (206, b"45")
+
+
 def test_caller_that_stops_reading_delays_no_other(api, ports, stack):
     body = b"x" * (6 * MIB)
     api.routes["/unread"] = after(0.5, (200, FRESH, body))

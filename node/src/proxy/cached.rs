@@ -5,7 +5,7 @@
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use holdfast_proto::{Revision, v1};
-use http::{Method, StatusCode};
+use http::{Method, StatusCode, header::CONTENT_LENGTH};
 
 use super::{
     ProxiedRequest, ProxiedResponse, Proxy, ProxyError,
@@ -24,7 +24,7 @@ use crate::{
     refresh::{Disposition, Fault, ProxyRead, Relayed, Reply, StoredUse},
     request::{Answered, Operation},
     telemetry::{metrics::proxy::Unprotected, trace::Trace},
-    upstream::http::reverse::{Fallback, is_answer},
+    upstream::http::reverse::{Fallback, READ_AHEAD_BYTES, is_answer},
 };
 
 /// The URL's first response, its variant, another if that has just changed its `Vary`, and one to spare.
@@ -400,7 +400,7 @@ impl<'a> CachedRead<'a> {
     /// Gives the caller a response that it does not get from the cache.
     async fn relay(
         &mut self,
-        relayed: Relayed,
+        mut relayed: Relayed,
         read: &ProxyRead,
         passed_over: PassedOver,
         operation: &Arc<Operation>,
@@ -411,10 +411,18 @@ impl<'a> CachedRead<'a> {
             && read.widens_range()
             && self.request.head.method == Method::GET
         {
-            // The one deliberate second call: the caller wants a small part of a large response.
-            self.sends_range = true;
-            self.id = rand::random();
-            return Ok(ControlFlow::Continue(()));
+            let length = relayed.response.headers.get(CONTENT_LENGTH);
+            let length = length.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
+            // A response that may yet be stored has outlasted the read's own timeout.
+            let is_overdue = relayed.disposition == Disposition::Unspecified;
+            if is_overdue || length.is_none_or(|length| length > READ_AHEAD_BYTES) {
+                // The one deliberate second call: the caller wants a small part of a large response.
+                self.sends_range = true;
+                self.id = rand::random();
+                return Ok(ControlFlow::Continue(()));
+            }
+            // The range is cut from a small body once that has arrived.
+            relayed.is_complete = true;
         }
         self.proxy.node.refresher.note_read(&read.key, false);
         let responder = self.responder();
