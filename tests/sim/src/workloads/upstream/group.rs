@@ -42,10 +42,15 @@ pub(crate) enum Scope {
 }
 
 impl Group {
-    /// Declares a group whose upstream has a random speed, reliability and limit.
-    pub(super) fn declare(setup: &mut Setup, world: World, profile: Profile) -> Self {
+    /// Declares a group whose upstream has one of the latencies, and a random reliability and limit.
+    pub(super) fn declare(
+        setup: &mut Setup,
+        world: World,
+        profile: Profile,
+        latencies_ms: &[u64],
+    ) -> Self {
         let behaviour = Behaviour {
-            latency_max_ms: world.pick(&[20, 150, 400]),
+            latency_max_ms: world.pick(latencies_ms),
             value_bytes: VALUE_BYTES,
             changes: profile.changes,
             irregular: world.pick(&[0.0, 0.05, 0.15]),

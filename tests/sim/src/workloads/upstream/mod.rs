@@ -38,19 +38,26 @@ pub(crate) struct Upstream {
 }
 
 impl Upstream {
-    /// Uses `by_rate` and the policies that retain their values, so that every check applies.
+    /// Uses `by_rate` and the policies that retain their values, so that every check applies. A write rarely
+    /// overtakes the fetch from a quick origin.
     pub(crate) fn with_every_check(setup: &mut Setup, world: World) -> Self {
-        Self::with(setup, world, [PROFILES[0], PROFILES[1]], true)
+        Self::with(setup, world, [PROFILES[0], PROFILES[1]], true, &[150])
     }
 
-    fn with(setup: &mut Setup, world: World, profiles: [Profile; 2], is_by_rate: bool) -> Self {
+    fn with(
+        setup: &mut Setup,
+        world: World,
+        profiles: [Profile; 2],
+        is_by_rate: bool,
+        latencies_ms: &[u64],
+    ) -> Self {
         let groups = profiles.map(|profile| {
             let profile = if is_by_rate {
                 profile.by_rate()
             } else {
                 profile
             };
-            Group::declare(setup, world, profile)
+            Group::declare(setup, world, profile, latencies_ms)
         });
         let rated = is_by_rate.then(|| rates::declare(setup, world));
         Self { groups, rated }
@@ -80,6 +87,7 @@ impl Workload for Upstream {
             world,
             [PROFILES[first], PROFILES[second]],
             is_by_rate,
+            &[20, 150, 400],
         )
     }
 
