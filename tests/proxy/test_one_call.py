@@ -203,6 +203,17 @@ def test_origin_that_is_down_gets_no_retries_beside_its_callers(start, own_api):
     until(lambda: all(cached(port, path).body == b"new" for path in paths))
 
 
+def test_large_unshareable_body_is_not_requested_again(start, own_api, stack):
+    follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    responses = [(200, {"Cache-Control": "no-store", "Content-Length": 1024 * MIB}, b"first\n"), DOWN]
+    own_api.routes["/export"] = lambda _: responses.pop(0)
+    response = open_response(stack, follower.proxy_port, "/export")
+    assert response.readline() == b"first\n"
+    leader.process.kill()
+    assert response.read(1) == b""
+    assert len(own_api.requests) == 1
+
+
 def test_range_of_a_small_slow_body_takes_one_call(start, stack):
     listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     listener.settimeout(30)

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::{Disposition, OriginCalls, ProxyRead, Relayed, Reply, StoredUse};
 use crate::upstream::{
     FetchFailed,
-    http::reverse::{BodyStream, StoredResponse},
+    http::reverse::{BodyStream, Restriction, StoredResponse},
 };
 
 /// How a body fails if the leader is at fault, and not the origin.
@@ -31,13 +31,17 @@ struct ResumableBody {
 impl OriginCalls {
     /// Lets a body that the leader streams outlive that leader, if its request may be sent again.
     pub(super) fn make_resumable(&self, relayed: &mut Relayed, read: &ProxyRead) {
-        // Any other response may be a queue's message, and a second call would consume the next.
-        let is_repeatable = relayed.response.headers.contains_key(ETAG)
-            || matches!(
+        let headers = &relayed.response.headers;
+        // A disposition that is due to the body's size says nothing about the headers.
+        let is_reusable = || {
+            matches!(
                 relayed.disposition,
                 Disposition::Unspecified | Disposition::Stored | Disposition::TooLarge
-            );
-        let can_resume = relayed.is_from_leader && is_repeatable;
+            ) && Restriction::of(headers, true, read.request.caller.is_some()).is_none()
+        };
+        // Any other response may be a queue's message, and a second call would consume the next.
+        let is_repeatable = || headers.contains_key(ETAG) || is_reusable();
+        let can_resume = relayed.is_from_leader && relayed.stream.is_some() && is_repeatable();
         let Some(body) = relayed.stream.take_if(|_| can_resume) else {
             return;
         };
