@@ -198,7 +198,8 @@ test-proxy: deps
 	@.ci/install proxy
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@target=$$(cd "$(TARGET)" && pwd) && HOLDFAST_BIN="$$target/release" NODE_PACKAGES="$$target/proxy-node/node_modules" \
-	PATH="$$target/hashicorp/bin:$$PATH:$$target/seaweedfs/bin:/usr/sbin" \
+	SOURCE_PACKAGES="$$target/proxy-suites" \
+	PATH="$$target/hashicorp/bin:$$target/meilisearch/bin:$$PATH:$$target/seaweedfs/bin:/usr/sbin" \
 	"$$target/proxy/bin/python" -B -m pytest -q tests/proxy/peers $(ARGS)
 
 test-remedies: deps tools
