@@ -18,28 +18,32 @@ class Cluster:
     title = "Holdfast, on a follower"
     size = 3
     settings = {"shards": 1}
+    launcher = ()
 
     def __init__(self, stack, directory, apis):
         self.directory, self.servers = directory, []
         names = [*LISTENERS, *(api.name for api in apis)]
         free = iter(free_ports(self.size * len(names)))
         self.ports = {f"node{number}": {name: next(free) for name in names} for number in range(self.size)}
-        peers = [f"127.0.0.1:{ports['peer']}" for ports in self.ports.values()]
         for node, ports in self.ports.items():
-            listen = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
-            config = {
-                "version": 2,
-                "node": {"name": node, "data_dir": str(directory / node)},
-                "listen": {name: listen[name] for name in LISTENERS},
-                "cluster": {"expect": self.size, "discover": peers} | self.settings,
-                "secrets": {name: secret for api in apis for name, secret in api.secrets.items()},
-                "upstreams": {api.name: self.upstream(api) for api in apis},
-                "proxies": {it.name: {"listen": listen[it.name], "upstream": it.name} | it.proxy for it in apis},
-            }
             path, log = directory / f"{node}.yaml", directory / f"{node}.log"
-            path.write_text(json.dumps(config))
-            server = stack.enter_context(spawn([under_test(), "--config", path], log, is_graceful=False))
+            path.write_text(json.dumps(self.config(node, apis)))
+            command = [*self.launcher, under_test(), "--config", path]
+            server = stack.enter_context(spawn(command, log, is_graceful=False))
             self.servers.append(Node(server.process, log, directory / node, ports["client"], ports["admin"], 0, 0))
+
+    def config(self, node, apis):
+        peers = [f"127.0.0.1:{ports['peer']}" for ports in self.ports.values()]
+        listen = {name: f"127.0.0.1:{port}" for name, port in self.ports[node].items()}
+        return {
+            "version": 2,
+            "node": {"name": node, "data_dir": str(self.directory / node)},
+            "listen": {name: listen[name] for name in LISTENERS},
+            "cluster": {"expect": self.size, "discover": peers} | self.settings,
+            "secrets": {name: secret for api in apis for name, secret in api.secrets.items()},
+            "upstreams": {api.name: self.upstream(api) for api in apis},
+            "proxies": {it.name: {"listen": listen[it.name], "upstream": it.name} | it.proxy for it in apis},
+        }
 
     def upstream(self, api):
         settings = json.dumps(api.upstream).replace("PROXY", f"127.0.0.1:{self.ports['node0'][api.name]}")

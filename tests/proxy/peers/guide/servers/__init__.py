@@ -1,0 +1,1 @@
+"""Real servers on loopback, each with a scenario for its stock client."""
