@@ -5,20 +5,23 @@
 //! the same, so both sides' HPACK tables remain in step.
 //!
 //! C core writes the name and the value as plain literals, and repeats them whenever its table has
-//! evicted them. A connection whose first header block has no list is not scanned any further.
+//! evicted them. The scanner follows the boundaries of fields, and changes only such a value, if it has
+//! a comma. A connection whose first header block has no list is not scanned any further.
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The name as an HPACK string. Its length is a line feed, which no header value may contain.
-const NAME: &[u8] = b"\x0a:authority";
+const NAME: &[u8] = b":authority";
 const FRAME_HEAD_BYTES: usize = 9;
+const PRIORITY_BYTES: usize = 5;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
-const END_HEADERS: u8 = 4;
-/// In the first byte of a string's length, the Huffman flag. In the others, that more follow.
+const END_HEADERS: u8 = 0x04;
+const PADDED: u8 = 0x08;
+const PRIORITY: u8 = 0x20;
+/// In the first byte of a string's length, the Huffman flag. In an integer's later bytes, that more follow.
 const HIGH_BIT: u8 = 0x80;
 const LOW_BITS: u8 = 0x7f;
-/// A length of three more bytes already exceeds any header limit.
-const SHIFT_MAX: u32 = 14;
+/// `h2` ends the connection at a longer integer.
+const SHIFT_MAX: u32 = 21;
 
 pub(super) struct Scanner {
     frame: FrameState,
@@ -31,31 +34,53 @@ pub(super) struct Scanner {
 enum FrameState {
     Preface(usize),
     Head([u8; FRAME_HEAD_BYTES], usize),
-    Payload { left: usize, kind: u8, flags: u8 },
+    Payload(Frame, usize),
     Off,
 }
 
-/// The position in an `:authority` field (RFC 7541 §5.2).
+#[derive(Clone, Copy)]
+struct Frame {
+    length: usize,
+    kind: u8,
+    flags: u8,
+    padding: usize,
+}
+
+/// The position in a header field (RFC 7541 §5 and §6).
 #[derive(Clone, Copy)]
 enum FieldState {
-    /// This many bytes of `NAME` have matched.
-    Name(usize),
-    Length,
+    Start,
+    LongIndex {
+        has_value: bool,
+    },
+    Length(Literal),
     LongLength {
+        literal: Literal,
         length: usize,
         shift: u32,
     },
-    Value {
+    Text {
+        literal: Literal,
         left: usize,
-        is_list: bool,
     },
+}
+
+/// What a string is, judging by its bytes so far.
+#[derive(Clone, Copy)]
+enum Literal {
+    AuthorityName,
+    OtherName,
+    Authority,
+    /// An authority after its first comma.
+    List,
+    OtherValue,
 }
 
 impl Scanner {
     pub(super) fn new() -> Self {
         Self {
             frame: FrameState::Preface(0),
-            field: FieldState::Name(0),
+            field: FieldState::Start,
             has_list: false,
         }
     }
@@ -77,31 +102,30 @@ impl Scanner {
                     if read + 1 < FRAME_HEAD_BYTES {
                         FrameState::Head(head, read + 1)
                     } else {
-                        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
-                        self.in_payload(length as usize, head[3], head[4])
+                        self.in_payload(Frame::new(head), 0)
                     }
                 }
-                FrameState::Payload { left, kind, flags } => {
-                    taken = left.min(bytes.len() - at);
-                    if matches!(kind, HEADERS | CONTINUATION) {
-                        for byte in &mut bytes[at..at + taken] {
-                            self.scan_header_byte(byte);
+                FrameState::Payload(mut frame, read) => {
+                    taken = (frame.length - read).min(bytes.len() - at);
+                    if frame.has_fields() {
+                        for (offset, byte) in (read..).zip(&mut bytes[at..at + taken]) {
+                            self.scan_payload_byte(&mut frame, offset, byte);
                         }
                     }
-                    self.in_payload(left - taken, kind, flags)
+                    self.in_payload(frame, read + taken)
                 }
             };
             at += taken;
         }
     }
 
-    /// Returns the state when `left` bytes of a frame's payload remain.
-    fn in_payload(&mut self, left: usize, kind: u8, flags: u8) -> FrameState {
-        if left > 0 {
-            return FrameState::Payload { left, kind, flags };
+    /// Returns the state after `read` bytes of a frame's payload.
+    fn in_payload(&mut self, frame: Frame, read: usize) -> FrameState {
+        if read < frame.length {
+            return FrameState::Payload(frame, read);
         }
-        if matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS != 0 {
-            self.field = FieldState::Name(0);
+        if frame.has_fields() && frame.flags & END_HEADERS != 0 {
+            self.field = FieldState::Start;
             if !self.has_list {
                 return FrameState::Off;
             }
@@ -109,38 +133,73 @@ impl Scanner {
         FrameState::NEXT
     }
 
-    fn scan_header_byte(&mut self, byte: &mut u8) {
+    /// Scans the byte at `offset` in the payload of a frame that has fields.
+    fn scan_payload_byte(&mut self, frame: &mut Frame, offset: usize, byte: &mut u8) {
+        let has = |flag| usize::from(frame.kind == HEADERS && frame.flags & flag != 0);
+        let fields_start = has(PADDED) + has(PRIORITY) * PRIORITY_BYTES;
+        if offset < has(PADDED) {
+            frame.padding = usize::from(*byte);
+        } else if offset >= fields_start && offset + frame.padding < frame.length {
+            self.scan_field_byte(byte);
+        }
+    }
+
+    fn scan_field_byte(&mut self, byte: &mut u8) {
         let (is_high, low) = (*byte & HIGH_BIT != 0, usize::from(*byte & LOW_BITS));
         self.field = match self.field {
-            FieldState::Name(read) if NAME[read] != *byte => {
-                FieldState::Name(usize::from(NAME[0] == *byte))
-            }
-            FieldState::Name(read) if read + 1 < NAME.len() => FieldState::Name(read + 1),
-            FieldState::Name(_) => FieldState::Length,
-            FieldState::Length if is_high => FieldState::Name(0),
-            FieldState::Length if *byte == LOW_BITS => FieldState::LongLength {
-                length: low,
-                shift: 0,
-            },
-            FieldState::Length => FieldState::value(low, false),
-            FieldState::LongLength { shift, .. } if shift > SHIFT_MAX => FieldState::Name(0),
-            FieldState::LongLength { length, shift } if is_high => FieldState::LongLength {
-                length: length + (low << shift),
-                shift: shift + 7,
-            },
-            FieldState::LongLength { length, shift } => {
-                FieldState::value(length + (low << shift), false)
-            }
-            FieldState::Value { left, is_list } => {
-                // The first address becomes user information, which must be followed by a host.
-                let begins_list = !is_list && *byte == b',' && left > 1;
-                if begins_list {
-                    self.has_list = true;
-                    *byte = b'@';
-                } else if is_list {
-                    *byte = b'x';
+            FieldState::Start => FieldState::after_first_byte(*byte),
+            FieldState::LongIndex { .. } if is_high => self.field,
+            FieldState::LongIndex { has_value } => FieldState::after_index(has_value),
+            FieldState::Length(literal) => {
+                let literal = match literal {
+                    Literal::AuthorityName if usize::from(*byte) != NAME.len() => {
+                        Literal::OtherName
+                    }
+                    Literal::Authority if is_high => Literal::OtherValue,
+                    _ => literal,
+                };
+                if *byte & LOW_BITS == LOW_BITS {
+                    FieldState::LongLength {
+                        literal,
+                        length: low,
+                        shift: 0,
+                    }
+                } else {
+                    FieldState::in_text(literal, low)
                 }
-                FieldState::value(left - 1, is_list || begins_list)
+            }
+            FieldState::LongLength { shift, .. } if shift > SHIFT_MAX => FieldState::Start,
+            FieldState::LongLength {
+                literal,
+                length,
+                shift,
+            } => {
+                let length = length + (low << shift);
+                if is_high {
+                    FieldState::LongLength {
+                        literal,
+                        length,
+                        shift: shift + 7,
+                    }
+                } else {
+                    FieldState::in_text(literal, length)
+                }
+            }
+            FieldState::Text { mut literal, left } => {
+                match literal {
+                    Literal::AuthorityName if *byte != NAME[NAME.len() - left] => {
+                        literal = Literal::OtherName;
+                    }
+                    // The first address becomes user information, which must be followed by a host.
+                    Literal::Authority if *byte == b',' && left > 1 => {
+                        self.has_list = true;
+                        literal = Literal::List;
+                        *byte = b'@';
+                    }
+                    Literal::List => *byte = b'x',
+                    _ => {}
+                }
+                FieldState::in_text(literal, left - 1)
             }
         };
     }
@@ -150,12 +209,54 @@ impl FrameState {
     const NEXT: Self = Self::Head([0; FRAME_HEAD_BYTES], 0);
 }
 
+impl Frame {
+    fn new(head: [u8; FRAME_HEAD_BYTES]) -> Self {
+        Self {
+            length: u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize,
+            kind: head[3],
+            flags: head[4],
+            padding: 0,
+        }
+    }
+
+    fn has_fields(self) -> bool {
+        matches!(self.kind, HEADERS | CONTINUATION)
+    }
+}
+
 impl FieldState {
-    fn value(left: usize, is_list: bool) -> Self {
-        if left == 0 {
-            Self::Name(0)
+    fn after_first_byte(byte: u8) -> Self {
+        let (index_bits, has_value) = match byte {
+            // An indexed field.
+            0x80.. => (0x7f, false),
+            // A literal that is added to the table.
+            0x40.. => (0x3f, true),
+            // A new size for the table.
+            0x20.. => (0x1f, false),
+            _ => (0x0f, true),
+        };
+        match byte & index_bits {
+            0 if has_value => Self::Length(Literal::AuthorityName),
+            index if index == index_bits => Self::LongIndex { has_value },
+            _ => Self::after_index(has_value),
+        }
+    }
+
+    fn after_index(has_value: bool) -> Self {
+        if has_value {
+            Self::Length(Literal::OtherValue)
         } else {
-            Self::Value { left, is_list }
+            Self::Start
+        }
+    }
+
+    /// Returns the state when `left` bytes of a string remain.
+    fn in_text(literal: Literal, left: usize) -> Self {
+        match literal {
+            _ if left > 0 => Self::Text { literal, left },
+            Literal::AuthorityName => Self::Length(Literal::Authority),
+            Literal::OtherName => Self::Length(Literal::OtherValue),
+            Literal::Authority | Literal::List | Literal::OtherValue => Self::Start,
         }
     }
 }
@@ -179,7 +280,7 @@ mod tests {
             short @ ..127 => vec![short],
             long => vec![127, long - 127],
         };
-        [&[0x40_u8][..], NAME, &length[..], authority.as_bytes()].concat()
+        [&[0x40_u8, 10][..], NAME, &length[..], authority.as_bytes()].concat()
     }
 
     /// Two requests, of which the second splits its headers, around a value that resembles them.
@@ -217,6 +318,24 @@ mod tests {
                 assert_eq!(scanned(connection(list), chunk), connection(&valid));
             }
         }
+    }
+
+    #[test]
+    fn name_in_another_value_starts_no_list() {
+        let block = b"\x40\x06signed\x0a:authority\x40\x06accept\x04a, b";
+        let bytes = [PREFACE, &frame(HEADERS, END_HEADERS, block)].concat();
+        assert_eq!(scanned(bytes.clone(), 5), bytes);
+    }
+
+    #[test]
+    fn padding_is_not_part_of_a_list() {
+        let padded = |authority| {
+            let block = field(authority);
+            let (first, rest) = block.split_at(block.len() - 2);
+            let first = frame(HEADERS, PADDED, &[&[4], first, &[0; 4]].concat());
+            [PREFACE, &first, &frame(CONTINUATION, END_HEADERS, rest)].concat()
+        };
+        assert_eq!(scanned(padded("a:1,b:2"), 5), padded("a:1@xxx"));
     }
 
     #[test]
