@@ -89,13 +89,12 @@ impl State {
         let is_empty = matches!(line, b"\r\n" | b"\n");
         match self {
             Self::Headers { body_bytes } if is_empty => Self::in_body(body_bytes),
-            Self::Headers { .. } if after("transfer-encoding").is_some() => Self::Off,
+            Self::Headers { .. } if after("transfer-encoding:").is_some() => Self::Off,
             Self::Headers { .. } => after("content-length:").map_or(self, |value| {
                 whole_length(value).map_or(Self::Off, |body_bytes| Self::Headers { body_bytes })
             }),
             _ if is_empty => self,
-            // HTTP/2's preface.
-            _ if line.starts_with(b"PRI ") => Self::Off,
+            _ if line.starts_with(b"PRI * HTTP/2") => Self::Off,
             _ => Self::Headers { body_bytes: 0 },
         }
     }
