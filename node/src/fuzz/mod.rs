@@ -14,6 +14,7 @@ pub use self::{
 pub use crate::{
     api::http::fuzz::rest,
     config::fuzz::config,
+    net::fuzz::{http1, http2},
     redis::{input::fuzz::resp, script::fuzz::lua},
 };
 
@@ -27,6 +28,8 @@ mod tests {
     fn seeds() {
         replay("cache_control", cache_control);
         replay("glob", glob);
+        replay("http1", http1);
+        replay("http2", http2);
         replay("lua", lua);
         replay("proxy", proxy);
         replay("resp", resp);

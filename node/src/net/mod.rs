@@ -9,6 +9,8 @@ mod authority;
 mod connections;
 mod cork;
 mod encryption;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod lenient;
 mod limits;
 mod listeners;

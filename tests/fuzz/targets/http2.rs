@@ -1,0 +1,11 @@
+//! Fuzzes the rewriting of address lists in an HTTP/2 connection.
+
+#![no_main]
+
+const HEAP_MIB: usize = 64;
+
+libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(
+    holdfast_node::fuzz::http2,
+    HEAP_MIB,
+    input
+));
