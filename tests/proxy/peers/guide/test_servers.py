@@ -5,7 +5,7 @@ import traceback
 
 import pytest
 from api import until
-from guide_cluster import ALLOW_WRITES, GuideCluster
+from guide_cluster import ALLOW_WRITES, HOST, GuideCluster
 from servers.django_rest import DjangoRest
 from servers.meili import Meilisearch
 from servers.node import Oidc, SocketIo, Tus
@@ -72,3 +72,11 @@ def test_reads_survive_an_outage_and_a_restart(stack, tmp_path, kind):
     cache.restart()
     assert server.read(cache.base_url) == kind.stored
     assert cache.count_requests("stale") == cache.count_requests() > 0
+
+
+def test_check_advises_keeping_the_name_of_an_issuer(stack, tmp_path):
+    server = Oidc(stack, tmp_path)
+    cache = GuideCluster(stack, tmp_path, server.url, Oidc.outage_settings)
+    assert server.run_client("discover", cache.base_url) == Oidc.differences["discovery by the issuer"]
+    until(lambda: "keep the origin's name" in cache.advice())
+    assert HOST.words not in cache.advice()
