@@ -3,6 +3,7 @@
 The test's own hosts file is that of the clients. Each node has another, which leads to the real origin.
 """
 
+import os
 import subprocess
 
 import pytest
@@ -15,8 +16,12 @@ from servers.node import Oidc
 
 NAME = "api.example.test"
 URL = f"https://{NAME}"
-PROXY_ADDRESS = "127.0.0.1"
-ORIGIN_ADDRESS = "127.0.0.2"
+# These exist only in the test's namespace. Unlike one on loopback, a listener there needs one of the sections below.
+PROXY_ADDRESS = "192.0.2.1"
+ORIGIN_ADDRESS = "192.0.2.2"
+PUBLIC_READS = {"auth": {"public": {"read": ["api/*"]}, "clients": {"ops": {"tokens": ["ops"], "admin": True}}}}
+# `auth.public` cannot grant writes, and the clients have no Holdfast credential.
+NO_AUTH = {"security": {"insecure": True}}
 # One process, because a user namespace has no other user for the workers.
 TERMINATOR = """
 daemon off; master_process off; user root; pid nginx.pid; events {{}}
@@ -60,8 +65,9 @@ def terminate_tls(stack, directory, server):
 class NamedCluster(GuideCluster):
     """The follower's proxy listens on port 443."""
 
-    def __init__(self, stack, directory):
-        self.files = directory
+    def __init__(self, stack, directory, access):
+        self.files, self.access = directory, access
+        (directory / "ops.token").write_text(os.urandom(32).hex())
         hosts = write_hosts(directory / "hosts-of-nodes", ORIGIN_ADDRESS)
         self.launcher = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', hosts]
         super().__init__(stack, directory, URL, [ALLOW_WRITES])
@@ -70,21 +76,25 @@ class NamedCluster(GuideCluster):
         config = super().config(node, apis)
         config["tls"] = {"client": dict.fromkeys(["cert", "key"], str(self.files / "proxy.pem"))}
         config["upstreams"]["api"]["http"]["tls"] = {"ca": str(self.files / "origin-ca.pem")}
+        config["secrets"] = {"ops": {"file": str(self.files / "ops.token")}}
         if node == "node0":
             config["proxies"]["api"]["listen"] = f"{PROXY_ADDRESS}:443"
-        return config
+        return config | self.access
 
     def run_cli(self, *arguments):
         # The client port has the proxy's certificate too.
-        return super().run_cli("--ca", self.files / "proxy-ca.pem", "--server-name", NAME, *arguments)
+        tls = ["--ca", self.files / "proxy-ca.pem", "--server-name", NAME]
+        return super().run_cli(*tls, "--token-file", self.files / "ops.token", *arguments)
 
 
-def start_behind_name(stack, directory, monkeypatch, kind):
+def start_behind_name(stack, directory, monkeypatch, kind, access):
     """Returns the server, its HTTPS port and the cluster."""
+    for address in (PROXY_ADDRESS, ORIGIN_ADDRESS):
+        subprocess.run(["ip", "address", "add", address, "dev", "lo"], check=True)
     server = kind(stack, directory, URL)
     nginx = terminate_tls(stack, directory, server)
     issue_certificate(directory, "proxy", NAME)
-    cache = NamedCluster(stack, directory)
+    cache = NamedCluster(stack, directory, access)
     subprocess.run(["mount", "--bind", write_hosts(directory / "hosts", PROXY_ADDRESS), "/etc/hosts"], check=True)
     # The clients do not trust the origin's certificate, so no request can go past the proxy.
     for variable in ("REQUESTS_CA_BUNDLE", "NODE_EXTRA_CA_CERTS"):
@@ -94,14 +104,14 @@ def start_behind_name(stack, directory, monkeypatch, kind):
 
 @each_server
 def test_results_have_no_difference(stack, tmp_path, monkeypatch, kind):
-    server, _, _ = start_behind_name(stack, tmp_path, monkeypatch, kind)
+    server, _, _ = start_behind_name(stack, tmp_path, monkeypatch, kind, NO_AUTH)
     assert server.exercise(URL) == kind.expected
 
 
 @each_server
 def test_links_in_bodies_survive_an_outage_and_a_restart(stack, tmp_path, monkeypatch, kind):
-    server, nginx, cache = start_behind_name(stack, tmp_path, monkeypatch, kind)
-    server.populate(URL)
+    server, nginx, cache = start_behind_name(stack, tmp_path, monkeypatch, kind, PUBLIC_READS)
+    server.populate(server.url)
     for _ in range(2):
         assert server.read(URL) == kind.stored
     server.stop()
