@@ -320,7 +320,11 @@ cluster:
 ##       listen: 127.0.0.1:8080
 ##       ## An `http` upstream whose `url` is the API's base URL, without placeholders.
 ##       upstream: api
-##       ## Whether methods other than GET and HEAD pass through. They need a write grant, and invalidate their URL.
+##       ## The lifetime of a response that states none, with no stale window. 0s asks the origin every time, and serves the
+##       ## last response only in an outage. A policy's own `ttl` wins. Default: `policy_defaults` applies, which reuses the
+##       ## response for a minute and serves it stale for ten more.
+##       default_ttl: 0s
+##       ## Whether methods other than GET and HEAD pass through. They need a write grant. An unsafe one invalidates its URL.
 ##       allow_writes: false
 ##       ## Request headers that hold a caller's own credential, besides Authorization, Cookie and names such as X-Api-Key.
 ##       ## `*` matches any text, as in x-tenant-*. Such a request never uses the shared cache; see `per_caller`.

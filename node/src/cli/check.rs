@@ -38,6 +38,7 @@ pub(crate) fn run(arguments: &CheckConfig) -> Result<(), CliError> {
             if config.policies.node.version == ConfigVersion::V1 {
                 notes.extend(connections_note(&config));
             }
+            notes.extend(lifetime_notes(&config));
             "ok"
         }
         Err(error) => {
@@ -52,6 +53,22 @@ pub(crate) fn run(arguments: &CheckConfig) -> Result<(), CliError> {
     }
     println!("{}: {verdict}", file.display());
     Ok(())
+}
+
+/// Returns a note for each proxy that assumes a lifetime, because it has no `default_ttl`.
+fn lifetime_notes(config: &Config) -> impl Iterator<Item = Problem> {
+    let proxies = config.policies.node.proxies.iter();
+    let unset = proxies.filter(|proxy| proxy.default_ttl.is_none());
+    unset.filter_map(|proxy| {
+        let lifetime = config.policies.describe_default_lifetime(proxy)?;
+        Some(Problem {
+            place: Place::Default("proxies"),
+            reason: format!(
+                "the proxy `{}` has no `default_ttl`, so a response that states no lifetime is {lifetime}; set `default_ttl: 0s` to ask the origin every time, or the lifetime that your API allows",
+                proxy.name
+            ),
+        })
+    })
 }
 
 /// Returns a note if the memory lowers the default of `limits.max_connections`, which was fixed in

@@ -11,7 +11,7 @@ use holdfast_proto::{
 use super::{
     error::{Place, Problems},
     fields::{Fields, Located, SectionKeys, WAIT_MAX, closest},
-    proxies::add_default_policy,
+    proxies::{OwnLifetimes, add_default_policy, apply_default_ttl},
     tree::Tree,
     upstreams::DeclaredUpstreams,
 };
@@ -120,7 +120,7 @@ const FETCH_ON_MISS: &[(&str, FetchOnMiss)] =
 
 const DAY: Duration = Duration::from_secs(86_400);
 const MILLISECOND: Duration = Duration::from_millis(1);
-const YEAR: Duration = Duration::from_secs(31_557_600);
+pub(super) const YEAR: Duration = Duration::from_secs(31_557_600);
 const RETRY_MULTIPLIER_MAX: f64 = 100.0;
 /// A read tries the policies that share a literal prefix one by one.
 const POLICIES_MAX: usize = 10_000;
@@ -154,11 +154,12 @@ pub(super) fn policies(
             format!("there are more than {POLICIES_MAX} policies"),
         );
     }
-    let mut read: Vec<(Policy, Place, (ExplicitSettings, Retention))> = items
+    let mut read: Vec<(Policy, Place, (ExplicitSettings, Retention, OwnLifetimes))> = items
         .into_iter()
         .filter_map(|item| {
             let fields = Fields::open("policies[]", item, &POLICY, problems);
             let mut explicit = explicit_settings(&fields, inherited);
+            let lifetimes = OwnLifetimes::of(&fields);
             let (policy, place, retention) = policy(
                 fields,
                 &defaults,
@@ -167,13 +168,13 @@ pub(super) fn policies(
                 upstreams,
                 proxies,
             )?;
-            Some((policy, place, (explicit, retention)))
+            Some((policy, place, (explicit, retention, lifetimes)))
         })
         .collect();
     let index = CoverIndex::of(read.iter().map(|(policy, ..)| &policy.pattern));
-    for (at, (policy, place, (_, own))) in read.iter().enumerate() {
+    for (at, (policy, place, (_, own, _))) in read.iter().enumerate() {
         let counts = |earlier: usize| {
-            let (_, place, (_, retention)) = &read[earlier];
+            let (_, place, (_, retention, _)) = &read[earlier];
             // Policies from the command line are meant to shadow the file's.
             !matches!(place, Place::Flag(_))
                 && (retention.in_all_databases || !own.in_all_databases)
@@ -190,17 +191,23 @@ pub(super) fn policies(
     for proxy in proxies {
         add_default_policy(
             proxy,
-            (&defaults, (inherited, default_retention)),
+            (
+                &defaults,
+                (inherited, default_retention, OwnLifetimes::default()),
+            ),
             &mut read,
             problems,
         );
     }
-    let policies = read
-        .into_iter()
-        .map(|(mut policy, _, (explicit, retention))| {
+    let policies = read.into_iter().map(
+        |(mut policy, place, (mut explicit, retention, lifetimes))| {
+            if let Err(reason) = apply_default_ttl(&mut policy, &mut explicit, lifetimes, proxies) {
+                problems.add(&place, reason);
+            }
             policy.redact_keys |= redact_keys;
             (policy, explicit, retention)
-        });
+        },
+    );
     let others = Policy {
         redact_keys: defaults.redact_keys || redact_keys,
         ..defaults

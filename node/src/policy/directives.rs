@@ -110,6 +110,20 @@ pub(crate) fn limit_to_redirects(
     }
 }
 
+/// Returns whether a value has no stale window, because a proxy's `default_ttl` applies and the origin
+/// states neither a lifetime nor a window.
+pub(crate) fn has_strict_ttl(
+    directives: Option<&Directives>,
+    policy: &Policy,
+    explicit: ExplicitSettings,
+) -> bool {
+    let states_times = |directives: &Directives| {
+        let stated = policy.heeded(interpret(directives, explicit));
+        stated.lifetime.is_some() || stated.stale_while_revalidate > Some(Duration::ZERO)
+    };
+    explicit.has_strict_ttl && !directives.is_some_and(states_times)
+}
+
 /// Returns whether a stale value may be served only after revalidation has failed.
 pub(crate) fn must_revalidate(directives: &Directives, policy: &Policy) -> bool {
     policy.origin == OriginHeaders::Honour

@@ -184,7 +184,8 @@ impl Rules {
             return false;
         }
         let is_required_by_proxy = |proxy: &ProxySettings| {
-            proxy.is_for_outages(key, view, policy, now) || proxy.is_superseded(view)
+            let explicit = self.policies.explicit(key);
+            proxy.is_for_outages(key, view, policy, explicit, now) || proxy.is_superseded(view)
         };
         let is_required_by_origin = || {
             let stored = view.directives();

@@ -45,7 +45,8 @@ impl Proxy {
         let is_due =
             answer.refresh_due && provenance == Provenance::Cache && !self.is_held_back(answer);
         refresher.reads().note_answer(key, answer, is_due);
-        if let Some(past) = answer.ttl_ms.filter(|ttl| *ttl <= 0 && !entry.is_copy()) {
+        let is_stale = answer.state() != v1::State::Fresh && !entry.is_copy();
+        if let Some(past) = answer.ttl_ms.filter(|ttl| *ttl <= 0 && is_stale) {
             let metrics = self.node.operations.metrics();
             metrics.served_stale(Duration::from_millis(past.unsigned_abs()));
         }

@@ -348,6 +348,11 @@ impl<'a> CachedRead<'a> {
         if provenance.is_fetched() && answer.state() == v1::State::StaleOnError {
             // A response can be stale on arrival. That is no error.
             answer.set_state(v1::State::Stale);
+            if self.request.settings().default_ttl.is_some() {
+                // Under `0s` every response is, and the caller still has the origin's latest.
+                answer.set_state(v1::State::Fresh);
+                answer.ttl_ms = Some(0);
+            }
         }
         if !self.control.only_if_cached {
             self.proxy.note_served(&self.lookup, &entry, provenance);

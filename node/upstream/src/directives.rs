@@ -27,6 +27,9 @@ pub struct ExplicitSettings {
     pub min_recheck_interval: Duration,
     /// `refresh: by_rate`, which narrows `on_access`. It is also set where that is the default.
     pub refreshes_by_rate: bool,
+    /// A proxy's `default_ttl` applies, and the policy itself sets no `stale_while_revalidate`. A response
+    /// that states no lifetime then has no stale window.
+    pub has_strict_ttl: bool,
 }
 
 /// Part of the policy hash, so a newer setting shows only if it is used.
@@ -41,6 +44,9 @@ impl std::fmt::Debug for ExplicitSettings {
         }
         if self.refreshes_by_rate {
             text.field("refreshes_by_rate", &true);
+        }
+        if self.has_strict_ttl {
+            text.field("has_strict_ttl", &true);
         }
         text.finish()
     }

@@ -11,7 +11,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Arguments, DEMO, PROXY_OFFSET, ROUND_TRIP};
+use super::{Arguments, DEMO, PROXY, PROXY_OFFSET, ROUND_TRIP};
+use crate::{policy::Policies, upstream::http::reverse::Fallback};
 
 const CLIENT: &str = "holdfast";
 /// The port of the CLI's default endpoint.
@@ -28,12 +29,16 @@ pub(super) struct Banner {
     /// The origin's base URL, and the first node's proxy for it.
     proxy: Option<(String, SocketAddr)>,
     has_fallback: bool,
+    /// What the proxy does with a response that states no lifetime.
+    lifetime: Option<String>,
     /// Each node's name and process ID, if it has its own process.
     processes: Vec<(String, u32)>,
 }
 
 impl Banner {
-    pub(super) fn new(arguments: &Arguments, has_fallback: bool) -> Self {
+    pub(super) fn new(arguments: &Arguments, policies: &Policies) -> Self {
+        let mut proxies = policies.node.proxies.iter();
+        let proxy = proxies.find(|proxy| &*proxy.name == PROXY && arguments.proxy.is_some());
         Self {
             client: client(
                 env::var_os("PATH").as_deref(),
@@ -45,7 +50,8 @@ impl Banner {
             nodes: arguments.nodes.into(),
             processes: Vec::new(),
             regions: arguments.regions,
-            has_fallback,
+            has_fallback: proxy.is_some_and(|proxy| proxy.fallback != Fallback::None),
+            lifetime: proxy.and_then(|proxy| policies.describe_default_lifetime(proxy)),
             proxy: arguments
                 .proxy
                 .clone()
@@ -85,6 +91,7 @@ impl fmt::Display for Banner {
             upstreams,
             proxy,
             has_fallback,
+            lifetime,
             processes,
         } = self;
         let here = if first.port() == CLIENT_PORT_DEFAULT {
@@ -118,10 +125,16 @@ impl fmt::Display for Banner {
         if let Some((origin, proxy)) = proxy {
             writeln!(f, "\nInstead of {origin}, use the base URL http://{proxy}")?;
         }
-        if proxy.is_some() && *has_fallback {
+        if *has_fallback {
             writeln!(
                 f,
                 "With `fallback: public`, it serves the last public response in an outage, whatever its cache headers say."
+            )?;
+        }
+        if let Some(lifetime) = lifetime {
+            writeln!(
+                f,
+                "A response that states no lifetime is {lifetime}. `--default-ttl` sets that lifetime."
             )?;
         }
         if !processes.is_empty() {
@@ -206,6 +219,7 @@ mod tests {
         let banner = |port: u16| Banner {
             proxy: None,
             has_fallback: false,
+            lifetime: None,
             processes: Vec::new(),
             client: "holdfast".into(),
             first: at(port),

@@ -88,6 +88,10 @@ pub struct Arguments {
     /// Put a caching proxy in front of the HTTP API at this base URL, on each node's client port + 3. It uses `fallback: public`
     #[arg(long, value_name = "URL")]
     proxy: Option<String>,
+    /// How long the proxy reuses a response that states no lifetime, such as 30s. With 0s, it asks the API
+    /// every time, and serves the last response only in an outage
+    #[arg(long, value_name = "DURATION", requires = "proxy")]
+    default_ttl: Option<String>,
     /// Run each node in its own process, so that you can kill it. NAME.pid in the data directory holds its process ID
     #[arg(long)]
     processes: bool,
@@ -147,11 +151,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), CliError> {
         let config = arguments.config_of(number, &data_dir.path, &overrides)?;
         configs.push((number, config));
     }
-    let has_fallback = configs
-        .iter()
-        .flat_map(|(_, config)| &config.policies.node.proxies)
-        .any(|proxy| &*proxy.name == PROXY && proxy.fallback != Fallback::None);
-    let banner = Banner::new(&arguments, has_fallback);
+    let banner = Banner::new(&arguments, &configs[0].1.policies);
 
     let outcome = if arguments.processes {
         let demo = demo.address();
@@ -341,6 +341,10 @@ impl Arguments {
         }
         if let Some(replicas) = &self.replicas {
             overrides = overrides.text("--replicas", "cluster.replicas", replicas);
+        }
+        if let Some(ttl) = &self.default_ttl {
+            let setting = format!("proxies.{PROXY}.default_ttl");
+            overrides = overrides.text("--default-ttl", &setting, ttl);
         }
         let overrides = match self.regions {
             1 => overrides,

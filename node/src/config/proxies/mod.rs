@@ -1,5 +1,6 @@
 //! Parses `proxies`, the listeners that put the cache in front of an HTTP upstream.
 
+mod default_ttl;
 mod lists;
 mod notation;
 
@@ -8,12 +9,13 @@ use std::{net::SocketAddr, sync::Arc};
 
 use http::StatusCode;
 
+pub(super) use self::default_ttl::{OwnLifetimes, apply_default_ttl};
 use self::lists::ListParser;
 use super::{
     Listen,
     error::{Place, Problems},
     fields::{Fields, SectionKeys, check_name},
-    policies::find_upstream,
+    policies::{YEAR, find_upstream},
     sections::collide,
     tree::{Key, Tree},
     upstreams::{DeclaredUpstreams, needed},
@@ -35,6 +37,7 @@ use crate::{
 pub(super) const PROXY: SectionKeys = SectionKeys::new(&[
     "listen",
     "upstream",
+    "default_ttl",
     "allow_writes",
     "credential_headers",
     "credential_parameters",
@@ -111,6 +114,7 @@ pub(super) fn proxies(
         };
         let response_timeout = timeout("response_timeout");
         let idle_timeout = timeout("idle_timeout");
+        let default_ttl = fields.duration("default_ttl", Duration::ZERO..=YEAR);
         let is_version_2 = version >= ConfigVersion::V2;
         let fallback = fields.choice("fallback", FALLBACKS);
         let mut parser = ListParser {
@@ -127,6 +131,7 @@ pub(super) fn proxies(
             listen: listen.unwrap_or(([127, 0, 0, 1], 0).into()),
             limits: upstreams.explicit_limits(&upstream),
             upstream,
+            default_ttl,
             response_timeout,
             idle_timeout,
             allows_writes: parser.fields.boolean("allow_writes").unwrap_or(false),
@@ -175,16 +180,11 @@ pub(super) fn add_default_policy<T>(
     if upstream.is_empty() {
         return;
     }
-    let prefix = format!("{name}/");
-    let Ok(pattern) = Glob::parse(&format!("{prefix}*")) else {
+    let Ok(pattern) = Glob::parse(&format!("{name}/*")) else {
         return;
     };
     let is_within = |policy: &Policy| proxy.owns(&policy.pattern.literal_prefix());
-    let overlaps = |policy: &Policy| {
-        let start = policy.pattern.literal_prefix();
-        let has_wildcard = start != policy.pattern.as_str().as_bytes();
-        is_within(policy) || (has_wildcard && prefix.as_bytes().starts_with(&start))
-    };
+    let overlaps = |policy: &Policy| may_match(policy, proxy);
     let last = policies.iter().rposition(|(policy, ..)| {
         is_within(policy) || (overlaps(policy) && policy.upstream == *upstream)
     });
@@ -210,6 +210,14 @@ pub(super) fn add_default_policy<T>(
         ..defaults.clone()
     };
     policies.insert(position, (policy, Place::Default("proxies"), settings));
+}
+
+/// Returns whether a policy's pattern may match keys of a proxy.
+fn may_match(policy: &Policy, proxy: &ProxySettings) -> bool {
+    let start = policy.pattern.literal_prefix();
+    let has_wildcard = start != policy.pattern.as_str().as_bytes();
+    proxy.owns(&start)
+        || (has_wildcard && format!("{}/", proxy.name).as_bytes().starts_with(&start))
 }
 
 /// Returns true for a grant such as `api/*/avatar`, which also matches `api/secrets?x=/avatar`.

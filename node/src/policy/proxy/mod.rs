@@ -3,6 +3,7 @@
 mod account;
 mod dialects;
 mod fingerprints;
+mod lifetime;
 mod patterns;
 mod predictor;
 mod reads;
@@ -23,7 +24,10 @@ pub(crate) use self::{
     patterns::{NameSet, Patterns},
     reads::*,
 };
-use super::{ConfigVersion, ExplicitSettings, OriginHeaders, Policies, Policy, RetryAfterScope};
+use super::{
+    ConfigVersion, ExplicitSettings, OriginHeaders, Policies, Policy, RetryAfterScope,
+    directives::has_strict_ttl,
+};
 use crate::upstream::http::{
     Http,
     reverse::{
@@ -40,6 +44,8 @@ pub(crate) struct ProxySettings {
     pub(crate) listen: SocketAddr,
     pub(crate) upstream: Arc<str>,
     pub(crate) limits: ExplicitLimits,
+    /// The lifetime of a response that states none. The proxy's policies already include it.
+    pub(crate) default_ttl: Option<Duration>,
     pub(crate) allows_writes: bool,
     /// How long the origin may take to begin its response.
     pub(crate) response_timeout: Duration,
@@ -250,12 +256,13 @@ impl ProxySettings {
     }
 
     /// Returns whether an entry is served only while the origin fails: it is a copy, it would have
-    /// expired without `fallback`, or a GraphQL write may have outdated it.
+    /// expired without `fallback`, its `default_ttl` has ended, or a GraphQL write may have outdated it.
     pub(crate) fn is_for_outages(
         &self,
         key: &[u8],
         view: &View,
         policy: &Policy,
+        explicit: ExplicitSettings,
         now: Millis,
     ) -> bool {
         let limits_stale = |stored: Directives| {
@@ -267,8 +274,11 @@ impl ProxySettings {
         };
         let is_extended =
             || self.fallback != Fallback::None && view.directives().is_some_and(limits_stale);
+        let phase = view.phase(now);
         is_copy(view.content_type())
-            || (view.phase(now) == Phase::StaleOnError && (self.is_graphql(key) || is_extended()))
+            || (phase == Phase::StaleOnError && (self.is_graphql(key) || is_extended()))
+            || (phase != Phase::Fresh
+                && has_strict_ttl(view.directives().as_ref(), policy, explicit))
     }
 }
 
@@ -309,6 +319,7 @@ impl ProxySettings {
             ignore_headers: NameSet::default(),
             listen: ([127, 0, 0, 1], 0).into(),
             upstream: "api".into(),
+            default_ttl: None,
             allows_writes: false,
             response_timeout: Self::TIMEOUT,
             idle_timeout: Self::TIMEOUT,

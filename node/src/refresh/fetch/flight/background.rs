@@ -105,10 +105,10 @@ impl Flights {
             return false;
         }
         // A background fetch lacks a caller's credentials, and no read would use its result.
-        let needs_caller = rules
-            .policy_set()
-            .proxy_of(key)
-            .is_some_and(|proxy| is_callers(key) || proxy.is_for_outages(key, view, policy, now));
+        let policies = rules.policy_set();
+        let needs_caller = policies.proxy_of(key).is_some_and(|proxy| {
+            is_callers(key) || proxy.is_for_outages(key, view, policy, policies.explicit(key), now)
+        });
         if needs_caller && need == Need::IfDue && cause != FetchCause::Always {
             return false;
         }

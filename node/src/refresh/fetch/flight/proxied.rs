@@ -12,7 +12,7 @@ use holdfast_raft::View;
 use super::{
     Flights,
     attempt::{FetchAttempt, FlightResult},
-    call::CallResult,
+    call::{CallResult, FetchedBody},
 };
 use crate::{
     policy::{ConfigVersion, Policy, directives, millis, rules::Rules},
@@ -66,6 +66,8 @@ impl FetchAttempt<'_> {
         } else if proxy.is_graphql(&self.flight.key) {
             // A write only makes it stale, and must be seen by the next read.
             lifetime.stale_while_revalidate_ms = 0;
+        } else if self.has_strict_ttl(response) {
+            lifetime.stale_while_revalidate_ms = 0;
         } else if proxy.version >= ConfigVersion::V2 && self.states_only_lifetime(response) {
             lifetime.stale_while_revalidate_ms = 0;
             if let Some(pause) = response.pause {
@@ -75,6 +77,15 @@ impl FetchAttempt<'_> {
         if proxy.fallback != Fallback::None {
             lifetime.stale_if_error_ms = lifetime.stale_if_error_ms.max(window_ms);
         }
+    }
+
+    fn has_strict_ttl(&self, response: &CallResult) -> bool {
+        response.control.lifetime.is_none()
+            && directives::has_strict_ttl(
+                response.directives.as_deref(),
+                self.policy,
+                self.explicit,
+            )
     }
 
     /// Returns whether the origin states a lifetime, and neither it nor the policy states a stale window.
@@ -95,7 +106,8 @@ impl FetchAttempt<'_> {
             .is_some_and(|live| is_copy(live.content_type()) && live.phase(now) == Phase::Fresh)
     }
 
-    /// Returns whether a response that is never reused, as with `no-cache`, would replace a recent one.
+    /// Returns whether a response that is never reused, as with `no-cache`, would replace a recent one. Under
+    /// `default_ttl: 0s` a new body always does, so that an outage finds the last response.
     fn is_rewrite_too_soon(&self, response: &CallResult) -> bool {
         let is_recent = |live: &View| {
             live.timeline().stale_until() <= live.changed_at()
@@ -104,8 +116,14 @@ impl FetchAttempt<'_> {
                 && self.flight.replica.now()
                     < after(live.changed_at(), self.rewrite_pause_ms(response))
         };
-        self.proxy.is_some_and(|it| it.fallback != Fallback::None)
-            && response.control.lifetime == Some(Duration::ZERO)
+        let is_no_cache = self
+            .proxy
+            .is_some_and(|proxy| proxy.fallback != Fallback::None)
+            && response.control.lifetime == Some(Duration::ZERO);
+        let is_unchanged =
+            response.patch.is_some() || matches!(response.body, FetchedBody::Same(_));
+        (is_no_cache
+            || (is_unchanged && self.policy.ttl.is_zero() && self.has_strict_ttl(response)))
             && self.flight.need() != Need::Newest
             && self.live.is_some_and(is_recent)
     }
@@ -115,7 +133,7 @@ impl FetchAttempt<'_> {
     pub(super) fn backoff_policy(&self, now: Millis) -> Cow<'_, Policy> {
         let (key, policy) = (&self.flight.key, self.policy);
         match self.proxy.zip(self.live) {
-            Some((proxy, live)) if proxy.is_for_outages(key, live, policy, now) => {
+            Some((proxy, live)) if proxy.is_for_outages(key, live, policy, self.explicit, now) => {
                 Cow::Owned(Policy {
                     retry_base: Some(policy.error_ttl),
                     retry_multiplier: 1.0,

@@ -40,7 +40,7 @@ pub(super) struct Api {
     pub(super) sends_vary: bool,
     /// Whether a load balancer gives a cookie to each request without one.
     pub(super) sets_cookie: bool,
-    /// The policy's `ttl` and `negative_ttl`.
+    /// The proxy's `default_ttl`, or else the policy's `ttl` and `negative_ttl`.
     pub(super) ttl: Duration,
     pub(super) stale_window: Duration,
     /// Whether the policy sets that window also for the responses that state a lifetime.
@@ -126,6 +126,9 @@ impl Api {
             stale_window: Duration::from_secs(world.pick(&[0, 1, 1, 3])),
             widens_lifetimes: world.chance(0.3),
         };
+        if api.has_default_ttl() && api.ttl.as_secs() == 2 {
+            api.ttl = Duration::ZERO;
+        }
         for name in &["users", "orders", "prices", "reviews"][..2 + world.index(3)] {
             let style = if world.chance(0.6) {
                 world.pick(&[Items, Items, Items, Items, WatchedItems])
@@ -172,6 +175,11 @@ impl Api {
         }
     }
 
+    /// Returns whether one setting of the proxy gives the lifetime, in place of several of the policies.
+    fn has_default_ttl(&self) -> bool {
+        self.stale_window.is_zero()
+    }
+
     pub(super) fn tenants(&self) -> u64 {
         if self.tenant_header.is_some() { 2 } else { 1 }
     }
@@ -207,7 +215,12 @@ impl Api {
         if refresh != "by_rate" {
             setup.set("policy_defaults.refresh", refresh);
         }
-        for name in ["policy_defaults.ttl", "policy_defaults.negative_ttl"] {
+        let lifetimes: &[&str] = if self.has_default_ttl() {
+            &["proxies.api.default_ttl"]
+        } else {
+            &["policy_defaults.ttl", "policy_defaults.negative_ttl"]
+        };
+        for name in lifetimes {
             setup.set(name, format!("{}s", self.ttl.as_secs()));
         }
         setup.set(
@@ -218,7 +231,7 @@ impl Api {
         let windowed = self
             .endpoints
             .iter()
-            .filter(|endpoint| endpoint.sets_window);
+            .filter(|endpoint| endpoint.sets_window && !self.has_default_ttl());
         let seconds = self.stale_window.as_secs();
         for Endpoint { name, .. } in windowed {
             setup.policy(format!(

@@ -1,0 +1,57 @@
+//! Applies a proxy's `default_ttl` to its policies. It overrides `policy_defaults`, but not a policy's own settings.
+
+use super::may_match;
+use crate::{
+    config::fields::Fields,
+    policy::{ExplicitSettings, Policy, proxy::ProxySettings},
+};
+
+/// The lifetimes that a policy sets itself.
+#[derive(Clone, Copy, Default)]
+pub(in crate::config) struct OwnLifetimes {
+    ttl: bool,
+    negative_ttl: bool,
+    stale_while_revalidate: bool,
+}
+
+impl OwnLifetimes {
+    pub(in crate::config) fn of(fields: &Fields<'_>) -> Self {
+        Self {
+            ttl: fields.has("ttl"),
+            negative_ttl: fields.has("negative_ttl"),
+            stale_while_revalidate: fields.has("stale_while_revalidate"),
+        }
+    }
+}
+
+/// Fails if the policy is for several proxies whose settings differ.
+pub(in crate::config) fn apply_default_ttl(
+    policy: &mut Policy,
+    explicit: &mut ExplicitSettings,
+    own: OwnLifetimes,
+    proxies: &[ProxySettings],
+) -> Result<(), String> {
+    let mut served = proxies
+        .iter()
+        .filter(|proxy| proxy.upstream == policy.upstream && may_match(policy, proxy));
+    let Some(first) = served.next() else {
+        return Ok(());
+    };
+    if let Some(other) = served.find(|other| other.default_ttl != first.default_ttl) {
+        return Err(format!(
+            "`{}` matches keys of the proxies `{}` and `{}`, which differ in `default_ttl`; give each proxy a policy whose pattern begins with its name",
+            policy.pattern, first.name, other.name
+        ));
+    }
+    let Some(ttl) = first.default_ttl else {
+        return Ok(());
+    };
+    if !own.ttl {
+        policy.ttl = ttl;
+    }
+    if !own.negative_ttl {
+        policy.negative_ttl = ttl;
+    }
+    explicit.has_strict_ttl = !own.stale_while_revalidate;
+    Ok(())
+}

@@ -1,0 +1,104 @@
+"""The operator chooses the lifetime of a response that states none, and Holdfast helps with the choice."""
+
+import itertools
+import json
+import subprocess
+import time
+
+import pytest
+from api import FRESH, call
+from harness.holdfast import under_test
+
+ZERO = {"default_ttl": "0s"}
+
+
+def counting(status=200, headers=None, seconds=0):
+    """Returns a route whose body is the number of its call."""
+    numbers = itertools.count(1)
+    return lambda _: time.sleep(seconds) or (status, headers or {}, b"%d" % next(numbers))
+
+
+def bodies(node, target, count, **headers):
+    return [int(call(node.proxy_port, target, **headers).body) for _ in range(count)]
+
+
+@pytest.mark.parametrize("version", [None, 2])
+def test_zero_asks_every_time_and_keeps_the_last_response_for_an_outage(start, own_api, version):
+    defaults = {"ttl": "1h", "negative_ttl": "1h", "stale_while_revalidate": "1h"}
+    nodes = start({"url": own_api.url}, version=version, nodes=3, proxy=ZERO, policy_defaults=defaults)
+    own_api.routes = {
+        "/plain": counting(),
+        "/public": counting(headers={"Cache-Control": "public", "Age": "7"}),
+        # Beyond the `soft_timeout` of a file without a version.
+        "/slow": counting(seconds=0.2),
+        "/absent": counting(404),
+        "/stated": counting(headers=FRESH),
+    }
+    for target in ("/plain", "/public", "/slow", "/absent"):
+        assert [number for node in nodes for number in bodies(node, target, 2)] == [1, 2, 3, 4, 5, 6], target
+    assert bodies(nodes[0], "/stated", 3) == [1, 1, 1]
+
+    # A refresh would be due by now.
+    time.sleep(2.5)
+    assert len(own_api.requests) == 4 * 6 + 1
+    own_api.close()
+    for node in nodes:
+        assert [bodies(node, target, 1) for target in ("/plain", "/public", "/slow")] == [[6]] * 3
+
+
+def test_zero_rewrites_an_unchanged_response_only_now_and_then(start, own_api):
+    [node] = start({"url": own_api.url}, version=2, proxy=ZERO, policy_defaults={"soft_timeout": "10s"})
+    numbers = itertools.count()
+    own_api.routes["/same"] = lambda _: (200, {"X-Request-Id": str(next(numbers))}, b"1")
+    began = time.monotonic()
+    responses = [call(node.proxy_port, "/same") for _ in range(100)]
+    seconds = time.monotonic() - began
+    assert [int(response.headers["X-Request-Id"]) for response in responses] == list(range(100))
+    assert all(response.headers["Cache-Status"].endswith("detail=FRESH") for response in responses)
+    assert 1 <= sum("stored" in response.headers["Cache-Status"] for response in responses) <= seconds + 2
+
+
+def test_disabled_user_is_refused_at_once(start, own_api):
+    [node] = start({"url": own_api.url}, version=2, proxy=ZERO)
+    for status in (200, 403, 200, 401):
+        own_api.routes["/me"] = (status, {}, b"{}")
+        assert call(node.proxy_port, "/me", Authorization="Token ada").status == status
+
+
+def test_lifetime_has_no_stale_window_unless_the_policy_sets_one(start, own_api):
+    policies = [
+        {"match": "api/long", "ttl": "1h"},
+        {"match": "api/lenient", "stale_while_revalidate": "1h"},
+        {"match": "*", "upstream": "api"},
+    ]
+    defaults = {"refresh": "never", "soft_timeout": "10s"}
+    proxy = {"default_ttl": "3s"}
+    [node] = start({"url": own_api.url}, version=2, proxy=proxy, policies=policies, policy_defaults=defaults)
+    own_api.routes = {"/short": counting(), "/absent": counting(404), "/long": counting(), "/lenient": counting()}
+    assert [bodies(node, target, 2) for target in own_api.routes] == [[1, 1]] * 4
+    time.sleep(3.2)
+    assert [bodies(node, target, 1) for target in own_api.routes] == [[2], [2], [1], [1]]
+
+
+def test_check_config_notes_an_assumed_lifetime(tmp_path):
+    def check(*settings, policies=()):
+        proxies = {
+            f"api{number}": {"listen": f"127.0.0.1:{8080 + number}", "upstream": "api"} | own
+            for number, own in enumerate(settings)
+        }
+        upstreams = {"api": {"http": {"url": "http://127.0.0.1:8000"}}}
+        path = tmp_path / "holdfastd.yaml"
+        path.write_text(json.dumps({"version": 2, "upstreams": upstreams, "proxies": proxies, "policies": policies}))
+        checked = subprocess.run([under_test(), "check-config", path], capture_output=True, text=True, check=False)
+        return checked.returncode == 0, checked.stderr
+
+    assert check(ZERO) == (True, "")
+    is_valid, notes = check(ZERO, {})
+    assert is_valid
+    assert "`api1` has no `default_ttl`" in notes and "`api0`" not in notes
+    assert "reused for 1m, and then served stale for 10m more" in notes
+    assert "reused for 5s," in check({}, policies=[{"match": "api0/*", "ttl": "5s"}])[1]
+    is_valid, error = check({"default_ttl": "-1s"})
+    assert not is_valid and "default_ttl" in error
+    is_valid, error = check(ZERO, {}, policies=[{"match": "*", "upstream": "api"}])
+    assert not is_valid and "differ in `default_ttl`" in error
