@@ -32,7 +32,7 @@ use crate::upstream::http::{
     Http,
     reverse::{
         CallerCredentials, Fallback, Identity, ProxyRequest, Restriction, StoredRequest,
-        StoredResponse, is_copy, key, split_query,
+        StoredResponse, is_copy, key, sessions, split_query,
     },
 };
 
@@ -139,6 +139,18 @@ impl ProxySettings {
         let is_exempt = || self.vary_headers.lists(text) || self.ignore_headers.lists(text);
         (http.credentials.is_credential(name) && !is_exempt())
             || self.credential_headers.matches(text)
+            || self.is_session_header(text)
+    }
+
+    /// Returns whether a header counts as a credential because it holds a session. A wide pattern in
+    /// `ignore_headers` does not exempt a well-known one.
+    pub(crate) fn is_session_header(&self, name: &str) -> bool {
+        let is_exempt = || {
+            self.vary_headers.lists(name)
+                || self.ignore_headers.lists(name)
+                || (self.ignore_headers.matches(name) && !sessions::is_well_known(name))
+        };
+        self.version >= ConfigVersion::V2 && sessions::is_session(name) && !is_exempt()
     }
 
     /// Returns whether `replace_credentials` discards a credential header. One that may select a
@@ -194,8 +206,12 @@ impl ProxySettings {
         http.credentials.is_credential_parameter(name) || self.credential_parameters.matches(name)
     }
 
-    /// Returns whether the configuration names credentials, which an earlier one may have stored.
-    pub(crate) fn names_credentials(&self, http: &Http) -> bool {
+    /// Returns whether an earlier configuration or release may have stored what is now a credential.
+    pub(crate) fn may_hold_credentials(&self, http: &Http) -> bool {
+        self.version >= ConfigVersion::V2 || self.names_credentials(http)
+    }
+
+    fn names_credentials(&self, http: &Http) -> bool {
         !self.credential_headers.is_empty()
             || !self.credential_parameters.is_empty()
             || http.credentials.added_names().next().is_some()
@@ -203,11 +219,16 @@ impl ProxySettings {
 
     /// Returns whether a response was stored for a request with what is now a credential.
     pub(crate) fn holds_credential(&self, http: &Http, stored: StoredRequest<'_>) -> bool {
-        self.names_credentials(http)
-            && (stored
+        if self.names_credentials(http) {
+            stored
                 .names()
-                .any(|it| self.is_credential_header(http, &it))
-                || self.has_named_parameter(http, stored.target()))
+                .any(|name| self.is_credential_header(http, &name))
+                || self.has_named_parameter(http, stored.target())
+        } else {
+            // Every hit comes here, and this parses no name.
+            let mut names = stored.fields().flat_map(|(name, _)| str::from_utf8(name));
+            names.any(|name| self.is_session_header(name))
+        }
     }
 
     /// Returns whether the part of a request that would be stored has a credential that the configuration names.

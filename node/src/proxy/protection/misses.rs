@@ -7,7 +7,10 @@ use parking_lot::Mutex;
 use url::form_urlencoded;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::{telemetry::metrics::proxy::Unprotected, upstream::http::reverse::account};
+use crate::{
+    telemetry::metrics::proxy::Unprotected,
+    upstream::http::reverse::{account, sessions},
+};
 
 const SLOTS: usize = 8192;
 /// Keeps one request from clearing the table.
@@ -132,7 +135,9 @@ impl MissedRead<'_> {
         }
         for line in String::from_utf8_lossy(self.account).lines() {
             let name = line.split(',').next().unwrap_or_default();
-            let may_be_ignored = self.varies_by_all && !account::is_well_known(name.as_bytes());
+            let may_be_ignored = self.varies_by_all
+                && !account::is_well_known(name.as_bytes())
+                && !sessions::is_session(name);
             let values_min = may_be_ignored.then_some(HEADER_VALUES);
             add(Unprotected::NewHeader, name, line.as_bytes(), values_min);
         }
@@ -204,6 +209,7 @@ mod tests {
             ("/a", "x-a, 1\n", Miss, ""),
             ("/a", "x-a, N\nx-b, N\n", Miss, ""),
             ("/a", "stripe-account, N\n", Miss, ""),
+            ("/a", "x-metabase-session, N\n", Miss, ""),
             ("/a/N", "x-a, N\n", Miss, ""),
             ("/a?page=N", "", Miss, ""),
             ("/a?user_id=190000000N", "", Miss, ""),

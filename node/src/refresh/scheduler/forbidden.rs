@@ -74,7 +74,7 @@ async fn is_forbidden(
         return Ok(true);
     }
     let is_in_doubt = (is_copy && proxy.fallback == Fallback::Public)
-        || (proxy.names_credentials(http) && (is_copy || view.content_type() == RESPONSE_TYPE));
+        || (proxy.may_hold_credentials(http) && (is_copy || view.content_type() == RESPONSE_TYPE));
     if !is_in_doubt {
         return Ok(false);
     }

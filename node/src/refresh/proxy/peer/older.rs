@@ -52,6 +52,17 @@ impl OriginCalls {
         }
         let rules = self.node().rules.load_full();
         let rules = KeyRules::of(&rules, &read.key)?;
+        // That leader would send a session in place of the upstream's credential.
+        let mut names = request
+            .caller
+            .iter()
+            .flat_map(|caller| caller.headers().keys());
+        if names.any(|name| {
+            !rules.http.credentials.is_credential(name)
+                && rules.proxy.is_session_header(name.as_str())
+        }) {
+            return None;
+        }
         let deadline = self.node().clock.deadline(rules.policy.hard_timeout);
         // That leader waits for its fetch, however soon this read would take the stored response.
         let planned = match route

@@ -4,7 +4,7 @@ use http::header::{ACCEPT_ENCODING, COOKIE, HeaderMap, HeaderName, HeaderValue};
 use subtle::ConstantTimeEq as _;
 use url::{Url, form_urlencoded};
 
-use super::CallerCredentials;
+use super::{CallerCredentials, sessions::is_session};
 use crate::{
     http::HttpSpec,
     secret::Secrets,
@@ -112,14 +112,7 @@ impl ConfiguredCredentials {
 
     /// Returns whether a request header of this name holds a credential.
     pub fn is_credential(&self, name: &HeaderName) -> bool {
-        let text = name.as_str();
-        let tail = text.as_bytes().last_chunk();
-        let is_named = tail.is_some_and(|tail| HEADER_TAILS.contains(tail))
-            && HEADER_ENDINGS.iter().any(|ending| text.ends_with(ending));
-        let is_exempt = || {
-            text.starts_with("x-amz-meta-") || EXEMPT_ENDINGS.iter().any(|it| text.ends_with(it))
-        };
-        (is_named && !is_exempt()) || self.secret_names.contains(name)
+        ends_like_credential(name.as_str()) || self.secret_names.contains(name)
     }
 
     /// Returns whether the upstream would send this very credential.
@@ -130,7 +123,7 @@ impl ConfiguredCredentials {
 
     /// Returns whether a credential header identifies its sender, and does not only carry state.
     pub fn identifies(&self, name: &HeaderName) -> bool {
-        !may_be_state(name) || self.headers.contains_key(name)
+        self.is_credential(name) && (!ends_like_state(name) || self.headers.contains_key(name))
     }
 
     /// Returns whether a caller's credentials identify it in place of the upstream's. `is_named` accepts
@@ -177,11 +170,28 @@ impl ConfiguredCredentials {
 
 /// Returns whether the name alone shows that a header can identify a caller.
 pub fn identifies_caller(name: &HeaderName) -> bool {
-    name == COOKIE || (ConfiguredCredentials::default().is_credential(name) && !may_be_state(name))
+    name == COOKIE || (ends_like_credential(name.as_str()) && !ends_like_state(name))
 }
 
-/// Returns whether a credential header may only carry state, as a load balancer's cookie or a paging token does.
+/// Returns whether a credential header may only carry state, as a load balancer's cookie, a session or a paging
+/// token does.
 pub(super) fn may_be_state(name: &HeaderName) -> bool {
+    ends_like_state(name) || (!ends_like_credential(name.as_str()) && is_session(name.as_str()))
+}
+
+/// Returns whether a header holds no secret, whatever its name suggests.
+pub(super) fn is_exempt(name: &str) -> bool {
+    name.starts_with("x-amz-meta-") || EXEMPT_ENDINGS.iter().any(|ending| name.ends_with(ending))
+}
+
+fn ends_like_credential(name: &str) -> bool {
+    let tail = name.as_bytes().last_chunk();
+    tail.is_some_and(|tail| HEADER_TAILS.contains(tail))
+        && HEADER_ENDINGS.iter().any(|ending| name.ends_with(ending))
+        && !is_exempt(name)
+}
+
+fn ends_like_state(name: &HeaderName) -> bool {
     let text = name.as_str();
     let has_any = |words: &[&str]| words.iter().any(|word| text.contains(word));
     ["cookie", "token", "key"]
@@ -248,6 +258,7 @@ mod tests {
             ("cookie", "balancer=1", false),
             ("x-continuation-token", "2", false),
             ("x-api-page-token", "2", false),
+            ("x-metabase-session", "own", false),
             ("x-app-key", "service", false),
             ("x-app-key", "own", true),
             ("authorization", "own", true),

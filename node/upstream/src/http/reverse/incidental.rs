@@ -80,15 +80,12 @@ fn describes_client(name: &str) -> bool {
         "accept-encoding" | "content-length" | "x-amz-content-sha256"
         // SDK telemetry
         | "kubectl-command" | "kubectl-session" | "npm-auth-type" | "npm-command" | "npm-in-ci"
-        | "npm-scope" | "npm-session" | "priority" | "stripe-request-trigger"
-        | "unleash-connection-id" | "unleash-instanceid" | "unleash-interval" | "unleash-sdk"
-        | "x-client-cpu" | "x-client-os" | "x-client-sku" | "x-client-ver" | "x-elastic-client-meta"
-        | "x-goog-api-client" | "x-hf-download-counter" | "x-launchdarkly-instance-id"
-        | "x-launchdarkly-tags" | "x-launchdarkly-wrapper" | "x-ms-useragent" | "x-twilio-client"
-        | "x-vault-request"
+        | "npm-scope" | "npm-session" | "stripe-request-trigger" | "unleash-connection-id"
+        | "unleash-interval" | "unleash-sdk" | "x-elastic-client-meta" | "x-goog-api-client"
+        | "x-hf-download-counter" | "x-launchdarkly-instance-id" | "x-launchdarkly-tags"
+        | "x-launchdarkly-wrapper" | "x-ms-useragent" | "x-twilio-client" | "x-vault-request"
         // Service meshes and load balancers
-        | "cdn-loop" | "l5d-dst-canonical" | "l5d-orig-proto" | "via"
-        | "x-envoy-decorator-operation" | "x-envoy-external-address" | "x-envoy-internal"
+        | "cdn-loop" | "l5d-dst-canonical" | "l5d-orig-proto" | "via" | "x-envoy-decorator-operation"
     ) || name.ends_with("user-agent")
         || CLIENT_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }

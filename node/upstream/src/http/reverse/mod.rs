@@ -17,6 +17,7 @@ pub mod key;
 pub mod links;
 mod message;
 mod origin_body;
+pub mod sessions;
 mod variants;
 mod verdict;
 
