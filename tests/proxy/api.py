@@ -81,6 +81,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.close_connection = False
 
     do_GET = do_HEAD = do_POST = do_PUT = do_DELETE = do_OPTIONS = do_TRACE = respond
+    do_PROPFIND = do_REPORT = do_SEARCH = do_QUERY = respond
 
 
 def call(port, target, method="GET", body=None, **headers):

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from api import FRESH, Api, call, until
+from api import FRESH, Api, call, stored, until
 from harness.holdfast import Node, cluster, under_test
 from harness.resp import Connection
 
@@ -89,6 +89,31 @@ def test_proxy_saves_no_passed_call_and_lists_only_urls(start: Start, own_api: A
     assert usage["calls"] == len(own_api.requests)
     assert usage["calls_saved"] == 12 - len(own_api.seen("/me")) > 0
     assert hot_keys(shown) == ["api/me"]
+
+
+def test_hit_ratio_counts_every_read_of_a_proxy(start: Start, own_api: Api) -> None:
+    follower, *_ = start({"url": own_api.url}, version=2, nodes=3, proxy={"bypass": ["/live"]})
+    own_api.routes["/kept"] = own_api.routes["/live"] = (200, FRESH, b"{}")
+    own_api.routes["/private"] = (200, {"Cache-Control": "no-store"}, b"{}")
+    own_api.routes["/broken"] = (503, {}, b"{}")
+
+    def counted(target: str, method: str = "GET", **headers: str) -> tuple[int, int]:
+        def counts() -> tuple[int, int]:
+            nodes = json.loads(call(follower.admin_port, "/v1/overview").body)["nodes"]
+            return sum(node["usage"]["hits"] for node in nodes), sum(node["usage"]["misses"] for node in nodes)
+
+        before = counts()
+        for _ in range(3):
+            call(follower.proxy_port, target, method, **headers)
+        until(lambda: method == "PUT" or sum(counts()) >= sum(before) + 3)
+        hits, misses = counts()
+        return hits - before[0], misses - before[1]
+
+    stored(follower.proxy_port, "/kept")
+    assert counted("/kept") == counted("/kept", "HEAD") == (3, 0)
+    assert counted("/private") == counted("/broken") == counted("/live") == counted("/kept", "PROPFIND") == (0, 3)
+    assert counted("/kept", Cache_Control="no-store") == counted("/new", Cache_Control="only-if-cached") == (0, 3)
+    assert counted("/kept", "PUT") == (0, 0)
 
 
 def test_hot_keys_need_a_read_grant(start: Start, own_api: Api) -> None:

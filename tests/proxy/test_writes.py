@@ -4,6 +4,7 @@ import signal
 import socket
 import threading
 
+import pytest
 from api import FRESH, SERVICE_KEY, call, stored, until
 
 
@@ -96,3 +97,21 @@ def test_writes_are_refused_until_a_reload_allows_them(start, own_api):
     config.write_text(config.read_text().replace('"allow_writes": null', '"allow_writes": true'))
     node.process.send_signal(signal.SIGHUP)
     until(lambda: call(node.proxy_port, "/a", "PUT").status == 200)
+
+
+@pytest.mark.parametrize("method", ["OPTIONS", "PROPFIND", "REPORT", "SEARCH", "QUERY"])
+def test_safe_method_invalidates_nothing(api, port, method):
+    path = f"/safe/{method}"
+    api.routes[f"/v1{path}"] = lambda request: (200, FRESH, request.method.encode() + request.body)
+    stored(port, path)
+    assert call(port, path, method, b" <all/>").body == f"{method} <all/>".encode()
+    assert call(port, path).body == b"GET"
+    assert [request.method for request in api.seen(f"/v1{path}")] == ["GET", method]
+
+
+def test_safe_method_that_names_another_is_a_write(api, port):
+    api.routes["/v1/overridden"] = (200, FRESH, b"{}")
+    stored(port, "/overridden")
+    call(port, "/overridden", "REPORT", X_HTTP_Method_Override="DELETE")
+    call(port, "/overridden")
+    assert [request.headers["X-HTTP-Method-Override"] for request in api.seen("/v1/overridden")] == [None, "DELETE", None]

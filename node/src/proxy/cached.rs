@@ -137,7 +137,10 @@ impl<'a> CachedRead<'a> {
             Some(entry) if self.accepts(&entry) => {
                 return Ok(step(self.serve(entry, Provenance::Cache, operation).await?));
             }
-            _ if self.control.only_if_cached => return Ok(ControlFlow::Break(not_cached())),
+            _ if self.control.only_if_cached => {
+                self.request.count_as_miss();
+                return Ok(ControlFlow::Break(not_cached()));
+            }
             entry => entry,
         };
         let passed_over = self.passed_over(entry.as_ref());

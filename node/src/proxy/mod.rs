@@ -175,6 +175,9 @@ impl Proxy {
         streamed: Option<StreamedUpload>,
         treatment: Treatment,
     ) -> Result<ProxiedResponse, ProxyError> {
+        if !request.changes_origin() {
+            request.count_as_miss();
+        }
         let cause = match treatment {
             Treatment::Pass(_) if CacheControl::of(&request.head.headers).only_if_cached => {
                 return Ok(not_cached());
@@ -407,9 +410,22 @@ impl ProxiedRequest {
             .explicit_timeout(self.rules.policy(key)?, explicit)
     }
 
-    /// Returns false for OPTIONS, which needs a write grant but outdates nothing.
+    /// Returns false for a safe method, which outdates nothing even if it needs a write grant.
     fn changes_origin(&self) -> bool {
-        self.access.is_write && self.head.method != Verb::OPTIONS
+        let is_safe = match self.head.method.as_str() {
+            "OPTIONS" => true,
+            // The other safe methods of IANA's registry.
+            "PROPFIND" | "QUERY" | "REPORT" | "SEARCH" => {
+                !fields::overrides_method(&self.head.headers)
+            }
+            _ => false,
+        };
+        self.access.is_write && !is_safe
+    }
+
+    /// Counts a read as a miss of the node's hit ratio, if it waits for no call of the cache.
+    fn count_as_miss(&self) {
+        self.admission.recorder().count_keys(0, 1);
     }
 
     /// Counts a read for its upstream, given its response unless it has failed.
