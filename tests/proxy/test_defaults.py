@@ -92,7 +92,7 @@ def test_patterns_find_credentials(api, port):
     assert len(api.seen("/own")) == 3
 
 
-@pytest.mark.parametrize("query", ["index=7&wait=1s", "consistent", "watch=true"])
+@pytest.mark.parametrize("query", ["index=7&wait=1s", "consistent", "watch=true", "EIO=4&transport=polling"])
 def test_watch_or_consistent_read_is_not_cached(api, port, query):
     api.routes["/kv"] = lambda _: (200, {}, uuid.uuid4().bytes)
     assert len({call(port, f"/kv?{query}").body for _ in range(3)}) == 3

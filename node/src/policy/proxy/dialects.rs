@@ -7,14 +7,15 @@ use crate::policy::ConfigVersion;
 
 impl ProxySettings {
     /// Returns whether a target waits for a change or rules out an old answer, as in Consul, Nomad,
-    /// Kubernetes and CouchDB. A stored "nothing has changed" would make its client spin.
+    /// Kubernetes, CouchDB and Socket.IO. A stored "nothing has changed" would make its client spin.
     pub(crate) fn asks_for_latest(&self, target: &str) -> bool {
         let Some((_, query)) = target.split_once('?') else {
             return false;
         };
-        let has_index = || query.split('&').any(|pair| pair.starts_with("index="));
+        let has = |start: &str| query.split('&').any(|pair| pair.starts_with(start));
         let is_live = |pair: &str| match pair.split_once('=').unwrap_or((pair, "")) {
-            ("wait", _) => has_index(),
+            ("wait", _) => has("index="),
+            ("transport", "polling") => has("EIO="),
             ("consistent" | "watch", "" | "1" | "true" | "True") | ("feed", "longpoll") => true,
             _ => false,
         };

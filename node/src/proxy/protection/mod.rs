@@ -22,14 +22,17 @@ use crate::{
 /// A response that is served stale for less than this counts as unprotected.
 const WINDOW_MIN_MS: Millis = 600_000;
 /// The last words of paths at which a POST is usually a read.
-const READ_ENDPOINTS: [&str; 11] = [
+const READ_ENDPOINTS: [&str; 14] = [
     "_count",
     "_mget",
     "_msearch",
     "_search",
     "batchGet",
     "embeddings",
+    "facet-search",
+    "fetch",
     "git-upload-pack",
+    "multi-search",
     "query",
     "query_range",
     "runQuery",
