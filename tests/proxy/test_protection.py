@@ -148,6 +148,7 @@ def test_tarballs_past_the_proxy_are_named(start, own_api):
     host = f"127.0.0.1:{node.proxy_port}"
     npm = {"User_Agent": "npm/10.8.2", "Accept_Encoding": "gzip"}
     call(node.proxy_port, "/a", **npm)
+    until(lambda: "body_links" in causes(node))
     assert f'`headers: {{host: "{host}"}}`' in holdfast(node, "check")
     follow_advice(node, "body_links", http={"headers": {"host": host}})
     assert host.encode() in gzip.decompress(call(node.proxy_port, "/b", **npm).body)

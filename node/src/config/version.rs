@@ -122,6 +122,11 @@ const PROXY_CHANGES: &[VersionChange] = &[
         applies: |keys| keys.may_have_credential(),
     },
     VersionChange {
+        effect: "a session header is treated as a cookie is, and paging headers point at the proxy",
+        kept_by: None,
+        applies: |_| true,
+    },
+    VersionChange {
         effect: "a POST keeps its URL's responses for an outage",
         kept_by: None,
         applies: |keys| {

@@ -31,6 +31,7 @@ use crate::{
         layer::ResponseBody,
     },
     net::Caller,
+    policy::ConfigVersion,
     request::HttpSession,
     telemetry::{self, metrics::proxy::ProxyOutcome, trace::Trace},
     upstream::http::reverse::links,
@@ -128,6 +129,7 @@ impl ProxyConnection {
                 (treatment, Some(upload), streamed)
             }
         };
+        self.proxy.check_for_loop(request)?;
         let mut proxied = if treatment == Treatment::Cache {
             let read = CachedRead::new(&self.proxy, request, trace);
             read.run(upload).await
@@ -154,7 +156,11 @@ impl ProxyConnection {
             Err(failure) => return self.refuse(failure.into_response()),
         };
         let headers = proxied.response.headers_mut();
-        links::localize(headers, || own_origin(&request.head, self.session.caller()));
+        let origin = || own_origin(&request.head, self.session.caller());
+        links::localize(headers, origin);
+        if request.settings().version >= ConfigVersion::V2 {
+            request.http().localize_paging(headers, origin);
+        }
         // A script in the origin's page would have this origin, and with it the upstream's credential.
         if headers.get(CONTENT_TYPE).is_none_or(may_run_scripts) {
             headers.append(CONTENT_SECURITY_POLICY, SANDBOX_POLICY);
@@ -177,8 +183,7 @@ impl ProxyConnection {
 
 /// Returns the scheme and host at which the caller reached the proxy, or nothing if it named no host.
 fn own_origin(head: &Parts, caller: &Caller) -> String {
-    let named = || Authority::try_from(head.headers.get(HOST)?.as_bytes()).ok();
-    let Some(host) = head.uri.authority().cloned().or_else(named) else {
+    let Some(host) = own_host(head) else {
         return String::new();
     };
     let is_https = caller.remote().is_some_and(|remote| remote.is_encrypted)
@@ -188,6 +193,12 @@ fn own_origin(head: &Parts, caller: &Caller) -> String {
             .is_some_and(|scheme| scheme == "https");
     let scheme = if is_https { "https://" } else { "http://" };
     [scheme, host.as_str()].concat()
+}
+
+/// Returns the host and port at which the caller reached the proxy.
+pub(super) fn own_host(head: &Parts) -> Option<Authority> {
+    let named = || Authority::try_from(head.headers.get(HOST)?.as_bytes()).ok();
+    head.uri.authority().cloned().or_else(named)
 }
 
 /// Returns true for HTML, XML and SVG, whose types all contain these letters.

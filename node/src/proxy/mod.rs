@@ -21,6 +21,7 @@ mod caller;
 mod connection;
 mod invalidation;
 mod lookup;
+mod loops;
 mod pass;
 mod protection;
 mod relay;
@@ -46,7 +47,7 @@ use self::{
     ahead::CallerRefreshes,
     caller::RequestCredentials,
     pass::PassTerms,
-    protection::MissHistory,
+    protection::{LinkSampler, MissHistory},
     respond::not_cached,
     treatment::{RequestParts, Treatment, treatment},
     upload::StreamedUpload,
@@ -96,6 +97,7 @@ pub(crate) struct Proxy {
     retrying: Semaphore,
     counters: ProxyCounters,
     misses: MissHistory,
+    links: LinkSampler,
 }
 
 /// A request that has been charged and authorized.
@@ -163,6 +165,7 @@ impl Proxy {
             refreshes: CallerRefreshes::default(),
             varies: KnownVaries::default(),
             misses: MissHistory::default(),
+            links: LinkSampler::default(),
             retrying: Semaphore::new(invalidation::RETRYING_MAX),
         };
         names.into_iter().map(proxy).map(Arc::new).collect()

@@ -89,7 +89,7 @@ impl Responder<'_> {
             }
             disposition => {
                 let cause = request.exposure_of_unshared(disposition, response);
-                self.count_protection(response.status, cause, provenance);
+                self.count_protection(response, cause, provenance);
                 let is_passed = follows_copy
                     || matches!(disposition, Disposition::TooLarge | Disposition::Streamed);
                 mark_forwarded(response, is_passed);
@@ -150,7 +150,7 @@ impl Responder<'_> {
             let cause = self
                 .request
                 .exposure_of_unshared(Disposition::Unshared, response);
-            self.count_protection(response.status, cause, Provenance::Cache);
+            self.count_protection(response, cause, Provenance::Cache);
             ReadState::Miss
         } else {
             ReadState::Failed
@@ -162,10 +162,7 @@ impl Responder<'_> {
     /// Adds the headers of a response that may be reused, and counts its protection.
     fn describe(&self, response: &mut StoredResponse, answer: &v1::Answer, provenance: Provenance) {
         let cause = self.request.exposure_of_stored(answer, response);
-        let is_new = cause.is_none() && provenance.is_fetched();
-        if !(is_new && self.proxy.count_body_links(self.request, response)) {
-            self.count_protection(response.status, cause, provenance);
-        }
+        self.count_protection(response, cause, provenance);
         let mut status = String::with_capacity(64);
         write_cache_status(&mut status, answer, provenance);
         if let Ok(status) = HeaderValue::try_from(status) {
@@ -177,17 +174,18 @@ impl Responder<'_> {
     /// Records whether the read is protected from an outage, unless its response is an error.
     fn count_protection(
         &self,
-        status: StatusCode,
+        response: &StoredResponse,
         cause: Option<Unprotected>,
         provenance: Provenance,
     ) {
         let has_missed =
             provenance == Provenance::Upstream(ForwardReason::Miss, FetchStatus::Succeeded);
         match cause {
-            _ if !is_answer(status) => {}
+            _ if !is_answer(response.status) => {}
             None if has_missed => self.proxy.count_miss(self.request),
             _ => self.proxy.count_protection(self.request, cause),
         }
+        self.proxy.sample_links(self.request, response);
     }
 
     /// Receives a whole body from another node, so that a range can be cut from it.

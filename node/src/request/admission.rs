@@ -305,6 +305,16 @@ impl Admission {
         }
     }
 
+    pub(crate) fn is_encrypted(&self) -> bool {
+        let remote = self.caller.as_ref().and_then(Caller::remote);
+        remote.is_some_and(|remote| remote.is_encrypted)
+    }
+
+    /// Returns the monotonic time at which the requests arrived.
+    pub(crate) fn arrived(&self) -> Duration {
+        self.arrived
+    }
+
     /// Returns the time since the requests arrived.
     pub(crate) fn elapsed(&self) -> Duration {
         let now = self.operations.clock.monotonic();

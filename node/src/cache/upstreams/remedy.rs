@@ -23,6 +23,9 @@ pub(super) fn fitted(
     let proxy = policies.proxy_of(key)?;
     let bytes_max = || Some(proxy.value_bytes_max(rules.policy(key)?, policies.explicit(key)));
     Some(match cause {
+        BodyLinks if example.names.is_empty() => {
+            "If clients follow these links, keep the origin's name: point their DNS at the proxy, and for HTTPS give the proxy a certificate for that name. See docs/proxy.md#links."
+        }
         _ if is_applied(rules, proxy, cause, example) => {
             "The setting that helps is in place. Earlier responses count for five more minutes of traffic."
         }

@@ -1,13 +1,13 @@
 //! Tells whether a response would survive an outage of its origin, and why not.
 
+mod links;
 mod misses;
-mod tarballs;
 
 use holdfast_proto::{Key, peer::ProxyExample, timeline::Millis, v1};
 use http::{Method, header::COOKIE};
 
-pub(super) use self::misses::MissHistory;
 use self::misses::MissedRead;
+pub(super) use self::{links::LinkSampler, misses::MissHistory};
 use super::{ProxiedRequest, Proxy};
 use crate::{
     policy::{OriginHeaders, proxy::ProxySettings},
@@ -59,21 +59,6 @@ impl Proxy {
         });
         self.counters
             .count_protection(Some(cause), || request.example(names));
-    }
-
-    /// Records a response if its body leads the caller past the proxy. Returns whether it does.
-    pub(super) fn count_body_links(
-        &self,
-        request: &ProxiedRequest,
-        response: &StoredResponse,
-    ) -> bool {
-        let Some(host) = tarballs::bypassed_host(&request.head.headers, response) else {
-            return false;
-        };
-        let example = || request.example(vec![host.to_owned()]);
-        self.counters
-            .count_protection(Some(Unprotected::BodyLinks), example);
-        true
     }
 
     /// Records a POST that was refused at a path which the proxy does not list.

@@ -82,8 +82,8 @@ causes! {
         "The same request keeps missing, each time with a new value in a query parameter.",
         "Add `{}` to the proxy's `ignore_parameters`, but only if the response is right without it: the origin no longer gets it.";
     BodyLinks: "body_links", "headers",
-        "The response sends a package manager past the proxy for its downloads.",
-        "Set `headers: {host: \"{}\"}` in the upstream's `http`, if the origin builds its URLs from that header.";
+        "A sampled body has links to the origin. A client that follows them bypasses the proxy, and fails in an outage.",
+        "Set `headers: {host: \"{}\"}` in the upstream's `http`, if the origin builds its URLs from that header. Otherwise keep the origin's name, by pointing the clients' DNS at the proxy.";
     Failed: "failed", "",
         "The read failed, and no stored response could be served.",
         "While the origin works, the other causes show what is not stored.";

@@ -1,23 +1,61 @@
-//! Points `Link`, `Location` and `Content-Location` at the proxy.
+//! Points `Link`, `Location`, `Content-Location` and paging headers at the proxy.
 //!
 //! Callers reach the proxy under many names. A received URL therefore gets a placeholder for its
-//! origin, which each response replaces with the one that its caller used.
+//! origin, which each response replaces with the one that its caller used. Paging headers are stored as they
+//! arrive, because earlier releases would not replace a placeholder in them.
 
-use http::header::{CONTENT_LOCATION, Entry, HeaderMap, HeaderValue, LINK, LOCATION};
+use http::header::{
+    CONTENT_LOCATION, Entry, HOST, HeaderMap, HeaderName, HeaderValue, LINK, LOCATION,
+};
 use url::{Position, Url};
 
 use super::ConfiguredCredentials;
-use crate::http::request::OriginRequest;
+use crate::http::{Http, request::OriginRequest};
 
 /// Part of the stored format.
 const PLACEHOLDER: &str = "http://proxy.holdfast.invalid";
+/// The name of a paging header contains one of these, as in `Next-Page` and `X-Pagination-Prev`.
+const PAGING_WORDS: [&str; 8] = [
+    "continuation",
+    "cursor",
+    "first",
+    "last",
+    "next",
+    "page",
+    "pagin",
+    "prev",
+];
+
+impl Http {
+    /// Points the URLs below the base in paging headers at the caller's `scheme://host`.
+    #[doc(hidden)]
+    pub fn localize_paging(&self, headers: &mut HeaderMap, origin: impl Fn() -> String) {
+        let credentials = &self.credentials;
+        let map = |url: &str| {
+            let redacted = credentials.redact(url);
+            let mut bases = credentials.urls.iter().flatten();
+            let found = bases.find_map(|base| {
+                // Unlike in `Location`, a path outside the base may be a cursor.
+                below(&redacted, base, &with_host(base, credentials))
+                    .filter(|url| url.starts_with('/') || url.starts_with(PLACEHOLDER))
+            });
+            found.map_or_else(|| url.to_owned(), |url| localized(&url, &origin))
+        };
+        for (name, line) in headers.iter_mut() {
+            let may_be_url = matches!(
+                line.as_bytes(),
+                [b'/' | b'<', ..] | [b'h', b't', b't', b'p', ..]
+            );
+            if may_be_url && is_paging(name) {
+                rewrite_line(line, line.as_bytes().starts_with(b"<"), map);
+            }
+        }
+    }
+}
 
 /// Replaces the placeholder with the caller's `scheme://host`.
 pub fn localize(headers: &mut HeaderMap, origin: impl Fn() -> String) {
-    rewrite(headers, |url| match url.strip_prefix(PLACEHOLDER) {
-        Some(rest) => origin() + rest,
-        None => url.to_owned(),
-    });
+    rewrite(headers, |url| localized(url, &origin));
 }
 
 /// Returns the proxied targets that a response to a write of `target` names (RFC 9111 §4.4).
@@ -46,6 +84,25 @@ pub(super) fn generalize(
         let url = credentials.redact(url);
         below(&url, base, &request.effective_url()).unwrap_or(url)
     });
+}
+
+fn is_paging(name: &HeaderName) -> bool {
+    PAGING_WORDS.iter().any(|word| name.as_str().contains(word))
+}
+
+fn localized(url: &str, origin: impl Fn() -> String) -> String {
+    url.strip_prefix(PLACEHOLDER)
+        .map_or_else(|| url.to_owned(), |rest| origin() + rest)
+}
+
+/// Returns a base URL with the `Host` that the upstream sends.
+fn with_host(base: &Url, credentials: &ConfiguredCredentials) -> Url {
+    let host = credentials
+        .headers
+        .get(HOST)
+        .and_then(|host| host.to_str().ok());
+    let overridden = host.and_then(|host| Url::parse(&format!("{}://{host}", base.scheme())).ok());
+    overridden.unwrap_or_else(|| base.clone())
 }
 
 /// Returns `None` for a reference that is right as it stands. `effective` has the `Host` that was sent.
@@ -91,18 +148,22 @@ fn rewrite(headers: &mut HeaderMap, map: impl Fn(&str) -> String) {
             continue;
         };
         for line in lines {
-            let old = String::from_utf8_lossy(line.as_bytes());
-            let new = if is_link {
-                map_links(&old, &map)
-            } else {
-                map(&old)
-            };
-            if new != old
-                && let Ok(new) = HeaderValue::try_from(new)
-            {
-                *line = new;
-            }
+            rewrite_line(line, is_link, &map);
         }
+    }
+}
+
+fn rewrite_line(line: &mut HeaderValue, is_link: bool, map: impl Fn(&str) -> String) {
+    let old = String::from_utf8_lossy(line.as_bytes());
+    let new = if is_link {
+        map_links(&old, &map)
+    } else {
+        map(&old)
+    };
+    if new != old
+        && let Ok(new) = HeaderValue::try_from(new)
+    {
+        *line = new;
     }
 }
 

@@ -4,6 +4,7 @@
 //! A call follows no redirect, and never leaves the base URL.
 
 pub mod account;
+mod body_links;
 mod body_report;
 mod call;
 mod caller;
@@ -27,6 +28,7 @@ use url::Url;
 
 pub(super) use self::credentials::ConfiguredCredentials;
 pub use self::{
+    body_links::may_be_text,
     body_report::BodyReport,
     call::{CallKind, OriginCall, OriginResponse},
     caller::CallerCredentials,
