@@ -162,8 +162,8 @@ pub use ops::{
         outcome::{TxnOutcome, TxnResult},
     },
     upstreams::{
-        BreakerState, HotKey, Preview, Previewed, ProxyProtection, UnprotectedCause, Upstream,
-        UpstreamAtNode, UpstreamState, UpstreamUsage, Upstreams,
+        BreakerState, HotKey, LifetimeSuggestion, Preview, Previewed, ProxyProtection,
+        UnprotectedCause, Upstream, UpstreamAtNode, UpstreamState, UpstreamUsage, Upstreams,
     },
     watch::{Cause, Event, Subject, Watch, WatchStream, Watched},
     write::{Delete, Invalidate, Set, Touch},

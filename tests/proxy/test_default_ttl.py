@@ -1,13 +1,16 @@
 """The operator chooses the lifetime of a response that states none, and Holdfast helps with the choice."""
 
+import hashlib
 import itertools
 import json
+import signal
 import subprocess
 import time
 
 import pytest
-from api import FRESH, call
+from api import FRESH, call, until
 from harness.holdfast import under_test
+from test_usage import holdfast, show
 
 ZERO = {"default_ttl": "0s"}
 
@@ -102,3 +105,43 @@ def test_check_config_notes_an_assumed_lifetime(tmp_path):
     assert not is_valid and "default_ttl" in error
     is_valid, error = check(ZERO, {}, policies=[{"match": "*", "upstream": "api"}])
     assert not is_valid and "differ in `default_ttl`" in error
+
+
+def test_endpoints_that_rarely_change_are_listed_until_they_have_a_lifetime(start, own_api):
+    grants = {"all": ["*"], "some": ["api/users/*"]}
+    clients = {
+        name: {"token_sha256": [hashlib.sha256(name.encode()).hexdigest()], "read": read, "admin": True}
+        for name, read in grants.items()
+    }
+    policies = [{"match": "api/redacted", "redact_keys": True}]
+    settings = {"version": 2, "nodes": 3, "shards": 2, "auth": {"clients": clients}, "policies": policies}
+    nodes = start({"url": own_api.url}, proxy=ZERO, **settings)
+    own_api.routes = dict.fromkeys(("/countries", "/users/1", "/users/2", "/redacted"), (200, {}, b"{}"))
+    own_api.routes |= {"/clock": counting(), "/stated": (200, {"Cache-Control": "no-cache"}, b"{}")}
+    for node, _, target in itertools.product(nodes, range(4), own_api.routes):
+        assert call(node.proxy_port, target, Authorization="Bearer all").status == 200
+
+    def listed(token):
+        rows = show(nodes[0], "api", token).get("lifetimes", [])
+        overview = json.loads(call(nodes[1].admin_port, "/v1/overview", Authorization=f"Bearer {token}").body)
+        assert overview["lifetimes"]["suggestions"] == rows
+        return [[row[name] for name in ("endpoint", "reads", "ttl_ms", "calls_saved", "reads_outdated")] for row in rows]
+
+    users = ["api/users/*", 24, 60_000, 22, 0]
+    assert listed("all") == [users, ["api/countries", 12, 60_000, 11, 0]]
+    assert listed("some") == [users]
+    advice = "api/countries: `ttl: 60s` would save 11 calls, and make 0 of 12 reads outdated"
+    assert advice in holdfast(nodes[0], "upstream", "show", "api", token="all")
+    assert "countries" not in holdfast(nodes[0], "upstream", "list", "-o", "json", token="all")
+
+    for node in nodes:
+        path = node.data_dir.with_suffix(".yaml")
+        config = json.loads(path.read_text())
+        config["policies"].append({"match": "api/countries", "ttl": "60s"})
+        path.write_text(json.dumps(config))
+        node.process.send_signal(signal.SIGHUP)
+        until(lambda node=node: node.metric("config_reloads_total") > 0)
+    assert listed("all") == [users]
+    for _ in range(12):
+        assert call(nodes[0].proxy_port, "/countries", Authorization="Bearer all").status == 200
+    assert len(own_api.seen("/countries")) == 12 + 1

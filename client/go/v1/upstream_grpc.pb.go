@@ -236,3 +236,98 @@ var UpstreamService_ServiceDesc = grpc.ServiceDesc{
 	Streams:  []grpc.StreamDesc{},
 	Metadata: "holdfast/v1/upstream.proto",
 }
+
+const (
+	AdviceService_SuggestLifetimes_FullMethodName = "/holdfast.v1.AdviceService/SuggestLifetimes"
+)
+
+// AdviceServiceClient is the client API for AdviceService service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+type AdviceServiceClient interface {
+	// Lists the proxied endpoints that are fetched for every read, although their responses rarely change. Works without
+	// a leader or quorum.
+	SuggestLifetimes(ctx context.Context, in *SuggestLifetimesRequest, opts ...grpc.CallOption) (*SuggestLifetimesResponse, error)
+}
+
+type adviceServiceClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewAdviceServiceClient(cc grpc.ClientConnInterface) AdviceServiceClient {
+	return &adviceServiceClient{cc}
+}
+
+func (c *adviceServiceClient) SuggestLifetimes(ctx context.Context, in *SuggestLifetimesRequest, opts ...grpc.CallOption) (*SuggestLifetimesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SuggestLifetimesResponse)
+	err := c.cc.Invoke(ctx, AdviceService_SuggestLifetimes_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// AdviceServiceServer is the server API for AdviceService service.
+// All implementations must embed UnimplementedAdviceServiceServer
+// for forward compatibility
+type AdviceServiceServer interface {
+	// Lists the proxied endpoints that are fetched for every read, although their responses rarely change. Works without
+	// a leader or quorum.
+	SuggestLifetimes(context.Context, *SuggestLifetimesRequest) (*SuggestLifetimesResponse, error)
+	mustEmbedUnimplementedAdviceServiceServer()
+}
+
+// UnimplementedAdviceServiceServer must be embedded to have forward compatible implementations.
+type UnimplementedAdviceServiceServer struct {
+}
+
+func (UnimplementedAdviceServiceServer) SuggestLifetimes(context.Context, *SuggestLifetimesRequest) (*SuggestLifetimesResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method SuggestLifetimes not implemented")
+}
+func (UnimplementedAdviceServiceServer) mustEmbedUnimplementedAdviceServiceServer() {}
+
+// UnsafeAdviceServiceServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to AdviceServiceServer will
+// result in compilation errors.
+type UnsafeAdviceServiceServer interface {
+	mustEmbedUnimplementedAdviceServiceServer()
+}
+
+func RegisterAdviceServiceServer(s grpc.ServiceRegistrar, srv AdviceServiceServer) {
+	s.RegisterService(&AdviceService_ServiceDesc, srv)
+}
+
+func _AdviceService_SuggestLifetimes_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SuggestLifetimesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdviceServiceServer).SuggestLifetimes(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdviceService_SuggestLifetimes_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdviceServiceServer).SuggestLifetimes(ctx, req.(*SuggestLifetimesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// AdviceService_ServiceDesc is the grpc.ServiceDesc for AdviceService service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var AdviceService_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "holdfast.v1.AdviceService",
+	HandlerType: (*AdviceServiceServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "SuggestLifetimes",
+			Handler:    _AdviceService_SuggestLifetimes_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "holdfast/v1/upstream.proto",
+}

@@ -13,9 +13,10 @@ use serde::Serialize;
 
 use crate::{
     Answer, AtomicRead, ClusterStatus, Done, Event, Found, HotKey, Incremented, Inspection,
-    LastError, MatchedPolicy, NodeStatus, PlacementPlan, PlacementStatus, Preview, ProxyProtection,
-    RefreshForecast, Refreshed, Replica, Role, Scanned, Scope, ShardMove, ShardPlan, ShardStatus,
-    Stored, StoredEntry, Subject, Token, Ttl, UnprotectedCause, UpstreamUsage, Watched, ZoneRisk,
+    LastError, LifetimeSuggestion, MatchedPolicy, NodeStatus, PlacementPlan, PlacementStatus,
+    Preview, ProxyProtection, RefreshForecast, Refreshed, Replica, Role, Scanned, Scope, ShardMove,
+    ShardPlan, ShardStatus, Stored, StoredEntry, Subject, Token, Ttl, UnprotectedCause,
+    UpstreamUsage, Watched, ZoneRisk,
 };
 
 /// A response type that has an API message.
@@ -163,6 +164,9 @@ messages! {
         fetches: usage.fetches.clone().into_iter().collect(),
     }
     hot: HotKey => HotKey { key, reads_per_second: hot.reads_per_second }
+    suggestion: LifetimeSuggestion => LifetimeSuggestion {
+        upstream, endpoint, reads, calls_saved, reads_outdated, ttl_ms: millis(suggestion.ttl),
+    }
 }
 
 /// Implements [`ToWire`] for the types of fields.

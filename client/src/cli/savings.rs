@@ -1,4 +1,4 @@
-//! Describes an upstream's reads, calls and hottest keys for `upstream show`.
+//! Describes an upstream's reads, calls, hottest keys and suggested lifetimes for `upstream show`.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use super::{
     output::{display_bytes, safe},
     protection::percent,
 };
-use crate::{HotKey, UpstreamUsage};
+use crate::{HotKey, LifetimeSuggestion, UpstreamUsage};
 
 type Field = (&'static str, Option<String>);
 
@@ -43,6 +43,18 @@ pub(super) fn hot_key_fields(keys: &[HotKey]) -> impl Iterator<Item = Field> {
         let decimals = if rate < 10.0 { 2 } else { 0 };
         let name = if rank == 0 { "hot keys" } else { "" };
         (name, Some(format!("{rate:>6.decimals$}/s  {key}")))
+    })
+}
+
+pub(super) fn lifetime_fields(suggestions: &[LifetimeSuggestion]) -> impl Iterator<Item = Field> {
+    suggestions.iter().enumerate().map(|(rank, suggestion)| {
+        let LifetimeSuggestion { endpoint, reads, ttl, calls_saved, reads_outdated, .. } = suggestion;
+        let text = format!(
+            "{}: `ttl: {}s` would save {calls_saved} calls, and make {reads_outdated} of {reads} reads outdated",
+            safe(endpoint),
+            ttl.as_secs()
+        );
+        (if rank == 0 { "rarely change" } else { "" }, Some(text))
     })
 }
 

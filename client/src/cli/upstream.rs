@@ -12,14 +12,14 @@ use super::{
     output::{self, Output, OutputFormat, safe},
     protection, savings,
 };
-use crate::{Client, Previewed, Upstream, UpstreamAtNode};
+use crate::{Client, Error, LifetimeSuggestion, Previewed, Upstream, UpstreamAtNode};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum UpstreamCommand {
     /// List the upstreams and their state
     List,
-    /// Show an upstream's state, the calls saved, its hottest keys, its activity on each node, and its
-    /// proxies' unprotected responses
+    /// Show an upstream's state, the calls saved, its hottest keys, its activity on each node, its
+    /// proxies' unprotected responses, and the endpoints that deserve a lifetime
     Show { name: String },
     /// Stop fetching from an upstream until it is resumed
     Pause { name: String },
@@ -46,6 +46,8 @@ struct UpstreamJson<'a> {
     /// Only `show` has them: a debug bundle includes the list, and must not include keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     hot_keys: Option<Vec<json::Object>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    lifetimes: Vec<json::Object>,
 }
 
 #[derive(Serialize)]
@@ -76,6 +78,7 @@ impl<'a> From<&'a Upstream> for UpstreamJson<'a> {
             proxies: upstream.proxies.iter().map(json::object).collect(),
             usage: upstream.usage.as_ref().map(json::object),
             hot_keys: None,
+            lifetimes: Vec::new(),
         }
     }
 }
@@ -117,7 +120,7 @@ pub(super) async fn upstream(
         UpstreamCommand::Show { name } => {
             let listed = upstreams.list().await?;
             match listed.iter().find(|upstream| upstream.name == name) {
-                Some(upstream) => show(upstream, output)?,
+                Some(upstream) => show(upstream, &lifetimes(client, upstream).await?, output)?,
                 None => {
                     let message =
                         format!("no upstream `{name}` is configured; see `holdfast upstream list`");
@@ -178,10 +181,27 @@ fn list(upstreams: &[Upstream], output: &mut Output) -> io::Result<()> {
     }
 }
 
-fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
+async fn lifetimes(client: &Client, upstream: &Upstream) -> Result<Vec<LifetimeSuggestion>, Error> {
+    if upstream.proxies.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut suggestions = match client.upstreams().suggest_lifetimes().await {
+        Err(Error::NotBuilt { .. }) => Vec::new(),
+        suggested => suggested?,
+    };
+    suggestions.retain(|suggestion| suggestion.upstream == upstream.name);
+    Ok(suggestions)
+}
+
+fn show(
+    upstream: &Upstream,
+    lifetimes: &[LifetimeSuggestion],
+    output: &mut Output,
+) -> io::Result<()> {
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&UpstreamJson {
             hot_keys: Some(upstream.hot_keys.iter().map(json::object).collect()),
+            lifetimes: lifetimes.iter().map(json::object).collect(),
             ..upstream.into()
         }),
         OutputFormat::Raw => output.line(&state_label(upstream)),
@@ -194,6 +214,7 @@ fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
             ];
             fields.extend(upstream.usage.iter().flat_map(savings::usage_fields));
             fields.extend(savings::hot_key_fields(&upstream.hot_keys));
+            fields.extend(savings::lifetime_fields(lifetimes));
             for at in &upstream.nodes {
                 let in_flight = format!("{} of {}", at.calls_in_flight, at.max_concurrent);
                 let (fetches, requests) = (at.fetches_waiting, at.requests_waiting);

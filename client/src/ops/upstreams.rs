@@ -98,6 +98,20 @@ pub struct UpstreamUsage {
     pub nodes_missing: u32,
 }
 
+/// What a lifetime would have done in the last few minutes for an endpoint that a proxy fetches for every read.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct LifetimeSuggestion {
+    pub upstream: String,
+    /// The key of a URL. If it stands for several, `*` replaces each ID in the path, and the query.
+    pub endpoint: String,
+    pub reads: u64,
+    pub ttl: Duration,
+    pub calls_saved: u64,
+    /// The reads that would have got a response which the origin had changed.
+    pub reads_outdated: u64,
+}
+
 /// One of an upstream's most read keys.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -231,6 +245,18 @@ impl<'a> Upstreams<'a> {
         Ok(response.upstreams)
     }
 
+    /// Lists the proxied endpoints that are fetched for every read, although their responses rarely change.
+    /// Omits those that this client may not read. Fails with [`Error::NotBuilt`] on release 0.1.3 or earlier.
+    pub async fn suggest_lifetimes(self) -> Result<Vec<LifetimeSuggestion>, Error> {
+        let send = |wire: Connection, request| async move {
+            let mut advice = v1::advice_service_client::AdviceServiceClient::new(wire.channel());
+            advice.suggest_lifetimes(request).await
+        };
+        let request = v1::SuggestLifetimesRequest {};
+        let response = self.client.admin(CallKind::Read, request, send).await?;
+        Ok(response.suggestions.into_iter().map(Into::into).collect())
+    }
+
     /// Stops all calls to the upstream until it is resumed.
     pub async fn pause(self, name: &str) -> Result<(), Error> {
         let request = v1::PauseRequest {
@@ -327,6 +353,19 @@ impl From<v1::UpstreamUsage> for UpstreamUsage {
             calls_saved: usage.calls_saved,
             refreshes_unused: usage.refreshes_unused,
             nodes_missing: usage.nodes_missing,
+        }
+    }
+}
+
+impl From<v1::LifetimeSuggestion> for LifetimeSuggestion {
+    fn from(suggestion: v1::LifetimeSuggestion) -> Self {
+        Self {
+            upstream: suggestion.upstream,
+            endpoint: suggestion.endpoint,
+            reads: suggestion.reads,
+            ttl: Duration::from_millis(suggestion.ttl_ms),
+            calls_saved: suggestion.calls_saved,
+            reads_outdated: suggestion.reads_outdated,
         }
     }
 }

@@ -228,6 +228,14 @@ impl Cache {
     }
 
     pub async fn list_upstreams(&self, call: &Call) -> Result<v1::ListResponse, Error> {
+        Ok(self.upstreams.list(call).await?.0)
+    }
+
+    /// Like [`Self::list_upstreams`], and also suggests lifetimes for their proxies.
+    pub(crate) async fn list_upstreams_with_advice(
+        &self,
+        call: &Call,
+    ) -> Result<(v1::ListResponse, v1::SuggestLifetimesResponse), Error> {
         self.upstreams.list(call).await
     }
 

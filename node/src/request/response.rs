@@ -113,6 +113,7 @@ impl Answered for v1::WatchMembersResponse {}
 impl Answered for v1::PreviewResponse {}
 impl Answered for v1::RefreshResponse {}
 impl Answered for v1::ListResponse {}
+impl Answered for v1::SuggestLifetimesResponse {}
 impl Answered for v1::PauseResponse {}
 impl Answered for v1::ResumeResponse {}
 impl Answered for v1::StatusResponse {}

@@ -515,6 +515,7 @@ impl NodeComponents {
             config.placement().allows_memory_engine,
         ))
         .add_service(grpc::upstream_service(self.cache.clone()))
+        .add_service(grpc::advice_service(self.cache.clone()))
         .add_service(health.into_server())
         .add_service(described().build_v1()?.max_decoding_message_size(bytes_max))
         .add_service(

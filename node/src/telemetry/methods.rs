@@ -155,7 +155,7 @@ pub static METHODS: [Method; 33] = [
     method("other", "/", Kind::Read, false),
 ];
 
-static FURTHER_METHODS: [Method; 5] = [
+static FURTHER_METHODS: [Method; 6] = [
     operator("SetPlacement", "/holdfast.v1.PlacementService/SetPlacement"),
     operator("ForceRemove", "/holdfast.v1.PlacementService/ForceRemove"),
     method(
@@ -172,6 +172,12 @@ static FURTHER_METHODS: [Method; 5] = [
         false,
     ),
     operator("RecoverShard", "/holdfast.v1.PlacementService/RecoverShard"),
+    method(
+        "SuggestLifetimes",
+        "/holdfast.v1.AdviceService/SuggestLifetimes",
+        Kind::Probe,
+        false,
+    ),
 ];
 
 impl Kind {

@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_proto::v1::{
-    cache_service_server, cluster_service_server, placement_service_server, txn_service_server,
-    upstream_service_server,
+    advice_service_server, cache_service_server, cluster_service_server, placement_service_server,
+    txn_service_server, upstream_service_server,
 };
 use holdfast_raft::{Replicas, task};
 use tokio::sync::watch;
@@ -26,8 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often it is polled otherwise. A shutdown or a change of membership updates it at once.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The names that have a status: the whole node, and each service.
-const SERVICES: [&str; 6] = [
+const SERVICES: [&str; 7] = [
     "",
+    advice_service_server::SERVICE_NAME,
     cache_service_server::SERVICE_NAME,
     cluster_service_server::SERVICE_NAME,
     placement_service_server::SERVICE_NAME,

@@ -30,7 +30,7 @@ pub use self::{
 };
 pub(crate) use self::{
     cluster::placement_service, gzip::GzipLayer, health::HealthService, txn::txn_service,
-    unary_get::GetService,
+    unary_get::GetService, upstream::advice_service,
 };
 use crate::{
     error::Error,

@@ -1,9 +1,10 @@
-//! UpstreamService over gRPC.
+//! UpstreamService and AdviceService over gRPC.
 
 use std::sync::Arc;
 
 use holdfast_proto::v1::{
     self,
+    advice_service_server::{AdviceService, AdviceServiceServer},
     upstream_service_server::{UpstreamService, UpstreamServiceServer},
 };
 use tonic::{Request, Response, Status};
@@ -14,6 +15,12 @@ use crate::cache::Cache;
 /// Builds the UpstreamService for the client listener.
 pub fn upstream_service(cache: Arc<Cache>) -> UpstreamServiceServer<UpstreamServer> {
     UpstreamServiceServer::new(UpstreamServer { cache })
+        .max_decoding_message_size(CONTROL_MESSAGE_BYTES_MAX)
+}
+
+/// Builds the AdviceService for the client listener.
+pub(crate) fn advice_service(cache: Arc<Cache>) -> AdviceServiceServer<UpstreamServer> {
+    AdviceServiceServer::new(UpstreamServer { cache })
         .max_decoding_message_size(CONTROL_MESSAGE_BYTES_MAX)
 }
 
@@ -30,7 +37,25 @@ holdfast_proto::serve! {
     }
 }
 
+holdfast_proto::serve! {
+    impl AdviceService for UpstreamServer {
+        fn suggest_lifetimes(v1::SuggestLifetimesRequest) -> v1::SuggestLifetimesResponse;
+    }
+}
+
 impl UpstreamServer {
+    async fn suggest_lifetimes(
+        &self,
+        request: Request<v1::SuggestLifetimesRequest>,
+    ) -> Result<Response<v1::SuggestLifetimesResponse>, Status> {
+        let (operation, v1::SuggestLifetimesRequest {}) = authorized(request)?;
+        let suggest = Box::pin(async {
+            let listed = self.cache.list_upstreams_with_advice(operation.call());
+            Ok(listed.await?.1)
+        });
+        Ok(Response::new(operation.run(suggest).await?))
+    }
+
     async fn list(
         &self,
         request: Request<v1::ListRequest>,

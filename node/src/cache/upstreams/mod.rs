@@ -68,7 +68,11 @@ part! {
 }
 
 impl UpstreamAdmin {
-    pub(super) async fn list(&self, call: &Call) -> Result<v1::ListResponse, Error> {
+    /// Returns the upstreams, and the lifetimes that their proxies' traffic suggests.
+    pub(super) async fn list(
+        &self,
+        call: &Call,
+    ) -> Result<(v1::ListResponse, v1::SuggestLifetimesResponse), Error> {
         let first = self.router.first();
         let first = first.ok_or_else(|| Error::not_ready(self.router.why_retired()))?;
         let rules = self.rules.load_full();
@@ -130,10 +134,16 @@ impl UpstreamAdmin {
             is_visible: &is_visible,
             fitted_remedy: &|cause, example| remedy::fitted(&rules, cause, example),
         };
+        // Once the operator has set a lifetime, the suggestion has served its purpose.
+        let lacks_lifetime = |key: &[u8]| {
+            is_visible(key) && rules.policy(key).is_some_and(|policy| policy.ttl.is_zero())
+        };
+        let mut suggestions = Vec::new();
         for listed in upstreams.values_mut() {
             let own = Vec::from_iter(usages.iter().filter_map(|node| node.get(&listed.name)));
             listed.usage = Some(usage::sum(&own, usages.len() + unreachable.len()));
             listed.hot_keys = usage::hottest(&own, is_visible);
+            suggestions.extend(usage::suggest_lifetimes(&listed.name, &own, lacks_lifetime));
             listed.nodes.sort_by(|one, other| one.node.cmp(&other.node));
             listed.proxies = protection::of_upstream(&listed.name, &proxies, &presenter);
             // Only leaders call upstreams, and an unreachable node may have led until just now.
@@ -145,9 +155,11 @@ impl UpstreamAdmin {
             };
             listed.state = state.into();
         }
-        Ok(v1::ListResponse {
-            upstreams: upstreams.into_values().collect(),
-        })
+        let upstreams = upstreams.into_values().collect();
+        Ok((
+            v1::ListResponse { upstreams },
+            v1::SuggestLifetimesResponse { suggestions },
+        ))
     }
 
     /// Returns those of the upstreams that are paused in any shard, and whether every shard answered.

@@ -275,7 +275,11 @@ impl SharedCall {
     }
 
     pub(super) fn has_readers(&self) -> bool {
-        self.progress.receiver_count() > 0
+        self.readers() > 0
+    }
+
+    pub(super) fn readers(&self) -> usize {
+        self.progress.receiver_count()
     }
 
     /// Resolves once the call has no readers.

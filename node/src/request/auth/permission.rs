@@ -375,6 +375,7 @@ administrative!(
     v1::PlanRecoveryRequest: ;
     v1::UploadShardRequest: founder;
     v1::ListRequest: ;
+    v1::SuggestLifetimesRequest: ;
     v1::PauseRequest: name;
     v1::ResumeRequest: name;
     v1::PreviewRequest:

@@ -108,6 +108,7 @@ async fn clients_and_peers_each_see_their_own_services_only() -> anyhow::Result<
     let public = [
         "grpc.health.v1.Health",
         "grpc.reflection.v1.ServerReflection",
+        "holdfast.v1.AdviceService",
         "holdfast.v1.CacheService",
         "holdfast.v1.ClusterService",
         "holdfast.v1.PlacementService",

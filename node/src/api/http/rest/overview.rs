@@ -24,6 +24,7 @@ struct Overview {
     node: String,
     status: v1::StatusResponse,
     list: v1::ListResponse,
+    lifetimes: v1::SuggestLifetimesResponse,
     /// By node name.
     usages: HashMap<String, NodeUsage>,
 }
@@ -62,7 +63,7 @@ impl Overview {
     async fn gather(handler: &HttpHandler, call: &Call) -> Result<Self, Error> {
         let (mut status, list, usages) = tokio::join!(
             Box::pin(handler.replicas.status()),
-            Box::pin(handler.cache.list_upstreams(call)),
+            Box::pin(handler.cache.list_upstreams_with_advice(call)),
             Box::pin(handler.usage.of_members()),
         );
         let node = handler.replicas.options().name.clone();
@@ -78,8 +79,8 @@ impl Overview {
                 ..Default::default()
             }];
         }
-        let list = if status.per_shard.is_empty() {
-            v1::ListResponse::default()
+        let (list, lifetimes) = if status.per_shard.is_empty() {
+            Default::default()
         } else {
             list?
         };
@@ -87,6 +88,7 @@ impl Overview {
             node,
             status,
             list,
+            lifetimes,
             usages,
         })
     }
@@ -117,6 +119,10 @@ impl Overview {
             (
                 "upstream_status",
                 Value::Object(contract::of("ListResponse", &self.list)),
+            ),
+            (
+                "lifetimes",
+                Value::Object(contract::of("SuggestLifetimesResponse", &self.lifetimes)),
             ),
         ];
         let fields = fields.into_iter();

@@ -4,6 +4,7 @@
 //! the cluster is meaningful. Keys leave this module only in reports, never in metrics.
 
 mod hot_keys;
+mod lifetimes;
 mod reads;
 
 use std::{
@@ -21,7 +22,10 @@ use prometheus_client::{
 };
 
 use self::reads::ByState;
-pub(crate) use self::reads::{ReadState, UpstreamReads, WaitingRead};
+pub(crate) use self::{
+    lifetimes::UnreusedCall,
+    reads::{ReadState, UpstreamReads, WaitingRead},
+};
 use super::{
     Metrics, Registrar, UpstreamMetrics,
     upstream::{FetchReason, FetchTotals},
@@ -87,8 +91,20 @@ impl Metrics {
                 key_bytes += hot.key.len();
                 key_bytes <= REPORTED_KEY_BYTES_MAX
             });
+            let mut endpoints = history.reads.lifetimes.lock().busiest(REPORTED_KEYS);
+            endpoints.retain(|trial| {
+                key_bytes += trial.key.len();
+                key_bytes <= REPORTED_KEY_BYTES_MAX
+            });
             let usage = Some(history.recent());
-            (name.clone(), UpstreamReport { usage, hot_keys })
+            (
+                name.clone(),
+                UpstreamReport {
+                    usage,
+                    hot_keys,
+                    endpoints,
+                },
+            )
         };
         self.usage.lock().iter().map(report).collect()
     }
@@ -188,6 +204,19 @@ pub(crate) fn hottest(
         reads_per_second,
     };
     hottest.map(hot_key).collect()
+}
+
+/// Returns the lifetimes that would save an upstream the most calls, for the URLs that `is_listed` accepts.
+pub(crate) fn suggest_lifetimes(
+    upstream: &str,
+    reports: &[&UpstreamReport],
+    is_listed: impl Fn(&[u8]) -> bool,
+) -> Vec<v1::LifetimeSuggestion> {
+    let trials = reports.iter().flat_map(|report| &report.endpoints);
+    let mut suggestions =
+        lifetimes::suggestions(upstream, trials.filter(|trial| is_listed(&trial.key)));
+    suggestions.truncate(LISTED_KEYS);
+    suggestions
 }
 
 #[cfg(test)]

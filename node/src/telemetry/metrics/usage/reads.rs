@@ -13,7 +13,10 @@ use holdfast_proto::v1;
 use holdfast_raft::stripe::{Striped, StripedCounter};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::hot_keys::HotKeys;
+use super::{
+    hot_keys::HotKeys,
+    lifetimes::{LifetimeTrials, UnreusedCall},
+};
 
 /// 2^64 divided by the golden ratio. Its multiples spread evenly, so that sampling by them does not fall
 /// into step with a client that cycles through its keys.
@@ -50,6 +53,7 @@ pub(crate) struct UpstreamReads {
     gap: AtomicU64,
     batches: Striped<Mutex<Samples>>,
     hot_keys: Mutex<HotKeys>,
+    pub(super) lifetimes: Mutex<LifetimeTrials>,
 }
 
 /// Counts a waiting read when it is dropped, because a deadline may cancel the wait.
@@ -98,12 +102,18 @@ impl UpstreamReads {
         self.counts[state as usize].add(1)
     }
 
+    /// Records a call that a lifetime might have saved. `now` is monotonic.
+    pub(crate) fn try_lifetimes(&self, call: &UnreusedCall<'_>, now: Duration) {
+        self.lifetimes.lock().add(call, now);
+    }
+
     pub(super) fn totals(&self) -> ByState<u64> {
         self.counts.each_ref().map(StripedCounter::total)
     }
 
     /// See [`HotKeys::end_interval`].
     pub(super) fn end_interval(&self, now: Duration) {
+        self.lifetimes.lock().end_interval(now);
         let mut hot_keys = self.with_all_samples();
         hot_keys.end_interval(now);
         self.set_stride(hot_keys.stride());

@@ -21,6 +21,7 @@ const SAMPLES_MAX = 150;
  * @property {Cluster} cluster
  * @property {{upstreams: Upstream[]}} upstream_status
  * @property {HttpProxy[]} [proxies]
+ * @property {{suggestions: LifetimeSuggestion[]}} [lifetimes]
  *
  * @typedef {object} Cluster
  * @property {NodeStatus[]} nodes
@@ -96,6 +97,14 @@ const SAMPLES_MAX = 150;
  * @property {number} calls_saved
  * @property {number} refreshes_unused
  * @property {number} nodes_missing
+ *
+ * @typedef {object} LifetimeSuggestion
+ * @property {string} upstream
+ * @property {string} endpoint
+ * @property {number} reads
+ * @property {number} ttl_ms
+ * @property {number} calls_saved
+ * @property {number} reads_outdated
  *
  * @typedef {object} HotKey
  * @property {string} [key]

@@ -1,16 +1,18 @@
-// Renders the calls that the cache saves each upstream, and the upstream's hottest keys.
+// Renders the calls that the cache saves each upstream, its hottest keys, and the calls that lifetimes would save.
 
 import { element, round, table } from "../dom.js";
 import { percent } from "../format.js";
 import { fromText, label } from "../keys/bytes.js";
 
 /** @typedef {import("./feed.js").HotKey} HotKey */
+/** @typedef {import("./feed.js").LifetimeSuggestion} LifetimeSuggestion */
 
 /**
  * @param {import("./feed.js").Upstream} upstream
+ * @param {LifetimeSuggestion[]} suggestions Those of all upstreams.
  * @returns {HTMLElement | null} Nothing if the node is too old to report usage.
  */
-export function upstreamSavings({ name, usage, hot_keys: hotKeys = [] }) {
+export function upstreamSavings({ name, usage, hot_keys: hotKeys = [] }, suggestions) {
   if (!usage) return null;
   const [reads, saved] = [total(usage.reads), usage.calls_saved];
   const verdict = saved < 0 ? `${count(-saved)} more than without a cache` : `${count(saved)} saved (${percent(saved / (reads || 1))})`;
@@ -23,7 +25,22 @@ export function upstreamSavings({ name, usage, hot_keys: hotKeys = [] }) {
     hotKeys.length === 0 ? null : table([
       ["Hottest keys", (/** @type {HotKey} */ hot) => label(hot.key_base64 ? atob(hot.key_base64) : fromText(hot.key ?? ""))],
       ["Reads per second", (/** @type {HotKey} */ hot) => round(hot.reads_per_second), true],
-    ], hotKeys));
+    ], hotKeys),
+    lifetimeTable(suggestions.filter(({ upstream }) => upstream === name)));
+}
+
+/**
+ * @param {LifetimeSuggestion[]} suggestions
+ * @returns {HTMLElement | null}
+ */
+function lifetimeTable(suggestions) {
+  return suggestions.length === 0 ? null : table([
+    ["Endpoints that rarely change", (/** @type {LifetimeSuggestion} */ row) => label(fromText(row.endpoint))],
+    ["Reads", (/** @type {LifetimeSuggestion} */ row) => count(row.reads), true],
+    ["With the policy", (/** @type {LifetimeSuggestion} */ row) => `ttl: ${row.ttl_ms / 1000}s`],
+    ["Calls saved", (/** @type {LifetimeSuggestion} */ row) => count(row.calls_saved), true],
+    ["Reads outdated", (/** @type {LifetimeSuggestion} */ row) => count(row.reads_outdated), true],
+  ], suggestions);
 }
 
 /**

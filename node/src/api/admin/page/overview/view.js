@@ -56,7 +56,8 @@ export function overview(feed) {
       shardSection.hidden = !cluster.placement;
       if (cluster.placement) replace(shards, placementSection(cluster, cluster.placement));
       replace(upstreams, upstreamTable(feed.latest));
-      const allSavings = feed.latest.upstream_status.upstreams.flatMap((upstream) => upstreamSavings(upstream) ?? []);
+      const suggestions = feed.latest.lifetimes?.suggestions ?? [];
+      const allSavings = feed.latest.upstream_status.upstreams.flatMap((upstream) => upstreamSavings(upstream, suggestions) ?? []);
       savingsSection.hidden = allSavings.length === 0;
       replace(savings, element("div", {}, ...allSavings));
       const allProxies = feed.latest.upstream_status.upstreams.flatMap((upstream) => upstream.proxies ?? []);
