@@ -53,7 +53,8 @@ def test_links_in_a_body_are_reported_with_a_remedy_that_works(start, own_api, h
         return "body_links" in causes(node)
 
     until(is_reported)
-    assert f'`headers: {{host: "{host}"}}`' in holdfast(node, "check")
+    report = holdfast(node, "check")
+    assert "some body_links" in report and f'`headers: {{host: "{host}"}}`' in report
     follow_advice(node, "body_links", http={"headers": {"host": host}})
     body = call(node.proxy_port, "/items?page=2").body
     assert host.encode() in (gzip.decompress(body) if "Content-Encoding" in headers else body)

@@ -51,7 +51,12 @@ pub(super) fn summary(proxy: &ProxyProtection) -> String {
 /// Returns a line for each cause, with its share of all responses and its remedy, and one for its URL.
 pub(super) fn causes(proxy: &ProxyProtection) -> impl Iterator<Item = String> {
     proxy.causes.iter().flat_map(|cause| {
-        let share = percent(cause.responses, proxy.responses);
+        // Only a sample of the bodies is searched.
+        let share = if cause.cause == "body_links" {
+            "some".to_owned()
+        } else {
+            percent(cause.responses, proxy.responses)
+        };
         let mut explanation = cause.explanation.clone();
         let url = take_url(&mut explanation).map(|url| format!("   {RECENT_URL}{url}"));
         let advice = format!("{share} {}: {explanation} {}", cause.cause, cause.remedy);

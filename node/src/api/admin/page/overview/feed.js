@@ -119,6 +119,7 @@ const SAMPLES_MAX = 150;
  * @property {number | null} idle_ms
  *
  * @typedef {object} UnprotectedCause
+ * @property {string} cause
  * @property {number} responses
  * @property {string} explanation
  * @property {string} remedy

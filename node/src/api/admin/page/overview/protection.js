@@ -27,7 +27,7 @@ export function proxyProtection({ name, responses, unprotected, causes, idle_ms:
   return element("div", { role: "group", "aria-label": `Proxy ${name}` },
     element("p", {}, `Proxy ${name}: `, ...summary),
     causes.length === 0 ? null : table([
-      ["Share", (/** @type {UnprotectedCause} */ cause) => share(cause.responses), true],
+      ["Share", (/** @type {UnprotectedCause} */ cause) => (cause.cause === "body_links" ? "some" : share(cause.responses)), true],
       ["Cause", (/** @type {UnprotectedCause} */ cause) => cause.explanation.split(RECENT_URL)[0]],
       ["Recent URL", recentUrl],
       ["Remedy", remedy],
