@@ -125,7 +125,8 @@ def test_endpoints_that_rarely_change_are_listed_until_they_have_a_lifetime(star
         rows = show(nodes[0], "api", token).get("lifetimes", [])
         overview = json.loads(call(nodes[1].admin_port, "/v1/overview", Authorization=f"Bearer {token}").body)
         assert overview["lifetimes"]["suggestions"] == rows
-        return [[row[name] for name in ("endpoint", "reads", "ttl_ms", "calls_saved", "reads_outdated")] for row in rows]
+        columns = ("endpoint", "reads", "ttl_ms", "calls_saved", "reads_outdated")
+        return [[row[column] for column in columns] for row in rows]
 
     users = ["api/users/*", 24, 60_000, 22, 0]
     assert listed("all") == [users, ["api/countries", 12, 60_000, 11, 0]]

@@ -114,4 +114,5 @@ def test_safe_method_that_names_another_is_a_write(api, port):
     stored(port, "/overridden")
     call(port, "/overridden", "REPORT", X_HTTP_Method_Override="DELETE")
     call(port, "/overridden")
-    assert [request.headers["X-HTTP-Method-Override"] for request in api.seen("/v1/overridden")] == [None, "DELETE", None]
+    overrides = [request.headers["X-HTTP-Method-Override"] for request in api.seen("/v1/overridden")]
+    assert overrides == [None, "DELETE", None]

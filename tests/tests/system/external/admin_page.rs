@@ -184,6 +184,23 @@ async fn browser_shows_saved_calls_and_hot_keys_as_text() -> anyhow::Result<()> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs chromium, Python packages"]
+async fn browser_suggests_a_lifetime() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text("unchanged"));
+    let (url, proxy) = (origin.url(""), free_ports(1)?[0]);
+    let setup = in_process().in_memory().nodes(1, 1).extra(format!(
+        "upstreams: {{api: {{http: {{url: '{url}'}}}}}}
+proxies: {{api: {{listen: '{proxy}', upstream: api, default_ttl: 0s}}}}"
+    ));
+    let cluster = setup.start().await?;
+    let mut script = script("lifetimes.py", &cluster, 0);
+    script.arg(format!("http://{proxy}"));
+    run(script).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium, Python packages"]
 async fn browser_shows_keys_without_admin_access() -> anyhow::Result<()> {
     let [web, ops] = ["web", "ops"].map(|token| {
         let hash = holdfast_node::access::hash_token(token.as_bytes());
