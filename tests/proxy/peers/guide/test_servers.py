@@ -80,3 +80,11 @@ def test_check_advises_keeping_the_name_of_an_issuer(stack, tmp_path):
     assert server.run_client("discover", cache.base_url) == Oidc.differences["discovery by the issuer"]
     until(lambda: "keep the origin's name" in cache.advice())
     assert HOST.words not in cache.advice()
+
+
+def test_check_advises_nothing_for_a_socket_io_session(stack, tmp_path):
+    server = SocketIo(stack, tmp_path)
+    cache = GuideCluster(stack, tmp_path, server.url, [ALLOW_WRITES])
+    server.exercise(cache.base_url)
+    advice = cache.advice()
+    assert advice.startswith("OK") and "NOTE" not in advice
