@@ -18,7 +18,10 @@ def test_paging_headers_lead_to_the_proxy_under_version_2(start, own_api, versio
         "X-Paging-Links": (f'<{own_api.url}/v1/items?page=9>; rel="last"', f'<{proxy}/items?page=9>; rel="last"'),
     }
     kept = {
-        "X-Next-Cursor": "/9j+4A==",
+        "X-Next": "/9j+4A==",
+        "X-Next-Cursor": "/v1/abc",
+        "X-Amz-Meta-Next-Page": f"{own_api.url}/v1/items",
+        "X-Preview-Url": f"{own_api.url}/v1/items",
         "X-Last-Page": f"{own_api.url}/v2/items",
         "X-First-Page": "http://other.test/v1/items",
         "X-Issuer": f"{own_api.url}/v1/",

@@ -14,17 +14,19 @@ use crate::http::{Http, request::OriginRequest};
 
 /// Part of the stored format.
 const PLACEHOLDER: &str = "http://proxy.holdfast.invalid";
-/// The name of a paging header contains one of these, as in `Next-Page` and `X-Pagination-Prev`.
+/// The name of a paging header has one of these words, as in `Next-Page` and `X-Pagination-Prev`.
 const PAGING_WORDS: [&str; 8] = [
-    "continuation",
-    "cursor",
-    "first",
-    "last",
     "next",
+    "nextlink",
+    "nextpage",
     "page",
-    "pagin",
+    "pagination",
+    "paging",
     "prev",
+    "previous",
 ];
+/// With one of these, it holds a user's data or a value that the client must send back as it is.
+const OPAQUE_WORDS: [&str; 3] = ["cursor", "meta", "token"];
 
 impl Http {
     /// Points the URLs below the base in paging headers at the caller's `scheme://host`.
@@ -87,7 +89,12 @@ pub(super) fn generalize(
 }
 
 fn is_paging(name: &HeaderName) -> bool {
-    PAGING_WORDS.iter().any(|word| name.as_str().contains(word))
+    let has_any = |words: &[&str]| {
+        name.as_str()
+            .split(['-', '_'])
+            .any(|word| words.contains(&word))
+    };
+    has_any(&PAGING_WORDS) && !has_any(&OPAQUE_WORDS)
 }
 
 fn localized(url: &str, origin: impl Fn() -> String) -> String {
