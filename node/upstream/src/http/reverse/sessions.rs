@@ -50,16 +50,26 @@ fn has_secret_word(name: &str) -> bool {
             b'b' => is_any(&["bearer"]),
             b'c' => is_any(&["credential"]),
             b'j' => is_any(&["jwt"]),
-            b'p' => is_any(&["passwd", "password"]),
+            b'p' => is_any(&["passcode", "passphrase", "passwd", "password"]),
             b's' => is_any(&["secret", "sessid", "session"]),
             b't' => is_any(&["token"]),
             _ => false,
         }
     };
     // Harmless words contain these, so they must stand alone.
-    let last = name.rsplit(['-', '_']).next();
-    matches!(last, Some("otp" | "pass" | "pwd" | "sid" | "ticket"))
-        || (0..name.len()).any(begins_word)
+    let is_short_word = |word: &str| {
+        matches!(
+            word,
+            "csrf" | "mfa" | "otp" | "pass" | "pwd" | "sess" | "sid" | "totp" | "xsrf"
+        )
+    };
+    let words = || name.rsplit(['-', '_']);
+    match words().next() {
+        Some("ticket") => true,
+        // These describe a secret, or count a model's tokens.
+        Some("mode" | "seconds" | "tokenizer" | "tokens" | "ttl" | "type") => false,
+        _ => words().any(is_short_word) || (0..name.len()).any(begins_word),
+    }
 }
 
 #[cfg(test)]
@@ -74,6 +84,7 @@ mod tests {
             "x_php_sessid",
             "x-chkp-sid",
             "x-token-v2",
+            "x-otp-code",
             "x-jfrog-art-api",
         ] {
             assert!(is_session(name), "{name}");
@@ -83,6 +94,7 @@ mod tests {
             "kubectl-session",
             "x-amz-meta-session",
             "x-amz-client-token",
+            "x-snowflake-authorization-token-type",
             "x-bypass",
             "x-tenant",
         ] {
