@@ -61,6 +61,23 @@ def test_zero_rewrites_an_unchanged_response_only_now_and_then(start, own_api):
     assert 1 <= sum("stored" in response.headers["Cache-Status"] for response in responses) <= seconds + 2
 
 
+def test_zero_sees_two_changes_within_a_second(start, own_api):
+    [node] = start({"url": own_api.url}, version=2, proxy=ZERO)
+    now = "Mon, 04 Jan 2027 12:00:00 GMT"
+    changing = counting(headers={"Date": now, "Last-Modified": now})
+    own_api.routes["/file"] = lambda request: (304, {}, b"") if request.headers["If-Modified-Since"] else changing(None)
+    assert bodies(node, "/file", 3) == [1, 2, 3]
+
+
+def test_zero_keeps_the_last_head_of_a_response_without_a_body(start, own_api):
+    [node] = start({"url": own_api.url}, version=2, proxy=ZERO)
+    for offset in "123":
+        own_api.routes["/upload"] = (200, {"Upload-Offset": offset}, b"")
+        assert call(node.proxy_port, "/upload", "HEAD").headers["Upload-Offset"] == offset
+    own_api.close()
+    assert call(node.proxy_port, "/upload", "HEAD").headers["Upload-Offset"] == "3"
+
+
 def test_disabled_user_is_refused_at_once(start, own_api):
     [node] = start({"url": own_api.url}, version=2, proxy=ZERO)
     for status in (200, 403, 200, 401):

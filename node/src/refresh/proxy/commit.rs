@@ -194,6 +194,8 @@ impl Call<'_> {
             .ok()?;
         result.patch = patch.filter(|_| attempt.is_patchable(&result));
         result.is_copy = is_copy;
+        result.repeats_body =
+            same.is_some() && response.status.is_success() && !response.body.is_empty();
         Some(result)
     }
 

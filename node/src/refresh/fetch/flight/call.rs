@@ -45,6 +45,8 @@ pub(in crate::refresh) struct CallResult {
     pub(in crate::refresh) may_lag: bool,
     /// It is a proxy's copy for outages, which no waiter gets.
     pub(in crate::refresh) is_copy: bool,
+    /// It is a proxy's successful response with the stored body. One without a body says all in its head.
+    pub(in crate::refresh) repeats_body: bool,
 }
 
 /// How a call has gone, apart from its response.
@@ -260,6 +262,7 @@ impl FetchAttempt<'_> {
             answered_at,
             may_lag,
             is_copy: false,
+            repeats_body: false,
         })
     }
 

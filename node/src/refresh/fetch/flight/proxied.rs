@@ -12,7 +12,7 @@ use holdfast_raft::View;
 use super::{
     Flights,
     attempt::{FetchAttempt, FlightResult},
-    call::{CallResult, FetchedBody},
+    call::CallResult,
 };
 use crate::{
     policy::{ConfigVersion, Policy, directives, millis, rules::Rules},
@@ -120,10 +120,9 @@ impl FetchAttempt<'_> {
             .proxy
             .is_some_and(|proxy| proxy.fallback != Fallback::None)
             && response.control.lifetime == Some(Duration::ZERO);
-        let is_unchanged =
-            response.patch.is_some() || matches!(response.body, FetchedBody::Same(_));
-        (is_no_cache
-            || (is_unchanged && self.policy.ttl.is_zero() && self.has_strict_ttl(response)))
+        let is_repeated =
+            response.repeats_body && self.policy.ttl.is_zero() && self.has_strict_ttl(response);
+        (is_no_cache || is_repeated)
             && self.flight.need() != Need::Newest
             && self.live.is_some_and(is_recent)
     }
