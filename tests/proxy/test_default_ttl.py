@@ -135,8 +135,11 @@ def test_endpoints_that_rarely_change_are_listed_until_they_have_a_lifetime(star
     nodes = start({"url": own_api.url}, proxy=ZERO, **settings)
     own_api.routes = dict.fromkeys(("/countries", "/users/1", "/users/2", "/redacted"), (200, {}, b"{}"))
     own_api.routes |= {"/clock": counting(), "/stated": (200, {"Cache-Control": "no-cache"}, b"{}")}
+    statuses, numbers = itertools.cycle([200, 403]), itertools.count()
+    own_api.routes["/revoked"] = lambda _: (next(statuses), {}, b"{}")
+    own_api.routes["/latest"] = lambda _: (301, {"Location": f"/release/{next(numbers)}"}, b"moved")
     for node, _, target in itertools.product(nodes, range(4), own_api.routes):
-        assert call(node.proxy_port, target, Authorization="Bearer all").status == 200
+        assert call(node.proxy_port, target, Authorization="Bearer all").status in (200, 301, 403)
 
     def listed(token):
         rows = show(nodes[0], "api", token).get("lifetimes", [])
@@ -145,7 +148,7 @@ def test_endpoints_that_rarely_change_are_listed_until_they_have_a_lifetime(star
         columns = ("endpoint", "reads", "ttl_ms", "calls_saved", "reads_outdated")
         return [[row[column] for column in columns] for row in rows]
 
-    users = ["api/users/*", 24, 60_000, 22, 0]
+    users = ["api/users/{id}", 24, 60_000, 22, 0]
     assert listed("all") == [users, ["api/countries", 12, 60_000, 11, 0]]
     assert listed("some") == [users]
     advice = "api/countries: `ttl: 60s` would save 11 calls, and make 0 of 12 reads outdated"

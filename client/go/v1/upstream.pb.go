@@ -585,7 +585,7 @@ func (x *SuggestLifetimesResponse) GetSuggestions() []*LifetimeSuggestion {
 type LifetimeSuggestion struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Upstream string                 `protobuf:"bytes,1,opt,name=upstream,proto3" json:"upstream,omitempty"`
-	// The key of a URL. If it stands for several, `*` replaces each ID in the path, and the query.
+	// The key of a URL. If it stands for several, `{id}` replaces each ID in the path, and `{query}` the query.
 	Endpoint string `protobuf:"bytes,2,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
 	Reads    uint64 `protobuf:"varint,3,opt,name=reads,proto3" json:"reads,omitempty"`
 	// The longest of 1, 10 and 60 seconds under which at most 5% of the reads would have been outdated.

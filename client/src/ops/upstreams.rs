@@ -103,7 +103,7 @@ pub struct UpstreamUsage {
 #[non_exhaustive]
 pub struct LifetimeSuggestion {
     pub upstream: String,
-    /// The key of a URL. If it stands for several, `*` replaces each ID in the path, and the query.
+    /// The key of a URL. If it stands for several, `{id}` replaces each ID in the path, and `{query}` the query.
     pub endpoint: String,
     pub reads: u64,
     pub ttl: Duration,

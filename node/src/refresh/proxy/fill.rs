@@ -38,7 +38,6 @@ use crate::{
             queue::Flight,
         },
     },
-    telemetry::metrics::usage::UnreusedCall,
     upstream::{
         FetchFailed, Value,
         cause::Causes,
@@ -82,6 +81,9 @@ impl<'a> Call<'a> {
         let failure = self.failure_of(&result);
         self.record_health(&result, failure, causes, permit);
         self.claim.call.settled.cancel();
+        if let Ok(exchange) = &result {
+            self.try_lifetimes(exchange);
+        }
         // Readers that joined after a reload must not get the old source's response.
         let is_redefined = self.attempt(NO_TERM).is_redefined();
         let report = match (result, failure) {
@@ -280,12 +282,6 @@ impl<'a> Call<'a> {
             self.calls.state().note_long_poll(&claim.key);
         }
         self.note_response(&exchange, prepared.is_some());
-        if prepared
-            .as_ref()
-            .is_some_and(|prepared| !prepared.is_copy && prepared.control.lifetime.is_none())
-        {
-            self.try_lifetimes(&exchange.response);
-        }
         let unstored =
             FetchOutcome::Failed(Failure::unstored(FailureClass::NoStore, 1, replica.now()));
         let withdraws = exchange.verdict == Verdict::Withdraw && self.stored.is_some();
@@ -357,30 +353,6 @@ impl<'a> Call<'a> {
             && let Some(remove) = self.calls.state().on_withdrawal.get()
         {
             remove(key::of_target(&proxy.name, &request.target));
-        }
-    }
-
-    /// Records a stored response that states no lifetime, if the policy gives it none either.
-    fn try_lifetimes(&self, response: &StoredResponse) {
-        let KeyRules {
-            all, proxy, policy, ..
-        } = self.rules;
-        if !policy.ttl.is_zero() || !matches!(self.purpose, Purpose::Read { .. }) {
-            return;
-        }
-        let key = &self.claim.key;
-        let call = UnreusedCall {
-            key,
-            url: key::url_of_variant(key).unwrap_or(key),
-            content: xxh3_64_with_seed(&response.body, response.status.as_u16().into()),
-            readers: self.claim.call.readers().max(1) as u64,
-            is_needed: self.live().is_some_and(|live| live.view.is_invalidated())
-                || self.stored.is_none(),
-        };
-        let mut proxies = all.policy_set().node.proxies.iter();
-        let position = proxies.position(|other| other.name == proxy.name);
-        if let Some(reads) = position.and_then(|position| all.proxy_reads(position)) {
-            reads.try_lifetimes(&call, self.began);
         }
     }
 

@@ -31,6 +31,7 @@ mod refresh;
 mod reply;
 mod resume;
 mod table;
+mod trial;
 pub(super) mod turn;
 mod wait;
 

@@ -36,9 +36,11 @@ pub(crate) struct UnreusedCall<'a> {
     /// The key of the entry, which is of one variant and one caller.
     pub(crate) key: &'a [u8],
     pub(crate) url: &'a [u8],
-    /// A hash of the response's status and body.
+    /// A hash of the response's status, `Location` and body.
     pub(crate) content: u64,
     pub(crate) readers: u64,
+    /// A lifetime would apply to the response, as it would not to a 403 or 404.
+    pub(crate) is_storable: bool,
     /// A write or an invalidation has come before it, so no lifetime would have saved it.
     pub(crate) is_needed: bool,
 }
@@ -99,7 +101,7 @@ impl LifetimeTrials {
         for (lifetime, held) in trial.lifetimes.iter_mut().zip(&mut slot.held) {
             if millis(now) >= held.fresh_until {
                 held.content = call.content;
-                held.fresh_until = millis(now) + lifetime.ttl_ms;
+                held.fresh_until = millis(now) + if call.is_storable { lifetime.ttl_ms } else { 0 };
                 continue;
             }
             lifetime.calls_saved += 1;
@@ -181,7 +183,8 @@ fn merged<'a>(trials: impl Iterator<Item = &'a EndpointTrial>) -> Vec<EndpointTr
     sums.into_values().collect()
 }
 
-/// Returns the key of a URL with `*` in place of each ID in its path, and of its query.
+/// Returns the key of a URL with placeholders for the IDs in its path and for its query. The result is no
+/// pattern for a policy, where `*` would also match the longer paths, which may change more often.
 fn endpoint_of(url: &[u8]) -> Vec<u8> {
     let path = url.split(|byte| *byte == b'?').next().unwrap_or_default();
     let mut segments = path.split(|byte| *byte == b'/');
@@ -191,10 +194,10 @@ fn endpoint_of(url: &[u8]) -> Vec<u8> {
         let digits = segment.iter().filter(|byte| byte.is_ascii_digit()).count();
         let is_id = digits > 0 && (digits == segment.len() || segment.len() >= ID_BYTES_MIN);
         endpoint.push(b'/');
-        endpoint.extend_from_slice(if is_id { b"*" } else { segment });
+        endpoint.extend_from_slice(if is_id { b"{id}" } else { segment });
     }
     if path.len() < url.len() {
-        endpoint.extend_from_slice(b"?*");
+        endpoint.extend_from_slice(b"?{query}");
     }
     endpoint
 }
@@ -210,6 +213,7 @@ mod tests {
             url,
             content,
             readers: 1,
+            is_storable: true,
             is_needed,
         };
         trials.add(&call, Duration::from_millis(now_ms));
@@ -255,7 +259,7 @@ mod tests {
         }
         let expected = [
             ("api/countries?key=***", 60_000, 1198, 0),
-            ("api/v2/users/*", 60_000, 1192, 0),
+            ("api/v2/users/{id}", 60_000, 1192, 0),
             ("api/rates", 10_000, 1188, 50),
             ("api/cart", 60_000, 1080, 0),
         ];

@@ -1,0 +1,64 @@
+//! Reports the calls that a lifetime might have saved, from which the operator gets suggestions.
+
+use http::header::LOCATION;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{call::Purpose, exchange::Exchange, fill::Call, plan::KeyRules};
+use crate::{
+    policy::OriginHeaders,
+    refresh::is_outage_status,
+    telemetry::metrics::usage::UnreusedCall,
+    upstream::http::{
+        freshness,
+        reverse::{Verdict, key},
+    },
+};
+
+impl Call<'_> {
+    /// Reports a reader's call, if neither the origin nor the policy gives its response a lifetime.
+    pub(super) fn try_lifetimes(&self, exchange: &Exchange) {
+        let KeyRules {
+            all, proxy, policy, ..
+        } = self.rules;
+        let response = &exchange.response;
+        let status = response.status.as_u16();
+        // A response to HEAD has no body that would show a change.
+        if !policy.ttl.is_zero()
+            || !matches!(self.purpose, Purpose::Read { .. })
+            || self.claim.call.request.is_head
+            || is_outage_status(status.into())
+        {
+            return;
+        }
+        let is_storable = exchange.verdict == Verdict::Store;
+        let states_lifetime = || {
+            freshness::parse(&response.headers, exchange.times)
+                .lifetime
+                .is_some()
+        };
+        if is_storable && policy.origin == OriginHeaders::Honour && states_lifetime() {
+            return;
+        }
+        let location = response
+            .headers
+            .get(LOCATION)
+            .map_or(&[][..], |value| value.as_bytes());
+        let key = &self.claim.key;
+        let call = UnreusedCall {
+            key,
+            url: key::url_of_variant(key).unwrap_or(key),
+            content: xxh3_64_with_seed(&response.body, xxh3_64_with_seed(location, status.into())),
+            readers: self.claim.call.readers().max(1) as u64,
+            is_storable,
+            is_needed: self
+                .stored
+                .as_ref()
+                .is_none_or(|stored| stored.view.is_invalidated()),
+        };
+        let mut proxies = all.policy_set().node.proxies.iter();
+        let position = proxies.position(|other| other.name == proxy.name);
+        if let Some(reads) = position.and_then(|position| all.proxy_reads(position)) {
+            reads.try_lifetimes(&call, self.began);
+        }
+    }
+}
