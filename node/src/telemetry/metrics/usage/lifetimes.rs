@@ -17,7 +17,7 @@ use holdfast_proto::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{policy::millis, telemetry::masking::mask_parameters};
+use crate::telemetry::masking::mask_parameters;
 
 const CANDIDATES_MS: [Millis; 3] = [1_000, 10_000, 60_000];
 /// 448 KiB, from the first call on.
@@ -69,6 +69,7 @@ struct HeldResponse {
 
 impl LifetimeTrials {
     pub(super) fn add(&mut self, call: &UnreusedCall<'_>, now: Duration) {
+        let now_ms = now.as_millis() as Millis;
         self.slots.resize(SLOTS, Slot::default());
         let key = xxh3_64(call.key);
         let slot = &mut self.slots[key as usize % SLOTS];
@@ -99,9 +100,9 @@ impl LifetimeTrials {
         trial.has_other_urls |= trial.key != call.url;
         trial.reads += call.readers;
         for (lifetime, held) in trial.lifetimes.iter_mut().zip(&mut slot.held) {
-            if millis(now) >= held.fresh_until {
+            if now_ms >= held.fresh_until {
                 held.content = call.content;
-                held.fresh_until = millis(now) + if call.is_storable { lifetime.ttl_ms } else { 0 };
+                held.fresh_until = now_ms + if call.is_storable { lifetime.ttl_ms } else { 0 };
                 continue;
             }
             lifetime.calls_saved += 1;
