@@ -581,7 +581,7 @@ func (x *SuggestLifetimesResponse) GetSuggestions() []*LifetimeSuggestion {
 	return nil
 }
 
-// What a lifetime would have done for one endpoint in the last few minutes, on all responding nodes.
+// A suggested lifetime for one endpoint, with its effect on the last few minutes of traffic on all responding nodes.
 type LifetimeSuggestion struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Upstream string                 `protobuf:"bytes,1,opt,name=upstream,proto3" json:"upstream,omitempty"`

@@ -98,7 +98,8 @@ pub struct UpstreamUsage {
     pub nodes_missing: u32,
 }
 
-/// What a lifetime would have done in the last few minutes for an endpoint that a proxy fetches for every read.
+/// A suggested lifetime for an endpoint that a proxy fetches for every read, with its effect on the last few
+/// minutes of traffic.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct LifetimeSuggestion {

@@ -65,7 +65,7 @@ enum FieldState {
     },
 }
 
-/// What a string is, judging by its bytes so far.
+/// The role of an HPACK string literal, judging by its bytes so far.
 #[derive(Clone, Copy)]
 enum Literal {
     AuthorityName,

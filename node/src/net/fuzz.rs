@@ -79,7 +79,7 @@ pub fn http1(input: &[u8]) -> bool {
 pub fn http2(input: &[u8]) -> bool {
     let (sizes, frames) = read_sizes(input);
     let mut sent = HTTP2_START.to_vec();
-    // What `h2` does before an error depends on the reads, so it gets one frame at a time.
+    // The requests that `h2` accepts before an error depend on the reads, so it gets one frame at a time.
     let mut frame_sizes = vec![sent.len(), 0];
     let mut streams = BTreeSet::new();
     for frame in frames.split(|byte| *byte == b'|') {
@@ -153,7 +153,8 @@ fn read_all(sent: &[u8], sizes: &[usize], buffer_sizes: &[usize]) -> Vec<u8> {
 
 #[track_caller]
 fn assert_same_start(actual: &[u8], expected: &[u8]) {
-    let (shown, wanted) = (actual.escape_ascii(), expected.escape_ascii());
+    let shown = actual.escape_ascii();
+    let wanted = expected.escape_ascii();
     assert!(actual.starts_with(expected), "{shown}\nis not\n{wanted}");
 }
 
@@ -166,9 +167,11 @@ fn encode_queries(sent: &[u8]) -> (Vec<u8>, Served) {
     let wire = client.wire.clone();
     wire.borrow_mut().encode_next_query();
     let accepted = Rc::new(RefCell::new(Vec::new()));
-    let (output, mut is_followed) = (accepted.clone(), true);
+    let output = accepted.clone();
+    let mut is_followed = true;
     let served = serve(client, identity, Version::HTTP_11, move || {
-        let (mut wire, mut output) = (wire.borrow_mut(), output.borrow_mut());
+        let mut wire = wire.borrow_mut();
+        let mut output = output.borrow_mut();
         let request = &wire.bytes[output.len()..wire.read];
         is_followed &= has_plain_framing(request);
         output.extend_from_slice(request);
@@ -326,7 +329,7 @@ fn assert_none_lost(direct: &Served, lenient: &Served) {
     }
 }
 
-/// What hyper made of a connection.
+/// The requests that hyper has parsed from one connection, and how that ended.
 struct Served {
     requests: Vec<Request>,
     is_ok: bool,
@@ -432,7 +435,7 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Executor {
 struct Client {
     wire: Rc<RefCell<Wire>>,
     sizes: std::iter::Cycle<std::vec::IntoIter<usize>>,
-    /// What remains of the current read, if the buffer was too small for it.
+    /// The rest of the current read, if the buffer was too small for it.
     left: usize,
     stays_open: bool,
 }

@@ -29,7 +29,7 @@ pub(super) struct Banner {
     /// The origin's base URL, and the first node's proxy for it.
     proxy: Option<(String, SocketAddr)>,
     has_fallback: bool,
-    /// What the proxy does with a response that states no lifetime.
+    /// Describes the proxy's lifetime for a response that states none.
     lifetime: Option<String>,
     /// Each node's name and process ID, if it has its own process.
     processes: Vec<(String, u32)>,

@@ -72,14 +72,16 @@ impl Proxy {
         let Some(host) = own_host(&request.head) else {
             return;
         };
-        let (http, counters) = (request.http().clone(), self.counters.clone());
+        let http = request.http().clone();
+        let counters = self.counters.clone();
         // A caller chooses the host, which then appears in advice.
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte);
         let is_remedy = http.may_send_proxy_host(request.admission.is_encrypted())
             && host.as_str().len() <= 255
             && host.as_str().bytes().all(is_plain);
         let example = request.example(Vec::from_iter(is_remedy.then(|| host.to_string())));
-        let (headers, body) = (response.headers.clone(), response.body.clone());
+        let headers = response.headers.clone();
+        let body = response.body.clone();
         self.node
             .refresher
             .context()
