@@ -1,5 +1,5 @@
 //! The guarantees for requests that the origin would answer: no added failure, no foreign answer,
-//! and bounded age.
+//! and bounded age, which includes that reads do not go backwards.
 
 use std::{collections::BTreeSet, io::ErrorKind::UnexpectedEof, time::Duration};
 
@@ -154,6 +154,51 @@ impl Checker<'_> {
             };
             let details = format_args!("{exchange}, after {write}");
             self.violation("bounded_age", kind, details);
+        }
+    }
+
+    /// Counts only reads that follow the same request, once that has seen a change.
+    pub(super) fn check_order(&self, &Judged { exchange, verdict }: &Judged<'_>) {
+        let (Verdict::Answer(version, _), false) = (verdict, exchange.route.is_write) else {
+            return;
+        };
+        let earlier = self.history.iter().filter_map(|other| {
+            let (read, Verdict::Answer(seen @ 1.., _)) = (other.exchange, other.verdict) else {
+                return None;
+            };
+            // Another node applies a commit a moment later.
+            let is_earlier = if read.node == exchange.node && !self.is_placed {
+                read.end < exchange.start
+            } else {
+                read.end.time + TRANSIT < exchange.start.time
+            };
+            let is_same =
+                read.route.resource == exchange.route.resource && read.request == exchange.request;
+            (is_earlier && is_same).then_some((seen, read))
+        });
+        let Some((seen, read)) = earlier.max_by_key(|(seen, _)| *seen) else {
+            return;
+        };
+        let has_timed_out =
+            exchange.route.latency > HARD_TIMEOUT && exchange.has_cache_status("STALE");
+        let exemptions = [
+            ("outage", self.is_hit(exchange, RECOVERY)),
+            ("short_wait", self.may_stop_waiting(exchange)),
+            (
+                "timeout",
+                has_timed_out || self.may_time_out_by_a_freeze(exchange),
+            ),
+            (
+                "leader_change",
+                self.is_cluster_disturbed(exchange) || self.is_cluster_disturbed(read),
+            ),
+        ];
+        if self.applies("orders", &exemptions) && version < seen {
+            self.violation(
+                "bounded_age",
+                "goes_back",
+                format_args!("{exchange}, after {read}"),
+            );
         }
     }
 

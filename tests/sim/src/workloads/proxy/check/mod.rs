@@ -26,6 +26,7 @@ pub(super) const MINIMUMS: &[(&str, u64)] = &[
     ("proxy_answers.checked", 6000),
     ("proxy_ages.checked", 2000),
     ("proxy_own_writes.checked", 900),
+    ("proxy_orders.checked", 1500),
     ("proxy_outage_reads.checked", 600),
     ("proxy_waits.checked", 40),
     ("proxy_calls.checked", 4000),
@@ -43,6 +44,10 @@ pub(crate) const CEILINGS: &[(&str, u64)] = &[
     ("proxy_own_writes.exempt.outage", 20),
     ("proxy_own_writes.exempt.short_wait", 20),
     ("proxy_own_writes.exempt.unhealthy_node", 20),
+    ("proxy_orders.exempt.outage", 55),
+    ("proxy_orders.exempt.short_wait", 20),
+    ("proxy_orders.exempt.timeout", 15),
+    ("proxy_orders.exempt.leader_change", 20),
     ("proxy_outage_reads.exempt.node_down", 3),
     ("proxy_outage_reads.exempt.deleted", 25),
     ("proxy_outage_reads.exempt.withdrawn", 35),
@@ -108,6 +113,7 @@ pub(super) fn run(world: World, origin: &Origin, history: &[Exchange], is_direct
         checker.check_identity(judged);
         checker.check_age(judged);
         checker.check_own_write(judged);
+        checker.check_order(judged);
         if !is_direct {
             checker.check_served(judged);
         }
