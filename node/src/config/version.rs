@@ -127,7 +127,7 @@ const PROXY_CHANGES: &[VersionChange] = &[
         applies: |_| true,
     },
     VersionChange {
-        effect: "a POST keeps its URL's responses for an outage",
+        effect: "a POST keeps its URL's responses for an outage, and a write reuses a connection",
         kept_by: None,
         applies: |keys| {
             let allowed = keys.setting("allow_writes");

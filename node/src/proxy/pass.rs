@@ -10,6 +10,7 @@ use super::{ProxiedRequest, ProxiedResponse, Proxy, ProxyError, upload::Streamed
 use crate::{
     api::http::rest::CACHE_STATUS,
     error::Error,
+    policy::ConfigVersion,
     refresh::{BRIEF_WAIT, PassedCall},
     request::Operation,
     telemetry::{
@@ -120,13 +121,17 @@ impl ProxiedRequest {
             body: self.body.to_bytes(),
             identity: settings.identity(self.http(), self.caller.as_ref()),
             kind: if self.changes_origin() {
-                CallKind::Write(upload)
+                CallKind::Write {
+                    upload,
+                    reuses_connection: settings.version >= ConfigVersion::V2,
+                }
             } else {
                 CallKind::Pass
             },
             read_ahead,
             idle_timeout: settings.idle_timeout,
             is_slow: false,
+            region: None,
         };
         PassedCall {
             url: self.access.key.clone(),

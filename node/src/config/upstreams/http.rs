@@ -20,7 +20,7 @@ use crate::{
     upstream::{
         Pointer, Spec,
         http::{HttpSpec, Unframed, Verb, is_valid_host},
-        template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate},
+        template::{BodyTemplate, EndpointRegion, ProxyUrl, TextTemplate, UrlTemplate},
     },
 };
 
@@ -149,14 +149,17 @@ fn urls(http: &mut Fields<'_>, context: &UpstreamContext<'_>) -> Option<Vec<UrlT
         if endpoint.is_section && !endpoint.has("url") {
             endpoint.report(&endpoint.place, "url", "is missing");
         }
-        let is_here = endpoint
-            .text("region")
-            .is_some_and(|its| its.value == region);
-        let url = url_template(&mut endpoint, context.secrets);
-        urls.extend(url.map(|url| (!is_here, url.value)));
+        let region = endpoint.text("region").map(|name| EndpointRegion {
+            is_local: name.value == region,
+            name: name.value,
+        });
+        if let Some(mut url) = url_template(&mut endpoint, context.secrets) {
+            url.value.region = region;
+            urls.push(url.value);
+        }
     }
-    urls.sort_by_key(|&(is_elsewhere, _)| is_elsewhere);
-    Some(urls.into_iter().map(|(_, url)| url).collect())
+    urls.sort_by_key(|url| url.region.as_ref().is_none_or(|region| !region.is_local));
+    Some(urls)
 }
 
 fn socket(http: &mut Fields<'_>, urls: usize) -> Option<PathBuf> {

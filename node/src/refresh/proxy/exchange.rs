@@ -59,6 +59,7 @@ impl Call<'_> {
             read_ahead: READ_AHEAD,
             idle_timeout: proxy.idle_timeout,
             is_slow: self.calls.state().is_slow(&self.claim.key),
+            region: None,
         };
         let clock = &self.calls.node().clock;
         let deadline = clock.deadline(self.rules.call_timeout());

@@ -76,7 +76,7 @@ impl OriginCalls {
             }
         }
         let mut turn = Some(self.turn_in_cluster(&passed.url, &rules).await?);
-        let is_write = matches!(passed.call.kind, CallKind::Write(_));
+        let is_write = matches!(passed.call.kind, CallKind::Write { .. });
         queue.metrics.fetch_began(if is_write {
             FetchReason::Write
         } else {

@@ -15,7 +15,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
 use super::{
-    connection::{Connection, Upload},
+    connection::{Connection, SendError, Upload},
     dial::{DialError, Dialer},
     origin::Origin,
     pool::Pool,
@@ -32,6 +32,11 @@ use crate::{
 /// Limits for draining an unwanted body so that its connection can be reused.
 const DRAIN_BYTES_MAX: u64 = 16 << 10;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Servers keep an idle connection for a second or longer, so none is about to close one of this age.
+const WRITE_IDLE_MAX: Duration = Duration::from_millis(500);
+/// A server that closes each connection without announcing that has done so within this time.
+const UNANNOUNCED_CLOSE_MAX: Duration = Duration::from_millis(50);
 
 /// The most that is allocated for a body before it arrives.
 const RESERVED_BYTES_MAX: u64 = 64 << 10;
@@ -87,15 +92,15 @@ impl Client {
         self.checked(Box::pin(self.try_to_send(request, policy)).await)
     }
 
-    /// Sends a request that must not be repeated. It gets a new connection, which the origin cannot
-    /// be about to close as idle.
+    /// Sends a request that must not be repeated, on a connection that the origin cannot be about to close as
+    /// idle: a new one or, with `may_reuse`, one that has just answered.
     pub(super) async fn send_once(
         &self,
         request: &OriginRequest,
         upload: Option<&Upload>,
+        may_reuse: bool,
     ) -> Result<OpenResponse, FetchFailed> {
-        let sent = self.dial_and_send(request, upload, &AddressPolicy::Configured);
-        self.checked(Box::pin(sent).await)
+        self.checked(Box::pin(self.try_to_send_once(request, upload, may_reuse)).await)
     }
 
     fn checked(
@@ -120,12 +125,15 @@ impl Client {
         let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
         let proxy = self.dialer.forwarding_proxy(&origin);
         let now = self.clock.monotonic();
-        if let Some(mut used) = self.pool.take(&origin, policy, now).await {
+        if let Some(mut used) = self.pool.take(&origin, policy, |_| true, now).await {
+            used.has_repeated_write = false;
             let wire = request.to_send(used.is_http2(), proxy);
             match used.send(wire.ok_or(RequestError::Url)?, None).await {
                 Ok(response) => return Ok((response, used)),
-                Err(error) if !closed_without_response(&error) => return Err(error.into()),
-                Err(error) => {
+                Err(SendError { error, .. }) if !closed_without_response(&error) => {
+                    return Err(error.into());
+                }
+                Err(SendError { error, .. }) => {
                     let upstream = self.name.as_str();
                     tracing::debug!(
                         target: "holdfast_node::upstream::http::client",
@@ -136,6 +144,35 @@ impl Client {
             }
         }
         self.dial_and_send(request, None, policy).await
+    }
+
+    async fn try_to_send_once(
+        &self,
+        request: &OriginRequest,
+        upload: Option<&Upload>,
+        may_reuse: bool,
+    ) -> Result<OpenResponse, RequestError> {
+        let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
+        let policy = &AddressPolicy::Configured;
+        let now = self.clock.monotonic();
+        let stays_open = |own: &Connection| {
+            let idle_for = now.saturating_sub(own.idle_since);
+            let is_proven =
+                own.is_http2() || own.has_repeated_write || idle_for >= UNANNOUNCED_CLOSE_MAX;
+            is_proven && idle_for < WRITE_IDLE_MAX
+        };
+        if may_reuse && let Some(mut used) = self.pool.take(&origin, policy, stays_open, now).await
+        {
+            used.has_repeated_write = true;
+            let wire = request.to_send(used.is_http2(), self.dialer.forwarding_proxy(&origin));
+            match used.send(wire.ok_or(RequestError::Url)?, upload).await {
+                Ok(response) => return Ok((response, used)),
+                Err(failed) if failed.is_unsent => {}
+                Err(failed) if upload.is_none() && is_refused_stream(&failed.error) => {}
+                Err(failed) => return Err(failed.error.into()),
+            }
+        }
+        self.dial_and_send(request, upload, policy).await
     }
 
     async fn dial_and_send(
@@ -151,8 +188,8 @@ impl Client {
             self.keep(shared);
         }
         let wire = request.to_send(new.is_http2(), proxy);
-        let response = new.send(wire.ok_or(RequestError::Url)?, upload).await?;
-        Ok((response, new))
+        let sent = new.send(wire.ok_or(RequestError::Url)?, upload).await;
+        Ok((sent.map_err(|failed| failed.error)?, new))
     }
 
     /// Reads a whole body. Reserves `reserve_bytes` once it grows past `UNBUDGETED_BYTES`.
@@ -245,6 +282,15 @@ pub(super) fn is_unexpected_eof(error: &hyper::Error) -> bool {
         .source()
         .and_then(|source| source.downcast_ref::<io::Error>());
     source.is_some_and(|source| source.kind() == io::ErrorKind::UnexpectedEof)
+}
+
+/// Returns whether an HTTP/2 server has declared that it did not process the request (RFC 9113 §8.7).
+fn is_refused_stream(error: &hyper::Error) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref());
+    cause.is_some_and(|h2: &h2::Error| {
+        let is_graceful = h2.is_go_away() && h2.reason() == Some(Reason::NO_ERROR);
+        h2.is_remote() && (is_graceful || h2.reason() == Some(Reason::REFUSED_STREAM))
+    })
 }
 
 /// Returns whether the connection closed without a response. A stream reset other than

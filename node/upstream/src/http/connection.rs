@@ -61,8 +61,19 @@ pub(super) struct Connection {
     pub(super) address: Option<SocketAddr>,
     /// On the monotonic clock.
     pub(super) dialled_at: Duration,
+    /// When it last entered the pool, on the same clock.
+    pub(super) idle_since: Duration,
+    /// Its last request was a write, and not its first.
+    pub(super) has_repeated_write: bool,
     sender: Sender,
     driver: Arc<AbortOnDropHandle<()>>,
+}
+
+/// Why a request has no response head.
+pub(super) struct SendError {
+    pub(super) error: hyper::Error,
+    /// No byte of the request has been written.
+    pub(super) is_unsent: bool,
 }
 
 #[derive(Debug)]
@@ -118,6 +129,8 @@ impl Connection {
             origin,
             address,
             dialled_at,
+            idle_since: dialled_at,
+            has_repeated_write: false,
             sender,
             driver: Arc::new(AbortOnDropHandle::new(driver)),
         })
@@ -177,7 +190,7 @@ impl Connection {
         &mut self,
         request: WireRequest,
         upload: Option<&Upload>,
-    ) -> hyper::Result<Response<Incoming>> {
+    ) -> Result<Response<Incoming>, SendError> {
         let mut request = request.map(Either::Left);
         if let Some(upload) = upload
             && let Some(body) = upload.body.lock().take()
@@ -188,10 +201,21 @@ impl Connection {
                 None => request.headers_mut().remove(CONTENT_LENGTH),
             };
         }
-        match &mut self.sender {
-            Sender::Http1(sender) => sender.send_request(request).await,
-            Sender::Http2(sender, _) => sender.send_request(request).await,
-        }
+        let sent = match &mut self.sender {
+            Sender::Http1(sender) => sender.try_send_request(request).await,
+            Sender::Http2(sender, _) => sender.try_send_request(request).await,
+        };
+        sent.map_err(|mut failed| {
+            let unsent = failed.take_message().map(Request::into_body);
+            let is_unsent = unsent.is_some();
+            if let Some((upload, Either::Right(body))) = upload.zip(unsent) {
+                *upload.body.lock() = Some(body);
+            }
+            SendError {
+                error: failed.into_error(),
+                is_unsent,
+            }
+        })
     }
 }
 

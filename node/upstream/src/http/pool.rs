@@ -36,15 +36,16 @@ impl Pool {
         }
     }
 
-    /// Takes the most recently used connection to `origin`. `now` is on the monotonic clock.
+    /// Takes the most recently used connection to `origin` that `is_suitable`. `now` is on the monotonic clock.
     pub(super) async fn take(
         &self,
         origin: &Origin,
         policy: &AddressPolicy,
+        is_suitable: impl Fn(&Connection) -> bool,
         now: Duration,
     ) -> Option<Connection> {
         loop {
-            let mut connection = self.take_any(origin, policy, now)?;
+            let mut connection = self.take_any(origin, policy, &is_suitable, now)?;
             if connection.is_ready().await {
                 return Some(connection);
             }
@@ -52,15 +53,29 @@ impl Pool {
     }
 
     /// Adds an idle connection, or a handle to a shared HTTP/2 connection.
-    pub(super) fn put(&self, connection: Connection, now: Duration) {
+    pub(super) fn put(&self, mut connection: Connection, now: Duration) {
+        connection.idle_since = now;
         let idle = &mut self.idle.lock().connections;
-        let replaces_it = |own: &Connection| {
-            own.is_http2()
-                && own.origin == connection.origin
-                && (own.has_free_stream() || own.shares_socket_with(&connection))
-        };
-        let is_known = connection.is_http2() && idle.iter().any(replaces_it);
-        if !is_known && is_usable(&connection, now) && idle.len() < self.idle_max {
+        if connection.is_http2() {
+            if let Some(own) = idle
+                .iter_mut()
+                .find(|own| own.shares_socket_with(&connection))
+            {
+                own.idle_since = now;
+                return;
+            }
+            let replaces_it = |own: &Connection| {
+                own.is_http2() && own.origin == connection.origin && own.has_free_stream()
+            };
+            if let Some(own) = idle.iter_mut().find(|own| replaces_it(own)) {
+                // Writes can use only a connection that has just answered.
+                if own.idle_since < connection.dialled_at && is_usable(&connection, now) {
+                    *own = connection;
+                }
+                return;
+            }
+        }
+        if is_usable(&connection, now) && idle.len() < self.idle_max {
             idle.push(connection);
         }
     }
@@ -69,6 +84,7 @@ impl Pool {
         &self,
         origin: &Origin,
         policy: &AddressPolicy,
+        is_suitable: &impl Fn(&Connection) -> bool,
         now: Duration,
     ) -> Option<Connection> {
         let mut idle = self.idle.lock();
@@ -84,7 +100,7 @@ impl Pool {
         loop {
             let leads_there = |own: &Connection| {
                 let may_be_reached = own.address.is_none_or(|address| policy.permits(address));
-                own.origin == *origin && may_be_reached && own.has_free_stream()
+                own.origin == *origin && may_be_reached && own.has_free_stream() && is_suitable(own)
             };
             let at = connections.iter().rposition(leads_there)?;
             let shared = connections[at].share();

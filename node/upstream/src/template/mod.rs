@@ -53,6 +53,18 @@ pub struct UrlTemplate {
     /// How the URL's requests are signed for AWS.
     #[doc(hidden)]
     pub aws: Option<Arc<AwsAuth>>,
+    /// The region of the endpoint, if the configuration names one.
+    #[doc(hidden)]
+    pub region: Option<EndpointRegion>,
+}
+
+/// The region of one of an upstream's endpoints.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndpointRegion {
+    pub name: String,
+    /// It is this node's region.
+    pub is_local: bool,
 }
 
 /// A header's value or a tag, with placeholders anywhere.
@@ -179,6 +191,7 @@ impl UrlTemplate {
             proxy: None,
             fail_if: None,
             aws: None,
+            region: None,
         })
     }
 

@@ -26,6 +26,7 @@ use crate::{
         request::OriginRequest,
         response, should_fail_over,
     },
+    template::EndpointRegion,
 };
 
 /// A request to the origin.
@@ -43,6 +44,8 @@ pub struct OriginCall<'a> {
     pub idle_timeout: Duration,
     /// A working origin is expected to take long, so silence is no reason to try the next endpoint.
     pub is_slow: bool,
+    /// The region whose endpoints come first, in place of this node's.
+    pub region: Option<&'a str>,
 }
 
 /// Decides when a call may try again.
@@ -52,8 +55,13 @@ pub enum CallKind<'a> {
     Fetch(Option<(&'a HeaderMap, u64)>),
     /// Any other read. It tries the next endpoint only if it cannot connect.
     Pass,
-    /// A request that may change something. An upload takes the place of the call's `body`.
-    Write(Option<Upload>),
+    /// A request that may change something.
+    Write {
+        /// Takes the place of the call's `body`.
+        upload: Option<Upload>,
+        /// It may take a connection that has just answered.
+        reuses_connection: bool,
+    },
 }
 
 /// A response whose body may still be arriving.
@@ -92,7 +100,7 @@ impl Http {
         let is_fetch = matches!(call.kind, CallKind::Fetch(_));
         let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
         Self::await_credentials(self.client_of(call.identity).1, &deadline).await?;
-        let places = self.endpoints();
+        let places = self.endpoints_from(call.region);
         let mut result = Err(FailureClass::Refused.into());
         for (tried, &place) in places.iter().enumerate() {
             let left = u32::try_from(places.len() - tried).unwrap_or(u32::MAX);
@@ -135,6 +143,21 @@ impl Http {
         self.spec.bounds.fetch_timeout
     }
 
+    /// Returns the region of each endpoint that names one.
+    #[doc(hidden)]
+    pub fn regions(&self) -> impl Iterator<Item = &EndpointRegion> {
+        self.spec.urls.iter().filter_map(|url| url.region.as_ref())
+    }
+
+    /// Returns the region of an endpoint, if the origin has endpoints elsewhere that may lag behind it.
+    #[doc(hidden)]
+    pub fn region_among_several(&self, endpoint: usize) -> Option<&str> {
+        let urls = &self.spec.urls;
+        let own = &urls.get(endpoint)?.region;
+        let has_others = urls.iter().any(|other| other.region != *own);
+        Some(&own.as_ref().filter(|_| has_others)?.name)
+    }
+
     fn client_of(&self, identity: Identity) -> (&Arc<Client>, Option<&Auth>) {
         match identity {
             Identity::Upstream => (&self.client, self.auth.as_ref()),
@@ -148,7 +171,7 @@ impl Http {
         call: &OriginCall<'_>,
         is_timed: bool,
     ) -> Result<OriginResponse, FetchFailed> {
-        let is_write = matches!(call.kind, CallKind::Write(_));
+        let is_write = matches!(call.kind, CallKind::Write { .. });
         let mut headers = fields::end_to_end(call.headers.clone(), |name| {
             fields::is_forwarded(name, is_write)
         });
@@ -167,8 +190,13 @@ impl Http {
             _ => None,
         };
         let requested_ms = self.clock.wall_ms();
-        let (answered, is_conditional) = if let CallKind::Write(upload) = &call.kind {
-            let sent = send_write(client, Cow::Borrowed(&request), upload.as_ref(), auth);
+        let (answered, is_conditional) = if let CallKind::Write {
+            upload,
+            reuses_connection,
+        } = &call.kind
+        {
+            let request = Cow::Borrowed(&request);
+            let sent = send_write(client, request, upload.as_ref(), auth, *reuses_connection);
             (Box::pin(sent).await?, false)
         } else {
             let policy = &AddressPolicy::Configured;
@@ -225,13 +253,14 @@ async fn send_write(
     mut request: Cow<'_, OriginRequest>,
     upload: Option<&Upload>,
     auth: Option<&Auth>,
+    may_reuse: bool,
 ) -> Result<OpenResponse, FetchFailed> {
     let Some(auth) = auth else {
-        return client.send_once(&request, upload).await;
+        return client.send_once(&request, upload, may_reuse).await;
     };
     let request = request.to_mut();
     let proof = auth.authorize(request).await?;
-    let (response, connection) = client.send_once(request, upload).await?;
+    let (response, connection) = client.send_once(request, upload, may_reuse).await?;
     if response.status() == StatusCode::UNAUTHORIZED {
         let renewed = auth.reauthorize(&proof, response.status(), response.headers(), request);
         Box::pin(renewed).await;
